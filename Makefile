@@ -72,6 +72,7 @@ test-slow: $(VENV)/.installed-test-slow ## run only the slow tests
 
 mutation: $(VENV)/.installed-mutation frameworks ## plant random faults in a copy of the package, and list those that no test catches (hours at first)
 	$(BIN)/python tools/mutation.py $(MUTATION_ARGS)
+	$(PYTEST) --numprocesses 2 --dist worksteal tools/golden_sensitivity.py
 
 bench: $(VENV)/.installed-test-slow ## compare the simulator's speed with hand-written loops
 	$(BIN)/python benchmarks/bench.py $(BENCH_ARGS)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import contextlib
 import gc
 import os
-from collections.abc import Callable
+import signal
+from collections.abc import Callable, Iterator
 from functools import partial
 from importlib.metadata import version
 from pathlib import Path
@@ -16,10 +17,10 @@ for _name in ("OMP", "OPENBLAS", "MKL", "NUMEXPR", "NUMBA"):
 os.environ.setdefault("JAX_PLATFORMS", "cpu")
 os.environ.setdefault("MPLBACKEND", "Agg")
 
-# The Makefile asks for quick compilation, and XLA's older code generator is quicker still. XLA aborts on a flag that it
-# does not know, hence the check of the version.
+# The Makefile asks for quick compilation, and XLA's older code generator in one thread is quicker still. XLA aborts on
+# a flag that it does not know, hence the check of the version.
 if "optimization_level=0" in os.environ.get("XLA_FLAGS", "") and version("jaxlib").startswith("0.10."):
-    os.environ["XLA_FLAGS"] += " --xla_cpu_use_fusion_emitters=false"
+    os.environ["XLA_FLAGS"] += " --xla_cpu_use_fusion_emitters=false --xla_cpu_parallel_codegen_split_count=1"
 
 # Tracing creates many long-lived objects, which frequent collections would scan again and again.
 gc.set_threshold(100_000)
@@ -50,6 +51,11 @@ hypothesis.settings.load_profile("reproducible")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
+        "--all-cases",
+        action="store_true",
+        help="run every case of the tests that are marked with a sample, as is done before a release",
+    )
+    parser.addoption(
         "--recorded-dir",
         type=Path,
         help="folder of recordings to replay instead of those in tests/data/recorded or tests/data/methods",
@@ -70,13 +76,56 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 @pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem():
+    """Reject a sample that names an unknown case, because it would shrink unnoticed."""
+    cases = yield
+    if isinstance(cases, list) and cases and (sample := cases[0].get_closest_marker("sample")):
+        unknown = set(sample.args) - {case.callspec.id for case in cases}
+        if unknown:
+            pytest.fail(f"{cases[0].originalname} has no cases {sorted(unknown)}. Update its sample.", False)
+    return cases
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Deselect the cases outside a test's sample, unless the command line names them."""
+    if config.getoption("--all-cases") or config.getoption("--write-outputs"):
+        return
+    named = {argument.partition("::")[2] for argument in config.args}
+    selected = []
+    deselected = []
+    for item in items:
+        sample = item.get_closest_marker("sample")
+        is_selected = sample is None or item.callspec.id in sample.args or item.name in named
+        (selected if is_selected else deselected).append(item)
+    config.hook.pytest_deselected(items=deselected)
+    items[:] = selected
+
+
+@pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item):
-    """Fail a quick test that lacks a package, because CI installs the optional packages only for the slow tests."""
+    """Fail a quick test that lacks a package, and in CI any test that is skipped."""
     report = yield
     if report.skipped and "could not import" in str(report.longrepr) and not item.get_closest_marker("slow"):
         report.outcome = "failed"
-        report.longrepr = "This test needs an optional package. Mark it as slow, or CI never runs it."
+        report.longrepr = "This test needs an optional package. Mark it as slow."
+    _forbid_skipping_in_ci(report)
     return report
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector):
+    """Fail a module that is skipped in CI, except in the quick tests, which run without the optional packages."""
+    report = yield
+    if collector.config.getoption("markexpr") != "not slow":
+        _forbid_skipping_in_ci(report)
+    return report
+
+
+def _forbid_skipping_in_ci(report: pytest.TestReport | pytest.CollectReport) -> None:
+    if os.environ.get("CI") and report.skipped and not hasattr(report, "wasxfail"):
+        _, _, reason = report.longrepr
+        report.outcome = "failed"
+        report.longrepr = f"No test may be skipped while the variable CI is set. {reason}"
 
 
 def pytest_collection_finish() -> None:
@@ -95,6 +144,14 @@ def pytest_sessionfinish() -> None:
 def _bounded_programs() -> None:
     """Many tests compile without starting a simulation, which would otherwise make this check."""
     unload_excess_programs()
+
+
+@pytest.fixture
+def _listens_to_ctrl_c() -> Iterator[None]:
+    """Restore the default SIGINT handler, because a shell starts background jobs with SIGINT ignored."""
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    yield
+    signal.signal(signal.SIGINT, before)
 
 
 @pytest.fixture(scope="session")

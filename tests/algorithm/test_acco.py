@@ -56,6 +56,7 @@ def recorded():
         return {key: file[key] for key in file.files}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("released", [False, True])
 @pytest.mark.parametrize(("name", "algorithm"), [("acco", ACCO), ("dpu", DPU)])
 def test_recorded_runs_are_reached(recorded, name, algorithm, released):
@@ -154,6 +155,7 @@ def test_stability_limits(algorithm, limit):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("SGD-", "WP-")
 @pytest.mark.parametrize(
     ("algorithm", "expected"),
     [
@@ -179,6 +181,7 @@ def test_spectral_radii(algorithm, expected):
     np.testing.assert_allclose(growth(algorithm, a, 300), exact, rtol=0.01)
 
 
+@pytest.mark.slow
 def test_lyapunov_function_decreases():
     """ACCO's V = f(x) - f* + lr L (f(q) - f*) + L |x - q|^2 decreases at every update, on 400 random quadratics with d = 5.
 
@@ -210,6 +213,7 @@ def test_lyapunov_function_decreases():
 # -- when things happen ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None, derandomize=True)
 @given(
     group=st.integers(1, 3),
@@ -254,6 +258,7 @@ def test_the_timing_rule(group, warm_up, collective_s, sigma, speeds, seed):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("0.0", "16.0")
 @pytest.mark.parametrize("collective_s", [0.0, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0])
 def test_gradients_and_updates_against_the_time_of_a_collective(collective_s):
     """With slower collectives, ACCO's workers still compute all the time, and updates become rarer and larger (claim A5).
@@ -277,6 +282,7 @@ def test_gradients_and_updates_against_the_time_of_a_collective(collective_s):
     assert rate == pytest.approx(published, abs=0.005)
 
 
+@pytest.mark.slow
 def test_a_collective_as_long_as_a_micro_batch_is_at_the_edge():
     """A collective of exactly 1 s gives 16 gradients per update, and a nanosecond more gives 32.
 
@@ -292,6 +298,7 @@ def test_a_collective_as_long_as_a_micro_batch_is_at_the_edge():
     assert 27 <= per_update(1.0, Cluster(LogNormal(1.0, 0.01))) <= 32
 
 
+@pytest.mark.slow
 def test_without_no_sync_communication_is_paid_several_times():
     """With collectives of 2 s, DDP with 4 micro-batches per step takes 1.5 times ACCO's time, or 3 times without no_sync."""
     overlapped = run(Overlapped(collective_s=2.0), stop=StopAtGradients(8000)).horizon_s
@@ -301,6 +308,7 @@ def test_without_no_sync_communication_is_paid_several_times():
         assert ddp.horizon_s / overlapped == pytest.approx(ratio, rel=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("slowdown", "published"), [(1, 999), (2, 1142), (4, 1230), (8, 1279)], ids=lambda x: str(x)
 )
@@ -318,6 +326,7 @@ def test_a_slow_worker_costs_only_its_own_work(slowdown, published):
     assert ddp / trace.horizon_s == pytest.approx({1: 1.25, 2: 1.97, 4: 3.46, 8: 6.45}[slowdown], rel=0.01)
 
 
+@pytest.mark.slow
 def test_links_and_the_optimizer_make_the_collective():
     """A ring all-reduce of 4 workers has 2 x 3 steps, each of one latency and a quarter of the bytes. The optimizer follows."""
     links = Links(latency_s=0.01, bandwidth_bytes_per_s=1e4)
@@ -334,6 +343,7 @@ def test_links_and_the_optimizer_make_the_collective():
 # -- faults ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None, derandomize=True)
 @given(
     cluster=CLUSTERS,
@@ -350,6 +360,7 @@ def test_every_timeline(cluster, protocol, seed):
     assert np.bincount(groups.sender, groups.duration_s, 4).max(initial=0) <= 9.0 + 1e-6
 
 
+@pytest.mark.slow
 def test_crashes_and_returns():
     """A worker crashes within a group of micro-batches, or while the others are not yet ready, or all workers crash at once."""
     slow = Cluster(speeds=(1.0, 1.0, 0.5), faults=Faults(down=((0, 2.5, 3.5), (1, 8.25, 8.75))))

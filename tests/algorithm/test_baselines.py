@@ -59,6 +59,7 @@ def start_of(result):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("star")
 @pytest.mark.parametrize("graph", ["path", "star", "ring"])
 def test_extra_is_the_papers_recursion(objective, graph):
     """x^{k+2} = (I + W) x^{k+1} - (I + W)/2 x^k - alpha (g^{k+1} - g^k) from x^1 = W x^0 - alpha g^0."""
@@ -73,6 +74,7 @@ def test_extra_is_the_papers_recursion(objective, graph):
         np.testing.assert_allclose(state.x, reference, atol=1e-12 * np.abs(reference).max())
 
 
+@pytest.mark.slow
 def test_d2_is_the_papers_recursion(objective):
     """x^{k+1} = W (2 x^k - x^{k-1} - gamma (g^k - g^{k-1})) from x^1 = W (x^0 - gamma g^0)."""
     result = rounds(objective, D2(learning_rate=0.1))
@@ -147,6 +149,7 @@ METHODS = {
 
 
 @pytest.mark.slow
+@pytest.mark.sample("msda", "d2")
 @pytest.mark.parametrize("name", METHODS)
 def test_all_go_to_the_optimum_of_workers_that_differ(objective, name):
     """The method converges linearly with a constant step size, at which D-PSGD remains biased."""
@@ -159,6 +162,7 @@ def test_all_go_to_the_optimum_of_workers_that_differ(objective, name):
     assert biased.metrics["distance_to_optimum"][0, -1] > 1e-3 * distance[0]
 
 
+@pytest.mark.slow
 def test_continuized_goes_there_too_and_its_gradients_are_those_of_its_exchanges(objective):
     result = decentral.simulate(objective, named("path", n=N), Continuized(), Poisson(), stop=1500.0)
     metrics = result.metrics
@@ -206,6 +210,7 @@ def test_a_run_folder_leaves_per_edge_step_sizes_unset(tmp_path):
     assert "gamma =" not in written
 
 
+@pytest.mark.slow
 def test_multi_consensus_mixes_over_the_schedules_graphs_in_turn(objective):
     """On time-varying graphs, ADOM+ takes T mixing steps per round, each with the next matrix of the schedule."""
     protocol = Rounds(mixing="random_geometric", rounds=5)
@@ -222,6 +227,7 @@ def test_multi_consensus_mixes_over_the_schedules_graphs_in_turn(objective):
     np.testing.assert_array_equal(mixes, np.arange(10 * steps) % 5)
 
 
+@pytest.mark.slow
 def test_each_mixing_step_takes_its_time_on_the_wire(objective):
     """With three mixing steps per round and messages of 0.25 s, a round takes 1 + 3 x 0.25 s."""
     cluster = Cluster(links=Links(latency_s=0.25))
@@ -232,6 +238,7 @@ def test_each_mixing_step_takes_its_time_on_the_wire(objective):
     np.testing.assert_allclose(np.unique(np.diff(result.trace.time_s).round(9)), [0.0, 0.25, 1.0])
 
 
+@pytest.mark.slow
 def test_the_adom_duals_of_the_consensus_sum_to_zero(objective):
     result = rounds(objective, ADOM(multi_consensus=True), count=100)
     for state in result.states:
@@ -341,6 +348,7 @@ def test_continuized_rejects_constants_it_cannot_have(name, value, rejected):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("msda")
 @pytest.mark.parametrize(
     ("algorithm", "protocol"),
     [(Continuized(), Poisson()), (MSDA(), Rounds()), (ADOM(multi_consensus=True), Rounds())],

@@ -37,6 +37,7 @@ def relative_errors(kind, x, draws=1, **arguments):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("top_k", "block_top_k", "sketch")
 @KINDS
 def test_a_tree_comes_back_with_its_shapes(kind):
     dtype = "float32"  # The tests run in 64-bit mode, where an accidental promotion would show.
@@ -55,6 +56,7 @@ def test_a_tree_comes_back_with_its_shapes(kind):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("block_top_k", "int4", "sketch")
 @KINDS
 def test_batched_and_compiled_is_each_alone(kind):
     keys = jax.random.split(jax.random.key(0), 6)
@@ -68,6 +70,7 @@ def test_batched_and_compiled_is_each_alone(kind):
         np.testing.assert_allclose(together[k], alone, rtol=1e-13, atol=1e-13)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "expected"),
     [
@@ -123,11 +126,13 @@ def test_top_k_on_a_gaussian_vector():
     assert np.min(delta) >= as_compressor("top_k").delta(D) == 0.1
 
 
+@pytest.mark.slow
 def test_top_k_keeps_the_largest():
     kept = lossy("top_k", jnp.array([0.1, -3.0, 2.0, 0.0]), jax.random.key(0), fraction=0.5)
     np.testing.assert_array_equal(kept, [0.0, -3.0, 2.0, 0.0])
 
 
+@pytest.mark.slow
 def test_sign_on_a_gaussian_vector():
     """The sign compressor has delta = ||x||_1^2 / (d ||x||^2), which is 2/pi on average."""
     x = jax.random.normal(jax.random.key(0), (D,))
@@ -161,6 +166,7 @@ def test_the_contraction_of_a_tree_is_its_worst_leafs():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("block_top_k-Gossip", "bf16-A2CiD2", "sketch-A2CiD2")
 @pytest.mark.parametrize(("kind", "cls"), list(zip(COMPRESSORS, itertools.cycle([Gossip, A2CiD2]))))
 def test_compressed_exchanges_conserve_the_sum(kind, cls):
     """Both workers apply the difference of the decoded messages, either immediately or on arrival."""
@@ -220,6 +226,7 @@ OPTICAL = {"projector": "optical", "calibrated": True}
 
 
 @pytest.mark.slow
+@pytest.mark.sample("gaussian-signs-0.09082652134423251", "count_sketch-round-0.09099181073703366")
 @pytest.mark.parametrize(
     ("projector", "refresh", "theory"),
     [
@@ -243,6 +250,7 @@ def test_delta_of_sketches(projector, refresh, theory):
     )
 
 
+@pytest.mark.slow
 def test_no_sketch_is_better_than_random_places():
     random_k = as_compressor("random_k").delta(D)
     for projector in DIGITAL:
@@ -250,6 +258,7 @@ def test_no_sketch_is_better_than_random_places():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("region")
 @pytest.mark.parametrize("refresh", ["signs", "region"])
 def test_an_optical_sketch(refresh):
     """A calibrated 6-bit OPU has a Gaussian sketch's delta within 10 %, despite saturated, rounded and dark pixels."""
@@ -348,6 +357,7 @@ def test_a_compressor_is_its_table():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("False-76")
 @pytest.mark.parametrize(("packed", "size"), [(True, 1 + 5 * 8 + 4 * 2), (False, 4 + 5 * 8 + 4 * 8)])
 def test_blocks_of_a_matrix_in_two_bits(packed, size):
     """The four values have mean 0 and standard deviation 6.7, so only 1 and 2 lie within 0.75 deviations and share a level."""
@@ -390,6 +400,7 @@ def test_top_k_rounds_down():
     ]
 
 
+@pytest.mark.slow
 def test_block_top_k_keeps_the_largest_cosine_of_each_block_of_a_matrix():
     matrix = np.random.default_rng(0).normal(size=(6, 8))
     expected = np.zeros_like(matrix)

@@ -12,11 +12,13 @@ MOMENTUM = {"kind": "sgd", "learning_rate": 0.05, "momentum": 0.9}
 
 
 @pytest.mark.slow
+@pytest.mark.sample("dpsgd", "async_local_sgd")
 @pytest.mark.parametrize("kind", ["adpsgd", "dpsgd", "async_local_sgd", "acco"])
 def test_built_in_algorithms_pass_the_checks(kind):
     check_algorithm(golden.ALGORITHMS[kind])
 
 
+@pytest.mark.slow
 def test_an_unsupported_pattern_is_rejected():
     with raises_with(AlgorithmCheckFailed, "'push'", "'mix'"):
         check_algorithm(DPSGD(optimizer=MOMENTUM), pattern="push")
@@ -42,6 +44,7 @@ class ChangesTheServersDtype(decentral.AsyncLocalSGD):
         return server._replace(version=server.version * 1.0), reply
 
 
+@pytest.mark.slow
 def test_a_server_that_becomes_another_is_found():
     with raises_with(AlgorithmCheckFailed, "serve", ".version"):
         check_algorithm(ChangesTheServersDtype(optimizer=MOMENTUM))

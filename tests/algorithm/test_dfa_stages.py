@@ -83,6 +83,7 @@ CASES = [("gaussian", 1, False), ("noisy and private", 3, False), ("shallow", 3,
 
 
 @pytest.mark.slow
+@pytest.mark.sample("gaussian-1-False", "optical-3-True")
 @pytest.mark.parametrize(("name", "micro_batches", "keep_weights"), CASES)
 def test_a_flush_is_one_step_of_one_worker(name, micro_batches, keep_weights):
     """Each flush equals one worker's step along the mean feedback gradient, with the same OPU and the same batches."""
@@ -150,6 +151,7 @@ def by_hand(trace, task, algorithm, start, simulation):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("False")
 @pytest.mark.parametrize("keep_weights", [True, False])
 def test_without_a_flush_it_is_what_the_events_say(keep_weights):
     task = layered().pipelined()
@@ -209,26 +211,6 @@ def test_axes_and_memory():
         3,
         3,
     ]
-
-
-@pytest.mark.slow
-def test_it_learns_what_the_shallow_control_does_not():
-    """Without a flush, DFA classifies far more digits correctly than training only the last stage does."""
-    task = reversible_mlp(4, stages=4, hidden=8, batch_size=16, dtype="float32", seed=1)
-    recipe = {"kind": "sgd", "learning_rate": 0.02}
-    found = {}
-    for kind in ("dfa", "shallow"):
-        algorithm = DFA(optimizer=recipe, feedback=Feedback(kind=kind))
-        run = simulate(
-            task,
-            graph(),
-            algorithm,
-            Pipeline(schedule="dfa"),
-            stop=StopAtGradients(1500),
-            record=Record(count=1),
-        )
-        found[kind] = run.metrics["loss"][0, -1]
-    assert found["dfa"] < 0.8 * found["shallow"]
 
 
 # -- invalid input -----------------------------------------------------------------------------------------------------

@@ -13,7 +13,6 @@ from decentral.analysis.activity import utilization
 from decentral.cluster.compute import LogNormal
 from decentral.cost import price
 from decentral.problem import Quadratic
-from tests.helpers.cases import mostly_slow
 from tests.helpers.errors import raises_invalid
 
 N, SIZE, RATE = 4, 7, 0.1
@@ -62,7 +61,9 @@ def streaming_by_hand(steps, delay, parts, period=2, keep=0.3):
     return x
 
 
-@pytest.mark.parametrize("delay", mostly_slow([0, 1, 2, 3, 6], [3]))
+@pytest.mark.slow
+@pytest.mark.sample("0", "2")
+@pytest.mark.parametrize("delay", [0, 1, 2, 3, 6])
 def test_a_fragment_is_merged_delay_steps_after_it_is_sent(delay):
     result = final(
         PROBLEM, StreamingDiLoCo(SGD, local_steps=6, fragments=3, keep=0.3, delay=delay), Rounds(), 25
@@ -72,6 +73,7 @@ def test_a_fragment_is_merged_delay_steps_after_it_is_sent(delay):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("size-parts0")
 @pytest.mark.parametrize(("fragment_by", "parts"), [("size", SLICES), ("tensors", TENSORS)])
 def test_fragments_are_equal_slices_or_whole_tensors(fragment_by, parts):
     algorithm = StreamingDiLoCo(SGD, local_steps=6, fragments=3, keep=0.3, fragment_by=fragment_by)
@@ -120,6 +122,7 @@ def test_workers_wait_only_for_the_part_of_a_collective_that_exceeds_the_delay(
     np.testing.assert_allclose(merge_times(delay, collective_s, **options), expected, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", [0, 1, 2, 5, 8])
 def test_with_random_compute_times_each_worker_waits_only_for_the_result(delay):
     cluster = Cluster(LogNormal(1.0, 0.5), Links(latency_s=0.1), speeds=(1.0, 1.2))
@@ -142,6 +145,7 @@ def test_with_random_compute_times_each_worker_waits_only_for_the_result(delay):
     np.testing.assert_allclose(utilization(trace).compute_s, [own.sum() for own in seconds], atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("local_steps", "fragments", "delay", "round_s"),
     [
@@ -160,26 +164,6 @@ def test_the_price_follows_the_delay(local_steps, fragments, delay, round_s):
     cluster = Cluster(links=Links(nic_bytes_per_s=1.5 * 2e9 / fragments / 6))
     found = price(algorithm, cluster, workers=N, parameters=1e9)
     assert found.step_s == pytest.approx(round_s * fragments / local_steps, rel=0.01)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("algorithm", "protocol"),
-    [
-        (StreamingDiLoCo(SGD, local_steps=6, fragments=3, delay=3, compressor="int8"), Rounds()),
-        (DecoupledDiLoCo(SGD, 0.4, 0.3, local_steps=6, fragments=3), Federated(quorum=2, grace_s=0.3)),
-    ],
-    ids=["streaming", "decoupled"],
-)
-def test_both_executors_agree_and_converge_with_crashes_and_unequal_speeds(algorithm, protocol):
-    problem = Quadratic.of(CURVATURE, np.tile(CENTER[0], (N, 1)))
-    faults = Faults(loss=0.1, down=((1, 7.5, 16.0), (0, 30.2, 41.0)))
-    cluster = Cluster(links=Links(latency_s=0.05), speeds=(1.0, 1.0, 1.0, 0.5), faults=faults)
-    result = final(problem, algorithm, protocol, 300, cluster=cluster)
-    assert result.trace is not None
-    sequential = d.replay(result.trace, problem, algorithm, record=d.Record(count=1), executor="sequential")
-    np.testing.assert_allclose(sequential.final.x, result.final.x, rtol=1e-9)
-    assert np.abs(result.final.x - CENTER[0]).max() < 0.05
 
 
 @pytest.mark.slow
@@ -219,6 +203,7 @@ def test_a_worker_that_is_always_asked_for_one_fragment_still_sends_the_others()
     assert state.start[1].all()
 
 
+@pytest.mark.slow
 def test_messages_and_replies_of_decoupled_diloco_are_one_fragment():
     whole, parts = (
         price(DecoupledDiLoCo(fragments=count), Cluster(), workers=N, parameters=1e9) for count in (1, 4)

@@ -439,6 +439,7 @@ def test_only_an_unset_learning_rate_needs_a_default():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("Gossip")
 @pytest.mark.parametrize("algorithm", [Gossip, A2CiD2])
 def test_an_optax_transformation_is_an_optimizer(algorithm):
     """An optax transformation, wrapped or not, takes the same steps as the optimizer that is given as a table."""
@@ -465,6 +466,7 @@ def test_an_optax_transformation_is_an_optimizer(algorithm):
 # -- exact properties --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("condition_number", [1.0, 3.0, 100.0, 1e4])
 def test_dadao_flow_is_the_solution_of_its_equations(condition_number):
     """The closed form equals SciPy's matrix exponential of the published equations."""
@@ -512,6 +514,7 @@ def test_dadao_sums_of_z_stay_zero():
         assert np.abs(z.sum(0)).max() < 1e-12 * np.abs(z).max()
 
 
+@pytest.mark.slow
 def test_a2cid2_means_agree():
     """With the order "sde", x and x_tilde have the same mean at a common time, although they differ on each worker."""
     state = at_horizon(run(A2CiD2(optimizer=MOMENTUM)))
@@ -519,6 +522,7 @@ def test_a2cid2_means_agree():
     assert np.abs((state.x - state.x_tilde).mean(0)).max() < 1e-12 * np.abs(state.x).max()
 
 
+@pytest.mark.slow
 def test_a2cid2_on_the_complete_graph_is_gossip():
     """There chi_1 = chi_2, so alpha_tilde = 1/2 and x_tilde always equals x."""
     optimizer = {"kind": "sgd", "learning_rate": 0.1, "momentum": 0.5}
@@ -531,6 +535,7 @@ def test_a2cid2_on_the_complete_graph_is_gossip():
     assert np.abs(accelerated.final.x - accelerated.final.x_tilde).max() < 1e-12 * scale
 
 
+@pytest.mark.slow
 def test_released_order_takes_gradient_and_message_before_it_flows():
     """Gradient steps and exchanges match a manual computation that follows the authors' code."""
     eta, alpha_tilde, rate = 0.3, 0.9, 0.1

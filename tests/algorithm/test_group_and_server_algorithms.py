@@ -112,6 +112,7 @@ def over_senders(sent):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("DiLoCo-<lambda>")
 @pytest.mark.parametrize(("kind", "mean"), [(SparseLoCo, over_senders), (DiLoCo, lambda sent: sent.mean(0))])
 def test_what_is_not_sent_is_kept_back(kind, mean):
     n, steps, beta, rate = 4, 3, 0.95, 0.8
@@ -194,6 +195,7 @@ def test_muon_inside_diloco():
     np.testing.assert_allclose(state.x[0], theta, rtol=1e-10)
 
 
+@pytest.mark.slow
 def test_gasloc_is_local_steps_and_accelerated_gossip():
     n, steps, eta, alpha, gamma = 6, 3, 0.9, 0.7, 0.4
     problem, curvature, center = quadratic(n)
@@ -357,6 +359,7 @@ def moments(state):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("Gossip")
 @pytest.mark.parametrize("algorithm", [Gossip, ADPSGD])
 def test_gossip_averages_accumulators_with_the_models_and_leaves_the_counts(algorithm):
     problem, *_ = quadratic(2)
@@ -369,6 +372,7 @@ def test_gossip_averages_accumulators_with_the_models_and_leaves_the_counts(algo
     np.testing.assert_array_equal(both.optimizer[0].count, [2, 3])
 
 
+@pytest.mark.slow
 def test_second_moments_stay_positive_when_accumulators_arrive_late():
     """The moments have decayed since they were sent, so subtracting the difference of the messages would make them negative."""
     gossip = Gossip(as_optimizer(ADAM | {"b2": 0.1}), accumulators="average")
@@ -386,6 +390,7 @@ def test_second_moments_stay_positive_when_accumulators_arrive_late():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("DiLoCo")
 @pytest.mark.parametrize("algorithm", [LocalSGD, DiLoCo, DPSGD])
 def test_a_mean_of_models_is_one_of_accumulators(algorithm):
     n = 3
@@ -641,6 +646,7 @@ def test_the_description_given_to_the_executor_and_the_protocols():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("ADPSGD")
 @pytest.mark.parametrize("cls", [Gossip, ADPSGD, LocalSGD])
 def test_rescaled_gradients_undo_unequal_rates(cls):
     """Worker 0 computes three gradients of -1 and worker 1 computes one. Rescaled to the mean rate of 2, both move by 2."""
@@ -654,6 +660,7 @@ def test_rescaled_gradients_undo_unequal_rates(cls):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("reset")
 @pytest.mark.parametrize("on_return", [None, "reset"])
 def test_diloco_restores_workers_that_missed_outer_steps(on_return):
     """Worker 2 returns in the fifth round of 2 s.

@@ -99,6 +99,7 @@ def recorded_algorithm(name, run):
     return ADMM(1.0, 1, curvature=PerWorker(run["a"]), center=PerWorker(run["c"]), **shared)
 
 
+@pytest.mark.slow
 @EXECUTORS
 @pytest.mark.parametrize(
     "path", sorted((ROOT / "tests/data/per_neighbor").glob("*.npz")), ids=lambda path: path.stem
@@ -169,6 +170,8 @@ class Addressed(Plain):
         return state[0]
 
 
+@pytest.mark.slow
+@pytest.mark.sample("Mailbox-batched", "Rounds-sequential", "Rendezvous-sequential")
 @EXECUTORS
 @pytest.mark.parametrize(
     "protocol",
@@ -196,6 +199,7 @@ def test_each_port_gets_the_message_that_its_neighbor_addressed_to_it(protocol, 
 
 
 @pytest.mark.slow
+@pytest.mark.sample("Rounds-type-batched", "Poisson-type-sequential")
 @pytest.mark.parametrize("executor", ["batched", "sequential"])
 @pytest.mark.parametrize(
     ("protocol", "plain"),
@@ -221,6 +225,7 @@ def test_clipped_gossip_without_clipping_is_gossip_also_for_model_state(protocol
         )
 
 
+@pytest.mark.slow
 def test_messages_per_neighbor_follow_the_arcs_of_an_unbalanced_graph():
     graph = nx.DiGraph([(0, 1), (1, 2), (2, 0), (0, 2)])
     algorithm = Addressed(Requirements(patterns=("mix", "push_sum"), per_neighbor=True))
@@ -240,6 +245,7 @@ class UsesGradient(Plain):
         return local.gradient(state), state
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "options", "key"),
     [
@@ -293,6 +299,8 @@ class Drifting(Plain):
         return state
 
 
+@pytest.mark.slow
+@pytest.mark.sample("sequential")
 @EXECUTORS
 def test_a_value_per_worker_reaches_the_initial_state_the_events_and_the_metrics(executor):
     rates = np.array([1.0, 2.0, 6.0])
@@ -309,6 +317,8 @@ def test_a_value_per_worker_reaches_the_initial_state_the_events_and_the_metrics
     np.testing.assert_allclose(result.metrics["rate_worst"], 6.0)
 
 
+@pytest.mark.slow
+@pytest.mark.sample("sequential")
 @EXECUTORS
 def test_sparta_averages_common_entries_that_differ_between_seeds(executor):
     initial = np.arange(3.0)[:, None] + 10 * np.arange(50)
@@ -371,6 +381,8 @@ class Desynced(Plain):
         return state[0]
 
 
+@pytest.mark.slow
+@pytest.mark.sample("sequential")
 @EXECUTORS
 def test_parts_are_averaged_and_paid_for_only_when_they_are_due(executor):
     cluster = Cluster(links=Links(nic_bytes_per_s=800.0))
@@ -408,6 +420,8 @@ class Paired(Plain):
         return state[0]
 
 
+@pytest.mark.slow
+@pytest.mark.sample("sequential")
 @EXECUTORS
 def test_gradients_of_one_batch_each_take_their_time(executor):
     result = dc.simulate(
@@ -419,6 +433,7 @@ def test_gradients_of_one_batch_each_take_their_time(executor):
     assert result.metrics["samples"][0, -1] == 4
 
 
+@pytest.mark.slow
 def test_the_price_counts_a_batch_once_and_only_the_parts_that_are_due():
     cluster = dc.load_cluster("jean_zay_a100", workers=2, model="1b", batch=8)
     paired = dc.cost.price(Paired(), cluster)
@@ -433,6 +448,8 @@ def test_the_price_counts_a_batch_once_and_only_the_parts_that_are_due():
 # -- gradient tracking ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
+@pytest.mark.sample("0.0-3")
 @pytest.mark.parametrize(("loss", "local_steps"), [(0.0, 3), (0.2, 1)])
 def test_push_pull_reaches_the_optimum_on_an_unbalanced_directed_graph(loss, local_steps):
     graph = nx.DiGraph([(0, 1), (1, 2), (2, 3), (3, 0), (0, 2)])
@@ -444,6 +461,7 @@ def test_push_pull_reaches_the_optimum_on_an_unbalanced_directed_graph(loss, loc
     assert result.metrics["distance_to_optimum"][0, -1] < 1e-16
 
 
+@pytest.mark.slow
 def test_gradient_tracking_warns_of_the_bias_of_lost_messages():
     with pytest.warns(dc.RunWarning, match="biased"):
         dc.simulate(

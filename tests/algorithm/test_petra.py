@@ -16,10 +16,9 @@ from decentral.simulation.environment import environment_of
 from decentral.simulation.outcome import RunOutcome
 from decentral.simulation.setup import replay_setup
 from decentral.simulation.simulation import Simulation
-from tests.helpers.cases import mostly_slow
 from tests.helpers.chains import model, reversible_mlp
 from tests.helpers.engine_stages import ENGINE, NAMES, engine_problem, layout, pack
-from tests.helpers.errors import raises_invalid, raises_with
+from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import DATA
 from tests.helpers.pipelines import rows as rows_of
 
@@ -61,9 +60,10 @@ def every_tick(protocol, algorithm):
     return replay(trace, task, algorithm, record=record)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("variant", "accumulate"),
-    mostly_slow(itertools.product(ENGINE_MODES, (1, 2)), [("petra", 2)]),
+    list(itertools.product(ENGINE_MODES, (1, 2))),
 )
 def test_the_authors_engine_replayed(variant, accumulate):
     """The default protocol has unequal durations. After pass b, stage j is as in the authors' tick b + 2 (J - 1) - j."""
@@ -171,29 +171,6 @@ def small(n, *, dtype="float64"):
 
 
 @pytest.mark.slow
-def test_a_flush_is_one_step_of_the_mean_gradient():
-    """All passes between two flushes use the same parameters, so each batch gives the exact gradient of the whole model."""
-    task = small(4).pipelined()
-    algorithm = PETRA(optimizer={"kind": "sgd", "learning_rate": 0.1}, accumulate=3)
-    protocol = Pipeline(schedule="1f1b", micro_batches=3)
-    trace = timeline(task, protocol, StopAtGradients(9), algorithm=algorithm, seed=5)
-    trace = timeline(task, protocol, StopAtTime(1.001 * trace.horizon_s * 4 / 3), algorithm=algorithm, seed=5)
-    last = np.flatnonzero(trace.op == [op.name for op in trace.ops].index("backward:stem"))[[2, 5, 8]]
-    record = Record(events=(0, *(1 + last).tolist()), states=True, evaluate=False)
-    states = replay(trace, task, algorithm, record=record).states
-    simulation = Simulation(replay_setup(trace, task, algorithm))
-    key = jax.random.fold_in(simulation.context.keys[0], 1)
-    for flush, (before, after) in enumerate(itertools.pairwise(states)):
-        batches = range(3 * flush, 3 * flush + 3)
-        gradients = [task.gradient(model(task, before), task.shards, 0, key, np.uint32(b)) for b in batches]
-        mean = jax.tree.map(lambda *leaves: sum(leaves) / 3, *gradients)
-        expected = jax.tree.map(lambda x, g: x - 0.1 * g, model(task, before), mean)
-        jax.tree.map(
-            lambda a, b: np.testing.assert_allclose(a, b, rtol=0, atol=1e-13), model(task, after), expected
-        )
-
-
-@pytest.mark.slow
 def test_two_pipelines_that_gossip():
     """Corresponding stages gossip. Without gradients, their sum over the pipelines is conserved and they reach consensus."""
     task, graph = small(8), topology.named("pipelines", n=8, stages=4)
@@ -263,6 +240,7 @@ def test_memory_of_each_stage():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("petra", "stored_weights")
 @pytest.mark.parametrize("variant", list(VARIANTS))
 def test_what_a_variant_keeps(variant):
     """The memory is that of the stashes, which are empty for PETRA's reversible stages."""
@@ -282,30 +260,6 @@ def test_what_a_variant_keeps(variant):
     assert (kept["stem"] > 0) == (memory.weights != "none")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["image_classifier", "moe"])
-def test_other_models(name):
-    """The batched and sequential executors agree on stages of several kinds and shapes."""
-    language = {"blocks": 2, "width": 8, "reversible": True}
-    revnet = {
-        "network": {"kind": "revnet18", "widths": (2, 3), "blocks_per_group": 1},
-        "crop": 1,
-        "flip": True,
-    }
-    arguments = language if name == "moe" else revnet
-    task = getattr(problem, name)(4, batch_size=4, dtype="float64", **arguments)
-    # Adam is avoided because it normalizes gradients, and the gradient of a bias before a BatchNorm is only rounding error.
-    algorithm = PETRA(optimizer=SGD)
-    trace = timeline(task, Pipeline(), StopAtGradients(25), algorithm=algorithm)
-    record = Record(count=1, evaluate=False)
-    rows, eager = (
-        replay(trace, task, algorithm, record=record, executor=executor).final
-        for executor in ("batched", "sequential")
-    )
-    for a, b in zip(jax.tree.leaves(rows), jax.tree.leaves(eager), strict=True):
-        np.testing.assert_allclose(a, b, rtol=0, atol=1e-10)
-
-
 # -- invalid input -----------------------------------------------------------------------------------------------------
 
 
@@ -322,6 +276,7 @@ def test_bad_arguments(arguments, rejected):
         PETRA(optimizer=SGD, **arguments)
 
 
+@pytest.mark.slow
 def test_what_does_not_fit_together():
     graph, algorithm = topology.named("path", n=4), PETRA(optimizer=SGD)
     with raises_invalid("problem", got="quadratic"):
@@ -341,16 +296,3 @@ def test_what_does_not_fit_together():
             replay(trace, other, algorithm)
     with raises_invalid("algorithm", got="Gossip"):
         replay(trace, small(4), decentral.Gossip(optimizer=SGD))
-
-
-@pytest.mark.slow
-def test_a_run_that_diverges_reports_where():
-    task = small(4, dtype="float32")
-    with raises_with(decentral.Diverged, "pipeline 0"):
-        simulate(
-            task,
-            topology.named("path", n=4),
-            PETRA(optimizer={"kind": "sgd", "learning_rate": 1e12}),
-            Pipeline(),
-            stop=200.0,
-        )

@@ -170,6 +170,7 @@ def test_flushed_schedules_equal_backpropagation(case, executor):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("PETRA-1", "PipeDream-1", "GPipe-3")
 @pytest.mark.parametrize("replicas", [1, 3])
 @pytest.mark.parametrize("method", [*LEADS, *FLUSHED])
 def test_a_run_has_the_time_and_the_bytes_of_its_price(method, replicas):
@@ -184,6 +185,7 @@ def test_a_run_has_the_time_and_the_bytes_of_its_price(method, replicas):
     assert case.received_bytes(trace).sum() / (600 * replicas) == pytest.approx(estimate.sent_bytes, rel=0.05)
 
 
+@pytest.mark.slow
 def test_clipping_and_tied_weights_need_flushes():
     for method in LEADS:
         with raises_invalid("algorithm", "GPipe"):
@@ -192,19 +194,7 @@ def test_clipping_and_tied_weights_need_flushes():
         environment_of(**Case(dc.GPipe).arguments() | {"protocol": dc.Pipeline("petra")})
 
 
-def test_a_spec_runs_a_pipeline():
-    spec = {
-        "name": "pipeline",
-        "topology": {"kind": "pipelines", "n": 3, "stages": 3},
-        "problem": {"kind": "mlp", "data": "clusters", "hidden": [4], "blocks": 1, "batch_size": 4},
-        "stop": {"kind": "time", "time_s": 30.0},
-        "algorithm": [
-            {"kind": "gpipe", "accumulate": 1, "optimizer": {"kind": "sgd", "learning_rate": 0.01}}
-        ],
-    }
-    assert dc.run(spec)["gpipe"].metrics["samples"][0, -1] > 0
-
-
+@pytest.mark.slow
 def test_an_optax_optimizer_warns_that_it_clips_each_stage():
     arguments = Case(dc.GPipe).arguments()
     algorithm = dc.GPipe(optax.chain(optax.clip_by_global_norm(1.0), optax.sgd(0.1)))
@@ -212,6 +202,8 @@ def test_an_optax_optimizer_warns_that_it_clips_each_stage():
         environment_of(**arguments | {"algorithm": algorithm})
 
 
+@pytest.mark.slow
+@pytest.mark.sample("algorithm1")
 @pytest.mark.parametrize(
     "algorithm",
     [dc.GPipe(0.1, accumulate=8), dc.GPipe({"kind": "sgd", "learning_rate": 0.1, "clip": 1.0}, 2)],

@@ -294,6 +294,24 @@ NOT_IN_THE_TABLE = {
 
 
 @pytest.mark.slow
+@pytest.mark.sample(
+    "streaming, one fragment, crashes",
+    "gossip, blocking pair, atomic",
+    "demo, everything kept",
+    "rennala, batch of one",
+    "ringmaster, no limit reached",
+    "delayed nesterov, quorum of all",
+    "noloco, no momentum",
+    "gasloc, complete graph",
+    "a2cid2, no momentum, delays",
+    "sgd, one worker",
+    "sgp, one worker",
+    "choco, one worker",
+    "clipped gossip, no clipping",
+    "quasi-global momentum, no momentum",
+    "acco, one worker",
+    "decoupled, one worker",
+)
 @pytest.mark.parametrize("name", CASES)
 def test_a_special_case_equals_its_base_method(name):
     special, base = (run.parameters() for run in CASES[name])
@@ -303,6 +321,7 @@ def test_a_special_case_equals_its_base_method(name):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("streaming, one fragment-cluster1", "fedbuff, buffer of one, one step-cluster4")
 @pytest.mark.parametrize(
     ("name", "cluster"),
     [

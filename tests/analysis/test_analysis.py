@@ -88,6 +88,7 @@ def test_paired_by_hand():
         paired([1.0, 2.0], [1.0])
 
 
+@pytest.mark.slow
 def test_two_equal_algorithms_differ_in_one_of_twenty_comparisons():
     """Pairing removes the variation shared within a seed, so 62 to 138 of 2,000 comparisons are significant.
 
@@ -245,6 +246,7 @@ def test_a_figure_shows_means_in_the_bands_of_their_intervals():
     assert "Gradients: mean over the seeds." in caption(plot_metric(data, "suboptimality", x="gradients"))
 
 
+@pytest.mark.slow
 def test_an_overview_has_a_panel_for_what_there_is():
     data = results()
     panels = plot_metric(data).axes
@@ -337,6 +339,7 @@ def test_a_highlighted_method_is_thicker_and_on_top():
         plot_metric(curves, highlight="min")
 
 
+@pytest.mark.slow
 def test_an_overview_of_eight_methods_has_error_bars_and_no_worst_worker():
     metrics = results()["gossip"]
     figure = plot_metric(dict.fromkeys("abcdefgh", metrics))

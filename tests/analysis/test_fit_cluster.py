@@ -152,6 +152,7 @@ def test_a_step_time_that_the_cluster_cannot_reproduce_gives_a_warning(tmp_path)
         write_cluster(protocol.timeline(environment, decentral.StopAtTime(50.0), 0), tmp_path / "fitted.toml")
 
 
+@pytest.mark.slow
 def test_each_unsupported_kind_of_trace_is_rejected_with_its_reason(tmp_path, monkeypatch):
     with raises_invalid("trace", "pipeline-parallel"):
         write_cluster(golden.timeline("pipeline, gpipe", "unequal", 0), tmp_path / "cluster.toml")

@@ -19,7 +19,6 @@ from decentral.plotting.gantt import gantt_figure
 from decentral.plotting.link_load import link_load_figure
 from decentral.simulation.diagnostics.poor_mixing import mixing_warning
 from tests.helpers import golden
-from tests.helpers.cases import mostly_slow
 from tests.helpers.outputs import figure_contents, numbers_in, outcome
 
 FAMILIES = sorted({name.partition(",")[0] for name in golden.PROTOCOLS})
@@ -45,6 +44,7 @@ def traces_of(family: str) -> list:
     return [(protocol, environment, run[""]) for protocol, environment, run in runs_of(family) if "" in run]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES)
 def test_expected_rates_and_warnings(family, golden_output):
     def expectations(environment):
@@ -75,6 +75,7 @@ def test_expected_rates_and_warnings(family, golden_output):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES)
 def test_analyses(family, golden_output):
     def analyzed(protocol, environment, trace):
@@ -91,7 +92,8 @@ def test_analyses(family, golden_output):
     golden_output([analyzed(*run) for run in traces_of(family)])
 
 
-@pytest.mark.parametrize("family", mostly_slow(FAMILIES, ["mailbox"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("family", FAMILIES)
 def test_figures_and_files(family, golden_output, tmp_path):
     def fitted(trace, path):
         write_cluster(trace, path)

@@ -35,6 +35,7 @@ def rates(load):
     )
 
 
+@pytest.mark.slow
 def test_an_exchange_loads_both_directions_of_its_edge():
     load, trace = load_of(topology.named("ring", n=6), decentral.Gossip(SGD), decentral.Poisson())
     realized, found = trace.realized_topology(), rates(load)
@@ -45,6 +46,7 @@ def test_an_exchange_loads_both_directions_of_its_edge():
     assert np.isnan(load.nic_utilization).all()
 
 
+@pytest.mark.slow
 def test_mixing_rounds_use_their_links_while_they_do_not_compute():
     # A round takes one second to compute and one to transmit.
     links = Links(bandwidth_bytes_per_s=MODEL_BYTES)
@@ -53,6 +55,7 @@ def test_mixing_rounds_use_their_links_while_they_do_not_compute():
     assert load.utilization == pytest.approx(np.full(2, 0.5))
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::decentral.RunWarning")
 def test_a_saturated_link_carries_its_capacity():
     links = Links(bandwidth_bytes_per_s=MODEL_BYTES / 4)
@@ -61,6 +64,7 @@ def test_a_saturated_link_carries_its_capacity():
     assert load.utilization == pytest.approx([1, 1], abs=0.02)
 
 
+@pytest.mark.slow
 def test_the_nic_of_a_server_carries_the_traffic_of_all_workers():
     links = Links(nic_bytes_per_s=800 * MODEL_BYTES)
     load, _ = load_of(topology.named("ring", n=4), decentral.SGD(SGD), decentral.Server(), links)
@@ -70,6 +74,7 @@ def test_the_nic_of_a_server_carries_the_traffic_of_all_workers():
     assert np.isnan(load.utilization).all()
 
 
+@pytest.mark.slow
 def test_regional_servers_have_links_of_their_own():
     protocol = decentral.Federated(local_steps=1, regions=2, region_steps=4)
     load, _ = load_of(
@@ -84,6 +89,7 @@ def test_regional_servers_have_links_of_their_own():
     assert load.omitted_messages == 0
 
 
+@pytest.mark.slow
 def test_a_spanning_tree_loads_only_its_own_edges():
     protocol = decentral.SpanningTree(root=0)
     load, trace = load_of(topology.named("path", n=3), decentral.SGD(SGD), protocol, Links(latency_s=0.01))
@@ -106,12 +112,14 @@ def test_the_links_of_a_pipeline_carry_activations_of_their_own_size():
         assert found[stage + 1, stage] == pytest.approx(backward_bytes * batches_per_s, rel=0.05)
 
 
+@pytest.mark.slow
 def test_the_messages_of_collectives_are_reported_as_omitted():
     load, _ = load_of(topology.named("ring", n=4), decentral.SGD(SGD), decentral.AllReduce())
     assert len(load.source) == 0
     assert load.omitted_messages == 100 * 2 * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "n", "cells"), [("ring", 8, None), ("complete", 40, 40), ("ring", 1000, 200)]
 )

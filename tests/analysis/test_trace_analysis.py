@@ -22,7 +22,6 @@ from decentral.trace.groups import Groups
 from decentral.trace.merging import merge
 from decentral.trace.ops import OPS, SERVER, UNKNOWN, Op, Operand
 from decentral.trace.trace import Trace
-from tests.helpers.cases import mostly_slow
 from tests.helpers.errors import raises_invalid
 from tests.helpers.example_traces import COME_BACK, IDEAL, ONE_SIDED, PAIRED, SERVED, trace_of
 from tests.helpers.random_traces import ANSWERED as SERVER_OPS
@@ -201,6 +200,7 @@ SENT = {
 }
 
 
+@pytest.mark.slow
 def test_activity_intervals():
     for name, expected in COMPUTED.items():
         assert rows(activity(EVERY[name]).compute) == expected, name
@@ -471,12 +471,15 @@ def test_perfetto(tmp_path):
         assert expected in slices
 
 
-@pytest.mark.parametrize("name", mostly_slow(EVERY, ["asked"]))
+@pytest.mark.slow
+@pytest.mark.sample("asked", "offered", "grouped", "unused")
+@pytest.mark.parametrize("name", EVERY)
 def test_a_chart_of_every_kind_of_trace(name):
     gantt_figure(EVERY[name], title=name, message_bytes=100).draw_without_rendering()
     assert timeline_view(EVERY[name])["workers"] == 3
 
 
+@pytest.mark.slow
 def test_a_chart_is_reproducible(tmp_path):
     files = [save_figure(gantt_figure(EVERY["paired"]), tmp_path / name) for name in ("a.png", "b.png")]
     assert files[0].read_bytes() == files[1].read_bytes()

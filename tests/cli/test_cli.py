@@ -95,6 +95,7 @@ def rejected(output: Output, *words: str) -> None:
 # -- run ---------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_run_prints_a_table_and_where_everything_is(decentral):
     output = decentral("run", "tiny.toml", "--smoke")
     assert output.status == 0
@@ -132,6 +133,7 @@ def test_run_takes_overrides_seeds_and_a_folder(decentral):
     assert decentral("run", "tiny.toml", "--out", "here", "--smoke", "--overwrite").status == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
@@ -182,6 +184,7 @@ def test_argparse_errors_are_exit_2(arguments, words, decentral):
     assert words in output.err
 
 
+@pytest.mark.slow
 def test_a_run_that_fails_is_exit_1(decentral):
     output = decentral(
         "run", "tiny.toml", "--out", "wild", "--set", "algorithm.gossip.optimizer.learning_rate=1e30"
@@ -201,6 +204,7 @@ def test_a_run_that_fails_is_exit_1(decentral):
     )
 
 
+@pytest.mark.slow
 def test_ctrl_c_is_exit_130_and_explains_how_to_resume(decentral, monkeypatch):
     from decentral.simulation.simulation import Simulation
 
@@ -226,6 +230,7 @@ def test_ctrl_c_is_exit_130_and_explains_how_to_resume(decentral, monkeypatch):
     rejected(decentral("resume", "here"), "--stop")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("begun", "stubborn", "presses"), [(False, True, 1), (True, False, 1), (True, True, 2)], ids=str
 )
@@ -347,6 +352,7 @@ def test_help_and_topology_do_not_import_jax():
         assert f"\n    {command}" in done.stdout
 
 
+@pytest.mark.slow
 def test_help_imports_next_to_nothing():
     done = fresh(
         "import sys; from decentral.cli.main import parser; parser().format_help()\n"
@@ -447,6 +453,7 @@ def test_topology_of_a_spec_without_one(content, decentral):
 # -- trace -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_trace_counts(finished, decentral):
     output = decentral("trace", finished)
     assert output.status == 0
@@ -458,6 +465,7 @@ def test_trace_counts(finished, decentral):
     assert f"gossip: hash {', '.join(one[:12] for one in trace.hashes)}" in rows
 
 
+@pytest.mark.slow
 def test_perfetto_of_a_run(finished, decentral, tmp_path):
     output = decentral("trace", finished, "--perfetto", "x.json")
     assert output.status == 0
@@ -514,6 +522,7 @@ def test_trace_of_a_run_without_one(decentral):
 # -- compare -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_compare_in_every_format(finished, decentral):
     summary = json.loads((finished / "summary.json").read_text())["algorithms"]
     text = decentral("compare", finished).out
@@ -556,6 +565,7 @@ def test_compare_several_folders(finished, decentral):
     rejected(decentral("compare", "a/run", "nowhere"), "'nowhere'", "manifest.json")
 
 
+@pytest.mark.slow
 def test_compare_shows_the_columns_asked_for_under_other_names(finished, decentral):
     output = decentral(
         "compare", finished, "--columns", "loss,seconds", "--names", "gossip=Gossip SGD", "loss=Loss"
@@ -575,6 +585,7 @@ def test_compare_reports_the_seeds_that_missed_the_target(decentral):
     assert (row["target_metric"], row["target"]) == ("suboptimality", 1e-30)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("content", ["{}", '{"algorithms": {"a": 3}}', "[", '{"algorithms": {"a": {}}}'])
 def test_compare_a_damaged_folder(content, finished, decentral):
     shutil.copytree(finished, "here")
@@ -649,6 +660,7 @@ def test_doctor_reports_a_gpu_that_jax_does_not_use(decentral, monkeypatch, with
     assert "decentral[cuda,torch]" in output.out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", doctor.FAULTY)
 def test_doctor_of_a_faulty_jaxlib(version, decentral, monkeypatch, without_training):
     real = provenance(None)
@@ -660,6 +672,7 @@ def test_doctor_of_a_faulty_jaxlib(version, decentral, monkeypatch, without_trai
     assert "pip install --upgrade 'jax!=0.10.2" in output.out
 
 
+@pytest.mark.slow
 def test_doctor_computes_and_does_not_only_read_versions(decentral, monkeypatch, without_training):
     monkeypatch.setattr(jax, "jit", lambda function: lambda rows: jax.vmap(lambda row: row.sum() * 0)(rows))
     output = decentral("doctor")

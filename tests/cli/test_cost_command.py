@@ -52,6 +52,7 @@ def test_one_line_gives_every_method_a_layout_that_fits():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("llama3_70b", "plain")
 @pytest.mark.parametrize("name", packaged("cost_specs"))
 def test_packaged_specs_fit_and_every_part_of_a_step_has_a_label(name, answer):
     for method in answer(name)["algorithms"].values():
@@ -59,6 +60,7 @@ def test_packaged_specs_fit_and_every_part_of_a_step_has_a_label(name, answer):
         assert sum(method["parts_s"].values()) == pytest.approx(method["step_s"])
 
 
+@pytest.mark.slow
 def test_a_method_that_does_not_fit_says_so(capsys):
     assert main(["cost", "a40_25gbe", "--model", "7b", "--devices", "4", "--algorithms", "diloco"]) == 0
     assert re.search(r"diloco +does not fit", capsys.readouterr().out)
@@ -93,6 +95,7 @@ def test_gpus_share_the_opus_of_the_cluster(answer):
     assert mentions(eight["notes"], "Bottleneck", "OPU")
 
 
+@pytest.mark.slow
 def test_diloco_survives_failures_that_restart_a_synchronous_job(answer):
     failures = "cluster.failures.device_mtbf_s=4000 cluster.failures.restart_s=250"
     methods = answer(f"{SMALL} --algorithms all_reduce,diloco --set {failures}")["algorithms"]
@@ -100,6 +103,7 @@ def test_diloco_survives_failures_that_restart_a_synchronous_job(answer):
     assert methods["all_reduce"]["useful_share"] < 0.61  # exp(-250 / 500), less the checkpoints
 
 
+@pytest.mark.slow
 def test_the_spec_of_a_run_prices_its_own_problem():
     spec = {
         "cluster": {"file": "a40_25gbe"},
@@ -131,6 +135,7 @@ def test_the_answers_to_questions_are_current(answer):
             assert rates[unit] == pytest.approx(float(number.replace(",", "")), rel=0.005), command
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
@@ -168,6 +173,7 @@ def test_all_reduce_does_not_escape_the_settings_of_messages(answer, setting):
     assert setting.split("=")[0] in " ".join(alone["notes"])
 
 
+@pytest.mark.slow
 def test_the_breakdown_compares_methods_on_the_same_batch():
     overrides = ["cluster.model=300m", "cluster.devices=8", "cluster.global_batch=64"]
     report = cost.compare_methods("a40_25gbe", algorithms=["all_reduce", "acco"], overrides=overrides)

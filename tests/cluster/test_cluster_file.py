@@ -68,6 +68,7 @@ def test_the_example_has_at_most_15_lines():
     assert (len(cluster.hardware), cluster.links.latency_s[0][1]) == (4, 0.0155)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("device", ["RTX 4090", "RTX 3060"])
 def test_peak_and_efficiency_determine_the_time(device):
     def step_s(peak, efficiency):
@@ -93,6 +94,7 @@ def test_an_unlisted_device_is_not_taken_for_a_listed_one_and_needs_its_memory()
         load_cluster({"hardware": {"device": "RTX 3060"}})
 
 
+@pytest.mark.slow
 def test_sites_differ_in_speed_memory_workers_and_price():
     sites = TWO_DEVICES | {"Seoul": {"workers": 2}}
     cluster = environment_on(FILE, model="150m", batch=8, hardware={"efficiency": 0.3}, sites=sites).cluster
@@ -125,6 +127,7 @@ def test_cost_uses_the_links_sites_faults_and_prices():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("4-1.0")
 @pytest.mark.parametrize(("workers", "leaving"), [(4, 1.0), (8, 0.5)])
 def test_a_run_reports_the_price_of_devices_and_of_traffic_between_sites(workers, leaving):
     def cost(**prices):
@@ -260,8 +263,8 @@ VALUES = (
 )
 
 
-@pytest.mark.long
 @pytest.mark.slow
+@pytest.mark.sample("nodes", "table")
 @pytest.mark.parametrize("name", FUZZED)
 def test_any_value_of_any_key_is_accepted_or_rejected_with_a_message(name):
     Path("down.csv").write_text("0,1,2\n")

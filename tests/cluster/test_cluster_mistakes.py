@@ -58,6 +58,7 @@ def test_a_site_does_not_turn_a_data_center_into_one_worker():
         with_model(NODES, {"sites.a.prices.device_hour": 2.0})
 
 
+@pytest.mark.slow
 def test_only_a_given_memory_changes_the_capacity():
     def verdict(**hardware):
         return step_on(NODES | {"hardware": A100 | hardware}, model=MODEL).memory.verdict
@@ -90,6 +91,7 @@ def test_a_run_warns_of_keys_without_an_effect(cluster, key):
     assert warns_of(load_cluster(cluster, default_workers=4), f"cluster.{key}")
 
 
+@pytest.mark.slow
 def test_a_cluster_that_makes_no_progress_is_rejected():
     size = {"workers": 4, "parameters": 1e9}
     with raises_invalid("cluster.faults.crash_every_s"):
@@ -98,6 +100,7 @@ def test_a_cluster_that_makes_no_progress_is_rejected():
         price("diloco", decentral.Cluster(links={"nic_bytes_per_s": 1e-3}), **size)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "links", "paid"),
     [

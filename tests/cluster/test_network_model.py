@@ -143,6 +143,7 @@ def capacities_used(links, places, link):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("poisson", "spanning tree", "feedback")
 @ignores_saturation
 @pytest.mark.parametrize("name", PROTOCOLS)
 def test_no_resource_carries_more_than_its_capacity_and_none_is_wasted(name):
@@ -391,6 +392,7 @@ def test_invalid_settings_are_rejected(settings):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("links1-tcp_streams .*tcp_window_bytes")
 @pytest.mark.parametrize(
     ("links", "message"),
     [
@@ -437,6 +439,7 @@ def test_a_server_names_a_network_that_is_too_slow(links):
 # -- saturation --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("graph", "links", "message"),
     [
@@ -453,6 +456,7 @@ def test_the_warning_names_the_saturated_resource(graph, links, message):
         timeline(Mailbox(peer="cyclic"), named(graph, n=N), Cluster(links=links), 1000.0, message_bytes=100)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n", "nic_bytes_per_s", "stop_s"), [(64, 100.0, 60.0), (200, 500.0, 20.0)])
 def test_an_overload_is_found_although_no_link_holds_two_messages(n, nic_bytes_per_s, stop_s):
     cluster = Cluster(links=Links(nic_bytes_per_s=nic_bytes_per_s))
@@ -475,6 +479,7 @@ def test_a_protocol_of_the_user_is_warned_too():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("pipeline", "poisson", "spanning tree")
 @pytest.mark.parametrize("name", sorted(PROTOCOLS.keys() - {"mailbox"}))
 def test_bounded_queues_raise_no_alarm(name):
     """The network is the bottleneck of all these runs, but their senders wait for replies or limit their rates."""
@@ -493,6 +498,7 @@ def test_clients_that_pile_up_at_a_server_raise_no_alarm():
     assert trace.counts["evaluate"] - trace.counts["push"] > 50
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop_s", [30.0, 300.0])
 def test_random_queues_below_full_load_raise_no_alarm(stop_s):
     cluster = Cluster(Exponential(1.0), Links(nic_bytes_per_s=100 / 0.8))

@@ -63,6 +63,7 @@ def test_lockstep_is_not_reported_if_it_costs_little(cluster, recwarn):
     assert not recwarn
 
 
+@pytest.mark.slow
 def test_a_file_of_measurements_is_scored(tmp_path, capsys):
     names = {"ddp_wan_small", "ddp_sites_interleaved", "ring_wan_small", "ring_wan_small_early"}
     names |= {"acid_slower_link", "acid_straggler", "server"}

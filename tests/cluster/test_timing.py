@@ -77,6 +77,7 @@ models = pytest.mark.parametrize("kind", sorted(COMPUTE))
 # -- laws of compute times ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", sorted(LAWS))
 def test_a_model_has_the_law_it_is_named_for(kind):
     """200,000 draws pass a Kolmogorov-Smirnov test, and their mean and variance are within 5 standard errors.
@@ -139,6 +140,7 @@ def test_a_normal_time_is_never_negative():
     assert share < 1e-5, "what the cut adds to the mean, as documented"
 
 
+@pytest.mark.slow
 @given(st.floats(0.0, 1.0, exclude_max=True))
 def test_times_are_positive_and_finite_for_all_draws(uniform):
     for kind in LAWS:
@@ -146,6 +148,7 @@ def test_times_are_positive_and_finite_for_all_draws(uniform):
         assert 0 <= seconds < math.inf
 
 
+@pytest.mark.slow
 def test_markov_switches_at_its_rates():
     """The share of slow steps and the switching rates of 400,000 steps are within 5 sigma (false-alarm rate 2e-6).
 
@@ -162,6 +165,7 @@ def test_markov_switches_at_its_rates():
         assert abs(switches.mean() - rate) < 5 * math.sqrt(rate * (1 - rate) / switches.size)
 
 
+@pytest.mark.slow
 def test_markov_starts_stationary():
     """The first states of 20,000 workers have the stationary distribution, within 5 sigma."""
     first = MODELS["markov"].draw(3, np.arange(20_000), 0, 1, 20_000) == 5.0
@@ -221,6 +225,7 @@ def test_unreadable_logs_are_rejected(tmp_path):
             RecordedTimes(**arguments)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [2, 3, 8, 32, 128, 512])
 def test_the_slowest_of_n(n):
     """The expected maximum of n times is within 3 % of Blom's formula if they are normal, and of mean x H_n if exponential.
@@ -293,6 +298,7 @@ def test_latency_is_drawn_once_per_directed_link():
     assert not np.array_equal(link_times(links, sources, targets, 5)[0], latency)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("jitter", "law"), [("exponential", stats.expon()), ("log_normal", None)])
 def test_jitter_has_mean_1_and_its_law(jitter, law):
     """Kolmogorov-Smirnov of 100,000 messages: false-alarm rate 1e-4."""
@@ -401,6 +407,7 @@ def _losses(faults, seed, i, j, messages):
     return lost, in_burst
 
 
+@pytest.mark.slow
 def test_independent_losses():
     """On two links with 100,000 messages each, the loss rate is within 5 sigma and successive losses are uncorrelated."""
     for i, j in ((0, 1), (1, 0)):
@@ -411,6 +418,7 @@ def test_independent_losses():
     assert not _losses(Faults(), 1, 0, 1, 100)[0].any()
 
 
+@pytest.mark.slow
 def test_gilbert_and_elliotts_chain():
     """Over 400,000 messages, the shares of bursts and losses and the mean burst length are within 5 standard errors."""
     faults = Faults(loss=0.01, burst_start=0.02, burst_end=0.1, burst_loss=0.8)
@@ -436,6 +444,7 @@ def test_the_chain_starts_stationary():
 # -- outages -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(
     seed=st.integers(0, 2**63 - 1),

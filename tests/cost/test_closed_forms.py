@@ -38,6 +38,7 @@ LAWS = (
 # -- stragglers --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("law", LAWS, ids=repr)
 def test_order_statistics_of_all_distributions(law):
     """The maximum of one draw has the law's mean, the n order statistics sum to n means, and each matches a simulation."""

@@ -65,6 +65,7 @@ def test_state_that_leaves_no_room_for_the_runtime_does_not_fit():
     assert cost.Memory(parts | {"runtime": 2e9}, available_bytes=25.8e9).too_large
 
 
+@pytest.mark.slow
 def test_notes_name_the_assumptions_about_crashes_and_convexity():
     cluster = decentral.Cluster(faults={"crash_every_s": 100.0, "down_s": 1.0})
     assert "discard" in " ".join(cost.price("all_reduce", cluster, workers=4, parameters=1e6).notes)
@@ -101,6 +102,7 @@ def test_an_uneven_pipeline_has_the_pace_and_the_memory_of_its_fullest_stage():
     assert cost.search(uneven.model, NODE, 512, fixed={"pp": 8}).layout.pp == 8
 
 
+@pytest.mark.slow
 def test_all_reduce_shards_its_optimizer_like_acco_unless_workers_crash():
     def optimizer_bytes(method, **changes):
         price = cost.price(method, {"file": "home_broadband", "model": "300m"} | changes)
@@ -134,6 +136,7 @@ def test_the_layout_is_the_best_for_the_step_with_its_all_reduce():
         assert chosen_s <= 1.005 * cost.price("all_reduce", fixed).step_s
 
 
+@pytest.mark.slow
 def test_a_method_that_cannot_run_gets_a_row_with_the_reason():
     report = report_of(SMALL, "all_reduce", "optical_dfa")
     assert list(report.prices) == ["all_reduce"]
@@ -146,6 +149,7 @@ def test_a_method_that_cannot_run_gets_a_row_with_the_reason():
 # -- a row says what happened ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_global_batch_is_that_of_one_update_for_every_method():
     cluster = SMALL | {"global_batch": 128, "links": {"nic_bytes_per_s": 1e12}}
     report = report_of(cluster, "all_reduce", "acco", "diloco", "a2cid2", "gpipe", "petra")
@@ -158,6 +162,7 @@ def test_the_global_batch_is_that_of_one_update_for_every_method():
     ]
 
 
+@pytest.mark.slow
 def test_a_row_shows_the_batch_to_which_slow_links_enlarge_an_update():
     report = report_of(SMALL | {"global_batch": 128, "links": {"nic_bytes_per_s": 1e8}}, "acco")
     price = report.prices["acco"]
@@ -182,6 +187,7 @@ def test_gossip_has_one_worker_per_node():
     assert report_of(SMALL | {"devices": 256}, "a2cid2").prices["a2cid2"].workers == 64
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options", [["--why"], ["--format", "latex"], ["--format", "markdown"], ["--format", "csv"]]
 )
@@ -207,6 +213,7 @@ def test_caveats_survive_every_option(options, capsys):
 # -- accuracy --------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "has_interval"),
     [({}, True), ({"model": "125m"}, False), ({"parallelism": {"precision": "tf32"}}, False)],
@@ -226,6 +233,7 @@ def test_the_validated_sizes_are_those_of_the_measurements():
         assert sizes == pytest.approx((min(parameters), max(parameters)), rel=0.01)
 
 
+@pytest.mark.slow
 def test_a_calibration_reproduces_the_measured_step_and_slows_all_methods():
     layout = {"dp": 8, "micro_batch": 2, "sharding": "zero_1", "recompute": "none"}
     calibration = layout | {"global_batch": 32, "step_s": 4.0}
@@ -238,6 +246,7 @@ def test_a_calibration_reproduces_the_measured_step_and_slows_all_methods():
     assert "does not carry over to another model" in text_of(report)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("calibration", "key"),
     [
@@ -276,6 +285,7 @@ def test_float32_has_its_own_peak_and_doubles_messages_and_activations():
 # -- the inverse question ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_needed_bandwidth_is_that_of_the_closed_form(capsys, tmp_path):
     figure = tmp_path / "bandwidth.svg"
     command = ["cost", "a40_25gbe", "--model", "1b", "--devices", "8", "--algorithms", "local_sgd", "--json"]
@@ -289,6 +299,7 @@ def test_the_needed_bandwidth_is_that_of_the_closed_form(capsys, tmp_path):
     assert "utilization" in figure.read_text()
 
 
+@pytest.mark.slow
 def test_a_calibration_stays_that_of_the_measured_cluster_in_a_what_if(capsys):
     calibration = "cluster.calibration={step_s=7, global_batch=32, dp=4, micro_batch=4}"
     command = ["cost", "a40_25gbe", "--model", "1b", "--devices", "8", "--algorithms", "diloco", "--json"]
@@ -304,6 +315,7 @@ def test_a_calibration_has_the_precision_of_the_job_and_stays_within_a_site():
         cost.price("diloco", {"file": "home_broadband", "model": "300m", "calibration": calibration})
 
 
+@pytest.mark.slow
 def test_a_what_if_can_change_the_calibration(capsys):
     calibration = "cluster.calibration={step_s=7, global_batch=32, dp=4, micro_batch=4}"
     command = ["cost", "a40_25gbe", "--model", "1b", "--devices", "8", "--algorithms", "diloco", "--json"]

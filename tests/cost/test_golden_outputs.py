@@ -17,7 +17,6 @@ from decentral.workload.step import layout as layouts
 from decentral.workload.step import optical
 from decentral.workload.step.layout_rules import ineffective_settings, problems
 from decentral.workload.step.pipeline import SCHEDULES
-from tests.helpers.cases import mostly_slow
 from tests.helpers.outputs import numbers_in, outcome
 
 DENSE = cost.Transformer(layers=16, hidden=1024, heads=16, ffn=2816, vocab=32768, sequence=2048)
@@ -91,6 +90,7 @@ def described(estimate: cost.Estimate) -> dict:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WORKLOADS)
 def test_random_layouts(name, golden_output):
     model = WORKLOADS[name]
@@ -113,6 +113,7 @@ def test_random_layouts(name, golden_output):
     golden_output({"estimates": estimates, "rejections": rejections})
 
 
+@pytest.mark.slow
 def test_the_search_for_a_layout(golden_output):
     generator = random.Random(0)
 
@@ -124,6 +125,7 @@ def test_the_search_for_a_layout(golden_output):
     golden_output([outcome(best_layout, *case) for case in itertools.product(models, [2, 24], [48])])
 
 
+@pytest.mark.slow
 def test_the_counts_of_models(golden_output):
     config = {
         "num_hidden_layers": 6,
@@ -213,7 +215,8 @@ CLUSTERS = {
 PRICED = ["sgd", "acco", "dpsgd", "diloco", "streaming_diloco", "a2cid2", "sgp", "fedbuff", "petra"]
 
 
-@pytest.mark.parametrize("cluster", mostly_slow(CLUSTERS, ["equal"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("cluster", CLUSTERS)
 def test_prices(cluster, golden_output):
     def priced(algorithm):
         price = cost.price(algorithm, CLUSTERS[cluster])

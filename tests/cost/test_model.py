@@ -106,6 +106,7 @@ def published_tflops():
         )
 
 
+@pytest.mark.slow
 def test_published_tflops_follow_from_throughput_in_the_rows_own_convention():
     errors = {}
     for row, published, recomputed in published_tflops():
@@ -474,6 +475,7 @@ def found():
     )[0]
 
 
+@pytest.mark.slow
 def test_dense_training_is_predicted_within_ten_percent(found):
     """The error is the mean |log(predicted / published)| over sources, for dense 16-bit models on A100, H100, H200 and H800."""
     each = validate_cost.scores(found, "dense, 16 bit")
@@ -649,6 +651,7 @@ def test_devices_have_many_spellings(spelling):
 # -- the search for a layout --------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fixed", [{"tp": 8}, {"pp": 4, "schedule": "1f1b"}, {"sharding": "zero_3"}, {"recompute": "full"}]
 )
@@ -663,6 +666,7 @@ def test_a_search_keeps_the_given_settings_and_is_fastest_without_any(fixed):
 # -- no JAX ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_cost_of_one_job_imports_no_jax():
     code = (
         "import sys; from decentral import cluster, cost; "

@@ -43,6 +43,7 @@ def synchronous_step_s(algorithm="sgd", **settings):
     return trace.time_s[trace.gradients_of_events > 0][0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "links", [{}, {"nic_bytes_per_s": 3e9}, {"inter_latency_s": 0.02}, {"bus_bytes_per_s": 1e9}]
 )
@@ -84,6 +85,7 @@ def test_overlapped_communication_slows_the_gradient(algorithm, models_sent):
     assert extra_s == pytest.approx(0.1 * models_sent * environment.costs.model_bytes / 200e9, rel=0.02)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 8])
 @pytest.mark.parametrize(
     "algorithm",

@@ -74,8 +74,8 @@ def check_capacities(price, cluster):
         assert gradients_per_s * busy_s < 1.02 * cluster["optical_units"]["count"]
 
 
-@pytest.mark.long
 @pytest.mark.slow
+@pytest.mark.sample("dadao-0", "sgd-0", "demo-0", "ringleader-0", "choco-0", "1f1b-0")
 @pytest.mark.parametrize("seed", DRAWS)
 @pytest.mark.parametrize("kind", [kind for kind in ALGORITHMS if kind != "continuized"])
 def test_no_method_exceeds_a_capacity_with_local_steps_feedback_or_faults(kind, seed):
@@ -118,6 +118,7 @@ def test_a_synchronous_step_is_continuous_and_independent_of_the_description(see
 
 
 @pytest.mark.slow
+@pytest.mark.sample("all_reduce")
 @pytest.mark.parametrize("method", ["a2cid2", "all_reduce"])
 def test_both_commands_agree_with_unequal_speeds_and_links_and_with_faults(method):
     cluster = random_cluster(1) | {"speeds": [1.0, 0.5, 0.8, 1.0]}

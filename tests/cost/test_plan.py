@@ -51,6 +51,7 @@ def test_the_critical_batch_about_doubles_the_tokens():
     assert batch_factors(1000, 20e9).tolist() == [1, 1]
 
 
+@pytest.mark.slow
 def test_hours_are_seconds_per_token_times_tokens_times_the_factor():
     plan = plan_of(CLUSTER | SLOW, "all_reduce", "diloco")
     diloco = plan.forecasts["diloco"]
@@ -61,6 +62,7 @@ def test_hours_are_seconds_per_token_times_tokens_times_the_factor():
     assert plan.winner == "diloco"
 
 
+@pytest.mark.slow
 def test_an_unknown_factor_gives_the_break_even_and_a_measured_one_a_verdict():
     plan = plan_of(CLUSTER, "all_reduce", "gossip")
     break_even = plan.break_even("gossip")
@@ -74,11 +76,13 @@ def test_an_unknown_factor_gives_the_break_even_and_a_measured_one_a_verdict():
         assert plan_of(CLUSTER, "all_reduce", "gossip", factors={"gossip": factor}).winner == winner
 
 
+@pytest.mark.slow
 def test_settings_without_evidence_have_no_factor():
     spec = {"cluster": CLUSTER, "algorithm": [{"kind": "diloco", "compressor": "int8"}]}
     assert cost.plan(spec).forecasts["diloco"].factor is None
 
 
+@pytest.mark.slow
 def test_all_reduce_may_enlarge_its_batch_on_a_slow_network(capsys):
     command = ["plan", "a40_25gbe", "--model", "1b", "--devices", "8", "--algorithms", "all_reduce", "--json"]
     assert main([*command, "--set", "cluster.workers=2", "cluster.links.nic_bytes_per_s=1e8"]) == 0

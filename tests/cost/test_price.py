@@ -45,8 +45,18 @@ def error_of_price(algorithm, protocol, topology, cluster, steps):
     return step_s * trace.gradients_of_workers.sum() / (N * trace.horizon_s) - 1
 
 
-@pytest.mark.long
 @pytest.mark.slow
+@pytest.mark.sample(
+    "dadao",
+    "sgd",
+    "sparse_loco",
+    "gasloc",
+    "halos",
+    "decoupled_diloco",
+    "choco",
+    "quasi_global_momentum",
+    "acco",
+)
 @pytest.mark.filterwarnings("ignore:Identical clients stay in lockstep")
 @pytest.mark.filterwarnings("ignore:protocol.exchanges_per_time_unit is")
 @pytest.mark.parametrize("kind", KINDS)
@@ -80,6 +90,7 @@ def test_the_price_is_within_five_percent_of_the_simulation(kind):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("sparse_loco", "decoupled_diloco")
 @pytest.mark.parametrize("kind", ["sparse_loco", "acco", "decoupled_diloco", "a2cid2"])
 def test_a_whole_run_has_the_priced_time_and_traffic(kind):
     cluster = decentral.load_cluster(
@@ -119,6 +130,7 @@ def test_rounds_of_diloco_take_the_local_steps_and_one_ring_all_reduce(workers):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("gossip-2000000.0-600.0", "sgd-2000000.0-600.0")
 @pytest.mark.parametrize(("up_s", "down_s"), [(2e6, 600.0), (6e5, 1e5), (2057.0, 149.0)])
 @pytest.mark.parametrize("kind", ["gossip", "sgd"])
 def test_rare_failures_cost_their_share_of_the_time(kind, up_s, down_s):

@@ -72,6 +72,7 @@ def test_lora_adapts_neither_routers_nor_experts():
     assert model.trainable_parameters == 2 * 4 * 3 * (64 + 64)  # Four matrices of attention per layer.
 
 
+@pytest.mark.slow
 def test_stages_add_up_to_the_model():
     for model in (cost.model_from("mixtral_8x7b"), workload_of(problem.transformer(1, batch_size=2))):
         shares, parameters, output_bytes = zip(*model.stages(3), strict=True)
@@ -104,6 +105,7 @@ def test_an_operation_of_unknown_cost_warns_and_is_not_free():
     assert model.gradient_flops > 4 * 5 * 8 * 3
 
 
+@pytest.mark.slow
 def test_time_follows_the_mean_length_of_all_workers_and_memory_the_longest():
     lengths = np.arange(1, 65)
 
@@ -124,6 +126,7 @@ def test_time_follows_the_mean_length_of_all_workers_and_memory_the_longest():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("llama")
 @pytest.mark.parametrize("kind", ["gpt2", "llama", "mixtral"])
 def test_a_module_costs_what_its_configuration_costs(torch, kind):
     transformers = pytest.importorskip("transformers")
@@ -194,6 +197,7 @@ def test_recurrent_layers_are_counted_and_other_costly_operators_warn(torch):
         workload(torch.nn.Bilinear(8, 8, 2), lambda module, batch: module(batch, batch).sum())
 
 
+@pytest.mark.slow
 def test_the_built_in_mixture_of_experts_warns_about_its_routing():
     with pytest.warns(RunWarning, match="mixture of experts"):
         workload_of(problem.moe(1, width=8, experts=3, sequences=64))

@@ -50,6 +50,7 @@ def check_order(trace, plan, evaluations):
     return wave
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(traces(), st.data())
 def test_waves_respect_read_and_write_dependencies(trace, data):
@@ -65,6 +66,7 @@ def test_waves_respect_read_and_write_dependencies(trace, data):
         assert (plan.column[mine] < width).all()
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(traces())
 def test_elapsed_time_and_counts(trace):
@@ -104,6 +106,7 @@ def test_slots_are_reused_like_registers():
     check_order(trace, plan, [])
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.booleans(), min_size=1, max_size=40), st.randoms(use_true_random=False))
 def test_no_two_open_elements_share_a_slot(sends, random):

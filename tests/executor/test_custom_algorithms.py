@@ -42,6 +42,7 @@ class AddsOnReceive(Probe):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("batched")
 @EXECUTORS
 def test_float_update_of_an_integer_state_raises(executor):
     assert replay(GRADIENTS, QUADRATIC, AddsOnUpdate("float"), executor=executor).final["seen"][0] == 2.0
@@ -49,6 +50,7 @@ def test_float_update_of_an_integer_state_raises(executor):
         replay(GRADIENTS, QUADRATIC, AddsOnUpdate("int"), executor=executor)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "protocol"),
     [(AddsOnReceive("int", "mix"), Rounds()), (AddsOnUpdate("int", "gradient"), AllReduce())],
@@ -59,12 +61,14 @@ def test_float_update_of_an_integer_state_raises_in_collectives(algorithm, proto
         simulate(QUADRATIC, RING, algorithm, protocol, stop=3.0)
 
 
+@pytest.mark.slow
 def test_given_states_are_not_truncated():
     states = {"x": np.zeros((N, 3)), "seen": np.full(N, 0.5)}
     with raises_invalid("states['seen']", got="float64[4]"):
         replay(GRADIENTS, QUADRATIC, Probe("int"), states=states)
 
 
+@pytest.mark.slow
 @EXECUTORS
 def test_a_state_that_changes_its_shape_raises(executor):
     @decentral.pytree
@@ -174,7 +178,9 @@ def test_pipeline_stages_do_not_share_message_keys():
 
     model, graph = reversible_mlp(6, stages=3, hidden=2), topology.named("pipelines", n=6, stages=3)
     optimizer = {"kind": "sgd", "learning_rate": 0.01}
-    trace = simulate(model, graph, PETRA(optimizer), Pipeline(gossip_every=2), stop=20.0).trace
+    trace = simulate(
+        model, graph, PETRA(optimizer), Pipeline(gossip_every=2), stop=20.0, executor="sequential"
+    ).trace
     replay(trace, model, Reports(optimizer), executor="sequential")
     exchanges = sum(count for name, count in trace.counts.items() if name.startswith("exchange"))
     assert len(set(drawn)) == len(drawn) == 2 * exchanges > 0
@@ -197,6 +203,7 @@ def test_optimizer_noise_is_independent_of_the_keys_of_init():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("mix-protocol1")
 @pytest.mark.parametrize(
     ("preferred", "protocol"), [("push", Mailbox()), ("mix", Rounds()), ("gradient", AllReduce())]
 )
@@ -207,6 +214,7 @@ def test_a_state_may_hold_keys_and_empty_arrays(preferred, protocol):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("sequential")
 @EXECUTORS
 def test_a_final_state_with_keys_starts_another_run(executor):
     first = replay(
@@ -232,6 +240,7 @@ def test_a_checkpoint_restores_keys():
 # -- static fields -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_int_bool_and_str_fields_stay_python_values():
     @decentral.pytree
     class Sized(Probe):
@@ -261,6 +270,7 @@ def test_mixing_steps_may_differ_between_seeds():
 # -- documented conventions --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_flow_counts_in_time_units_and_converts_to_seconds_as_documented():
     @decentral.pytree
     class Stopwatch(Probe):
@@ -280,6 +290,7 @@ def test_flow_counts_in_time_units_and_converts_to_seconds_as_documented():
     np.testing.assert_allclose(result.final["seen"], [[10.0, 1.0]] * N)
 
 
+@pytest.mark.slow
 def test_mixing_weights_are_in_the_message_and_weight_is_one():
     @decentral.pytree
     class KeepsWeight(AveragesRanks):

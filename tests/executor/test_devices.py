@@ -1,5 +1,7 @@
 """The choice of devices, and its effect on the choice of the executor."""
 
+import pytest
+
 from decentral import Devices
 from decentral.experiment.experiment import checked_setups
 from decentral.experiment.spec import load_spec
@@ -28,6 +30,7 @@ def test_a_spec_specifies_its_devices():
         Devices(64).chosen()
 
 
+@pytest.mark.slow
 def test_several_devices_need_the_sequential_executor():
     def executor_for(**tables):
         (setup,) = checked_setups(load_spec(SPEC | tables).experiment())

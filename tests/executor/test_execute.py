@@ -44,7 +44,6 @@ from decentral.trace.trace import Trace
 from tests.helpers.errors import raises_invalid, raises_with
 
 N = 8
-TOLERANCE = {"float32": 1e-5, "float64": 1e-12}
 MOMENTUM = {"kind": "sgd", "learning_rate": 0.05, "momentum": 0.9}
 
 
@@ -119,6 +118,7 @@ def test_wave_widths_do_not_matter():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("own_data")
 @pytest.mark.parametrize("data_seeds", [(0, 0), (0, 1)], ids=["same_data", "own_data"])
 def test_workers_of_a_whole_round_read_their_own_data(data_seeds):
     """Unequal speeds put the gradients of a round in another order than the workers."""
@@ -166,6 +166,7 @@ class CenteredQuadratic(Quadratic):
         return params - shards["center"][worker] + shards["center"].mean()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_subclass", [False, True])
 def test_a_custom_gradient_sees_the_data_of_all_workers(is_subclass):
     problem = CenteredQuadratic.of(np.ones(4), np.arange(4.0)[:, None]) if is_subclass else Centered()
@@ -314,6 +315,7 @@ def test_chunks_do_not_matter(small_chunks, monkeypatch):
     assert_metrics_close(runs[0][1].metrics, runs[1][1].metrics, 1e-12)
 
 
+@pytest.mark.slow
 def test_a_restored_run_is_the_same_run(small_chunks):
     """A new simulation that resumes from a snapshot after any step gives bitwise identical metrics and states."""
     algorithm = A2CiD2(optimizer=MOMENTUM)
@@ -335,6 +337,7 @@ def test_a_restored_run_is_the_same_run(small_chunks):
             np.testing.assert_array_equal(one, other)
 
 
+@pytest.mark.slow
 def test_snapshots_of_another_run_are_rejected():
     algorithm = Gossip(optimizer=MOMENTUM)
     simulation = Simulation(replay_setup(timeline(algorithm), noisy(), algorithm))
@@ -419,6 +422,7 @@ def first_bad(trace, curvature, rate, start):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("sequential")
 @pytest.mark.parametrize("which", ["batched", "sequential"])
 def test_divergence_names_the_worker_and_the_records_around_it(which):
     """The error agrees with a brute-force search. The second seed diverges, because its learning rate is too large."""
@@ -442,6 +446,7 @@ def test_divergence_names_the_worker_and_the_records_around_it(which):
     assert kept["loss"][0, 2] < kept["loss"][0, 0]
 
 
+@pytest.mark.slow
 def test_divergence_before_the_first_record_still_names_the_worker():
     trace = Trace.from_arrays([1.0, 2.0, 3.0], [0, 0, 0], [[1, -1]] * 3, n_workers=2, seed=9)
     problem = Quadratic.of(np.ones(2), np.ones((2, 1)), dtype="float32")
@@ -455,6 +460,7 @@ def test_divergence_before_the_first_record_still_names_the_worker():
 # -- arguments ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "rejected"),
     [
@@ -496,6 +502,12 @@ def test_bad_seeds_are_rejected(seeds):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(
+    "paired-many_events_a_wave",
+    "ad_psgd-many_events_a_wave",
+    "overlapped_rounds-many_events_a_wave",
+    "server-many_events_a_wave",
+)
 @pytest.mark.parametrize("d", [37, 100_003], ids=["many_events_a_wave", "few_events_a_wave"])
 @pytest.mark.parametrize(
     ("protocol", "algorithm"),

@@ -21,12 +21,14 @@ def chain(x, sine=lambda x: external_call(np.sin, x, x), length=4):
     return x, total
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("function", [chain, jit_between_calls(chain)])
 def test_chained_calls_equal_jax(function):
     for result, expected in zip(function(X), chain(X, jnp.sin), strict=True):
         np.testing.assert_allclose(result, expected, rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_unused_calls_are_skipped_and_effects_run_once():
     seen = []
 
@@ -53,6 +55,7 @@ def test_a_chain_takes_linear_work_and_constant_memory():
     assert sum(store.resident_bytes) == X.nbytes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transformation", [jax.jit, jax.vmap, jax.jacfwd])
 def test_transformations_are_rejected(transformation):
     with pytest.raises(InvalidInput, match="top level"):

@@ -20,6 +20,7 @@ def tensors(seed, shapes=SHAPES):
     return {f"w{index}": random.standard_normal(shape, np.float32) for index, shape in enumerate(shapes)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("as_array", [np.asarray, jnp.asarray])
 def test_parts_that_change_separately_have_their_own_buffers(as_array):
     params = tensors(0)
@@ -64,6 +65,7 @@ def unlike_tensors(x, y):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("unlike_tensors-shapes1-64")
 @pytest.mark.parametrize(
     ("function", "shapes", "buffer_size"),
     [(adamw_step, SHAPES, 24), (unlike_tensors, SHAPES, 64), (adamw_step, [(24,), (), ()], 24)],

@@ -3,7 +3,6 @@
 import collections
 import dataclasses
 import functools
-import json
 import os
 import subprocess
 import sys
@@ -20,13 +19,11 @@ from decentral.simulation.api import prepare
 from decentral.simulation.driver import run_to_end
 from decentral.topology import named
 from tests.helpers import golden, models
-from tests.helpers.cases import mostly_slow
 from tests.helpers.errors import raises_invalid
 
 ADAM = {"kind": "adamw", "learning_rate": 0.01}
 DILOCO = decentral.DiLoCo(ADAM, local_steps=2)
 LATENCY = Cluster(links=Links(latency_s=0.3), speed_sigma=0.3)
-RECORDED = json.loads(golden.RESULTS.read_text())
 # Each kind of protocol, with algorithms that compress, split or extend the model.
 CELLS_WITH_MODEL_STATE = (
     "a2cid2 | recorded",
@@ -49,16 +46,6 @@ CELLS_WITH_MODEL_STATE = (
 )
 
 
-def every_algorithm_and_way():
-    """Return recorded cells in which every algorithm and every protocol occurs, without running all combinations."""
-    cells = [cell.split(" | ") for cell in RECORDED if cell not in golden.VARIANTS]
-    by_algorithm, by_way = (
-        {name: (name, way) for name, way in cells},
-        {way: (name, way) for name, way in cells[::-1]},
-    )
-    return sorted({" | ".join(cell) for cell in (*by_algorithm.values(), *by_way.values())})
-
-
 @functools.cache
 def network():
     return models.network(golden.N, partition=[np.arange(12 * k, 12 * k + 9 + k) for k in range(golden.N)])
@@ -72,15 +59,8 @@ def assert_same(one, other, tolerance=0.0):
         np.testing.assert_allclose(first, second, rtol=tolerance, atol=tolerance)
 
 
-@pytest.mark.parametrize("cell", mostly_slow(every_algorithm_and_way(), ["adpsgd | recorded"]))
-def test_it_reproduces_the_golden_results(cell):
-    with warnings.catch_warnings(action="ignore"):
-        found = golden.plain(cell)
-    for name, values in RECORDED[cell].items():
-        np.testing.assert_allclose(found[name], values, rtol=1e-8, atol=1e-10, err_msg=name)
-
-
 @pytest.mark.slow
+@pytest.mark.sample("a2cid2 | recorded", "choco | rounds", "gossip | edge clocks", "sgd | spanning tree")
 @pytest.mark.parametrize("cell", CELLS_WITH_MODEL_STATE)
 def test_both_executors_agree_on_a_model_with_state(cell):
     protocol, cluster = golden.WAYS[cell.partition(" | ")[2]]
@@ -93,6 +73,7 @@ def test_both_executors_agree_on_a_model_with_state(cell):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("algorithm0-protocol0-copy", "algorithm1-protocol1-reset")
 @pytest.mark.parametrize(
     ("algorithm", "protocol", "on_return"),
     [
@@ -132,6 +113,7 @@ def test_the_executor_follows_from_the_size_of_the_model():
         assert chosen(models.network(3, width=2**18)) == "sequential"
 
 
+@pytest.mark.slow
 def test_data_that_python_reads_cannot_be_batched():
     samples = [{"x": x, "y": y} for x, y in zip(*models.data().values(), strict=True)]
 
@@ -178,12 +160,14 @@ def test_the_initial_parameters_and_earlier_results_are_never_overwritten():
     jax.tree.map(np.testing.assert_array_equal, (before, longer.final), (first.final, whole.final))
 
 
+@pytest.mark.slow
+@pytest.mark.sample("algorithm2-protocol2")
 @pytest.mark.parametrize(
     ("algorithm", "protocol"),
     [
         (DILOCO, decentral.Rounds()),
-        pytest.param(decentral.A2CiD2(ADAM), decentral.Rendezvous(), marks=pytest.mark.slow),
-        pytest.param(decentral.ACCO(ADAM), decentral.Overlapped(), marks=pytest.mark.slow),
+        (decentral.A2CiD2(ADAM), decentral.Rendezvous()),
+        (decentral.ACCO(ADAM), decentral.Overlapped()),
     ],
 )
 def test_a_checkpoint_resumes_exactly(algorithm, protocol, tmp_path):
@@ -210,6 +194,7 @@ def test_a_checkpoint_resumes_exactly(algorithm, protocol, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("algorithm2-protocol2")
 @pytest.mark.parametrize(
     ("algorithm", "protocol"),
     [
@@ -234,6 +219,7 @@ def test_states_that_do_not_fit_on_the_device_stay_on_the_host(algorithm, protoc
         simulate(*arguments, **options, devices=Devices(1, memory_gib=2 * copy_bytes / 2**30))
 
 
+@pytest.mark.slow
 def test_a_run_that_cannot_fit_is_rejected_before_its_states_exist(monkeypatch):
     # Each rejection first collects garbage, which takes seconds late in a test session.
     monkeypatch.setattr("decentral._internal.host_memory.release_unused_memory", lambda: None)
@@ -243,6 +229,7 @@ def test_a_run_that_cannot_fit_is_rejected_before_its_states_exist(monkeypatch):
         prepare(problem, named("complete", n=12), DILOCO, decentral.Rounds(), stop=5.0, executor="sequential")
 
 
+@pytest.mark.slow
 def test_a_large_state_is_kept_only_on_request(monkeypatch):
     monkeypatch.setattr("decentral.results.result.KEPT_STATE_BYTES", 100)
     arguments, record = (

@@ -7,7 +7,6 @@ import pytest
 
 import decentral
 from decentral.algorithm.compression import COMPRESSORS, as_compressor, contraction, decompress
-from tests.helpers.cases import mostly_slow
 
 PARAMS = {"w": np.arange(3.0), "empty": np.zeros(0), "no_rows": np.zeros((0, 2))}
 NOISY = optax.chain(optax.add_noise(0.01, 0.5, key=0), optax.sgd(0.05, momentum=0.5))
@@ -18,7 +17,9 @@ ALGORITHMS = {
 }
 
 
-@pytest.mark.parametrize("name", mostly_slow(ALGORITHMS, fast=["choco"]))
+@pytest.mark.slow
+@pytest.mark.sample("averaged")
+@pytest.mark.parametrize("name", ALGORITHMS)
 def test_the_executors_agree(name):
     inputs = np.random.default_rng(0).normal(size=(16, 3))
     problem = decentral.Problem.from_loss(
@@ -34,6 +35,7 @@ def test_the_executors_agree(name):
     assert sequential["no_rows"].shape == batched["no_rows"].shape == (0, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", COMPRESSORS)
 def test_an_empty_tensor_adds_no_bytes_to_a_message(kind):
     compressor = as_compressor(kind)

@@ -68,6 +68,7 @@ def test_a_method_that_fails_to_learn_does_not_set_the_target():
     assert comparison["gossip (2)"].info["to_target"]["time_s"]["reached"] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithms", "tune", "rejected"),
     [
@@ -85,6 +86,7 @@ def test_bad_input_is_rejected_before_anything_is_written(algorithms, tune, reje
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "values", [[0.001, 0.003, 0.009], np.geomspace(1e-5, 1, 17).tolist(), ["block_top_k", 1, None]]
 )
@@ -108,6 +110,7 @@ def test_no_text_of_the_tuning_figure_overlaps_or_is_cut_off(values):
     assert not any(first.overlaps(second) for first, second in itertools.combinations(boxes, 2))
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*every tried point")
 def test_a_diverging_method_does_not_lose_the_others(tmp_path):
     methods = {"bad": Gossip(), "good": Gossip(0.3)}

@@ -28,7 +28,7 @@ def data(tmp_path, monkeypatch):
         )
 
 
-@pytest.mark.long
+@pytest.mark.sample("acco_openwebtext")
 @pytest.mark.filterwarnings("ignore:.*(feedback.threshold|schedule ends after)")
 @pytest.mark.parametrize("name", [path.stem for path in sorted(FULL.glob("*.toml"))])
 def test_a_few_steps_change_every_model(name):
@@ -67,13 +67,15 @@ def torch_logits(params, images):
     return x.mean((2, 3)) @ head["weight"] + head["bias"]
 
 
-@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:.*schedule ends after")
 def test_three_steps_of_the_a2cid2_recipe_equal_a_pytorch_loop():
     torch = pytest.importorskip("torch")
     spec = tomllib.loads((FULL / "a2cid2_cifar10.toml").read_text())
-    # The crops and flips have their own test. Smaller images leave the number of parameters unchanged.
+    settings = {key: value for key, value in spec["problem"].items() if key != "kind"}
+    assert decentral.problem.image_classifier(1, **settings | {"batch_size": 5}).n_parameters == 11_173_962
+    # The crops and flips have their own test. Two narrow groups have both kinds of blocks.
     changes = {
+        "network": {"kind": "resnet18", "widths": [4, 8], "blocks_per_group": 1},
         "crop": 0,
         "flip": False,
         "downsample": 2,
@@ -81,9 +83,7 @@ def test_three_steps_of_the_a2cid2_recipe_equal_a_pytorch_loop():
         "eval_samples": 1,
         "dtype": "float64",
     }
-    settings = {key: value for key, value in spec["problem"].items() if key != "kind"}
     problem = decentral.problem.image_classifier(1, **settings | changes)
-    assert problem.n_parameters == 11_173_962
     initial = jax.tree.map(np.array, problem.initial(jax.random.key(0)))
     record = decentral.Record(count=1, evaluate=False)
     stop = decentral.StopAtGradients(3)

@@ -36,6 +36,7 @@ COMPONENTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("category", COMPONENTS)
 def test_ranges(category, golden_output):
     def try_value(component, name, value):
@@ -52,6 +53,7 @@ def test_ranges(category, golden_output):
     golden_output(verdicts)
 
 
+@pytest.mark.slow
 def test_cluster_files(golden_output):
     def described(name, settings):
         cluster = decentral.load_cluster(name, **settings)

@@ -81,6 +81,7 @@ def test_a_pool_that_forks_is_rejected():
         pass
 
 
+@pytest.mark.slow
 def test_leaving_by_an_exception_stops_running_tasks(tmp_path):
     def interrupted():
         with launcher_from("spawn:1", tmp_path) as (launcher, _):
@@ -154,6 +155,7 @@ TINY = {
 }
 
 
+@pytest.mark.slow
 def test_a_launcher_that_accepts_no_more_tasks(tmp_path):
     class Closed:
         def submit(self, function, /, *arguments):

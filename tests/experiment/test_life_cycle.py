@@ -23,7 +23,6 @@ from decentral.experiment.spec import load_spec
 from decentral.protocol import StopAtGradients
 from decentral.results.folder import claim
 from decentral.results.writer import RunWriter
-from tests.helpers.cases import mostly_slow
 
 SGD = {"kind": "sgd", "learning_rate": 0.02}
 RING = topology.named("ring", n=4)
@@ -113,7 +112,8 @@ def test_every_kind_of_cluster_is_compared():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("cluster", mostly_slow(CLUSTERS, ("faults",)))
+@pytest.mark.sample("network", "cost model")
+@pytest.mark.parametrize("cluster", CLUSTERS)
 def test_simulate_run_sweep_and_load_give_the_same_result(cluster, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "cluster.toml").write_text(tomli_w.dumps(CLUSTERS["uniform"]))
@@ -172,6 +172,7 @@ def own_problem():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("no record at the end")
 @pytest.mark.parametrize("times_s", [None, (0.0, 3.0)], ids=["record at the end", "no record at the end"])
 def test_the_average_model_has_the_final_loss(times_s):
     """A2CiD2's parameters keep moving between events, so the stored state alone would have another loss."""
@@ -208,6 +209,7 @@ def test_saved_models_are_plain_safetensors_and_come_back_as_the_pytree(tmp_path
 
 
 @pytest.mark.slow
+@pytest.mark.sample("arguments2-like")
 @pytest.mark.parametrize(
     ("arguments", "name"), [({"worker": 4}, "worker"), ({"seed": 9}, "seed"), ({"like": np.zeros(4)}, "like")]
 )
@@ -226,6 +228,7 @@ def test_record_final_limits_what_is_stored(tmp_path):
         decentral.load(tmp_path / "none")[0].model()
 
 
+@pytest.mark.slow
 def test_a_damaged_model_file_is_reported(tmp_path):
     simulated(tables()).save(tmp_path)
     (tmp_path / "model_gossip.safetensors").write_bytes(b"damaged")
@@ -251,6 +254,7 @@ def test_saving_overwrites_nothing_unless_asked(tmp_path):
 # -- callbacks and running folders -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_callback_receives_every_record_when_it_is_made():
     seen = []
     result = simulated(tables(), callback=seen.append)
@@ -271,6 +275,7 @@ def test_a_callback_cannot_change_what_others_receive():
     np.testing.assert_array_equal(seen[-1].metrics["loss"], result.metrics["loss"][:, -1])
 
 
+@pytest.mark.slow
 def test_a_folder_can_be_loaded_while_it_runs(tmp_path, monkeypatch):
     monkeypatch.setattr("decentral.experiment.run.METRICS_EVERY_S", 0.0)
     loaded = []
@@ -312,7 +317,8 @@ def assert_extends(longer, shorter, uninterrupted):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", mostly_slow(METHODS, ("edge clocks", "rounds")))
+@pytest.mark.sample("unequal speeds", "rendezvous", "rounds")
+@pytest.mark.parametrize("method", METHODS)
 def test_an_extended_run_continues_and_equals_an_uninterrupted_one(method):
     algorithm, protocol, cluster = METHODS[method]
     arguments, options = (
@@ -357,6 +363,7 @@ def test_an_extension_warns_that_it_keeps_realized_step_sizes(tmp_path):
     assert longer.info["hyper_parameters"] == shorter.info["hyper_parameters"]
 
 
+@pytest.mark.slow
 def test_a_streamed_run_is_extended(monkeypatch):
     monkeypatch.setattr("decentral.trace.stream.WINDOW_EVENTS", 256)
     arguments, record = (QUADRATIC, RING, decentral.A2CiD2(SGD)), Record(count=4, trace=False)
@@ -369,6 +376,7 @@ def test_a_streamed_run_is_extended(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("algorithm", "cluster")
 @pytest.mark.parametrize(
     "change",
     [
@@ -425,6 +433,7 @@ def test_only_a_run_that_never_changed_is_computed_again():
         decentral.resume(continued, stop=300.0)
 
 
+@pytest.mark.slow
 def test_a_complete_result_replaces_more_records(tmp_path):
     writer, result = RunWriter(tmp_path, {}), simulated(tables())
     writer.write_metrics(result.name, {"loss": np.zeros((2, 9))})
@@ -457,17 +466,7 @@ def finished(tmp_path_factory):
 
 
 @pytest.mark.slow
-def test_a_folder_is_extended_twice(finished, tmp_path):
-    folder = shutil.copytree(finished[0], tmp_path / "run")
-    decentral.resume(folder, stop=300.0, plot=False)
-    assert main(["resume", str(folder), "--stop", "400"]) == 0
-    for results in zip(decentral.load(folder), decentral.load(finished[0]), finished[1], strict=True):
-        assert_extends(*results)
-        assert results[0].trace.horizon_s == 400.0
-    assert load_spec(folder / "spec.toml") == load_spec(finished[1].folder / "spec.toml")
-
-
-@pytest.mark.slow
+@pytest.mark.sample("gossip")
 @pytest.mark.parametrize("name", ["gossip", "a2cid2"])
 def test_an_interrupted_extension_is_resumed(name, finished, tmp_path):
     def interrupt(evaluation):
@@ -485,6 +484,7 @@ def test_an_interrupted_extension_is_resumed(name, finished, tmp_path):
 
 @pytest.mark.parametrize("method", ["write_spec", "write_trace", "write_summary"])
 @pytest.mark.slow
+@pytest.mark.sample("write_trace")
 def test_an_extension_that_is_interrupted_between_two_files_is_resumed(
     method, finished, tmp_path, monkeypatch
 ):
@@ -504,6 +504,7 @@ def test_an_extension_that_is_interrupted_between_two_files_is_resumed(
     assert not (folder / "checkpoint").exists()
 
 
+@pytest.mark.slow
 def test_a_failed_extension_keeps_the_finished_run(finished, tmp_path):
     def fail(evaluation):
         if evaluation.name == "a2cid2":  # The files of the first algorithm have been replaced by now.
@@ -533,6 +534,7 @@ def test_an_extension_leaves_nothing_out_of_date(finished, tmp_path):
             read()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("stop", "name"),
     [(None, "DIR"), (200.0, "stop"), (StopAtTime(50.0), "stop"), (StopAtGradients(10**4), "stop")],

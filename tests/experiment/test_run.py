@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import json
-import os
 import pickle
 import shutil
 import signal
@@ -224,20 +223,6 @@ def test_targets(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_shell_gives_the_same_and_draws(whole, tmp_path):
-    """The folder is a relative path, and the spec leaves the precision unset (float64)."""
-    (tmp_path / "tiny.toml").write_text(tomli_w.dumps(tables()))
-    environment = {key: value for key, value in os.environ.items() if key != "JAX_ENABLE_X64"}
-    command = [sys.executable, "-m", "decentral", "run", "tiny.toml", "--out", "here/run"]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, env=environment)
-    assert done.returncode == 0, done.stderr
-    assert "run folder  here/run\n" in done.stdout
-    there = tmp_path / "here" / "run"
-    assert manifest_of(there)["trace_hash"] == manifest_of(whole)["trace_hash"]
-    assert same_metrics(there, whole)
-    assert (there / "overview.png").read_bytes()[:4] == b"\x89PNG"
-
-
 def test_a_trace_is_shared_where_the_clocks_agree():
     dadao, acid = {"kind": "dadao"}, {"kind": "a2cid2"}
     for algorithms, changes, paired, traces in (
@@ -440,6 +425,7 @@ def test_what_would_change_the_results_is_rejected(cut, tmp_path):
             resume(folder)
 
 
+@pytest.mark.slow
 def test_one_process_at_a_time(cut, tmp_path):
     folder = Path(shutil.copytree(cut, tmp_path / "run"))
     before = contents(folder)
@@ -547,14 +533,6 @@ def test_interrupted(whole, tmp_path, monkeypatch):
     assert same_metrics(folder, whole)
 
 
-@pytest.fixture
-def _listens_to_ctrl_c():
-    """Restore the default SIGINT handler, because a shell starts background jobs with SIGINT ignored."""
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)
-    yield
-    signal.signal(signal.SIGINT, before)
-
-
 @pytest.mark.slow
 @pytest.mark.usefixtures("_listens_to_ctrl_c")
 def test_ctrl_c_that_python_drops(tmp_path, monkeypatch):
@@ -579,6 +557,7 @@ def test_ctrl_c_that_python_drops(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("3_writes_fit")
 @pytest.mark.parametrize("writes_that_fit", [0, 1, 3], ids="{}_writes_fit".format)
 def test_a_full_disk(writes_that_fit, whole, tmp_path, monkeypatch):
     """The disk is full after some writes. Earlier checkpoints are kept, and the run can be resumed."""
@@ -647,6 +626,7 @@ def test_folders_are_counted_even_if_many_begin_at_once(tmp_path, monkeypatch):
     assert sorted(made) == [f"runs/a-{number:03d}" for number in range(1, 10) if number != 3]
 
 
+@pytest.mark.slow
 def test_a_folder_that_is_taken(whole, tmp_path):
     (tmp_path / "notes.txt").write_text("precious")
     before = contents(tmp_path), contents(whole)
@@ -708,6 +688,7 @@ def test_files_appear_whole_and_json_has_no_nan(tmp_path):
 # -- rejected before anything is written --------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_bad_input_leaves_nothing_behind(tmp_path):
     momentum = GOSSIP | {"optimizer": {"learning_rate": 0.1, "momentum": "much"}}
     rare = {"gradients_per_s": 1e-9, "exchanges_per_time_unit": 1e-9}
@@ -763,6 +744,7 @@ def test_bad_input_leaves_nothing_behind(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 def test_what_does_not_fit_into_memory_is_rejected_with_numbers_before_it_is_built(tmp_path, monkeypatch):
     # Each rejection first collects garbage, which takes seconds late in a test session.
     monkeypatch.setattr("decentral._internal.host_memory.release_unused_memory", lambda: None)
@@ -790,6 +772,7 @@ def test_what_does_not_fit_into_memory_is_rejected_with_numbers_before_it_is_bui
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 def test_float64_where_the_environment_disables_it(tmp_path, monkeypatch):
     monkeypatch.setenv("JAX_ENABLE_X64", "0")
     with jax.enable_x64(False), raises_invalid("problem.dtype", "JAX_ENABLE_X64=1", "float32", got="float64"):
@@ -814,6 +797,7 @@ def test_resume_rejects_an_input_file_that_has_changed(tmp_path):
     assert resume(folder).folder == folder
 
 
+@pytest.mark.slow
 def test_a_huge_input_file_is_hashed_by_samples(tmp_path):
     hashes = []
     for name, size, end in (

@@ -83,6 +83,7 @@ def finished(tmp_path_factory):
     return decentral.run(SPEC, out=tmp_path_factory.mktemp("finished"), plot=False)
 
 
+@pytest.mark.slow
 def test_sigterm_leaves_a_checkpoint_and_advice_that_can_be_pasted(finished, tmp_path):
     folder = tmp_path / "my run; 1"
     message = str(terminated(folder))
@@ -98,6 +99,7 @@ def test_sigterm_leaves_a_checkpoint_and_advice_that_can_be_pasted(finished, tmp
     assert not (folder / "checkpoint").exists()
 
 
+@pytest.mark.slow
 def test_the_command_exits_with_143_after_sigterm(tmp_path, monkeypatch, capsys):
     (tmp_path / "spec.toml").write_text(tomli_w.dumps(SPEC))
     monkeypatch.setattr(
@@ -108,6 +110,7 @@ def test_the_command_exits_with_143_after_sigterm(tmp_path, monkeypatch, capsys)
     assert capsys.readouterr().err.count("SIGTERM") == 1
 
 
+@pytest.mark.slow
 def test_the_users_own_handler_of_sigterm_is_kept(tmp_path):
     received = []
     previous = signal.signal(signal.SIGTERM, lambda number, _: received.append(number))
@@ -118,6 +121,7 @@ def test_the_users_own_handler_of_sigterm_is_kept(tmp_path):
     assert received == [signal.SIGTERM] * 5
 
 
+@pytest.mark.slow
 def test_the_checkpoint_of_another_run_is_rejected(tmp_path):
     terminated(tmp_path / "mine")
     terminated(tmp_path / "other", **{RATE: 0.01})
@@ -126,6 +130,7 @@ def test_the_checkpoint_of_another_run_is_rejected(tmp_path):
         decentral.resume(tmp_path / "mine", plot=False)
 
 
+@pytest.mark.slow
 def test_the_users_files_outlive_resuming_extending_and_overwriting(finished, tmp_path):
     terminated(tmp_path)
     plant(tmp_path)
@@ -141,6 +146,7 @@ def test_the_users_files_outlive_resuming_extending_and_overwriting(finished, tm
     assert_intact(tmp_path)
 
 
+@pytest.mark.slow
 def test_the_manifest_of_another_program_does_not_make_a_folder_ours(finished, tmp_path):
     plant(tmp_path)
     (tmp_path / "manifest.json").write_text('{"status": "finished", "name": "mine"}')
@@ -149,21 +155,6 @@ def test_the_manifest_of_another_program_does_not_make_a_folder_ours(finished, t
     with raises_invalid("--overwrite", tmp_path):
         finished[0].save(tmp_path, overwrite=True)
     assert listing(tmp_path) == {"manifest.json", *THEIRS}
-
-
-@pytest.mark.slow
-def test_a_sweep_keeps_the_users_files_also_in_a_run_that_it_repeats(tmp_path):
-    spec = SPEC | {"problem": {"kind": "quadratic", "d": 2, "dtype": "float32"}}
-    axes = {RATE: [0.01, 0.02, 1e30]}
-    (failed,) = decentral.sweep(spec, axes, out=tmp_path).having("failed")
-    assert {path.name for path in tmp_path.iterdir()} == {"runs", "sweep.json"}
-    plant(tmp_path)
-    plant(failed.folder)
-    axes[RATE].append(0.03)
-    assert len(decentral.sweep(spec, axes, out=tmp_path, retry=True).having("finished")) == 3
-    assert main(["report", str(tmp_path)]) == 2
-    assert_intact(tmp_path)
-    assert_intact(failed.folder)
 
 
 @pytest.mark.slow

@@ -21,7 +21,6 @@ from decentral.problem import PROBLEMS
 from decentral.protocol import PROTOCOLS, STOPS
 from decentral.results.record import Record
 from decentral.topology import TOPOLOGIES
-from tests.helpers.cases import mostly_slow
 from tests.helpers.errors import raises_invalid
 from tests.helpers.experiments import import_plugins_of
 
@@ -54,6 +53,7 @@ def set_(*overrides: str, **changes) -> Spec:
 # -- the grammar -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_every_topology_protocol_and_stop_is_reachable():
     for kind in TOPOLOGIES:
         assert load_spec(tables(topology={"kind": kind, "n": 8})).topology_of(0).n == 8
@@ -75,6 +75,7 @@ def test_every_problem_is_reachable(kind, tmp_path):
     assert (problem.n_workers, problem.dtype) == (4, spec.dtype)
 
 
+@pytest.mark.slow
 def test_every_algorithm_is_reachable_with_every_number_it_takes():
     for kind, cls in ALGORITHMS.items():
         arguments = inspect.signature(cls).parameters.items()
@@ -164,9 +165,8 @@ def test_a_spec_survives_toml(n, seed, seeds, time_s, times_s, learning_rate, al
 
 
 # The experiment "geant" needs topohub, which only the slow tests install.
-@pytest.mark.parametrize(
-    "name", mostly_slow(packaged("experiments"), set(packaged("experiments")) - {"geant"})
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", packaged("experiments"))
 def test_packaged_experiments_are_valid(name):
     """``--smoke`` must be smaller in workers, seeds, time or gradients."""
     import_plugins_of(name)

@@ -116,6 +116,7 @@ def test_what_is_wrong_is_reported_before_anything_is_written(arguments, words, 
     assert not Path("there").exists()
 
 
+@pytest.mark.slow
 def test_all_problems_at_once_with_the_messages_of_a_single_run():
     with pytest.raises(InvalidInputs) as caught:
         sweep_plan.plan_sweep(BASE, {"topology.n": [4, 0], "protocol.kind": ["poisson", "all_reduce"]})
@@ -133,6 +134,7 @@ def test_all_problems_at_once_with_the_messages_of_a_single_run():
 # -- execution ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_run_is_named_by_its_spec_and_points_that_are_one_run_are_folded():
     same = [
         {"topology.n": 4},
@@ -176,6 +178,7 @@ def test_runs_of_one_shape_are_computed_together(monkeypatch):
         assert [len(runs) for runs in groups_of(plan).values()] == sizes, limit
 
 
+@pytest.mark.slow
 def test_a_repeated_sweep_runs_what_is_missing_and_a_larger_one_adds_runs():
     workers = Workers()
     found = decentral.sweep(BASE, {RATE: [0.1, 13.0]}, launcher=workers)
@@ -197,6 +200,7 @@ def test_a_repeated_sweep_runs_what_is_missing_and_a_larger_one_adds_runs():
     assert workers.ran == [more.runs[3].id]
 
 
+@pytest.mark.slow
 def test_runs_of_a_file_that_has_changed_are_replaced():
     spec = BASE | {
         "algorithm": [{"kind": "dpsgd", "optimizer": {"learning_rate": 0.1}}],
@@ -211,6 +215,7 @@ def test_runs_of_a_file_that_has_changed_are_replaced():
     assert not {run.id for run in found[0].runs} & {run.id for run in found[1].runs}
 
 
+@pytest.mark.slow
 def test_a_folder_is_of_one_sweep():
     decentral.sweep(BASE, {RATE: [0.1, 0.2]}, out="there", launcher=Workers())
     before = Path("there/sweep.json").read_bytes()
@@ -231,6 +236,7 @@ def test_a_folder_is_of_one_sweep():
         decentral.sweep(BASE, {RATE: [0.1]}, out="else")
 
 
+@pytest.mark.slow
 def test_a_run_that_kills_its_process_fails_alone_and_is_reported_at_once(capsys):
     found = decentral.sweep(BASE, {RATE: [0.1, 0.2, 13.0, 0.4]}, launcher=Workers(deaths=2))
     assert [run.status for run in found.runs] == ["finished", "finished", "failed", "finished"]
@@ -349,6 +355,7 @@ def test_a_sweep_interrupted_anywhere_ends_as_one_that_was_not(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("slots", "all-reduce")
 @pytest.mark.parametrize(
     "changes",
     [
@@ -382,13 +389,14 @@ with contextlib.suppress(ImportError):
     importlib.import_module("submitit")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("launcher", "status"),
     [
         ("spawn:2", 0),
-        pytest.param("submitit?cluster=local", 0, marks=pytest.mark.slow),
+        ("submitit?cluster=local", 0),
         ("spwan", 2),
-        pytest.param("submitit?cluster=local&timeout=5", 2, marks=pytest.mark.slow),
+        ("submitit?cluster=local&timeout=5", 2),
     ],
 )
 def test_a_dry_run_checks_the_launcher_and_writes_nothing(launcher, status):
@@ -397,6 +405,7 @@ def test_a_dry_run_checks_the_launcher_and_writes_nothing(launcher, status):
     assert not Path("there").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("always")
 def test_the_command_line_plans_runs_and_reuses_a_sweep(capsys):
     Path("warns.toml").write_text(tomli_w.dumps(WARNS))
@@ -432,12 +441,14 @@ def test_runs_computed_together_report_their_own_message_sizes():
     assert wide == pytest.approx(4 * narrow)
 
 
+@pytest.mark.slow
 def test_a_long_run_that_keeps_no_trace_is_sized_as_a_stream():
     spec = BASE | {"stop": {"kind": "time", "time_s": 1e8}, "record": {"count": 4, "trace": False}}
     (sizes,) = sweep_plan.plan_sweep(spec).sizes.values()
     assert sizes["gossip"].memory_bytes < 2**30
 
 
+@pytest.mark.slow
 def test_a_batch_that_fails_is_reported_and_its_runs_are_computed_alone(monkeypatch):
     def broken(*arguments):
         raise RuntimeError("a fault in the batch")
@@ -449,6 +460,7 @@ def test_a_batch_that_fails_is_reported_and_its_runs_are_computed_alone(monkeypa
     assert [run.status for run in found.runs] == ["finished", "finished"]
 
 
+@pytest.mark.slow
 def test_a_sweep_is_a_container_of_its_runs():
     found = decentral.sweep(BASE, {RATE: [0.1, 0.2]}, launcher=Workers())
     first, second = found
@@ -476,6 +488,7 @@ def test_run_ids_depend_on_kinds_and_not_on_class_names():
     assert source_hash(load_spec(tables | {"cluster": cluster | {"compute": {"kind": "constant"}}})) != before
 
 
+@pytest.mark.slow
 def test_the_best_run_has_the_lowest_error_and_reports_the_edge_of_the_grid():
     sweep = decentral.sweep(BASE, {RATE: [1e-3, 0.1, 1e-2]}, out="sweep", launcher="inline")
     (best,) = sweep.best()

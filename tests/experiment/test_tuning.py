@@ -120,6 +120,7 @@ def test_what_is_rejected(grid, tune, rejected):
         load_spec(tables(grid, "gossip", "a2cid2", tune=tune))
 
 
+@pytest.mark.slow
 def test_a_metric_that_is_not_recorded_leaves_nothing_behind(tmp_path):
     with raises_invalid("tune.metric", got="validation_accuracy"):
         decentral.run(tables(rates(0.1, 0.2), tune={"metric": "validation_accuracy"}), out=tmp_path / "run")
@@ -310,6 +311,7 @@ def test_a_budget_allows_grids_of_different_sizes_but_needs_ordered_lists():
         load_spec(tables(rates(0.1, 0.2) | {"rescale": ["none", "nothing"]}, tune={"trials": 2}))
 
 
+@pytest.mark.slow
 def test_a_search_starts_at_the_given_values_keeps_its_budget_and_finds_the_optimum(tmp_path):
     """One step of local SGD with rate r multiplies the distance to the optimum by 1 - r, so r = 1 is best."""
     grid = rates(*(k / 8 for k in range(1, 15))) | {"protocol": {"local_steps": [1, 2, 4]}}

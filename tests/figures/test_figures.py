@@ -159,6 +159,7 @@ def test_the_committed_tables_give_the_recorded_claims(name, tmp_path):
     assert [claim.measured for claim in publish(script, tmp_path, tmp_path)] == pytest.approx(recorded)
 
 
+@pytest.mark.slow
 def test_an_interrupted_run_is_left_for_resuming_only_to_the_same_code(root, monkeypatch):
     experiment, runs, run_alone = tiny(root), root / "runs", merging.run_alone
 
@@ -232,6 +233,7 @@ def test_a_paper_takes_precedence_over_a_script_of_the_same_name():
     assert {script.parent.name for script in find_scripts("optical")} == {"optical"}
 
 
+@pytest.mark.slow
 def test_a_run_that_diverges_is_a_result_only_if_the_script_allows_it(root):
     overrides = ("algorithm.optimizer.learning_rate=1e30",)
     strict = Experiment(str(root / "tiny.toml"), overrides, folder="wild")
@@ -308,6 +310,7 @@ def test_throughput_is_that_of_whole_cycles():
     assert throughput(flushed, cycle=4).gradients_per_s == pytest.approx(4 / 18)
 
 
+@pytest.mark.slow
 def test_every_open_claim_has_a_cause_and_every_cause_an_open_claim():
     table = json.loads((ROOT / "docs" / "claims.json").read_text())
     keys = {path: f"paper_figures/{path.parent.name}/{path.name}" for path in SCRIPTS}
@@ -412,8 +415,10 @@ def test_figures_from_nothing_and_again(root, capsys):
     assert lines[-1] == "2 failed: tiny, tiny_figures/tiny/loss.py"
 
 
-@pytest.mark.long
 @pytest.mark.slow
+@pytest.mark.sample(
+    "a2cid2/gossip", "acco/heterogeneity", "dadao/changing_graphs", "optical/families", "petra/throughput"
+)
 @pytest.mark.parametrize(
     "script",
     [

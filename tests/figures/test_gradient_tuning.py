@@ -7,18 +7,12 @@ import pytest
 
 import decentral
 from decentral import (
-    ACCO,
     A2CiD2,
     Cluster,
-    DiLoCo,
     Gossip,
     Links,
-    Overlapped,
     Record,
-    Rendezvous,
-    Rounds,
     RunFailed,
-    StopAtGradients,
     pytree,
 )
 from decentral.cluster.compute import LogNormal
@@ -58,21 +52,6 @@ def test_the_tuned_values_improve_the_run():
 
 LATE = Cluster(compute=LogNormal(mean_s=0.1, sigma=0.3), links=Links(latency_s=0.05))
 MOMENTA = (*RATE, "optimizer.momentum")
-KINDS = {
-    "messages in flight": (A2CiD2(optimizer=SGD), (*MOMENTA, "eta", "alpha"), Rendezvous(), LATE),
-    "averages": (DiLoCo(optimizer=SGD, local_steps=3), (*MOMENTA, "outer_learning_rate"), Rounds(), None),
-    "one copy": (ACCO(optimizer=SGD), MOMENTA, Overlapped(), LATE),
-}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("case", KINDS)
-def test_gradients_of_other_kinds(case):
-    """Gradients are as accurate through buffer slots, averages of all workers and overlapped all-reduces."""
-    algorithm, tune, protocol, cluster = KINDS[case]
-    found = tuned(algorithm, tune, protocol, steps=1, stop=StopAtGradients(240), cluster=cluster)
-    assert found.gradient_error < 1e-8
-    assert found.events > 10
 
 
 @pytest.mark.slow
@@ -107,6 +86,7 @@ class Hasty(Gossip):
         return Requirements(exchanges_per_time_unit=2.0 * self.alpha)
 
 
+@pytest.mark.slow
 def test_errors_name_the_hyperparameter_that_cannot_be_tuned():
     ours, gossip = A2CiD2(optimizer=SGD), Gossip(optimizer=SGD)
     for algorithm, tune, options, rejected in (

@@ -62,7 +62,6 @@ def packaged():
     return board_spec(tomllib.loads(PACKAGED.read_text())), tomllib.loads(SETTINGS.read_text())
 
 
-@pytest.mark.long
 @pytest.mark.slow
 def test_a_registered_method_adds_a_row_and_nothing_else_runs_again(tmp_path):
     (tmp_path / "small.toml").write_text(SPEC)
@@ -170,8 +169,8 @@ def test_the_stored_leaderboard_is_complete_and_is_the_one_in_the_documentation(
     assert found.table() in (ROOT / "docs" / "leaderboard.md").read_text()
 
 
-@pytest.mark.long
 @pytest.mark.slow
+@pytest.mark.sample("relay-sgd", "async-local-sgd")
 @pytest.mark.skipif(not FASHION_MNIST.is_dir(), reason="needs Debian's package dataset-fashion-mnist")
 @pytest.mark.parametrize("name", ["all-reduce", "ad-psgd", "relay-sgd", "diloco", "async-local-sgd"])
 def test_the_packaged_results_are_those_of_the_present_code(name, tmp_path):

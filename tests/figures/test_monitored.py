@@ -29,6 +29,7 @@ RNG = np.random.default_rng(0)
 
 
 @pytest.mark.slow
+@pytest.mark.sample("fourier")
 @pytest.mark.parametrize("kind", ["fourier", "fastfood"])
 def test_inner_products_of_fourier_features_are_the_gaussian_kernel(kind):
     samples = RNG.standard_normal((20, 11))
@@ -56,6 +57,7 @@ def test_inner_products_of_optical_features_are_the_optical_kernel():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("1-0", "1-5", "7-5", "32-5", "500-5")
 @pytest.mark.parametrize("levels", [0, 5])
 @pytest.mark.parametrize("inputs", [1, 7, 32, 500])
 def test_a_direction_has_no_length(inputs, levels):
@@ -74,6 +76,7 @@ def test_a_direction_has_no_length(inputs, levels):
         np.testing.assert_array_equal(code(0 * vector), np.zeros(32))
 
 
+@pytest.mark.slow
 def test_codes_of_two_random_directions_are_as_far_apart_as_said():
     vectors = jnp.asarray(RNG.standard_normal((400, 300)))
     for code in (Direction(), Direction(levels=4)):
@@ -103,6 +106,7 @@ def monitored(features=IDENTITY, stream="gradient", inner=None):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("features1")
 @pytest.mark.parametrize("features", [IDENTITY, Features("optical", 130)])
 def test_the_worker_whose_data_change_is_identified(problem, features):
     changed = drifting(problem, worker=2, after=800)
@@ -113,15 +117,6 @@ def test_the_worker_whose_data_change_is_identified(problem, features):
     # The other workers each have about 0.5 false alarms per 1,000 samples, so about 1 is expected in total.
     assert alarms[-1, [0, 1, 3]].sum() <= 2
     assert 800 < states[-1].own.last[2] < 850
-
-
-@pytest.mark.slow
-def test_neighbors_of_a_broken_sender_notice(problem):
-    broken = Faulty(monitored(stream="consensus"), worker=2, after=800, fault="zeros")
-    states = watched(broken, problem).states
-    alarms = np.array([state.inner.own.alarms for state in states])
-    assert not alarms[-3].any()
-    assert (alarms[-1, [1, 3]] >= 1).all()
 
 
 @pytest.mark.slow

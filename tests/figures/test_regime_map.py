@@ -104,6 +104,7 @@ def test_a_claim_takes_the_bound_where_the_target_was_never_reached(above, accep
     assert regime_map.compared([(run, "all-reduce"), (run, "d-psgd")], accepted)[2].endswith("from 0 to inf")
 
 
+@pytest.mark.slow
 def test_the_map_is_drawn_and_every_claim_checked():
     """Cover a clear winner, a tie with a method on the edge of its grid, no winner, and a class that misses the target."""
     spread = np.array([-0.4, -0.2, 0.0, 0.2, 0.4])

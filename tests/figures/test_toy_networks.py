@@ -13,6 +13,7 @@ PROBLEMS = {
 
 
 @pytest.mark.slow
+@pytest.mark.sample("coordinates")
 @pytest.mark.parametrize("name", PROBLEMS)
 def test_direct_feedback_alignment_lowers_the_loss(name):
     algorithm = decentral.SGD({"kind": "adam", "learning_rate": 0.01}, feedback={"kind": "dfa"})

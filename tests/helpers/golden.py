@@ -402,7 +402,7 @@ def traces() -> dict[str, Any]:
 # -- results -----------------------------------------------------------------------------------------------------------
 
 # A value of 0, 1/2 or 1 hides faults: it cannot distinguish `a` from `1 - a`, or a product from a quotient. Every parameter below
-# therefore has another value in at least one cell. tests/reference/test_golden_sensitivity.py checks this.
+# therefore has another value in at least one cell. tools/golden_sensitivity.py checks this.
 MOMENTUM = {"kind": "sgd", "learning_rate": 0.05, "momentum": 0.8}
 ADAM = {"kind": "adam", "learning_rate": 0.3, "b1": 0.8, "b2": 0.95, "eps": 0.02}
 OUTER = {"outer_learning_rate": 0.6, "outer_momentum": 0.35, "local_steps": 2}
@@ -583,7 +583,7 @@ WAYS: dict[str, tuple[Any, Any]] = {
 }
 
 
-QUICK = (
+FLOAT32_CELLS = (
     "gossip | poisson",
     "gossip | mailbox",
     "a2cid2 | rendezvous",
@@ -604,7 +604,7 @@ QUICK = (
     "acco | overlapped",
     "halos | regions",
 )
-"""The cells that the quick suite runs, in 64-bit and in 32-bit mode."""
+"""The cells that also run in 32-bit mode."""
 
 
 @functools.cache
@@ -703,7 +703,8 @@ def noiseless(cell: str, dtype: str) -> dict[str, np.ndarray]:
 def noiseless_results() -> dict[str, Any]:
     """Return the float64 values with which the runs in 32-bit mode are compared."""
     return {
-        cell: {name: values.tolist() for name, values in noiseless(cell, "float64").items()} for cell in QUICK
+        cell: {name: values.tolist() for name, values in noiseless(cell, "float64").items()}
+        for cell in FLOAT32_CELLS
     }
 
 

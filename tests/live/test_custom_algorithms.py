@@ -18,12 +18,14 @@ from tests.helpers.custom_algorithms import (
 from tests.helpers.errors import raises_invalid
 
 
+@pytest.mark.slow
 def test_float_update_of_an_integer_state_raises_in_a_live_run():
     with raises_invalid("state['seen']", "int64[]", got="float64[]"):
         live(QUADRATIC, RING, AddsOnUpdate("int"), stop=1.0)
 
 
 @pytest.mark.slow
+@pytest.mark.sample("push-protocol0")
 @pytest.mark.parametrize(("preferred", "protocol"), [("push", Mailbox()), ("mix", Rounds())])
 def test_a_live_state_may_hold_keys_and_empty_arrays(pool, preferred, protocol):
     pair, graph = problem.quadratic(n=2, d=3), topology.named("path", n=2)

@@ -124,6 +124,7 @@ if "DECENTRAL_ALL_LIVE" not in os.environ:
 
 
 @slow
+@pytest.mark.sample("poisson-optimizer0-float64-0.01", "server-optimizer3-float32-0.0")
 @pytest.mark.parametrize(("way", "optimizer", "dtype", "clock_error"), CELLS)
 def test_the_replay_equals_the_processes(pool, way, optimizer, dtype, clock_error):
     kind, protocol = WAYS[way]
@@ -135,6 +136,7 @@ def test_the_replay_equals_the_processes(pool, way, optimizer, dtype, clock_erro
 
 
 @slow
+@pytest.mark.sample("rendezvous", "push_sum", "ringmaster", "quorum", "barrier", "pairs", "gather", "backup")
 @pytest.mark.filterwarnings("ignore:.*on_return")
 @pytest.mark.parametrize("way", WAYS | MORE_WAYS)
 def test_losses_outages_a_late_worker_and_a_partition(pool, way):
@@ -158,6 +160,7 @@ def test_losses_outages_a_late_worker_and_a_partition(pool, way):
 
 
 @slow
+@pytest.mark.sample("True")
 @pytest.mark.parametrize("barrier", [False, True])
 def test_synchronous_gossip_waits_only_for_neighbors_and_has_the_simulated_iterates(pool, barrier):
     """Worker 0 is not a neighbor of the slow worker 2, so it runs one round ahead unless there is a barrier."""
@@ -182,6 +185,7 @@ def test_dadao_runs_live_with_several_exchanges_in_flight(pool):
 
 
 @slow
+@pytest.mark.sample("mailbox", "rounds")
 @pytest.mark.parametrize("way", ["poisson", "mailbox", "federated", "rounds"])
 @pytest.mark.filterwarnings("ignore:.*on_return")
 def test_a_run_continues_and_ends_while_all_workers_are_down(pool, way):
@@ -193,6 +197,7 @@ def test_a_run_continues_and_ends_while_all_workers_are_down(pool, way):
 
 
 @slow
+@pytest.mark.sample("algorithm1")
 @pytest.mark.parametrize("algorithm", [d.DPSGD(ADAM), d.LocalSGD(ADAM, local_steps=1)])
 def test_a_download_takes_the_time_of_the_emulated_link(pool, algorithm):
     """With Adam's two moments, the state has 96 bytes and takes 0.75 s."""
@@ -245,6 +250,7 @@ def test_a_network_on_unequal_shards_and_the_parameters_that_it_ends_with(pool):
 
 
 @slow
+@pytest.mark.sample("mailbox")
 @pytest.mark.parametrize("way", ["rendezvous", "mailbox", "all_reduce"])
 def test_one_worker(pool, way):
     algorithm = (d.Gossip if way == "rendezvous" else WAYS[way][0])(MOMENTUM)
@@ -309,6 +315,7 @@ def meanwhile(node, folder, deed):
 
 
 @slow
+@pytest.mark.sample("rendezvous")
 @pytest.mark.parametrize("way", ["rendezvous", "server", "all_reduce"])
 def test_a_killed_worker_is_replaced_and_the_replay_still_equal(pool, way, tmp_path):
     class Patient:
@@ -363,6 +370,7 @@ def fill_disk(process):
 
 
 @slow
+@pytest.mark.sample("0-fill_disk-worker 0.*File too large")
 @pytest.mark.parametrize(
     ("node", "deed", "text"),
     [
@@ -431,6 +439,14 @@ def test_dask_and_submitit_start_the_processes(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(
+    "changes0-rejected0",
+    "changes1-rejected1",
+    "changes2-rejected2",
+    "changes3-rejected3",
+    "changes4-rejected4",
+    "changes5-rejected5",
+)
 @pytest.mark.parametrize(
     ("changes", "rejected"),
     [
@@ -458,6 +474,7 @@ def test_unsupported_settings_are_rejected_before_anything_is_written(changes, r
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.slow
 def test_an_occupied_port_is_rejected(tmp_path):
     with (
         socket.create_server(("127.0.0.1", 0)) as taken,

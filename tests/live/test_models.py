@@ -71,6 +71,12 @@ def from_equinox():
     return dc.Problem.from_equinox(model, SAMPLES, state=state, n=2)
 
 
+@pytest.mark.sample(
+    "unequal_batches-algorithm0-None",
+    "from_torch-algorithm1-None",
+    "from_torch-algorithm3-protocol3",
+    "from_flax-algorithm5-protocol5",
+)
 @pytest.mark.parametrize(
     ("build", "algorithm", "protocol"),
     [

@@ -101,6 +101,7 @@ def plant(path):
 
 
 @slow
+@pytest.mark.sample("spawn")
 @pytest.mark.parametrize("launcher", ["spawn", SUBMITIT])
 def test_verify_executes_nothing_from_the_run_folder(folder, tmp_path, launcher):
     marker, script = plant(folder), tmp_path / "command.py"
@@ -180,6 +181,7 @@ print([answers[key].error or answers[key].value for key in range(3)])
 
 
 @slow
+@pytest.mark.sample("spawn:1")
 @pytest.mark.filterwarnings("default")
 @pytest.mark.parametrize("launcher", ["spawn:1", "dask", SUBMITIT])
 def test_classes_from_a_script_a_cell_and_an_imported_file_reach_the_workers(tmp_path, launcher):
@@ -312,6 +314,18 @@ FORGERIES = {
 
 
 @slow
+@pytest.mark.sample(
+    "disguised as a sweep",
+    "other titles",
+    "no state left",
+    "repeated row",
+    "final state removed",
+    "final state invented",
+    "states of a seed removed",
+    "trace of a seed removed",
+    "seed removed from the spec",
+    "better summary",
+)
 @pytest.mark.parametrize("forgery", FORGERIES)
 def test_a_forged_folder_is_rejected(pool, folder, forgery):
     forge, message = FORGERIES[forgery]
@@ -487,6 +501,7 @@ def test_a_stalled_coordinator_or_a_death_is_not_a_frozen_worker():
 
 
 @slow
+@pytest.mark.sample("0.0-None-worker 1 .*\\\\d s\\\\b")
 @pytest.mark.parametrize(
     ("freeze_at", "resume_at", "message"),
     [

@@ -76,6 +76,7 @@ def toy(compiled) -> MetaTraining:
     return compiled[0]
 
 
+@pytest.mark.slow
 def test_the_pes_gradient_is_the_authors():
     """The authors' estimator can mask steps. A mean over the unmasked steps is expressed here as a weighted mean over all."""
     with np.load(DATA / "pes_grad.npz") as file:
@@ -90,6 +91,7 @@ def test_the_pes_gradient_is_the_authors():
     np.testing.assert_array_equal(accumulated, recorded["new_accumulator"])
 
 
+@pytest.mark.slow
 def test_windows_together_have_the_gradient_of_the_whole_episode():
     """Each of 6 steps adds theta to x, and the loss is x^2 / 2. Each window of 3 steps has its own perturbations."""
     theta, std, pairs = 0.7, 0.1, 100_000
@@ -138,6 +140,7 @@ def test_episodes_have_the_lengths_asked_for_and_do_not_end_together(toy):
     assert len(np.unique(np.asarray(toy.state.episodes[0].age))) > 1
 
 
+@pytest.mark.slow
 def test_it_learns_and_resuming_gives_the_same_result(toy):
     while not toy.done:
         toy.step()
@@ -222,6 +225,7 @@ def with_task(**changes) -> dict:
     return spec(task=[task])
 
 
+@pytest.mark.slow
 def test_invalid_specs_are_rejected():
     two = [{"kind": "sgd", "name": name, "optimizer": LEARNED} for name in ("sgd", "again")]
     stale = load_meta_spec("mulo_stale").task[0] | {"algorithm": two}
@@ -258,6 +262,7 @@ def test_a_spec_is_read_overridden_and_written_back():
     assert load_meta_spec(read.as_dict()) == read, "a folder keeps what it is resumed by"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in SHIPPED if name != HAND_MADE])
 def test_what_is_shipped_was_made_by_its_spec(name):
     """Tasks on traces also have the budget of their synchronous counterpart, which is 200 updates of 64 samples in 40 steps."""
@@ -362,23 +367,9 @@ def test_pairs_on_two_devices_are_those_on_one(finished):
     np.testing.assert_allclose(found, finished.history["losses"], rtol=1e-5)
 
 
-@pytest.mark.long
 @pytest.mark.slow
 def test_a_fixed_trace_is_a_task(tmp_path):
     history = run_meta_training("mulo_stale", smoke=True, out=tmp_path / "run").history
     assert history["losses"].shape == (3, 1)
     assert np.isfinite(history["losses"]).all()
     assert history["gradient_norm"].min() > 0, "the network of random weights moves the models"
-
-
-@pytest.mark.long
-@pytest.mark.slow
-def test_a_short_meta_training_learns():
-    """With one width and short episodes, 150 outer steps bring the loss below ln 8, the initial loss in µP."""
-    student = problem.mlp(n=1, data="teacher", hidden=(16, 16, 16), batch_size=64, parametrization="mup")
-    task = ProblemTask(student, Optimizer("learned", meta_parameters="hand_made", parametrization="mup"))
-    pes = PES(outer_steps=150, learning_rate=1e-2, perturbations=16, truncation=10, episode_steps=(10, 40))
-    trained = meta_train(task, pes, hidden=8)
-    losses = trained.history["losses"]
-    assert losses[:5].mean() == pytest.approx(np.log(8), abs=0.1)
-    assert losses[-20:].mean() < np.log(8) - 0.1

@@ -99,6 +99,7 @@ def test_every_form_of_one_data_set_gives_the_same_samples(form):
     assert_second_half(problem.validation.read(np.arange(6, 12)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", BY_WORKER)
 def test_every_form_of_partitioned_data_gives_the_same_samples(form):
     assert_second_half(samples_of(problem_of(BY_WORKER[form]), 1))
@@ -128,6 +129,7 @@ def test_one_data_set_without_n_is_not_taken_for_partitioned_data(data):
         problem_of(data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("data", "error"),
     [
@@ -162,6 +164,7 @@ def test_workers_must_have_samples_of_one_shape():
         problem_of([Tokens(Y, 2), Tokens(Y, 3)])
 
 
+@pytest.mark.slow
 def test_nan_in_an_indexable_data_set_is_reported_when_it_is_read():
     problem = problem_of(
         Items(lambda index: X[index] * (np.nan if index == 9 else 1)), n=2, partition="contiguous"
@@ -177,6 +180,7 @@ def test_a_memory_mapped_array_is_not_copied(tmp_path):
     assert_second_half(samples_of(problem, 1))
 
 
+@pytest.mark.slow
 def test_the_digest_notices_a_change_in_any_sample():
     x = np.zeros((1000, 2))
     changed = x.copy()
@@ -217,6 +221,7 @@ def assert_reproducible(draw, reseed):
     assert len(np.unique([first, *(batches[0] for batches, _ in others)])) == 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", [random, np.random], ids=["Python", "NumPy"])
 def test_random_transforms_are_reproducible(module):
     assert_reproducible(module.random, module.seed)

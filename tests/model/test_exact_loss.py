@@ -7,7 +7,6 @@ import pytest
 import decentral
 from decentral.model.jax_adapter import JaxModel
 from decentral.problem import ModelProblem, from_sample_loss, heterogeneity
-from paper_figures._lib.gradient_tuning import tune_by_gradient
 
 START = np.ones(2, np.float32)
 
@@ -30,9 +29,10 @@ def _pair(sizes, batch_size, independent):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("2-False-sequential")
 @pytest.mark.parametrize(
     ("batch_size", "independent", "executor"),
-    [(None, True, "batched"), pytest.param(2, False, "sequential", marks=pytest.mark.slow)],
+    [(None, True, "batched"), (2, False, "sequential")],
 )
 def test_seeds_with_unequal_shards(batch_size, independent, executor):
     models, sums = zip(*(_pair(sizes, batch_size, independent) for sizes in ((3, 5), (6, 2))), strict=True)
@@ -46,34 +46,10 @@ def test_seeds_with_unequal_shards(batch_size, independent, executor):
     assert heterogeneity(models[0], START) == pytest.approx(heterogeneity(sums[0], START), rel=1e-4)
 
 
+@pytest.mark.slow
 def test_workers_share_one_copy_of_the_data():
     data = {"x": np.ones((5, 2)), "y": np.zeros(5)}
     problem = decentral.Problem.from_loss(_loss, START, data, n=3, partition="shared")
     assert (problem.n_workers, problem.samples_per_epoch) == (3, 5)
     assert problem.device_shards["samples"]["x"].shape == (1, 5, 2)
     assert problem.evaluate_model(START, None, jax.devices()[0]) == {"loss": 4.0}
-
-
-@pytest.mark.slow
-def test_a_model_with_state_is_tuned_by_gradient():
-    def loss(params, state, batch, key):
-        return _loss(params, batch), 0.5 * state + 0.5 * params
-
-    def evaluate(params, state, batch):
-        return _loss(state, batch)
-
-    data = {"x": np.random.default_rng(0).normal(size=(8, 2)), "y": np.zeros(8)}
-    problem = decentral.Problem.from_loss(
-        loss, START, data, n=2, state=START, evaluate=evaluate, validation=data
-    )
-    run = (
-        problem,
-        decentral.topology.named("complete", n=2),
-        decentral.Gossip({"kind": "sgd", "learning_rate": 0.05}),
-    )
-    options = {"stop": 4.0, "record": decentral.Record(count=1, workers=2)}
-    tuning = tune_by_gradient(*run, tune=["optimizer.learning_rate"], steps=2, **options)
-    simulated = decentral.simulate(*run, **options).metrics["validation_loss"][0, -1]
-    assert tuning.objective[0] == pytest.approx(simulated, rel=1e-5)
-    assert tuning.improvement > 1
-    assert tuning.gradient_error < 0.01

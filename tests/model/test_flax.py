@@ -7,7 +7,7 @@ import optax
 import pytest
 
 import decentral
-from decentral import Problem, Record, simulate, topology
+from decentral import Problem, simulate, topology
 from decentral.problem import Tokens
 from tests.helpers import training_loops as loops
 from tests.helpers.errors import raises_invalid
@@ -78,6 +78,7 @@ class Replica:
         self.optimizer.update(self.module, nnx.from_flat_state(flat))
 
 
+@pytest.mark.sample("gossip-3")
 @pytest.mark.parametrize(("method", "n"), [("all_reduce", 3), ("gossip", 3)])
 def test_a_run_equals_a_hand_written_loop(method, n):
     module = Net()
@@ -135,31 +136,6 @@ class LinenNet(linen.Module):
     def __call__(self, x, train):
         x = linen.BatchNorm(use_running_average=not train, momentum=0.8)(linen.Dense(16)(x))
         return linen.Dense(3)(linen.Dropout(0.1, deterministic=not train)(jnp.tanh(x)))
-
-
-def test_linen_learns_with_batch_norm_and_loads_from_a_folder(tmp_path):
-    module = LinenNet()
-    variables = module.init(jax.random.key(0), loops.X, train=False)
-    problem = Problem.from_flax(
-        module,
-        loops.DATA,
-        variables=variables,
-        frozen="Dense_0.bias",
-        n=2,
-        batch_size=16,
-        validation=loops.DATA,
-    )
-    algorithm = decentral.Gossip({"kind": "adamw", "learning_rate": 0.05})
-    result = simulate(problem, topology.named("complete", n=2), algorithm, stop=80.0, record=Record(count=1))
-    assert result.metrics["validation_accuracy"][0, -1] > 0.8
-    result.save(tmp_path / "run")
-    (saved,) = decentral.load(tmp_path / "run")
-    trained = saved.load_into(variables)
-    loss = cross_entropy(module.apply(trained, loops.X, train=False), loops.DATA[1])
-    assert result.metrics["validation_loss"][0, -1] == pytest.approx(float(loss), rel=1e-4)
-    assert not trained["params"]["Dense_0"]["bias"].any()
-    with raises_invalid("model", "batch_stats.BatchNorm_0.mean"):
-        saved.load_into({"params": variables["params"]})
 
 
 def test_a_linen_loss_equals_apply_and_must_allow_evaluation():

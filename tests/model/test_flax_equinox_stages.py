@@ -63,7 +63,7 @@ def equinox_sequential(rate):
 SEQUENTIALS = [nnx_sequential, linen_sequential, equinox_sequential]
 
 
-@pytest.mark.long
+@pytest.mark.sample("linen_sequential", "equinox_sequential")
 @pytest.mark.parametrize("make", SEQUENTIALS)
 def test_a_sequential_needs_no_list(make):
     assert_stages_equal_model(make(0.0), 3)
@@ -111,6 +111,7 @@ class WithSetup(linen.Module):
         return self.head(self.blocks[0](linen.relu(self.stem(x))))
 
 
+@pytest.mark.sample("net0-stages0")
 @pytest.mark.parametrize(
     ("net", "stages"),
     [

@@ -31,6 +31,7 @@ def size_of(network: CausalTransformer) -> int:
     return sum(leaf.size for leaf in jax.tree.leaves(jax.eval_shape(network.init, KEY)))
 
 
+@pytest.mark.slow
 def test_sizes_are_those_of_gpt2():
     gpt2 = {"vocabulary_size": 50257, "sequence_length": 1024, "width": 768, "layers": 12, "heads": 12}
     assert size_of(CausalTransformer(**gpt2, tie_embeddings=True)) == 124_439_808
@@ -79,6 +80,7 @@ def test_default_text_does_not_repeat_validation_paragraphs_in_training():
     assert not set(paragraphs) & set(training.split(b"\n\n"))
 
 
+@pytest.mark.slow
 def test_seeds_share_one_compiled_model():
     first, second = (tiny(seed=seed, partition="iid") for seed in (0, 1))
     assert first.model is second.model

@@ -8,7 +8,6 @@ import pytest
 import decentral
 from decentral import Problem
 from decentral.problem import WeightedMean, classification_metrics
-from tests.helpers.cases import mostly_slow
 
 CPU = jax.devices("cpu")[0]
 TABLE = np.log(np.array([[0.9, 0.1]], np.float32))
@@ -61,7 +60,9 @@ def _metrics(problem):
     return problem.evaluate_model(problem.initial(jax.random.key(0)), None, CPU)
 
 
-@pytest.mark.parametrize("build", mostly_slow([_jax, _torch, _torch_with_smoothing, _flax], [_jax]))
+@pytest.mark.slow
+@pytest.mark.sample("_torch_with_smoothing", "_flax")
+@pytest.mark.parametrize("build", [_jax, _torch, _torch_with_smoothing, _flax])
 def test_batching_changes_neither_gradients_nor_metrics(build):
     single, whole = (build(n=1, batch_size=size, validation=DATA, tokens_per_sample=9) for size in (1, 3))
     np.testing.assert_allclose(_gradient(single, [1], [0], [2]), _gradient(whole, [0, 1, 2]), atol=1e-5)
@@ -95,6 +96,7 @@ def test_a_hugging_face_model_is_weighted_by_its_shifted_labels():
     assert metrics["train_perplexity"] == pytest.approx(np.exp(cross_entropy), rel=1e-5)
 
 
+@pytest.mark.slow
 def test_a_plain_loss_on_ignored_labels_warns_and_has_no_perplexity():
     with pytest.warns(UserWarning, match="WeightedMean"):
         problem = Problem.from_loss(lambda params, batch: params.sum(), TABLE, DATA, n=1, tokens_per_sample=9)
@@ -102,6 +104,7 @@ def test_a_plain_loss_on_ignored_labels_warns_and_has_no_perplexity():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("full")
 @pytest.mark.parametrize("batch_size", [10, "full"])
 def test_unequal_shards_are_not_padded_for_a_model_with_batch_statistics(batch_size):
     def loss(scale, x):

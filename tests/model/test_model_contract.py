@@ -41,6 +41,7 @@ def assert_close(found, expected, tolerance=1e-10):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("sequential")
 @pytest.mark.parametrize("executor", ["batched", "sequential"])
 def test_all_reduce_equals_a_hand_written_loop(executor):
     problem, params, state = models.network(N), models.parameters(), models.statistics()
@@ -60,6 +61,7 @@ def test_all_reduce_equals_a_hand_written_loop(executor):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("sequential-local")
 @pytest.mark.parametrize(("executor", "rule"), [("batched", "average"), ("sequential", "local")])
 def test_local_sgd_averages_the_model_state_only_if_asked(executor, rule):
     problem = models.network(N, model_state=rule)
@@ -78,6 +80,8 @@ def test_local_sgd_averages_the_model_state_only_if_asked(executor, rule):
     assert result.info["message_bytes"] == 8 * (problem.n_parameters + (rule == "average") * 2 * models.WIDTH)
 
 
+@pytest.mark.slow
+@pytest.mark.sample("sequential")
 @EXECUTORS
 def test_gossip_with_latency_equals_a_hand_written_loop(executor):
     problem, cluster = models.network(N), Cluster(links=Links(latency_s=0.4), speeds=(1.0, 0.7, 1.6))
@@ -121,6 +125,7 @@ def test_gossip_with_latency_equals_a_hand_written_loop(executor):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("sequential")
 @EXECUTORS
 def test_accumulation_takes_the_mean_of_consecutive_micro_batches(executor):
     problem = models.network(1, accumulate=3)
@@ -146,6 +151,7 @@ def test_accumulation_takes_the_mean_of_consecutive_micro_batches(executor):
     assert_close(batches[2], models.network(1).batch(0, 2)[0][0])
 
 
+@pytest.mark.slow
 def test_an_epoch_visits_every_sample_once():
     problem = models.network(N)
     seen = [problem.batch(k, step)[0][0]["y"] for k in range(N) for step in range(4)]
@@ -154,27 +160,7 @@ def test_an_epoch_visits_every_sample_once():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("algorithm", "protocol", "rule"),
-    [
-        (decentral.SGD(SGD | {"learning_rate": 0.01}), decentral.Server(), "local"),
-        (decentral.ACCO(SGD), decentral.Overlapped(), "average"),
-        (decentral.SGP(SGD), decentral.Mailbox(), "average"),
-        (decentral.FedBuff(SGD, local_steps=2), decentral.Federated(), "local"),
-        (
-            decentral.HALoS(SGD, 1.0, 0.3, 2, local_steps=2, global_learning_rate=1.0),
-            decentral.Federated(regions=2, region_steps=2),
-            "average",
-        ),
-    ],
-)
-def test_batch_norm_learns_with_servers_and_one_sided_messages(algorithm, protocol, rule):
-    problem = models.network(6, model_state=rule, batch_size=16)
-    result = simulate(problem, named("complete", n=6), algorithm, protocol, stop=200.0, record=ONCE)
-    assert result.metrics["validation_loss"][0, -1] < 0.15 * models.data()["y"].var()
-
-
-@pytest.mark.slow
+@pytest.mark.sample("sequential")
 @EXECUTORS
 def test_frozen_parameters_are_neither_trained_nor_sent(executor):
     def loss(params, state, batch, key, frozen):
@@ -208,6 +194,7 @@ def test_bfloat16_parameters_are_trained_with_a_float32_master_copy():
     np.testing.assert_allclose(result.model(), 1 - 5e-4, rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_the_model_state_is_saved_and_loaded(tmp_path):
     algorithm, problem = decentral.Gossip(SGD), models.network(N, model_state="local")
     result = simulate(
@@ -224,6 +211,7 @@ def test_the_model_state_is_saved_and_loaded(tmp_path):
     assert result.metrics["validation_loss_worst"][0, -1] > result.metrics["validation_loss_workers"][0, -1]
 
 
+@pytest.mark.slow
 def test_a_stochastic_loss_without_an_evaluation_function_warns():
     with warns_with(UserWarning, "evaluate"):
         models.network(N, evaluate=None)
@@ -252,6 +240,7 @@ def test_invalid_arguments_are_rejected(name, arguments):
         Problem.from_loss(**valid | arguments, data=models.data(), n=N)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "protocol"),
     [
@@ -266,13 +255,15 @@ def test_algorithms_that_need_more_than_a_gradient_are_rejected(algorithm, proto
         simulate(models.network(N), GRAPH, algorithm, protocol, stop=1.0)
 
 
+@pytest.mark.slow
+@pytest.mark.sample("options0", "options3")
 @pytest.mark.parametrize(
     "options",
     [
         {"weights": "samples"},
         {"model_state": "local"},
         {"width": 5},
-        pytest.param({"validation": None}, marks=pytest.mark.slow),
+        {"validation": None},
     ],
 )
 def test_the_problems_of_several_seeds_must_have_the_same_structure(options):

@@ -11,7 +11,6 @@ import decentral as dc
 
 GRAPH = dc.topology.named("complete", n=2)
 ONCE = dc.Record(count=1)
-EXECUTORS = pytest.mark.parametrize("executor", ["batched", "sequential"])
 SLOW_LINKS = dc.Cluster(links=dc.Links(latency_s=2.4))
 
 
@@ -35,16 +34,17 @@ def slow(*values):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("algorithm0-protocol0-batched", "algorithm1-protocol1-sequential")
 @pytest.mark.parametrize(
     ("algorithm", "protocol", "executor"),
     [
         (dc.ACCO(0.01), dc.Overlapped(), "batched"),
         (dc.SGD(0.01), dc.Server(), "sequential"),
         (dc.FedBuff(0.01, local_steps=1), dc.Federated(), "batched"),
-        slow(dc.DPU(0.01), dc.Overlapped(), "sequential"),
-        slow(dc.SGD(0.01), dc.Server(batch=6), "batched"),
-        slow(dc.Ringleader(0.01), None, "sequential"),
-        slow(dc.Gossip(0.01), dc.Rendezvous(), "batched"),
+        (dc.DPU(0.01), dc.Overlapped(), "sequential"),
+        (dc.SGD(0.01), dc.Server(batch=6), "batched"),
+        (dc.Ringleader(0.01), None, "sequential"),
+        (dc.Gossip(0.01), dc.Rendezvous(), "batched"),
     ],
 )
 def test_statistics_advance_once_per_forward_pass(algorithm, protocol, executor):
@@ -65,14 +65,16 @@ def test_a_stale_gradient_does_not_turn_back_the_statistics_of_the_server():
     assert result.model_state() == {"passes": 5, "counter": 10}
 
 
+@pytest.mark.slow
+@pytest.mark.sample("algorithm2-None-sequential", "algorithm3-None-batched")
 @pytest.mark.parametrize(
     ("algorithm", "protocol", "executor"),
     [
         (dc.FedBuff(0.1, local_steps=2), None, "sequential"),
         (dc.LocalSGD(0.1, local_steps=2), dc.Rounds(participants=1), "batched"),
-        slow(dc.DiLoCo(0.1, local_steps=2), None, "sequential"),
-        slow(dc.A2CiD2(0.1, step_sizes="paper"), None, "batched"),
-        slow(dc.GradientTracking(0.1), None, "sequential"),
+        (dc.DiLoCo(0.1, local_steps=2), None, "sequential"),
+        (dc.A2CiD2(0.1, step_sizes="paper"), None, "batched"),
+        (dc.GradientTracking(0.1), None, "sequential"),
     ],
 )
 def test_local_statistics_count_their_own_forward_passes(algorithm, protocol, executor):

@@ -136,6 +136,7 @@ def test_gpt2_gets_an_initialization_that_shrinks_with_the_width():
     assert scales(problem)["transformer.ln_f.weight"] == 0.25
 
 
+@pytest.mark.sample("sgd-SGD-factors1")
 @pytest.mark.parametrize(
     ("kind", "reference", "factors"), [("adamw", "AdamW", (1, 1 / 4, 1)), ("sgd", "SGD", (4, 1, 4))]
 )
@@ -168,7 +169,7 @@ def test_training_equals_a_loop_with_an_explicit_multiplier(kind, reference, fac
         np.testing.assert_allclose(ours[name], value, atol=2e-5)
 
 
-@pytest.mark.long
+@pytest.mark.sample("optimizer0-True")
 @pytest.mark.parametrize(
     ("optimizer", "is_mup"),
     [
@@ -185,14 +186,6 @@ def test_a_transformer_passes_the_coordinate_check_only_in_mup(optimizer, is_mup
     assert len(slopes) == 6
     steepest = np.abs([slope for slope, _ in slopes.values()]).max()
     assert steepest < 0.2 if is_mup else steepest > 0.7
-
-
-def test_mulo_trains_a_transformer_whose_export_has_the_reported_loss():
-    result = train(problem_of(Transformer(32), Transformer(8)), MULO, 60)
-    logits = result.load_into(Transformer(32))(torch.tensor(DATA[0]))
-    loss = nn.functional.cross_entropy(logits.mT, torch.tensor(DATA[1])).item()
-    assert loss == pytest.approx(result.metrics["loss"][0, -1], rel=1e-5)
-    assert loss < np.log(2) + 0.1
 
 
 def test_roles_can_be_given_and_bad_input_is_rejected():

@@ -35,6 +35,7 @@ def make(data):
     return Problem.from_loss(loss, np.zeros(1), data, n=2, batch_size=4)
 
 
+@pytest.mark.slow
 def test_the_next_batch_is_read_once_by_a_thread_that_ends():
     datasets = [Logged(prefetch=False), Logged(prefetch=True)]
     plain, prefetched = map(make, datasets)
@@ -52,6 +53,7 @@ def test_the_next_batch_is_read_once_by_a_thread_that_ends():
     assert len(datasets[1].threads) <= 12
 
 
+@pytest.mark.slow
 def test_an_error_is_raised_when_its_batch_is_needed():
     dataset = Logged(prefetch=True)
     problem = make(dataset)
@@ -61,6 +63,7 @@ def test_an_error_is_raised_when_its_batch_is_needed():
         problem.batch(0, 1)
 
 
+@pytest.mark.slow
 def test_a_problem_can_be_sent_while_it_reads_a_token_file(tmp_path):
     np.save(tmp_path / "tokens.npy", np.arange(500))
     tokens = Tokens(tmp_path / "tokens.npy", 4)
@@ -71,6 +74,7 @@ def test_a_problem_can_be_sent_while_it_reads_a_token_file(tmp_path):
     np.testing.assert_array_equal(copied.batch(0, 1)[0], problem.batch(0, 1)[0])
 
 
+@pytest.mark.slow
 def test_a_batch_survives_the_next_read_into_the_same_array():
     class Reusing(Logged):
         output = np.zeros((64, 1), np.float32)

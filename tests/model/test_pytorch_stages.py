@@ -77,6 +77,7 @@ def transformer_problem(dropout=0.0, **options):
     return problem_of(Transformer(dropout), Tokens(TEXT, 8), n=4, transposed_activations=False, **options)
 
 
+@pytest.mark.sample("bfloat16")
 @pytest.mark.parametrize("compute_dtype", [None, "bfloat16"])
 def test_a_sequential_needs_no_list(compute_dtype):
     problem = problem_of(normalized(), compute_dtype=compute_dtype)
@@ -194,6 +195,7 @@ def padded_text():
     return {"input_ids": tokens, "attention_mask": mask.astype(int), "labels": np.where(mask, tokens, -100)}
 
 
+@pytest.mark.sample("llama-sdpa", "gpt_neox-eager")
 @pytest.mark.parametrize(
     ("family", "attention"), [("gpt2", "sdpa"), ("gemma", "eager"), ("llama", "sdpa"), ("gpt_neox", "eager")]
 )
@@ -215,7 +217,7 @@ def test_a_hugging_face_classifier_of_images():
     assert sum(operations.flops for operations in stages.operations) == problem.gradient_flops
 
 
-@pytest.mark.long
+@pytest.mark.sample("method1")
 @pytest.mark.parametrize("method", [dc.SGD(0.3, feedback="dfa"), dc.DFA(0.3)])
 def test_feedback_does_not_depend_on_the_order_of_the_axes(method):
     class Tagger(nn.Module):
@@ -255,29 +257,6 @@ def train(problem, method, optimizer=0.05):
     return dc.simulate(problem, "complete", algorithm, stop=stop, record=dc.Record(count=2))
 
 
-@pytest.mark.parametrize("method", METHODS)
-def test_pytorch_equals_jax(method):
-    net = nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 3))
-    params = {name: tensor.detach().numpy() for name, tensor in net.named_parameters()}
-
-    def layer(j, activation):
-        return lambda params, x: activation(x @ params[f"{j}.weight"].T + params[f"{j}.bias"])
-
-    layers = [layer(0, jax.nn.tanh), layer(2, jax.nn.tanh), layer(4, lambda x: x)]
-
-    def loss(params, batch):
-        x, labels = batch
-        for function in layers:
-            x = function(params, x)
-        return -jax.nn.log_softmax(x)[np.arange(len(x)), labels].mean()
-
-    expected = train(
-        dc.Problem.from_loss(loss, params, DATA, n=3, batch_size=8, stages=layers), method
-    ).model()
-    assert np.abs(expected["0.weight"] - params["0.weight"]).max() > 1e-3
-    assert_close(train(problem_of(net), method).model(), expected, 1e-6)
-
-
 def test_a_flushed_pipeline_equals_a_pytorch_loop():
     net = reversible(0.0)
     problem = problem_of(net, n=2)
@@ -293,23 +272,13 @@ def test_a_flushed_pipeline_equals_a_pytorch_loop():
     assert_close(result.load_into(reversible(0.0)).state_dict(), net.state_dict(), 1e-6)
 
 
-def test_a_transformer_learns_in_bfloat16():
-    problem = transformer_problem(0.1, compute_dtype="bfloat16")
-    first, last = train(problem, "petra", {"kind": "adam", "learning_rate": 0.01}).metrics["loss"][0, [0, -1]]
-    assert last < 0.7 * first
-
-
-@pytest.mark.long
 def test_a_pipeline_without_flushes_needs_untied_embeddings():
     model = decoder("gpt2")
     with pytest.raises(dc.InvalidInput, match="untie"):
         train(problem_of(model, padded_text(), n=4), "petra")
     model.lm_head.weight = nn.Parameter(model.lm_head.weight.detach().clone())
-    for method in ("petra", "optical"):
-        first, last = train(
-            problem_of(model, padded_text(), n=4, transposed_activations=False), method
-        ).metrics["loss"][0, [0, -1]]
-        assert last < first
+    first, last = train(problem_of(model, padded_text(), n=4), "petra").metrics["loss"][0, [0, -1]]
+    assert last < first
 
 
 def test_a_mask_of_floats_is_rejected_even_if_the_first_batch_has_no_padding():

@@ -66,6 +66,7 @@ class Replica:
         self.optimizer.step()
 
 
+@pytest.mark.sample("diloco-3", "gossip-3")
 @pytest.mark.parametrize(("method", "n"), loops.METHODS)
 def test_a_run_equals_a_hand_written_loop(method, n):
     module = network()
@@ -155,6 +156,7 @@ def small_problem():
         return Problem.from_torch(module, loops.DATA, n=4, batch_size=8)
 
 
+@pytest.mark.sample("sgd", "wp", "sparse_loco", "momentum_look_ahead", "gradient_tracking")
 @pytest.mark.filterwarnings("ignore:ClippedGossip does not clip")
 @pytest.mark.parametrize("kind", [kind for kind in golden.ALGORITHMS if kind not in UNSUPPORTED])
 def test_every_algorithm_with_whole_models_runs(kind, small_problem):

@@ -41,6 +41,7 @@ def everything(samples):
     return samples.read(np.arange(len(samples)))
 
 
+@pytest.mark.slow
 def test_batch_norm_tracks_statistics_and_uses_them_in_evaluation():
     network, images = ConvNet((6, 5, 3), 4, (2,), dropout=0.0), IMAGES.astype(np.float32) / 50
     params, logits = jax.jit(network.init)(KEY), forward(network)
@@ -67,6 +68,8 @@ def standardized(images):
     return (images - IMAGES.mean((0, 1, 2))) / IMAGES.std((0, 1, 2))
 
 
+@pytest.mark.slow
+@pytest.mark.sample("1-True")
 @pytest.mark.parametrize(("crop", "flip"), [(1, False), (0, True), (1, True)])
 def test_each_training_image_gets_its_own_crop_and_flip(crop, flip):
     problem = tiny(network=LINEAR, data=(IMAGES, LABELS), crop=crop, flip=flip)
@@ -82,6 +85,7 @@ def test_each_training_image_gets_its_own_crop_and_flip(crop, flip):
     np.testing.assert_allclose(network_inputs(problem, copies[:2]), standardized(copies[:2]), atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("network", "parameters", "stages"),
     [("resnet18", 11_173_962, 10), ("resnet20", 272_474, 11), ("revnet18", 11_185_802, 10)],
@@ -102,6 +106,7 @@ def test_downsampling_averages_squares_of_both_sets():
     assert halved.mean() == pytest.approx(binary[0][:, :, :4].mean())
 
 
+@pytest.mark.slow
 def test_tuning_on_held_out_images_never_reads_the_test_set(tmp_path):
     """The test labels are wrong, so that no learning at all would win on them."""
     labels = np.arange(200) % 2
@@ -144,6 +149,7 @@ def test_dirichlet_partition_is_skewed_and_leaves_out_the_validation_set():
     assert len(images) == len(set(images)) == 1797
 
 
+@pytest.mark.slow
 def test_all_file_layouts_give_the_same_standardized_images(tmp_path):
     np.save(tmp_path / "x.npy", IMAGES)
     np.save(tmp_path / "y.npy", LABELS)

@@ -20,7 +20,8 @@ X, LABELS = load_digits(return_X_y=True)
 
 @pytest.mark.slow
 @parametrize_with_checks([OpticalRandomFeatures(7), FourierFeatures(7)])
-def test_contract_of_scikit_learn(estimator, check):
+def test_contract_of_scikit_learn(estimator, check, monkeypatch):
+    monkeypatch.setenv("SCIPY_ARRAY_API", "1")  # Without it, scikit-learn skips one check.
     check(estimator)
 
 
@@ -110,6 +111,7 @@ def test_ridge_on_digits():
     assert search.fit(train, labels).best_params_["opticalrandomfeatures__encoder"] == "thermometer"
 
 
+@pytest.mark.slow
 def test_cost_names_what_it_depends_on():
     model = OpticalRandomFeatures(2000, encoder=Thermometer((4.0, 8.0)), hardware="LightOn OPU Gen-3").fit(X)
     for words in (
@@ -125,6 +127,7 @@ def test_cost_names_what_it_depends_on():
         assert words in model.cost_
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "rejected"),
     [

@@ -14,7 +14,6 @@ from decentral.optical import OpticalUnit
 from decentral.optical.feedback import NOISE, REGION, Feedback, as_feedback
 from decentral.problem import PROBLEMS, Stage, from_stages
 from decentral.protocol import AllReduce, Rounds, StopAtGradients
-from tests.helpers.cases import mostly_slow
 from tests.helpers.errors import raises_invalid
 
 UNIT, OTHER = jax.random.key(1), jax.random.key(2)
@@ -43,6 +42,7 @@ def matrix(feedback, width, layer=0, unit=UNIT, scores=10):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("uniform-0.0008333333333333333")
 @pytest.mark.parametrize(
     ("kind", "variance"), [("gaussian", 1 / 10), ("shared_slice", 1 / 10), ("uniform", 1 / 3 / 400)]
 )
@@ -172,9 +172,11 @@ def test_the_controls_and_the_alignment():
         assert float(cosines[2]) == pytest.approx(expected, rel=1e-4)
 
 
+@pytest.mark.slow
+@pytest.mark.sample("mlp-optical")
 @pytest.mark.parametrize(
     ("kind", "matrix"),
-    mostly_slow(list(zip(SMALL, itertools.cycle(["optical", "gaussian"]))), [("mlp", "optical")]),
+    list(zip(SMALL, itertools.cycle(["optical", "gaussian"]))),
 )
 def test_every_network_takes_feedback(kind, matrix):
     task = PROBLEMS[kind](2, **SMALL[kind])
@@ -242,6 +244,7 @@ def trained(feedback, task=None, *, gradients=40, seeds=1, algorithm=SGD, **opti
     )
 
 
+@pytest.mark.slow
 def test_unsupported_problems_and_algorithms_are_rejected():
     for task in (problem.mlp(2, hidden=(), batch_size=4), problem.quadratic(2, d=3, dtype="float32")):
         with raises_invalid("problem", "feedback"):
@@ -285,19 +288,6 @@ def test_spec_reads_feedback_and_asks_for_the_control():
 
 def final(result):
     return jax.tree.map(lambda leaf: np.asarray(leaf)[:], result.states[-1].algorithm)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("units", ["shared", "private"])
-def test_a_seed_has_the_same_opu_alone_and_in_a_batch(units):
-    feedback = Feedback(units=units, snr=2.0)
-    together = trained(feedback, seeds=[3, 5], algorithm=DPSGD, states=True)
-    alone = trained(feedback, seeds=[5], algorithm=DPSGD, states=True)
-    jax.tree.map(
-        lambda both, one: np.testing.assert_allclose(both[2:], one, rtol=2e-4, atol=1e-6),
-        final(together).x,
-        final(alone).x,
-    )
 
 
 @pytest.mark.slow

@@ -8,6 +8,7 @@ from paper_figures.optical import _kernels as kernels
 from tests.helpers.errors import raises_invalid
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cosine", [0.0, 0.5**0.5, 1.0])
 def test_mean_and_variance_of_an_intensity_feature(cosine):
     """The mean is 1 + c and the variance 3 + 14 c + 3 c^2, scaled by the norms of the inputs.

@@ -24,6 +24,7 @@ class Recorded(Newma):
     factors = Factors(REFERENCE["params"]["Lambda"], REFERENCE["params"]["lam"], 1)
 
 
+@pytest.mark.slow
 def test_factors_and_number_of_features_match_the_authors_code():
     """In addition, the two factors give the same weight to a sample that is one window old, for short and long windows."""
     for window, features in FEATURES.items():
@@ -37,6 +38,7 @@ def test_factors_and_number_of_features_match_the_authors_code():
         assert weights[0] == pytest.approx(weights[1], abs=1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("dtype", "tolerance"), [("float64", 1e-9), ("float32", 1e-4)])
 def test_statistic_threshold_and_flag_are_the_authors(dtype, tolerance):
     found = Recorded(quantile=REFERENCE["params"]["quantile"]).run(STREAM.astype(dtype))
@@ -103,6 +105,7 @@ def test_alarms_are_rising_edges_early_ones_detections_late_ones_false():
     assert both == (3.0, 0.75, 0.75)
 
 
+@pytest.mark.slow
 def test_the_matched_threshold_is_the_lowest_within_the_false_alarm_limit():
     samples, changes = mixture_stream(8, 200, inputs=20, seed=1)
     statistic = Newma(50).run(samples).statistic
@@ -126,6 +129,7 @@ def test_the_stream_of_mixtures_changes_its_variances_more_than_its_means():
     assert variances.mean() == pytest.approx(1.0, rel=0.15)  # (c - 2)/chi^2_c has mean 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("build", "rejected"),
     [

@@ -9,7 +9,6 @@ from jax.extend.random import threefry_2x32
 
 from decentral.optical import PROJECTIONS, projection
 from decentral.optical.projection import Dense, threefry, walsh_hadamard
-from tests.helpers.cases import mostly_slow
 from tests.helpers.errors import raises_invalid
 
 DIGITAL = pytest.mark.parametrize("kind", ["gaussian", "hadamard", "count_sketch", "fastfood"])
@@ -37,6 +36,7 @@ def test_the_generator_is_threefry_and_the_transform_is_scipys_matrix():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("gaussian", "fastfood")
 @DIGITAL
 def test_one_linear_map_however_it_is_used(kind):
     """A(ax + by) = aAx + bAy and <Ax, y> = <x, A'y>, also under ``vmap``, with a stored matrix, and in both precisions.
@@ -70,6 +70,7 @@ def test_one_linear_map_however_it_is_used(kind):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("fastfood", "optical")
 @pytest.mark.parametrize("kind", PROJECTIONS)
 def test_no_setting_of_jax_changes_a_matrix(kind):
     """The matrix depends neither on the precision, even for seeds beyond 32 bits, nor on JAX's random number generator."""
@@ -82,8 +83,10 @@ def test_no_setting_of_jax_changes_a_matrix(kind):
         np.testing.assert_allclose(projected(), expected, rtol=1e-5, atol=1e-5)
 
 
+@pytest.mark.slow
+@pytest.mark.sample("10-gaussian", "10-fastfood", "80-count_sketch")
 @DIGITAL
-@pytest.mark.parametrize("outputs", mostly_slow([10, 80], [10]))
+@pytest.mark.parametrize("outputs", [10, 80])
 def test_norms_are_unbiased_and_the_contraction_is_that_of_the_formula(kind, outputs):
     """E||Ax||^2 = ||x||^2, and E||A'Ax||^2 = ||x||^2 / delta."""
     x, cls = jnp.linspace(-1, 3, 24), PROJECTIONS[kind]

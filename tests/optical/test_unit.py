@@ -20,7 +20,6 @@ from decentral.optical import (
     OpticalUnit,
     Thermometer,
 )
-from tests.helpers.cases import mostly_slow
 from tests.helpers.errors import raises_invalid, raises_with
 from tests.helpers.paths import DATA, ROOT
 
@@ -67,6 +66,7 @@ def test_key_device_and_pixels_determine_the_matrix():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("10-3000")
 @pytest.mark.parametrize(("n", "m"), [(1, 1), (10, 3000), (1030, 1025)])
 def test_the_field_is_the_matrix_times_the_mirrors(n, m):
     """This holds for one or several tiles and for binary inputs of any dtype. An ideal camera reads the squared modulus."""
@@ -101,11 +101,11 @@ print(next(line.split()[1] for line in open("/proc/self/status") if line.startsw
 """
 
 
-@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="the peak memory is read from /proc")
-def test_the_matrix_is_never_there_as_a_whole():
+def test_the_matrix_is_never_there_as_a_whole(monkeypatch):
     """The whole matrix would take 1.1 GB."""
+    monkeypatch.delenv("XLA_FLAGS", raising=False)  # Optimized code draws the matrix several times as fast.
     command = [sys.executable, "-c", PROJECT]
     found = subprocess.run(command, capture_output=True, text=True, check=True, cwd=ROOT)
     assert int(found.stdout) * 1024 < 8e8
@@ -125,7 +125,9 @@ def test_a_camera_has_a_full_scale_and_levels():
     np.testing.assert_allclose(levels, np.arange(8) * 32 * 4 / 7, rtol=1e-6)
 
 
-@pytest.mark.parametrize("photons", mostly_slow([0.3, 7.0, 100.0], [100.0]))
+@pytest.mark.slow
+@pytest.mark.sample("7.0")
+@pytest.mark.parametrize("photons", [0.3, 7.0, 100.0])
 def test_shot_noise_is_poisson(photons):
     read = Camera(None, None, photons).read(jnp.full(50_000, 3.0), 1.0, jax.random.key(0))
     counts = np.round(np.asarray(read) * photons)
@@ -136,6 +138,7 @@ def test_shot_noise_is_poisson(photons):
     assert np.abs(empirical - scipy.stats.poisson.cdf(values, 3 * photons)).max() < 0.009
 
 
+@pytest.mark.slow
 def test_noise_takes_a_key_and_the_same_key_is_the_same_noise():
     unit, x = OpticalUnit(0, 64, 50, camera=Camera(8, 5.0, 100.0, 0.1)), binary(64)
     with raises_invalid("key"):
@@ -166,6 +169,7 @@ def test_bit_planes_are_lightonml_s(name):
     )
 
 
+@pytest.mark.slow
 def test_thermometers_are_lightonml_s():
     recorded = RECORDED["multithreshold_linspace4"]
     encoder = Thermometer.fit(recorded["X"], 4)
@@ -194,6 +198,7 @@ def test_the_anchor_s_identity_and_its_bias():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("50-100.0-0.33")
 @pytest.mark.parametrize(
     ("on", "photons", "recorded"), [(50, 1000.0, 0.132), (50, 100.0, 0.330), (250, 100.0, 0.134)]
 )

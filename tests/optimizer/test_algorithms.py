@@ -6,13 +6,9 @@ import numpy as np
 import pytest
 
 import decentral
-from decentral import Record, problem, topology
+from decentral import problem, topology
 from decentral.optimizer.base import Optimizer
-from decentral.protocol import PROTOCOLS, StopAtGradients
-from decentral.trace.merging import merge
-from tests.helpers.chains import reversible_mlp
 from tests.helpers.errors import raises_invalid
-from tests.helpers.example_traces import rounds_of_counts
 
 N, STEPS, BATCH, SEEDS = 4, 200, 16, 3
 LEARNED = Optimizer("learned", meta_parameters="hand_made", step_multiplier=0.1, parametrization="mup")
@@ -35,6 +31,7 @@ def test_averages_of_a_learned_optimizer_mix_and_its_count_stays():
     assert after.x["scale"] == 1.5
 
 
+@pytest.mark.slow
 def test_a_model_without_roles_has_no_learned_optimizer_in_mup():
     digits, ring = (
         problem.mlp(n=N, data="digits", hidden=(4,), partition="shared"),
@@ -50,55 +47,3 @@ def teacher(batch_size=BATCH):
     return problem.mlp(
         n=N, data="teacher", hidden=(32, 32), batch_size=batch_size, partition="shared", parametrization="mup"
     )
-
-
-@pytest.mark.long
-@pytest.mark.slow
-def test_a_distributed_learned_optimizer_matches_a_single_model_at_equal_samples():
-    """The loss is at most 0.1 above that of a single global model, with equally many samples and updates (claim U9)."""
-    record, samples = Record(count=2), N * BATCH * STEPS
-
-    def mean(result):
-        assert (result.metrics["samples"][:, -1] == samples).all()
-        return result.metrics["loss"][:, -1].mean()
-
-    def loss_of(algorithm, protocol, **arguments):
-        return mean(
-            decentral.simulate(
-                teacher(),
-                topology.named("ring", n=N),
-                algorithm,
-                PROTOCOLS[protocol](**arguments),
-                record=record,
-                stop=StopAtGradients(N * STEPS),
-                seeds=SEEDS,
-            )
-        )
-
-    alone = loss_of(decentral.SGD(LEARNED), "all_reduce")
-    assert alone < 1.0  # The initial loss is ln 8 = 2.08.
-    found = {
-        "gossip": loss_of(decentral.Gossip(LEARNED, accumulators="average"), "rendezvous"),
-        "local": loss_of(decentral.LocalSGD(LEARNED, local_steps=5), "rounds"),
-    }
-    halves = [rounds_of_counts(np.ones((2 * STEPS, N), int), seed=seed) for seed in range(SEEDS)]
-    acco = decentral.replay(merge(halves), teacher(BATCH // 2), decentral.ACCO(LEARNED), record=record)
-    found["acco"] = mean(acco)  # An update uses two half batches.
-    assert all(loss < alone + 0.1 for loss in found.values()), (alone, found)
-
-
-@pytest.mark.slow
-def test_stages_of_a_pipeline_have_learned_optimizers_of_their_own():
-    """PETRA's stale gradients are compared with backpropagation (one batch at a time), in the standard parametrization."""
-    model = reversible_mlp(n=3, stages=3, batch_size=64, data="teacher")
-    petra = decentral.PETRA(Optimizer("learned", meta_parameters="hand_made", step_multiplier=0.003))
-
-    def losses(window):
-        pipeline = decentral.Pipeline(window=window)
-        path, stop = topology.named("path", n=3), StopAtGradients(STEPS)
-        result = decentral.simulate(model, path, petra, pipeline, stop=stop, record=Record(count=2), seeds=2)
-        return result.metrics["loss"].mean(0)
-
-    late, exact = losses(None), losses(1)
-    assert exact[-1] < 0.8
-    assert late[-1] < exact[-1] + 0.1

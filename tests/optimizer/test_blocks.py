@@ -9,6 +9,7 @@ import pytest
 from decentral.optimizer.blocks import BLOCK, Blocks
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", [(1, 1, BLOCK + 1), (2, 131, 257)])
 def test_overlapping_blocks_copy_a_tensor_and_count_each_entry_once(shape):
     tensor = jnp.asarray(np.random.default_rng(0).normal(size=shape))

@@ -88,6 +88,7 @@ def close(found, expected, tolerance: float) -> None:
 # -- agreement with the released code ----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("case", "theta", "step_multiplier", "scale"),
     [
@@ -123,6 +124,7 @@ def test_six_steps_are_those_of_the_released_code(case, theta, step_multiplier, 
             np.testing.assert_allclose(np.moveaxis(average, 0, -1), expected, rtol=1e-4, atol=1e-7 * scale)
 
 
+@pytest.mark.slow
 def test_features_of_time_are_those_of_the_released_code():
     for count, expected in zip((0, 1, 10, 1000), recorded["tanh_embedding_t0_t10"], strict=True):
         np.testing.assert_allclose(time_features(np.int32(count), np.float32), expected, rtol=1e-6)
@@ -226,6 +228,7 @@ def test_a_file_that_holds_something_else_is_rejected(tmp_path):
             load_meta_parameters(tmp_path / "bad.npz")
 
 
+@pytest.mark.slow
 def test_what_cannot_be_loaded_saved_or_used_is_named(tmp_path):
     (tmp_path / "text.npz").write_text("not this")
     diverged = jax.tree.map(lambda leaf: jnp.asarray(leaf) * jnp.nan, hand_made())
@@ -281,6 +284,7 @@ def test_a_table_and_the_optimizer_are_equivalent():
     assert other == Optimizer("learned", meta_parameters=some_meta(), step_multiplier=0.05)
 
 
+@pytest.mark.slow
 def test_arguments_that_do_not_fit_are_named():
     for arguments, rejected in (
         ({"meta_parameters": None}, raises_invalid("optimizer.meta_parameters", "hand_made", got=None)),
@@ -306,6 +310,7 @@ def test_arguments_that_do_not_fit_are_named():
             one.with_meta_parameters(given)
 
 
+@pytest.mark.slow
 def test_a_schedule_multiplies_the_steps_and_weight_decay_joins_the_gradient():
     params, gradients = some()
     params, gradients = {"bias": params["bias"]}, {"bias": gradients["bias"]}
@@ -395,6 +400,7 @@ def test_a_file_in_the_format_of_pylo(tmp_path):
         load_meta_parameters(tmp_path / "deeper.safetensors")
 
 
+@pytest.mark.slow
 def test_both_precisions_work_in_one_process():
     transformation = learned(hand_made())
     programs = []  # JAX caches its conversion of a constant for as long as a program holds it.

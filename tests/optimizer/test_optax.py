@@ -77,6 +77,7 @@ def test_every_optimizer_of_optax_has_been_reviewed():
 
 
 @SLOW
+@pytest.mark.sample("acprop", "adabelief", "adadelta", "muon", "rmsprop", "schedule_free_sgd")
 @pytest.mark.parametrize("kind", sorted(set(optimizers()) - {"learned", "noisy_sgd"}))
 def test_a_name_equals_a_plain_loop(kind):
     """The hyperparameters are traced and the state is carried through a loop, as in a run."""
@@ -95,6 +96,7 @@ def test_a_name_equals_a_plain_loop(kind):
 
 
 @SLOW
+@pytest.mark.sample("transformation0", "transformation1")
 @pytest.mark.parametrize(
     "transformation",
     [
@@ -110,14 +112,13 @@ def test_wrappers_equal_a_plain_loop(transformation):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("<lambda>2")
 @pytest.mark.parametrize(
     "method",
     [
         lambda given: dc.LocalSGD(given, local_steps=1, accumulators="average"),
-        pytest.param(lambda given: dc.DiLoCo(1.0, local_steps=1, outer_optimizer=given), marks=SLOW),
-        pytest.param(
-            lambda given: dc.SGD(optax.partition({0: given, 1: given}, {"body": 0, "head": 1})), marks=SLOW
-        ),
+        lambda given: dc.DiLoCo(1.0, local_steps=1, outer_optimizer=given),
+        lambda given: dc.SGD(optax.partition({0: given, 1: given}, {"body": 0, "head": 1})),
     ],
 )
 def test_schedule_free_is_evaluated_at_its_average(method):
@@ -134,6 +135,7 @@ def test_lookahead_and_sam_are_evaluated_at_their_last_full_step():
     assert_trains_to(simulate(dc.SGD(sam)), plain_loop(sam, STEPS - 1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("optimizer", "reason"),
     [
@@ -159,6 +161,7 @@ def test_unusable_optimizers_are_rejected(optimizer, reason):
         simulate(dc.LocalSGD(optimizer, accumulators="reset"))
 
 
+@pytest.mark.slow
 def test_a_reset_keeps_gradients_that_wait_for_a_step():
     optimizer = Optimizer(optax.MultiSteps(optax.sgd(1.0), 2))
     x = jnp.ones(2)
@@ -167,6 +170,7 @@ def test_a_reset_keeps_gradients_that_wait_for_a_step():
 
 
 @SLOW
+@pytest.mark.sample("average")
 @pytest.mark.parametrize("accumulators", ["reset", "average"])
 def test_a_mask_may_be_a_tree(accumulators):
     arguments = {"learning_rate": 0.1, "weight_decay": 0.5, "mask": {"body": True, "head": False}}
@@ -175,6 +179,7 @@ def test_a_mask_may_be_a_tree(accumulators):
 
 
 @SLOW
+@pytest.mark.sample("algorithm0", "algorithm2")
 @pytest.mark.parametrize(
     "algorithm",
     [

@@ -60,6 +60,7 @@ def descend(optimizer: Optimizer, params, gradients):
     return params, len(traced)
 
 
+@pytest.mark.slow
 def test_sgd_with_decay_momentum_and_goyal_is_the_recursion():
     rng = np.random.default_rng(0)
     x, gradients = rng.standard_normal(7), rng.standard_normal((50, 7))
@@ -99,6 +100,7 @@ def test_the_stacked_biases_of_a_mixtures_experts_are_biases(kind):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("adamw-mask")
 @pytest.mark.parametrize(
     ("kind", "mask"), [("adamw", "mask"), ("lamb", "mask"), ("lars", "weight_decay_mask")]
 )
@@ -155,6 +157,7 @@ def test_seeds_with_different_hyperparameters_equal_single_runs():
             )
 
 
+@pytest.mark.slow
 def test_decay_and_schedule_reach_both_variables_of_a2cid2():
     """Without exchanges, x and x_tilde take the same steps, whose weight decay is computed from x."""
     algorithm = A2CiD2(optimizer=as_optimizer(SGD), eta=0.1, alpha_tilde=0.5)
@@ -267,6 +270,7 @@ def test_a_decay_of_the_functions_own_stays_a_number():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("adafactor", "noisy_sgd", "rmsprop", "sign_sgd", "muon")
 @pytest.mark.parametrize("kind", [kind for kind in optimizers() if kind not in ("learned", *CONTRIBUTED)])
 def test_every_optimizer_descends_and_takes_its_own_defaults(kind):
     """The optimizer is jitted as in a run, so its numeric arguments are traced."""
@@ -334,6 +338,7 @@ def test_weight_decay_of_sign_based_optimizers_is_decoupled(kind):
     np.testing.assert_allclose(decayed["b"], plain["b"])
 
 
+@pytest.mark.slow
 def test_decoupled_weight_decay_follows_the_schedule():
     schedule = {"kind": "step", "milestones": [1], "decay": 0.5}
     optimizer = Optimizer("sign_sgd", learning_rate=0.1, weight_decay=2.0, schedule=schedule)

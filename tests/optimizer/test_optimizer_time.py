@@ -68,6 +68,7 @@ def test_a_step_takes_the_longer_of_its_arithmetic_and_its_bytes():
         cost.learned(0)
 
 
+@pytest.mark.slow
 def test_flops_of_a_gradient_are_the_products_of_its_layers(digits):
     batch, sizes = 8, [(64, 16), (16, 10)]
     forward = sum(2 * batch * a * b for a, b in sizes)
@@ -75,6 +76,7 @@ def test_flops_of_a_gradient_are_the_products_of_its_layers(digits):
     assert product_flops(digits) == 2 * forward + inputs
 
 
+@pytest.mark.slow
 def test_gradients_take_as_much_longer_as_a_learned_step_has_flops(digits, share):
     cluster = Cluster(compute=Constant(0.5))
     before, plain = rounds_of(decentral.Gossip(SGD), digits, "rendezvous", cluster)
@@ -87,6 +89,7 @@ def test_gradients_take_as_much_longer_as_a_learned_step_has_flops(digits, share
     assert ideal.costs.optimizer_share == 0.0
 
 
+@pytest.mark.slow
 def test_on_a_known_device_a_step_takes_its_roofline(digits):
     device = DeviceTime("H100-SXM5-80GB", flops=1e9, efficiency=0.5)
     environment, _ = rounds_of(decentral.LocalSGD(LEARNED), digits, "rounds", Cluster(compute=device))
@@ -100,6 +103,7 @@ def ends_of(trace, op):
     return trace.time_s[trace.op == [o.name for o in trace.ops].index(op)]
 
 
+@pytest.mark.slow
 def test_an_outer_step_is_charged_after_the_mean_and_an_inner_one_to_gradients(digits, share):
     algorithm = decentral.DiLoCo(SGD, outer_optimizer=LEARNED, local_steps=2)
     _, outer = rounds_of(algorithm, digits, "rounds")
@@ -109,6 +113,7 @@ def test_an_outer_step_is_charged_after_the_mean_and_an_inner_one_to_gradients(d
     np.testing.assert_allclose(ends_of(both, "average"), np.arange(1, 3) * (2 + 3 * share), rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_the_global_model_is_stepped_at_the_end_of_an_all_reduce(digits, share):
     _, trace = rounds_of(decentral.SGD(LEARNED), digits, "all_reduce")
     np.testing.assert_allclose(ends_of(trace, "step"), np.arange(1, 6) * (1 + share), rtol=1e-6)
@@ -120,6 +125,7 @@ def test_the_global_model_is_stepped_at_the_end_of_an_all_reduce(digits, share):
         assert environment.costs.optimizer_share == 0.0
 
 
+@pytest.mark.slow
 def test_a_server_steps_for_one_gradient_at_a_time(digits, share):
     """All gradients arrive at once. The k-th is applied after k optimizer steps, and then its worker continues."""
     _, trace = rounds_of(decentral.SGD(LEARNED), digits, "server")
@@ -130,6 +136,7 @@ def test_a_server_steps_for_one_gradient_at_a_time(digits, share):
     np.testing.assert_allclose(ends_of(batches, "step")[:1], [1 + share], rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_stages_of_a_pipeline_take_longer_backward_passes():
     chain = reversible_mlp(n=3, stages=3, batch_size=4)
     graph = topology.named("path", n=3)

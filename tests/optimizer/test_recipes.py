@@ -68,6 +68,7 @@ def first_step(optimizer, params, gradient):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("sequential")
 @pytest.mark.parametrize("executor", ["batched", "sequential"])
 def test_the_documented_diloco_recipe_equals_an_optax_loop(executor):
     spec = tomllib.loads(re.findall(r"```toml\n(.*?)```", PAGE.read_text(), re.DOTALL)[0])
@@ -127,12 +128,14 @@ def test_invalid_recipes_are_rejected(arguments, name):
         Optimizer(learning_rate=0.1, **arguments)
 
 
+@pytest.mark.slow
 def test_clipping_uses_the_global_norm_and_precedes_weight_decay():
     optimizer = Optimizer("sgd", learning_rate=1.0, clip=1, weight_decay=0.5)
     found = first_step(optimizer, [jnp.asarray(2.0)] * 2, [jnp.asarray(3.0), jnp.asarray(4.0)])
     np.testing.assert_allclose(found, [0.4, 0.2])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "protocol"), [(decentral.DPSGD, Rounds()), (decentral.SGD, decentral.Server())]
 )
@@ -145,6 +148,7 @@ def test_clipping_that_would_undo_the_weights_of_workers_is_rejected(algorithm, 
 
 
 @pytest.mark.slow
+@pytest.mark.sample("noisy_sgd", "novograd", "rmsprop", "rprop", "muon")
 @pytest.mark.parametrize("kind", [kind for kind in optimizers() if kind not in ("learned", *CONTRIBUTED)])
 def test_every_optimizer_has_masked_decay_of_both_kinds_and_a_schedule(kind):
     gradient = jax.tree.map(jnp.cos, START)
@@ -168,6 +172,7 @@ def test_every_optimizer_has_masked_decay_of_both_kinds_and_a_schedule(kind):
     assert not np.array_equal(default["weight"], plain["weight"])
 
 
+@pytest.mark.slow
 def test_the_mask_reaches_the_arrays_that_muon_leaves_to_adam():
     params = {"weight": jnp.ones((2, 2)), "kernel": jnp.ones((2, 2, 2)), "bias": jnp.ones(2)}
     optimizer = Optimizer("muon", learning_rate=0.1, weight_decay=1, adam_weight_decay=2.0, decay="matrices")
@@ -184,6 +189,7 @@ def decayed_paths(params):
     return {jax.tree_util.keystr(path, simple=True, separator=".") for path, leaf in found if not leaf.any()}
 
 
+@pytest.mark.slow
 def test_the_mask_recognizes_stacked_biases_and_norms_by_name():
     decayed = {"h.0.mlp.weight", "head.weight", "normal.weight", "norm_block.dense.kernel", "lora.b"}
     kept = {"h.0.ln_1.weight", "attn.bias_k", "attn.in_proj_bias", "input_layernorm.weight", "norms.2.weight"}
@@ -216,6 +222,7 @@ def test_low_precision_messages_have_their_size_in_runs_and_in_pricing(kind, siz
         assert priced == pytest.approx(2 if "16" in kind else 0.5, rel=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scale", [1.0, 2.0**-60, 2.0**20, 2.0**120])
 def test_fp16_neither_overflows_nor_underflows(scale):
     values = np.array([1.2345678, -3.3333333, 0.001, 0.0], np.float32)
@@ -254,6 +261,7 @@ PLAIN = RESET | {"outer_learning_rate": 1.0, "outer_momentum": 0.0}
 
 
 @pytest.mark.slow
+@pytest.mark.sample("GASLoC-Rounds-int", "HALoS-Federated-int")
 @pytest.mark.parametrize(
     ("algorithm", "protocol", "n"),
     [
@@ -275,6 +283,7 @@ def test_a_reset_restarts_bias_correction_but_not_the_schedule(algorithm, protoc
     assert final_loss(algorithm, protocol, 9 * n, n) == pytest.approx(expected, rel=1e-9)
 
 
+@pytest.mark.slow
 def test_a_reset_does_not_repeat_noise():
     optimizer, x = Optimizer("noisy_sgd", learning_rate=1.0, gamma=0.0), jnp.zeros(3)
     first, state = optimizer.descend(x, x, optimizer.transformation().init(x))
@@ -284,6 +293,7 @@ def test_a_reset_does_not_repeat_noise():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("gasloc")
 @pytest.mark.parametrize(
     "algorithm",
     [
@@ -304,6 +314,7 @@ def test_averaged_accumulators_need_whole_models_at_one_time(algorithm):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("overlap", "decoupled")
 @pytest.mark.parametrize(
     ("kind", "protocol"),
     [
@@ -325,6 +336,7 @@ def test_a_lossless_compressor_changes_nothing_at_an_asynchronous_server(kind, p
 
 
 @pytest.mark.slow
+@pytest.mark.sample("downloads")
 @pytest.mark.parametrize("protocol", [Federated(), Federated(concurrency=1)], ids=["replies", "downloads"])
 def test_a_client_does_not_keep_what_its_compressor_dropped(protocol):
     sgd, shared = {"kind": "sgd", "learning_rate": 0.05}, {"local_steps": 3, "compressor": "sign"}
@@ -332,6 +344,7 @@ def test_a_client_does_not_keep_what_its_compressor_dropped(protocol):
     assert found == pytest.approx(final_loss(decentral.DiLoCo(sgd, 1.0, 0.0, **shared), Rounds(), 12, n=1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [decentral.LocalSGD, decentral.FedBuff, decentral.DecoupledDiLoCo])
 def test_16_bit_messages_of_fedavg_and_of_asynchronous_clients_are_priced(kind):
     algorithm = kind(ADAM, compressor="bf16")

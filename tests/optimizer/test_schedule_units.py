@@ -29,6 +29,8 @@ def trained(problem, method, protocol=None, **options):
     return dc.simulate(problem, "complete", method, protocol, record=RECORD, **options).model()
 
 
+@pytest.mark.slow
+@pytest.mark.sample("gradients-4", "tokens-80")
 @pytest.mark.parametrize(
     ("unit", "per_update"),
     [("gradients", 4), ("samples", 16), ("epochs", 1 / 3), ("tokens", 80), ("budget", 1 / 12)],
@@ -41,6 +43,8 @@ def test_under_an_all_reduce_every_unit_is_a_multiple_of_updates(unit, per_updat
     np.testing.assert_allclose(actual, expected, rtol=1e-12)
 
 
+@pytest.mark.slow
+@pytest.mark.sample("Gossip-batched", "LocalSGD-sequential")
 @pytest.mark.parametrize("executor", ["batched", "sequential"])
 @pytest.mark.parametrize("method", [dc.Gossip, dc.ACCO, dc.LocalSGD])
 def test_unequal_workers_all_stop_learning_at_the_same_simulated_second(method, executor):
@@ -54,6 +58,7 @@ def test_unequal_workers_all_stop_learning_at_the_same_simulated_second(method, 
     assert losses[2] == pytest.approx(losses[1], rel=1e-12)
 
 
+@pytest.mark.slow
 def test_acco_completes_a_schedule_of_the_budget_and_warns_of_one_in_updates():
     def constant_slope(params, batch):
         return params.sum()
@@ -76,6 +81,7 @@ OPTIMIZER = {"kind": "sgd", "learning_rate": 0.05, "momentum": 0.5, "schedule": 
 
 
 @pytest.mark.slow
+@pytest.mark.sample("A2CiD2", "FedBuff", "EXTRA")
 @pytest.mark.parametrize(
     "method",
     [
@@ -100,6 +106,8 @@ def test_both_executors_follow_the_same_schedule_for_each_seed(method):
     np.testing.assert_allclose(sequential.metrics["loss"][0], losses[1], rtol=1e-10)
 
 
+@pytest.mark.slow
+@pytest.mark.sample("LTADMM", "QuasiGlobalMomentum")
 @pytest.mark.parametrize("method", [dc.EXTRA, dc.D2, dc.LTADMM, dc.QuasiGlobalMomentum])
 def test_a_method_without_an_optimizer_stops_learning_once_its_schedule_is_zero(method):
     frozen = method(0.01, schedule={"kind": "step", "unit": "budget", "milestones": [0.3], "decay": 0.0})
@@ -122,6 +130,7 @@ def test_a_pipeline_counts_each_batch_once():
     assert 160 <= samples[np.flatnonzero(np.diff(losses))[-1] + 1] <= 192
 
 
+@pytest.mark.slow
 def test_a_longer_run_cannot_continue_a_schedule_of_the_budget():
     problem = regression(4)
 
@@ -137,6 +146,7 @@ def test_a_longer_run_cannot_continue_a_schedule_of_the_budget():
         run("budget", 1, 20.0, resume_from=run("budget", 1, 10.0))
 
 
+@pytest.mark.slow
 def test_bad_units_are_rejected():
     with raises_invalid("optimizer.schedule.unit", "'epochs'", got="epoch"):
         LearningRateSchedule("cosine", unit="epoch", steps=1)

@@ -7,6 +7,7 @@ from decentral import Trace
 from decentral.plotting import gantt_figure
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("edges", "rotation_deg", "font_size_pt"), [(4, 0, 9), (5, 90, 9), (7, 90, 9), (8, 90, 7)]
 )

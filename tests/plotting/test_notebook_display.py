@@ -181,6 +181,7 @@ def test_a_custom_score_needs_an_explicit_direction():
             decentral.simulate(*run, stop=20.0, record=decentral.Record(target_metric=metric))
 
 
+@pytest.mark.slow
 def test_figures(both):
     paper = both.plot("loss", against="seconds", log=False, names={"gossip": "Gossip SGD"}, venue="icml")
     assert paper.get_figwidth() == 3.25

@@ -52,6 +52,7 @@ class Reader(HTMLParser):
         return json.loads(self.texts["script"][0])
 
 
+@pytest.mark.slow
 def test_a_run(tmp_path):
     """The report shows the warnings first, then the results, curves with intervals, timeline, spec and provenance."""
     run = make_run(tmp_path / "run")
@@ -189,6 +190,7 @@ def make_sweep(path, *, names=("gossip", "a2cid2")):
     return path
 
 
+@pytest.mark.slow
 def test_a_sweep(tmp_path, capsys):
     path = make_sweep(tmp_path / "sweep")
     found = Reader(report(path))

@@ -19,7 +19,6 @@ from decentral.problem import from_sample_loss
 from tests.helpers.errors import raises_invalid
 
 
-@pytest.mark.slow
 def test_sizes_and_standardization():
     train, test = (1438, 8, 8, 1), 359
     loaded = data.digits()

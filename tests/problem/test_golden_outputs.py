@@ -35,12 +35,14 @@ NETWORKS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", DATA)
 def test_data_and_curvature(name, golden_output):
     built = DATA[name]()
     golden_output({"shards": jax.tree.leaves(built.shards), "curvature": [built.mu, built.L]})
 
 
+@pytest.mark.slow
 def test_partitions(golden_output):
     labels = np.arange(61) ** 2 % 5
     kinds = ("iid", "label", "dirichlet")
@@ -50,6 +52,7 @@ def test_partitions(golden_output):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("mlp", "revnet")
 @pytest.mark.filterwarnings("ignore:.*mixture of experts")
 @pytest.mark.parametrize("name", NETWORKS)
 def test_workloads(name, golden_output):

@@ -28,6 +28,7 @@ def loaded(name, **options):
     return [part.read(np.arange(len(part))) for part in (problem.data[0].dataset, problem.validation)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("folder", "path", "compressed"),
     [("data/fashion-mnist", None, True), ("root/FashionMNIST/raw", "root", False), ("mine", "mine", True)],
@@ -92,6 +93,7 @@ def mirror(tmp_path, monkeypatch):
         server.shutdown()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["mnist", "cifar10"])
 def test_a_download_is_verified_and_then_found(tmp_path, monkeypatch, capsys, mirror, name):
     write_idx(tmp_path / "mirror")

@@ -45,11 +45,13 @@ def run(algorithm, rounds, **options):
     return decentral.simulate(LASSO, "ring", algorithm, stop=stop, record=record, **options)
 
 
+@pytest.mark.slow
 def test_the_optimum_is_that_of_proximal_gradient_descent(optimum):
     np.testing.assert_allclose(LASSO.optimum, optimum, atol=1e-13)
     assert np.count_nonzero(LASSO.optimum) == 2
 
 
+@pytest.mark.slow
 def test_the_optimum_with_unscaled_features_is_stationary():
     features = FEATURES * [1e3, 1.0, 1e-2, 1.0, 0.0]
     labels = np.sign(TARGETS)
@@ -59,6 +61,7 @@ def test_the_optimum_with_unscaled_features_is_stationary():
     assert np.abs(gradient[x == 0]).max() <= 0.01
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("executor", ["batched", "sequential"])
 def test_extra_follows_the_recursion_of_pg_extra(executor, optimum):
     previous = np.zeros((4, 5))
@@ -72,6 +75,7 @@ def test_extra_follows_the_recursion_of_pg_extra(executor, optimum):
     assert result.metrics["suboptimality"][0, -1] == pytest.approx(objective(x.mean(0)) - objective(optimum))
 
 
+@pytest.mark.slow
 def test_pg_extra_converges():
     metrics = run(decentral.EXTRA(), 500).metrics
     for name in ("suboptimality", "distance_to_optimum", "squared_gradient_norm"):
@@ -98,6 +102,7 @@ class ProximalSGD(decentral.Algorithm):
         return state
 
 
+@pytest.mark.slow
 def test_own_algorithms_get_the_proximal_step(optimum):
     result = run(ProximalSGD(), 300, protocol=decentral.AllReduce())
     np.testing.assert_allclose(result.model(), optimum, atol=1e-12)

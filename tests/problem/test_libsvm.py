@@ -17,12 +17,14 @@ def written(folder, labels):
     return str(path)
 
 
+@pytest.mark.slow
 def test_least_squares_is_unscaled(tmp_path):
     targets = [0.5, -1.25, 3.0, 2.0]
     problem = libsvm(2, path=written(tmp_path, targets), loss="least_squares")
     np.testing.assert_allclose(problem.optimum, np.linalg.lstsq(FEATURES, targets)[0], rtol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::decentral.RunWarning")
 def test_logistic_regression_in_a_spec(tmp_path):
     spec = {

@@ -1,10 +1,12 @@
 """The mixture of mixtures of Gaussians has the moments that its description implies."""
 
 import numpy as np
+import pytest
 
 from decentral.data.builtin import labeled
 
 
+@pytest.mark.slow
 def test_classes_are_balanced_means_of_eight_unit_centers_with_noise_of_one_half():
     data = labeled(data="mixture", validation_fraction=0.0)
     points, labels = data.train_features, data.train_labels

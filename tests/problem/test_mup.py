@@ -45,6 +45,7 @@ def hand_made(parametrization: str = "mup") -> Optimizer:
 # -- models ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("width", [16, 64])
 def test_the_mlp_is_that_of_the_released_code(width):
     """Recorded from MuMLP of µLO (three hidden layers, 20 inputs, 10 outputs), its last layer not 0 but N(0, 1)."""
@@ -61,6 +62,7 @@ def test_the_mlp_is_that_of_the_released_code(width):
     assert [role.kind for role in roles if role.kind != "vector"] == ["input", "hidden", "hidden", "output"]
 
 
+@pytest.mark.slow
 def test_the_mlp_begins_as_in_the_released_code():
     """The standard deviations are within 2 %, which is 5 standard errors for 64 x 512 values or more."""
     params = mlp(1, hidden=(512, 1024), parametrization="mup").initial(KEY)
@@ -110,6 +112,7 @@ def test_the_transformers_attention_is_divided_by_the_size_of_a_head():
 # -- factors -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "factors"), [("adam", (1.0, 1 / 32, 1.0, 1.0)), ("sgd", (32.0, 1.0, 32.0, 32.0))]
 )
@@ -190,6 +193,7 @@ def test_slopes_are_fitted_for_each_seed():
     np.testing.assert_allclose(check.slopes()["b"], (0.1, 2 * half))
 
 
+@pytest.mark.slow
 def test_the_figure_has_a_panel_for_each_check_and_the_slopes(tmp_path):
     change = np.array([16.0, 64.0])[:, None, None, None] ** np.array([[0.5, 0.0], [0.5, 0.0]])
     check = CoordinateCheck(("first", "last"), (16, 64), (10,), change)
@@ -211,6 +215,7 @@ SETTINGS = {
 
 
 @pytest.mark.slow
+@pytest.mark.sample("sgd")
 @pytest.mark.parametrize("kind", SETTINGS)
 def test_activation_changes_are_independent_of_the_width_only_in_mup(kind):
     """This checks claim U6 on three fixed seeds. Other seeds change the slopes by a few hundredths, or a tenth for the logits."""
@@ -254,6 +259,7 @@ ADAM = {"learning_rate": 0.1, "parametrization": "mup"}
 OWN = {"loss": lambda p, x: jnp.sum(p["a"] * x), "params": {"a": np.ones(2)}, "data": np.ones((1, 3, 2))}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("call", "rejected"),
     [

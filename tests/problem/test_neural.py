@@ -18,7 +18,6 @@ from jax.flatten_util import ravel_pytree
 
 import decentral
 from decentral import A2CiD2, Gossip, Record
-from decentral.experiment.run import run
 from decentral.model.zoo import layers
 from decentral.optical.feedback import Feedback
 from decentral.problem import PROBLEMS, from_sample_loss, gradient_noise, heterogeneity, stack_shards
@@ -69,6 +68,7 @@ def row(problem, worker: int = 0):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("mlp")
 @pytest.mark.parametrize("kind", KINDS)
 def test_gradients_match_directional_derivatives(kind):
     problem = small(kind, dtype="float64", batch_size=8)
@@ -91,6 +91,7 @@ def test_gradients_match_directional_derivatives(kind):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("mlp")
 @pytest.mark.parametrize("kind", KINDS)
 def test_at_first_every_class_is_about_as_likely(kind):
     """The loss is averaged over all possible labels."""
@@ -161,6 +162,7 @@ def test_cross_entropy_and_accuracy_leave_out_what_has_no_label():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("transformer")
 @pytest.mark.parametrize("kind", LANGUAGE_KINDS)
 def test_no_token_affects_earlier_predictions(kind):
     problem = small(kind, vocabulary=5, length=7, blocks=2)
@@ -227,6 +229,7 @@ def test_recorded_loads_add_up_and_balance_is_part_of_the_objective_only():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("image_classifier-options2")
 @pytest.mark.parametrize(
     ("kind", "options"),
     [
@@ -248,8 +251,8 @@ def test_stages_compute_the_objective_and_the_state_of_the_whole_network(kind, o
     jax.tree.map(functools.partial(np.testing.assert_allclose, rtol=1e-5, atol=1e-7), *results)
 
 
-@pytest.mark.long
 @pytest.mark.slow
+@pytest.mark.sample("petra")
 @pytest.mark.parametrize("method", ["petra", "dfa", "mulo"])
 def test_the_language_model_trains_by_stages_and_with_mup(method):
     adam = {"kind": "adam", "learning_rate": 0.01}
@@ -298,6 +301,7 @@ def test_a_shuffle_is_a_permutation(size):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("4")
 @pytest.mark.parametrize("size", [3, 4])
 def test_every_order_is_equally_likely(size):
     draws, orders = 48_000, math.factorial(size)
@@ -322,6 +326,7 @@ def test_adjacent_positions_of_a_shuffle_are_uniformly_distributed():
     assert ((counts - 500) ** 2).sum() / 500 < 230
 
 
+@pytest.mark.slow
 def test_epochs_of_workers_with_unequal_shards():
     counts, batch, epochs = [5, 9, 12], 4, 6
     keys = jax.random.split(KEY, 3)
@@ -421,6 +426,7 @@ def test_noise_of_shuffled_batches_is_that_of_drawing_without_replacement():
     assert found == pytest.approx(expected, rel=6 * np.sqrt(3 / 15_000))
 
 
+@pytest.mark.slow
 def test_the_optimum_of_shared_data_does_not_depend_on_weights():
     data = [np.array([[1.0], [3.0]])]
     problem = from_sample_loss(
@@ -534,53 +540,10 @@ def test_a_network_learns_a_language_up_to_its_entropy_and_not_beyond():
     assert problem.best_loss + 0.05 + error < math.log(4) - 0.2
 
 
-SPEC = """
-name = "network"
-[topology]
-kind = "ring"
-n = 64
-[problem]
-kind = "{kind}"
-{arguments}
-partition = "shared"
-batch_size = 8
-sampling = "shuffle"
-[stop]
-kind = "time"
-time_s = 1000.0
-[[algorithm]]
-kind = "a2cid2"
-optimizer = {{ kind = "sgd", learning_rate = 0.05, momentum = 0.9 }}
-[record]
-count = 2
-trace = false
-[smoke]
-topology.n = 4
-stop.time_s = 8.0
-"""
-SPECS = {
-    "moe": 'data = "markov"\nwidth = 8\nblocks = 1\nlength = 8\nexperts = 3\ntop_k = 1',
-}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", SPECS)
-def test_a_spec_of_a_network_runs(kind, tmp_path):
-    path = tmp_path / "network.toml"
-    path.write_text(SPEC.format(kind=kind, arguments=SPECS[kind]))
-    done = run(path, smoke=True, out=tmp_path / "out")
-    metrics = done.results["a2cid2"].metrics
-    assert metrics["validation_loss"].shape == (1, 3)
-    assert metrics["loss"][0, -1] < metrics["loss"][0, 0]
-    if kind == "moe":
-        np.testing.assert_array_equal(metrics["tokens"], 8 * metrics["samples"])
-        loads = sum(metrics[f"validation_load_expert_{e}"] for e in range(3))
-        np.testing.assert_allclose(loads, 1, rtol=1e-5)
-
-
 # -- bad input ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "options", "rejected"),
     [

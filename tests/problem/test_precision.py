@@ -103,6 +103,7 @@ def test_blocks_are_those_of_ml_dtypes_bit_for_bit(shape, axis):
     np.testing.assert_array_equal(blockwise(got, axis), got)  # Rounding is idempotent.
 
 
+@pytest.mark.slow
 def test_every_exponent_and_every_tie():
     """Test all e4m3 values, their midpoints and the neighbors of these, in blocks whose maximum fixes the scale at 1."""
     grid = np.arange(256, dtype=np.uint8).view(ml_dtypes.float8_e4m3fn).astype(np.float32)
@@ -128,6 +129,7 @@ def rounded(*values):
     return np.asarray(blockwise(block, -1))[: len(values)].tolist()
 
 
+@pytest.mark.slow
 def test_known_values():
     # At scale 1, 0.1 is 12.8 steps of 2^-7, and is rounded to 13.
     assert rounded(448, 449, 3, 0.1) == [448, 448, 3, 0.1015625]
@@ -151,6 +153,7 @@ def test_known_values():
         assert np.isnan(rounded(bad, 1)).all()
 
 
+@pytest.mark.slow
 def test_other_blocks_do_not_notice():
     x = normal(1, 96)
     for bad in (np.inf, 1e30):
@@ -160,6 +163,7 @@ def test_other_blocks_do_not_notice():
         np.testing.assert_array_equal(same, np.asarray(blockwise(x, -1))[0, [*range(32), *range(64, 96)]])
 
 
+@pytest.mark.slow
 def test_errors_are_within_half_a_step():
     x = normal(400, 32, spread=1.0)
     error = np.abs(np.asarray(blockwise(x, -1)) - x) / np.abs(x)
@@ -174,6 +178,7 @@ def test_errors_are_within_half_a_step():
 # -- bfloat16 and per-tensor FP8 -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("dtype", "largest"), [("float8_e4m3fn", 448), ("float8_e5m2", 57344)])
 def test_one_scale_for_a_matrix(dtype, largest):
     x = normal(40, 9)
@@ -189,6 +194,7 @@ def test_one_scale_for_a_matrix(dtype, largest):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("sizes0-mxfp8", "sizes1-fp8_tensor")
 @pytest.mark.parametrize("precision", ROUNDED)
 @pytest.mark.parametrize("sizes", [(64, 32, 96), (5, 40, 3)])
 def test_all_three_products_have_rounded_operands(precision, sizes):
@@ -210,6 +216,7 @@ def test_all_three_products_have_rounded_operands(precision, sizes):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("mxfp8")
 @pytest.mark.parametrize(
     "precision",
     ["mxfp8", "bfloat16", "fp8_tensor"],
@@ -255,6 +262,7 @@ def test_gradients_agree_with_and_without_vmap():
             close(a[i], b)
 
 
+@pytest.mark.slow
 def test_a_vector_is_a_row():
     x, weight = normal(40), normal(40, 3)
     close(usual_jit(product("mxfp8"))(x, weight), block_by_block(x, 0) @ block_by_block(weight, 0))
@@ -308,6 +316,7 @@ def test_by_default_nothing_is_rounded():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("mlp")
 @pytest.mark.parametrize("kind", ["mlp", *LARGE])
 def test_gradients_are_a_little_different(kind):
     problems = [make(kind, precision=precision) for precision in PRECISIONS]

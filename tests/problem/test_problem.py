@@ -113,6 +113,7 @@ def mlp_loss(params, sample):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("least_squares", "breast_cancer")
 @pytest.mark.parametrize("name", [*SMALL, "mlp"])
 def test_full_gradient_is_the_derivative_of_the_loss(name):
     problem = build(name)
@@ -138,6 +139,7 @@ def test_without_noise_the_gradient_is_the_full_one_of_the_right_worker(name):
     assert not problem.is_stochastic
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ndim", [3, 2, 1])
 def test_quadratic_matches_its_formula(ndim):
     rng = np.random.default_rng(0)
@@ -162,6 +164,7 @@ def test_quadratic_matches_its_formula(ndim):
     np.testing.assert_allclose(problem.optimum, best, rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_linear_models_match_their_formulas():
     rng = np.random.default_rng(0)
     a, b, x = rng.normal(size=(2, 6, 3)), rng.choice([-1.0, 1.0], (2, 6)), rng.normal(size=3)
@@ -185,6 +188,7 @@ def test_linear_models_match_their_formulas():
     assert np.isfinite(log.full_gradient(far, row(log, 0))).all()
 
 
+@pytest.mark.slow
 def test_softmax_of_two_classes_is_logistic_regression():
     rng = np.random.default_rng(0)
     a, labels = rng.normal(size=(2, 6, 3)), rng.integers(0, 2, (2, 6))
@@ -243,6 +247,7 @@ def test_train_accuracy_adds_up_over_unequal_shards():
 # ------------------------------------------------------------------------------------------------------ mini-batches
 
 
+@pytest.mark.slow
 def test_mini_batches_are_unbiased():
     problem = small("logistic", batch_size=3)
     x, draws = somewhere(problem), 20_000
@@ -256,6 +261,7 @@ def test_mini_batches_are_unbiased():
     assert problem.samples_per_gradient == 3
 
 
+@pytest.mark.slow
 def test_a_sample_takes_as_many_flops_however_unequal_the_workers_are():
     def flops(*sizes):
         return workload_of(
@@ -267,6 +273,7 @@ def test_a_sample_takes_as_many_flops_however_unequal_the_workers_are():
     assert flops(90, 10) == flops(90, 90) > 0
 
 
+@pytest.mark.slow
 def test_a_sample_takes_as_many_flops_and_about_as_many_bytes_however_many_a_full_gradient_has():
     few, many = (
         workload_of(PROBLEMS["mlp"](n, hidden=(32,), validation_fraction=0.0)) for n in (8, 1)
@@ -275,6 +282,7 @@ def test_a_sample_takes_as_many_flops_and_about_as_many_bytes_however_many_a_ful
     assert 0.5 < many.forward_bytes / few.forward_bytes < 2
 
 
+@pytest.mark.slow
 def test_accuracy_and_scores_are_both_measured():
     def score(x, sample):
         return x @ sample
@@ -356,6 +364,7 @@ def test_padding_changes_nothing(counts, seed):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("digits")
 @pytest.mark.parametrize("name", ["quadratic", "logistic", "digits"])
 def test_stacked_problems_keep_their_gradients(name):
     options = {"noise": 0.1} if name == "quadratic" else {"batch_size": 2}
@@ -369,6 +378,7 @@ def test_stacked_problems_keep_their_gradients(name):
             np.testing.assert_array_equal(alone, together)
 
 
+@pytest.mark.slow
 def test_stacking_rejects_incompatible_problems():
     with raises_invalid("problems", got=["logistic", "quadratic"]):
         stack_shards([small("logistic"), small("quadratic")])
@@ -379,6 +389,7 @@ def test_stacking_rejects_incompatible_problems():
 # ------------------------------------------------------------------------------------------------------ noise tables
 
 
+@pytest.mark.slow
 def test_recorded_noise_is_read_by_worker_and_count():
     workers, noise = [2, 0, 2, 2], np.arange(8.0).reshape(4, 2)
     table = noise_table_from_events(workers, noise, n=3)
@@ -402,6 +413,7 @@ def test_recorded_noise_is_read_by_worker_and_count():
     assert problem.is_stochastic
 
 
+@pytest.mark.slow
 def test_stacked_noise_tables_of_unequal_length_still_end_in_nan():
     short, long = (
         Quadratic.of(np.ones(2), np.zeros((2, 1)), noise_table=np.full((2, k, 1), float(k))) for k in (1, 3)
@@ -417,6 +429,8 @@ def test_stacked_noise_tables_of_unequal_length_still_end_in_nan():
 # ------------------------------------------------------------------------------------- curvature, minimizers, sigma, zeta
 
 
+@pytest.mark.slow
+@pytest.mark.sample("quadratic", "breast_cancer")
 @pytest.mark.parametrize("name", WITH_HESSIAN)
 def test_mu_and_L_bound_every_hessian(name):
     problem = build(name)
@@ -430,6 +444,7 @@ def test_mu_and_L_bound_every_hessian(name):
             assert eigenvalues[-1] <= problem.L * (1 + 1e-9)
 
 
+@pytest.mark.slow
 def test_mu_and_L_are_reached():
     # Quadratics reach the bounds everywhere, and the logistic loss at 0. This would detect an L without l2, as in the authors'
     # code.
@@ -447,6 +462,7 @@ def test_mu_and_L_are_reached():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("quadratic", "least_squares")
 @pytest.mark.parametrize("name", WITH_HESSIAN)
 def test_the_gradient_vanishes_at_the_optimum(name):
     problem = build(name)
@@ -484,6 +500,7 @@ def test_no_optimum_where_there_is_none_or_many():
     assert (mlp().mu, mlp().L) == (None, None)
 
 
+@pytest.mark.slow
 def test_newton_halves_steps_that_are_too_long():
     # Newton's method on sqrt(1 + u^2) maps u to -u^3, so full steps diverge from x = 0, where u = -2.
     problem = from_sample_loss(
@@ -493,6 +510,7 @@ def test_newton_halves_steps_that_are_too_long():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("rates1")
 @pytest.mark.parametrize("rates", [(0.25, 1.25, 1.25, 1.25), (0.0, 0.0, 1.0, 3.0), (1e-4, 1e-4, 1e-4, 400.0)])
 def test_a_weighted_optimum_of_float32_data_is_as_exact_as_that_of_float64_data(rates):
     random = np.random.default_rng(0)
@@ -505,6 +523,7 @@ def test_a_weighted_optimum_of_float32_data_is_as_exact_as_that_of_float64_data(
     np.testing.assert_allclose(single, double, rtol=1e-11)
 
 
+@pytest.mark.slow
 def test_a_weighted_optimum_is_not_reported_if_the_remaining_workers_do_not_determine_it():
     problem = least_squares_from_arrays(np.eye(2)[:, None], np.ones((2, 1)), dtype="float32")
     np.testing.assert_allclose(problem.weighted_optimum(np.array([0.5, 1.5])), [1.0, 1.0])
@@ -562,6 +581,7 @@ def test_gradient_noise_of_mini_batches_is_the_sample_variance_over_the_batch_si
 
 
 @pytest.mark.slow
+@pytest.mark.sample("logistic")
 @pytest.mark.parametrize("name", ["quadratic", "logistic", "digits"])
 def test_heterogeneity(name):
     problem = small(name)
@@ -572,6 +592,7 @@ def test_heterogeneity(name):
     )
 
 
+@pytest.mark.slow
 def test_heterogeneity_of_quadratics_vanishes_at_a_shared_minimizer():
     same = quadratic(6, heterogeneity=0.0)
     assert heterogeneity(same, jnp.asarray(same.optimum)) < 1e-20
@@ -635,6 +656,7 @@ def test_a_hundred_clients_of_few_classes_all_have_samples():
         assert min(map(len, parts)) >= at_least
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("at_least", "advice"), [(95, "increase alpha"), (101, "at most 100")])
 def test_dirichlet_partition_rejects_a_minimum_size_that_it_cannot_reach(at_least, advice):
     labels = np.arange(400) % 10
@@ -678,6 +700,7 @@ def test_softmax_reads_digits():
 # ------------------------------------------------------------------------------------------------ seeds and determinism
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SMALL)
 def test_same_seed_same_data_other_seed_other_data(name):
     first, again, other = (jax.tree.leaves(small(name, seed=seed).shards) for seed in (4, 4, 5))
@@ -686,6 +709,7 @@ def test_same_seed_same_data_other_seed_other_data(name):
     assert differ[-1]  # This leaf holds the targets, or the matrices of a quadratic.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["quadratic", "least_squares", "logistic"])
 def test_adding_workers_changes_no_other_data(name):
     few, many = small(name, n=3), small(name, n=9)
@@ -698,6 +722,7 @@ def test_adding_workers_changes_no_other_data(name):
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"l2": 0.5}, {"batch_size": 4}, {"initial": "per_worker"}])
 def test_the_data_do_not_depend_on_how_they_are_used(options):
     plain, changed = breast_cancer(5), breast_cancer(5, **options)
@@ -705,6 +730,7 @@ def test_the_data_do_not_depend_on_how_they_are_used(options):
         np.testing.assert_array_equal(a, b)
 
 
+@pytest.mark.slow
 def test_float32_data_are_the_float64_data_rounded():
     for name in SMALL:
         single, double = (small(name, dtype=dtype) for dtype in ("float32", "float64"))
@@ -712,6 +738,7 @@ def test_float32_data_are_the_float64_data_rounded():
             np.testing.assert_array_equal(a, np.asarray(b).astype(a.dtype))
 
 
+@pytest.mark.slow
 def test_starting_points():
     other = jax.random.key(1)
     zeros, common, own, fixed = (
@@ -753,6 +780,7 @@ def test_from_loss_takes_a_network_and_learns():
     assert heterogeneity(problem, params) > 0
 
 
+@pytest.mark.slow
 def test_from_loss_with_a_list_a_drawn_start_and_known_curvature():
     data = [np.array([[1.0], [3.0]]), np.array([[5.0]])]
     problem = from_sample_loss(
@@ -785,6 +813,7 @@ def test_from_loss_keeps_integers_and_the_dtype_of_params():
 NAN = float("nan")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "options", "rejected"),
     [
@@ -894,6 +923,7 @@ def test_from_sample_loss_rejects_invalid_arguments(arguments, options, rejected
         from_sample_loss(*arguments, **options)
 
 
+@pytest.mark.slow
 def test_float64_without_x64_is_rejected_instead_of_downcast():
     with jax.enable_x64(False):
         for build in (
@@ -914,6 +944,7 @@ def test_missing_scikit_learn_is_one_message(monkeypatch):
             PROBLEMS[name](3)
 
 
+@pytest.mark.slow
 def test_a_large_dimension_fits_with_diagonal_or_scalar_matrices():
     for structure in ("diagonal", "scalar"):
         problem = quadratic(3, d=100_000, structure=structure, dtype="float32")
@@ -927,6 +958,7 @@ def test_a_large_dimension_fits_with_diagonal_or_scalar_matrices():
 # ----------------------------------------------------------------------------------------------- the compiled program
 
 
+@pytest.mark.slow
 def test_evaluating_many_models_is_one_matrix_product():
     problem = logistic(6, d=5, samples_per_worker=20)
     models = jnp.ones((17, 5))
@@ -937,6 +969,7 @@ def test_evaluating_many_models_is_one_matrix_product():
     assert "batching_dims" not in products[0]
 
 
+@pytest.mark.slow
 def test_a_mini_batch_gathers_only_its_rows():
     problem = logistic(6, d=5, samples_per_worker=20, batch_size=3)
     text = (
@@ -953,6 +986,7 @@ def test_a_misspelled_oracle_is_rejected():
         quadratic(n=2, d=2).oracle("gradients")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 def test_the_logistic_loss_is_exact_to_rounding_for_any_margin(dtype):
     problem = logistic_from_arrays(np.ones((1, 1, 1)), np.ones((1, 1)), l2=0.0, dtype=dtype)

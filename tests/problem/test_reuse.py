@@ -10,6 +10,7 @@ from decentral.problem import from_loss, from_sample_loss
 from tests.helpers.errors import raises_invalid
 
 
+@pytest.mark.slow
 def test_a_float32_loss_with_64_bit_constants_has_an_exact_optimum():
     order = np.array([1, 0])
     center = np.array([0.1, 0.7])
@@ -22,6 +23,7 @@ def test_a_float32_loss_with_64_bit_constants_has_an_exact_optimum():
         np.testing.assert_allclose(np.asarray(problem.optimum), [0.7, 0.1], rtol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["data", "validation"])
 def test_arrays_that_were_modified_in_place_are_rejected(name):
     arrays = {"data": np.ones((200, 2)), "validation": np.ones((200, 2))}
@@ -37,6 +39,7 @@ def test_arrays_that_were_modified_in_place_are_rejected(name):
         decentral.simulate(problem, "ring", decentral.Gossip({"learning_rate": 0.1}), stop=2.0)
 
 
+@pytest.mark.slow
 def test_accumulated_batches_continue_the_sequence_of_single_ones():
     def batches(accumulate, steps):
         data = np.arange(50.0)[:, None]

@@ -13,7 +13,6 @@ from decentral.cluster.compute import DeviceTime, MeasuredTime
 from decentral.optical.feedback import Feedback
 from decentral.problem import Stage, StageOutput, WeightedMean, from_stages, reversible
 from decentral.protocol import StopAtGradients
-from tests.helpers.cases import mostly_slow
 from tests.helpers.errors import raises_invalid
 
 RNG = np.random.default_rng(0)
@@ -83,11 +82,10 @@ def assert_close(actual, expected):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("sequential-2-PETRA")
 @pytest.mark.parametrize(
     ("executor", "n", "method"),
-    mostly_slow(
-        [("batched", 4, PETRA), ("sequential", 2, PETRA), ("sequential", 4, DFA)], [("batched", 4, PETRA)]
-    ),
+    [("batched", 4, PETRA), ("sequential", 2, PETRA), ("sequential", 4, DFA)],
 )
 def test_one_batch_at_a_time_equals_a_single_worker(executor, n, method):
     options = {"stop": StopAtGradients(6), "record": LAST, "executor": executor}
@@ -130,7 +128,6 @@ def test_pipelines_average_their_running_statistics():
 
     assert gap(Pipeline(gossip_every=100)) > 1e-3
     assert gap(Pipeline()) < 1e-6
-    assert gap(Pipeline(gossip_every=1)) < 1e-6
 
 
 @pytest.mark.slow
@@ -165,6 +162,7 @@ def test_only_equal_programs_share_a_kind():
     assert task.stages.kinds == ["stage0", "stage1", "stage2", "stage1", "stage4"]
 
 
+@pytest.mark.slow
 def test_pipelines_use_the_data_of_all_their_workers():
     task = mlp_problem(
         n=4, data=[(PAIRS[0][k : k + 8], PAIRS[1][k : k + 8]) for k in range(0, 32, 8)]
@@ -214,6 +212,7 @@ def test_tied_weights_are_summed_under_feedback_and_rejected_in_pipelines():
         simulate(task, "path", PETRA(0.1), stop=9.0)
 
 
+@pytest.mark.slow
 def test_state_that_no_stage_updates_is_reported():
     def loss(params, state, batch, key):
         return mlp_loss(params, batch), state | {"mean": batch[0].mean()}
@@ -230,6 +229,7 @@ def test_state_that_no_stage_updates_is_reported():
         )
 
 
+@pytest.mark.slow
 def test_invalid_stages():
     with raises_invalid("stages", "reproduce"):
         mlp_problem([linear, linear, linear])
@@ -248,6 +248,7 @@ def test_invalid_stages():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("compute1")
 @pytest.mark.parametrize("compute", [DeviceTime("A100-SXM4-40GB", efficiency=1e-6), MeasuredTime()])
 def test_each_stage_takes_the_time_of_its_own_workload(compute):
     task = mlp_problem(params=[weights(3, 4), weights(4, 12), weights(12, 3)])

@@ -31,6 +31,7 @@ def is_private(name: str) -> bool:
     return re.fullmatch(r"_[a-zA-Z]\w*", name) is not None and name not in PUBLIC_DESPITE_UNDERSCORE
 
 
+@pytest.mark.slow
 def test_no_other_module_uses_a_private_name_of_another_package():
     paths = [path for path in (ROOT / "decentral").rglob("*.py") if path.name != "compat.py"]
     nodes = [(path, node) for path in paths for node in ast.walk(ast.parse(path.read_text()))]
@@ -63,7 +64,10 @@ def test_multiprocessing_args_from_interpreter_flags():
 
 def test_a_missing_name_of_python_is_blamed_on_its_version(monkeypatch):
     monkeypatch.delattr(multiprocessing.util, "_args_from_interpreter_flags")
-    with pytest.raises(InvalidInput, match=f"Python {platform.python_version()}"), compat.interpreter_flag("-P"):
+    with (
+        pytest.raises(InvalidInput, match=f"Python {platform.python_version()}"),
+        compat.interpreter_flag("-P"),
+    ):
         pass
 
 
@@ -90,6 +94,7 @@ asyncio.run(main())
     subprocess.run([sys.executable, "-c", script], check=True)
 
 
+@pytest.mark.slow
 def test_jax_distributed_global_state_and_backends_are_initialized():
     script = """
 import jax
@@ -114,6 +119,7 @@ assert compat.has_started_devices()
     subprocess.run([sys.executable, "-c", script], check=True)
 
 
+@pytest.mark.slow
 def test_jax_absl_set_min_log_level():
     script = """
 import sys, jax
@@ -163,6 +169,7 @@ def increment(x):
     return x + 1
 
 
+@pytest.mark.slow
 def test_numba_dispatcher_cache(tmp_path, monkeypatch):
     numba = import_numba()
     monkeypatch.setattr(numba.config, "CACHE_DIR", str(tmp_path))
@@ -187,7 +194,9 @@ def rename_attribute(monkeypatch, module, name):
         for member_name, member in list(vars(owner).items()):
             function = member.fget if isinstance(member, property) else member
             if inspect.isfunction(function) and name in function.__code__.co_names:
-                names = tuple(f"{name}_renamed" if used == name else used for used in function.__code__.co_names)
+                names = tuple(
+                    f"{name}_renamed" if used == name else used for used in function.__code__.co_names
+                )
                 monkeypatch.setattr(function, "__code__", function.__code__.replace(co_names=names))
             if member_name == name:
                 monkeypatch.setattr(owner, f"{name}_renamed", member, raising=False)
@@ -198,6 +207,7 @@ def add_one(values):
     values[0] += 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("module", "name"),
     [
@@ -210,7 +220,9 @@ def add_one(values):
         ("cpu", "no_cfunc_wrapper"),
     ],
 )
-def test_kernels_are_compiled_and_cached_after_numba_renames_a_private_name(module, name, tmp_path, monkeypatch):
+def test_kernels_are_compiled_and_cached_after_numba_renames_a_private_name(
+    module, name, tmp_path, monkeypatch
+):
     import_numba()
     monkeypatch.setattr(compiling, "cache_root", lambda: tmp_path)
     rename_attribute(monkeypatch, sys.modules[f"numba.core.{module}"], name)

@@ -37,6 +37,16 @@ def test_every_algorithm_and_protocol_is_listed():
     assert {key[1] for key in cells()} == protocols - {"Recorded"}
 
 
+@pytest.mark.slow
+@pytest.mark.sample(
+    "key0-\\u2013",
+    "key1-\\u2013",
+    "key2-\\u2013",
+    "key3-\\u2013",
+    "key4-\\u2013",
+    "key5-\\u2013",
+    "key6-\\u2013",
+)
 @pytest.mark.parametrize(
     ("key", "expected"),
     [
@@ -47,10 +57,10 @@ def test_every_algorithm_and_protocol_is_listed():
         (("EXTRA", "Rounds", "message loss"), NO),
         (("DADAO", "Poisson", "crash, `reset`"), NO),
         (("Continuized", "Poisson", "cluster without faults"), NO),
-        pytest.param(("DADAO", "Poisson", "partition"), YES, marks=pytest.mark.slow),
-        pytest.param(("DiLoCo", "Rounds", "crash, `reset`"), YES, marks=pytest.mark.slow),
-        pytest.param(("SGD", "Server", "message loss"), YES, marks=pytest.mark.slow),
-        pytest.param(("FedBuff", "Federated", "crash, `keep`"), YES, marks=pytest.mark.slow),
+        (("DADAO", "Poisson", "partition"), YES),
+        (("DiLoCo", "Rounds", "crash, `reset`"), YES),
+        (("SGD", "Server", "message loss"), YES),
+        (("FedBuff", "Federated", "crash, `keep`"), YES),
     ],
 )
 def test_a_cell_predicts_whether_a_simulation_converges(key, expected):
@@ -82,6 +92,7 @@ def classifier(model: str) -> decentral.Problem:
 
 
 @pytest.mark.slow
+@pytest.mark.sample("Flax-PETRA", "Equinox-\\xb5LO")
 @pytest.mark.parametrize(
     ("model", "method"), [("Flax", "PETRA"), ("Flax", "µLO"), ("Equinox", "optical DFA"), ("Equinox", "µLO")]
 )
@@ -93,6 +104,7 @@ def test_the_loss_falls_as_the_table_of_models_says(model, method):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("A2CiD2", "PETRA", "optical DFA")
 @pytest.mark.parametrize("method", ["A2CiD2", "DiLoCo", "ACCO", "PETRA", "µLO", "optical DFA"])
 def test_pytorch_and_jax_train_the_same_parameters(method):
     """These methods cover gossip, rounds and what a model provides: gradients, stages, µP roles and feedback."""

@@ -23,6 +23,7 @@ from tests.helpers.paths import ROOT
 PYPROJECT = ROOT / "pyproject.toml"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize("n", [16_385, 32_769])
 def test_jitted_rows_are_right(n, dtype):
@@ -44,6 +45,7 @@ def seconds_of_scan(steps: int) -> float:
     return min(times)
 
 
+@pytest.mark.slow
 def test_scan_with_outputs_is_linear():
     """Four times the steps take 4 times as long, or 16 times with the bug. The test tries three times."""
     for _ in range(3):

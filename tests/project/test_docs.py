@@ -3,6 +3,8 @@
 import json
 import re
 import runpy
+import subprocess
+import sys
 import tomllib
 from pathlib import Path
 from urllib.parse import unquote
@@ -12,10 +14,10 @@ import numpy as np
 import pytest
 
 from decentral.algorithm.base import NAMED_METHODS
-from decentral.cli.main import main
 from decentral.executor.instructions import INSTRUCTIONS
 from decentral.experiment.registry import REGISTRIES
 from decentral.trace.ops import OPS
+from tests.helpers.cases import mostly_slow
 from tests.helpers.frameworks import skip_if_it_imports_an_absent_framework
 from tests.helpers.pages import (
     CODE,
@@ -47,6 +49,7 @@ README = [block for block in blocks("README.md") if block.language == "python"]
 README_COMPARISON, README_COST = (block.text for block in blocks("README.md") if block.language == "text")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", PAGES)
 def test_commands_and_specs_are_valid(page):
     """Every block has a language, every command and option exists, and every spec is valid."""
@@ -76,8 +79,7 @@ def test_links_between_files(page):
                 assert path.resolve().exists(), f"{page}: {target}"
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("number", range(len(README)))
+@pytest.mark.parametrize("number", mostly_slow(range(len(README)), fast=[0]))
 def test_readme_code_runs(number, tmp_path, monkeypatch, capsys):
     """Each block runs on its own, because a reader may copy only one."""
     monkeypatch.chdir(tmp_path)
@@ -99,12 +101,11 @@ def test_readme_is_short():
     assert len([line for line in algorithm.splitlines() if line.strip()]) <= 20
 
 
-@pytest.mark.long
 @pytest.mark.slow
-def test_getting_started_shows_the_output_of_the_demo(tmp_path, monkeypatch, capsys):
-    monkeypatch.chdir(tmp_path)
-    assert main(["run", "quickstart"]) == 0
-    printed = capsys.readouterr().out
+def test_getting_started_shows_the_output_of_the_demo(tmp_path, monkeypatch):
+    monkeypatch.delenv("XLA_FLAGS", raising=False)  # The demo runs with the compiler's optimizations.
+    command = [sys.executable, "-m", "decentral", "run", "quickstart"]
+    printed = subprocess.check_output(command, cwd=tmp_path, text=True)
     shown = next(block.text for block in blocks("docs/getting_started.md") if block.language == "text")
     for cell in re.split(r"\s{2,}|\n", shown.strip()):  # The page shows only some of the columns.
         assert cell in printed
@@ -146,7 +147,6 @@ def own_registries():
         registry.update(entries)
 
 
-@pytest.mark.long
 @pytest.mark.usefixtures("own_registries")
 @pytest.mark.slow
 @pytest.mark.parametrize("page", list(pages_with_code()))

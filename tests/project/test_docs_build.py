@@ -25,7 +25,6 @@ def build(source, target, *arguments):
     )
 
 
-@pytest.mark.long
 @pytest.mark.slow
 def test_build(tmp_path, monkeypatch):
     """Build as `make docs` does, but execute only the first notebook, because the notebooks have their own tests."""

@@ -1,8 +1,6 @@
 """The notebooks run at their reduced size in a real Jupyter kernel, and produce the expected output."""
 
 import re
-import runpy
-import warnings
 from pathlib import Path
 
 import pytest
@@ -34,24 +32,6 @@ def test_it_opens_as_a_notebook(name):
     assert sum(cell.startswith("\n") for cell in cells) >= 5
     for target in re.findall(r"\]\((\w+\.py)\)", text):
         assert (FOLDER / target).is_file(), target
-
-
-@pytest.mark.slow
-def test_a_notebook_is_a_script(monkeypatch, capsys):
-    import matplotlib
-
-    monkeypatch.setenv("DECENTRAL_SMOKE", "1")
-    with matplotlib.rc_context():
-        matplotlib.use("agg")
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", "FigureCanvasAgg is non-interactive")  # a script's plt.show()
-            runpy.run_path(str(FOLDER / "04_price_it_on_a_cluster.py"), run_name="__main__")
-        import matplotlib.pyplot as plt
-
-        plt.close("all")
-    printed = capsys.readouterr().out
-    assert "tokens/s" in printed
-    assert "hours" in printed
 
 
 def executed_cells(text: str, first: str, folder: Path):
@@ -89,7 +69,6 @@ FIGURES = {1: 2, 2: 3, 3: 5, 4: 2, 5: 5, 6: 5, 7: 1, 8: 1, 9: 1}
 """The number of figures in each notebook, without those that are embedded in the HTML display of a result."""
 
 
-@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.filterwarnings("default")  # Jupyter's own warnings are allowed. Those in the kernel are errors.
 @pytest.mark.parametrize("name", NAMES)

@@ -2,6 +2,8 @@
 
 import re
 
+import pytest
+
 from tests.helpers.paths import ROOT
 
 CLASS_TEST = re.compile(
@@ -10,6 +12,7 @@ CLASS_TEST = re.compile(
 )
 
 
+@pytest.mark.slow
 def test_no_package_of_the_core_tests_the_class_of_a_problem():
     root = ROOT / "decentral"
     packages = {

@@ -147,6 +147,7 @@ problem._constants
     assert {name.removeprefix("decentral.") for name in private_uses(code)} == private
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", [*pages(), *NOTEBOOKS, "docs/add_an_algorithm.py"])
 def test_examples_use_only_public_names(file):
     if file.endswith(".py"):
@@ -178,6 +179,7 @@ def test_dotted_names_exist(reference):
     assert not missing
 
 
+@pytest.mark.slow
 def test_paths_exist():
     """A path may be relative to the repository, to the package, or to the folder of the file that mentions it."""
     folders = {path.name for base in (ROOT, PACKAGE) for path in base.iterdir() if path.is_dir()}

@@ -48,6 +48,7 @@ def steps_of(trace):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("2", "128")
 @pytest.mark.parametrize("n", [2, 4, 8, 16, 64, 128, 512])
 def test_a_round_takes_the_expected_maximum(n):
     """The mean is within 3 % of Blom's mu + sigma Phi^-1((n - 3/8)/(n + 1/4)) for normal times, and of H_n for exponential ones.
@@ -81,6 +82,7 @@ def test_the_first_k_make_the_step():
     assert everyone.hash == run(AllReduce(), cluster).hash
 
 
+@pytest.mark.slow
 def test_discarded_work_appears_in_the_trace():
     """With speeds 1, 1 and 0.4 and steps of the first two, the third worker is stopped after 1 s, and no worker is idle."""
     trace = run(AllReduce(first=2), Cluster(speeds=(1.0, 1.0, 0.4)), 3, 5.0)
@@ -205,6 +207,7 @@ def test_micro_batches_use_the_same_draws():
     assert (other.time_s[:steps] > one.time_s[:steps]).all()
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(speeds=st.lists(st.floats(0.1, 10.0), min_size=1, max_size=4), total=st.integers(1, 6))
 def test_shares_minimize_the_makespan(speeds, total):
@@ -269,6 +272,7 @@ def test_partitions():
         run(AllReduce(), Cluster(faults=Faults(partitions=((0.5, float("inf"), 1),))), 3)
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(
     cluster=CLUSTERS,

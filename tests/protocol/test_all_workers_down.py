@@ -11,7 +11,6 @@ from decentral.cluster.compute import Constant, LogNormal
 from decentral.protocol import Requirements
 from decentral.topology import named
 from tests.helpers import golden
-from tests.helpers.cases import mostly_slow
 from tests.helpers.errors import raises_invalid
 
 LINKS = Links(latency_s=0.05, nic_bytes_per_s=1e4)
@@ -30,7 +29,6 @@ def supports_outages(name):
 
 
 PROTOCOLS = [name for name in golden.PROTOCOLS if supports_outages(name)]
-BASIC_PROTOCOLS = [name for name in PROTOCOLS if "," not in name]
 
 
 def timeline(name, faults, stop):
@@ -47,6 +45,7 @@ def gradients(trace, from_s, until_s=math.inf):
     return trace.gradients_of_events[(trace.time_s > from_s) & (trace.time_s <= until_s)].sum()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["all-reduce", "rounds", "server", "rounds, push-sum"])
 def test_a_long_round_of_communication_is_not_mistaken_for_the_end_of_all_gradients(name):
     protocol, environment = golden.asked(name, Cluster(Constant(1.0), Links(latency_s=1e6)))
@@ -75,7 +74,17 @@ def test_all_down_intervals():
     assert Faults(down=down[:1]).all_down_s(1).tolist() == [[1.0, 4.0]]
 
 
-@pytest.mark.parametrize("name", mostly_slow(PROTOCOLS, BASIC_PROTOCOLS))
+@pytest.mark.slow
+@pytest.mark.sample(
+    "rendezvous",
+    "all-reduce",
+    "rounds, push-sum",
+    "rounds, common state",
+    "server, batch and slow optimizer",
+    "federated, optical",
+    "spanning tree, everyone at a given root",
+)
+@pytest.mark.parametrize("name", PROTOCOLS)
 def test_a_run_ends_or_continues(name):
     """The events until the stop do not depend on whether the workers recover after it."""
     stagger_s = 0.13 * (list(PROTOCOLS).index(name) % 2)
@@ -90,7 +99,17 @@ def test_a_run_ends_or_continues(name):
         assert events(ended, 30.0) == events(continued, 30.0)
 
 
-@pytest.mark.parametrize("name", mostly_slow(PROTOCOLS, BASIC_PROTOCOLS))
+@pytest.mark.slow
+@pytest.mark.sample(
+    "rounds",
+    "overlapped",
+    "rendezvous, rate of the algorithm",
+    "all-reduce, given times",
+    "server, slow optimizer",
+    "federated, optical",
+    "spanning tree, everyone at a given root",
+)
+@pytest.mark.parametrize("name", PROTOCOLS)
 def test_a_stop_by_gradients_waits_for_the_recovery(name):
     recovery_s = 2e3 if name.startswith("poisson") else 1e9  # Edge clocks tick during an outage.
     trace = timeline(name, everyone(2.0, recovery_s), StopAtGradients(100))
@@ -100,6 +119,15 @@ def test_a_stop_by_gradients_waits_for_the_recovery(name):
 
 @pytest.mark.parametrize("name", PROTOCOLS)
 @pytest.mark.slow
+@pytest.mark.sample(
+    "rounds, push-sum",
+    "rounds, tree",
+    "all-reduce",
+    "spanning tree, everyone",
+    "rendezvous, rate of the algorithm",
+    "poisson, optical",
+    "federated, lockstep",
+)
 def test_a_stop_by_gradients_before_or_after_a_permanent_outage(name, monkeypatch):
     """Gradients that were sent before the outage count even if they are applied during it."""
     faults = everyone(10.0, math.inf)
@@ -124,6 +152,7 @@ ALONE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ALONE)
 def test_a_single_worker(name):
     protocol, pattern = ALONE[name]
@@ -143,6 +172,7 @@ def test_a_single_worker(name):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("DPSGD-protocol1", "SGD-protocol2")
 @pytest.mark.parametrize(
     ("algorithm", "protocol"),
     [

@@ -92,6 +92,7 @@ PROTOCOLS = {
 
 
 @pytest.mark.slow
+@pytest.mark.sample("average, gather-True", "all-reduce, tree-True", "overlapped, tree-True", "mix-False")
 @pytest.mark.parametrize(
     ("name", "has_barrier"),
     [(name, True) for name in PROTOCOLS]
@@ -147,6 +148,7 @@ def test_no_link_or_nic_carries_more_than_its_rate(name, has_barrier):
             free_s = end_s
 
 
+@pytest.mark.slow
 def test_the_closed_form_of_a_step_equals_max_min_sharing():
     for seed in range(400):
         rng = np.random.default_rng(seed)
@@ -236,6 +238,7 @@ def diloco(compressor, links, collective="auto", n=16):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("sign-516-1.875", "compressor3-1024-15")
 @pytest.mark.parametrize(
     ("compressor", "message_bytes", "messages"),
     [
@@ -252,6 +255,7 @@ def test_quantized_messages_are_all_reduced_and_sparse_ones_gathered(compressor,
 
 
 @pytest.mark.slow
+@pytest.mark.sample("links0-ring", "links1-tree")
 @pytest.mark.parametrize("collective", ["ring", "tree"])
 @pytest.mark.parametrize("links", [Links(0.1, 1e12), NodeLinks(4, inter_latency_s=0.01, nic_bytes_per_s=1e4)])
 def test_8_bits_are_never_slower_than_32(links, collective):

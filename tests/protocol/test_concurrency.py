@@ -42,6 +42,7 @@ def computing(trace):
     return np.cumsum(where(trace, "gradient_start").astype(int) - where(trace, "gradient_commit", "abandon"))
 
 
+@pytest.mark.slow
 def test_clients_are_drawn_uniformly_up_to_the_limit():
     trace = events(3, stop_s=2000.0)
     assert computing(trace).max() == 3
@@ -69,6 +70,7 @@ def test_clients_that_stay_down_are_replaced():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("slow")
 @pytest.mark.parametrize("cluster", [None, Cluster(**SLOW)], ids=["ideal", "slow"])
 def test_a_limit_of_all_clients_changes_nothing(cluster):
     fedbuff, options = FedBuff(SGD, local_steps=2, buffer=2), {"cluster": cluster, "stop": 20.0}
@@ -83,6 +85,7 @@ def test_a_limit_of_all_clients_changes_nothing(cluster):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("sequential")
 @pytest.mark.parametrize("executor", ["batched", "sequential"])
 def test_a_sampled_client_starts_from_the_current_model(executor):
     targets = np.arange(5.0)

@@ -82,6 +82,13 @@ def test_edges_tick_as_without_a_cluster_and_messages_take_their_latency():
     np.testing.assert_allclose(time_s[operands[:, 0] == 1], np.arange(2.0, 101.0, 2.0))
 
 
+@pytest.mark.slow
+@pytest.mark.sample(
+    "protocol1-cluster1-alone",
+    "protocol2-cluster2-alone",
+    "protocol4-cluster4-alone",
+    "protocol8-cluster8-grid",
+)
 @pytest.mark.parametrize(
     "graph", [topology.named("grid", n=6), topology.named("ring", n=1)], ids=["grid", "alone"]
 )
@@ -119,6 +126,7 @@ def test_events_in_bulk_equal_those_of_the_event_loop(protocol, cluster, graph):
             np.testing.assert_array_equal(getattr(bulk, column), getattr(looped, column))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", ["bandwidth_bytes_per_s", "nic_bytes_per_s"])
 def test_events_in_bulk_warn_of_saturation_like_the_event_loop(limit):
     class EventLoop(d.Poisson):
@@ -185,6 +193,7 @@ def test_no_exchange_starts_with_a_worker_that_is_down_or_across_a_partition():
     np.testing.assert_array_equal(failing[0], time_s[~is_down & ~is_separated])
 
 
+@pytest.mark.slow
 def test_the_mean_is_conserved_under_delays_losses_and_crashes():
     # The final partition lets all exchanges finish. Without it, one end of an exchange might not have applied it yet.
     partitions = tuple((60.0, 100.0, k) for k in range(1, 5))
@@ -240,6 +249,7 @@ def test_simulate_limits_the_rates_by_the_size_of_the_algorithms_messages():
     assert events(result.trace, "exchange_commit")[2].mean() == pytest.approx(1.5 * 5, rel=0.1)
 
 
+@pytest.mark.slow
 def test_optimal_rates_are_optimal_under_the_capacities():
     graph = nx.wheel_graph(6)
     bandwidths = np.resize([10.0, 1e3, 40.0, 1e3], len(graph.edges))
@@ -348,6 +358,7 @@ def test_faults_do_not_raise_the_weights():
     assert failing.chi_1 == pytest.approx(healthy.chi_1 / (0.7 * 2 / 3) ** 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", [nx.random_regular_graph(4, 200, seed=0), nx.circular_ladder_graph(100)])
 def test_the_effective_delay_of_large_graphs_is_that_of_the_dense_calculation(graph, monkeypatch):
     graph = with_edges(graph, latency_s=[100.0] + [0.05] * 500)
@@ -450,15 +461,8 @@ def test_settings_that_need_ideal_clocks_are_rejected_on_a_cluster():
 SITES = TableLinks(((0, 0.05, 2.0), (0.3, 0, 1.0), (3.0, 0.5, 0)))
 
 
-@pytest.mark.slow
-def test_dadao_converges_on_a_ring_with_latency():
-    quadratic, cluster = problem.quadratic(n=16, d=5), d.Cluster(STEADY, d.Links(latency_s=0.05))
-    result = d.simulate(quadratic, topology.named("ring", n=16), d.DADAO(), cluster=cluster, stop=375.0)
-    assert reduction(result) < 1e-6
-
-
-@pytest.mark.long
 @slow
+@pytest.mark.sample("ring-cluster3-10", "ring-cluster6-10")
 @pytest.mark.parametrize(
     ("kind", "cluster", "condition_number"),
     [
@@ -491,8 +495,8 @@ def test_dadao_converges_at_the_rate_of_its_own_time_unit(kind, cluster, conditi
     assert reduction(d.simulate(quadratic, graph, d.DADAO(), cluster=cluster, stop=stop_s, seeds=2)) < 1e-6
 
 
-@pytest.mark.long
 @slow
+@pytest.mark.sample("protocol0")
 @pytest.mark.parametrize("protocol", [d.Poisson(), d.Rendezvous()])
 @pytest.mark.filterwarnings(
     "ignore:a2cid2. chi_2"
@@ -527,6 +531,7 @@ def rendezvous_counts(graph, pairing, cluster=None):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("ring", "complete")
 @pytest.mark.parametrize(
     "graph",
     [
@@ -544,6 +549,8 @@ def test_fair_pairing_starves_no_edge_where_the_greedy_one_does(graph):
     assert fair.sum() > 0.9 * greedy.sum()
 
 
+@pytest.mark.slow
+@pytest.mark.sample("faults")
 @pytest.mark.parametrize(
     ("latencies_s", "cluster"),
     [

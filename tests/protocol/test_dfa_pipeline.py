@@ -93,6 +93,7 @@ def test_the_step_period_equals_the_closed_form(arguments, stages, micro_batches
         assert found.period == 2 * micro_batches  # no stage waits from one step to the next
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stages", [2, 4, 7])
 @pytest.mark.parametrize(
     ("arguments", "per_s"),
@@ -122,6 +123,7 @@ def test_rates_without_a_flush(arguments, per_s, stages):
     assert environment.gradients_per_s * stages == pytest.approx(per_s(stages), rel=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stages", range(2, 17))
 def test_staleness_of_updates_without_a_flush(stages):
     """With two streams, every pass takes one tick. Batch b passes stage j at b + j, and its error is applied at b + J + 1."""
@@ -260,6 +262,7 @@ def test_timelines_are_possible(protocol, links, stages, pipelines, seed):
     assert len(rows(trace, "update")) > 0
 
 
+@pytest.mark.slow
 def test_same_seed_same_trace_and_longer_runs_extend_it():
     cluster = Cluster(LogNormal(1.0, 0.5), Links(latency_s=0.1, jitter="exponential"))
     hashes = [run(dfa(feedback_s=0.5), 4, 60.0, 2, cluster, seed).hash for seed in (1, 1, 2)]
@@ -295,6 +298,7 @@ def test_saved_read_and_merged(tmp_path):
     assert {op.instruction for op in feedback_ops(shapes(4))} == {*("forward", "error", "update", "release")}
 
 
+@pytest.mark.slow
 def test_charts_and_summaries():
     trace = run(dfa(micro_batches=6), 4, 15.0)
     assert pipeline_analysis.shape_of(trace) == (1, 4)

@@ -261,6 +261,7 @@ def test_rounding_of_steps_by_speed(rounding, steps):
     assert set(trace.time_s[[name == "sync" for name, _ in events(trace)]]) == {5, 2 * steps}
 
 
+@pytest.mark.slow
 def test_steps_that_a_reply_replaces_do_not_count():
     """A worker takes three steps, waits about two seconds for the reply, and takes three more."""
     algorithm = DecoupledDiLoCo(ALGORITHM.optimizer, local_steps=3)
@@ -282,6 +283,7 @@ def test_settings_that_an_algorithm_does_not_support_are_rejected(options, rejec
 
 
 @pytest.mark.slow
+@pytest.mark.sample("cluster1")
 @pytest.mark.parametrize("cluster", [CLUSTER, Cluster(LogNormal(1.0, 0.5), speeds=(1.0, 0.1, 5.0))])
 def test_ringleader_keeps_a_table_of_everyones_gradients(cluster):
     """A reference implementation of the two phases of a round, without masks."""
@@ -373,6 +375,7 @@ def test_slow_workers_take_fewer_steps():
     assert syncs[:3].tolist() == [10, 10, 16]
 
 
+@pytest.mark.slow
 def test_no_worker_waits_forever():
     """With half of all messages lost, and workers down half of the time, each message eventually gets one reply."""
     faults = Faults(loss=0.5, crash_every_s=5.0, down_s=5.0)

@@ -27,6 +27,7 @@ def events(protocol, pattern, gradients, cluster=SLOW, **requirements):
     return trace
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("gradients", "rounds"), [(23, 1), (24, 2), (25, 2)])
 @pytest.mark.parametrize("latency_s", [0.0, 0.3, 1e4])
 def test_only_complete_rounds_are_synchronized(gradients, rounds, latency_s):
@@ -85,6 +86,7 @@ def test_a_recorded_trace_stops_where_its_protocol_would(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("diloco-rounds")
 @pytest.mark.parametrize(("kind", "protocol"), [("diloco", "rounds"), ("fedbuff", "federated")])
 def test_an_extended_run_equals_an_uninterrupted_one(kind, protocol, tmp_path):
     def spec(gradients):

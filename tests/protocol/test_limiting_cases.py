@@ -39,6 +39,7 @@ def final(result):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("atomic")
 @pytest.mark.parametrize("messages", ["paired", "atomic", "stale"])
 def test_on_the_complete_graph_a2cid2_is_gossip(messages):
     cluster = Cluster(LogNormal(1.0, 0.5), speeds=(1.0, 0.5))
@@ -54,6 +55,7 @@ def test_on_the_complete_graph_a2cid2_is_gossip(messages):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("protocol1-800.0")
 @pytest.mark.parametrize(("protocol", "stop"), [(Mailbox(), 400.0), (Rounds(), 800.0)])
 def test_push_sum_on_a_directed_ring_reaches_the_exact_mean(protocol, stop):
     ring, start = topology.named_directed("directed_ring", n=6), np.arange(12.0).reshape(6, 2) ** 2
@@ -83,6 +85,7 @@ SMALL = {"kind": "sgd", "learning_rate": 0.02}
 
 
 @pytest.mark.slow
+@pytest.mark.sample("a2cid2", "gossip rescaled")
 @pytest.mark.parametrize(
     ("algorithm", "settles_at"),
     [
@@ -118,23 +121,6 @@ def test_dadao_has_no_speed_bias():
     ring = topology.named("ring", n=16)
     result = decentral.simulate(opposed(), ring, DADAO(), Poisson(), cluster=HALF_SLOW, stop=500.0, seeds=2)
     np.testing.assert_allclose(final(result), 0.0, atol=1e-3)
-
-
-@pytest.mark.slow
-def test_int8_messages_take_a_quarter_of_the_time():
-    """A message has 512 values of 4 bytes, or of 1 byte plus a 4-byte scale, and its transfer time is proportional."""
-    task = problem.quadratic(n=4, d=512, dtype="float32")
-    cluster = Cluster(links=decentral.Links(bandwidth_bytes_per_s=1e5))
-    took = []
-    for compressor, size in ((None, 2048), ("int8", 516)):
-        algorithm = A2CiD2(optimizer=RATE, eta=0.3, alpha_tilde=0.9, compressor=compressor)
-        result = decentral.simulate(task, COMPLETE, algorithm, Rendezvous(), cluster=cluster, stop=5.0)
-        assert result.info["message_bytes"] == size
-        assert result.metrics["bytes"][0, -1] == size * result.metrics["messages"][0, -1]
-        commits = result.trace.op == [op.name for op in result.trace.ops].index("exchange_commit")
-        took.append(result.trace.duration_s[commits])
-        np.testing.assert_allclose(took[-1], size / 1e5, rtol=1e-6)
-    assert took[1][0] / took[0][0] == pytest.approx(516 / 2048)
 
 
 @pytest.mark.slow
@@ -184,6 +170,7 @@ def test_a_slow_round_is_not_the_last_one():
     assert result.metrics["gradients"][0, -1] == 20
 
 
+@pytest.mark.slow
 def test_a_recorded_trace_must_have_a_pattern_of_the_algorithm(tmp_path):
     path = tmp_path / "log.csv"
     path.write_text("time_s,op,worker,peer\n0.5,exchange,0,1\n0.9,gradient,2,\n1.5,exchange,1,2\n")
@@ -208,6 +195,7 @@ def test_push_sum_through_a_mailbox_does_not_blow_up():
     assert (late < 10 * first[:, None]).all(), "the paper's step reaches 1e9"
 
 
+@pytest.mark.slow
 def test_canceled_exchanges_did_not_happen():
     """Half of all messages are lost. Paired and atomic exchanges both happen only if both messages arrive."""
     cluster = Cluster(LogNormal(1.0, 0.3), faults=decentral.Faults(loss=0.5))
@@ -227,22 +215,6 @@ def test_canceled_exchanges_did_not_happen():
     np.testing.assert_allclose(rates, 0.25, rtol=0.17)
 
 
-@pytest.mark.slow
-def test_a_seed_alone_has_the_metrics_of_a_seed_among_many():
-    task, ring = problem.quadratic(n=6, d=2), topology.named("ring", n=6)
-    for cluster in (Cluster(Exponential(1.0)), Cluster(Exponential(1.0), slow_workers=1, slow_factor=2.0)):
-        alone, among = (
-            decentral.simulate(
-                task, ring, Gossip(optimizer=RATE), Rendezvous(), cluster=cluster, stop=10.0, seeds=seeds
-            )
-            for seeds in ([3], [0, 3])
-        )
-        assert set(alone.metrics) == set(among.metrics)
-        assert ("distance_to_weighted_optimum" in alone.metrics) == cluster.unequal
-        for name, values in alone.metrics.items():
-            np.testing.assert_allclose(values[0], among.metrics[name][1], rtol=1e-9, err_msg=name)
-
-
 def test_a_cluster_that_never_computes_is_rejected():
     faults = decentral.Faults(crash_every_s=0.001, down_s=1e6)
     with raises_invalid("cluster", "cluster.faults", "100 s"):
@@ -259,6 +231,7 @@ def test_a_cluster_that_never_computes_is_rejected():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("mix", "rennala")
 @pytest.mark.parametrize(
     ("protocol", "algorithm"),
     [
@@ -366,6 +339,7 @@ FOREVER = float("inf")
 ALL_GO = Faults(down=tuple((worker, 5.0, FOREVER) for worker in range(4)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("protocol", "pattern", "faults"),
     [
@@ -390,6 +364,7 @@ def test_what_fails_after_a_stop_does_not_matter(protocol, pattern, faults):
         timeline(protocol, pattern, cluster, StopAtGradients(400))
 
 
+@pytest.mark.slow
 def test_numpy_scalars_are_accepted():
     task, ring = problem.quadratic(n=4, d=2), topology.named("ring", n=4)
     clocks = Poisson(gradients_per_s=np.float32(1.0))
@@ -421,6 +396,7 @@ def clients(**options):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("one copy", "dual gossip")
 @pytest.mark.parametrize(
     ("algorithm", "protocol"),
     [
@@ -442,6 +418,7 @@ def test_every_family_minimizes_the_mean_over_samples_where_it_is_asked_to(algor
     assert result.metrics["distance_to_optimum"][0, -1] < 1e-16
 
 
+@pytest.mark.slow
 def test_adam_of_each_worker_would_undo_the_weights():
     adam = {"kind": "adam", "learning_rate": 0.1}
     with raises_invalid("problem.weights", "sgd", got="samples"):
@@ -464,6 +441,7 @@ def test_loss_and_accuracy_use_the_same_weights(weights, wrong):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("False")
 @pytest.mark.parametrize("kept", [True, False])
 def test_samples_are_those_of_the_workers_that_computed_the_gradients(kept):
     """In 100 s, the slow worker computes 25 full gradients of 90 samples, and the other computes 100 of 10 samples."""

@@ -13,6 +13,8 @@ LINKS = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.sample("mix-shared NICs", "exchange-running ahead")
 @pytest.mark.parametrize("links", LINKS)
 @pytest.mark.parametrize(
     ("algorithm", "mixing", "per_round"),

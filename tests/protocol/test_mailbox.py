@@ -134,6 +134,7 @@ def test_messages_accumulate(per_gradient, sent):
     assert environment.topology.rate == pytest.approx(per_gradient)
 
 
+@pytest.mark.slow
 def test_peers():
     directed = named_directed("random_digraph", n=10, degree=3, seed=1)
     arcs = {tuple(arc) for arc in directed.arcs.tolist()}
@@ -152,6 +153,7 @@ def test_peers():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("0.7")
 @pytest.mark.parametrize("load", [0.3, 0.7])
 def test_poisson_arrivals_wait_as_in_mm1(load):
     """The mean wait in the sender's queue is rho / (mu - lambda), within 4.5 standard errors over 120 independent queues.
@@ -179,6 +181,7 @@ def test_poisson_arrivals_wait_as_in_mm1(load):
     assert np.mean(means) == pytest.approx(expected, abs=4.5 * error)
 
 
+@pytest.mark.slow
 def test_nothing_is_faster_than_a_nic():
     """Throughput of a star, a ring and a complete graph with one message per second and worker."""
     n, horizon = 9, 200.0
@@ -199,6 +202,7 @@ def test_nothing_is_faster_than_a_nic():
         assert received[kind].sum() == pytest.approx(n * horizon, abs=4.5 * np.sqrt(n * horizon) + 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("duplex", "reply"), [("half", False), ("full", True)])
 def test_half_duplex_and_replies_double_the_load(duplex, reply):
     cluster = Cluster(Constant(0.375), Links(nic_bytes_per_s=400.0))
@@ -237,6 +241,7 @@ def test_a_crash():
     ]
 
 
+@pytest.mark.slow
 def test_losses_and_partitions():
     faults = Faults(loss=0.25, partitions=((100.0, 200.0, 4),))
     trace = timeline(Mailbox(peer="cyclic"), named("complete", n=8), Cluster(faults=faults), 800.5)

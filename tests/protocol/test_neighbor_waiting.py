@@ -94,6 +94,7 @@ def test_messages_of_different_rounds_share_a_nic():
     assert gradient_ends_s(trace, 1)[:2] == pytest.approx([3, 8])
 
 
+@pytest.mark.slow
 def test_random_pairs_share_nics_like_the_same_pairs_in_a_list():
     cluster = Cluster(compute=Exponential(1.0), links=NodeLinks(node_size=2, nic_bytes_per_s=100.0))
     random = timeline(cluster, StopAtGradients(120), requirements=PAIRS)
@@ -131,6 +132,7 @@ def test_crashes_and_partitions_leave_the_weights_doubly_stochastic():
         np.testing.assert_allclose(np.bincount(table.sender, table.weight, 6), is_member)
 
 
+@pytest.mark.slow
 def test_the_barrier_changes_the_time_but_not_the_iterates():
     algorithm = decentral.DPSGD(SGD)
     problem = decentral.problem.quadratic(n=6, d=3)

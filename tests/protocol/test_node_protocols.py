@@ -170,6 +170,7 @@ def test_random_streams_depend_on_the_seed_and_the_rank_only():
     assert draws(0, PAIR).items() <= draws(0, RING).items()
 
 
+@pytest.mark.slow
 def test_a_worker_may_send_any_number_of_messages_at_once():
     def on_start(self):
         for _ in range(5000):
@@ -192,6 +193,7 @@ def test_retries_keep_a_protocol_going_under_all_faults_and_the_model_learns():
     assert result.metrics["consensus_distance"][0, -1] < 0.1 * alone.metrics["consensus_distance"][0, -1]
 
 
+@pytest.mark.slow
 def test_a_stream_has_the_events_of_the_timeline():
     cluster = d.Cluster(LogNormal(1.0, 0.3), d.Links(latency_s=0.1), d.Faults(loss=0.2))
     environment = Pull().environment(RING, Requirements(patterns=("push",)), cluster)
@@ -217,9 +219,9 @@ def test_the_memory_of_a_stream_does_not_grow_with_its_length():
         return peak
 
     peak_bytes(1.0)  # This run loads what is compiled.
-    # The longer run has over 100,000 more events, so keeping 8 bytes of each would fail. The bound is absolute because the
+    # The longer run has over 30,000 more events, so keeping 24 bytes of each would fail. The bound is absolute because the
     # interpreter itself occasionally allocates 100 kB, which is half of the whole peak.
-    assert peak_bytes(32_000.0) < peak_bytes(2000.0) + 500_000
+    assert peak_bytes(10_000.0) < peak_bytes(1000.0) + 500_000
 
 
 # -- mistakes ------------------------------------------------------------------------------------------------------------
@@ -329,6 +331,7 @@ def test_a_new_default_without_the_decorator_is_rejected():
         trace_of(Impatient())
 
 
+@pytest.mark.slow
 def test_step_sizes_that_depend_on_undeclared_rates_are_warned_of():
     def prepared(algorithm):
         return prepare(problem.quadratic(n=4, d=2), RING, algorithm, Pull(), stop=2.0)

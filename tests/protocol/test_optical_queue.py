@@ -58,6 +58,7 @@ def environment_with_opu(protocol, pattern, cluster, service=SERVICE, **unit):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:With OPUs")
 @pytest.mark.parametrize("faults", [Faults(), Faults(crash_every_s=40.0, down_s=2.0)])
 @pytest.mark.parametrize(("protocol", "pattern"), PROTOCOLS)

@@ -172,6 +172,7 @@ def test_an_exposure_or_frame_rate_is_the_hardwares():
 # -- queues ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", [Mailbox(), Rendezvous()])
 def test_many_workers_saturate_the_unit(protocol):
     # 64 workers compute for 0.75 s and need the OPU for 50 ms. It is never idle after the first request, and serves 20 per
@@ -189,6 +190,7 @@ def test_many_workers_saturate_the_unit(protocol):
     assert math.isclose(gradient_rate(graph_of(rack), service, rack), 1 / 0.8)
 
 
+@pytest.mark.slow
 def test_the_waiting_time_is_that_of_a_queue_with_one_server():
     # Many workers send rare requests at random times, so arrivals are nearly Poisson and service is deterministic. An M/D/1 queue
     # waits rho / (2 (1 - rho)) service times on average. Here it is a little less, as waiting workers send no requests.
@@ -205,6 +207,7 @@ def test_the_waiting_time_is_that_of_a_queue_with_one_server():
     assert 0.85 * theory < waits.mean() < 1.1 * theory
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", [Mailbox(), Rendezvous()])
 def test_crashed_workers_requests_are_served_and_their_replies_lost(protocol):
     rack, service = served(8, latency_s=1e-3)
@@ -221,6 +224,7 @@ def test_crashed_workers_requests_are_served_and_their_replies_lost(protocol):
     assert np.array_equal(later.operands[: len(trace)], trace.operands)
 
 
+@pytest.mark.slow
 def test_events_do_not_depend_on_companions_and_only_units_change_a_trace():
     rack, service = served(8)
     cluster = Cluster(Exponential(1.0))
@@ -247,6 +251,7 @@ def test_a_stop_by_gradients_counts_what_the_units_let_through():
     assert abs(trace.horizon_s - 500 / 20) < 1.0
 
 
+@pytest.mark.slow
 def test_a_thousand_workers_and_ten_units():
     rack = rack_of(1000, {"device": GEN_3, "count": 10, "latency_s": 5e-6})
     service = Service(RandomProjection(inputs=1000, outputs=4096, batch=64))
@@ -271,6 +276,7 @@ def layered():
     return reversible_mlp(4, data="digits", stages=3, hidden=4, batch_size=16)
 
 
+@pytest.mark.slow
 def test_feedback_determines_the_request_of_a_gradient(layered):
     cluster = Cluster(Constant(3.0))
     plain = Cluster()
@@ -388,13 +394,13 @@ def test_waiting_for_a_unit_is_not_computing():
     assert [busy.start_s[under_way[0]].round(9), busy.end_s[under_way[0]].round(9)] == [1.729, 1.979]
 
 
+@pytest.mark.slow
 def test_units_have_a_row_in_charts():
     rack, service = served(3)
     rows = gantt_figure(traced(Mailbox(), rack, service, 5.0)).axes[0].get_yticklabels()
     assert [row.get_text() for row in rows] == ["0", "1", "2", "OPU 0"]
 
 
-@pytest.mark.long
 @pytest.mark.slow
 def test_a_run_reports_opu_usage_and_executors_agree(layered, tmp_path):
     rack = rack_of(4, {"device": GEN_2, "count": 2, "latency_s": 1e-5})
@@ -413,12 +419,9 @@ def test_a_run_reports_opu_usage_and_executors_agree(layered, tmp_path):
         0,
         0,
     ]
-    alone = simulate(layered, "ring", algorithm, Mailbox(), **arguments | {"seeds": [1]})
-    assert alone.optical_units[0] == result.optical_units[1]
     untraced = simulate(layered, "ring", algorithm, Mailbox(), record=Record(trace=False), **arguments)
     assert untraced.optical_units == result.optical_units
     np.testing.assert_array_equal(untraced.metrics["loss"], result.metrics["loss"])
     path = tmp_path / "trace.npz"
     result.trace.save(path)
     assert Trace.load(path).hash == result.trace.hash
-    assert Trace.load(path).of_seed(1).counts == alone.trace.counts

@@ -79,6 +79,7 @@ def test_lock_step_is_a_loop_over_ticks(stages):
         assert (worker == j).sum() == 3 * stages + 21 - j
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stages", [2, 3, 4, 7, 10, 18, 32])
 def test_p3_p5_updates_between_the_passes_of_a_batch_and_batches_in_flight(stages):
     trace = run(LOCKSTEP, stages, 8.0 * stages)
@@ -93,6 +94,8 @@ def test_p3_p5_updates_between_the_passes_of_a_batch_and_batches_in_flight(stage
 # -- rates -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
+@pytest.mark.sample("2", "8")
 @pytest.mark.parametrize("stages", DEPTHS)
 def test_p4_rate_against_backprop(stages):
     stop = StopAtGradients(12 * stages)
@@ -106,6 +109,7 @@ def test_p4_rate_against_backprop(stages):
     assert rate / reversible == pytest.approx((4 * stages - 1) / 3, rel=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stages", DEPTHS)
 def test_p4_one_stream_and_a_window_of_j(stages):
     stop = StopAtGradients(12 * stages)
@@ -119,6 +123,7 @@ def test_p4_one_stream_and_a_window_of_j(stages):
     assert pipeline_analysis.delays(trace).steady()[0, 0] == stages - 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("latency_s", "rate"), [(0.0, 1 / 3), (1.0, 1 / 3), (3.0, 0.207), (6.0, 0.132)])
 def test_p4_latency(latency_s, rate):
     """With latency c, a batch's round trip takes 31 + 14 c. Above 45, the window of 15 limits the rate to 15 / (31 + 14 c)."""
@@ -132,6 +137,7 @@ def test_p4_latency(latency_s, rate):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slow", [0, 3, 7])
 def test_p4_the_slowest_stage_sets_the_rate(slow):
     speeds = tuple(0.5 if j == slow else 1.0 for j in range(8))
@@ -158,6 +164,7 @@ def test_flushes_have_the_bubble_of_the_papers(schedule, stages, micro_batches):
     assert (most == [*held, 1]).all()
 
 
+@pytest.mark.slow
 def test_expected_rate_is_what_comes_about():
     """With equal stages and instant messages, every schedule reaches the expected rate that sizes runs and sets the time unit."""
     for protocol, cycle in (
@@ -218,6 +225,7 @@ def occupied(trace, stages, worker):
     return forward, backward
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*is saturated")
 @settings(deadline=None, max_examples=60)
 @given(PROTOCOL, LINKS, st.integers(2, 6), st.integers(1, 3), st.integers(0, 99))
@@ -335,6 +343,7 @@ def test_exchange_partners_are_read_from_the_trace():
     assert run(Pipeline(), 4, 200.0, 3).realized_rates()["exchange"] == 0
 
 
+@pytest.mark.slow
 def test_a_slow_link_sets_the_rate():
     """An activation takes 4 s from stage 1 to 2, longer than any pass. A backward message delays it by 0.1 s at each NIC."""
     cluster = Cluster(links=Links(nic_bytes_per_s=10.0))
@@ -422,6 +431,7 @@ def test_memory_read_off_a_trace_is_the_formulas():
 # -- charts and summaries ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_saved_drawn_and_in_a_table(tmp_path):
     trace = run(Pipeline(gossip_every=4), 4, 60.0, 2, Cluster(links=Links(latency_s=0.25)))
     trace.save(tmp_path / "trace.npz")
@@ -481,6 +491,7 @@ def test_two_seeds_in_one_trace():
         pipeline_analysis.in_flight(gossip)
 
 
+@pytest.mark.slow
 def test_errors_go_to_forty_stages_at_once():
     """The last stage sends more messages at one instant than a node of most protocols does."""
     pipeline = named("pipelines", n=40, stages=40, broadcast=True)

@@ -64,6 +64,7 @@ def test_a_released_step_takes_the_longer_of_its_gradient_and_its_exchanges(mess
     assert (ends_s[8] - ends_s[2]) / 6 == max(1.0, rate * 2 * transfer_s)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rate", [0.3, 1.0, 3.0])
 def test_released_workers_keep_their_exchange_rate_beside_a_straggler(rate):
     """The tolerance is at least 4 standard errors of 1,000 Poisson counts: false alarms below 1e-4."""
@@ -118,6 +119,7 @@ def test_blocking_gossip_computes_when_no_exchange_is_pending():
     assert [row[:2] for row in rows(trace)] == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wait", [False, True])
 @pytest.mark.parametrize("kind", ["ring", "hypercube", "complete"])
 def test_without_delays_every_second_is_a_perfect_matching(kind, wait):
@@ -205,6 +207,7 @@ def test_workers_of_a_node_share_its_nic():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("0.5-poisson", "0.5-fixed")
 @pytest.mark.parametrize("count", ["poisson", "fixed"])
 @pytest.mark.parametrize("rate", [0.5, 1.0, 3.0])
 def test_every_worker_exchanges_at_the_requested_rate(count, rate):
@@ -216,12 +219,14 @@ def test_every_worker_exchanges_at_the_requested_rate(count, rate):
     assert trace.gradients_of_workers.min() > 450
 
 
+@pytest.mark.slow
 def test_large_poisson_numbers():
     trace = timeline(Rendezvous(1200.0, messages="atomic"), named("path", n=2), Cluster(), 40)
     # Each of two workers draws 40 Poisson numbers, and the smaller sum counts, which is 48,000 - 0.56 x 219 +- 183.
     assert 47_000 < trace.counts["exchange"] < 48_900
 
 
+@pytest.mark.slow
 def test_the_algorithm_may_ask_for_its_rate():
     protocol, topology = Rendezvous(None), named("ring", n=8)
     environment = protocol.environment(
@@ -236,6 +241,7 @@ def test_the_algorithm_may_ask_for_its_rate():
     assert per_gradient == pytest.approx(protocol.events_per_gradient(environment), rel=0.04)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "at_once"), [("star", 1), ("ring", 5), ("complete", 5)])
 def test_the_hub_of_a_star_costs_what_it_must(kind, at_once):
     """An exchange occupies two workers for T = 0.1 s. The rate is 1/T in a star, and n/2/T if all can exchange at once."""
@@ -246,6 +252,7 @@ def test_the_hub_of_a_star_costs_what_it_must(kind, at_once):
     assert trace.counts["exchange"] == at_once * (1 + 190)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mean", [0.4, 2.0, 30.0, 1200.0])
 def test_the_requested_counts_are_poisson(mean):
     """Chi-squared over the sum and the squares of 4,000 draws, 4.5 standard errors each: false alarms below 2e-5."""
@@ -285,6 +292,7 @@ def test_a_crash_loses_the_gradient_but_the_exchange_is_finished_at_both_ends():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("atomic")
 @pytest.mark.parametrize("messages", ["paired", "atomic"])
 def test_the_mean_is_conserved_under_crashes_and_losses(messages):
     cluster = Cluster(links=QUARTER, faults=Faults(loss=0.2, crash_every_s=2.0, down_s=0.5))
@@ -316,6 +324,7 @@ def test_no_exchange_crosses_a_partition():
     ]
 
 
+@pytest.mark.slow
 def test_lost_messages_cancel_both_ends():
     cluster = Cluster(links=QUARTER, faults=Faults(loss=0.3))
     counts = timeline(Rendezvous(), named("ring", n=16), cluster, 300.9).counts
@@ -475,6 +484,7 @@ def in_quarters(topology, compute, latency, requested, until):
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "n", "requested"), [("complete", 14, 1), ("complete", 40, 2), ("ring", 9, 1), ("star", 20, 3)]
 )

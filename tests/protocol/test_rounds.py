@@ -83,6 +83,7 @@ def table(trace, g, n):
 BLOCKING = {(0.1, 8): 1.149, (0.1, 64): 1.258, (0.3, 8): 1.498, (0.3, 64): 1.953}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("sigma", "n"), BLOCKING)
 def test_blocking_gossip_costs_what_is_published(sigma, n):
     trace = run(Rounds(barrier=True), requirements(), Cluster(LogNormal(1.0, sigma)), n, 2500.0)
@@ -190,6 +191,7 @@ def test_overlap_hides_the_shorter_of_computing_and_sending():
         np.testing.assert_allclose(ticks(trace, "mix")[0][0], 2 * message_s + 0.1)
 
 
+@pytest.mark.slow
 def test_random_pairs_are_perfect_matchings_that_change():
     for protocol, wish, n in (
         (Rounds("random_pairs"), requirements("exchange"), 8),
@@ -206,6 +208,7 @@ def test_random_pairs_are_perfect_matchings_that_change():
     assert (counts > 0).sum() == 28
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mixing", ["one_peer_exponential", "random_geometric", "matchings"])
 def test_schedules_are_mixed_in_turn(mixing):
     ring = named("ring", n=8)
@@ -324,6 +327,7 @@ def test_a_common_state_is_copied_from_a_reachable_worker():
     assert trace.gradients_of_workers.tolist() == [12, 14, 5]
 
 
+@pytest.mark.slow
 def test_lost_messages_leave_means_means():
     """Mixing rows and push-sum columns still sum to 1, as the sender keeps what was lost. The loss rate is as specified."""
     cluster = Cluster(faults=Faults(loss=0.3))
@@ -354,6 +358,7 @@ def test_a_partition_lets_nothing_across():
         run(Rounds(), requirements("average"), forever)
 
 
+@pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(
     cluster=CLUSTERS,
@@ -515,6 +520,7 @@ def test_errors_use_the_labels_of_workers():
         )
 
 
+@pytest.mark.slow
 def test_a_mixing_matrix_of_your_own(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     np.save("w.npy", RING)
@@ -547,6 +553,7 @@ def test_files_that_hold_no_matrix(tmp_path):
             Rounds(mixing=str(tmp_path / name) if "http" not in name else name)
 
 
+@pytest.mark.slow
 def test_a_row_stochastic_matrix_weights_the_workers():
     with warns_with(UserWarning, "protocol.mixing", "columns"):
         result = dpsgd(named("path", n=4), Rounds(mixing=UNEQUAL))
@@ -576,6 +583,7 @@ def test_matrices_of_another_convention_are_rejected(algorithm, mixing, rejected
         simulate(targets(4), named("path", n=4), algorithm, Rounds(mixing=mixing), stop=1.0)
 
 
+@pytest.mark.slow
 def test_an_unused_matrix_is_warned_of():
     with warns_with(UserWarning, "protocol.mixing"):
         simulate(targets(4), named("ring", n=4), LocalSGD(optimizer=STEP), Rounds(mixing=RING), stop=8.0)
@@ -593,6 +601,7 @@ def test_a_transposed_matrix_is_detected_on_a_directed_graph():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("Gossip-Mailbox", "DPSGD-Rounds")
 @pytest.mark.parametrize(
     ("algorithm", "protocol"),
     [

@@ -53,6 +53,7 @@ def delays(trace):
     return np.array([u - at[s] for s, u in zip(slot[names == "push"], updates[names == "push"], strict=True)])
 
 
+@pytest.mark.slow
 def test_the_mean_delay_is_n_minus_1():
     """Each update adds 1 to the delay of every other worker's gradient, including the gradients in progress at the end."""
     for compute in (Exponential(1.0), LogNormal(1.0, 0.3)):
@@ -73,6 +74,7 @@ def test_parameters_are_sent_after_all_that_comes_at_the_same_instant():
     assert names.tolist() == ["pull"] * 4 + ["evaluate", "push"] * 4 + ["pull"] * 4
 
 
+@pytest.mark.slow
 def test_rennala_of_all_with_equal_times_is_all_reduce():
     for compute in (Constant(1.0), Constant(0.3)):
         rennala, reduced = (run(p, Cluster(compute)) for p in (Server(batch=8), AllReduce()))
@@ -106,6 +108,7 @@ def test_rennala_takes_gradients_at_the_current_parameters_only():
         before = at
 
 
+@pytest.mark.slow
 def test_ringmaster_discards_stale_gradients():
     cluster = Cluster(Exponential(1.0), slow_workers=2, slow_factor=20.0)
     free, limited = run(Server(), cluster, 8, 300.0), run(Server(max_delay=10), cluster, 8, 300.0)
@@ -182,6 +185,7 @@ def test_a_crash_takes_the_draw(protocol, needs):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("protocol0-push")
 @ASYNCHRONOUS
 def test_the_same_cluster_gives_the_same_gradients(protocol, needs):
     """Workers that are up for 1 s and down for 2 s on average, with exponential times of 1 s, compute 1/3 gradient per second.
@@ -197,6 +201,7 @@ def test_the_same_cluster_gives_the_same_gradients(protocol, needs):
     assert trace.gradients_of_events.sum() / (64 * 2000) == pytest.approx(1 / 3, abs=0.012)
 
 
+@pytest.mark.slow
 @ASYNCHRONOUS
 def test_more_draws_than_fit_into_the_run(protocol, needs):
     """Crashes every 0.25 s discard long gradients whose durations alone exceed the horizon. The run continues with new draws."""
@@ -223,6 +228,7 @@ def messages_sent(cluster, n, stop):
     return pulls, sent
 
 
+@pytest.mark.slow
 def test_messages_are_counted_when_they_are_sent():
     cluster = Cluster(Exponential(1.0), slow_workers=2, slow_factor=20.0)
     pulls, sent = messages_sent(cluster, 8, 300.0)
@@ -242,6 +248,7 @@ def test_messages_are_counted_when_they_are_sent():
     assert lossy.counts["push"] < 0.8 * lossy.counts["evaluate"]
 
 
+@pytest.mark.slow
 def test_losses_and_partitions():
     trace = run(Server(), Cluster(faults=Faults(loss=0.2)), 8, 500.0)
     counts = trace.counts
@@ -253,6 +260,7 @@ def test_losses_and_partitions():
     assert trace.time_s[(names == "push") & (worker == 1)].tolist() == [2.25, 3.25, 4.25]
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(
     cluster=CLUSTERS,

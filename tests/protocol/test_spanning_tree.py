@@ -72,6 +72,7 @@ def test_everyone_is_waited_for_until_the_harmonic_mean_is_enough():
     assert steps(trace) == [(2.3, [2, 6]), (4.7, [2, 6])]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("everyone", [False, True])
 def test_the_papers_steps_whatever_goes_wrong(everyone):
     rows = np.arange(3.0 * N).reshape(N, 3)
@@ -100,6 +101,7 @@ def test_the_papers_steps_whatever_goes_wrong(everyone):
     np.testing.assert_allclose(result.final.x[0], x, rtol=1e-10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("everyone", [False, True])
 def test_a_batch_larger_than_a_piece(everyone):
     protocol = SpanningTree(batch=200, everyone=everyone)
@@ -130,6 +132,7 @@ def test_invalid_settings_are_rejected(protocol, graph, rejected):
         protocol.environment(graph, REQUIREMENTS, costs=COSTS)
 
 
+@pytest.mark.slow
 def test_the_equilibrium_time_is_that_of_the_best_set_of_workers():
     link_s, h = link_seconds(named("ring", n=N), ROUGH, 1000, 0), ROUGH.gradient_s(N, 0)
     way_s = nx.floyd_warshall_numpy(nx.from_scipy_sparse_array(link_s, create_using=nx.DiGraph))
@@ -148,6 +151,7 @@ def test_the_equilibrium_time_is_that_of_the_best_set_of_workers():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("3.0-0.7272727272727273")
 @pytest.mark.parametrize(("heterogeneity", "per_s"), [(0.0, 2 * (1 + 0.1)), (3.0, 4 / 5.5)])
 def test_bounds_of_a_run(heterogeneity, per_s):
     """Late in a run, each bound is the variance divided by the number of gradients so far.

@@ -11,19 +11,32 @@ from tests.helpers.ranks import run_ranks
 pytestmark = pytest.mark.slow
 
 PYTORCH_CASES = [name for name in CASES if name.startswith("pytorch")]
-JAX_CASES = [name for name in CASES if name not in PYTORCH_CASES]
+BASIC_CASES = [
+    "edge_clocks",
+    "rendezvous",
+    "mailbox",
+    "mixing",
+    "diloco",
+    "overlapped",
+    "server",
+    "two_workers",
+]
+OTHER_CASES = [name for name in CASES if name not in BASIC_CASES + PYTORCH_CASES]
 NEEDS_PYTORCH = pytest.mark.skipif(importlib.util.find_spec("torch") is None, reason="It needs torch.")
 
 
-@pytest.mark.long
+@pytest.mark.sample("basic", "pytorch")
 @pytest.mark.parametrize(
     ("n_ranks", "names"),
-    [pytest.param(3, JAX_CASES, id="jax"), pytest.param(2, PYTORCH_CASES, id="pytorch", marks=NEEDS_PYTORCH)],
+    [
+        pytest.param(3, BASIC_CASES, id="basic"),
+        pytest.param(3, OTHER_CASES, id="other"),
+        pytest.param(2, PYTORCH_CASES, id="pytorch", marks=NEEDS_PYTORCH),
+    ],
 )
 def test_ranks_equal_one_process(n_ranks, names, tmp_path):
-    quick_compilation = {"XLA_FLAGS": "--xla_backend_optimization_level=0"}
     for count in (1, n_ranks):
-        run_ranks(count, ["-m", "tests.helpers.rank_cases", tmp_path, *names], quick_compilation)
+        run_ranks(count, ["-m", "tests.helpers.rank_cases", tmp_path, *names])
 
     def load(name, rank, count):
         with np.load(tmp_path / f"{name}_{rank}_of_{count}.npz") as arrays:

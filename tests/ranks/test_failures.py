@@ -14,7 +14,6 @@ pytestmark = pytest.mark.slow
 JOB = ["-m", "tests.ranks.failing_job"]
 
 
-@pytest.mark.long
 def test_a_killed_run_resumes_on_other_numbers_of_ranks(tmp_path):
     folder = tmp_path / "run"
     survivor, victim = run_ranks(2, [*JOB, "die", folder], check=False)
@@ -54,6 +53,7 @@ def test_a_killed_run_resumes_on_other_numbers_of_ranks(tmp_path):
     np.testing.assert_array_equal(resumed.metrics["loss"], whole.metrics["loss"])
 
 
+@pytest.mark.sample("sys.exit()-1-Rank 1 has exited", "raise KeyboardInterrupt-130-Interrupted.")
 @pytest.mark.parametrize(
     ("statement", "status", "message"),
     [

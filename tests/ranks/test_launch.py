@@ -123,6 +123,7 @@ def as_first_rank(monkeypatch):
     return run
 
 
+@pytest.mark.slow
 def test_importing_does_not_connect_and_children_are_not_ranks(as_first_rank):
     report = "import sys, decentral; print(decentral.ranks.count(), 'jax' in sys.modules, flush=True)"
     process = as_first_rank(

@@ -20,6 +20,25 @@ RESULTS = json.loads(golden.RESULTS.read_text())
 KEEP_THE_MEAN = "gossip", "a2cid2", "adpsgd", "dpsgd", "local_sgd", "choco"
 
 
+def first_cell_of_each_algorithm() -> list[str]:
+    """Return the cells that check each algorithm's arithmetic among the quick tests."""
+    cells = {}
+    for cell in RESULTS:
+        if cell not in golden.VARIANTS:
+            cells.setdefault(cell.partition(" | ")[0], cell)
+    return list(cells.values())
+
+
+def batched_cells() -> list[str]:
+    """Return the cells that the quick tests leave out, and as many others as give each protocol a batched run."""
+    cells = [cell for cell in RESULTS if cell not in first_cell_of_each_algorithm()]
+    for cell in first_cell_of_each_algorithm():
+        way = cell.partition(" | ")[2]
+        if not any(other.endswith(f" | {way}") for other in cells):
+            cells.append(cell)
+    return cells
+
+
 def test_events_are_those_of_before():
     """Check each protocol's events, or its error, on ideal, heterogeneous, congested, noisy and failing clusters."""
     assert not golden.changed(json.loads(golden.TRACES.read_text()), golden.traces())
@@ -32,13 +51,16 @@ def test_every_algorithm_is_here():
     assert {cell.partition(" | ")[2] for cell in RESULTS} == golden.WAYS.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 def test_step_sizes_of_theory_are_those_of_before():
     assert not golden.changed(json.loads(golden.CONSTANTS.read_text()), golden.constants())
 
 
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("cell", mostly_slow(RESULTS, [*golden.QUICK, "demo | pairs"]))
+@pytest.mark.slow
+@pytest.mark.sample(*batched_cells())
+@pytest.mark.parametrize("cell", RESULTS)
 def test_results_equal_the_golden_values(cell, monkeypatch, golden_output):
     """Run two seeds on the batched executor, in several windows if events are streamed, and resume halfway from a snapshot."""
     monkeypatch.setattr(stream, "window_events", lambda total_workers: 20)
@@ -67,8 +89,12 @@ def test_results_equal_the_golden_values(cell, monkeypatch, golden_output):
         assert (distance[:, -1] < 0.5 * distance[:, 0]).all()
 
 
+@pytest.mark.slow
+@pytest.mark.sample(
+    "a2cid2 | rendezvous", "gradient_tracking | rounds", "halos | regions", "acco | overlapped"
+)
 @pytest.mark.filterwarnings("ignore:.* is not used", "ignore::decentral.RunWarning")
-@pytest.mark.parametrize("cell", mostly_slow(golden.QUICK, golden.QUICK[2::4]))
+@pytest.mark.parametrize("cell", golden.FLOAT32_CELLS)
 def test_results_in_32_bit_mode(cell):
     """Users run without ``jax_enable_x64``. Their results must agree with those in float64 to single precision."""
     expected = json.loads(golden.NOISELESS.read_text())[cell]
@@ -79,20 +105,8 @@ def test_results_in_32_bit_mode(cell):
         np.testing.assert_allclose(values, expected[name], rtol=tolerance, atol=tolerance, err_msg=name)
 
 
-def covering_cells() -> list[str]:
-    """Return cells in which every algorithm and protocol occurs, without the variants that only change step sizes."""
-    cells = []
-    seen = set()
-    # test_golden_sensitivity.py already runs the first cells of each algorithm sequentially.
-    for cell in reversed(RESULTS):
-        parts = set(cell.split(" | "))
-        if "theory" not in cell and not parts <= seen:
-            cells.append(cell)
-            seen |= parts
-    return cells
-
-
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("cell", mostly_slow(covering_cells(), ["monitored | rounds"]))
+@pytest.mark.sample(*first_cell_of_each_algorithm())
+@pytest.mark.parametrize("cell", mostly_slow(RESULTS, fast=first_cell_of_each_algorithm()))
 def test_one_event_after_another(cell):
     assert not golden.changed({cell: RESULTS[cell]}, {cell: golden.plain(cell)})

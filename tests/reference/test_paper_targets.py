@@ -57,6 +57,7 @@ def dadao_decay(kind, exchanges=1.0):
     return second_moment_decay(algorithm, rated, np.linspace(1.0, 10.0, 6))
 
 
+@pytest.mark.slow
 def test_the_slowest_mode_is_the_slowest():
     """In one case of claim B1, the full spectrum confirms Arnoldi's rightmost eigenvalue, and that mode is a covariance."""
     decay = dadao_decay("path")
@@ -65,6 +66,7 @@ def test_the_slowest_mode_is_the_slowest():
     assert np.linalg.eigvalsh(decay.slowest)[0] > -1e-8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["path", "complete"])
 def test_too_few_exchanges_let_dadao_diverge(kind):
     """The second moment grows at half the rate sqrt(2 chi_1 chi_2), and decays at twice that rate (claim B9)."""
@@ -89,6 +91,7 @@ C1 = {
 
 
 @pytest.mark.slow
+@pytest.mark.sample("ring-8", "exponential-8", "exponential-16", "complete-8")
 @pytest.mark.parametrize(("kind", "n"), C1)
 def test_c1_gossip_is_accelerated(kind, n):
     """Without gradients, the ratio of the consensus rates of A2CiD2 and gossip matches claim C1 to 1e-3."""
@@ -96,11 +99,13 @@ def test_c1_gossip_is_accelerated(kind, n):
     assert ratio == pytest.approx(C1[kind, n], abs=1e-3)
 
 
+@pytest.mark.slow
 def test_baseline_decay_on_the_complete_graph_by_hand():
     """An exchange lowers ||x||^2 by (x_i - x_j)^2 / 2, on average ||x||^2 / (n - 1). With n/2 per second, n = 8 gives 4/7."""
     assert gossip_decay(Gossip, "complete", 8) == pytest.approx(4 / 7, rel=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [Gossip, A2CiD2])
 def test_c2_rates_are_linear_in_the_rate_of_exchanges(algorithm):
     """Doubling the exchange rate doubles the decay rate, to 1e-6 (claim C2)."""
@@ -140,6 +145,7 @@ def test_what_a2cid2_helps_against(source, momentum, n, ratio, within):
     assert found[0] / found[1] == pytest.approx(ratio, abs=within)
 
 
+@pytest.mark.slow
 def test_exact_moments_reject_unsupported_input():
     with raises_invalid("topology.n", 50, 2, got=51):
         gossip_decay(A2CiD2, "ring", 51)

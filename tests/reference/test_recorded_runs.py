@@ -15,6 +15,7 @@ def pytest_generate_tests(metafunc):
         metafunc.parametrize("name", sorted(recorded.load(folder)))
 
 
+@pytest.mark.slow
 def test_recorded_states_and_metrics_are_reached(name, recorded_dir):
     run = recorded.load(recorded_dir)[name]
     data = recorded.arrays(recorded_dir, name)

@@ -272,6 +272,7 @@ def test_a_comparison_is_a_container_of_named_results(tmp_path):
     assert dict(runs) == dict(runs.items()) == {"a": a, "b": b}
 
 
+@pytest.mark.slow
 def test_separate_runs_of_one_problem_share_the_target_of_a_joint_run():
     problem, other = (decentral.problem.quadratic(n=4, d=3, seed=seed) for seed in (0, 1))
     methods = {"slow": decentral.Gossip(0.02), "fast": decentral.Gossip(0.1)}

@@ -53,12 +53,14 @@ def scalars(directory, tag):
     return [(event.step, event.wall_time, value.simple_value) for event, value in values if value.tag == tag]
 
 
+@pytest.mark.slow
+@pytest.mark.sample("csv")
 @pytest.mark.parametrize(
     "name",
     [
         "csv",
-        pytest.param("tensorboard", marks=pytest.mark.slow),
-        pytest.param("wandb", marks=pytest.mark.slow),
+        "tensorboard",
+        "wandb",
     ],
 )
 def test_nothing_is_written_before_the_first_record(name, tmp_path):

@@ -53,6 +53,7 @@ def language_model():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("language_model")
 @pytest.mark.parametrize("case", [classifier, language_model])
 def test_every_recorded_metric_and_every_column_is_defined(case):
     problem, options = case()

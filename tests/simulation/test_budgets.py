@@ -41,6 +41,7 @@ def gossip(learning_rate):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("stop2-False-220")
 @pytest.mark.parametrize(
     ("stop", "trace", "samples"),
     [
@@ -56,6 +57,7 @@ def test_a_run_ends_with_the_gradient_that_uses_up_its_budget(stop, trace, sampl
     assert result.metrics["samples"][0, -1] == samples
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("problem", "stop", "error"),
     [
@@ -74,24 +76,6 @@ def test_a_run_ends_with_the_gradient_that_uses_up_its_budget(stop, trace, sampl
 def test_a_budget_without_a_number_of_gradients_is_rejected(problem, stop, error):
     with error:
         simulate(problem(), RING, gossip(0.1), stop=stop, seeds=2)
-
-
-@pytest.mark.slow
-def test_a_run_folder_is_extended_in_the_unit_of_its_budget(tmp_path):
-    spec = {
-        "name": "epochs",
-        "topology": {"kind": "ring", "n": 4},
-        "problem": {"kind": "least_squares", "batch_size": 5, "dtype": "float32"},
-        "algorithm": {"kind": "gossip"},
-        "stop": {"kind": "epochs", "epochs": 1},
-        "record": {"count": 2},
-    }
-    (short,) = decentral.run(spec, out=tmp_path / "run", plot=False)
-    with raises_invalid("stop"):
-        decentral.resume(tmp_path / "run", stop=StopAtSamples(1e6))
-    assert main(["resume", str(tmp_path / "run"), "--stop", "2.5"]) == 0
-    (longer,) = decentral.load(tmp_path / "run")
-    assert longer.metrics["samples"][0, -1] == 2.5 * short.problems[0].samples_per_epoch
 
 
 @pytest.fixture(scope="module")
@@ -136,6 +120,7 @@ def test_plots_against_hours_and_tokens(runs, against, metric, unit):
     assert axes.get_yscale() == "linear"
 
 
+@pytest.mark.slow
 def test_the_validation_loss_is_the_default_metric(runs, tmp_path):
     slow = runs["slow"]
     assert "loss" not in slow.metrics

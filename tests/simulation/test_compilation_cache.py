@@ -147,6 +147,7 @@ def test_a_run_is_the_same_with_numba_switched_off():
     assert run(NUMBA_DISABLE_JIT="1") == run()
 
 
+@pytest.mark.slow
 def test_a_run_with_another_learning_rate_compiles_nothing(caplog):
     quadratic, ring = problem.quadratic(4, d=3), topology.named("ring", n=4)
 
@@ -174,10 +175,8 @@ def test_a_cached_kernel_follows_a_change_in_another_module(tmp_path):
 
 
 @pytest.mark.slow
-def test_programs_are_unloaded_before_they_exhaust_the_memory_mappings():
-    limit = Path("/proc/sys/vm/max_map_count")
-    if not limit.exists() or int(limit.read_text()) > 2**17:
-        pytest.skip("this system has no low limit on memory mappings")
+@pytest.mark.skipif(sys.platform != "linux", reason="The memory mappings are read from /proc.")
+def test_programs_are_unloaded_before_they_exhaust_the_memory_mappings(monkeypatch):
     traced_shapes = []
 
     @jax.jit
@@ -186,14 +185,19 @@ def test_programs_are_unloaded_before_they_exhaust_the_memory_mappings():
         return 2 * x
 
     double(1.0)
+    # The limit differs between machines, and some allow more mappings than a test can create.
+    limit = int(Path("/proc/sys/vm/max_map_count").read_text())
+    used = Path("/proc/self/maps").read_text().count("\n")
+    monkeypatch.setattr("decentral._internal.cache.LARGEST_MAPPING_FRACTION", (used + 2000) / limit)
     with contextlib.ExitStack() as mappings:
-        for _ in range(int(limit.read_text()) // 2 + 2000 - Path("/proc/self/maps").read_text().count("\n")):
+        for _ in range(4000):
             mappings.enter_context(mmap.mmap(-1, 1))
         decentral.simulate(problem.quadratic(n=2, d=2), "complete", decentral.Gossip(), stop=3.0)
     double(1.0)
     assert len(traced_shapes) == 2
 
 
+@pytest.mark.slow
 def test_the_oldest_files_of_a_full_cache_are_deleted_from_time_to_time(tmp_path):
     environment = {name: value for name, value in os.environ.items() if not name.startswith("JAX_")}
     environment["XDG_CACHE_HOME"] = str(tmp_path)
@@ -244,6 +248,7 @@ assert settings() == before
 
 
 @pytest.mark.slow
+@pytest.mark.sample("1")
 @pytest.mark.parametrize("switch", ["1", "0"])
 def test_a_run_uses_the_cache_unless_it_is_off_and_leaves_all_settings_as_they_were(switch, tmp_path):
     variables = {name: value for name, value in os.environ.items() if not name.startswith(("JAX_", "TF_"))}
@@ -256,6 +261,7 @@ def test_a_run_uses_the_cache_unless_it_is_off_and_leaves_all_settings_as_they_w
     assert any(tmp_path.glob("decentral/compiled-*/jit_run*")) == (switch == "1")
 
 
+@pytest.mark.slow
 def test_another_stop_learning_rate_or_seed_compiles_nothing(caplog):
     problem = decentral.problem.quadratic(n=16, d=2)
     cluster = decentral.Cluster(speed_sigma=0.3, links=decentral.Links(latency_s=0.05))
@@ -265,6 +271,7 @@ def test_another_stop_learning_rate_or_seed_compiles_nothing(caplog):
     assert "Compiling" not in caplog.text
 
 
+@pytest.mark.slow
 def test_a_long_wait_is_explained_in_a_terminal(monkeypatch, capsys):
     monkeypatch.setattr(progress, "DELAY_S", 0.0)
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)

@@ -26,12 +26,14 @@ def stop_at_2_s(evaluation):
         raise StopRun
 
 
+@pytest.mark.slow
+@pytest.mark.sample("SGD-True")
 @pytest.mark.parametrize(
     ("base", "is_model"),
     [
         (decentral.Gossip, False),
-        pytest.param(decentral.Gossip, True, marks=pytest.mark.slow),
-        pytest.param(decentral.SGD, True, marks=pytest.mark.slow),
+        (decentral.Gossip, True),
+        (decentral.SGD, True),
     ],
 )
 def test_without_jit_prints_and_breakpoints_see_only_real_values(base, is_model, monkeypatch, capsys):
@@ -53,6 +55,7 @@ def test_without_jit_prints_and_breakpoints_see_only_real_values(base, is_model,
     assert len(printed) == len(seen) == result.metrics["updates"][0, -1] > 0
 
 
+@pytest.mark.slow
 @EXECUTORS
 def test_a_callback_reads_the_states_and_records_a_metric(executor):
     def spread(evaluation):
@@ -68,11 +71,13 @@ def test_a_callback_reads_the_states_and_records_a_metric(executor):
         _ = later[0].states
 
 
+@pytest.mark.slow
 def test_a_metric_needs_one_number_per_seed():
     with pytest.raises(InvalidInput, match="one number per seed"):
         run(callback=lambda evaluation: evaluation.metrics.update(mine=1.0))
 
 
+@pytest.mark.slow
 @EXECUTORS
 def test_a_stopped_run_equals_a_shorter_one_and_can_be_continued(executor):
     stopped = run(executor=executor, callback=stop_at_2_s)
@@ -95,7 +100,9 @@ def test_a_stopped_comparison_is_saved(tmp_path):
     assert [result.metrics["mine"].max() for result in decentral.load(tmp_path)] == [2, 4]
 
 
+@pytest.mark.slow
 @EXECUTORS
+@pytest.mark.usefixtures("_listens_to_ctrl_c")
 def test_ctrl_c_keeps_the_result_so_far(executor):
     def press(evaluation):
         if evaluation.record == 2:
@@ -107,6 +114,7 @@ def test_ctrl_c_keeps_the_result_so_far(executor):
     assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
 
 
+@pytest.mark.slow
 @EXECUTORS
 def test_a_run_continues_with_another_learning_rate(executor):
     first = run(decentral.Gossip(0.1), stop=2.0, executor=executor)
@@ -115,6 +123,7 @@ def test_a_run_continues_with_another_learning_rate(executor):
     np.testing.assert_allclose(decentral.resume(frozen, stop=6.0).model(), first.model())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "change",
     [
@@ -130,6 +139,7 @@ def test_a_continuation_never_starts_again(change):
         run(**{"algorithm": decentral.Gossip(0.1)} | change, resume_from=first)
 
 
+@pytest.mark.slow
 def test_the_trace_and_the_totals_of_a_stopped_run_end_with_its_metrics():
     result = run(decentral.DPSGD(0.01), callback=stop_at_2_s)
     assert result.trace.horizon_s == result.metrics["time_s"][0, -1] == 2.0

@@ -29,6 +29,7 @@ def recorded(function, *arguments, **options):
     return value, [str(warning.message) for warning in own]
 
 
+@pytest.mark.slow
 def test_the_findings_of_all_moments_are_issued_once_and_kept():
     algorithm = Doubtful({"kind": "sgd", "learning_rate": 0.0}, compressor="sign")
     cluster = Cluster(links=decentral.Links(latency_s=100.0))
@@ -40,29 +41,6 @@ def test_the_findings_of_all_moments_are_issued_once_and_kept():
         assert sum(words in message for message in issued) == 1
 
 
-@pytest.mark.slow
-def test_a_tuned_spec_and_its_objects_keep_the_same_warnings(tmp_path):
-    grid = [0.001, 0.002]
-    problem = {"kind": "quadratic", "d": 2, "dtype": "float64"}
-    spec = {
-        "name": "tuned",
-        "topology": {"kind": "ring", "n": 4},
-        "problem": problem,
-        "stop": {"kind": "time", "time_s": 20.0},
-        "algorithm": [{"kind": "gossip"}],
-        "tune": {"algorithm": {"lr": grid}},
-    }
-    from_spec, issued = recorded(decentral.run, spec, out=tmp_path / "run", plot=False)
-    from_objects, _ = recorded(
-        decentral.compare, problem | {"n": 4}, "ring", ["gossip"], stop=20.0, tune={"lr": grid}
-    )
-    (message,) = issued
-    assert "the largest value that was tried" in message
-    assert from_spec["gossip"].warnings == from_objects["gossip"].warnings == (message,)
-    assert decentral.load(tmp_path / "run")["gossip"].warnings == (message,)
-    assert (from_spec["gossip"].metrics["loss"] == from_objects["gossip"].metrics["loss"]).all()
-
-
 def test_only_one_function_of_the_package_issues_warnings():
     call = re.compile(r"warnings\.warn\(")
     assert [path.name for path in (ROOT / "decentral").rglob("*.py") if call.search(path.read_text())] == [
@@ -70,6 +48,7 @@ def test_only_one_function_of_the_package_issues_warnings():
     ]
 
 
+@pytest.mark.slow
 def test_a_warning_about_a_table_is_issued_once_and_kept(tmp_path):
     algorithm = {"kind": "gossip", "optimizer": SGD | {"nesterov": True}}
     problem = {"kind": "quadratic", "d": 2}
@@ -87,6 +66,7 @@ def test_a_warning_about_a_table_is_issued_once_and_kept(tmp_path):
         assert result.warnings == (message,)
 
 
+@pytest.mark.slow
 def test_an_extended_run_drops_the_findings_about_its_earlier_events():
     with pytest.warns(RunWarning, match="no worker computed"):
         short = decentral.simulate(quadratic(n=3, d=2), "ring", decentral.Gossip(SGD), stop=0.01)

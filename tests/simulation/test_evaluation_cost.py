@@ -26,12 +26,14 @@ def prepared(gradients=100, record=None, **options):
     return prepare(*arguments, stop=StopAtGradients(gradients), record=record, executor="sequential")
 
 
+@pytest.mark.slow
 def test_default_records_of_a_large_validation_set_are_reported_before_the_run():
     with pytest.warns(RunWarning, match="202,000") as caught:
         run = prepared()
     assert run.setup.event_warnings == (str(caught[0].message),)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [

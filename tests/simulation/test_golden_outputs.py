@@ -21,6 +21,7 @@ STRAINED = {
 }
 
 
+@pytest.mark.slow
 def test_expected_sizes(golden_output):
     def size(name, cluster, stop, may_stream):
         protocol, environment = golden.asked(name, golden.CLUSTERS[cluster])
@@ -31,6 +32,8 @@ def test_expected_sizes(golden_output):
     golden_output([outcome(size, name, *case) for name in golden.PROTOCOLS for case in cases])
 
 
+@pytest.mark.slow
+@pytest.mark.sample("slow links", "cut in two")
 @pytest.mark.parametrize("cluster", STRAINED)
 def test_warnings_about_the_network(cluster, golden_output):
     def poor_mixing(name):
@@ -43,6 +46,7 @@ def test_warnings_about_the_network(cluster, golden_output):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("acco | overlapped", "halos | regions")
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize(
     "cell", ["a2cid2 | rendezvous", "diloco | rounds", "acco | overlapped", "halos | regions"]

@@ -22,6 +22,7 @@ from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import ROOT
 
 
+@pytest.mark.slow
 def test_waves_are_kept_in_a_cache_on_a_cpu_alone(monkeypatch):
     n, d = 32, 50_000
     environment = decentral.Poisson(gradients_per_s=0.0).environment(
@@ -46,6 +47,7 @@ def test_waves_are_kept_in_a_cache_on_a_cpu_alone(monkeypatch):
     assert on_gpu.n_waves < on_cpu.n_waves
 
 
+@pytest.mark.slow
 def test_a_batched_run_must_fit_on_the_device(monkeypatch):
     problem = Quadratic.of(np.ones(4), np.zeros((4, 1024)), dtype="float32")
     gossip = decentral.Gossip({"learning_rate": 0.1})
@@ -59,6 +61,7 @@ def test_a_batched_run_must_fit_on_the_device(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("quadratic")
 @pytest.mark.parametrize("kind", ["quadratic", "least_squares", "logistic"])
 def test_convex_gradients_and_their_mean_avoid_tf32(kind):
     problem = getattr(decentral.problem, kind)(n=3, d=2)

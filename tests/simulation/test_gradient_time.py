@@ -99,6 +99,7 @@ def test_a_sweep_warns_that_its_runs_are_timed_separately(tmp_path):
         plan_sweep(SPEC, {"seed": [0, 1]}, out=tmp_path)
 
 
+@pytest.mark.sample("file")
 @pytest.mark.parametrize("kind", ["network", "file"])
 def test_a_run_folder_stores_the_measurement(tmp_path, kind):
     (tmp_path / "cluster.toml").write_text('[compute]\nkind = "measured"\nspeedup = 1e-4\n')

@@ -11,6 +11,7 @@ LOSSY = decentral.Cluster(faults=decentral.Faults(loss=0.2), links=decentral.Lin
 RECORD = decentral.Record(count=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [decentral.SGD(0.01), decentral.LocalSGD(0.01, local_steps=2)])
 def test_the_bytes_of_an_all_reduce_include_its_retransmissions(algorithm):
     stop = decentral.StopAtRounds(5)
@@ -19,6 +20,7 @@ def test_the_bytes_of_an_all_reduce_include_its_retransmissions(algorithm):
     assert result.metrics["bytes"][0, -1] == pytest.approx(messages * result.info["message_bytes"] / 0.8)
 
 
+@pytest.mark.slow
 def test_a_lost_mixing_message_loads_its_link():
     stop = decentral.StopAtRounds(50)
     result = decentral.simulate(
@@ -29,6 +31,7 @@ def test_a_lost_mixing_message_loads_its_link():
     assert traffic.lost.sum() == result.info["timeline"]["messages_lost"] == pytest.approx(80, abs=25)
 
 
+@pytest.mark.slow
 def test_a_server_with_batches_counts_its_lost_pulls():
     def messages(protocol):
         result = decentral.simulate(PROBLEM, "ring", decentral.SGD(0.01), protocol, cluster=LOSSY, stop=50.0)

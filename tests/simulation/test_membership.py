@@ -30,6 +30,7 @@ def timeline(protocol, requirements, down, *, links=None, message_bytes=0, n=4):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("sequential")
 @pytest.mark.parametrize("executor", EXECUTORS)
 def test_metrics_and_saved_models_describe_the_workers_that_are_up(executor, tmp_path):
     """From 5.5 s on all workers are down, and workers 0 and 3 have left last."""
@@ -54,6 +55,7 @@ def test_metrics_and_saved_models_describe_the_workers_that_are_up(executor, tmp
 
 
 @pytest.mark.slow
+@pytest.mark.sample("sequential")
 @pytest.mark.parametrize("executor", EXECUTORS)
 @pytest.mark.filterwarnings("ignore:The loss draws random numbers")
 def test_a_worker_does_not_count_while_it_downloads(executor):
@@ -73,6 +75,7 @@ def test_a_worker_does_not_count_while_it_downloads(executor):
         assert result.metrics["bytes"][0, -1] == sent_bytes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("protocol", "pattern"),
     [

@@ -26,6 +26,7 @@ def test_the_bandwidth_factor_reaches_the_server_and_the_inside_of_a_worker():
     assert cluster.hardware == load_cluster("a40_25gbe", workers=2, links=halved).hardware
 
 
+@pytest.mark.slow
 def test_the_layout_leaves_room_for_the_state_of_the_algorithm():
     dadao = step_on(TWO_NODES, "dadao")
     assert dadao.memory.fits
@@ -44,6 +45,7 @@ def test_opus_are_counted_per_device(workers, served):
     assert [unit.serves for unit in load_cluster(TWO_NODES, workers=workers).optical_units] == served
 
 
+@pytest.mark.slow
 def test_projections_have_the_size_of_the_priced_model():
     environment = environment_on(TWO_NODES, OPTICAL, "rendezvous")
     # A token needs 4 frames of at least 50 microseconds.
@@ -56,6 +58,7 @@ def test_projections_have_the_size_of_the_priced_model():
         step_on(TWO_NODES | {"file": "nvlink_node"}, OPTICAL, "rendezvous")
 
 
+@pytest.mark.slow
 def test_idle_devices_and_opus_cost_power_and_money():
     prices = {"device_hour": 2.0, "opu_hour": 5.0, "load_power_w": 1000.0, "pue": 1.5}
     environment = environment_on(TWO_NODES, OPTICAL, "rendezvous", prices=prices)
@@ -66,6 +69,7 @@ def test_idle_devices_and_opus_cost_power_and_money():
     assert totals["kg_co2"] is None
 
 
+@pytest.mark.slow
 def test_a_worker_waits_for_its_slowest_replica():
     environment = environment_on(TWO_NODES, compute={"kind": "exponential"}, parallelism={"dp": 4})
     slowdown = environment.cluster.compute.mean_s / environment.worker_step.step_s
@@ -90,6 +94,7 @@ def test_a_learned_optimizer_costs_time_and_memory():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("2")
 @pytest.mark.parametrize("streams", [1, 2])
 def test_a_pipeline_runs_at_the_rate_of_its_price(streams):
     proxy = reversible_mlp(4, data="digits", stages=4, hidden=4, batch_size=4)
@@ -105,6 +110,7 @@ def test_a_pipeline_runs_at_the_rate_of_its_price(streams):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("cluster1")
 @pytest.mark.parametrize(
     "cluster", ["a40_25gbe", decentral.Cluster(decentral.cluster.DeviceTime("A40", efficiency=1e-6))]
 )
@@ -116,6 +122,7 @@ def test_a_run_of_the_users_problem_reports_its_performance(cluster):
     assert mentions(table([result]), "samples/s", "MFU", "memory")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("optimizer", "expected"), [("sgd", 12), (SGD | {"momentum": 0.9}, 8), ("adamw", 12), ("amsgrad", 16)]
 )
@@ -125,6 +132,7 @@ def test_the_memory_is_that_of_the_chosen_optimizer(kind, optimizer, expected):
     assert step.estimate.method.optimizer_bytes == expected
 
 
+@pytest.mark.slow
 def test_a_cluster_with_explicit_times_needs_an_opu_too():
     own = problem.mlp(n=2, data="digits", hidden=(4,), batch_size=4, dtype="float32")
     with raises_invalid("cluster.optical_units"):

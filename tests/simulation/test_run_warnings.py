@@ -61,6 +61,7 @@ def descend(objective, learning_rate, stop=20.0, **options):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("only the end", "only the start")
 @pytest.mark.parametrize(
     "record",
     [Record(), Record(count=1), Record(times_s=(20.0,)), Record(times_s=(0.0, 1.0))],
@@ -81,6 +82,7 @@ def test_divergence_is_reported_without_any_error_metric():
     assert mentions(message, "state", f"{2.0**50:.2g}")
 
 
+@pytest.mark.slow
 def test_divergence_is_reported_in_any_units():
     result, _ = warning_of(lambda: descend(bowl(start=1e-6), 3.0, stop=16.0))
     assert result.metrics["loss"][0, -1] < 0.01
@@ -122,6 +124,7 @@ def test_step_sizes_that_ignore_delays_are_named():
     assert run("cluster").warnings == ()
 
 
+@pytest.mark.slow
 def test_a_resumed_run_remembers_its_unrecorded_start():
     def start():
         method, record = decentral.SGD(sgd(3.0)), Record(times_s=(10.0, 20.0))
@@ -135,6 +138,7 @@ def test_a_resumed_run_remembers_its_unrecorded_start():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("1e-06-record1", "1e-06-record2")
 @pytest.mark.parametrize("record", [Record(), Record(count=1), Record(spacing="log")])
 @pytest.mark.parametrize("start", [0.0, 1e-6])
 def test_a_noise_floor_far_above_the_start_is_no_divergence(start, record):
@@ -198,6 +202,7 @@ def test_starved_edges_are_named(monkeypatch):
     assert again == message
 
 
+@pytest.mark.slow
 def test_a_worker_that_is_down_is_named_by_its_label():
     graph = topology.Topology.from_graph(nx.complete_graph(["Oslo", "Rome", "Bern", "Riga"]))
     cluster = Cluster(compute=NOISY_COMPUTE, faults=Faults(down=((2, 0.0, np.inf),)))
@@ -215,6 +220,7 @@ def test_a_partition_of_a_dense_graph(from_s, disconnected):
     assert "partition" in message
 
 
+@pytest.mark.slow
 def test_heavy_losses_in_synchronous_rounds():
     cluster, method = Cluster(faults=Faults(loss=0.97)), decentral.DPSGD(sgd(0.01))
     _, message = warning_of(lambda: events(RING, decentral.Rounds(), cluster, method=method))
@@ -223,6 +229,7 @@ def test_heavy_losses_in_synchronous_rounds():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("complete-200-60.0")
 @pytest.mark.parametrize(
     ("kind", "n", "stop"), [("ring", 200, 6.0), ("complete", 200, 3.0), ("complete", 200, 60.0)]
 )
@@ -233,6 +240,7 @@ def test_edges_that_are_randomly_unused_are_not_reported(kind, n, stop):
     assert realized is None or len(realized.edges) < len(graph.edges) / 2
 
 
+@pytest.mark.slow
 def test_stragglers_are_reported_only_if_mixing_is_ten_times_worse():
     def cluster(factor):
         return Cluster(compute=NOISY_COMPUTE, slow_workers=1, slow_factor=factor)
@@ -255,6 +263,7 @@ class Complaining(Rendezvous):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("False")
 @pytest.mark.parametrize("keep", [True, False])
 def test_a_protocol_warns_once_with_the_name_of_the_algorithm(keep, monkeypatch):
     monkeypatch.setattr(stream, "WINDOW_EVENTS", 64)
@@ -288,6 +297,7 @@ def spec(**tables):
     } | tables
 
 
+@pytest.mark.slow
 def test_the_command_line_the_summary_and_the_report_have_each_warning_once(tmp_path, capsys):
     tables = spec(
         protocol={"kind": "rendezvous"},

@@ -16,6 +16,7 @@ class SeedAware(decentral.Gossip):
         return dataclasses.replace(super().resolve(problem, environment), seen_seed=float(environment.seed))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "protocol",
     [decentral.Poisson(), decentral.Mailbox(), decentral.Rounds()],

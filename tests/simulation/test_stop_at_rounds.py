@@ -15,6 +15,8 @@ def run(algorithm, protocol=None, stop=None, **options):
     return decentral.simulate(PROBLEM, "ring", algorithm, protocol, stop=stop, record={"count": 2}, **options)
 
 
+@pytest.mark.slow
+@pytest.mark.sample("algorithm1-protocol1-mix-5", "algorithm2-protocol2-average-5")
 @pytest.mark.parametrize(
     ("algorithm", "protocol", "op", "events"),
     [
@@ -31,11 +33,13 @@ def test_a_run_ends_with_its_last_round(algorithm, protocol, op, events):
     assert result.trace.counts[op] == events
 
 
+@pytest.mark.slow
 def test_a_round_may_have_several_mixing_steps():
     result = run(decentral.MSDA(mixings=3))
     assert (result.metrics["rounds"][0, -1], result.trace.counts["mix"]) == (5, 15)
 
 
+@pytest.mark.slow
 def test_rounds_are_an_axis_and_a_kind_of_stop():
     result = run(decentral.DPSGD(SGD), stop={"kind": "rounds", "rounds": 5})
     (axes,) = result.plot("loss", against="rounds").axes
@@ -43,6 +47,7 @@ def test_rounds_are_an_axis_and_a_kind_of_stop():
     assert decentral.resume(result, stop=decentral.StopAtRounds(8)).metrics["rounds"][0, -1] == 8
 
 
+@pytest.mark.slow
 def test_an_asynchronous_run_has_no_rounds():
     with raises_invalid("stop.rounds", "Poisson"):
         run(decentral.Gossip(SGD))

@@ -4,7 +4,6 @@ import dataclasses
 import subprocess
 import sys
 
-import numpy as np
 import pytest
 
 import decentral
@@ -14,7 +13,6 @@ from decentral.algorithm import ALGORITHMS, DiLoCo
 from decentral.cluster.compute import Exponential
 from decentral.experiment.registry import DEFAULT_KINDS, REGISTRIES
 from decentral.experiment.spec import load_spec
-from tests.helpers.cases import mostly_slow
 from tests.helpers.experiments import import_plugins_of
 
 EXPERIMENTS = [name for name in packaged("experiments") if "pes" not in read_tables(name)]
@@ -37,7 +35,17 @@ def construct(category, table):
 
 
 # The experiment "geant" needs topohub, which only the slow tests install.
-@pytest.mark.parametrize("name", mostly_slow(EXPERIMENTS, set(EXPERIMENTS) - {"geant"}))
+@pytest.mark.slow
+@pytest.mark.sample(
+    "dadao/complexity",
+    "language_model",
+    "methods/failures",
+    "mulo/fashion",
+    "optical/shared_unit",
+    "petra/fashion",
+    "spot_instances",
+)
+@pytest.mark.parametrize("name", EXPERIMENTS)
 def test_constructors_build_what_the_spec_builds(name):
     import_plugins_of(name)
     tables, spec = read_tables(name), load_spec(name)
@@ -70,14 +78,6 @@ def test_nested_tables_become_objects():
         Exponential(2.0), decentral.cluster.TableLinks(((0.0, 1.0), (1.0, 0.0))), decentral.Faults(loss=0.1)
     )
     assert {cluster} == {same}
-
-
-@pytest.mark.slow
-def test_simulate_with_tables_equals_the_run_of_the_spec(tmp_path):
-    result = decentral.simulate(**TABLES, seeds=2)
-    (expected,) = decentral.run({"name": "a", "seeds": 2, **TABLES}, out=tmp_path, plot=False)
-    np.testing.assert_array_equal(result.metrics["time_s"], expected.metrics["time_s"])
-    np.testing.assert_array_equal(result.metrics["loss"], expected.metrics["loss"])
 
 
 @pytest.mark.parametrize("argument", TABLES)

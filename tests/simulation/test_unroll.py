@@ -77,6 +77,7 @@ CASES = {
 
 
 @pytest.mark.slow
+@pytest.mark.sample("local steps", "in flight", "pipeline")
 @pytest.mark.parametrize("case", CASES)
 def test_an_unrolled_run_is_the_run(case):
     """At every evaluation point, the values equal those of the in-place executor up to rounding."""
@@ -138,6 +139,7 @@ def test_a_trace_as_a_task():
     np.testing.assert_allclose(still, 1, rtol=1e-6)  # Models that stay at 0 have a squared error of y^2 = 1.
 
 
+@pytest.mark.slow
 def test_what_cannot_be_unrolled():
     algorithm = decentral.Gossip(optimizer=SGD)
     trace = prepared(algorithm, gradients=12).trace

@@ -52,6 +52,7 @@ def graphs(draw: st.DrawFn) -> nx.Graph:
 # -- the prototype's values --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "arguments", "prototype"),
     [
@@ -110,6 +111,7 @@ def semidefinite_optimum(topology: Topology) -> float:
 
 
 @pytest.mark.slow
+@pytest.mark.sample("random_geometric-arguments1")
 @pytest.mark.parametrize(
     ("kind", "arguments"),
     [("barbell", {"n": 12}), ("random_geometric", {"n": 14, "seed": 1}), ("watts_strogatz", {"n": 30})],
@@ -119,6 +121,7 @@ def test_optimal_is_that_of_a_semidefinite_program(kind, arguments):
     assert sqrt_product(topology) == pytest.approx(semidefinite_optimum(topology), rel=WITHIN)
 
 
+@pytest.mark.slow
 def test_the_bound_is_below_what_other_rates_reach():
     """Random rates never beat the lower bound that is returned with the optimum, and that bound is within 1 %."""
     topology, rng = named("random_geometric", n=20, seed=5), np.random.default_rng(0)
@@ -144,6 +147,7 @@ def test_optimal_is_never_worse(graph):
     assert found["optimal"] <= min(found.values()) * (1 + 1e-7)
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=10)
 @given(graphs(), st.randoms(use_true_random=False))
 def test_names_of_workers_do_not_matter(graph, random):
@@ -154,6 +158,7 @@ def test_names_of_workers_do_not_matter(graph, random):
     assert sqrt_product(found[0]) == pytest.approx(sqrt_product(found[1]), rel=WITHIN)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rates", RATES)
 @pytest.mark.parametrize("kind", ["barbell", "random_geometric"])
 def test_the_total_rate_is_kept(kind, rates):

@@ -49,6 +49,7 @@ def make(kind: str) -> Schedule:
 # -- every schedule ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", SCHEDULES)
 def test_rounds_are_stochastic_and_repeat_with_the_period(kind):
     schedule = make(kind)
@@ -63,6 +64,7 @@ def test_rounds_are_stochastic_and_repeat_with_the_period(kind):
     assert schedule.row_stochastic == (kind != "push_sum")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", sorted(SCHEDULES.keys() - {"push_sum"}))
 def test_undirected_rounds_have_pairs_and_clocks(kind):
     schedule = make(kind)
@@ -141,6 +143,7 @@ def test_directed_one_peer_exponential_takes_any_number():
 # -- drawn graphs ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_random_geometric_draws_fifty_connected_graphs_as_dadao_does():
     schedule = SCHEDULES["random_geometric"](10, radius=0.4)
     assert schedule.period == 50
@@ -198,6 +201,7 @@ def test_directed_graphs_have_the_arcs_of_their_definition():
     assert set(named_directed("random_digraph", n=6, degree=5).in_degrees) == {5}
 
 
+@pytest.mark.slow
 def test_push_sum_weights_divide_by_the_senders_degree():
     topology = DirectedTopology.from_graph(
         nx.DiGraph([("a", "b"), ("a", "c"), ("b", "a"), ("c", "a")]), "mine"
@@ -305,6 +309,7 @@ def test_a_directed_topology_cannot_be_changed_by_accident():
         named_directed("directed_ring", n=4).arcs[0] = 3
 
 
+@pytest.mark.slow
 def test_large_graphs_are_quick():
     ring = Topology.from_graph(nx.cycle_graph(4096))
     assert SCHEDULES["matchings"](ring).period == 2

@@ -16,11 +16,14 @@ def losses(graph, algorithm, protocol=None):
     return decentral.simulate(problem, graph, algorithm, protocol, stop=10.0, record=record).metrics["loss"]
 
 
+@pytest.mark.slow
+@pytest.mark.sample("exchange")
 @pytest.mark.parametrize("algorithm", [decentral.DPSGD(SGD), decentral.Gossip(SGD)], ids=["mix", "exchange"])
 def test_undirected_methods_run_as_on_the_undirected_graph(algorithm):
     np.testing.assert_array_equal(losses(STAR.to_directed(), algorithm), losses(STAR, algorithm))
 
 
+@pytest.mark.slow
 def test_push_sum_keeps_its_weights():
     sgp = decentral.SGP(SGD)
     expected = losses(STAR, sgp, decentral.Rounds("push_sum"))

@@ -93,6 +93,7 @@ def test_target_a8_chi_of_sixteen_workers_to_eight_digits():
     assert values["complete"] == pytest.approx((0.9375, 0.9375), rel=1e-8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [2, 3, 5, 16, 100, 1000])
 def test_closed_forms_of_ring_complete_star_and_path(n):
     """At total rate 1, chi_2 is (n - 1)/2 for these graphs, and chi_1 follows from the textbook value of lambda_2."""
@@ -109,6 +110,7 @@ def test_closed_forms_of_ring_complete_star_and_path(n):
         assert topology.chi_2_unit == pytest.approx(half, rel=1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [4, 8, 64, 256])
 def test_exponential_counts_the_opposite_neighbor_twice_by_default(n):
     log_n = math.log2(n)
@@ -134,6 +136,7 @@ def test_recorded_dadao_constants():
     assert named("ring", n=8).dadao_rate == pytest.approx(9.777421937629905, rel=1e-9)
 
 
+@pytest.mark.slow
 def test_at_the_dadao_rate_chi_1_times_chi_2_is_one_half():
     for topology in SMALL.values():
         scaled = unequal_rates(topology).with_total_rate(unequal_rates(topology).dadao_rate)
@@ -157,6 +160,7 @@ def test_default_rates_are_one_exchange_per_worker_uniform_over_edges(kind):
         np.testing.assert_allclose(topology.edge_rates, 8 / len(topology.edges))
 
 
+@pytest.mark.slow
 @given(topologies())
 @settings(deadline=None, max_examples=60)
 def test_laplacian_chi_and_resistances_are_those_of_the_definition(topology):
@@ -188,6 +192,7 @@ def test_effective_resistances_agree_with_networkx():
 # -- mixing matrices -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @given(topologies(), st.sampled_from(["metropolis", "uniform_neighbors"]))
 @settings(deadline=None, max_examples=60)
 def test_mixing_matrices_are_symmetric_doubly_stochastic_and_follow_the_edges(topology, kind):
@@ -221,6 +226,7 @@ def test_spectral_gap_is_that_of_the_metropolis_matrix():
 # -- scale ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind", ["ring", "path", "barbell", "grid", "hypercube", "random_regular", "random_geometric", "star"]
 )
@@ -267,6 +273,7 @@ def test_estimated_chi_2_is_within_its_stated_error(kind, monkeypatch):
     np.testing.assert_allclose(estimate.effective_resistances(), exact_values, rtol=6 * 0.045)
 
 
+@pytest.mark.slow
 def test_the_stated_error_covers_the_maximum_also_where_the_worst_edge_was_not_found():
     """With one candidate among nearly equal edges, the maximum is missed, but the bound still holds."""
     missed = []
@@ -281,6 +288,7 @@ def test_the_stated_error_covers_the_maximum_also_where_the_worst_edge_was_not_f
     assert any(missed)
 
 
+@pytest.mark.slow
 def test_estimates_repeat(monkeypatch):
     monkeypatch.setattr(spectra, "EXACT_RESISTANCES_MAX_N", 100)
     monkeypatch.setattr(spectra, "DENSE_EIGENVALUES_MAX_N", 100)
@@ -337,14 +345,15 @@ def test_unequal_rates_lose_the_symmetry(monkeypatch):
     assert tree.chi_2 == pytest.approx(0.5 / tree.edge_rates.min())
 
 
+@pytest.mark.slow
 def test_ten_thousand_workers_on_a_ring_match_the_closed_form():
     topology = named("ring", n=10_000)
     assert topology.chi_1 == pytest.approx(1 / (1 - math.cos(2 * math.pi / 10_000)), rel=1e-7)
     assert (topology.chi_2, topology.chi_2_exact) == (pytest.approx(0.9999, rel=1e-12), True)
 
 
-@pytest.mark.long
 @pytest.mark.slow
+@pytest.mark.sample("path-10000-20262210.488522865", "grid-10000-4012.6488885224107")
 @pytest.mark.parametrize(
     ("kind", "n", "chi_1"),
     [
@@ -367,6 +376,7 @@ def test_all_constants_of_ten_thousand_workers(kind, n, chi_1):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("ring")
 @pytest.mark.parametrize("kind", ["ring", "erdos_renyi", "random_regular"])
 def test_a_hundred_thousand_workers_can_be_built(kind):
     assert named(kind, n=100_000).n == 100_000

@@ -15,10 +15,6 @@ from tests.helpers.example_traces import trace_of
 RATE = {"kind": "sgd", "learning_rate": 0.1}
 GOSSIP = Gossip(optimizer=RATE)
 PAIR = topology.named("path", n=2)
-ASKING = trace_of(
-    *[(0.0, 0, "gradient_start", 1, 0), (1.0, 0.5, "request", 1, 2), (1.5, 0.5, "serve", 1, 2)],
-    (2.0, 2.0, "gradient_commit", 1, 0),
-)
 
 
 def read(tmp_path, text, n_workers=None):

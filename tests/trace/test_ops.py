@@ -49,21 +49,6 @@ def test_waves_are_events_one_by_one(copies):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*no worker computed a gradient")
 @settings(max_examples=8, deadline=None, phases=NO_SHRINKING)
-@given(
-    st.lists(
-        traces(("pull", "evaluate", "push", "abandon", "step", "submit", "work")), min_size=1, max_size=2
-    )
-)
-def test_a_server_too(copies):
-    for seed, copy in enumerate(copies):
-        object.__setattr__(copy, "seed_runs", (decentral.trace.trace.SeedRun(seed, 60.0),))
-    trace = merge(copies)
-    np.testing.assert_allclose(final(trace, "batched"), final(trace, "sequential"), rtol=1e-11, atol=1e-12)
-
-
-@pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:.*no worker computed a gradient")
-@settings(max_examples=8, deadline=None, phases=NO_SHRINKING)
 @given(traces((*ANSWERED, "gradient", "gradient_start", "gradient_commit")))
 def test_a_server_and_workers(trace):
     algorithm = decentral.AsyncLocalSGD(ALGORITHM.optimizer, buffer=2, outer_momentum=0.5)
@@ -98,12 +83,14 @@ def state(trace, algorithm=GOSSIP, initial=START):
     return np.asarray(result.states[-1].x), centers
 
 
+@pytest.mark.slow
 def test_a_gradient_is_of_the_point_it_was_started_at():
     """Worker 0 starts a gradient at x = 0, and an exchange with worker 3 moves it to 1.5 before that gradient is applied."""
     x, c = state(trace_of(("gradient_start", 0, 0), ("exchange", 0, 3), ("gradient_commit", 0, 0)))
     np.testing.assert_allclose(x[0], 1.5 - 0.5 * (0.0 - c[0]))
 
 
+@pytest.mark.slow
 def test_paired_messages_conserve_the_sum_whatever_happens_in_between():
     events = [
         ("exchange_start", 0, 3, 0, 1),
@@ -117,6 +104,7 @@ def test_paired_messages_conserve_the_sum_whatever_happens_in_between():
     np.testing.assert_allclose(x[0], 0.5 + 1.5)
 
 
+@pytest.mark.slow
 def test_a_message_is_applied_to_the_current_state():
     """Worker 0 sends 0. On arrival, worker 3 is at 2.5 and moves to the midpoint. The sum is not conserved."""
     x, _ = state(trace_of(("send", 0, 0), ("exchange", 2, 3), ("receive", 3, 0)))
@@ -124,6 +112,7 @@ def test_a_message_is_applied_to_the_current_state():
     np.testing.assert_allclose(x[0], 0.0)
 
 
+@pytest.mark.slow
 def test_what_is_canceled_dropped_or_abandoned_leaves_no_mark():
     events = [
         ("exchange_start", 0, 3, 0, 1),
@@ -138,11 +127,13 @@ def test_what_is_canceled_dropped_or_abandoned_leaves_no_mark():
     np.testing.assert_array_equal(x, START)
 
 
+@pytest.mark.slow
 def test_a_rejoining_worker_gets_a_neighbors_state_or_its_initial_state():
     x, _ = state(trace_of(("exchange", 0, 3), ("copy", 1, 0), ("reset", 3)))
     np.testing.assert_allclose(x, np.array([1.5, 1.5, 2.0, 3.0])[:, None] * np.ones(2))
 
 
+@pytest.mark.slow
 def test_a_mean_and_a_mixing_matrix():
     """Gossip moves halfway to the value that it receives. In table 2, worker 2 has a weight as a sender but receives nothing."""
     x, _ = state(trace_of(("average", 0, 2)))

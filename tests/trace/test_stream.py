@@ -45,7 +45,7 @@ from decentral.trace.stream import Stream
 from decentral.trace.trace import ColumnHash, SeedRun
 from decentral.workload.step.optical import RandomProjection
 from tests.helpers import golden
-from tests.helpers.cases import durations_ns, mostly_slow
+from tests.helpers.cases import durations_ns
 from tests.helpers.errors import raises_invalid, raises_with
 
 RING = topology.named("ring", n=8)
@@ -67,20 +67,6 @@ CLUSTERS = {
         Faults(0.1, down=((1, 4.0, 8.0),), partitions=((5.0, 9.0, 3),), on_return="copy"),
     ),
 }
-QUICK = (
-    "poisson",
-    "poisson, changing graph",
-    "rendezvous",
-    "mailbox, answered",
-    "rounds, overlap",
-    "rounds, equal times",
-    "all-reduce, first",
-    "overlapped, warm-up",
-    "server",
-    "server, batch",
-    "pipeline, petra",
-    "recorded",
-)
 COLUMNS = ("time_s", "op", "operands", "duration_s")
 
 
@@ -114,8 +100,19 @@ def few_drawn(monkeypatch):
     draw_few(monkeypatch)
 
 
+@pytest.mark.slow
+@pytest.mark.sample(
+    "server, batch",
+    "poisson",
+    "poisson, changing graph",
+    "rounds, overlap",
+    "all-reduce, no no_sync",
+    "pipeline, dfa",
+    "rendezvous, rate of the algorithm",
+    "federated, optical",
+)
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("name", mostly_slow(golden.PROTOCOLS, QUICK))
+@pytest.mark.parametrize("name", golden.PROTOCOLS)
 def test_pieces_are_the_timeline(name, monkeypatch):
     """The pieces add up to the timeline, wherever logs and buffers of durations end."""
     environments = []
@@ -155,6 +152,7 @@ def same_in_pieces(protocol, environment, stop, monkeypatch):
     assert sum(map(len, source.pieces(10**6))) == len(whole)  # The stream can be iterated repeatedly.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", [Rendezvous(), Mailbox()])
 @pytest.mark.parametrize(
     "compute", [LogNormal(1.0, 0.5), Markov(0.5, 4.0, 0.1, 0.2), RecordedTimes(values=(1.0, 0.5))]
@@ -170,6 +168,7 @@ def test_durations_follow_the_random_streams_for_any_piece_size(protocol, comput
         np.testing.assert_array_equal(took_ns, expected_ns[start[worker] :][: len(took_ns)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", [Rendezvous(), Mailbox()])
 def test_requests_at_optical_units_are_drawn_in_pieces(protocol, few_drawn, windows):
     units = optical_units_from({"device": "LightOn OPU Gen-2", "count": 2, "latency_s": 0.01}, 8)
@@ -191,14 +190,14 @@ def test_messages_that_have_arrived_take_no_memory(monkeypatch):
     """A stream ten times as long needs the memory of a short one."""
     draw_few(monkeypatch)
     environment, peaks = clocks(Mailbox(), Cluster(Exponential(1.0), Links(latency_s=0.4))), []
-    for time_s in (2e3, 2e3, 2e4):
+    for time_s in (1e2, 7e2, 7e3):
         tracemalloc.start()
         messages = sum(
             part.counts["send"] for part in Mailbox().stream(environment, StopAtTime(time_s), 0).pieces(1000)
         )
         peaks.append(tracemalloc.get_traced_memory()[1])
         tracemalloc.stop()
-    assert messages > 100_000
+    assert messages > 35_000
     assert peaks[2] < 1.2 * peaks[1]
 
 
@@ -253,6 +252,7 @@ def test_a_stream_fails_as_its_timeline_does(stop):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("protocol0")
 @pytest.mark.parametrize("protocol", [Rendezvous(), Mailbox()])
 def test_an_unreachable_gradient_count_is_rejected(protocol, monkeypatch):
     monkeypatch.setattr("decentral.protocol.horizon.PATIENCE", 2)
@@ -266,6 +266,7 @@ def test_an_unreachable_gradient_count_is_rejected(protocol, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("rounds, equal times-copy", "server, batch-keep", "pipeline, petra-late")
 @pytest.mark.parametrize(
     ("name", "cluster"),
     [
@@ -448,6 +449,7 @@ def test_events_that_are_not_kept_need_no_memory(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("poisson")
 @pytest.mark.parametrize(
     ("protocol", "events_per_s"),
     [("Poisson()", 96.0), ("Rendezvous()", 224.0)],

@@ -1,5 +1,7 @@
 """The golden results depend on every numeric parameter of every registered algorithm.
 
+This checks the tests and not the package, so ``make mutation`` runs it, with ``pytest tools/golden_sensitivity.py``.
+
 Parameters are found by introspection. If a test here fails for a new parameter, give that parameter a value at which it
 matters in ``golden.ALGORITHMS``, or add a cell to ``golden.VARIANTS``.
 """
@@ -104,8 +106,6 @@ def is_neutral(value: Any) -> bool:
     return value is None or bool(np.isin(value, (0, 0.5, 1)).all())
 
 
-@pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ALGORITHMS)
 def test_every_parameter_changes_a_golden_result_from_a_value_that_is_not_neutral(kind):
     def covered(path: Path) -> bool:
