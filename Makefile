@@ -71,8 +71,8 @@ test-slow: $(VENV)/.installed-test-slow ## run only the slow tests
 	$(PYTEST) -m slow --verbose --durations=10 --numprocesses 2 --dist worksteal $(PYTEST_ARGS)
 
 mutation: $(VENV)/.installed-mutation frameworks ## plant random faults in a copy of the package, and list those that no test catches (hours at first)
-	$(BIN)/python tools/mutation.py $(MUTATION_ARGS)
 	$(PYTEST) --numprocesses 2 --dist worksteal tools/golden_sensitivity.py
+	$(BIN)/python tools/mutation.py $(MUTATION_ARGS)
 
 bench: $(VENV)/.installed-test-slow ## compare the simulator's speed with hand-written loops
 	$(BIN)/python benchmarks/bench.py $(BENCH_ARGS)

@@ -77,12 +77,15 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_pycollect_makeitem():
-    """Reject a sample that names an unknown case, because it would shrink unnoticed."""
+    """Reject a sample that is empty or names an unknown case, because it would omit tests unnoticed."""
     cases = yield
     if isinstance(cases, list) and cases and (sample := cases[0].get_closest_marker("sample")):
         unknown = set(sample.args) - {case.callspec.id for case in cases}
-        if unknown:
-            pytest.fail(f"{cases[0].originalname} has no cases {sorted(unknown)}. Update its sample.", False)
+        if unknown or not sample.args:
+            pytest.fail(
+                f"The sample of {cases[0].originalname} is empty or has unknown cases: {sorted(unknown)}",
+                False,
+            )
     return cases
 
 

@@ -18,7 +18,7 @@ import platform
 import sys
 import zlib
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeVar
 
 from decentral.errors import Conflict
 
@@ -101,17 +101,24 @@ def is_dask_worker() -> bool:
 # -- JAX ---------------------------------------------------------------------------------------------------------------
 
 
-@_required("jax")
-def distributed_state() -> Any:
-    """Return the state of ``jax.distributed`` if it is connected, and otherwise None.
+class DistributedState(NamedTuple):
+    """The connection of ``jax.distributed``, with the ``client`` of its key-value store."""
 
-    The state has ``process_id``, ``num_processes``, ``coordinator_address`` and the ``client`` of the key-value store.
-    """
+    process_id: int
+    num_processes: int
+    coordinator_address: str
+    client: Any
+
+
+@_required("jax")
+def distributed_state() -> DistributedState | None:
+    """Return the state of ``jax.distributed`` if it is connected, and otherwise None."""
     # The module may be absent, or still be loading in another thread.
     is_initialized = getattr(sys.modules.get("jax.distributed"), "is_initialized", None)
     if is_initialized is None or not is_initialized():
         return None
-    return importlib.import_module("jax._src.distributed").global_state
+    state = importlib.import_module("jax._src.distributed").global_state
+    return DistributedState(state.process_id, state.num_processes, state.coordinator_address, state.client)
 
 
 @_required("jax")
@@ -181,10 +188,12 @@ def known_options(**options: Any) -> dict[str, Any]:
 
 WITHOUT_REFERENCE_COUNTS = {"_nrt": False}
 """The option of ``numba.njit`` for code that allocates no arrays."""
+WITHOUT_C_WRAPPER = {"no_cfunc_wrapper": True}
+"""The option of ``numba.njit`` for code that is never passed as a function pointer."""
 
 
 def ignore_configuration_file(numba: Any) -> None:
-    """Keep numba from looking for its configuration in the working directory before every compilation."""
+    """Keep numba from reading a configuration in the working directory, unless it has renamed this setting."""
     numba.config._config_fname = ""
 
 
@@ -255,6 +264,10 @@ CONVERSION = "_to_copy"
 @_required("torch")
 def dispatch_mode_class() -> Any:
     """Return ``TorchDispatchMode``, the base class of contexts that see every operator."""
+    # These contexts would silently miss a renamed operator. Older versions of PyTorch have no grouped product.
+    operators = importlib.import_module("torch").ops.aten
+    for name in (SOFTMAX, ATTENTION_SOFTMAX, CONVERSION):
+        getattr(operators, name)
     return importlib.import_module("torch.utils._python_dispatch").TorchDispatchMode
 
 

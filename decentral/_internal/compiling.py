@@ -23,7 +23,7 @@ NONE = -1
 """The index that refers to no element of an array."""
 
 # Counting the references to arrays would take most of the time of an event loop, and is needed only to allocate them.
-_IN_PLACE = compat.WITHOUT_REFERENCE_COUNTS | {"no_cfunc_wrapper": True}
+_IN_PLACE = compat.WITHOUT_REFERENCE_COUNTS | compat.WITHOUT_C_WRAPPER
 _module_digests: dict[str, str] = {}
 
 

@@ -107,8 +107,7 @@ class Model(abc.ABC):
             meanwhile: Optional work for the host. A model that has to wait for the device should call it first.
 
         Returns:
-            The loss, the gradient packed like ``params``, and the new state packed like ``state``. On a CPU, their buffers may
-            be NumPy arrays.
+            The loss, the gradient packed like ``params``, and the new state packed like ``state``.
         """
         key = jax.device_put(key, device)
         loss, gradient, new_state = self.gradient(params.unpack(), state.unpack(), batches, key, device)

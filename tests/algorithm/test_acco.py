@@ -155,7 +155,6 @@ def test_stability_limits(algorithm, limit):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("SGD-", "WP-")
 @pytest.mark.parametrize(
     ("algorithm", "expected"),
     [
@@ -258,7 +257,6 @@ def test_the_timing_rule(group, warm_up, collective_s, sigma, speeds, seed):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("0.0", "16.0")
 @pytest.mark.parametrize("collective_s", [0.0, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0])
 def test_gradients_and_updates_against_the_time_of_a_collective(collective_s):
     """With slower collectives, ACCO's workers still compute all the time, and updates become rarer and larger (claim A5).

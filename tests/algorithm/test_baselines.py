@@ -59,7 +59,6 @@ def start_of(result):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("star")
 @pytest.mark.parametrize("graph", ["path", "star", "ring"])
 def test_extra_is_the_papers_recursion(objective, graph):
     """x^{k+2} = (I + W) x^{k+1} - (I + W)/2 x^k - alpha (g^{k+1} - g^k) from x^1 = W x^0 - alpha g^0."""

@@ -226,7 +226,6 @@ OPTICAL = {"projector": "optical", "calibrated": True}
 
 
 @pytest.mark.slow
-@pytest.mark.sample("gaussian-signs-0.09082652134423251", "count_sketch-round-0.09099181073703366")
 @pytest.mark.parametrize(
     ("projector", "refresh", "theory"),
     [
@@ -258,7 +257,6 @@ def test_no_sketch_is_better_than_random_places():
 
 
 @pytest.mark.slow
-@pytest.mark.sample("region")
 @pytest.mark.parametrize("refresh", ["signs", "region"])
 def test_an_optical_sketch(refresh):
     """A calibrated 6-bit OPU has a Gaussian sketch's delta within 10 %, despite saturated, rounded and dark pixels."""
@@ -357,7 +355,6 @@ def test_a_compressor_is_its_table():
 
 
 @pytest.mark.slow
-@pytest.mark.sample("False-76")
 @pytest.mark.parametrize(("packed", "size"), [(True, 1 + 5 * 8 + 4 * 2), (False, 4 + 5 * 8 + 4 * 8)])
 def test_blocks_of_a_matrix_in_two_bits(packed, size):
     """The four values have mean 0 and standard deviation 6.7, so only 1 and 2 lie within 0.75 deviations and share a level."""

@@ -73,7 +73,6 @@ def test_a_fragment_is_merged_delay_steps_after_it_is_sent(delay):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("size-parts0")
 @pytest.mark.parametrize(("fragment_by", "parts"), [("size", SLICES), ("tensors", TENSORS)])
 def test_fragments_are_equal_slices_or_whole_tensors(fragment_by, parts):
     algorithm = StreamingDiLoCo(SGD, local_steps=6, fragments=3, keep=0.3, fragment_by=fragment_by)

@@ -439,7 +439,6 @@ def test_only_an_unset_learning_rate_needs_a_default():
 
 
 @pytest.mark.slow
-@pytest.mark.sample("Gossip")
 @pytest.mark.parametrize("algorithm", [Gossip, A2CiD2])
 def test_an_optax_transformation_is_an_optimizer(algorithm):
     """An optax transformation, wrapped or not, takes the same steps as the optimizer that is given as a table."""

@@ -112,7 +112,6 @@ def over_senders(sent):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("DiLoCo-<lambda>")
 @pytest.mark.parametrize(("kind", "mean"), [(SparseLoCo, over_senders), (DiLoCo, lambda sent: sent.mean(0))])
 def test_what_is_not_sent_is_kept_back(kind, mean):
     n, steps, beta, rate = 4, 3, 0.95, 0.8
@@ -359,7 +358,6 @@ def moments(state):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("Gossip")
 @pytest.mark.parametrize("algorithm", [Gossip, ADPSGD])
 def test_gossip_averages_accumulators_with_the_models_and_leaves_the_counts(algorithm):
     problem, *_ = quadratic(2)
@@ -646,7 +644,6 @@ def test_the_description_given_to_the_executor_and_the_protocols():
 
 
 @pytest.mark.slow
-@pytest.mark.sample("ADPSGD")
 @pytest.mark.parametrize("cls", [Gossip, ADPSGD, LocalSGD])
 def test_rescaled_gradients_undo_unequal_rates(cls):
     """Worker 0 computes three gradients of -1 and worker 1 computes one. Rescaled to the mean rate of 2, both move by 2."""
@@ -660,7 +657,6 @@ def test_rescaled_gradients_undo_unequal_rates(cls):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("reset")
 @pytest.mark.parametrize("on_return", [None, "reset"])
 def test_diloco_restores_workers_that_missed_outer_steps(on_return):
     """Worker 2 returns in the fifth round of 2 s.

@@ -300,7 +300,6 @@ class Drifting(Plain):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("sequential")
 @EXECUTORS
 def test_a_value_per_worker_reaches_the_initial_state_the_events_and_the_metrics(executor):
     rates = np.array([1.0, 2.0, 6.0])
@@ -318,7 +317,6 @@ def test_a_value_per_worker_reaches_the_initial_state_the_events_and_the_metrics
 
 
 @pytest.mark.slow
-@pytest.mark.sample("sequential")
 @EXECUTORS
 def test_sparta_averages_common_entries_that_differ_between_seeds(executor):
     initial = np.arange(3.0)[:, None] + 10 * np.arange(50)
@@ -382,7 +380,6 @@ class Desynced(Plain):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("sequential")
 @EXECUTORS
 def test_parts_are_averaged_and_paid_for_only_when_they_are_due(executor):
     cluster = Cluster(links=Links(nic_bytes_per_s=800.0))
@@ -421,7 +418,6 @@ class Paired(Plain):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("sequential")
 @EXECUTORS
 def test_gradients_of_one_batch_each_take_their_time(executor):
     result = dc.simulate(
@@ -449,7 +445,6 @@ def test_the_price_counts_a_batch_once_and_only_the_parts_that_are_due():
 
 
 @pytest.mark.slow
-@pytest.mark.sample("0.0-3")
 @pytest.mark.parametrize(("loss", "local_steps"), [(0.0, 3), (0.2, 1)])
 def test_push_pull_reaches_the_optimum_on_an_unbalanced_directed_graph(loss, local_steps):
     graph = nx.DiGraph([(0, 1), (1, 2), (2, 3), (3, 0), (0, 2)])

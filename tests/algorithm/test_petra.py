@@ -171,6 +171,29 @@ def small(n, *, dtype="float64"):
 
 
 @pytest.mark.slow
+def test_a_flush_is_one_step_of_the_mean_gradient():
+    """All passes between two flushes use the same parameters, so each batch gives the exact gradient of the whole model."""
+    task = small(4).pipelined()
+    algorithm = PETRA(optimizer={"kind": "sgd", "learning_rate": 0.1}, accumulate=3)
+    protocol = Pipeline(schedule="1f1b", micro_batches=3)
+    trace = timeline(task, protocol, StopAtGradients(9), algorithm=algorithm, seed=5)
+    trace = timeline(task, protocol, StopAtTime(1.001 * trace.horizon_s * 4 / 3), algorithm=algorithm, seed=5)
+    last = np.flatnonzero(trace.op == [op.name for op in trace.ops].index("backward:stem"))[[2, 5, 8]]
+    record = Record(events=(0, *(1 + last).tolist()), states=True, evaluate=False)
+    states = replay(trace, task, algorithm, record=record).states
+    simulation = Simulation(replay_setup(trace, task, algorithm))
+    key = jax.random.fold_in(simulation.context.keys[0], 1)
+    for flush, (before, after) in enumerate(itertools.pairwise(states)):
+        batches = range(3 * flush, 3 * flush + 3)
+        gradients = [task.gradient(model(task, before), task.shards, 0, key, np.uint32(b)) for b in batches]
+        mean = jax.tree.map(lambda *leaves: sum(leaves) / 3, *gradients)
+        expected = jax.tree.map(lambda x, g: x - 0.1 * g, model(task, before), mean)
+        jax.tree.map(
+            lambda a, b: np.testing.assert_allclose(a, b, rtol=0, atol=1e-13), model(task, after), expected
+        )
+
+
+@pytest.mark.slow
 def test_two_pipelines_that_gossip():
     """Corresponding stages gossip. Without gradients, their sum over the pipelines is conserved and they reach consensus."""
     task, graph = small(8), topology.named("pipelines", n=8, stages=4)
@@ -240,7 +263,6 @@ def test_memory_of_each_stage():
 
 
 @pytest.mark.slow
-@pytest.mark.sample("petra", "stored_weights")
 @pytest.mark.parametrize("variant", list(VARIANTS))
 def test_what_a_variant_keeps(variant):
     """The memory is that of the stashes, which are empty for PETRA's reversible stages."""

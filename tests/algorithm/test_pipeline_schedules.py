@@ -203,7 +203,6 @@ def test_an_optax_optimizer_warns_that_it_clips_each_stage():
 
 
 @pytest.mark.slow
-@pytest.mark.sample("algorithm1")
 @pytest.mark.parametrize(
     "algorithm",
     [dc.GPipe(0.1, accumulate=8), dc.GPipe({"kind": "sgd", "learning_rate": 0.1, "clip": 1.0}, 2)],

@@ -127,7 +127,6 @@ def test_cost_uses_the_links_sites_faults_and_prices():
 
 
 @pytest.mark.slow
-@pytest.mark.sample("4-1.0")
 @pytest.mark.parametrize(("workers", "leaving"), [(4, 1.0), (8, 0.5)])
 def test_a_run_reports_the_price_of_devices_and_of_traffic_between_sites(workers, leaving):
     def cost(**prices):

@@ -392,7 +392,6 @@ def test_invalid_settings_are_rejected(settings):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("links1-tcp_streams .*tcp_window_bytes")
 @pytest.mark.parametrize(
     ("links", "message"),
     [

@@ -32,7 +32,6 @@ def random_links(rng, n):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("star")
 @pytest.mark.parametrize("shape", ["mesh", "star"])
 def test_finish_times_equal_those_of_progressive_filling(shape):
     for seed in range(150):

@@ -16,7 +16,6 @@ def test_a_size_names_a_model(name, parameters):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("None-2-1.75")
 @pytest.mark.parametrize(
     ("compressor", "bytes_each", "passes"), [(None, 2, 2 * 7 / 8), ("int8", 1, 2 * 7 / 8)]
 )

@@ -11,7 +11,7 @@ from decentral import cost
 from decentral.algorithm import ALGORITHMS
 from decentral.protocol.service import request_cost
 
-DRAWS = range(int(os.environ.get("DECENTRAL_DRAWS", 1)))
+DRAWS = range(int(os.environ.get("DECENTRAL_DRAWS", 1)))  # Further draws also need --all-cases.
 MODEL = {"layers": 8, "hidden": 1024, "heads": 8, "ffn": 4096, "vocab": 8000, "sequence": 512}
 LAYOUT = {"tp": 1, "pp": 1, "micro_batch": 1, "sharding": "zero_1", "recompute": "none"}
 
@@ -118,7 +118,6 @@ def test_a_synchronous_step_is_continuous_and_independent_of_the_description(see
 
 
 @pytest.mark.slow
-@pytest.mark.sample("all_reduce")
 @pytest.mark.parametrize("method", ["a2cid2", "all_reduce"])
 def test_both_commands_agree_with_unequal_speeds_and_links_and_with_faults(method):
     cluster = random_cluster(1) | {"speeds": [1.0, 0.5, 0.8, 1.0]}

@@ -42,7 +42,6 @@ class AddsOnReceive(Probe):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("batched")
 @EXECUTORS
 def test_float_update_of_an_integer_state_raises(executor):
     assert replay(GRADIENTS, QUADRATIC, AddsOnUpdate("float"), executor=executor).final["seen"][0] == 2.0
@@ -214,7 +213,6 @@ def test_a_state_may_hold_keys_and_empty_arrays(preferred, protocol):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("sequential")
 @EXECUTORS
 def test_a_final_state_with_keys_starts_another_run(executor):
     first = replay(

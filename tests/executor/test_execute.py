@@ -118,7 +118,6 @@ def test_wave_widths_do_not_matter():
 
 
 @pytest.mark.slow
-@pytest.mark.sample("own_data")
 @pytest.mark.parametrize("data_seeds", [(0, 0), (0, 1)], ids=["same_data", "own_data"])
 def test_workers_of_a_whole_round_read_their_own_data(data_seeds):
     """Unequal speeds put the gradients of a round in another order than the workers."""
@@ -422,7 +421,6 @@ def first_bad(trace, curvature, rate, start):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("sequential")
 @pytest.mark.parametrize("which", ["batched", "sequential"])
 def test_divergence_names_the_worker_and_the_records_around_it(which):
     """The error agrees with a brute-force search. The second seed diverges, because its learning rate is too large."""

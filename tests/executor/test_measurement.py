@@ -64,7 +64,6 @@ class Reporting(decentral.Gossip):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("sequential")
 @pytest.mark.parametrize("executor", ["batched", "sequential"])
 def test_an_algorithms_metric_has_the_mean_and_the_worst_of_the_workers_that_are_up(executor):
     cluster = decentral.Cluster(faults=decentral.Faults(down=((0, 3.0, 100.0),)))

@@ -65,7 +65,6 @@ def unlike_tensors(x, y):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("unlike_tensors-shapes1-64")
 @pytest.mark.parametrize(
     ("function", "shapes", "buffer_size"),
     [(adamw_step, SHAPES, 24), (unlike_tensors, SHAPES, 64), (adamw_step, [(24,), (), ()], 24)],

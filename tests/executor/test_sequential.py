@@ -161,7 +161,6 @@ def test_the_initial_parameters_and_earlier_results_are_never_overwritten():
 
 
 @pytest.mark.slow
-@pytest.mark.sample("algorithm2-protocol2")
 @pytest.mark.parametrize(
     ("algorithm", "protocol"),
     [

@@ -14,9 +14,6 @@ SIZE = 200
 
 
 @pytest.mark.slow
-@pytest.mark.sample(
-    "algorithm1-protocol1-cluster1-2-exchange_start-2", "algorithm3-protocol3-None-8-average-2"
-)
 @pytest.mark.parametrize(
     ("algorithm", "protocol", "cluster", "n_workers", "event", "copies"),
     [

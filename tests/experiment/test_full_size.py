@@ -28,7 +28,7 @@ def data(tmp_path, monkeypatch):
         )
 
 
-@pytest.mark.sample("acco_openwebtext")
+@pytest.mark.sample("acco_openwebtext", "optical_dfa_mnist")
 @pytest.mark.filterwarnings("ignore:.*(feedback.threshold|schedule ends after)")
 @pytest.mark.parametrize("name", [path.stem for path in sorted(FULL.glob("*.toml"))])
 def test_a_few_steps_change_every_model(name):

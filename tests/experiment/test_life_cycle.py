@@ -172,7 +172,6 @@ def own_problem():
 
 
 @pytest.mark.slow
-@pytest.mark.sample("no record at the end")
 @pytest.mark.parametrize("times_s", [None, (0.0, 3.0)], ids=["record at the end", "no record at the end"])
 def test_the_average_model_has_the_final_loss(times_s):
     """A2CiD2's parameters keep moving between events, so the stored state alone would have another loss."""
@@ -209,7 +208,6 @@ def test_saved_models_are_plain_safetensors_and_come_back_as_the_pytree(tmp_path
 
 
 @pytest.mark.slow
-@pytest.mark.sample("arguments2-like")
 @pytest.mark.parametrize(
     ("arguments", "name"), [({"worker": 4}, "worker"), ({"seed": 9}, "seed"), ({"like": np.zeros(4)}, "like")]
 )
@@ -376,7 +374,6 @@ def test_a_streamed_run_is_extended(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("algorithm", "cluster")
 @pytest.mark.parametrize(
     "change",
     [

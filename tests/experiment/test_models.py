@@ -1,4 +1,4 @@
-"""Specs whose problem is a model: the packaged experiments, the choice of the executor, and the life cycle of a run."""
+"""Specs whose problem is a model: the packaged experiments and the choice of the executor."""
 
 import pytest
 
@@ -38,7 +38,6 @@ def test_batched_executor_cannot_keep_states_on_the_host(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("image_classifier")
 @pytest.mark.parametrize("name", ["language_model", "image_classifier"])
 def test_every_method_of_a_packaged_experiment_learns(name, tmp_path):
     runs = decentral.run(name, smoke=True, out=tmp_path / "run")

@@ -164,7 +164,6 @@ def test_a_spec_survives_toml(n, seed, seeds, time_s, times_s, learning_rate, al
     assert again.seed_range == range(seed, seed + seeds)
 
 
-# The experiment "geant" needs topohub, which only the slow tests install.
 @pytest.mark.slow
 @pytest.mark.parametrize("name", packaged("experiments"))
 def test_packaged_experiments_are_valid(name):

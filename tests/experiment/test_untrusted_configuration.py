@@ -24,7 +24,6 @@ with launcher_from("spawn:1", None) as (launcher, _):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("library")
 @pytest.mark.parametrize("process", PROGRAMS)
 def test_configuration_in_the_working_directory_is_ignored(process, tmp_path):
     (tmp_path / ".numba_config.yaml").write_text("chrome_trace: overwritten")

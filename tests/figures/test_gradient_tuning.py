@@ -8,14 +8,11 @@ import pytest
 import decentral
 from decentral import (
     A2CiD2,
-    Cluster,
     Gossip,
-    Links,
     Record,
     RunFailed,
     pytree,
 )
-from decentral.cluster.compute import LogNormal
 from decentral.problem import from_sample_loss, quadratic
 from decentral.protocol import Requirements
 from decentral.topology import named
@@ -48,10 +45,6 @@ def test_the_tuned_values_improve_the_run():
         assert of[0] != of[found.best] == found.values[name]
     run = decentral.simulate(NOISY, named("ring", n=N), found.algorithm, stop=8.0, record=Record(count=1))
     assert run.metrics["distance_to_optimum"][0, -1] == pytest.approx(found.objective.min(), rel=1e-9)
-
-
-LATE = Cluster(compute=LogNormal(mean_s=0.1, sigma=0.3), links=Links(latency_s=0.05))
-MOMENTA = (*RATE, "optimizer.momentum")
 
 
 @pytest.mark.slow

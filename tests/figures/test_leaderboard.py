@@ -170,7 +170,6 @@ def test_the_stored_leaderboard_is_complete_and_is_the_one_in_the_documentation(
 
 
 @pytest.mark.slow
-@pytest.mark.sample("relay-sgd", "async-local-sgd")
 @pytest.mark.skipif(not FASHION_MNIST.is_dir(), reason="needs Debian's package dataset-fashion-mnist")
 @pytest.mark.parametrize("name", ["all-reduce", "ad-psgd", "relay-sgd", "diloco", "async-local-sgd"])
 def test_the_packaged_results_are_those_of_the_present_code(name, tmp_path):

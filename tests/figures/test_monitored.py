@@ -29,7 +29,6 @@ RNG = np.random.default_rng(0)
 
 
 @pytest.mark.slow
-@pytest.mark.sample("fourier")
 @pytest.mark.parametrize("kind", ["fourier", "fastfood"])
 def test_inner_products_of_fourier_features_are_the_gaussian_kernel(kind):
     samples = RNG.standard_normal((20, 11))
@@ -57,7 +56,6 @@ def test_inner_products_of_optical_features_are_the_optical_kernel():
 
 
 @pytest.mark.slow
-@pytest.mark.sample("1-0", "1-5", "7-5", "32-5", "500-5")
 @pytest.mark.parametrize("levels", [0, 5])
 @pytest.mark.parametrize("inputs", [1, 7, 32, 500])
 def test_a_direction_has_no_length(inputs, levels):

@@ -124,7 +124,6 @@ if "DECENTRAL_ALL_LIVE" not in os.environ:
 
 
 @slow
-@pytest.mark.sample("poisson-optimizer0-float64-0.01", "server-optimizer3-float32-0.0")
 @pytest.mark.parametrize(("way", "optimizer", "dtype", "clock_error"), CELLS)
 def test_the_replay_equals_the_processes(pool, way, optimizer, dtype, clock_error):
     kind, protocol = WAYS[way]
@@ -197,7 +196,6 @@ def test_a_run_continues_and_ends_while_all_workers_are_down(pool, way):
 
 
 @slow
-@pytest.mark.sample("algorithm1")
 @pytest.mark.parametrize("algorithm", [d.DPSGD(ADAM), d.LocalSGD(ADAM, local_steps=1)])
 def test_a_download_takes_the_time_of_the_emulated_link(pool, algorithm):
     """With Adam's two moments, the state has 96 bytes and takes 0.75 s."""
@@ -370,7 +368,6 @@ def fill_disk(process):
 
 
 @slow
-@pytest.mark.sample("0-fill_disk-worker 0.*File too large")
 @pytest.mark.parametrize(
     ("node", "deed", "text"),
     [
@@ -439,14 +436,6 @@ def test_dask_and_submitit_start_the_processes(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(
-    "changes0-rejected0",
-    "changes1-rejected1",
-    "changes2-rejected2",
-    "changes3-rejected3",
-    "changes4-rejected4",
-    "changes5-rejected5",
-)
 @pytest.mark.parametrize(
     ("changes", "rejected"),
     [

@@ -314,18 +314,6 @@ FORGERIES = {
 
 
 @slow
-@pytest.mark.sample(
-    "disguised as a sweep",
-    "other titles",
-    "no state left",
-    "repeated row",
-    "final state removed",
-    "final state invented",
-    "states of a seed removed",
-    "trace of a seed removed",
-    "seed removed from the spec",
-    "better summary",
-)
 @pytest.mark.parametrize("forgery", FORGERIES)
 def test_a_forged_folder_is_rejected(pool, folder, forgery):
     forge, message = FORGERIES[forgery]
@@ -501,7 +489,6 @@ def test_a_stalled_coordinator_or_a_death_is_not_a_frozen_worker():
 
 
 @slow
-@pytest.mark.sample("0.0-None-worker 1 .*\\\\d s\\\\b")
 @pytest.mark.parametrize(
     ("freeze_at", "resume_at", "message"),
     [

@@ -62,7 +62,6 @@ def test_it_learns_with_batch_norm_and_loads_from_a_folder(tmp_path):
         saved.load_into(model)
 
 
-@pytest.mark.sample("loss")
 @pytest.mark.parametrize("given", [loss, None])
 def test_the_gradient_equals_that_of_equinox(given):
     model, state = network()

@@ -111,7 +111,6 @@ class WithSetup(linen.Module):
         return self.head(self.blocks[0](linen.relu(self.stem(x))))
 
 
-@pytest.mark.sample("net0-stages0")
 @pytest.mark.parametrize(
     ("net", "stages"),
     [

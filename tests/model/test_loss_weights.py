@@ -61,7 +61,6 @@ def _metrics(problem):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("_torch_with_smoothing", "_flax")
 @pytest.mark.parametrize("build", [_jax, _torch, _torch_with_smoothing, _flax])
 def test_batching_changes_neither_gradients_nor_metrics(build):
     single, whole = (build(n=1, batch_size=size, validation=DATA, tokens_per_sample=9) for size in (1, 3))
@@ -104,7 +103,6 @@ def test_a_plain_loss_on_ignored_labels_warns_and_has_no_perplexity():
 
 
 @pytest.mark.slow
-@pytest.mark.sample("full")
 @pytest.mark.parametrize("batch_size", [10, "full"])
 def test_unequal_shards_are_not_padded_for_a_model_with_batch_statistics(batch_size):
     def loss(scale, x):

@@ -10,13 +10,12 @@ import decentral
 from decentral import Cluster, Links, Problem, Record, simulate
 from decentral.topology import named
 from tests.helpers import models
-from tests.helpers.cases import mostly_slow
 from tests.helpers.errors import raises_invalid, warns_with
 from tests.helpers.training_loops import exchanged_statistics
 
 N, SGD = 3, {"kind": "sgd", "learning_rate": 0.05}
 GRAPH, ONCE = named("complete", n=N), Record(count=1)
-EXECUTORS = pytest.mark.parametrize("executor", mostly_slow(["batched", "sequential"], ["sequential"]))
+EXECUTORS = pytest.mark.parametrize("executor", ["batched", "sequential"])
 differentiated = jax.jit(jax.value_and_grad(models.loss, has_aux=True))
 
 
@@ -61,7 +60,6 @@ def test_all_reduce_equals_a_hand_written_loop(executor):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("sequential-local")
 @pytest.mark.parametrize(("executor", "rule"), [("batched", "average"), ("sequential", "local")])
 def test_local_sgd_averages_the_model_state_only_if_asked(executor, rule):
     problem = models.network(N, model_state=rule)
@@ -160,7 +158,6 @@ def test_an_epoch_visits_every_sample_once():
 
 
 @pytest.mark.slow
-@pytest.mark.sample("sequential")
 @EXECUTORS
 def test_frozen_parameters_are_neither_trained_nor_sent(executor):
     def loss(params, state, batch, key, frozen):
@@ -256,7 +253,6 @@ def test_algorithms_that_need_more_than_a_gradient_are_rejected(algorithm, proto
 
 
 @pytest.mark.slow
-@pytest.mark.sample("options0", "options3")
 @pytest.mark.parametrize(
     "options",
     [

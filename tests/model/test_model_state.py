@@ -29,10 +29,6 @@ def counting(**options):
     return dc.Problem.from_loss(loss, params, data, state=state, evaluate=evaluate, **options)
 
 
-def slow(*values):
-    return pytest.param(*values, marks=pytest.mark.slow)
-
-
 @pytest.mark.slow
 @pytest.mark.sample("algorithm0-protocol0-batched", "algorithm1-protocol1-sequential")
 @pytest.mark.parametrize(

@@ -136,7 +136,6 @@ def test_gpt2_gets_an_initialization_that_shrinks_with_the_width():
     assert scales(problem)["transformer.ln_f.weight"] == 0.25
 
 
-@pytest.mark.sample("sgd-SGD-factors1")
 @pytest.mark.parametrize(
     ("kind", "reference", "factors"), [("adamw", "AdamW", (1, 1 / 4, 1)), ("sgd", "SGD", (4, 1, 4))]
 )
@@ -169,7 +168,7 @@ def test_training_equals_a_loop_with_an_explicit_multiplier(kind, reference, fac
         np.testing.assert_allclose(ours[name], value, atol=2e-5)
 
 
-@pytest.mark.sample("optimizer0-True")
+@pytest.mark.sample("optimizer0-True", "optimizer2-False")
 @pytest.mark.parametrize(
     ("optimizer", "is_mup"),
     [

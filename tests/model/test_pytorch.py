@@ -236,7 +236,6 @@ def test_a_module_that_takes_targets_as_nanogpt_does():
     assert_equals_backward(make(module, Tokens(TOKENS, 8)), module, lambda net, batch: net(*batch)[1])
 
 
-@pytest.mark.sample("4-2")
 @pytest.mark.parametrize(("batch_size", "accumulate"), [(4, 2), (16, 1)])
 def test_estimates_from_a_few_samples_match_the_profiler(batch_size, accumulate):
     module, sizes = gpt2(vocab_size=512, n_embd=128, n_layer=2), []

@@ -77,7 +77,6 @@ def transformer_problem(dropout=0.0, **options):
     return problem_of(Transformer(dropout), Tokens(TEXT, 8), n=4, transposed_activations=False, **options)
 
 
-@pytest.mark.sample("bfloat16")
 @pytest.mark.parametrize("compute_dtype", [None, "bfloat16"])
 def test_a_sequential_needs_no_list(compute_dtype):
     problem = problem_of(normalized(), compute_dtype=compute_dtype)

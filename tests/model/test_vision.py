@@ -69,7 +69,6 @@ def standardized(images):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("1-True")
 @pytest.mark.parametrize(("crop", "flip"), [(1, False), (0, True), (1, True)])
 def test_each_training_image_gets_its_own_crop_and_flip(crop, flip):
     problem = tiny(network=LINEAR, data=(IMAGES, LABELS), crop=crop, flip=flip)

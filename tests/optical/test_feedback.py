@@ -42,7 +42,6 @@ def matrix(feedback, width, layer=0, unit=UNIT, scores=10):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("uniform-0.0008333333333333333")
 @pytest.mark.parametrize(
     ("kind", "variance"), [("gaussian", 1 / 10), ("shared_slice", 1 / 10), ("uniform", 1 / 3 / 400)]
 )

@@ -84,7 +84,6 @@ def test_no_setting_of_jax_changes_a_matrix(kind):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("10-gaussian", "10-fastfood", "80-count_sketch")
 @DIGITAL
 @pytest.mark.parametrize("outputs", [10, 80])
 def test_norms_are_unbiased_and_the_contraction_is_that_of_the_formula(kind, outputs):

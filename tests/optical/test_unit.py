@@ -126,7 +126,6 @@ def test_a_camera_has_a_full_scale_and_levels():
 
 
 @pytest.mark.slow
-@pytest.mark.sample("7.0")
 @pytest.mark.parametrize("photons", [0.3, 7.0, 100.0])
 def test_shot_noise_is_poisson(photons):
     read = Camera(None, None, photons).read(jnp.full(50_000, 3.0), 1.0, jax.random.key(0))
@@ -198,7 +197,6 @@ def test_the_anchor_s_identity_and_its_bias():
 
 
 @pytest.mark.slow
-@pytest.mark.sample("50-100.0-0.33")
 @pytest.mark.parametrize(
     ("on", "photons", "recorded"), [(50, 1000.0, 0.132), (50, 100.0, 0.330), (250, 100.0, 0.134)]
 )

@@ -1,4 +1,4 @@
-"""Tests of the learned optimizer in decentralized algorithms, with a single global model, and in pipelines."""
+"""Tests of the learned optimizer in decentralized algorithms."""
 
 import jax
 import jax.numpy as jnp
@@ -10,7 +10,7 @@ from decentral import problem, topology
 from decentral.optimizer.base import Optimizer
 from tests.helpers.errors import raises_invalid
 
-N, STEPS, BATCH, SEEDS = 4, 200, 16, 3
+N = 4
 LEARNED = Optimizer("learned", meta_parameters="hand_made", step_multiplier=0.1, parametrization="mup")
 
 
@@ -41,9 +41,3 @@ def test_a_model_without_roles_has_no_learned_optimizer_in_mup():
     for algorithm, protocol in ((decentral.Gossip(LEARNED), None), (outer, decentral.Rounds())):
         with raises_invalid("optimizer.parametrization", "'standard'", "mlp_digits", got="mup"):
             decentral.simulate(digits, ring, algorithm, protocol, stop=1.0)
-
-
-def teacher(batch_size=BATCH):
-    return problem.mlp(
-        n=N, data="teacher", hidden=(32, 32), batch_size=batch_size, partition="shared", parametrization="mup"
-    )

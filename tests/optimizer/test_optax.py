@@ -112,7 +112,6 @@ def test_wrappers_equal_a_plain_loop(transformation):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("<lambda>2")
 @pytest.mark.parametrize(
     "method",
     [
@@ -170,7 +169,6 @@ def test_a_reset_keeps_gradients_that_wait_for_a_step():
 
 
 @SLOW
-@pytest.mark.sample("average")
 @pytest.mark.parametrize("accumulators", ["reset", "average"])
 def test_a_mask_may_be_a_tree(accumulators):
     arguments = {"learning_rate": 0.1, "weight_decay": 0.5, "mask": {"body": True, "head": False}}
@@ -179,7 +177,6 @@ def test_a_mask_may_be_a_tree(accumulators):
 
 
 @SLOW
-@pytest.mark.sample("algorithm0", "algorithm2")
 @pytest.mark.parametrize(
     "algorithm",
     [

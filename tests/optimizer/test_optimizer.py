@@ -100,7 +100,6 @@ def test_the_stacked_biases_of_a_mixtures_experts_are_biases(kind):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("adamw-mask")
 @pytest.mark.parametrize(
     ("kind", "mask"), [("adamw", "mask"), ("lamb", "mask"), ("lars", "weight_decay_mask")]
 )

@@ -70,7 +70,6 @@ def mixture(net):
     ]
 
 
-@pytest.mark.sample("<lambda>")
 @pytest.mark.parametrize(
     "method", [dc.SGD, lambda given: dc.DiLoCo(1.0, local_steps=1, outer_optimizer=given)]
 )

@@ -52,7 +52,6 @@ def test_partitions(golden_output):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("mlp", "revnet")
 @pytest.mark.filterwarnings("ignore:.*mixture of experts")
 @pytest.mark.parametrize("name", NETWORKS)
 def test_workloads(name, golden_output):

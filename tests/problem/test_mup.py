@@ -215,7 +215,7 @@ SETTINGS = {
 
 
 @pytest.mark.slow
-@pytest.mark.sample("sgd")
+@pytest.mark.sample("adam", "sgd")
 @pytest.mark.parametrize("kind", SETTINGS)
 def test_activation_changes_are_independent_of_the_width_only_in_mup(kind):
     """This checks claim U6 on three fixed seeds. Other seeds change the slopes by a few hundredths, or a tenth for the logits."""

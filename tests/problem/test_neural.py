@@ -91,7 +91,6 @@ def test_gradients_match_directional_derivatives(kind):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("mlp")
 @pytest.mark.parametrize("kind", KINDS)
 def test_at_first_every_class_is_about_as_likely(kind):
     """The loss is averaged over all possible labels."""
@@ -301,7 +300,6 @@ def test_a_shuffle_is_a_permutation(size):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("4")
 @pytest.mark.parametrize("size", [3, 4])
 def test_every_order_is_equally_likely(size):
     draws, orders = 48_000, math.factorial(size)

@@ -194,7 +194,6 @@ def test_one_scale_for_a_matrix(dtype, largest):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("sizes0-mxfp8", "sizes1-fp8_tensor")
 @pytest.mark.parametrize("precision", ROUNDED)
 @pytest.mark.parametrize("sizes", [(64, 32, 96), (5, 40, 3)])
 def test_all_three_products_have_rounded_operands(precision, sizes):
@@ -216,7 +215,6 @@ def test_all_three_products_have_rounded_operands(precision, sizes):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("mxfp8")
 @pytest.mark.parametrize(
     "precision",
     ["mxfp8", "bfloat16", "fp8_tensor"],

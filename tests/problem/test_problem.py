@@ -364,7 +364,6 @@ def test_padding_changes_nothing(counts, seed):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("digits")
 @pytest.mark.parametrize("name", ["quadratic", "logistic", "digits"])
 def test_stacked_problems_keep_their_gradients(name):
     options = {"noise": 0.1} if name == "quadratic" else {"batch_size": 2}
@@ -510,7 +509,6 @@ def test_newton_halves_steps_that_are_too_long():
 
 
 @pytest.mark.slow
-@pytest.mark.sample("rates1")
 @pytest.mark.parametrize("rates", [(0.25, 1.25, 1.25, 1.25), (0.0, 0.0, 1.0, 3.0), (1e-4, 1e-4, 1e-4, 400.0)])
 def test_a_weighted_optimum_of_float32_data_is_as_exact_as_that_of_float64_data(rates):
     random = np.random.default_rng(0)
@@ -581,7 +579,6 @@ def test_gradient_noise_of_mini_batches_is_the_sample_variance_over_the_batch_si
 
 
 @pytest.mark.slow
-@pytest.mark.sample("logistic")
 @pytest.mark.parametrize("name", ["quadratic", "logistic", "digits"])
 def test_heterogeneity(name):
     problem = small(name)

@@ -240,7 +240,7 @@ def torch():
 
 
 @pytest.mark.slow
-def test_torch_dispatch_mode_schema_and_operator_names(torch):
+def test_torch_dispatch_mode_schema_and_operator_names(monkeypatch, torch):
     seen = {}
 
     class Recorder(compat.dispatch_mode_class()):
@@ -254,6 +254,9 @@ def test_torch_dispatch_mode_schema_and_operator_names(torch):
     assert {compat.ATTENTION_SOFTMAX, compat.SOFTMAX, compat.CONVERSION} <= seen.keys()
     assert seen["add_"][0].alias_info.is_write
     assert hasattr(torch.ops.aten, compat.GROUPED_PRODUCT)
+    monkeypatch.setattr(compat, "SOFTMAX", "_renamed_softmax")
+    with pytest.raises(InvalidInput, match="_renamed_softmax"):
+        compat.dispatch_mode_class()
 
 
 @pytest.mark.slow

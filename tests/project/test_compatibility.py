@@ -38,15 +38,6 @@ def test_every_algorithm_and_protocol_is_listed():
 
 
 @pytest.mark.slow
-@pytest.mark.sample(
-    "key0-\\u2013",
-    "key1-\\u2013",
-    "key2-\\u2013",
-    "key3-\\u2013",
-    "key4-\\u2013",
-    "key5-\\u2013",
-    "key6-\\u2013",
-)
 @pytest.mark.parametrize(
     ("key", "expected"),
     [

@@ -48,7 +48,6 @@ def steps_of(trace):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("2", "128")
 @pytest.mark.parametrize("n", [2, 4, 8, 16, 64, 128, 512])
 def test_a_round_takes_the_expected_maximum(n):
     """The mean is within 3 % of Blom's mu + sigma Phi^-1((n - 3/8)/(n + 1/4)) for normal times, and of H_n for exponential ones.

@@ -100,15 +100,6 @@ def test_a_run_ends_or_continues(name):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(
-    "rounds",
-    "overlapped",
-    "rendezvous, rate of the algorithm",
-    "all-reduce, given times",
-    "server, slow optimizer",
-    "federated, optical",
-    "spanning tree, everyone at a given root",
-)
 @pytest.mark.parametrize("name", PROTOCOLS)
 def test_a_stop_by_gradients_waits_for_the_recovery(name):
     recovery_s = 2e3 if name.startswith("poisson") else 1e9  # Edge clocks tick during an outage.
@@ -172,7 +163,6 @@ def test_a_single_worker(name):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("DPSGD-protocol1", "SGD-protocol2")
 @pytest.mark.parametrize(
     ("algorithm", "protocol"),
     [

@@ -238,7 +238,6 @@ def diloco(compressor, links, collective="auto", n=16):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("sign-516-1.875", "compressor3-1024-15")
 @pytest.mark.parametrize(
     ("compressor", "message_bytes", "messages"),
     [

@@ -85,7 +85,6 @@ def test_a_limit_of_all_clients_changes_nothing(cluster):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("sequential")
 @pytest.mark.parametrize("executor", ["batched", "sequential"])
 def test_a_sampled_client_starts_from_the_current_model(executor):
     targets = np.arange(5.0)

@@ -83,12 +83,6 @@ def test_edges_tick_as_without_a_cluster_and_messages_take_their_latency():
 
 
 @pytest.mark.slow
-@pytest.mark.sample(
-    "protocol1-cluster1-alone",
-    "protocol2-cluster2-alone",
-    "protocol4-cluster4-alone",
-    "protocol8-cluster8-grid",
-)
 @pytest.mark.parametrize(
     "graph", [topology.named("grid", n=6), topology.named("ring", n=1)], ids=["grid", "alone"]
 )
@@ -531,7 +525,6 @@ def rendezvous_counts(graph, pairing, cluster=None):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("ring", "complete")
 @pytest.mark.parametrize(
     "graph",
     [
@@ -550,7 +543,6 @@ def test_fair_pairing_starves_no_edge_where_the_greedy_one_does(graph):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("faults")
 @pytest.mark.parametrize(
     ("latencies_s", "cluster"),
     [

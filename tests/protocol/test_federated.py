@@ -283,7 +283,6 @@ def test_settings_that_an_algorithm_does_not_support_are_rejected(options, rejec
 
 
 @pytest.mark.slow
-@pytest.mark.sample("cluster1")
 @pytest.mark.parametrize("cluster", [CLUSTER, Cluster(LogNormal(1.0, 0.5), speeds=(1.0, 0.1, 5.0))])
 def test_ringleader_keeps_a_table_of_everyones_gradients(cluster):
     """A reference implementation of the two phases of a round, without masks."""

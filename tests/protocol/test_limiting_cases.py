@@ -55,7 +55,6 @@ def test_on_the_complete_graph_a2cid2_is_gossip(messages):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("protocol1-800.0")
 @pytest.mark.parametrize(("protocol", "stop"), [(Mailbox(), 400.0), (Rounds(), 800.0)])
 def test_push_sum_on_a_directed_ring_reaches_the_exact_mean(protocol, stop):
     ring, start = topology.named_directed("directed_ring", n=6), np.arange(12.0).reshape(6, 2) ** 2
@@ -121,6 +120,23 @@ def test_dadao_has_no_speed_bias():
     ring = topology.named("ring", n=16)
     result = decentral.simulate(opposed(), ring, DADAO(), Poisson(), cluster=HALF_SLOW, stop=500.0, seeds=2)
     np.testing.assert_allclose(final(result), 0.0, atol=1e-3)
+
+
+@pytest.mark.slow
+def test_int8_messages_take_a_quarter_of_the_time():
+    """A message has 512 values of 4 bytes, or of 1 byte plus a 4-byte scale, and its transfer time is proportional."""
+    task = problem.quadratic(n=4, d=512, dtype="float32")
+    cluster = Cluster(links=decentral.Links(bandwidth_bytes_per_s=1e5))
+    took = []
+    for compressor, size in ((None, 2048), ("int8", 516)):
+        algorithm = A2CiD2(optimizer=RATE, eta=0.3, alpha_tilde=0.9, compressor=compressor)
+        result = decentral.simulate(task, COMPLETE, algorithm, Rendezvous(), cluster=cluster, stop=5.0)
+        assert result.info["message_bytes"] == size
+        assert result.metrics["bytes"][0, -1] == size * result.metrics["messages"][0, -1]
+        commits = result.trace.op == [op.name for op in result.trace.ops].index("exchange_commit")
+        took.append(result.trace.duration_s[commits])
+        np.testing.assert_allclose(took[-1], size / 1e5, rtol=1e-6)
+    assert took[1][0] / took[0][0] == pytest.approx(516 / 2048)
 
 
 @pytest.mark.slow
@@ -441,7 +457,6 @@ def test_loss_and_accuracy_use_the_same_weights(weights, wrong):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("False")
 @pytest.mark.parametrize("kept", [True, False])
 def test_samples_are_those_of_the_workers_that_computed_the_gradients(kept):
     """In 100 s, the slow worker computes 25 full gradients of 90 samples, and the other computes 100 of 10 samples."""

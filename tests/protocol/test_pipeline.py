@@ -95,7 +95,6 @@ def test_p3_p5_updates_between_the_passes_of_a_batch_and_batches_in_flight(stage
 
 
 @pytest.mark.slow
-@pytest.mark.sample("2", "8")
 @pytest.mark.parametrize("stages", DEPTHS)
 def test_p4_rate_against_backprop(stages):
     stop = StopAtGradients(12 * stages)

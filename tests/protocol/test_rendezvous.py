@@ -292,7 +292,6 @@ def test_a_crash_loses_the_gradient_but_the_exchange_is_finished_at_both_ends():
 
 
 @pytest.mark.slow
-@pytest.mark.sample("atomic")
 @pytest.mark.parametrize("messages", ["paired", "atomic"])
 def test_the_mean_is_conserved_under_crashes_and_losses(messages):
     cluster = Cluster(links=QUARTER, faults=Faults(loss=0.2, crash_every_s=2.0, down_s=0.5))

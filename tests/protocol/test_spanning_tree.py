@@ -151,7 +151,6 @@ def test_the_equilibrium_time_is_that_of_the_best_set_of_workers():
 
 
 @pytest.mark.slow
-@pytest.mark.sample("3.0-0.7272727272727273")
 @pytest.mark.parametrize(("heterogeneity", "per_s"), [(0.0, 2 * (1 + 0.1)), (3.0, 4 / 5.5)])
 def test_bounds_of_a_run(heterogeneity, per_s):
     """Late in a run, each bound is the variance divided by the number of gradients so far.

@@ -41,7 +41,6 @@ def test_block_and_piece_sizes_do_not_change_the_trace(protocol, pattern, monkey
 
 
 @pytest.mark.slow
-@pytest.mark.sample("protocol0")
 @pytest.mark.parametrize("protocol", [Rounds(round_s=1e6), Rounds(local_steps=10**9)])
 def test_one_long_round_streams_in_bounded_memory(protocol, monkeypatch):
     monkeypatch.setattr(compute_times, "BUFFERED_DRAWS", 1024)

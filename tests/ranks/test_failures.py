@@ -53,7 +53,6 @@ def test_a_killed_run_resumes_on_other_numbers_of_ranks(tmp_path):
     np.testing.assert_array_equal(resumed.metrics["loss"], whole.metrics["loss"])
 
 
-@pytest.mark.sample("sys.exit()-1-Rank 1 has exited", "raise KeyboardInterrupt-130-Interrupted.")
 @pytest.mark.parametrize(
     ("statement", "status", "message"),
     [

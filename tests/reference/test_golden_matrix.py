@@ -29,16 +29,6 @@ def first_cell_of_each_algorithm() -> list[str]:
     return list(cells.values())
 
 
-def batched_cells() -> list[str]:
-    """Return the cells that the quick tests leave out, and as many others as give each protocol a batched run."""
-    cells = [cell for cell in RESULTS if cell not in first_cell_of_each_algorithm()]
-    for cell in first_cell_of_each_algorithm():
-        way = cell.partition(" | ")[2]
-        if not any(other.endswith(f" | {way}") for other in cells):
-            cells.append(cell)
-    return cells
-
-
 def test_events_are_those_of_before():
     """Check each protocol's events, or its error, on ideal, heterogeneous, congested, noisy and failing clusters."""
     assert not golden.changed(json.loads(golden.TRACES.read_text()), golden.traces())
@@ -59,7 +49,6 @@ def test_step_sizes_of_theory_are_those_of_before():
 
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.slow
-@pytest.mark.sample(*batched_cells())
 @pytest.mark.parametrize("cell", RESULTS)
 def test_results_equal_the_golden_values(cell, monkeypatch, golden_output):
     """Run two seeds on the batched executor, in several windows if events are streamed, and resume halfway from a snapshot."""

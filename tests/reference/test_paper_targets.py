@@ -91,7 +91,6 @@ C1 = {
 
 
 @pytest.mark.slow
-@pytest.mark.sample("ring-8", "exponential-8", "exponential-16", "complete-8")
 @pytest.mark.parametrize(("kind", "n"), C1)
 def test_c1_gossip_is_accelerated(kind, n):
     """Without gradients, the ratio of the consensus rates of A2CiD2 and gossip matches claim C1 to 1e-3."""

@@ -54,7 +54,6 @@ def scalars(directory, tag):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("csv")
 @pytest.mark.parametrize(
     "name",
     [

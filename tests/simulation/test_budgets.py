@@ -41,7 +41,6 @@ def gossip(learning_rate):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("stop2-False-220")
 @pytest.mark.parametrize(
     ("stop", "trace", "samples"),
     [

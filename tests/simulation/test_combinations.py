@@ -223,7 +223,6 @@ def test_rescaling_removes_the_bias_toward_fast_workers(algorithm, optimizer, ac
 
 
 @pytest.mark.slow
-@pytest.mark.sample("optimizer2", "optimizer6")
 @pytest.mark.parametrize("optimizer", [*OPTIMIZERS.values(), optax.adam(0.01), optax.sgd(0.01)])
 def test_sample_weights_move_the_optimum_or_are_rejected(optimizer):
     """One worker has three samples at 0 and the other has one at 1, so the weighted optimum is 0.25 instead of 0.5."""

@@ -248,7 +248,6 @@ assert settings() == before
 
 
 @pytest.mark.slow
-@pytest.mark.sample("1")
 @pytest.mark.parametrize("switch", ["1", "0"])
 def test_a_run_uses_the_cache_unless_it_is_off_and_leaves_all_settings_as_they_were(switch, tmp_path):
     variables = {name: value for name, value in os.environ.items() if not name.startswith(("JAX_", "TF_"))}

@@ -30,7 +30,6 @@ SPEC = {
 
 
 @pytest.mark.slow
-@pytest.mark.sample("shorthand2", "shorthand5", "shorthand7")
 @pytest.mark.parametrize(
     "shorthand",
     [
@@ -83,7 +82,6 @@ def test_the_precision_of_a_spec_does_not_follow_jax():
 
 
 @pytest.mark.slow
-@pytest.mark.sample("local_sgd-Rounds()")
 @pytest.mark.parametrize(
     ("kind", "protocol"), [("a2cid2", "Poisson()"), ("local_sgd", "Rounds()"), ("acco", "Overlapped()")]
 )
@@ -113,7 +111,6 @@ def test_the_default_protocol_follows_from_the_requirements_and_passes_through_w
 
 
 @pytest.mark.slow
-@pytest.mark.sample("batched")
 @pytest.mark.parametrize("executor", ["batched", "sequential"])
 def test_a_pickled_result_keeps_everything_but_the_problem(executor, tmp_path):
     arguments = (PROBLEM, "ring", Gossip(optax.sgd(0.05)))

@@ -33,7 +33,6 @@ def test_expected_sizes(golden_output):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("slow links", "cut in two")
 @pytest.mark.parametrize("cluster", STRAINED)
 def test_warnings_about_the_network(cluster, golden_output):
     def poor_mixing(name):
@@ -46,7 +45,6 @@ def test_warnings_about_the_network(cluster, golden_output):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("acco | overlapped", "halos | regions")
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize(
     "cell", ["a2cid2 | rendezvous", "diloco | rounds", "acco | overlapped", "halos | regions"]

@@ -30,7 +30,6 @@ def timeline(protocol, requirements, down, *, links=None, message_bytes=0, n=4):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("sequential")
 @pytest.mark.parametrize("executor", EXECUTORS)
 def test_metrics_and_saved_models_describe_the_workers_that_are_up(executor, tmp_path):
     """From 5.5 s on all workers are down, and workers 0 and 3 have left last."""

@@ -61,7 +61,6 @@ def descend(objective, learning_rate, stop=20.0, **options):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("only the end", "only the start")
 @pytest.mark.parametrize(
     "record",
     [Record(), Record(count=1), Record(times_s=(20.0,)), Record(times_s=(0.0, 1.0))],
@@ -138,7 +137,6 @@ def test_a_resumed_run_remembers_its_unrecorded_start():
 
 
 @pytest.mark.slow
-@pytest.mark.sample("1e-06-record1", "1e-06-record2")
 @pytest.mark.parametrize("record", [Record(), Record(count=1), Record(spacing="log")])
 @pytest.mark.parametrize("start", [0.0, 1e-6])
 def test_a_noise_floor_far_above_the_start_is_no_divergence(start, record):

@@ -16,7 +16,6 @@ def run(algorithm, protocol=None, stop=None, **options):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("algorithm1-protocol1-mix-5", "algorithm2-protocol2-average-5")
 @pytest.mark.parametrize(
     ("algorithm", "protocol", "op", "events"),
     [

@@ -34,10 +34,10 @@ def construct(category, table):
     return REGISTRIES[category][arguments.pop("kind", DEFAULT_KINDS.get(category))](**arguments)
 
 
-# The experiment "geant" needs topohub, which only the slow tests install.
 @pytest.mark.slow
 @pytest.mark.sample(
     "dadao/complexity",
+    "geant",
     "language_model",
     "methods/failures",
     "mulo/fashion",

@@ -111,7 +111,6 @@ def semidefinite_optimum(topology: Topology) -> float:
 
 
 @pytest.mark.slow
-@pytest.mark.sample("random_geometric-arguments1")
 @pytest.mark.parametrize(
     ("kind", "arguments"),
     [("barbell", {"n": 12}), ("random_geometric", {"n": 14, "seed": 1}), ("watts_strogatz", {"n": 30})],

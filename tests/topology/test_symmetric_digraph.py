@@ -17,7 +17,6 @@ def losses(graph, algorithm, protocol=None):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("exchange")
 @pytest.mark.parametrize("algorithm", [decentral.DPSGD(SGD), decentral.Gossip(SGD)], ids=["mix", "exchange"])
 def test_undirected_methods_run_as_on_the_undirected_graph(algorithm):
     np.testing.assert_array_equal(losses(STAR.to_directed(), algorithm), losses(STAR, algorithm))

@@ -353,7 +353,6 @@ def test_ten_thousand_workers_on_a_ring_match_the_closed_form():
 
 
 @pytest.mark.slow
-@pytest.mark.sample("path-10000-20262210.488522865", "grid-10000-4012.6488885224107")
 @pytest.mark.parametrize(
     ("kind", "n", "chi_1"),
     [

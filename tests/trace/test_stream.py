@@ -252,7 +252,6 @@ def test_a_stream_fails_as_its_timeline_does(stop):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("protocol0")
 @pytest.mark.parametrize("protocol", [Rendezvous(), Mailbox()])
 def test_an_unreachable_gradient_count_is_rejected(protocol, monkeypatch):
     monkeypatch.setattr("decentral.protocol.horizon.PATIENCE", 2)

@@ -63,7 +63,6 @@ def test_kernels_keep_their_seconds_and_their_overlap_whatever_the_clocks(tmp_pa
 
 
 @pytest.mark.slow
-@pytest.mark.sample("LocalSGD")
 @pytest.mark.parametrize("method", ["LocalSGD", "DiLoCo"])
 def test_methods_are_replayed_and_agree_after_the_last_average(method):
     protocol = decentral.Recorded(str(LOGS / "local"))
