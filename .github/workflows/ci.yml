@@ -32,7 +32,5 @@ jobs:
           python-version: ${{ matrix.python }}
           cache: pip
           cache-dependency-path: pyproject.toml
-      # The runner already has a browser. A test that lacks its data fails, because CI is set.
-      - run: sudo apt-get update && sudo apt-get install --yes dataset-fashion-mnist
-        if: contains(matrix.targets, 'test-slow')
+      # The runner already has a browser.
       - run: make ${{ matrix.targets }}

@@ -37,7 +37,6 @@ NOT_RUN = {
     "docs/data.md": 1,
     "docs/getting_started.md": 1,
     "docs/gpu.md": 3,
-    "docs/leaderboard.md": 2,
     "docs/learned.md": 1,
     "docs/live.md": 1,
     "docs/paper_figures.md": 2,
