@@ -358,8 +358,7 @@ class Feedback:
             readers: The problems of all seeds, if they differ and their data are read by Python.
 
         Raises:
-            InvalidInput: The problem has no hidden layers or no batch size. For classification with C classes, the error is also
-                raised if this feedback's ``threshold`` is 1/C or less.
+            InvalidInput: The problem has no hidden layers or no batch size.
         """
         stages = _checked_stages(self, problem)
 

@@ -22,6 +22,7 @@ QUOTED = (
     "optical/features",
     "optical/newma",
     "optical/pipeline",
+    "petra/fashion",
 )
 """The scripts on whose conjectures a page of the documentation relies. The page of claims omits all other conjectures."""
 

@@ -22,7 +22,7 @@ from decentral.results.result import RunFolder
 from paper_figures._lib.stored import TABLES, StoredRun
 
 PACKAGE = Path(decentral.__file__).resolve().parent
-NOT_HASHED = ("apps", "cli", "loggers.py", "plotting", "testing.py")
+NOT_HASHED = ("cli", "loggers.py", "plotting", "testing.py")
 """Files and folders of the package that take no part in a simulated run."""
 NOT_HASHED_SUFFIXES = (".css", ".js")
 DATA = ("topologies", "experiments/cost_specs")

@@ -1,9 +1,9 @@
-"""MuLO (µLO), figure 3 and table 1: 1,000 steps against a tuned µAdam, at up to eight times the width of meta-training."""
+"""MuLO (µLO), figure 3 and table 1: 1,000 steps against a standard learned optimizer and µAdam, on wider networks."""
 
 import numpy as np
 
 from decentral.plotting.canvas import canvas, curve
-from decentral.plotting.style import GRAY, ORANGE, styles, with_marker
+from decentral.plotting.style import BLUE, GRAY, ORANGE, styles, with_marker
 from paper_figures._lib.claims import Claims, ratio_over_seeds
 from paper_figures._lib.helpers import (
     GUIDE,
@@ -23,9 +23,11 @@ WIDTHS = (64, 128, 256, 512)
 BASELINES = {"muadam": "µAdam", "muadam-cosine": "µAdam with cosine decay"}
 LINES = {
     "mulo": with_marker(styles(["mulo"])["mulo"]) | {"label": "µLO (our weights)"},
+    "lo": series("LO in the standard parametrization", BLUE, "-.", "^", markersize=4.5),
     "muadam": series(BASELINES["muadam"], GRAY, marker="s", markersize=4.5),
     "muadam-cosine": series(BASELINES["muadam-cosine"], ORANGE, ":", "o", markersize=4.5),
 }
+SPECS = {"mulo": "fashion", "lo": "fashion_standard"} | dict.fromkeys(BASELINES, "fashion_adam")
 STORED = ("time_s", "updates", "validation_loss", "validation_accuracy")
 
 
@@ -34,14 +36,13 @@ def experiment(spec: str, width: int) -> Experiment:
     return Experiment(f"mulo/{spec}", (hidden,), f"mulo-{spec}-{width}", stored=STORED)
 
 
-EXPERIMENTS = tuple(experiment(spec, width) for width in WIDTHS for spec in ("fashion", "fashion_adam"))
-SMOKE_EXPERIMENTS = EXPERIMENTS[:2]
+EXPERIMENTS = tuple(experiment(spec, width) for width in WIDTHS for spec in sorted(set(SPECS.values())))
+SMOKE_EXPERIMENTS = EXPERIMENTS[:3]
 
 
 def run_of(runs, optimizer: str, width: int):
     """Return the run that has an optimizer at a width. A smoke test has only the smallest width."""
-    spec = "fashion_adam" if optimizer in BASELINES else "fashion"
-    return runs[experiment(spec, WIDTHS[0] if runs.smoke else width)]
+    return runs[experiment(SPECS[optimizer], WIDTHS[0] if runs.smoke else width)]
 
 
 def final_losses(runs, optimizer: str) -> np.ndarray:
@@ -53,8 +54,9 @@ def final_losses(runs, optimizer: str) -> np.ndarray:
 
 def draw(runs):
     note = (
-        "An MLP with three hidden layers in µP on Fashion-MNIST at 7 x 7 pixels, with batch size 64. We meta-trained µLO "
-        "once, on the same training images at widths 16, 32 and 64, and do not tune it. The learning rates of µAdam are tuned at "
+        "An MLP with three hidden layers on Fashion-MNIST at 7 x 7 pixels, with batch size 64. It is in µP, except for LO. "
+        "We meta-trained µLO and LO once each, with equal budgets, on the same training images at widths 16, 32 and 64, and do "
+        "not tune them. The learning rates of µAdam are tuned at "
         f"each width on held-out training images. Means of {seeds(runs[EXPERIMENTS[0]])} seeds with 95 % intervals."
     )
     titles = {WIDTHS[0]: f"Width {WIDTHS[0]}, the widest in meta-training", WIDTHS[-1]: f"Width {WIDTHS[-1]}"}
@@ -66,14 +68,16 @@ def draw(runs):
             axes.set(title=title, xlabel="steps", ylabel="test loss")
             zoom(axes, first=1)
         draw_widths(*by_widths, runs)
-        legend_above(by_steps[0], "µLO against a tuned µAdam on Fashion-MNIST")
+        legend_above(
+            by_steps[0], "µLO against a standard learned optimizer (LO) and a tuned µAdam on Fashion-MNIST"
+        )
     return figure
 
 
 def draw_widths(loss_axes, paired_axes, runs) -> None:
     for name, line in LINES.items():
         curve(loss_axes, WIDTHS, final_losses(runs, name), "interval", **line)
-    for name in BASELINES:
+    for name in ("lo", *BASELINES):
         excess = final_losses(runs, name) - final_losses(runs, "mulo")
         curve(paired_axes, WIDTHS, excess, "interval", **LINES[name])
     loss_axes.set(title="After 1,000 steps", ylabel="test loss")
@@ -98,6 +102,12 @@ def claims(runs):
     learned = final_losses(runs, "mulo")
     statement = "µLO transfers to wider networks: test loss at width 512 over that at 64"
     checked.check("U5", statement, (None, 1.05), ratio_over_seeds(learned[:, -1], learned[:, 0]))
+
+    standard = final_losses(runs, "lo")
+    statement = "The standard LO does not transfer: test loss at width 512 over that at 64"
+    checked.check("U5", statement, (1.05, None), ratio_over_seeds(standard[:, -1], standard[:, 0]))
+    statement = "Width 512: test loss of the standard LO minus that of µLO"
+    checked.check("Tab. 1", statement, (0.0, None), standard[:, -1] - learned[:, -1])
 
     widest = run_of(runs, "mulo", WIDTHS[-1]).metric("mulo", "validation_loss")
     statement = "µLO keeps improving at width 512: test loss after 500 steps minus that after 1,000"

@@ -16,31 +16,43 @@ from paper_figures._lib.helpers import (
 )
 from paper_figures._lib.runs import Experiment
 
-FASHION = Experiment(
-    "optical/dfa_fashion", stored=("time_s", "epochs", "validation_loss", "validation_accuracy")
-)
-EXPERIMENTS = (FASHION,)
+STORED = ("time_s", "epochs", "validation_loss", "validation_accuracy")
+FASHION = Experiment("optical/dfa_fashion", stored=STORED)
+THRESHOLD = Experiment("optical/dfa_threshold", stored=STORED)
+EXPERIMENTS = (FASHION, THRESHOLD)
+TERNARY_METHODS = ("optical_dfa", "ternary_dfa")
+LABELS = {"ternary_dfa": "Digital ternary DFA", "dfa": "Digital DFA", "shallow": "Last layer only"}
 
 
 def draw(runs):
     run = runs[FASHION]
-    lines = method_lines(run, {"dfa": "Digital DFA", "shallow": "Last layer only"})
+    lines = method_lines(run, LABELS)
     note = (
-        "A 784-1024-1024-10 tanh network on Fashion-MNIST, with Adam and batch size 256. The simulated OPU takes errors that "
-        f"are ternarized at 0.1, and has binary mirrors and an 8-bit camera. Means of {seeds(run)} seeds with 95 % intervals, "
-        f"paired by seed on the right. Learning rates are tuned on held-out training images: {tuned_rates(run, lines)}."
+        "A 784-1024-1024-10 tanh network on Fashion-MNIST, with Adam and batch size 256. The simulated OPU has binary mirrors "
+        f"and an 8-bit camera. It and its digital control take errors ternarized at 0.2. Means of {seeds(run)} seeds with "
+        f"95 % intervals. Learning rates are tuned on held-out training images: {tuned_rates(run, lines)}. "
+        "In the right panel, all are 0.0004."
     )
-    with canvas("", columns=2, panel=(4.4, 3.2), note=note) as (figure, ((axes, paired_axes),)):
+    with canvas("", columns=3, panel=(3.7, 3.2), note=note) as (figure, ((axes, paired_axes, start_axes),)):
         curves(axes, run, percent_correct, lines, against="epochs", band="interval", linewidth=1.4)
-        axes.set_ylabel("test accuracy (%)")
-        zoom(axes, first=2)
+        axes.set(title="Training", ylabel="test accuracy (%)")
+        zoom(axes, first=1)
         gains = {
-            name: 100 * above(run, name, "shallow", "validation_accuracy") for name in ("optical_dfa", "dfa")
+            name: 100 * above(run, name, "shallow", "validation_accuracy")
+            for name in (*TERNARY_METHODS, "dfa")
         }
         differences(paired_axes, gains, lines)
-        paired_axes.set_xlabel("final accuracy minus the last layer's alone (points)")
+        paired_axes.set(title="Paired by seed", xlabel="final gain over the last layer alone (points)")
+        draw_thresholds(start_axes, runs[THRESHOLD], lines)
         legend_above(axes, "Optical against digital direct feedback alignment on Fashion-MNIST")
     return figure
+
+
+def draw_thresholds(axes, run, lines) -> None:
+    for name in TERNARY_METHODS:
+        by_threshold = {name: lines[name], f"{name}_low": lines[name] | {"markerfacecolor": "white"}}
+        curves(axes, run, percent_correct, by_threshold, against="epochs", band="interval", linewidth=1.4)
+    axes.set(title="Thresholds 0.2 (filled) and 0.1 (open)", ylabel="test accuracy (%)", ylim=(0, 100))
 
 
 CAUSES = {
@@ -52,10 +64,12 @@ CAUSES = {
 
 def claims(runs):
     run = runs[FASHION]
-    source = "95.8 % optical against 97.7 % digital on MNIST; the accepted range is ours"
+    source = "95.8 % optical, 97.6 % digital ternary and 97.7 % digital on MNIST; the accepted range is ours"
     checked = Claims("Optical", CAUSES, origin="paper", source=source, tag="not checked", tier="real data")
     for first, second, accepted, origin in (
         ("dfa", "optical_dfa", (0.0, 3.0), "paper"),
+        ("dfa", "ternary_dfa", (-1.0, 1.0), "paper"),
+        ("ternary_dfa", "optical_dfa", (None, 3.0), "paper"),
         ("optical_dfa", "shallow", (0.0, None), "ours"),
         ("dfa", "shallow", (0.0, None), "ours"),
     ):
@@ -63,4 +77,11 @@ def claims(runs):
         difference = 100 * above(run, first, second, "validation_accuracy")
         on_edge = edge_of_tuning(run, first, second)
         checked.check("T13", statement, accepted, difference, origin=origin, undecided=on_edge)
+    ours = {"origin": "ours", "tag": "derived", "source": "a wrong class has an initial error of about 0.1"}
+    for name in TERNARY_METHODS:
+        statement = (
+            f"After one epoch: test accuracy of {name} at the threshold 0.2 minus that at 0.1 (points)"
+        )
+        gain = 100 * above(runs[THRESHOLD], name, f"{name}_low", "validation_accuracy")
+        checked.check("T12", statement, (10.0, None), gain, **ours)
     return checked

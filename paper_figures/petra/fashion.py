@@ -1,43 +1,66 @@
-"""PETRA, tables 2 and 3: the accuracy, time and memory of a narrow RevNet-18 on Fashion-MNIST, against backpropagation."""
+"""PETRA, tables 2, 3 and 5: the accuracy, time and memory of a narrow RevNet-18 on Fashion-MNIST, against backpropagation."""
 
 from functools import cache
 
 import numpy as np
-from matplotlib.ticker import EngFormatter
 
 from decentral._internal.config.overrides import read_tables
 from decentral.executor.memory import size_of
-from decentral.plotting.canvas import canvas
+from decentral.plotting.canvas import canvas, curve
 from decentral.plotting.style import SILVER
 from decentral.problem import image_classifier
+from decentral.protocol import Pipeline
+from decentral.workload.of_problem import stage_workloads
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import (
-    above,
     bars,
-    curves,
     differences,
-    edge_of_tuning,
-    final,
     legend_above,
     method_lines,
     percent_correct,
     seeds,
-    tuned_rates,
     zoom,
 )
 from paper_figures._lib.runs import Experiment
 
-FASHION = Experiment("petra/fashion", stored=("time_s", "epochs", "validation_loss", "validation_accuracy"))
-EXPERIMENTS = (FASHION,)
+STORED = ("time_s", "epochs", "updates", "validation_loss", "validation_accuracy")
+METHODS = {
+    "backpropagation": Experiment("petra/fashion_backpropagation", stored=STORED),
+    "petra": Experiment("petra/fashion", stored=STORED),
+}
+EXPERIMENTS = tuple(METHODS.values())
 
 
 @cache
+def blank_problem():
+    """Return the spec's network with blank images, which gives its sizes without the data set."""
+    table = read_tables(METHODS["petra"].spec)["problem"]
+    settings = {key: table[key] for key in ("network", "downsample", "batch_size")}
+    blank_images = np.zeros((128, 28, 28), np.uint8), np.arange(128) % 10
+    return image_classifier(1, data=blank_images, **settings)
+
+
+def speedup(streams: int) -> float:
+    """Return PETRA's throughput over backpropagation's, if times follow FLOPs and a device runs ``streams`` passes at once."""
+    largest_share = max(stage.share for stage in stage_workloads(blank_problem()))
+    # Backpropagation waits for all stages in turn, and PETRA only for the largest.
+    backpropagation_time = Pipeline("backprop").occupancy
+    petra_time = largest_share * Pipeline("petra", streams=streams).occupancy
+    return backpropagation_time / petra_time
+
+
+def accuracy_gap(runs) -> np.ndarray:
+    """Return PETRA's final test accuracy minus backpropagation's in points, shape ``(seeds,)``."""
+    accuracies = {
+        name: percent_correct(runs[experiment], name)[:, -1] for name, experiment in METHODS.items()
+    }
+    return accuracies["petra"] - accuracies["backpropagation"]
+
+
 def megabytes() -> dict[str, float]:
     """Return the memory of all stages by the formula of table 3, which omits optimizers and the inside of a stage."""
-    spec = read_tables(FASHION.spec)
-    settings = {key: spec["problem"][key] for key in ("network", "downsample", "batch_size")}
-    blank_images = np.zeros((128, 28, 28), np.uint8), np.arange(128) % 10
-    problem = image_classifier(1, data=blank_images, **settings)
+    spec = read_tables(METHODS["petra"].spec)
+    problem = blank_problem()
     arguments = problem.stages.arguments
     params, state, inputs = np.array([[size_of(tree) for tree in of_stage] for of_stage in arguments]).T
     delay = 2 * np.arange(len(arguments))[::-1]
@@ -53,25 +76,26 @@ def megabytes() -> dict[str, float]:
 
 
 def draw(runs):
-    run = runs[FASHION]
-    lines = method_lines(run)
+    lines = {name: method_lines(runs[experiment])[name] for name, experiment in METHODS.items()}
+    speeds = {"backpropagation": 1.0, "petra": speedup(streams=1)}
     note = (
-        "A RevNet-18 with a sixteenth of the channels, on Fashion-MNIST at 14 x 14 pixels, in 10 stages of equal duration with "
-        "instant links. Backpropagation passes one batch at a time through them. Both methods update after two batches of 64. "
-        f"Means of {seeds(run)} seeds with 95 % intervals, paired by seed for the difference. Learning rates are tuned on "
-        f"held-out training images: {tuned_rates(run, lines)}. Memory follows the formula of the paper's table 3."
+        "A RevNet-18 with a sixteenth of the channels, on Fashion-MNIST at 7 x 7 pixels. Both update after two batches of "
+        f"64, at the authors' untuned learning rate of 0.05. Means of {seeds(runs[METHODS['petra']])} seeds with 95 % intervals, "
+        "paired by seed for the difference. Times follow the FLOPs of the 10 stages, with instant links and one pass at a time "
+        f"per device. Backpropagation has one batch in flight. PETRA is then {speeds['petra']:.1f} times as fast, and its "
+        "authors reportedly measured 2.4 to 3.0. Memory follows the formula of the paper's table 3."
     )
     with canvas("", rows=2, columns=2, panel=(4.4, 2.6), note=note) as (figure, rows):
         (by_epochs, by_time), (paired_axes, memory_axes) = rows
-        for axes, against in ((by_epochs, "epochs"), (by_time, "time_s")):
-            curves(axes, run, percent_correct, lines, against=against, band="interval", linewidth=1.4)
-            axes.set_ylabel("test accuracy (%)")
+        for name, experiment in METHODS.items():
+            epochs = runs[experiment].metric(name, "epochs")
+            accuracy = percent_correct(runs[experiment], name)
+            curve(by_epochs, epochs, accuracy, "interval", linewidth=1.4, **lines[name])
+            curve(by_time, epochs / speeds[name], accuracy, "interval", linewidth=1.4, **lines[name])
+        for axes, label in ((by_epochs, "epochs"), (by_time, "time by FLOPs (epochs of backpropagation)")):
+            axes.set(xlabel=label, ylabel="test accuracy (%)")
             zoom(axes, first=1)
-        by_time.xaxis.set_major_formatter(EngFormatter(sep=""))
-        by_time.set_xlabel("simulated time (forward passes of a stage)")
-        differences(
-            paired_axes, {"petra": 100 * above(run, "petra", "backpropagation", "validation_accuracy")}, lines
-        )
+        differences(paired_axes, {"petra": accuracy_gap(runs)}, lines)
         paired_axes.set_xlabel("final accuracy minus backpropagation's (points)")
         memory = megabytes().values()
         labels = "Backpropagation", "PETRA", "Same delays, storing\ninputs and weights"
@@ -82,24 +106,18 @@ def draw(runs):
     return figure
 
 
-CAUSES = {
-    "test accuracy of PETRA minus": (
-        "Probably our setting: stale gradients limit PETRA to a quarter of backpropagation's learning rate, and it has 3 epochs "
-        "to catch up instead of the paper's 300. We have not tested a longer run."
-    ),
-}
-
-
 def claims(runs):
-    run = runs[FASHION]
     source = "table 2, whose largest gap on CIFAR-10 is 0.7 points"
-    checked = Claims("PETRA", CAUSES, origin="paper", source=source, tag="read", tier="real data")
+    checked = Claims("PETRA", origin="paper", source=source, tag="read", tier="real data")
     statement = "RevNet-18: test accuracy of PETRA minus that of backpropagation (points)"
-    difference = 100 * above(run, "petra", "backpropagation", "validation_accuracy")
-    checked.check("P6", statement, (-0.7, None), difference, undecided=edge_of_tuning(run, *run.algorithms))
-    speedup = final(run, "backpropagation", "time_s")[0] / final(run, "petra", "time_s")[0]
-    statement = "On 10 stages: time of backpropagation over that of PETRA for the same epochs"
-    checked.check("P6", statement, (9.0, 10.0), speedup, source="table 1", tier="exact")
+    checked.check("P6", statement, (-0.7, None), accuracy_gap(runs))
+    source = (
+        "table 5 as quoted in reviews, which measured 2.4 to 3.0; instant links should give at least that"
+    )
+    ours = {"origin": "ours", "source": source, "tag": "not checked", "tier": "exact"}
+    for streams, passes in ((1, "one pass at a time"), (2, "forward and backward passes in parallel")):
+        statement = f"On 10 stages with {passes}: PETRA's speedup over backpropagation by the stages' FLOPs"
+        checked.check("P6", statement, (2.4, None), speedup(streams), **ours)
     saved = 100 * (1 - megabytes()["petra"] / megabytes()["stored"])
     statement = "Narrow RevNet-18: memory that PETRA saves against storing inputs and weights (%)"
     checked.check(

@@ -8,13 +8,16 @@ from decimal import Decimal
 import pytest
 
 import decentral
+from decentral._internal.config.overrides import read_tables
 from decentral.analysis.activity import throughput
 from decentral.cli import main as cli
 from decentral.cluster import Cluster
 from decentral.errors import InvalidInput, RunFailed
 from decentral.experiment import batch as merging
+from decentral.optimizer.meta_parameters import provenance
 from decentral.plotting.canvas import canvas
 from decentral.protocol import AllReduce, Pipeline, StopAtGradients, StopAtTime
+from decentral.workload.of_problem import stage_workloads
 from paper_figures._lib import runs as run_folders
 from paper_figures._lib.build import (
     GALLERY,
@@ -27,7 +30,7 @@ from paper_figures._lib.build import (
 )
 from paper_figures._lib.claims import NOT_JUDGED, Claims
 from paper_figures._lib.claims_table import write_table
-from paper_figures._lib.helpers import all_reduce_trace, curves, pipeline_trace, series
+from paper_figures._lib.helpers import all_reduce_trace, curves, final, pipeline_trace, series
 from paper_figures._lib.runs import Experiment, code_hash
 from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import ROOT
@@ -157,6 +160,38 @@ def test_the_committed_tables_give_the_recorded_claims(name, tmp_path):
     table = json.loads((ROOT / "docs" / "claims.json").read_text())
     recorded = [claim["measured"] for claim in table[f"paper_figures/{name}.py"]]
     assert [claim.measured for claim in publish(script, tmp_path, tmp_path)] == pytest.approx(recorded)
+
+
+def test_petra_and_its_baseline_share_a_recipe_of_over_ten_thousand_updates(tmp_path):
+    methods = import_script(*find_scripts("petra/fashion")).METHODS
+    baseline, petra = (read_tables(experiment.spec) for experiment in methods.values())
+    for key in ("seeds", "problem", "stop"):
+        assert baseline[key] == petra[key]
+    assert baseline["algorithm"][0]["optimizer"] == petra["algorithm"][0]["optimizer"]
+    assert baseline["protocol"]["accumulate"] == petra["algorithm"][0]["accumulate"]
+    for name, experiment in methods.items():
+        stages = read_tables(experiment.spec)["topology"]["n"]
+        assert final(experiment.open(tmp_path), name, "updates").min() / stages > 10_000
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("streams", [1, 2])
+def test_the_speedup_of_petra_is_that_of_simulated_stages(streams):
+    script = import_script(*find_scripts("petra/fashion"))
+    speeds = [1 / stage.share for stage in stage_workloads(script.blank_problem())]
+    petra, baseline = (
+        throughput(pipeline_trace(protocol, len(speeds), StopAtGradients(500), Cluster(speeds=speeds)))
+        for protocol in (Pipeline("petra", streams=streams), Pipeline("backprop"))
+    )
+    assert script.speedup(streams) == pytest.approx(
+        petra.gradients_per_s / baseline.gradients_per_s, rel=0.02
+    )
+
+
+def test_the_control_of_mulo_had_the_same_meta_training_budget():
+    mulo, control = (provenance(name) for name in ("mulo_fashion", "lo_fashion"))
+    assert control["spec"]["pes"] == mulo["spec"]["pes"]
+    assert control["cost"]["inner_steps"] == mulo["cost"]["inner_steps"]
 
 
 def test_the_base_rates_of_a2cid2_are_the_tuned_ones(tmp_path):
