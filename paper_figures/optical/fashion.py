@@ -6,12 +6,10 @@ from paper_figures._lib.helpers import (
     above,
     curves,
     differences,
-    edge_of_tuning,
     legend_above,
     method_lines,
     percent_correct,
     seeds,
-    tuned_rates,
     zoom,
 )
 from paper_figures._lib.runs import Experiment
@@ -30,8 +28,7 @@ def draw(runs):
     note = (
         "A 784-1024-1024-10 tanh network on Fashion-MNIST, with Adam and batch size 256. The simulated OPU has binary mirrors "
         f"and an 8-bit camera. It and its digital control take errors ternarized at 0.2. Means of {seeds(run)} seeds with "
-        f"95 % intervals. Learning rates are tuned on held-out training images: {tuned_rates(run, lines)}. "
-        "In the right panel, all are 0.0004."
+        "95 % intervals. The learning rate is 0.0004 for every kind of DFA, and 0.004 for the last layer alone."
     )
     with canvas("", columns=3, panel=(3.7, 3.2), note=note) as (figure, ((axes, paired_axes, start_axes),)):
         curves(axes, run, percent_correct, lines, against="epochs", band="interval", linewidth=1.4)
@@ -75,8 +72,7 @@ def claims(runs):
     ):
         statement = f"Fashion-MNIST: test accuracy of {first} minus that of {second} (points)"
         difference = 100 * above(run, first, second, "validation_accuracy")
-        on_edge = edge_of_tuning(run, first, second)
-        checked.check("T13", statement, accepted, difference, origin=origin, undecided=on_edge)
+        checked.check("T13", statement, accepted, difference, origin=origin)
     ours = {"origin": "ours", "tag": "derived", "source": "a wrong class has an initial error of about 0.1"}
     for name in TERNARY_METHODS:
         statement = (
