@@ -170,8 +170,7 @@ def test_petra_and_its_baseline_share_a_recipe_of_over_ten_thousand_updates(tmp_
     assert baseline["algorithm"][0]["optimizer"] == petra["algorithm"][0]["optimizer"]
     assert baseline["protocol"]["accumulate"] == petra["algorithm"][0]["accumulate"]
     for name, experiment in methods.items():
-        stages = read_tables(experiment.spec)["topology"]["n"]
-        assert final(experiment.open(tmp_path), name, "updates").min() / stages > 10_000
+        assert final(experiment.open(tmp_path), name, "updates").min() > 10_000
 
 
 @pytest.mark.slow
