@@ -356,8 +356,6 @@ def _apply_network(
         # The shared terms, which include the bias, need the block's axes to broadcast.
         activations = activations.reshape(-1, *blocks.size)
         activations = activations + sum(blocks.cut(term, block) for term in inputs.shared_terms)
-        # On a CPU, the sum is slow if XLA fuses it with the reshape.
-        activations = jax.lax.optimization_barrier(activations)
         activations = activations.reshape(len(activations), -1)
         for weight, bias in meta.layers[1:]:
             activations = weight.T @ jax.nn.relu(activations) + bias[:, None]
