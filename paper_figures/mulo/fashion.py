@@ -23,7 +23,7 @@ WIDTHS = (64, 128, 256, 512)
 BASELINES = {"muadam": "µAdam", "muadam-cosine": "µAdam with cosine decay"}
 LINES = {
     "mulo": with_marker(styles(["mulo"])["mulo"]) | {"label": "µLO (our weights)"},
-    "lo": series("LO in the standard parametrization", BLUE, "-.", "^", markersize=4.5),
+    "lo": series("LO in the standard parametrization", BLUE, "-.", "v", markersize=4.5),
     "muadam": series(BASELINES["muadam"], GRAY, marker="s", markersize=4.5),
     "muadam-cosine": series(BASELINES["muadam-cosine"], ORANGE, ":", "o", markersize=4.5),
 }
@@ -66,22 +66,31 @@ def draw(runs):
                 run = run_of(runs, name, width)
                 curves(axes, run, "validation_loss", {name: line}, against="updates", band="interval")
             axes.set(title=title, xlabel="steps", ylabel="test loss")
-            zoom(axes, first=1)
+        narrow_axes, wide_axes = by_steps
+        zoom(narrow_axes, first=1)
+        use_log_scale(wide_axes)
         draw_widths(*by_widths, runs)
         legend_above(
-            by_steps[0], "µLO against a standard learned optimizer (LO) and a tuned µAdam on Fashion-MNIST"
+            narrow_axes, "µLO against a standard learned optimizer (LO) and a tuned µAdam on Fashion-MNIST"
         )
     return figure
+
+
+def use_log_scale(axes) -> None:
+    """Keep the other losses apart beside the much larger ones of the standard LO."""
+    axes.set_yscale("log")
+    ticks(axes, y=(0.4, 0.6, 1, 2, 3))
 
 
 def draw_widths(loss_axes, paired_axes, runs) -> None:
     for name, line in LINES.items():
         curve(loss_axes, WIDTHS, final_losses(runs, name), "interval", **line)
-    for name in ("lo", *BASELINES):
+    for name in BASELINES:
         excess = final_losses(runs, name) - final_losses(runs, "mulo")
         curve(paired_axes, WIDTHS, excess, "interval", **LINES[name])
     loss_axes.set(title="After 1,000 steps", ylabel="test loss")
-    paired_axes.set(title="Paired by seed (above 0, µLO is better)", ylabel="test loss minus µLO's")
+    use_log_scale(loss_axes)
+    paired_axes.set(title="Paired by seed (above 0, µLO is better)", ylabel="µAdam's test loss minus µLO's")
     paired_axes.axhline(0, **GUIDE)
     for axes in (loss_axes, paired_axes):
         axes.set(xscale="log", xlabel="width")
