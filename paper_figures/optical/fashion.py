@@ -53,8 +53,9 @@ def draw_thresholds(axes, run, lines) -> None:
 
 
 CAUSES = {
-    "of dfa minus that of optical_dfa": (
-        "Our setting: at a constant learning rate, the final accuracy varies too much for three seeds to exclude a gap of 0."
+    "Fashion-MNIST": "Our setting: at a constant learning rate, the final accuracy varies too much for three seeds.",
+    "After one epoch": (
+        "Our setting: the threshold of 0.1 is behind on every seed, but by amounts that vary too much for three seeds."
     ),
 }
 
