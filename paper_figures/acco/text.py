@@ -83,10 +83,7 @@ def draw(runs):
 
 
 CAUSES = {
-    "of acco minus that of ddp": (
-        "Probably our setting: ACCO's best learning rate is half of DDP's, and in 610 updates that leaves a small gap, which "
-        "lies on our bound."
-    ),
+    "of acco": "Our setting: ACCO's best learning rate, which equals DDP's, is the largest that we tried for it.",
 }
 
 
