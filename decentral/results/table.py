@@ -144,7 +144,7 @@ def table(
     recorded_metrics = dict.fromkeys(name for row in rows for name in row.result.metrics)
     not_shown = [name for name in COLUMNS if name in recorded_metrics and name not in shown_keys]
     if not_shown and columns is None and format != "html":
-        notes.append(f"more columns (--columns): {', '.join(not_shown)}")
+        notes.append(f"more columns (decentral compare --columns): {', '.join(not_shown)}")
     has_bold_value = (format == "latex" and r"\mathbf" in text) or (format == "html" and "<b>" in text)
     if has_bold_value:
         notes.append(BOLD)

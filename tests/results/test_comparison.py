@@ -202,7 +202,7 @@ def test_the_default_is_at_most_six_columns_starting_with_those_in_which_the_row
     table = compare([folder(tmp_path / "few", losses, recorded=few)]).splitlines()
     assert table[0].split("  ")[0] == "algorithm"
     assert cells(table[0])[1:] == ["loss", "updates", "simulated time (s)", "sent (B)", "gradients"]
-    assert table[-1] == "more columns (--columns): consensus_distance, exchanges, samples"
+    assert table[-1] == "more columns (decentral compare --columns): consensus_distance, exchanges, samples"
     faster = folder(tmp_path / "faster", losses, recorded=same | {"time_s": (4, 5), "bytes": (48, 0)})
     assert cells(compare([faster]).splitlines()[0])[1:4] == ["loss", "simulated time (s)", "sent (B)"]
 
