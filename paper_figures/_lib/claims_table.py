@@ -144,8 +144,8 @@ def _entry(claim: Claim, script: str) -> list[str]:
 
 def changed_verdicts(before: ClaimsByScript, after: ClaimsByScript) -> list[str]:
     """Return a line for each statement that is new, is gone, or has another verdict."""
-    old_claims = _by_position(before)
-    new_claims = _by_position(after)
+    old_claims = _keyed(before, other=after)
+    new_claims = _keyed(after, other=before)
     lines = []
     for key, claim in (old_claims | new_claims).items():
         old = old_claims.get(key)
@@ -158,14 +158,16 @@ def changed_verdicts(before: ClaimsByScript, after: ClaimsByScript) -> list[str]
     return lines
 
 
-def _by_position(table: ClaimsByScript) -> dict[tuple[str, str, int], Claim]:
-    """Key statements by script, id and position within that id, since their wording may change."""
+def _keyed(table: ClaimsByScript, other: ClaimsByScript) -> dict[tuple[str, str, int], Claim]:
+    """Key statements by their wording if ``other`` has it too, and otherwise by their id and position."""
     keyed_claims = {}
     for script, claims in table.items():
         positions = Counter()
+        other_statements = {claim.statement for claim in other.get(script, ())}
         for claim in claims:
-            keyed_claims[script, claim.id, positions[claim.id]] = claim
-            positions[claim.id] += 1
+            label = claim.statement if claim.statement in other_statements else claim.id
+            keyed_claims[script, label, positions[label]] = claim
+            positions[label] += 1
     return keyed_claims
 
 

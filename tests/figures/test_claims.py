@@ -119,14 +119,17 @@ def test_conjectures_are_counted_and_listed_apart_from_claims(tier):
     assert conjectures.count("**X1.**") == 2
 
 
-def test_changed_verdicts_ignore_wording_values_and_insertions_of_other_ids():
+def test_changed_verdicts_ignore_wording_values_and_insertions():
     before = {"a.py": [claim(0.5), claim(0.5)], "gone.py": [claim()]}
-    after = {"a.py": [claim(id="B1"), claim(0.45, statement="reworded"), claim(9.0, statement="second")]}
+    inserted = claim(id="B1", statement="inserted")
+    after = {"a.py": [inserted, claim(0.45, statement="reworded"), claim(9.0, statement="second")]}
     assert changed_verdicts(before, before) == []
     failed, gone, new = changed_verdicts(before, after)
     assert failed == "a.py, claim B3: holds (0.5) -> does not hold (9): second"
     assert gone.startswith("gone.py, claim B3: holds (0.5) -> absent")
     assert new.startswith("a.py, claim B1: absent -> holds")
+    with_same_id = before | {"a.py": [claim(9.0, statement="first"), *before["a.py"]]}
+    assert changed_verdicts(before, with_same_id) == ["a.py, claim B3: absent -> does not hold (9): first"]
 
 
 def test_claims_accept_a_number_seeds_an_interval_or_a_pair():
