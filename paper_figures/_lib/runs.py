@@ -202,7 +202,8 @@ class Experiment:
         if not self._is_usable(run):
             raise RunFailed(run.manifest["error"])
         if self.stored and not smoke:
-            StoredRun.of(run, self.stored, self.spec_hash, time.process_time() - start_s).write(self.table)
+            cpu_s = None if manifest.get("resumed") else round(time.process_time() - start_s)
+            StoredRun.of(run, self.stored, self.spec_hash, cpu_s).write(self.table)
 
     def _is_usable(self, run: RunFolder) -> bool:
         return run.finished or (self.may_diverge and run.diverged)

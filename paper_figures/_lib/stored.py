@@ -23,19 +23,19 @@ class StoredRun:
 
     Attributes:
         spec_hash: The hash of the spec that the run was made from.
-        cpu_s: The CPU time of the run and its tuning.
+        cpu_s: The CPU time of the run and its tuning, or None if it was resumed.
         tuning: The run's ``tuning.json`` without its copy of the spec, or None.
         metrics: ``metrics[algorithm][metric]`` as nested lists of shape ``(seeds, evaluations)``.
     """
 
     spec_hash: str
-    cpu_s: float
+    cpu_s: float | None
     tuning: Any
     metrics: dict[str, dict[str, list]]
     diverged = False
 
     @classmethod
-    def of(cls, run: RunFolder, metrics: Sequence[str], spec_hash: str, cpu_s: float) -> StoredRun:
+    def of(cls, run: RunFolder, metrics: Sequence[str], spec_hash: str, cpu_s: float | None) -> StoredRun:
         """Keep some metrics of a run, to six significant digits."""
         rounded = np.vectorize(lambda value: float(f"{value:.6g}"))
         kept = {
@@ -43,7 +43,7 @@ class StoredRun:
             for name in run.algorithms
         }
         tuning = run.tuning and {key: value for key, value in run.tuning.items() if key != "spec"}
-        return cls(spec_hash, round(cpu_s), tuning, kept)
+        return cls(spec_hash, cpu_s, tuning, kept)
 
     @classmethod
     def read(cls, path: Path) -> StoredRun:

@@ -1,5 +1,6 @@
 """Tests of the figure scripts, the reuse of their run folders, the files that they write, and the table of claims."""
 
+import functools
 import json
 import re
 import sys
@@ -147,6 +148,7 @@ def test_a_committed_table_replaces_the_run_until_the_spec_changes(root, monkeyp
     experiment.make(root / "runs")
     losses = decentral.load(root / "runs" / "tiny")["gossip"].metrics["loss"]
     assert experiment.open(root / "elsewhere").metric("gossip", "loss") == pytest.approx(losses, rel=1e-5)
+    assert experiment.open(root / "runs").cpu_s is not None
     (root / "tiny.toml").write_text(SPEC.replace("n = 4", "n = 5"))
     assert_rejected(experiment, root / "runs")
 
@@ -198,6 +200,20 @@ def test_the_base_rates_of_a2cid2_are_the_tuned_ones(tmp_path):
     tuning = script.RINGS[script.TUNED_WORKERS].open(tmp_path).tuning["algorithms"]
     chosen = {name: entry["chosen"]["optimizer.learning_rate"] for name, entry in tuning.items()}
     assert chosen == script.BASE_RATES
+
+
+@pytest.mark.slow
+def test_the_cpu_time_of_a_resumed_table_is_unknown(root, monkeypatch):
+    def interrupt(evaluation):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(run_folders, "TABLES", root / "results")
+    monkeypatch.setattr(merging, "run", functools.partial(decentral.run, callback=interrupt))
+    experiment = Experiment(str(root / "tiny.toml"), folder="tiny", stored=("loss",))
+    with pytest.raises(KeyboardInterrupt):
+        experiment.make(root / "runs")
+    experiment.make(root / "runs")
+    assert experiment.open(root / "runs").cpu_s is None
 
 
 @pytest.mark.slow
