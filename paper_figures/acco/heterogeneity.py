@@ -120,6 +120,7 @@ def draw(runs):
         for axes, x, equal in ((over_time, "time_s", "time"), (over_samples, "samples", "samples")):
             curves(axes, run, "validation_loss", counted, against=x, band="interval")
             axes.set(title=f"At equal {equal}", ylabel="test loss (nats)")
+        over_samples.locator_params(axis="x", nbins=4)
         over_time.legend(fontsize=8)
     return figure
 

@@ -29,7 +29,7 @@ def draw(runs):
         "rate 0.05, momentum 0.9 and batch size 16 for 390 rounds. Mean and range of the averaged model's accuracy over "
         f"{seeds(runs[RINGS['label']])} seeds. With data split by label, each worker has one or two classes."
     )
-    title = "On a ring, DFA with shared ideal matrices nearly matches backpropagation, but separate ones lose accuracy"
+    title = "On a ring, DFA nearly matches backpropagation only if its ideal matrices are shared"
     rings = shown(runs)
     with canvas(title, columns=len(rings), panel=(4.4, 3.6), note=note) as (figure, (row,)):
         for axes, (kind, experiment) in zip(row, rings.items(), strict=True):
