@@ -82,15 +82,10 @@ def draw(runs):
     return {"acco_text": figure, "acco_text_time": summary}
 
 
-CAUSES = {
-    "of acco": "Our setting: ACCO's best learning rate, which equals DDP's, is the largest that we tried for it.",
-}
-
-
 def claims(runs):
     run = runs[TEXT]
     source = "figure 5; the accepted range is ours"
-    checked = Claims("ACCO", CAUSES, origin="paper", source=source, tag="read", tier="real data")
+    checked = Claims("ACCO", origin="paper", source=source, tag="read", tier="real data")
     for first, second, accepted in (
         ("acco", "ddp", (-0.03, 0.03)),
         ("dpu", "ddp", (0.03, None)),
