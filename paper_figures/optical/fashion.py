@@ -53,9 +53,12 @@ def draw_thresholds(axes, run, lines) -> None:
 
 
 CAUSES = {
-    "Fashion-MNIST": "Our setting: at a constant learning rate, the final accuracy varies too much for three seeds.",
-    "After one epoch": (
-        "Our setting: the threshold of 0.1 is behind on every seed, but by amounts that vary too much for three seeds."
+    "dfa minus that of ternary_dfa": (
+        "Our setting: the data are harder than MNIST, and neither the threshold nor the learning rate is tuned. "
+        "We have not tested which of these causes the gap."
+    ),
+    "ternary_dfa at the threshold": (
+        "Our setting: the threshold of 0.1 is behind on every seed, but by about as much as the bound that we had set."
     ),
 }
 
