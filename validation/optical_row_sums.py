@@ -1,7 +1,8 @@
 """Show why a low ternary threshold slows optical DFA more than digital DFA: `python -m validation.optical_row_sums`.
 
 The script repeats `optical/dfa_threshold` at the threshold of 0.1, and replaces only the row sums of the feedback
-matrices. Those of an OPU have twice the mean square, so the last case only scales the digital ones. It needs Fashion-MNIST.
+matrices. With their own row sums, the optical matrices reach 51% and the Gaussian ones 73%. The last case is a control
+that scales the Gaussian row sums to the size of an OPU's, which costs only 3 points. The script needs Fashion-MNIST.
 """
 
 import argparse
