@@ -6,18 +6,21 @@ BENCH_ARGS ?=
 FIGURES_ARGS ?=
 MUTATION_ARGS ?=
 ROWS ?=
-# The version that the tests are run with. Without a pin, pip may download a CUDA build of several gigabytes.
-TORCH ?= torch==2.13.0
+# The pinned versions. With `CONSTRAINTS=`, a new environment gets the newest versions that pyproject.toml allows.
+CONSTRAINTS ?= constraints.txt
+# `make constraints` keeps the versions that produced the figures, and that of PyTorch, which is a download of several gigabytes.
+KEPT_VERSIONS ?= jax|jaxlib|matplotlib|mlxtend|networkx|numba|numpy|optax|scikit-learn|scipy|topohub|torch
 
 BIN := $(VENV)/bin
 PYTEST := $(BIN)/python -m pytest
+INSTALL = $(BIN)/python -m pip install --quiet $(PIP_FLAGS) $(addprefix --constraint=,$(CONSTRAINTS))
 CHECKED := decentral tests benchmarks validation paper_figures notebooks tools docs/conf.py docs/_extensions
 
 # NumPy's BLAS threads compete with XLA's. The limit is set here because NumPy may be loaded before tests/conftest.py sets it.
 export OPENBLAS_NUM_THREADS ?= 1
 export OMP_NUM_THREADS ?= 1
 # The tests spend most of their time on compilation, which takes half as long without LLVM's optimizations.
-test test-slow mutation: export XLA_FLAGS += --xla_backend_optimization_level=0
+test test-slow snapshots mutation: export XLA_FLAGS += --xla_backend_optimization_level=0
 # The figures compile hundreds of programs, which takes about a quarter less time at the first level of optimization.
 figures: export XLA_FLAGS += --xla_backend_optimization_level=1
 # Without .pyc files every import of JAX takes one second longer.
@@ -26,7 +29,7 @@ unexport PYTHONDONTWRITEBYTECODE
 test test-slow lint: PIP_FLAGS := --no-compile
 
 .DEFAULT_GOAL := help
-.PHONY: help install frameworks demo notebooks docs figures test test-slow mutation bench validate-cost lint format hooks clean
+.PHONY: help install frameworks demo notebooks docs figures test test-slow snapshots mutation bench validate-cost lint format constraints hooks clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -36,19 +39,19 @@ $(BIN)/python:
 	$(PYTHON) is " + sys.version.split()[0] + ". Select another interpreter: make PYTHON=python3.12 ...")'
 	$(PYTHON) -m venv $(VENV)
 
-# There is one stamp file per extra ("run" means no extra). A change of pyproject.toml triggers a new installation.
-$(VENV)/.installed-run: pyproject.toml | $(BIN)/python
-	$(BIN)/python -m pip install --quiet --editable .
+# There is one stamp file per extra ("run" means no extra). A change of the dependencies triggers a new installation.
+$(VENV)/.installed-run: pyproject.toml $(CONSTRAINTS) | $(BIN)/python
+	$(INSTALL) --editable .
 	@touch $@
 
-$(VENV)/.installed-%: pyproject.toml | $(BIN)/python
-	$(BIN)/python -m pip install --quiet $(PIP_FLAGS) --editable '.[$*]'
+$(VENV)/.installed-%: pyproject.toml $(CONSTRAINTS) | $(BIN)/python
+	$(INSTALL) --editable '.[$*]'
 	@touch $@
 
 install: $(VENV)/.installed-test ## create .venv with the package (editable) and what the quick tests need
 
 frameworks: $(VENV)/.installed-test ## add PyTorch, Flax, Equinox and Hugging Face, without which their tests are skipped
-	$(BIN)/python -m pip install --quiet $(PIP_FLAGS) '$(TORCH)' --editable '.[frameworks]'
+	$(INSTALL) --editable '.[frameworks]'
 	$(BIN)/python -c 'import datasets, equinox, flax.linen, flax.nnx, torch, transformers'
 
 demo: $(VENV)/.installed-run ## run the quickstart, and project tokens/s and MFU on H100 with and without OPUs
@@ -69,6 +72,10 @@ test: $(VENV)/.installed-test ## run the test suite without the slow tests
 
 test-slow: $(VENV)/.installed-test-slow ## run only the slow tests
 	$(PYTEST) -m slow --verbose --durations=10 --numprocesses 2 --dist worksteal $(PYTEST_ARGS)
+
+snapshots: $(VENV)/.installed-test-slow ## update tests/data/snapshots after an intended change of outputs
+	$(PYTEST) -m "" --regen-all --numprocesses 2 --dist worksteal tests/*/test_golden_outputs.py \
+		tests/reference/test_golden_matrix.py::test_results_equal_the_golden_values $(PYTEST_ARGS)
 
 mutation: $(VENV)/.installed-mutation frameworks ## plant random faults in a copy of the package, and list those that no test catches (hours at first)
 	$(PYTEST) --numprocesses 2 --dist worksteal tools/golden_sensitivity.py
@@ -91,6 +98,12 @@ lint: $(VENV)/.installed-lint ## check formatting, lint rules, spelling, types a
 format: $(VENV)/.installed-lint ## format the code and apply safe fixes
 	$(BIN)/ruff format $(CHECKED)
 	$(BIN)/ruff check --fix $(CHECKED)
+
+constraints: | $(BIN)/python ## renew the pinned versions for all platforms and versions of Python
+	$(BIN)/python -m pip install --quiet uv
+	grep -E '^($(KEPT_VERSIONS))==' constraints.txt | $(BIN)/uv pip compile pyproject.toml --constraints - \
+		--upgrade --all-extras --universal --python-version 3.11 --no-annotate --quiet \
+		--custom-compile-command 'make constraints' --output-file constraints.txt
 
 hooks: $(VENV)/.installed-dev ## run the checks of `make lint` before each commit
 	$(BIN)/pre-commit install

@@ -23,7 +23,7 @@ jobs:
         include:
           - { python: "3.11", targets: lint }
           - { python: "3.11", targets: test }
-          - { python: "3.13", targets: "test PYTEST_ARGS='-W error::DeprecationWarning -W error::FutureWarning'" }
+          - { python: "3.13", targets: "test CONSTRAINTS= PYTEST_ARGS='-W error::DeprecationWarning -W error::FutureWarning'" }
           - { python: "3.11", targets: frameworks test-slow }
     steps:
       - uses: actions/checkout@v5
@@ -31,6 +31,6 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
           cache: pip
-          cache-dependency-path: pyproject.toml
+          cache-dependency-path: constraints.txt
       # The runner already has a browser.
       - run: make ${{ matrix.targets }}
