@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import itertools
 import os
 import signal
+from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
 from importlib.metadata import version
@@ -37,10 +39,23 @@ import pytest
 
 pytest.register_assert_rewrite("tests.helpers")
 
-from tests.helpers import outputs
+from tests.helpers import outputs, programs
 from tests.helpers.paths import recorded_runs_dir
 
 jax.config.update("jax_enable_x64", True)
+programs.install()
+
+# These tests get what users get, which is that every call traces its programs again.
+WITHOUT_SHARED_PROGRAMS = (
+    "tests/project/",
+    "tests/experiment/test_repeated_calls.py",
+    "tests/problem/test_reuse.py",
+    "tests/simulation/test_compilation_cache.py",
+    "tests/simulation/test_edits.py",
+    # These patch code with unittest.mock.
+    "tests/executor/test_measurement.py",
+    "tests/model/test_pytorch_devices.py",
+)
 
 # A test's verdict must not depend on chance or on the load of the machine.
 hypothesis.settings.register_profile(
@@ -60,16 +75,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         type=Path,
         help="folder of recordings to replay instead of those in tests/data/recorded or tests/data/methods",
     )
-    parser.addoption(
-        "--write-outputs",
-        action="store_true",
-        help="store the outputs in tests/data/golden_outputs instead of comparing them",
-    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    if config.getoption("--write-outputs") and config.getoption("--numprocesses", None):
-        raise pytest.UsageError("--write-outputs needs a single process. Omit --numprocesses.")
     folder = config.getoption("--recorded-dir")
     if folder is not None and not any(folder.glob("*.npz")):
         raise pytest.UsageError(f"--recorded-dir: there is no .npz file in {folder}")
@@ -91,7 +99,7 @@ def pytest_pycollect_makeitem():
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Deselect the cases outside a test's sample, unless the command line names them."""
-    if config.getoption("--all-cases") or config.getoption("--write-outputs"):
+    if config.getoption("--all-cases"):
         return
     named = {argument.partition("::")[2] for argument in config.args}
     selected = []
@@ -143,10 +151,43 @@ def pytest_sessionfinish() -> None:
     gc.freeze()
 
 
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """In CI, print the time of each test file."""
+    if not os.environ.get("CI"):
+        return
+    durations_s = Counter()
+    for report in itertools.chain.from_iterable(terminalreporter.stats.values()):
+        if isinstance(report, pytest.TestReport):
+            durations_s[report.fspath] += report.duration
+    terminalreporter.section("time of each file")
+    for file, duration_s in durations_s.most_common():
+        terminalreporter.line(f"{duration_s:7.1f} s  {file}")
+
+
 @pytest.fixture(scope="module", autouse=True)
 def _bounded_programs() -> None:
     """Many tests compile without starting a simulation, which would otherwise make this check."""
     unload_excess_programs()
+
+
+@pytest.fixture(autouse=True)
+def _shared_programs(request: pytest.FixtureRequest) -> Iterator[None]:
+    programs.are_shared = not request.node.nodeid.startswith(WITHOUT_SHARED_PROGRAMS)
+    yield
+    programs.are_shared = False
+
+
+@pytest.fixture
+def monkeypatch(monkeypatch: pytest.MonkeyPatch, _shared_programs: None) -> pytest.MonkeyPatch:
+    """pytest's fixture, except that a test neither uses nor leaves shared programs once it has patched code."""
+
+    def unshared(patch: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
+        programs.are_shared = False
+        patch(*arguments, **keywords)
+
+    monkeypatch.setattr = partial(unshared, monkeypatch.setattr)
+    monkeypatch.setitem = partial(unshared, monkeypatch.setitem)
+    return monkeypatch
 
 
 @pytest.fixture
@@ -164,7 +205,12 @@ def recorded_dir(request: pytest.FixtureRequest) -> Path:
 
 
 @pytest.fixture
-def golden_output(request: pytest.FixtureRequest) -> Callable[[Any], None]:
-    """A function that compares a nested value with the one that is stored for this test."""
-    action = outputs.store if request.config.getoption("--write-outputs") else outputs.compare
-    return partial(action, request.path.parent.name, request.node.name)
+def golden_output(request: pytest.FixtureRequest, file_regression: Any) -> Callable[[Any], None]:
+    """A function that compares a nested value with this test's snapshot. `make snapshots` updates the snapshots."""
+    path = outputs.snapshot_path(request.node)
+
+    def compare(value: Any) -> None:
+        stored = path.read_text(encoding="utf-8") if path.exists() else ""
+        file_regression.check(outputs.snapshot_text(value, stored), encoding="utf-8", fullpath=path)
+
+    return compare

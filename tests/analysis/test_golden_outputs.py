@@ -19,7 +19,7 @@ from decentral.plotting.gantt import gantt_figure
 from decentral.plotting.link_load import link_load_figure
 from decentral.simulation.diagnostics.poor_mixing import mixing_warning
 from tests.helpers import golden
-from tests.helpers.outputs import figure_contents, numbers_in, outcome
+from tests.helpers.outputs import figure_contents, outcome
 
 FAMILIES = sorted({name.partition(",")[0] for name in golden.PROTOCOLS})
 CLUSTERS = ("ideal", "shared half-duplex cards", "asymmetric", "sites", "ties, outages", "all faults")
@@ -44,7 +44,6 @@ def traces_of(family: str) -> list:
     return [(protocol, environment, run[""]) for protocol, environment, run in runs_of(family) if "" in run]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES)
 def test_expected_rates_and_warnings(family, golden_output):
     def expectations(environment):
@@ -68,14 +67,13 @@ def test_expected_rates_and_warnings(family, golden_output):
             "expected": [outcome(expectations, environment) for _, environment, _ in runs_of(family)],
             "timeline": [run | {"": None} for _, _, run in runs_of(family)],
             "mixing": [
-                numbers_in(mixing_warning(trace, [environment], protocol) or "")
+                mixing_warning(trace, [environment], protocol) or "no warning"
                 for protocol, environment, trace in traces_of(family)
             ],
         }
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES)
 def test_analyses(family, golden_output):
     def analyzed(protocol, environment, trace):
@@ -86,18 +84,17 @@ def test_analyses(family, golden_output):
             "traffic": outcome(bytes_per_link, trace, 700, 1300),
             "link_load": outcome(link_load, trace, protocol, environment),
             "optical_units": accounts_of(trace, [environment]),
-            "table": numbers_in(trace_table({"run": trace})),
+            "table": str(trace_table({"run": trace})),
         }
 
     golden_output([analyzed(*run) for run in traces_of(family)])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES)
 def test_figures_and_files(family, golden_output, tmp_path):
     def fitted(trace, path):
         write_cluster(trace, path)
-        return numbers_in([line for line in path.read_text().splitlines() if not line.startswith("#")])
+        return "\n".join(line for line in path.read_text().splitlines() if not line.startswith("#"))
 
     outputs = []
     for index, (protocol, environment, trace) in enumerate(traces_of(family)[1::5]):

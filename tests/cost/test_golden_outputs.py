@@ -17,7 +17,7 @@ from decentral.workload.step import layout as layouts
 from decentral.workload.step import optical
 from decentral.workload.step.layout_rules import ineffective_settings, problems
 from decentral.workload.step.pipeline import SCHEDULES
-from tests.helpers.outputs import numbers_in, outcome
+from tests.helpers.outputs import outcome
 
 DENSE = cost.Transformer(layers=16, hidden=1024, heads=16, ffn=2816, vocab=32768, sequence=2048)
 EXPERTS = cost.MoE(experts=16, top_k=3, ffn=768)
@@ -81,16 +81,15 @@ def described(estimate: cost.Estimate) -> dict:
     rates = ("step_s", "samples_per_s", "tokens_per_s", "mfu", "hfu", "busy")
     totals = ("reserved_bytes", "allocated_bytes", "fits", "too_large", "verdict")
     return {
-        "rates": [getattr(estimate, name) for name in rates],
-        "conventions": list(estimate.conventions().values()),
+        "rates": {name: getattr(estimate, name) for name in rates},
+        "conventions": estimate.conventions(),
         "parts": estimate.parts,
         "step": estimate.step,
         "memory": estimate.memory,
-        "memory_totals": [getattr(estimate.memory, name) for name in totals],
+        "memory_totals": {name: getattr(estimate.memory, name) for name in totals},
     }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", WORKLOADS)
 def test_random_layouts(name, golden_output):
     model = WORKLOADS[name]
@@ -104,7 +103,7 @@ def test_random_layouts(name, golden_output):
             **{"global_batch": 48} | drawn(generator, {key: LAYOUT_CHOICES[key] for key in names})
         )
         if reasons := problems(model, layout):
-            rejections += map(numbers_in, reasons)
+            rejections += map(str, reasons)
             continue
         estimate = cost.estimate(
             model, layout, machine_of(generator, layout.devices, layout.precision), generator.choice(METHODS)
@@ -113,7 +112,6 @@ def test_random_layouts(name, golden_output):
     golden_output({"estimates": estimates, "rejections": rejections})
 
 
-@pytest.mark.slow
 def test_the_search_for_a_layout(golden_output):
     generator = random.Random(0)
 
@@ -125,7 +123,6 @@ def test_the_search_for_a_layout(golden_output):
     golden_output([outcome(best_layout, *case) for case in itertools.product(models, [2, 24], [48])])
 
 
-@pytest.mark.slow
 def test_the_counts_of_models(golden_output):
     config = {
         "num_hidden_layers": 6,
@@ -189,7 +186,7 @@ def test_random_projections(golden_output):
             "costs": [
                 dataclasses.replace(projection, task=None, hardware=None) for projection in projections
             ],
-            "verdict": numbers_in(optical.verdict(task, hardware)) if with_verdict else None,
+            "verdict": optical.verdict(task, hardware) if with_verdict else None,
         }
 
     golden_output([outcome(costs, with_verdict=index < 6) for index in range(60)])
@@ -215,30 +212,27 @@ CLUSTERS = {
 PRICED = ["sgd", "acco", "dpsgd", "diloco", "streaming_diloco", "a2cid2", "sgp", "fedbuff", "petra"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("cluster", CLUSTERS)
 def test_prices(cluster, golden_output):
     def priced(algorithm):
         price = cost.price(algorithm, CLUSTERS[cluster])
-        notes = list(map(numbers_in, price.notes))
         return {
-            "price": dataclasses.replace(price, protocol=None, environment=None, notes=notes),
+            "price": dataclasses.replace(price, protocol=None, environment=None),
             "shares": [price.useful_share, price.goodput, price.misses_exchanges],
             "totals": price.performance.totals(5000.0),
         }
 
-    golden_output([outcome(priced, algorithm) for algorithm in PRICED])
+    golden_output({algorithm: outcome(priced, algorithm) for algorithm in PRICED})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("spec", ["plain", "feedback", "slow_network"])
 def test_tables(spec, golden_output):
     report = cost.compare_methods(spec)
     analyses = [what_if.why(report), what_if.against(report, ["cluster.model=300m"])]
     golden_output(
         {
-            "table": numbers_in(report.table()),
-            "parts_s": list(report.parts_s().values()),
-            "analyses": [numbers_in(analysis.rows) for analysis in analyses],
+            "table": str(report.table()),
+            "parts_s": report.parts_s(),
+            "analyses": [str(row) for analysis in analyses for row in analysis.rows],
         }
     )

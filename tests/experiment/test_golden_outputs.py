@@ -11,7 +11,7 @@ from decentral.algorithm.compression import COMPRESSORS
 from decentral.cluster import cluster_names
 from decentral.cluster.compute import COMPUTE
 from tests.helpers import golden
-from tests.helpers.outputs import numbers_in, outcome
+from tests.helpers.outputs import outcome
 
 EDGES = (-1, 0, 0.5, 1, 2, 3.5, math.inf)
 
@@ -36,7 +36,6 @@ COMPONENTS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("category", COMPONENTS)
 def test_ranges(category, golden_output):
     def try_value(component, name, value):
@@ -46,19 +45,20 @@ def test_ranges(category, golden_output):
     for component in COMPONENTS[category]():
         for field in dataclasses.fields(component):
             if field.init and type(getattr(component, field.name)) in (int, float):
-                trials = [outcome(try_value, component, field.name, value) for value in EDGES]
-                verdicts.setdefault(type(component).__name__, []).append(
-                    [trial.get("rejected", 0) for trial in trials]
+                accepted = [
+                    value for value in EDGES if "" in outcome(try_value, component, field.name, value)
+                ]
+                verdicts.setdefault(f"{type(component).__name__}.{field.name}", []).append(
+                    f"accepts {accepted}"
                 )
     golden_output(verdicts)
 
 
-@pytest.mark.slow
 def test_cluster_files(golden_output):
     def described(name, settings):
         cluster = decentral.load_cluster(name, **settings)
         n = len(cluster.hardware) or 10
-        return {"text": numbers_in(repr(cluster)), "gradient_s": cluster.gradient_s(n, 1)}
+        return {"text": repr(cluster), "gradient_s": cluster.gradient_s(n, 1)}
 
     variants = [
         {},
@@ -67,5 +67,8 @@ def test_cluster_files(golden_output):
         {"workers": 5, "slow_workers": 2, "slow_factor": 3.0},
     ]
     golden_output(
-        [outcome(described, name, settings) for name in sorted(cluster_names()) for settings in variants]
+        {
+            name: [outcome(described, name, settings) for settings in variants]
+            for name in sorted(cluster_names())
+        }
     )

@@ -108,7 +108,6 @@ from decentral.simulation.simulation import Simulation
 from decentral.topology import named, named_directed
 from decentral.trace.ops import StageShape
 from decentral.workload.step.optical import RandomProjection
-from tests.helpers import outputs
 from tests.helpers.chains import reversible_mlp
 from tests.helpers.paths import DATA
 
@@ -667,15 +666,14 @@ def reported_values(result: Result) -> dict[str, Any]:
         del facts["protocol"]  # It has the path of the checkout.
     # The cells give every setting a value, also where a protocol has no use for it.
     warnings = [message for message in result.warnings if " is not used: " not in message]
-    if "warnings" in facts:
-        facts["warnings"] = warnings
+    facts.pop("warnings", None)
     has_float32_draws = isinstance(result.algorithm, StageAlgorithm)
     names = ["gradients", "updates", "messages", "bytes"] if has_float32_draws else sorted(result.metrics)
     names = [name for name in names if name != "rounds"]  # test_stop_at_rounds.py checks it.
     return {
-        "metrics": [result.metrics.get(name) for name in names],
-        "facts": [numbers for _, numbers in outputs.leaves(facts)],
-        "warnings": list(map(outputs.numbers_in, warnings)),
+        "metrics": {name: result.metrics.get(name) for name in names},
+        "facts": facts,
+        "warnings": warnings,
     }
 
 

@@ -1,101 +1,129 @@
-"""Stored checksums of outputs that have too many terms for closed forms: cost estimates, analyses, tables and figures.
+"""Snapshots of outputs that have too many terms for closed forms: cost estimates, analyses, tables and figures.
 
-They detect any change, but prove nothing right. After a change on purpose, read which quantities the failing tests name, and then
-store the new values with ``pytest -m "" --write-outputs TESTS``.
+They detect changes, but prove nothing right. After a change on purpose, run ``make snapshots`` and review ``git diff``.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import json
-import math
 import re
 import warnings
-import zlib
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping
-from functools import cache
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pytest
 
 from decentral import InvalidInput
 from tests.helpers.paths import DATA
 
-FOLDER = DATA / "golden_outputs"
-_NUMBER = re.compile(r"\d[\d,]*(?:\.\d+)?(?:e[-+]?\d+)?")
-_INFINITY = 1e300
+MOST_NUMBERS = 8
+MOST_TEXTS = 40
+"""Longer sequences of numbers, or of different texts, are stored as a few entries and statistics."""
+_NUMBER = re.compile(r"(?<![\w.])-?\d+(?:\.\d+)?(?:e[-+]?\d+)?")
+_ROUNDING_ERROR = 3e-10
 
 
-def leaves(value: Any, path: str = "") -> Iterator[tuple[str, np.ndarray]]:
-    """Yield the numbers in a nested value with their paths. The items of a list share its path, and a text counts as its hash."""
+def snapshot_path(test: pytest.Item) -> Path:
+    """Return the file that holds a test's snapshot."""
+    name = "_".join(re.findall(r"\w+", test.name.removeprefix("test_")))
+    return DATA / "snapshots" / test.path.parent.name / f"{name}.txt"
+
+
+def snapshot_text(value: Any, stored: str = "") -> str:
+    """Describe a nested value line by line, and keep the lines of ``stored`` that differ only by rounding."""
+    stored_lines = defaultdict(list)
+    for line in stored.splitlines():
+        stored_lines[_NUMBER.sub("#", line)].append(line)
+
+    def as_stored(line: str) -> str:
+        candidates = stored_lines[_NUMBER.sub("#", line)]
+        if line in candidates:
+            return line
+        numbers = pytest.approx(_numbers_in(line), rel=1e-6, abs=_ROUNDING_ERROR)
+        return next((candidate for candidate in candidates if _numbers_in(candidate) == numbers), line)
+
+    return "".join(f"{as_stored(line.rstrip())}\n" for line in _lines(value))
+
+
+def _numbers_in(text: str) -> list[float]:
+    return list(map(float, _NUMBER.findall(text)))
+
+
+def _lines(value: Any) -> Iterator[str]:
+    columns = defaultdict(list)
+    _collect(value, "", columns)
+    for path, leaves in columns.items():
+        name = path.strip(".") or "value"
+        if texts := [leaf for leaf in leaves if isinstance(leaf, str)]:
+            yield from _text_lines(name, texts)
+        if arrays := [
+            np.asarray(leaf, float) for leaf in leaves if not isinstance(leaf, str)
+        ]:  # None becomes NaN.
+            numbers = arrays[0] if len(arrays) == 1 else np.concatenate(arrays, axis=None)
+            yield f"{name}: {_described(numbers)}"
+
+
+def _collect(value: Any, path: str, columns: dict[str, list]) -> None:
+    """Append the texts and numbers of a nested value to the columns of their paths. The items of a list share its path."""
     if dataclasses.is_dataclass(value):
         value = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
     elif hasattr(value, "_asdict"):
         value = value._asdict()
+    elif isinstance(value, np.ndarray) and value.dtype.kind == "U":
+        value = value.tolist()
     if isinstance(value, Mapping):
         for key, item in value.items():
-            yield from leaves(item, f"{path}.{key}".lstrip("."))
+            _collect(item, f"{path}.{key}".rstrip("."), columns)
     elif isinstance(value, list | tuple):
         for item in value:
-            yield from leaves(item, path)
-    elif isinstance(value, str):
-        yield path, np.array([1 + zlib.crc32(value.encode()) % 997], float)
-    elif np.asarray(value).dtype.kind == "U":
-        yield from leaves(np.asarray(value).tolist(), path)
+            _collect(item, path, columns)
     else:
-        yield path, np.asarray(value, float).ravel()  # None becomes NaN.
+        columns[path].append(value)
 
 
-def checksums(value: Any) -> dict[str, float]:
-    """Return a number for each path, which reacts to the order, the count and the relative size of the values there."""
-    columns = defaultdict(list)
-    for path, numbers in leaves(value):
-        columns[path].append(numbers)
-    sums = {}
-    for path, parts in columns.items():
-        numbers = np.nan_to_num(np.concatenate(parts), nan=-math.pi, posinf=_INFINITY, neginf=-_INFINITY)
-        weights = 2 + np.cos(np.arange(numbers.size))
-        # arcsinh is like a logarithm above 0.001, and linear below, where rounding errors would dominate a logarithm.
-        sums[path] = round(float(weights @ (1 + np.arcsinh(1e3 * numbers))), 7)
-    return sums
+def _text_lines(name: str, texts: list[str]) -> Iterator[str]:
+    counts = Counter(texts)
+    shown = [text if count == 1 else f"{text} ({count} times)" for text, count in counts.items()]
+    if len(shown) > MOST_TEXTS:
+        shown = shown[:MOST_NUMBERS]
+        yield f"{name} (numbers in the texts): {_described(np.array(_numbers_in(' '.join(texts))))}"
+    if 1 < len(shown) < len(texts):  # The counts do not show the order.
+        lengths = [len(_NUMBER.sub("#", text)) for text in texts]
+        yield f"{name} (lengths of the texts): {_described(np.array(lengths))}"
+    joined = " | ".join(shown)
+    if len(joined) <= 120 and "\n" not in joined:
+        yield f"{name}: {joined}"
+    else:
+        yield f"{name}:"
+        yield from (f"    {line}" for text in shown for line in text.splitlines())
 
 
-@cache
-def _stored(file: Path) -> dict[str, dict[str, float]]:
-    return json.loads(file.read_text()) if file.exists() else {}
-
-
-def compare(group: str, case: str, value: Any) -> None:
-    """Fail with the paths whose checksums differ from the stored ones."""
-    old = _stored(FOLDER / f"{group}.json").get(case)
-    assert old is not None, "This case has no stored output. Add it with --write-outputs."
-    new = checksums(value)
-    changed = [path for path in old | new if not _agree(old.get(path, math.nan), new.get(path, math.nan))]
-    assert not changed, f"These outputs have changed: {changed}. If that is intended, use --write-outputs."
-
-
-def _agree(old: float, new: float) -> bool:
-    return math.isclose(old, new, rel_tol=1e-10, abs_tol=1e-5)
-
-
-def store(group: str, case: str, value: Any) -> None:
-    """Replace the stored checksums of a case, with one case per line."""
-    file = FOLDER / f"{group}.json"
-    cases = _stored(file)
-    old = cases.get(case, {})
-    new = checksums(value)
-    cases[case] = {
-        path: old[path] if _agree(old.get(path, math.nan), new[path]) else new[path] for path in new
+def _described(numbers: np.ndarray) -> str:
+    """List a few numbers, or summarize many so that their order and the small ones count too."""
+    if numbers.size <= MOST_NUMBERS:
+        return _listed(numbers)
+    summary = f"shape {numbers.shape}, first {_listed(numbers.ravel()[:3])}"
+    finite = numbers[np.isfinite(numbers)]
+    if finite.size < numbers.size:
+        summary += f", {np.isnan(numbers).sum()} unknown, {np.isinf(numbers).sum()} infinite"
+    sizes = np.abs(finite)
+    if not (sizes > _ROUNDING_ERROR).any():
+        return f"{summary}, {finite.size} zeros"
+    statistics = {
+        "min": finite.min(),
+        "max": finite.max(),
+        "mean": finite.mean(),
+        "geometric mean": np.exp(np.log(sizes[sizes > _ROUNDING_ERROR]).mean()),
+        "centroid": np.average(np.flatnonzero(np.isfinite(numbers)), weights=sizes),
     }
-    lines = [f" {json.dumps(name)}: {json.dumps(cases[name])}" for name in sorted(cases)]
-    file.write_text("{\n" + ",\n".join(lines) + "\n}\n")
+    return ", ".join([summary, *(f"{name} {_listed(number)}" for name, number in statistics.items())])
 
 
-def numbers_in(message: object) -> list[float]:
-    """Return 1 followed by the numbers in a message, so that it can be reworded freely."""
-    return [1.0, *(float(text.replace(",", "")) for text in _NUMBER.findall(str(message)))]
+def _listed(numbers: np.ndarray) -> str:
+    return " ".join(f"{number:.8g}" for number in np.ravel(numbers))
 
 
 def outcome(function: Callable[..., Any], *arguments: Any, **keywords: Any) -> dict[str, Any]:
@@ -105,11 +133,11 @@ def outcome(function: Callable[..., Any], *arguments: Any, **keywords: Any) -> d
         try:
             result = {"": function(*arguments, **keywords)}
         except InvalidInput as error:
-            result = {"rejected": [error.name, numbers_in(error)]}
+            result = {"rejected": str(error)}
     own_warnings = [
         item for item in caught if not issubclass(item.category, DeprecationWarning | FutureWarning)
     ]
-    return result | {"warnings": [numbers_in(item.message) for item in own_warnings]}
+    return result | {"warnings": [str(item.message) for item in own_warnings]}
 
 
 def figure_contents(figure: Any) -> dict[str, Any]:

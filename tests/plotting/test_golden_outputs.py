@@ -23,7 +23,6 @@ def comparison(request, tmp_path):
     return decentral.load(make_run(tmp_path / "run", **RUNS[request.param]))
 
 
-@pytest.mark.slow
 def test_curves(comparison, golden_output):
     choices = [
         {},
@@ -35,14 +34,12 @@ def test_curves(comparison, golden_output):
     )
 
 
-@pytest.mark.slow
 def test_tables(comparison, golden_output):
     formats = ("text", "latex")
     tables = {name: comparison.table(format=name) for name in formats}
     golden_output(tables | {"hours": comparison.table(hours=True), "html": comparison.table(format="html")})
 
 
-@pytest.mark.slow
 def test_other_figures(golden_output):
     change = np.exp(np.sin(np.arange(24.0))).reshape(3, 2, 2, 2)
     check = CoordinateCheck(("first", "last"), (8, 16, 64), (1, 5), change)

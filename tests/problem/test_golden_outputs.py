@@ -42,7 +42,6 @@ def test_data_and_curvature(name, golden_output):
     golden_output({"shards": jax.tree.leaves(built.shards), "curvature": [built.mu, built.L]})
 
 
-@pytest.mark.slow
 def test_partitions(golden_output):
     labels = np.arange(61) ** 2 % 5
     kinds = ("iid", "label", "dirichlet")

@@ -6,6 +6,7 @@ features too.
 """
 
 import json
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -50,9 +51,10 @@ def test_step_sizes_of_theory_are_those_of_before():
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.slow
 @pytest.mark.parametrize("cell", RESULTS)
-def test_results_equal_the_golden_values(cell, monkeypatch, golden_output):
+# Unlike monkeypatch, this keeps the programs shared.
+@mock.patch.object(stream, "window_events", mock.Mock(return_value=20))
+def test_results_equal_the_golden_values(cell, golden_output):
     """Run two seeds on the batched executor, in several windows if events are streamed, and resume halfway from a snapshot."""
-    monkeypatch.setattr(stream, "window_events", lambda total_workers: 20)
     cut_off, again = (golden.prepared(cell, golden.SEEDS, trace=False) for _ in range(2))
     assert cut_off.last_window > 0
     for _ in range(5):

@@ -6,16 +6,18 @@ import pytest
 
 from decentral import Trace
 from tests.helpers import recorded
+from tests.helpers.cases import mostly_slow
 from tests.helpers.paths import recorded_runs_dir
+
+QUICK_RUNS = ("acid_cycle16_sde", "dadao_linear_complete10")
 
 
 def pytest_generate_tests(metafunc):
     if "name" in metafunc.fixturenames:
         folder = recorded_runs_dir(metafunc.config.getoption("--recorded-dir"))
-        metafunc.parametrize("name", sorted(recorded.load(folder)))
+        metafunc.parametrize("name", mostly_slow(sorted(recorded.load(folder)), fast=QUICK_RUNS))
 
 
-@pytest.mark.slow
 def test_recorded_states_and_metrics_are_reached(name, recorded_dir):
     run = recorded.load(recorded_dir)[name]
     data = recorded.arrays(recorded_dir, name)

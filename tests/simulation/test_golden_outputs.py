@@ -9,7 +9,7 @@ from decentral.simulation.api import prepare
 from decentral.simulation.diagnostics.poor_mixing import mixing_warning
 from decentral.simulation.memory import check_memory
 from tests.helpers import golden
-from tests.helpers.outputs import numbers_in, outcome
+from tests.helpers.outputs import outcome
 
 STRAINED = {
     "slow links": Cluster(golden.COMPUTE, Links(0.1, 170.0)),
@@ -21,7 +21,6 @@ STRAINED = {
 }
 
 
-@pytest.mark.slow
 def test_expected_sizes(golden_output):
     def size(name, cluster, stop, may_stream):
         protocol, environment = golden.asked(name, golden.CLUSTERS[cluster])
@@ -32,16 +31,15 @@ def test_expected_sizes(golden_output):
     golden_output([outcome(size, name, *case) for name in golden.PROTOCOLS for case in cases])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("cluster", STRAINED)
 def test_warnings_about_the_network(cluster, golden_output):
     def poor_mixing(name):
         protocol, environment = golden.asked(name, STRAINED[cluster])
         trace = protocol.timeline(environment, StopAtTime(250.0), 1)
-        return numbers_in(mixing_warning(trace, [environment], protocol) or "")
+        return mixing_warning(trace, [environment], protocol) or "no warning"
 
     names = ["poisson", "rendezvous", "mailbox", "mailbox, answered", "rounds", "server", "pipeline, petra"]
-    golden_output([outcome(poor_mixing, name) for name in names])
+    golden_output({name: outcome(poor_mixing, name) for name in names})
 
 
 @pytest.mark.slow

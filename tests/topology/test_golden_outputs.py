@@ -16,7 +16,6 @@ def fixed(kinds):
     return [kind for kind in kinds if not any(word in kind for word in RANDOM)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("rates", ["uniform", "degree"])
 def test_graphs(rates, golden_output):
     def constants(kind, n):
@@ -34,7 +33,6 @@ def test_directed_graphs(golden_output):
     golden_output([outcome(constants, kind, n) for kind in fixed(DIRECTED) for n in SIZES])
 
 
-@pytest.mark.slow
 def test_schedules(golden_output):
     def matrices(kind, graph):
         schedule = SCHEDULES[kind](graph)
