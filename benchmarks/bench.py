@@ -31,6 +31,7 @@ MEASUREMENTS = {
     "contention": "speed.events",
     "running": "speed.executors",
     "wide": "speed.whole_runs",
+    "own_graph": "speed.whole_runs",
     "real_jobs": "speed.plain_loops",
     "networks": "speed.neural",
     "learned": "speed.optimizers",

@@ -148,8 +148,8 @@ plotting.topology_figure(bells)
 # %% [markdown]
 # ## Real networks
 #
-# The packaged networks have latencies and bandwidths, with a source for every value. In a spec, `topology.kind = "network"`
-# selects their graph, and `cluster.file` selects their links. `pip install 'decentral[networks]'` adds about 200 more networks,
+# The packaged networks have latencies and bandwidths, with a source for every value. In a spec, `topology = "wan_five"`
+# selects both the graph and the links. `pip install 'decentral[networks]'` adds about 200 more networks,
 # such as `topohub:topozoo/Geant2012`.
 
 # %%

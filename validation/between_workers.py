@@ -213,10 +213,14 @@ def _cached_step_s(
 
 
 _ONE_PEER = {"kind": "rounds", "mixing": "one_peer_exponential"}
+_RING = {
+    "kind": "all_reduce",
+    "collective": "ring",
+}  # The measured programs did not reduce within each node first.
 METHODS: dict[str, tuple[str, dict[str, Any] | None, Any]] = {
-    "ddp": ("sgd", {"kind": "all_reduce", "overlap": BACKWARD_SHARE}, None),
-    "overlapped all-reduce": ("sgd", {"kind": "all_reduce", "overlap": 1.0}, None),
-    "blocking all-reduce": ("sgd", {"kind": "all_reduce"}, None),
+    "ddp": ("sgd", _RING | {"overlap": BACKWARD_SHARE}, None),
+    "overlapped all-reduce": ("sgd", _RING | {"overlap": 1.0}, None),
+    "blocking all-reduce": ("sgd", _RING, None),
     "local_sgd": ("local_sgd", None, None),
     "diloco": ("diloco", None, None),
     "sgp": ("sgp", _ONE_PEER | {"directed": True}, "complete"),

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
+import networkx as nx
 import numpy as np
 
 import decentral
@@ -107,3 +108,30 @@ def wide(table: Table, quick: bool) -> None:
     table.add(f"{run.events:,} exchanges, run stage", run.events / run.run_s, "events/s")
     table.add("total time (setup, timeline, batching, compilation, run, evaluation)", run.total_s, "s")
     table.add("peak resident memory", run.peak_bytes / 1e9, "GB", at_most=4.0)
+
+
+def own_graph(table: Table, quick: bool) -> None:
+    """Compare gossip on a graph whose edges have attributes with the same run on ``Links``."""
+    n = 1024 if quick else 16_384
+    table.section(f"Gossip on a 4-regular graph of {n:,} nodes, with attributes on its edges / with Links")
+    costs = [[in_new_process(_gossip_cost, n, on_edges) for on_edges in (True, False)] for _ in range(2)]
+    time_ratio, memory_ratio = np.divide(*np.min(costs, axis=0))
+    table.add("CPU time", time_ratio, "x", at_most=2)
+    table.add("peak memory", memory_ratio, "x", at_most=2)
+
+
+def _gossip_cost(n: int, on_edges: bool) -> tuple[float, int]:
+    """Return the CPU seconds and the peak bytes of a run."""
+    graph = nx.random_regular_graph(4, n, seed=0)
+    cluster = Cluster(links=Links(latency_s=0.05, latency_sigma=0.5, bandwidth_bytes_per_s=1.5e6))
+    if on_edges:
+        cluster = None
+        random = np.random.default_rng(0)
+        for edge in graph.edges.values():
+            edge.update(latency_s=random.lognormal(-3, 0.5), bandwidth_bytes_per_s=random.uniform(1e6, 2e6))
+    start_s = time.process_time()
+    problem = decentral.problem.quadratic(n=n, d=5)
+    decentral.simulate(
+        problem, graph, decentral.Gossip(0.02), cluster=cluster, stop=10.0, record={"count": 2}
+    )
+    return time.process_time() - start_s, peak_memory_bytes()

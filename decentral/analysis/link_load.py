@@ -19,7 +19,7 @@ from decentral.cluster.sharing import NO_RESOURCE
 from decentral.cluster.transport import LinkTable
 from decentral.protocol import Environment, NodeProtocol, Protocol
 from decentral.protocol.base import StepCosts, setting_of
-from decentral.protocol.synchronous.collectives import collective_order
+from decentral.protocol.synchronous.collectives import Collective
 from decentral.topology.directed import arcs_of
 from decentral.trace.ops import EXCHANGE, FETCH, MIX, RELAY, SERVER, UNKNOWN, Op, has_collectives
 from decentral.trace.trace import Trace
@@ -39,7 +39,7 @@ class LinkLoad(NamedTuple):
         target: The index of the receiving node, shape ``(links,)``.
         bytes_per_s: The bytes that the link carried, divided by the length of the run, shape ``(links,)``.
         utilization: The carried bytes per second as a share of the link's capacity, or NaN if the capacity is unlimited, shape
-            ``(links,)``.
+            ``(links,)``. If a line on its route is busier, it is the utilization of that line.
         nic_utilization: The utilization of each node's network interface (NIC), shape ``(nodes,)``. It is the larger of the
             values for sending and for receiving.
         omitted_messages: The number of messages that are not included because the trace does not give their route or size.
@@ -115,7 +115,7 @@ def _utilization(
     table: LinkTable, rows: np.ndarray, bytes_per_s: np.ndarray, n_workers: int
 ) -> tuple[np.ndarray, np.ndarray]:
     """Return the utilization of the links in ``rows``, and that of each node's NIC."""
-    resources = table.resources[rows]  # The columns are the link, the sender's NIC and the receiver's NIC.
+    resources = table.resources[rows]  # The columns are the link, the two NICs and any shared lines.
     capacity = table.capacity_bytes_per_s
     is_limited = resources != NO_RESOURCE
     # Several links may share a resource, which carries the sum of their traffic.
@@ -129,10 +129,10 @@ def _utilization(
     n_nodes = max(n_workers, source.max(initial=0) + 1, target.max(initial=0) + 1)
     nic_utilization = np.full(n_nodes, np.nan)
     # A NIC reports its busier direction. fmax ignores the NaN of an unlimited resource.
-    link_utilization, sender_utilization, receiver_utilization = utilization.T
+    link_utilization, sender_utilization, receiver_utilization, *line_utilizations = utilization.T
     np.fmax.at(nic_utilization, source, sender_utilization)
     np.fmax.at(nic_utilization, target, receiver_utilization)
-    return link_utilization, nic_utilization
+    return np.fmax.reduce([link_utilization, *line_utilizations]), nic_utilization
 
 
 def traffic_routes(
@@ -145,25 +145,14 @@ def traffic_routes(
     n = trace.n_workers
     used = [op for op in trace.ops if trace.counts[op.name]]
     if has_collectives(used):
-        return _collective_routes(n, protocol, environment)
+        kind = "gather" if environment.requirements.gathered else setting_of(protocol, "collective", "ring")
+        return Collective(environment, kind, environment.costs.message_bytes, environment.seed).routes()
     load = link_load(trace, protocol, environment)
     if not load.bytes_per_s.any():
         return None
     regional = protocol.server_places(environment)[1:] if isinstance(protocol, NodeProtocol) else ()
     ranks = np.array([*range(n + 1), *regional])
     return ranks[load.source], ranks[load.target], load.bytes_per_s
-
-
-def _collective_routes(n: int, protocol: Protocol, environment: Environment) -> tuple[np.ndarray, ...]:
-    """Return the equally loaded links of a collective's ring or binomial tree."""
-    kind = "gather" if environment.requirements.gathered else setting_of(protocol, "collective", "ring")
-    order = collective_order(environment.cluster_or_default.links, np.arange(n), kind)
-    if n > 1 and kind == "tree":
-        ranks = np.arange(1, n)
-        children = order[ranks]
-        parents = order[ranks & (ranks - 1)]
-        return np.append(children, parents), np.append(parents, children), np.ones(2 * (n - 1))
-    return order, np.roll(order, -1), np.ones(n)
 
 
 def _mixing_messages(trace: Trace, events: np.ndarray) -> tuple[np.ndarray, np.ndarray]:

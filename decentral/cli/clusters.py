@@ -32,7 +32,9 @@ def _add_topology(commands: Commands) -> None:
         commands, "topology", topology, "print the constants of a graph: chi_1, chi_2, spectral gap, ..."
     )
     parser.add_argument(
-        "name", metavar="NAME|SPEC", help="a named graph (see: decentral list topologies), or a spec file"
+        "name",
+        metavar="NAME|SPEC",
+        help="a named graph (see: decentral list topologies), a graph file, or a spec file",
     )
     parser.add_argument("--n", type=int, help="the number of workers")
     parser.add_argument("--rate", type=float, help="exchanges per worker and unit of time (default: 1)")
@@ -115,7 +117,7 @@ def _add_training_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "spec",
         metavar="CLUSTER|SPEC",
-        help="a cluster or a spec, as a file or a name (see: decentral list networks, decentral list cost_specs)",
+        help="a graph, a cluster or a spec, as a file or a name (see: decentral list networks, decentral list cost_specs)",
     )
     parser.add_argument(
         "--model", help="a size such as 7b, a name such as llama3_8b, or a Hugging Face config.json"
@@ -154,12 +156,16 @@ def _overrides(options: argparse.Namespace) -> list[str]:
 
 def topology(options: argparse.Namespace) -> None:
     """Run ``decentral topology``, which prints the constants of a graph."""
-    arguments = _graph_arguments(options.name, options.set)
+    from decentral.cluster.network import workers_of_network
+
+    arguments, cluster = _graph_arguments(options.name, options.set)
     if options.n is not None:
         arguments["n"] = options.n
     if options.rates is not None:
         arguments["rates"] = options.rates
-    if "n" not in arguments:
+    if "n" not in arguments and arguments["kind"] != "network":
+        arguments["n"] = workers_of_network(cluster)
+    if arguments.get("n", 0) is None:
         raise Conflict(
             "topology.n", "The number of workers is missing. Give it with --n, for example --n 16."
         )
@@ -170,7 +176,7 @@ def topology(options: argparse.Namespace) -> None:
             f"Use --rate {quoted(arguments['rate'])} instead.",
             arguments["rate"],
         )
-    summary = _graph_summary(arguments, options.rate)
+    summary = _graph_summary(arguments, cluster, options.rate)
     if options.json:
         print(json.dumps(summary, indent=2))
         return
@@ -179,55 +185,58 @@ def topology(options: argparse.Namespace) -> None:
         print(f"{key:<{width}}  {_format_property(value)}")
 
 
-def _graph_arguments(name: str, overrides: list[str]) -> dict[str, Any]:
-    """Return the kind and the arguments of a named graph, a network or the graph of a spec.
-
-    A *network* is a packaged cluster file, which also defines a graph and its number of workers.
-    """
-    from decentral._internal.config.overrides import packaged, parse_override, read_tables
-    from decentral.cluster.file import cluster_names, read_cluster
+def _graph_arguments(name: str, overrides: list[str]) -> tuple[dict[str, Any], Any]:
+    """Return the table of a named graph, a network or the graph of a spec, and the cluster that goes with it."""
+    from decentral._internal.config.overrides import packaged, read_tables
+    from decentral.cluster.file import cluster_names
+    from decentral.cluster.network import is_network, topology_table
     from decentral.topology import DIRECTED, TOPOLOGIES
 
     graph_builders = TOPOLOGIES | DIRECTED
-    networks = cluster_names()
-    if name in graph_builders or name in networks:
-        settings = dict(map(parse_override, overrides))
-        arguments = {key.removeprefix("topology."): value for key, value in settings.items()}
-        if name in networks:
-            return arguments | {"kind": "network", "name": name, "n": len(read_cluster(name).graph())}
-        return arguments | {"kind": name}
-    if not os.path.exists(name) and name not in packaged("experiments"):
-        known = [*graph_builders, *networks, *packaged("experiments")]
-        raise InvalidInput("topology", name, "a named graph or network, or a spec", suggest(name, known))
+    is_cluster_file = name.endswith(".toml") and bool(read_tables(name).keys() & {"graph", "links", "file"})
+    if name in graph_builders or is_cluster_file or (is_network(name) and not name.endswith(".toml")):
+        overrides = [
+            text if text.startswith(("topology.", "cluster.")) else f"topology.{text}" for text in overrides
+        ]
+        tables = read_tables({"topology": name}, overrides=overrides)
+    elif os.path.exists(name) or name in packaged("experiments"):
+        tables = read_tables(name, overrides=overrides)
+    else:
+        known = [*graph_builders, *cluster_names(), *packaged("experiments")]
+        raise InvalidInput(
+            "topology", name, "a named graph or network, a graph file, or a spec", suggest(name, known)
+        )
 
-    tables = read_tables(name, overrides=overrides)
-    arguments = tables.get("topology")
+    arguments = topology_table(tables.get("topology"))
     if not isinstance(arguments, dict) or "kind" not in arguments:
         advice = 'This spec does not name a graph. Add, for example, kind = "ring" under [topology].'
         raise InvalidInput("topology", name, "a spec with a [topology] table that sets kind", advice)
     build_graph = graph_builders.get(str(arguments["kind"]))
     if build_graph and "seed" in inspect.signature(build_graph).parameters:
         # A random graph uses the spec's seed, unless it has its own.
-        return {"seed": tables.get("seed", 0)} | arguments
-    return arguments
+        arguments = {"seed": tables.get("seed", 0)} | arguments
+    return arguments, tables.get("cluster")
 
 
-def _graph_summary(arguments: dict[str, Any], rate: float | None) -> dict[str, Any]:
+def _graph_summary(arguments: dict[str, Any], cluster: Any, rate: float | None) -> dict[str, Any]:
     """Return a graph's constants. If its edge rates are not uniform, add those of uniform rates.
 
     ``rate`` is the number of exchanges per worker and unit of time. Plain gossip needs a time of order chi_1
     to reach consensus, and accelerated gossip one of order sqrt(chi_1 chi_2).
     """
-    from decentral.cluster.file import named_topology
-    from decentral.topology import DIRECTED, named_directed
+    from decentral.cluster.network import topology_of_table
+    from decentral.topology import DIRECTED, named, named_directed
+
+    def build(**table: Any) -> Any:
+        return topology_of_table(table, cluster) if table["kind"] == "network" else named(**table)
 
     if arguments["kind"] in DIRECTED:  # One-way messages have no exchange rates.
         return named_directed(**arguments).summary()
-    graph = named_topology(**arguments, rate=rate)
+    graph = build(**arguments, rate=rate)
     summary = graph.summary()
     if arguments.get("rates", "uniform") != "uniform":
         uniform_arguments: dict[str, Any] = {**arguments, "rates": "uniform"}
-        uniform = named_topology(**uniform_arguments, rate=rate)
+        uniform = build(**uniform_arguments, rate=rate)
         summary["uniform_chi_1"] = uniform.chi_1
         summary["uniform_chi_2"] = uniform.chi_2
         summary["sqrt_chi_1_chi_2"] = math.sqrt(graph.chi_1 * graph.chi_2)

@@ -94,10 +94,10 @@ def _entries(category: str) -> dict[str, str]:
         }
     # The other categories hold classes and functions, which the first line of their docstring describes.
     if category == "topologies":
-        from decentral.cluster.file import network_graph
+        from decentral.cluster.network import network_topology
         from decentral.topology import DIRECTED, TOPOLOGIES
 
-        registry = TOPOLOGIES | DIRECTED | {"network": network_graph}
+        registry = TOPOLOGIES | DIRECTED | {"network": network_topology}
     elif category == "optimizers":
         from decentral.optimizer import optimizers
 

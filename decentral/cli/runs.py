@@ -108,7 +108,7 @@ def _add_run_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--cluster",
         metavar="FILE",
-        help="replace the spec's cluster with a cluster file or a packaged cluster (see docs/clusters.md)",
+        help="replace the spec's cluster with a graph file, a cluster file or a packaged cluster (see docs/clusters.md)",
     )
     parser.add_argument("--overwrite", action="store_true", help="replace the folder if it exists")
     _add_log(parser)

@@ -25,7 +25,6 @@ from .file import cluster_names as cluster_names
 from .file import read_cluster as read_cluster
 from .hardware import Hardware as Hardware
 from .links import LINKS as LINKS
-from .links import GraphLinks as GraphLinks
 from .links import LinkModel as LinkModel
 from .links import Links as Links
 from .links import NodeLinks as NodeLinks

@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Callable, Mapping
-from functools import lru_cache
 from numbers import Real
 from typing import Any, ClassVar
 
@@ -17,13 +16,11 @@ from decentral.cluster.faults import Faults
 from decentral.cluster.hardware import Hardware
 from decentral.cluster.job import Job
 from decentral.cluster.limits import LONGEST_NS
-from decentral.cluster.links import LINKS, GraphLinks, LinkModel, Links
+from decentral.cluster.links import LINKS, LinkModel, Links
 from decentral.cluster.optical_units import OpticalUnitNode
 from decentral.cluster.prices import Prices
 from decentral.cluster.random_streams import Purpose, uniform_runs
-from decentral.errors import Conflict, InvalidInput, Needs, check_integer, check_number, checks_keywords, warn
-from decentral.topology import DirectedTopology, Topology
-from decentral.topology.directed import arcs_of
+from decentral.errors import Conflict, InvalidInput, Needs, check_integer, check_number, checks_keywords
 
 NANOSECOND_S = 1e-9
 _PARTS: dict[str, tuple[Mapping[str, Callable], type, str | None]] = {
@@ -71,6 +68,7 @@ class Cluster:
         optical_units: The optical processing units, as :func:`~decentral.cluster.optical_units_from` returns them.
         prices: The prices of devices and traffic.
         warnings: The warnings about the cluster's description, which a run issues when it starts.
+        origin: What :func:`~decentral.load_cluster` has read, with which a run can place named workers at their sites.
 
     Raises:
         InvalidInput: An argument has the wrong type or is out of range.
@@ -111,6 +109,7 @@ class Cluster:
     optical_units: tuple[OpticalUnitNode, ...] = ()
     prices: Prices = dataclasses.field(default=Prices(), repr=False)
     warnings: tuple[str, ...] = dataclasses.field(default=(), compare=False, repr=False)
+    origin: Any = dataclasses.field(default=None, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         self._convert_parts()
@@ -245,36 +244,11 @@ class Cluster:
         return mean_speed * (1 - slow_share + slow_share / self.slow_factor) / self.compute.mean_s
 
 
-def linked(cluster: Cluster | None, topology: Topology | DirectedTopology) -> Cluster | None:
-    """Give a cluster the latencies and bandwidths of a topology's edges, unless it has its own."""
-    if topology.links is None:
-        return cluster
-    cluster = cluster or Cluster()
-    if cluster.links != Links():
-        warn(
-            "latency_s and bandwidth_bytes_per_s of the graph's edges have no effect, because cluster.links is set."
-        )
-        return cluster
-    return dataclasses.replace(cluster, links=_links_of_graph(topology))
-
-
-@lru_cache(maxsize=4)  # All seeds and algorithms of a run use the same graph.
-def _links_of_graph(topology: Topology | DirectedTopology) -> LinkModel:
-    """Return the link model that the attributes of a topology's edges specify."""
-    assert topology.links is not None
-    table = _hashable(topology.links)
-    if table.pop("kind") != "sites":
-        return Links(**table)
-    return GraphLinks(**table, arcs=frozenset(map(tuple, arcs_of(topology).tolist())))
-
-
 def links_from(table: Mapping[str, Any]) -> LinkModel:
     """Create a link model from the table ``[links]``, whose files and distances are resolved."""
     table = _hashable(table)
     if table["kind"] == "sites":
         table["kind"] = "table"
-        if isinstance(table["nic_bytes_per_s"], tuple):
-            table["site_nic_bytes_per_s"] = table.pop("nic_bytes_per_s")
     return made("cluster.links", table, LINKS, LinkModel)
 
 

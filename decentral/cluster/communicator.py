@@ -42,6 +42,7 @@ class Communicator(NamedTuple):
         network_s_per_byte: The same time, as far as the NICs and the links between nodes limit it.
         mean_latency_s: The mean latency of the ring's hops between nodes, in addition to NCCL's own.
         max_latency_s: The largest such latency, which every level of a tree is charged.
+        has_sites: Whether the nodes are whole sites, each of which can reduce its own data before any cross between them.
     """
 
     ranks: Numeric = 1
@@ -50,6 +51,7 @@ class Communicator(NamedTuple):
     network_s_per_byte: Numeric = 0.0
     mean_latency_s: Numeric = 0.0
     max_latency_s: Numeric = 0.0
+    has_sites: bool = False
 
     @property
     def s_per_byte(self) -> Numeric:
@@ -86,7 +88,7 @@ class Communicator(NamedTuple):
         return np.where(self.ranks > 1, BASE_S + passes * (self.ranks - 1) / self.ranks * lap_s, 0.0)
 
     def all_reduce_s(self, size_bytes: Numeric) -> Numeric:
-        """Return the seconds of an all-reduce, by the faster of a ring and a double binary tree."""
+        """Return the seconds of an all-reduce, by the fastest of a ring, a double binary tree and a ring of sites."""
         inside_s, outside_s = hop_s("tree", self.max_latency_s)
         depth_s = (self.ranks / self.nodes - 1) * inside_s + np.ceil(np.log2(self.nodes)) * outside_s
         # A node sends the payload once to its parents and once to its children. Each of two nodes is the parent
@@ -94,4 +96,11 @@ class Communicator(NamedTuple):
         payloads_per_node = np.where(self.nodes > 2, 2.0, 1.0)
         s_per_byte = np.maximum(2 * self.bus_s_per_byte, payloads_per_node * self.network_s_per_byte)
         tree_s = BASE_S + 2 * depth_s + size_bytes * s_per_byte / TREE_FRACTION
-        return np.minimum(self.ring_s(size_bytes, 2), tree_s)
+        flat_s = np.minimum(self.ring_s(size_bytes, 2), tree_s)
+        return np.minimum(flat_s, self._by_site_s(size_bytes)) if self.has_sites else flat_s
+
+    def _by_site_s(self, size_bytes: Numeric) -> Numeric:
+        """Return the seconds of a reduction within each site, a ring of the sites, and a broadcast within each."""
+        inside_s, _ = hop_s("ring", 0.0)
+        within_s = 2 * ((self.ranks / self.nodes - 1) * inside_s + size_bytes * self.bus_s_per_byte)
+        return within_s + self._replace(ranks=self.nodes).ring_s(size_bytes, 2)

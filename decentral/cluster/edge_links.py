@@ -12,6 +12,10 @@ from decentral.cluster.sharing import NO_RESOURCE
 from decentral.cluster.transport import LinkTable
 from decentral.topology import Topology
 
+# The columns of a link table's resources.
+_LINK = slice(0, 1)
+_NICS = slice(1, 3)
+_LINES = slice(3, None)
 _HIGHEST_UTILIZATION = 0.99
 """The largest utilization at which the expected queueing delay is evaluated, because the delay is infinite at 1."""
 
@@ -44,16 +48,18 @@ class EdgeLinks:
         )
 
     def _of_links(self, values: np.ndarray) -> np.ndarray:
-        """Arrange values per resource as (direction, edge, link or sender's or receiver's NIC).
+        """Arrange values per resource as (direction, edge, column of the table's resources).
 
         The value is 0 where the capacity is unlimited.
         """
-        return np.append(values, 0.0)[self.table.resources].reshape(2, self._n_edges, 3)
+        return np.append(values, 0.0)[self.table.resources].reshape(
+            2, self._n_edges, self.table.resources.shape[1]
+        )
 
     def capped(self, rates_per_s: np.ndarray, utilization: float) -> np.ndarray:
-        """Lower exchange rates until no link, and then no NIC, is busier than ``utilization``."""
-        for kinds in (slice(0, 1), slice(1, 3)):
-            load = self._of_links(self.busy_s @ rates_per_s)[:, :, kinds].max(axis=(0, 2))
+        """Lower exchange rates until no link, then no line, and then no NIC is busier than ``utilization``."""
+        for kinds in (_LINK, _LINES, _NICS):
+            load = self._of_links(self.busy_s @ rates_per_s)[:, :, kinds].max(axis=(0, 2), initial=0)
             rates_per_s = rates_per_s / np.maximum(load / utilization, 1.0)
         return rates_per_s
 
@@ -65,5 +71,11 @@ class EdgeLinks:
         delays_s = (self.table.latency_ns + self.table.transmission_ns).reshape(2, self._n_edges) / 1e9
         if rates_per_s is not None:
             load = np.minimum(self.busy_s @ rates_per_s, _HIGHEST_UTILIZATION)
-            delays_s = delays_s + self._of_links(self._service_s * load / (1 - load)).sum(axis=2)
+            waits_s = self._of_links(self._service_s * load / (1 - load))
+            # Consecutive lines carry mostly the same messages at the same time, so only the worst one counts.
+            delays_s = (
+                delays_s
+                + waits_s[:, :, : _LINES.start].sum(axis=2)
+                + waits_s[:, :, _LINES].max(axis=2, initial=0)
+            )
         return delays_s.max(axis=0)

@@ -20,8 +20,9 @@ import networkx as nx
 import numpy as np
 
 from decentral._internal import lazy_names
-from decentral._internal.config.kinds import function_of, made
+from decentral._internal.config.kinds import made
 from decentral._internal.config.overrides import overridden, packaged, read_tables, with_measured_cluster
+from decentral.cluster.attributes import GraphAttributes
 from decentral.cluster.cluster import CLUSTERS, Cluster, links_from
 from decentral.cluster.compute import (
     ComputeModel,
@@ -33,14 +34,25 @@ from decentral.cluster.compute import (
 )
 from decentral.cluster.faults import Faults
 from decentral.cluster.graph import GraphSpec
+from decentral.cluster.graph_files import origin_of
 from decentral.cluster.hardware import hardware_from
-from decentral.cluster.inheritance import PATH_KEYS, Table, file_tables, merge_tables, subtable, with_bases
+from decentral.cluster.inheritance import (
+    PATH_KEYS,
+    MergedSettings,
+    Table,
+    describes_network,
+    file_tables,
+    merge_tables,
+    subtable,
+    with_bases,
+)
 from decentral.cluster.job import Failures, Job
+from decentral.cluster.limits import MOST_WORKERS
 from decentral.cluster.links import LINKS, LinkModel, NodeLinks, TableLinks
 from decentral.cluster.measurements import PLAUSIBLE_BYTES_PER_S, PLAUSIBLE_LATENCY_S
 from decentral.cluster.prices import Prices
-from decentral.cluster.sites import edge_indices, sites_and_links
-from decentral.cluster.spec import MOST_WORKERS, ClusterSpec, Site
+from decentral.cluster.sites import edge_indices, site_indices, sites_and_links
+from decentral.cluster.spec import ClusterSpec, Site
 from decentral.errors import (
     Conflict,
     InvalidInput,
@@ -51,7 +63,6 @@ from decentral.errors import (
     collected_warnings,
     suggest,
 )
-from decentral.topology import Topology, named
 from decentral.topology.graphs import TOPOLOGIES
 
 TAGS = ("read", "measured", "derived", "not checked", "assumed")
@@ -60,10 +71,11 @@ STEP_SIGMA = 0.02
 """The default standard deviation of the logarithm of a gradient's time on real devices (assumed)."""
 LARGEST_CHECKED = 256
 """The largest graph that is validated when its file is read. Larger graphs are validated on first use."""
-Source = str | os.PathLike | Mapping[str, Any]
+Source = str | os.PathLike | Mapping[str, Any] | nx.Graph
 _SPEEDS = ("speeds", "slow_workers", "slow_factor", "speed_sigma")
 _SERVER = ("server_site", "server_nic_bytes_per_s")
-_GRAPH = ("kind", "n", "sites", "coordinates", "edges")
+_GRAPH = ("kind", "n", "sites", "coordinates", "edges", "directed", "workers")
+_OF_SITE = ("workers", "speed", "optical_units")
 _UNITS_OF_BARE_PATH: dict[str, Table] = {
     "latency_s": {"unit": "s", "round_trip": False},
     "bandwidth_bytes_per_s": {"unit": "B/s"},
@@ -83,7 +95,7 @@ def load_cluster(source: Source, *, default_workers: int | None = None, **settin
     :func:`decentral.simulate` also accepts the name or the path of the file directly.
 
     Args:
-        source: The name of a packaged cluster, the path of a cluster file, or its contents as a dict.
+        source: A networkx graph, the name of a packaged cluster, the path of a graph or cluster file, or a dict of settings.
         default_workers: The number of workers if the cluster has no key ``workers``. The default follows from
             the size of the cluster.
         **settings: Keys that override those of the file, such as ``model="7b"`` or ``faults={"loss": 0.01}``.
@@ -103,32 +115,11 @@ def load_cluster(source: Source, *, default_workers: int | None = None, **settin
     return spec.cluster(spec.workers or default_workers)
 
 
-def network_graph(n: int, name: str = "jean_zay_a100") -> nx.Graph:
-    """Build the communication graph that a cluster file describes.
-
-    In a data center, the workers of a machine are all adjacent, and the machines form a ring.
-
-    Args:
-        n: The number of workers.
-        name: The name or the path of the cluster file.
-    """
-    return read_cluster(name).graph(n)
-
-
-def named_topology(kind: str, **arguments: Any) -> Topology:
-    """Create a topology from a graph family, or from a cluster file if ``kind`` is ``"network"``."""
-    if kind != "network":
-        return named(kind, **arguments)
-    rates = {key: arguments.pop(key) for key in ("rate", "rates") if key in arguments}
-    graph = function_of("topology", {kind: network_graph}, kind, arguments)(**arguments)
-    return Topology.from_graph(graph, kind, **rates)
-
-
 def read_cluster(source: Source, **settings: Any) -> ClusterSpec:
     """Read and validate the description of a cluster.
 
     Args:
-        source: The name of a packaged cluster, the path of a cluster file, a network of the TopoHub collection
+        source: A networkx graph, a packaged cluster, the path of a graph or cluster file, a network of the TopoHub collection
             such as ``"topohub:topozoo/Geant2012"``, or a dict of settings. The key ``file`` of a dict names a
             cluster whose settings the other keys override.
         **settings: Further keys that override those of the source.
@@ -137,32 +128,75 @@ def read_cluster(source: Source, **settings: Any) -> ClusterSpec:
         InvalidInputs: The description is invalid. The message lists all its problems.
         MissingExtra: The source is in the TopoHub collection, which is not installed.
     """
-    if not isinstance(source, str | os.PathLike | Mapping):
-        allowed = "a Cluster, the name or path of a cluster file, or a table of cluster settings"
+    return described_by(merged_settings(source, **settings))
+
+
+def merged_settings(source: Source, **settings: Any) -> MergedSettings:
+    """Read a cluster's settings with all that they inherit, without validating them."""
+    if not isinstance(source, str | os.PathLike | Mapping | nx.Graph):
+        allowed = "a Cluster, a graph, the name or path of a cluster file, or a table of cluster settings"
         raise InvalidInput("cluster", source, allowed)
     top_table = source if isinstance(source, Mapping) else {"file": source}
     merged = with_bases(read_tables(overridden(with_measured_cluster(top_table, settings), settings)))
-    check_choice("cluster.kind", merged.tables.pop("kind", "uniform"), CLUSTERS)
+    file = top_table.get("file")
+    return merged._replace(label=str(file)) if isinstance(file, str | os.PathLike) else merged
 
+
+def _with_graphs(settings: MergedSettings) -> tuple[Table, list[GraphAttributes]]:
+    """Return a copy of the tables to which the graphs are added, and the attributes of the graphs."""
+    tables = read_tables(settings.tables)
+    if not settings.graphs:
+        return tables, []
+    sites = tables.get("sites", {})
+    sections = [tables.get("graph", {}), sites, *(sites.values() if isinstance(sites, dict) else ())]
+    if not all(isinstance(section, dict) for section in sections):
+        return tables, []  # The check of the tables reports them.
+    named = {key: tables["graph"].pop(key) for key in subtable(sections[0], "latency", "bandwidth")}
+    # These keys are about the nodes and edges even of a graph that has no attributes.
+    needs_sites = "links.line_bytes_per_s" in settings.user_keys or "graph.workers" in settings.user_keys
+    attributes = []
+    for graph in settings.graphs:
+        attributes.append(GraphAttributes(graph, named))
+        names_nodes = bool(sites) and sites.keys() <= set(map(str, graph))
+        is_needed = (needs_sites or names_nodes) and not describes_network(tables)
+        if graph is settings.graph or attributes[-1].describe_cluster or is_needed:
+            tables = attributes[-1].added_to(tables)
+    return tables, attributes
+
+
+def described_by(settings: MergedSettings) -> ClusterSpec:
+    """Convert a cluster's graphs to tables, and then validate and resolve all its tables together."""
+    tables, graphs = _with_graphs(settings)
+    check_choice("cluster.kind", tables.pop("kind", "uniform"), CLUSTERS)
     problems: list[str] = []
-    tables = _check_tables(merged.tables, problems)
-    user_keys = tuple(dict.fromkeys(merged.user_keys))
+    tables = _check_tables(tables, problems)
     measured_source = tables["calibration"].pop("cluster", None)
-    spec = _spec(tables, user_keys, merged.user_paths, problems)
-    if spec is not None and any(key.startswith("graph.") for key in user_keys):
+    spec = _spec(tables, settings, graphs, problems)
+    if spec is not None and any(key.startswith("graph.") for key in settings.user_keys):
         _try_graph(spec, problems)
     if spec is None or problems:
-        raise InvalidInputs(str(top_table.get("file", "cluster")), dict.fromkeys(problems))
+        # The sites of a graph are its nodes, so their errors name its file.
+        origin = "".join(f" (See {origin_of(graph)}.)" for graph in settings.graphs[:1])
+        problems = [
+            problem + origin if problem.startswith("cluster.sites.") else problem for problem in problems
+        ]
+        raise InvalidInputs(settings.label, dict.fromkeys(problems))
+    for graph in graphs:
+        graph.check_links(spec.base.links)
     if not (spec.job.calibration and spec.derives_times):
         return spec
-    measured = spec if measured_source is None else read_cluster(measured_source)
+    measured = (
+        spec
+        if measured_source is None
+        else described_by(merged_settings(measured_source)._replace(topology=settings.topology))
+    )
     measured_step = spec.measured_step(measured if measured.has_hardware else spec)
     return dataclasses.replace(spec, job=dataclasses.replace(spec.job, measured_step=measured_step))
 
 
 def _try_graph(spec: ClusterSpec, problems: list[str]) -> None:
     """Build a small graph once, so that its errors are reported with those of the file."""
-    n = spec.graph_spec.n or len(spec.sites) or spec.workers or 0
+    n = len(spec.placement) or spec.graph_spec.n or len(spec.sites) or spec.workers or 0
     if 2 <= n <= LARGEST_CHECKED:
         attempt(lambda: spec.graph(n), problems, lambda key: f"cluster.{key.replace('topology.', 'graph.')}")
 
@@ -171,12 +205,12 @@ def _try_graph(spec: ClusterSpec, problems: list[str]) -> None:
 
 
 def _spec(
-    tables: Table, user_keys: tuple[str, ...], paths: list[str], problems: list[str]
+    tables: Table, settings: MergedSettings, graphs: Sequence[GraphAttributes], problems: list[str]
 ) -> ClusterSpec | None:
-    """Convert checked tables to a spec, or return None if there are problems.
-
-    ``paths`` lists the user's cluster files from which the tables were read.
-    """
+    """Convert the checked tables of some settings to a spec, or return None if there are problems."""
+    # One key stands for the devices of all nodes, so that a run that does not use them says so once.
+    node_keys = {f"sites.*.{key}" for graph in graphs for site in graph.sites.values() for key in site}
+    user_keys = tuple(dict.fromkeys([*settings.user_keys, *sorted(node_keys)]))
     # Warnings about the links are stored in the cluster. in_cluster prefixes an error's key with "cluster.".
     with collected_warnings() as caught:
         resolved = attempt(lambda: sites_and_links(tables, user_keys), problems, in_cluster)
@@ -189,7 +223,17 @@ def _spec(
     # Whether the time of a gradient follows from the hardware and a model, instead of being stated.
     derives_times = has_hardware and ("model" in tables or not _gives_mean_time(tables))
 
-    links = attempt(lambda: _links(link_table, default_site, sites, problems), problems)
+    placement = ()
+    if resolved and sites:
+        placement = (
+            attempt(lambda: _placement(link_table, sites, tables["sites"]), problems, in_cluster) or ()
+        )
+    if isinstance(tables.get("server_site"), str):
+        server = attempt(
+            lambda: site_indices("cluster.server_site", [tables["server_site"]], site_names), problems
+        )
+        tables["server_site"] = server[0] if server else 0
+    links = attempt(lambda: _links(link_table, default_site, placement, problems), problems)
     faults = attempt(lambda: _faults(tables.get("faults", {}), problems), problems)
     compute = attempt(lambda: _compute(tables, derives_times), problems)
     base_cluster = attempt(lambda: Cluster(**subtable(tables, *_SPEEDS, *_SERVER)), problems)
@@ -198,6 +242,7 @@ def _spec(
         return None
 
     warning_messages = [f"cluster.{warning}" for warning in caught]
+    warning_messages += dict.fromkeys(message for graph in graphs for message in graph.warnings())
     if isinstance(link_table, dict):
         if has_hardware or tables["graph"]:
             warning_messages += _doubtful_rate_limits(link_table, user_keys)
@@ -218,10 +263,12 @@ def _spec(
         default_site,
         sites,
         _graph_spec(tables["graph"], site_names, links),
+        settings,
+        placement,
         derives_times=derives_times,
         outage_trace=tables["faults"].get("trace") if isinstance(tables.get("faults"), dict) else None,
         given=user_keys,
-        paths=(*paths, *_data_paths(tables, compute)),
+        paths=(*settings.user_paths, *_data_paths(tables, compute)),
         **subtable(tables, "name", "description", "sources", "workers", "devices", "optical_units"),
         **subtable(tables, "flops_per_gradient", "latency_factor", "bandwidth_factor"),
     )
@@ -233,7 +280,7 @@ def _graph_spec(graph: Table, site_names: Sequence[str], links: LinkModel) -> Gr
         graph.get("kind", default_kind),
         edges=edge_indices(graph, site_names).tolist(),
         arguments={key: value for key, value in graph.items() if key not in _GRAPH},
-        **subtable(graph, "n", "coordinates"),
+        **subtable(graph, "n", "coordinates", "directed"),
     )
 
 
@@ -250,14 +297,31 @@ def _site(name: str, tables: Table, problems: list[str]) -> Site:
     """Return a site whose own settings override those of the whole cluster."""
     overrides = tables["sites"].get(name, {})
     settings = merge_tables(tables["hardware"], overrides)
-    key = f"cluster.sites.{name}" if overrides.keys() - {"workers", "prices"} else "cluster.hardware"
+    key = f"cluster.sites.{name}" if overrides.keys() - {*_OF_SITE, "prices"} else "cluster.hardware"
     was_rejected = any(problem.startswith(key) for problem in problems)
     return Site(
         name,
         hardware=None if was_rejected else attempt(lambda: hardware_from(key, settings), problems),
-        **subtable(settings, "workers", "devices_per_worker"),
+        **subtable(tables["graph"], "workers") | subtable(settings, *_OF_SITE, "devices_per_worker"),
         **subtable(tables["prices"] | overrides.get("prices", {}), "device_hour", "traffic_gb"),
     )
+
+
+def _placement(links: Table | LinkModel, sites: Sequence[Site], described: Table) -> tuple[int, ...]:
+    """Return the site of each worker, from ``links.placement`` or from the sites' numbers of workers."""
+    listed = links.get("placement") if isinstance(links, dict) else None
+    if isinstance(listed, list):
+        placement = site_indices("links.placement", listed, [site.name for site in sites])
+        for site, count in zip(sites, np.bincount(placement, minlength=len(sites)), strict=True):
+            if described.get(site.name, {}).get("workers", count) != count:
+                message = f"This list puts {count} workers at {site.name}, which has {site.workers}. Remove one of the two."
+                raise Conflict("links.placement", message)
+        return tuple(placement)
+    if listed is not None or all(site.workers is None for site in sites):
+        return ()
+    counts = [1 if site.workers is None else site.workers for site in sites]
+    check_integer("cluster.workers", sum(counts), 1, MOST_WORKERS)
+    return tuple(np.repeat(np.arange(len(sites)), counts).tolist())
 
 
 def _gives_mean_time(tables: Table) -> bool:
@@ -292,9 +356,9 @@ def _known_keys(name: str, table: Table, build: Callable, problems: list[str], *
 
 
 def _links(
-    table: Table | LinkModel, default_site: Site, sites: Sequence[Site], problems: list[str]
+    table: Table | LinkModel, default_site: Site, placement: tuple[int, ...], problems: list[str]
 ) -> LinkModel:
-    """Build the link model, completed by the sites' workers or by the devices' bandwidth within a node."""
+    """Build the link model, completed by the workers' sites and by the devices' bandwidth within a node."""
     if isinstance(table, LinkModel):
         return table
     if table["kind"] == "nodes" and "latency_s" in table:
@@ -303,15 +367,14 @@ def _links(
             'replace a spec\'s whole cluster, use --set \'cluster={file="NAME", model="1b"}\'.'
         )
         raise Conflict("cluster.links.latency_s", message)
+    if placement:
+        table = table | {"placement": placement}
+        if table["kind"] == "uniform":
+            del table["placement"]
     link_class = LINKS.get(table["kind"], TableLinks)
     # Report and drop the keys that the class does not take. The format also allows distances, as "km".
     valid_settings = _known_keys("links", table, link_class, problems, "km")
     links = links_from(valid_settings)
-    if any(site.workers for site in sites):
-        workers_per_site = [site.workers or 1 for site in sites]
-        check_integer("cluster.workers", sum(workers_per_site), 1, MOST_WORKERS)
-        site_of_worker = np.repeat(np.arange(len(sites)), workers_per_site)
-        return links.placed(site_of_worker.tolist())
     hardware = default_site.hardware
     if (
         hardware
@@ -347,7 +410,7 @@ def _doubtful_units(table: Table) -> Iterator[str]:
         if table["kind"] == "sites" and key in ("latency_s", "bandwidth_bytes_per_s"):
             continue  # Matrices were checked when they were read.
         if key.endswith("latency_s") and np.max(value) > PLAUSIBLE_LATENCY_S[1]:
-            yield f"cluster.links.{key}: {np.max(value):.3g} s is implausible. Are these milliseconds?"
+            yield f"cluster.links.{key.removeprefix('line_')}: {np.max(value):.3g} s is implausible. Are these milliseconds?"
         if key.endswith("bytes_per_s") and 0 < np.min(value) < PLAUSIBLE_BYTES_PER_S[0]:
             yield f"cluster.links.{key}: {np.min(value):.3g} bytes/s is implausible. Are these Mb/s or Gb/s?"
 

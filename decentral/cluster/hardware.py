@@ -77,6 +77,12 @@ class Hardware:
         specified_bytes_per_s = self.device.scaleup_bytes_per_s or math.inf
         return self.device.ring_bytes_per_s or SCALEUP_FRACTION * specified_bytes_per_s
 
+    @property
+    def local_bytes_per_s(self) -> float:
+        """The bandwidth to another worker of the same site, which its devices' ports and its nodes' NICs limit."""
+        nodes = max(self.devices / self.node_size, 1)
+        return min(self.devices * self.port_bytes_per_s, nodes * self.node_bytes_per_s)
+
 
 def hardware_from(key: str, table: Mapping[str, Any]) -> Hardware | None:
     """Convert the validated hardware table ``key`` of a cluster file, or return None if it has no device."""

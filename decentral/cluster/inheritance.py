@@ -12,9 +12,17 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import networkx as nx
+
 from decentral._internal import files
-from decentral._internal.config.overrides import packaged, with_measured_cluster
+from decentral._internal.config.overrides import (
+    NETWORK_SUFFIXES,
+    packaged,
+    read_tables,
+    with_measured_cluster,
+)
 from decentral.cluster.devices import HARDWARE, WIRE_FRACTION
+from decentral.cluster.graph_files import as_graph, is_graph, node_link_data
 from decentral.cluster.topohub import topohub_tables
 from decentral.errors import Conflict, InvalidInput, suggest
 
@@ -31,11 +39,100 @@ def subtable(table: Table, *keys: str) -> Table:
 
 
 class MergedSettings(NamedTuple):
-    """A cluster's settings, with the dotted keys and the files that are not built in."""
+    """A cluster's settings, with the dotted keys and the files that are not built in.
+
+    The attributes of ``graphs`` are added last, because the settings give their units and defaults. ``bases`` holds the values
+    of the key ``file``, and ``topology`` is the graph of the run, which may have no attributes. Errors begin with ``label``.
+    """
 
     tables: Table
     user_keys: list[str]
     user_paths: list[str]
+    graph: nx.Graph | None = None
+    topology: nx.Graph | None = None
+    bases: tuple[Any, ...] = ()
+    label: str = "cluster"
+
+    @property
+    def graphs(self) -> list[nx.Graph]:
+        """The cluster's graph and then the topology's, as far as they exist."""
+        return [graph for graph in (self.graph, self.topology) if graph is not None]
+
+    @property
+    def has_other_network(self) -> bool:
+        """Whether the settings describe a network without the topology's graph."""
+        return self.graph is not None or describes_network(self.tables)
+
+
+def describes_network(tables: Table) -> bool:
+    """Return whether a cluster's tables have sites or nodes, rather than only values for all links."""
+    links = tables.get("links", {})
+    graph = tables.get("graph", {})
+    if not isinstance(links, dict) or not isinstance(graph, dict):
+        return True
+    has_table = any(isinstance(links.get(key), list | dict) for key in ("latency_s", "bandwidth_bytes_per_s"))
+    return has_table or "sites" in graph or "node_size" in links or links.get("kind", "uniform") != "uniform"
+
+
+def on_network(settings: MergedSettings, network: Any) -> MergedSettings:
+    """Add the graph or the cluster file that is a run's topology to the settings of its cluster."""
+    if is_graph(network):
+        return settings._replace(topology=as_graph(network))
+    if not network or _identity(network) in settings.bases:
+        return settings
+    base = with_bases({"file": network})
+    own_links = base.tables.get("links", {})
+    links = settings.tables.get("links", {})
+    has_two_networks = (own_links or base.graph) and settings.has_other_network
+    if has_two_networks or not isinstance(links, dict) or not isinstance(own_links, dict):
+        message = (
+            'The topology and the cluster describe two networks. Remove one, or set topology = "network".'
+        )
+        raise Conflict("cluster.links", message)
+    # The network's tables and lengths are more specific than the cluster's value for all links.
+    specific = [key for key, value in own_links.items() if isinstance(value, list | dict)]
+    overridden = {"kind", *("latency_s" if key == "km" else key for key in specific)} if own_links else ()
+    tables = settings.tables | {
+        "links": {key: value for key, value in links.items() if key not in overridden}
+    }
+    tables = merge_tables(base.tables, tables)
+    if "kind" in base.tables.get("graph", {}):
+        tables["graph"] = subtable(tables["graph"], "sites") | base.tables["graph"]
+    return MergedSettings(
+        tables,
+        base.user_keys + settings.user_keys,
+        base.user_paths + settings.user_paths,
+        base.graph or settings.graph,
+    )
+
+
+def _identity(source: Any) -> Any:
+    is_file = isinstance(source, str | os.PathLike) and os.path.isfile(source)
+    return os.path.realpath(source) if is_file else source
+
+
+def is_known_name(name: object) -> bool:
+    """Return whether a value names a built-in cluster or a TOML file."""
+    text = str(name)
+    return (
+        text.startswith("topohub:")
+        or text.endswith(".toml")
+        or text in (*KNOWN_CLUSTERS, *packaged("topologies"))
+    )
+
+
+def embedded(source: Any) -> Any:
+    """Replace a graph by its node-link data, and a cluster file that inherits from a graph by its tables."""
+    if is_graph(source):
+        return source if isinstance(source, Mapping) else read_tables(node_link_data(as_graph(source)))
+    if not isinstance(source, str | os.PathLike):
+        return source
+    path = os.fspath(source)
+    if not os.path.isfile(path) or with_bases({"file": path}).graph is None:
+        return path
+    tables = files.read_toml(path, "cluster.file")
+    _move_paths(tables, os.path.dirname(path))
+    return {"name": Path(path).stem} | tables | {"file": embedded(tables["file"])}
 
 
 def with_bases(tables: Table, loading: Sequence[str] = ()) -> MergedSettings:
@@ -48,13 +145,19 @@ def with_bases(tables: Table, loading: Sequence[str] = ()) -> MergedSettings:
     user_keys = list(_dotted_keys(tables))
     if base_name is None:
         return MergedSettings(tables, user_keys, [])
-    if not isinstance(base_name, str | os.PathLike):
-        raise InvalidInput("cluster.file", base_name, "the name or path of a cluster file")
-    base = _read_base(os.fspath(base_name), loading)
-    return MergedSettings(
-        merge_tables(with_measured_cluster(base.tables, tables), tables),
-        base.user_keys + user_keys,
-        base.user_paths,
+    if is_graph(base_name):
+        paths = [os.fspath(base_name)] if isinstance(base_name, str | os.PathLike) else []
+        base = MergedSettings({}, [], paths, as_graph(base_name))
+    elif isinstance(base_name, Mapping):
+        base = with_bases(read_tables(base_name), loading)
+    elif isinstance(base_name, str | os.PathLike):
+        base = _read_base(os.fspath(base_name), loading)
+    else:
+        raise InvalidInput("cluster.file", base_name, "a graph, or the name or path of a cluster file")
+    return base._replace(
+        tables=merge_tables(with_measured_cluster(base.tables, tables), tables),
+        user_keys=base.user_keys + user_keys,
+        bases=(*base.bases, _identity(base_name)),
     )
 
 
@@ -70,7 +173,7 @@ def _read_base(name: str, loading: Sequence[str]) -> MergedSettings:
     elif os.path.isfile(name):
         return _read_user_file(name, loading)
     else:
-        allowed = "the path of an existing TOML file, the name of a built-in cluster, or topohub:GROUP/NAME"
+        allowed = "an existing TOML, GraphML, GML, JSON or CSV file, the name of a built-in cluster, or topohub:GROUP/NAME"
         raise InvalidInput("cluster.file", name, allowed, suggest(name, [*packaged_paths, *KNOWN_CLUSTERS]))
     return MergedSettings(tables, user_keys=[], user_paths=[])
 
@@ -118,7 +221,7 @@ def _move_paths(tables: Table, folder: str) -> None:
     if isinstance(tables.get("model"), dict):
         move(tables["model"], "name", ".json")
     for key in ("file", "model"):
-        move(tables, key, (".toml", ".json"))
+        move(tables, key, NETWORK_SUFFIXES)
 
 
 def file_tables(tables: Table) -> Iterator[Table]:
@@ -155,6 +258,9 @@ def merge_tables(base: Table, changes: Table) -> Table:
             "efficiency",
             "workers",
             "prices",
+            "speed",
+            "nic_bytes_per_s",
+            "optical_units",
         )
         optical_unit_keys = ("count", "devices_per_unit", "serves", "latency_s")
         base = subtable(base, *worker_keys, *optical_unit_keys)

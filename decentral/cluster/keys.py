@@ -10,21 +10,22 @@ from pydantic import Field
 from decentral._internal import lazy_names
 from decentral._internal.config import schema
 from decentral._internal.config.schema import AtLeastOne, Count, Int32, MaybeInfinite, NotNegative, Positive
-from decentral.cluster.measurements import MOST_SITES
-from decentral.cluster.spec import MOST_WORKERS
+from decentral.cluster.limits import MOST_WORKERS
 
 Workers = Annotated[int, Field(ge=1, le=MOST_WORKERS)]
 Table = dict[str, Any]
 
 KEYS: dict[str, Any] = {
-    **dict.fromkeys(("file", "name", "description"), str),
+    **dict.fromkeys(("name", "description"), str),
+    "file": Any,
     **dict.fromkeys(("graph", "hardware", "sites", "prices", "sources", "parallelism", "failures"), Table),
     **dict.fromkeys(("compute", "links", "faults", "model"), Any),
     "calibration": Table,
     "optical_units": Table | list[Table],
     **dict.fromkeys(("flops_per_gradient", "latency_factor", "bandwidth_factor", "tokens"), Positive),
     **dict.fromkeys(("slow_factor", "speed_sigma", "optimizer_bytes"), NotNegative),
-    **dict.fromkeys(("slow_workers", "server_site"), Int32),
+    "slow_workers": Int32,
+    "server_site": Any,
     **dict.fromkeys(("devices", "batch", "global_batch"), Count),
     "workers": Workers,
     "message_bits": Annotated[int, Field(ge=1, le=64)],
@@ -41,6 +42,12 @@ DEVICE_KEYS: dict[str, Any] = {
     **dict.fromkeys(("peaks", "ceilings"), dict[str, Positive]),
     "efficiency": Annotated[float, Field(gt=0, le=1)],
 }
+SITE_KEYS: dict[str, Any] = DEVICE_KEYS | {
+    **dict.fromkeys(("workers", "optical_units"), Annotated[int, Field(ge=0, le=MOST_WORKERS)]),
+    **dict.fromkeys(("speed", "nic_bytes_per_s"), Positive),
+    "prices": Table,
+}
+"""The keys of ``[sites.NAME]``, which are also the attributes of a graph's nodes."""
 PRICE_KEYS: dict[str, Any] = dict.fromkeys(("device_hour", "traffic_gb"), NotNegative)
 _CSV_KEYS: Table = dict.fromkeys(("file", "unit", "column", "source", "target"), str)
 _TABLES: dict[str, dict[str, Any]] = {
@@ -51,10 +58,12 @@ _TABLES: dict[str, dict[str, Any]] = {
     | {"opu_hour": NotNegative, "kg_co2_per_kwh": NotNegative, "pue": AtLeastOne, "load_power_w": Positive},
     "failures": {"restart_s": NotNegative}
     | dict.fromkeys(("device_mtbf_s", "storage_bytes_per_s", "node_write_bytes_per_s"), Positive),
-    "site": DEVICE_KEYS | {"workers": Workers, "prices": Table},
+    "site": SITE_KEYS,
     "graph": {
         "n": Workers,
-        "sites": Annotated[list[str], Field(min_length=2, max_length=MOST_SITES)],
+        "sites": Annotated[list[str], Field(min_length=1, max_length=MOST_WORKERS)],
+        "workers": Workers,
+        "directed": bool,
         "coordinates": list[tuple[float, float]],
         "edges": list[tuple[str, str]],
     },

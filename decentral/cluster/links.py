@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable
-from dataclasses import KW_ONLY, dataclass, field, fields, replace
+from dataclasses import KW_ONLY, dataclass, fields, replace
 from functools import cached_property
 from typing import Any, ClassVar
 
 import numpy as np
 
 from decentral.cluster.compute import WIDEST_SIGMA, log_normal
+from decentral.cluster.lines import Lines
 from decentral.cluster.random_streams import Purpose, uniform_runs
 from decentral.errors import (
     Conflict,
@@ -25,8 +26,8 @@ from decentral.errors import (
     check_integer,
     check_number,
     checks_keywords,
-    warn,
 )
+from decentral.topology.nodes import require_connected
 
 JITTERS = ("none", "exponential", "log_normal")
 """The distributions of the factor on a message's transmission time."""
@@ -56,8 +57,9 @@ _NIC_RATES = ("nic_bytes_per_s", "up_bytes_per_s", "down_bytes_per_s", "port_byt
 class LinkModel:
     """The base class of link models, which give the latencies and bandwidths of the links between a cluster's workers.
 
-    A message passes through the sender's network interface (NIC), a directed link and the receiver's NIC. Each of the three has a
-    capacity, which concurrent messages share max-min fairly. After the last byte is sent, the message is further delayed by the
+    A message passes through the sender's network interface (NIC), a directed link and the receiver's NIC. Between sites, it may
+    also cross lines. Each has a capacity, which concurrent messages share max-min fairly.
+    After the last byte is sent, the message is further delayed by the
     link's latency and by the processing time of the sending and the receiving machine (the hosts).
 
     A link model also places each worker at a site, which can hold several workers. By default, consecutive workers share a
@@ -138,10 +140,18 @@ class LinkModel:
                 value = getattr(self, setting.name)
                 name = f"cluster.links.{setting.name}"
                 allows_tuple = "tuple" in str(setting.type)
+                if value is setting.default:
+                    continue
                 if isinstance(value, tuple) and allows_tuple:
                     link_numbers(name, value)
                 else:
                     link_numbers(name, value, ())  # The shape () requires a single number.
+        if self.duplex == "half" and _is_set(("up_bytes_per_s", "down_bytes_per_s"), math.inf)(self, None):
+            message = (
+                "duplex = 'half' gives a NIC one capacity for both directions, so it cannot be combined with up_bytes_per_s or "
+                "down_bytes_per_s. Set the capacity with nic_bytes_per_s, or use duplex = 'full'."
+            )
+            raise Conflict("cluster.links.duplex", message, self.duplex)
 
     def jitter_factor(self, uniforms):
         """Return the random factor (jitter), of mean 1, by which the transmission time of a message is multiplied.
@@ -238,15 +248,19 @@ class LinkModel:
         """
         return math.inf
 
-    def check_routes(self, sources: np.ndarray, targets: np.ndarray) -> None:
-        """Warn if the link model cannot accurately simulate messages between the given pairs of workers.
+    @property
+    def routing(self) -> Lines | None:
+        """The lines between the sites with the routes over them, or None if the network has no lines."""
+        return None
 
-        The base class never warns.
+    @property
+    def shares_lines(self) -> bool:
+        """Whether the network has a line of finite capacity."""
+        return self.routing is not None and bool(np.isfinite(self.routing.bytes_per_s).any())
 
-        Args:
-            sources: The index of the sending worker of each pair, shape ``(links,)``.
-            targets: The index of the receiving worker of each pair, shape ``(links,)``.
-        """
+    def ring_position(self, workers: np.ndarray) -> np.ndarray:
+        """Return the position of each worker's site in the ring of an all-reduce, shape ``(workers,)``."""
+        return self.site_of(workers)
 
     def latency_and_capacity(
         self, sources: np.ndarray, targets: np.ndarray, seed: int
@@ -317,15 +331,6 @@ class Links(LinkModel):
     nic_bytes_per_s: float | tuple[float, ...] = math.inf
     up_bytes_per_s: float | tuple[float, ...] = math.inf
     down_bytes_per_s: float | tuple[float, ...] = math.inf
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        if self.duplex == "half" and _is_set(("up_bytes_per_s", "down_bytes_per_s"), math.inf)(self, None):
-            message = (
-                "duplex = 'half' gives a NIC one capacity for both directions, so it cannot be combined with up_bytes_per_s or "
-                "down_bytes_per_s. Set the capacity with nic_bytes_per_s, or use duplex = 'full'."
-            )
-            raise Conflict("cluster.links.duplex", message, self.duplex)
 
     def base(self, sources: np.ndarray, targets: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Return the nominal latency and bandwidth of the directed links from ``sources[k]`` to ``targets[k]``.
@@ -527,7 +532,10 @@ class NodeLinks(_SitedLinks):
 @checks_keywords
 @dataclass(frozen=True)
 class TableLinks(_SitedLinks):
-    """A communication network of several sites (locations, such as data centers), with a table of the latencies between them.
+    """A communication network of several sites (locations, such as data centers), with latencies or lines between them.
+
+    All messages that cross a line share it. Adjacent sites use their line, and others the path of lowest latency, then of fewest
+    hops, and then the first by the names of its sites. To get such links from a graph, pass it to :func:`decentral.load_cluster`.
 
     By default, the workers are divided into consecutive blocks, one per site. With n workers and S sites, worker w is at site
     ``w * S // n``. If there are more sites than workers, worker w is at site w.
@@ -536,37 +544,91 @@ class TableLinks(_SitedLinks):
 
     Args:
         latency_s: The mean latency in seconds from the site of each row to the site of each column, shape (sites, sites). The
-            diagonal must be zero or equal to ``same_latency_s``.
+            diagonal must be zero or equal to ``same_latency_s``. Without this table, the latency is that of the route.
         bandwidth_bytes_per_s: The capacity of each directed link between workers of different sites. It is one number or a
             table of shape (sites, sites), whose diagonal is not used.
         same_latency_s: The mean latency in seconds between two workers of the same site.
-        same_bytes_per_s: The capacity of each directed link between two workers of the same site.
+        same_bytes_per_s: The capacity of each directed link between two workers of the same site, as one number or one per
+            site.
         nic_bytes_per_s: The capacity of each worker's network interface (NIC). Give one number for all workers, or a tuple with
             one number per worker. A tuple that is too short is repeated.
         site_nic_bytes_per_s: An upper limit on the NIC capacity of each individual worker at a site. Give one number for all
             sites, or one number per site.
+        up_bytes_per_s: A further limit on the rate at which a worker sends, as in :class:`Links`.
+        down_bytes_per_s: A further limit on the rate at which a worker receives.
+        lines: The two sites ``(source, target)`` of each line, as indices. The opposite direction is a line of its own.
+        line_latency_s: The latency of the lines in seconds, as one number or one per line.
+        line_bytes_per_s: The capacity of the lines, as one number or one per line.
+        sites: The names of the sites, which a network with lines needs.
         placement: A list with the index of each worker's site, which replaces the default assignment.
 
     Raises:
-        InvalidInput: A setting is out of range or has the wrong shape, or the diagonal of ``latency_s`` is neither zero nor
-            ``same_latency_s``.
+        InvalidInput: A setting is out of range or has the wrong shape, the lines do not connect all sites, or the diagonal of
+            ``latency_s`` is neither zero nor ``same_latency_s``.
     """
 
-    latency_s: tuple[tuple[float, ...], ...]
+    latency_s: tuple[tuple[float, ...], ...] = ()
     bandwidth_bytes_per_s: float | tuple[tuple[float, ...], ...] = math.inf
     same_latency_s: float = 0.0
-    same_bytes_per_s: float = math.inf
+    same_bytes_per_s: float | tuple[float, ...] = math.inf
     nic_bytes_per_s: float | tuple[float, ...] = math.inf
     site_nic_bytes_per_s: float | tuple[float, ...] = math.inf
+    up_bytes_per_s: float | tuple[float, ...] = math.inf
+    down_bytes_per_s: float | tuple[float, ...] = math.inf
+    lines: tuple[tuple[int, int], ...] = ()
+    line_latency_s: float | tuple[float, ...] = 0.0
+    line_bytes_per_s: float | tuple[float, ...] = math.inf
+    sites: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        link_numbers("cluster.links.site_nic_bytes_per_s", self.site_nic_bytes_per_s, (), (self.n_sites,))
+        for name in ("site_nic_bytes_per_s", "same_bytes_per_s"):
+            link_numbers(f"cluster.links.{name}", getattr(self, name), (), (self.n_sites,))
+        if self.lines or self.line_latency_s or self.line_bytes_per_s != math.inf:
+            self._check_lines()
+
+    def _check_lines(self) -> None:
+        name = "cluster.links.lines"
+        sites = range(len(self.sites))
+        pairs = {ends for ends in self.lines if isinstance(ends, tuple) and len(ends) == 2}
+        has_known_ends = all(isinstance(site, int) and site in sites for ends in pairs for site in ends)
+        if not (0 < len(pairs) == len(self.lines) and has_known_ends and len(sites) == self.n_sites):
+            raise InvalidInput(
+                name, self.lines, "distinct pairs of indices in links.sites, which names all sites"
+            )
+        require_connected(name, len(sites), np.array(self.lines), "Add lines.", self.sites, directed=True)
+        for key in ("line_latency_s", "line_bytes_per_s"):
+            link_numbers(f"cluster.links.{key}", getattr(self, key), (), (len(self.lines),))
 
     @property
     def n_sites(self) -> int:
-        """The number of sites (locations), which is the number of rows of ``latency_s``. Some sites may have no worker."""
+        """The number of sites (locations). Some sites may have no worker."""
         return len(self._tables[0])
+
+    @cached_property
+    def routing(self) -> Lines | None:  # type: ignore[override]
+        """The lines between the sites with the routes over them, or None if the network has no lines."""
+        if not self.lines:
+            return None
+        lines = np.arange(len(self.lines))
+        return Lines(
+            self.sites,
+            self.lines,
+            _repeated(self.line_latency_s, lines),
+            _repeated(self.line_bytes_per_s, lines),
+        )
+
+    def ring_position(self, workers: np.ndarray) -> np.ndarray:
+        """Return the position of each worker's site in a ring that follows the lines, shape ``(workers,)``."""
+        return self._ring_positions[self.site_of(workers)]
+
+    @cached_property
+    def _ring_positions(self) -> np.ndarray:
+        positions = np.arange(self.n_sites)
+        if self.routing is not None:
+            ring = self.routing.ring(np.unique(self.placement or positions))
+            positions[ring] = np.arange(len(ring))
+        return positions
 
     def site_of(self, workers: np.ndarray) -> np.ndarray:
         """Return the site (location) at which each of the given workers is placed.
@@ -609,6 +671,8 @@ class TableLinks(_SitedLinks):
     def _tables(self) -> tuple[np.ndarray, np.ndarray]:
         """The latencies and the bandwidths between sites, both of shape ``(sites, sites)``."""
         latency = np.array(self.latency_s, np.float64)
+        if self.lines and not self.latency_s:
+            latency = np.broadcast_to(0.0, (len(self.sites),) * 2)  # This takes no memory.
         bandwidth = np.array(self.bandwidth_bytes_per_s, np.float64)
         allowed = "a square table with one row and one column per site"
         if latency.ndim != 2 or len(set(latency.shape)) > 1:
@@ -621,10 +685,7 @@ class TableLinks(_SitedLinks):
                 "workers of one site with same_latency_s."
             )
             raise Conflict("cluster.links.latency_s", message, self.latency_s)
-        bandwidth = np.broadcast_to(bandwidth, latency.shape).copy()
-        np.fill_diagonal(latency, self.same_latency_s)
-        np.fill_diagonal(bandwidth, self.same_bytes_per_s)
-        return latency, bandwidth
+        return latency, np.broadcast_to(bandwidth, latency.shape)
 
     def base(self, sources: np.ndarray, targets: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Return the nominal latency and bandwidth of the directed links from ``sources[k]`` to ``targets[k]``.
@@ -638,8 +699,16 @@ class TableLinks(_SitedLinks):
             is that of the link alone, without the limits of the NICs and of the TCP window.
         """
         latency, bandwidth = self._tables
-        arc = self.site_of(sources), self.site_of(targets)
-        return latency[arc], bandwidth[arc]
+        origin = self.site_of(sources)
+        destination = self.site_of(targets)
+        latency_s = latency[origin, destination]
+        if self.routing is not None and not self.latency_s:
+            latency_s = self.routing.routes(origin, destination) @ self.routing.latency_s
+        is_local = origin == destination
+        return (
+            np.where(is_local, self.same_latency_s, latency_s),
+            np.where(is_local, _repeated(self.same_bytes_per_s, origin), bandwidth[origin, destination]),
+        )
 
     def nic_rates(self, workers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Return the capacities of the network interfaces (NICs) that the given workers use.
@@ -651,45 +720,10 @@ class TableLinks(_SitedLinks):
             The outgoing and the incoming capacities in bytes per second, as two arrays of shape ``(workers,)``.
         """
         of_site = _repeated(self.site_nic_bytes_per_s, self.site_of(workers))
-        rates = np.minimum(_repeated(self.nic_bytes_per_s, workers), of_site)
-        return rates, rates
-
-
-@dataclass(frozen=True)
-class GraphLinks(TableLinks):
-    """A link model that is built from the attributes ``latency_s`` and ``bandwidth_bytes_per_s`` of a graph's edges.
-
-    Two workers without an edge get the latency and the bandwidth of the shortest path between them.
-
-    This class is a :class:`TableLinks` in which each worker is a site of its own, so its tables of latencies and bandwidths have
-    one row and one column per worker.
-
-    Args:
-        arcs: The pairs of workers ``(source, target)`` that are joined by an edge of the graph.
-    """
-
-    arcs: frozenset[tuple[int, int]] = field(default=frozenset(), repr=False)
-
-    def check_routes(self, sources: np.ndarray, targets: np.ndarray) -> None:
-        """Warn if messages are sent between workers that have no edge in the graph, because their timing is optimistic.
-
-        Such messages would really travel over a path of several edges and share them with other messages. The model instead gives
-        each pair of workers a private link, so the simulated run can be too fast. There is no warning if the path has unlimited
-        bandwidth.
-
-        Args:
-            sources: The senders, shape ``(links,)``.
-            targets: The receivers, shape ``(links,)``.
-        """
-        limited = np.isfinite(self.base(sources, targets)[1])
-        if not self.arcs.issuperset(zip(sources[limited].tolist(), targets[limited].tolist(), strict=True)):
-            # The text and the location are constant, so that Python shows the warning only once.
-            warn(
-                "This protocol sends messages between workers that have no edge in the graph. Each such pair gets a private "
-                "link with the bandwidth of the slowest edge on its path, so an edge can carry more than its "
-                "bandwidth_bytes_per_s and the run can be too fast. Use a protocol that sends only along edges, such as "
-                "SpanningTree or gossip, add the missing edges, or describe the network with cluster.links and its NICs."
-            )
+        both = np.minimum(_repeated(self.nic_bytes_per_s, workers), of_site)
+        up = _repeated(self.up_bytes_per_s, workers)
+        down = _repeated(self.down_bytes_per_s, workers)
+        return np.minimum(both, up), np.minimum(both, down)
 
 
 LINKS: dict[str, Callable[..., LinkModel]] = {"uniform": Links, "nodes": NodeLinks, "table": TableLinks}

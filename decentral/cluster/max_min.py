@@ -1,24 +1,25 @@
-"""The compiled core of the max-min fair sharing of links and NICs. Rates are in bytes per nanosecond.
+"""The compiled core of the max-min fair sharing of links, NICs and lines. Rates are in bytes per nanosecond.
 
 Each link transmits its messages in order. The messages at the heads of the links, called *flows*, get the max-min fair
 rates: no resource carries more than its capacity, and no flow can be sped up without slowing one that is at most as fast.
 
-Equivalently, every NIC has a *level*, which is the largest rate that it grants to one flow, and the rate of a flow is the
-smallest of its link's capacity and the levels of its NICs. This module maintains these levels incrementally:
+A *resource* is a NIC or a line that several links share. Each has a *level*, which is the largest rate that it grants
+to one flow, and the rate of a flow is the smallest of its link's capacity and the levels of its resources.
+This module maintains these levels incrementally:
 
-* A flow that is alone on its NICs has a constant rate.
-* The flows that compete at exactly one NIC are *NIC members*. Those that the NIC slows down all have the same rate, so one
-  counter of bytes served per flow (virtual time) tracks them all, and a change of the level does not touch them.
-* A flow that competes at both of its NICs *couples* them. A change of one level is passed on to the other NIC, until no level
+* A flow that is alone on its resources has a constant rate.
+* The flows that compete at exactly one resource are its *members*. Those that the resource slows down all have the same rate,
+  so one counter of bytes served per flow (virtual time) tracks them all, and a change of the level does not touch them.
+* A flow that competes at several resources *couples* them. A change of one level is passed on to the others, until no level
   changes. This takes finitely many steps (Charny et al.; not checked against the paper), each linear in the number of coupled
-  flows at one NIC.
+  flows at one resource.
 
 A flow's *limit* is its rate on an idle network. A member is *limited* if it runs at its limit, and a *follower*
-if it runs at the level. A NIC's members are sorted by limit, so the limited ones come first. The counter of
-virtual time is ``nic.served``. The lists and heaps of all NICs share flat arrays, from ``nic.start`` on.
+if it runs at the level. A resource's members are sorted by limit, so the limited ones come first. The counter of
+virtual time is ``resource.served``. The lists and heaps of all resources share flat arrays, from ``resource.start`` on.
 
-The heap ``network.ends`` holds the end times of the flows, except that each NIC has one entry for its earliest
-follower. The *owner* of an entry is a flow's link, or the number of flows plus a NIC's number. The smallest
+The heap ``network.ends`` holds the end times of the flows, except that each resource has one entry for its earliest
+follower. The *owner* of an entry is a flow's link, or the number of flows plus a resource's number. The smallest
 entry of a heap has the index 1.
 
 References:
@@ -43,35 +44,36 @@ NEVER = 2**63 - 1
 TOLERANCE = 1e-12
 """Rates that differ by less than this fraction count as equal, so that rounding errors do not propagate endlessly."""
 _AFTER_FLOWS = 2**62
-"""The offset in the order of simultaneous ends that puts NICs after single flows."""
+"""The offset in the order of simultaneous ends that puts resources after single flows."""
 
 _STATUS = record_type(
     now_ns=int,
     serial=int,  # breaks ties in the heaps
-    first_outdated=int,  # the queue of the NICs whose levels have to be recomputed
+    first_outdated=int,  # the queue of the resources whose levels have to be recomputed
     last_outdated=int,
 )
 _FLOW = record_type(
     link=int,
     limit=float,  # the rate when no other link is in use
     rank_by_limit=int,  # the position among all links, sorted by limit
-    nics=(int, 2),  # where it can compete, or NONE
+    start=int,  # its part of `routes`
+    stop=int,
     message=int,  # the head of the link's queue, or NONE
     last_message=int,
-    member_of=int,  # the only NIC at which it competes, or NONE
+    member_of=int,  # the only resource at which it competes, or NONE
     is_coupled=bool,
-    follows_level=bool,  # whether that NIC sets its rate and tracks its progress
+    follows_level=bool,  # whether that resource sets its rate and tracks its progress
     rate=float,
     remaining=float,  # the bytes left at since_ns, or for a follower the value of `served` at which it ends
     since_ns=int,
 )
-_NIC = record_type(
+_RESOURCE = record_type(
     number=int,
     start=int,  # where its parts of members, coupled and follower_ends begin
     capacity=float,
     level=float,
     n_flows=int,
-    lone_flow=int,  # the flow that has had the NIC to itself since it started, or NONE
+    lone_flow=int,  # the flow that has had the resource to itself since it started, or NONE
     n_coupled=int,
     n_limited=int,  # the first members, which run at their limits
     n_followers=int,  # the other members, which run at the level
@@ -96,19 +98,21 @@ class Network(NamedTuple):
     Attributes:
         status: One record of scalars.
         flows: One record per link.
-        nics: One record per NIC.
+        routes: The resources at which each link can compete.
+        resources: One record per resource.
         messages: The queued messages. The caller assigns their indices, and enlarges the array if necessary.
-        members: The members of each NIC, sorted by limit.
-        coupled: The coupled flows of each NIC, in order of arrival.
-        follower_ends: For each NIC, a heap of its followers by the value of ``served`` at which they end.
-        ends: A heap of the end times of all other flows, and of each NIC's first follower.
-        positions: The position in these heaps of each flow, and then of each NIC.
-        limits: Space in which to sort the highest possible rates of one NIC's coupled flows.
+        members: The members of each resource, sorted by limit.
+        coupled: The coupled flows of each resource, in order of arrival.
+        follower_ends: For each resource, a heap of its followers by the value of ``served`` at which they end.
+        ends: A heap of the end times of all other flows, and of each resource's first follower.
+        positions: The position in these heaps of each flow, and then of each resource.
+        limits: Space in which to sort the highest possible rates of one resource's coupled flows.
     """
 
     status: np.ndarray
     flows: np.ndarray
-    nics: np.ndarray
+    routes: np.ndarray
+    resources: np.ndarray
     messages: np.ndarray
     members: np.ndarray
     coupled: np.ndarray
@@ -118,41 +122,43 @@ class Network(NamedTuple):
     limits: np.ndarray
 
 
-def idle_network(limits: np.ndarray, nics_of_links: np.ndarray, capacities: np.ndarray) -> Network:
-    """Create a network from each link's limit and its two NICs (negative for none)."""
+def idle_network(limits: np.ndarray, resources_of_links: np.ndarray, capacities: np.ndarray) -> Network:
+    """Create a network from each link's limit and its resources (negative for none)."""
     flows = np.zeros(len(limits), _FLOW)
     flows["link"] = np.arange(len(flows))
     flows["limit"] = limits
     flows["rank_by_limit"][np.argsort(limits)] = np.arange(len(flows))
     flows["message"] = flows["member_of"] = NONE
-    has_nic = nics_of_links >= 0
-    links_per_nic = np.bincount(nics_of_links[has_nic], minlength=len(capacities))
-    is_used = links_per_nic > 0
-    # Number the NICs in use consecutively. The index -1 of a missing NIC selects the appended NONE.
-    nic_numbers = np.append(np.cumsum(is_used) - 1, NONE)
-    flows["nics"] = nic_numbers[nics_of_links]
+    has_resource = resources_of_links >= 0
+    links_per_resource = np.bincount(resources_of_links[has_resource], minlength=len(capacities))
+    is_used = links_per_resource > 0
+    consecutive_numbers = np.cumsum(is_used) - 1
+    routes = consecutive_numbers[resources_of_links[has_resource]]
+    flows["stop"] = np.cumsum(has_resource.sum(axis=1))
+    flows["start"][1:] = flows["stop"][:-1]
 
-    # In the flat arrays, a NIC needs one element per link, and one for the length of its heap.
-    segment_lengths = links_per_nic[is_used] + 1
-    nics = np.zeros(len(segment_lengths), _NIC)
-    nics["number"] = np.arange(len(nics))
-    nics["start"] = np.cumsum(segment_lengths) - segment_lengths
-    nics["capacity"] = capacities[is_used]
-    nics["level"] = inf
-    nics["lone_flow"] = NONE
+    # In the flat arrays, a resource needs one element per link, and one for the length of its heap.
+    segment_lengths = links_per_resource[is_used] + 1
+    resources = np.zeros(len(segment_lengths), _RESOURCE)
+    resources["number"] = np.arange(len(resources))
+    resources["start"] = np.cumsum(segment_lengths) - segment_lengths
+    resources["capacity"] = capacities[is_used]
+    resources["level"] = inf
+    resources["lone_flow"] = NONE
 
     status = np.zeros(1, _STATUS)
     status["first_outdated"] = NONE
     return Network(
         status,
         flows,
-        nics,
+        routes,
+        resources,
         messages=np.zeros(0, _MESSAGE),
         members=np.zeros(segment_lengths.sum(), np.int64),
         coupled=np.zeros(segment_lengths.sum(), np.int64),
         follower_ends=np.zeros(segment_lengths.sum(), heaps.FLOAT_ENTRY),
-        ends=np.zeros(len(flows) + len(nics) + 1, heaps.INT_ENTRY),
-        positions=np.zeros(len(flows) + len(nics), np.int64),
+        ends=np.zeros(len(flows) + len(resources) + 1, heaps.INT_ENTRY),
+        positions=np.zeros(len(flows) + len(resources), np.int64),
         limits=np.zeros(segment_lengths.max(initial=0)),
     )
 
@@ -170,16 +176,14 @@ def send(network, link, size_bytes, message, now_ns):
         flow.last_message = message
         return False
     flow.message = flow.last_message = message
-    for nic_number in flow.nics:
-        if nic_number == NONE:
-            continue
-        nic = network.nics[nic_number]
-        nic.n_flows += 1
-        if nic.lone_flow != NONE:
-            # The flow that had this NIC to itself now has a competitor, so it is registered anew.
-            competitor = network.flows[nic.lone_flow]
-            nic.lone_flow = NONE
-            remaining = remaining_bytes(network.nics, competitor, now_ns)
+    for hop in range(flow.start, flow.stop):
+        resource = network.resources[network.routes[hop]]
+        resource.n_flows += 1
+        if resource.lone_flow != NONE:
+            # The flow that had this resource to itself now has a competitor, so it is registered anew.
+            competitor = network.flows[resource.lone_flow]
+            resource.lone_flow = NONE
+            remaining = remaining_bytes(network.resources, competitor, now_ns)
             _detach(network, competitor)
             _attach(network, competitor, remaining)
     _attach(network, flow, size_bytes)
@@ -207,15 +211,15 @@ def finish(network, now_ns):
         if owner < len(network.flows):
             message = _complete(network, network.flows[owner])
         else:
-            # The entry is a NIC's. Its followers have a heap whose keys are their ends in virtual time.
-            nic = network.nics[owner - len(network.flows)]
-            _mark_outdated(network.status[0], network.nics, nic)
-            followers = network.follower_ends[nic.start :]
+            # The entry is a resource's. Its followers have a heap whose keys are their ends in virtual time.
+            resource = network.resources[owner - len(network.flows)]
+            _mark_outdated(network.status[0], network.resources, resource)
+            followers = network.follower_ends[resource.start :]
             # The first follower is due by construction. Taking it unconditionally guards against rounding errors.
             message = _complete(network, network.flows[followers[1].owner])
-            # Keep the NIC's entry only if its next follower ends within half a nanosecond, which rounds to
+            # Keep the resource's entry only if its next follower ends within half a nanosecond, which rounds to
             # now.
-            if nic.n_followers == 0 or followers[1].key > nic.served + nic.level * 0.5:
+            if resource.n_followers == 0 or followers[1].key > resource.served + resource.level * 0.5:
                 heaps.discard(network.ends, network.positions, owner)
         network.messages[message].next_finished = NONE
         if first_finished == NONE:
@@ -227,12 +231,12 @@ def finish(network, now_ns):
 
 
 @subroutine
-def remaining_bytes(nics, flow, now_ns):
+def remaining_bytes(resources, flow, now_ns):
     """Return how much of a flow's current message has yet to be transmitted."""
     if not flow.follows_level:
         return flow.remaining - flow.rate * (now_ns - flow.since_ns)
-    nic = nics[flow.member_of]
-    return flow.remaining - nic.served - nic.level * (now_ns - nic.since_ns)
+    resource = resources[flow.member_of]
+    return flow.remaining - resource.served - resource.level * (now_ns - resource.since_ns)
 
 
 # -- flows ----------------------------------------------------------------------------------------------------------------
@@ -244,12 +248,12 @@ def _complete(network, flow):
     message = flow.message
     flow.message = network.messages[message].successor
     if flow.message == NONE:
-        # The link's queue is empty, so the flow leaves its NICs.
+        # The link's queue is empty, so the flow leaves its resources.
         _detach(network, flow)
-        for nic_number in flow.nics:
-            if nic_number != NONE:
-                network.nics[nic_number].n_flows -= 1
-                network.nics[nic_number].lone_flow = NONE
+        for hop in range(flow.start, flow.stop):
+            resource = network.resources[network.routes[hop]]
+            resource.n_flows -= 1
+            resource.lone_flow = NONE
     elif flow.follows_level:
         _follow_level(network, flow, network.messages[flow.message].size_bytes)
     else:
@@ -279,84 +283,87 @@ def _run_at(network, flow, rate, remaining):
 def _follow_level(network, flow, remaining):
     status = network.status[0]
     status.serial += 1
-    nic = network.nics[flow.member_of]
+    resource = network.resources[flow.member_of]
     flow.follows_level = True
-    flow.remaining = nic.served + remaining
-    heaps.put(network.follower_ends[nic.start :], network.positions, flow.link, flow.remaining, status.serial)
+    flow.remaining = resource.served + remaining
+    heaps.put(
+        network.follower_ends[resource.start :], network.positions, flow.link, flow.remaining, status.serial
+    )
 
 
 @subroutine
 def _attach(network, flow, remaining):
-    """Register a flow at the NICs where it has competitors, or let it run at its limit if there are none.
+    """Register a flow at the resources where it has competitors, or let it run at its limit if there are none.
 
-    ``remaining`` is the number of bytes left to transmit. ``nic.n_flows`` must already count this flow. A NIC
+    ``remaining`` is the number of bytes left to transmit. ``resource.n_flows`` must already count this flow. A resource
     that is marked as outdated gets a new level at the next update of the rates.
     """
-    for nic_number in flow.nics:
-        if nic_number == NONE:
-            continue
-        nic = network.nics[nic_number]
-        if nic.n_flows == 1:
-            nic.lone_flow = flow.link
+    for hop in range(flow.start, flow.stop):
+        resource = network.resources[network.routes[hop]]
+        if resource.n_flows == 1:
+            resource.lone_flow = flow.link
         else:
-            _mark_outdated(network.status[0], network.nics, nic)
-            # The first NIC with competitors makes the flow a member, and a second one makes it coupled.
-            flow.is_coupled = flow.member_of != NONE
-            flow.member_of = NONE if flow.is_coupled else nic_number
+            _mark_outdated(network.status[0], network.resources, resource)
+            # The first resource with competitors makes the flow a member, and a second one makes it coupled.
+            flow.is_coupled = flow.is_coupled or flow.member_of != NONE
+            flow.member_of = NONE if flow.is_coupled else resource.number
     if flow.is_coupled:
-        for nic_number in flow.nics:
-            nic = network.nics[nic_number]
-            network.coupled[nic.start + nic.n_coupled] = flow.link
-            nic.n_coupled += 1
-        # _update_rates sets the rate once both levels are known.
+        for hop in range(flow.start, flow.stop):
+            resource = network.resources[network.routes[hop]]
+            # The flow is registered along its whole route, so a later competitor need not register it anew.
+            resource.lone_flow = NONE
+            _mark_outdated(network.status[0], network.resources, resource)
+            network.coupled[resource.start + resource.n_coupled] = flow.link
+            resource.n_coupled += 1
+        # _update_rates sets the rate once all levels are known.
         flow.rate = 0.0
         flow.remaining = remaining
         return
     if flow.member_of != NONE:
-        nic = network.nics[flow.member_of]
-        members = network.members[nic.start :]
-        index = _index_among_members(network.flows, members, nic, flow)
-        n_later_members = nic.n_limited + nic.n_followers - index
+        resource = network.resources[flow.member_of]
+        members = network.members[resource.start :]
+        index = _index_among_members(network.flows, members, resource, flow)
+        n_later_members = resource.n_limited + resource.n_followers - index
         _insert_first(members[index:], n_later_members, flow.link)
         # The flow becomes a follower if it was sorted among the followers, and limited if among the limited
         # members. At the border between the two groups, the level decides.
-        if index > nic.n_limited or (index == nic.n_limited and flow.limit >= nic.level):
-            nic.n_followers += 1
+        if index > resource.n_limited or (index == resource.n_limited and flow.limit >= resource.level):
+            resource.n_followers += 1
             _follow_level(network, flow, remaining)
             return
-        nic.n_limited += 1
-        nic.limited_rate += flow.limit
+        resource.n_limited += 1
+        resource.limited_rate += flow.limit
     _run_at(network, flow, flow.limit, remaining)
 
 
 @subroutine
 def _detach(network, flow):
-    """Remove a flow from its heap and from the NICs at which it competes."""
+    """Remove a flow from its heap and from the resources at which it competes."""
     if not flow.follows_level:
         heaps.discard(network.ends, network.positions, flow.link)
     if flow.is_coupled:
-        for nic_number in flow.nics:
-            nic = network.nics[nic_number]
-            _mark_outdated(network.status[0], network.nics, nic)
-            # Find the flow in the NIC's list of coupled flows, and shift the later ones over it.
+        for hop in range(flow.start, flow.stop):
+            resource = network.resources[network.routes[hop]]
+            _mark_outdated(network.status[0], network.resources, resource)
+            # Find the flow in the resource's list of coupled flows, and shift the later ones over it.
             index = 0
-            while network.coupled[nic.start + index] != flow.link:
+            while network.coupled[resource.start + index] != flow.link:
                 index += 1
-            _remove_first(network.coupled[nic.start + index :], nic.n_coupled - index)
-            nic.n_coupled -= 1
+            _remove_first(network.coupled[resource.start + index :], resource.n_coupled - index)
+            resource.n_coupled -= 1
     elif flow.member_of != NONE:
-        nic = network.nics[flow.member_of]
-        _mark_outdated(network.status[0], network.nics, nic)
-        members = network.members[nic.start :]
-        index = _index_among_members(network.flows, members, nic, flow)
-        _remove_first(members[index:], nic.n_limited + nic.n_followers - index)
+        resource = network.resources[flow.member_of]
+        _mark_outdated(network.status[0], network.resources, resource)
+        members = network.members[resource.start :]
+        index = _index_among_members(network.flows, members, resource, flow)
+        _remove_first(members[index:], resource.n_limited + resource.n_followers - index)
         if flow.follows_level:
-            heaps.discard(network.follower_ends[nic.start :], network.positions, flow.link)
-            nic.n_followers -= 1
+            heaps.discard(network.follower_ends[resource.start :], network.positions, flow.link)
+            resource.n_followers -= 1
         else:
-            nic.n_limited -= 1
+            resource.n_limited -= 1
             # Resetting an empty sum to exactly 0 discards its accumulated rounding errors.
-            nic.limited_rate = nic.limited_rate - flow.limit if nic.n_limited else 0.0
+            resource.limited_rate = resource.limited_rate - flow.limit if resource.n_limited else 0.0
     flow.member_of = NONE
     flow.is_coupled = flow.follows_level = False
 
@@ -365,153 +372,167 @@ def _detach(network, flow):
 
 
 @subroutine
-def _mark_outdated(status, nics, nic):
-    """Account for the bytes served at a NIC's old level, and queue it for a new level."""
-    if nic.is_outdated:
+def _mark_outdated(status, resources, resource):
+    """Account for the bytes served at a resource's old level, and queue it for a new level."""
+    if resource.is_outdated:
         return
-    nic.is_outdated = True
-    nic.next_outdated = NONE
+    resource.is_outdated = True
+    resource.next_outdated = NONE
     if status.first_outdated == NONE:
-        status.first_outdated = nic.number
+        status.first_outdated = resource.number
     else:
-        nics[status.last_outdated].next_outdated = nic.number
-    status.last_outdated = nic.number
+        resources[status.last_outdated].next_outdated = resource.number
+    status.last_outdated = resource.number
     # The virtual time restarts whenever no flow depends on it, which limits rounding errors.
-    nic.served = nic.served + nic.level * (status.now_ns - nic.since_ns) if nic.n_followers else 0.0
-    nic.since_ns = status.now_ns
+    resource.served = (
+        resource.served + resource.level * (status.now_ns - resource.since_ns)
+        if resource.n_followers
+        else 0.0
+    )
+    resource.since_ns = status.now_ns
 
 
 @subroutine
 def _update_rates(network):
-    """Balance NICs until no level changes, and then give their coupled flows the new rates.
+    """Balance resources until no level changes, and then give their coupled flows the new rates.
 
-    To *balance* a NIC is to recompute its level. This can make the levels of other NICs outdated, so a NIC
+    To *balance* a resource is to recompute its level. This can make the levels of other resources outdated, so a resource
     may pass through the queue several times. ``is_balanced`` marks those that have passed at least once.
     """
     status = network.status[0]
-    nics = network.nics
-    # Empty the queue of outdated NICs, and collect each of them once in the linked list next_balanced.
+    resources = network.resources
+    # Empty the queue of outdated resources, and collect each of them once in the linked list next_balanced.
     first_balanced = last_balanced = status.first_outdated
     while status.first_outdated != NONE:
-        nic = nics[status.first_outdated]
-        status.first_outdated = nic.next_outdated
-        nic.is_outdated = False
-        _balance(network, nic)
-        if not nic.is_balanced:
-            nic.is_balanced = True
-            nics[last_balanced].next_balanced = nic.number
-            nic.next_balanced = NONE
-            last_balanced = nic.number
+        resource = resources[status.first_outdated]
+        status.first_outdated = resource.next_outdated
+        resource.is_outdated = False
+        _balance(network, resource)
+        if not resource.is_balanced:
+            resource.is_balanced = True
+            resources[last_balanced].next_balanced = resource.number
+            resource.next_balanced = NONE
+            last_balanced = resource.number
     # The levels are now final. Walk through the list, and clear the marks for the next update.
     while first_balanced != NONE:
-        nic = nics[first_balanced]
-        first_balanced = nic.next_balanced
-        nic.is_balanced = False
-        for k in range(nic.n_coupled):
-            flow = network.flows[network.coupled[nic.start + k]]
-            rate = min(flow.limit, nic.level, nics[_other_nic(flow, nic)].level)
+        resource = resources[first_balanced]
+        first_balanced = resource.next_balanced
+        resource.is_balanced = False
+        for k in range(resource.n_coupled):
+            flow = network.flows[network.coupled[resource.start + k]]
+            rate = min(resource.level, _rate_without(network, flow, resource))
             if rate != flow.rate:
-                _run_at(network, flow, rate, remaining_bytes(nics, flow, status.now_ns))
+                _run_at(network, flow, rate, remaining_bytes(resources, flow, status.now_ns))
 
 
 @subroutine
-def _balance(network, nic):
-    """Recompute a NIC's level, queue the NICs that this affects, and schedule its next end."""
+def _balance(network, resource):
+    """Recompute a resource's level, queue the resources that this affects, and schedule its next end."""
     status = network.status[0]
-    # _divide_members needs the sorted rates that the coupled flows could reach without this NIC.
-    for k in range(nic.n_coupled):
-        flow = network.flows[network.coupled[nic.start + k]]
-        network.limits[k] = min(flow.limit, network.nics[_other_nic(flow, nic)].level)
-    _sort(network.limits, nic.n_coupled)
-    new_level = _divide_members(network, nic)
+    # _divide_members needs the sorted rates that the coupled flows could reach without this resource.
+    for k in range(resource.n_coupled):
+        flow = network.flows[network.coupled[resource.start + k]]
+        network.limits[k] = _rate_without(network, flow, resource)
+    _sort(network.limits, resource.n_coupled)
+    new_level = _divide_members(network, resource)
 
-    # Coupled NICs ignore tiny changes, which they could otherwise pass back and forth endlessly.
-    if nic.n_coupled == 0 or not nic.level * (1 - TOLERANCE) <= new_level <= nic.level * (1 + TOLERANCE):
-        lower_level = min(new_level, nic.level)
-        nic.level = new_level
-        for k in range(nic.n_coupled):
-            flow = network.flows[network.coupled[nic.start + k]]
-            other_nic = network.nics[_other_nic(flow, nic)]
-            # The other NIC is affected only if this one was or becomes the bottleneck of the flow.
-            if lower_level < other_nic.level and lower_level < flow.limit:
-                _mark_outdated(status, network.nics, other_nic)
+    # Coupled resources ignore tiny changes, which they could otherwise pass back and forth endlessly.
+    if resource.n_coupled == 0 or not resource.level * (1 - TOLERANCE) <= new_level <= resource.level * (
+        1 + TOLERANCE
+    ):
+        lower_level = min(new_level, resource.level)
+        resource.level = new_level
+        for k in range(resource.n_coupled):
+            flow = network.flows[network.coupled[resource.start + k]]
+            if lower_level >= flow.limit:
+                continue
+            for hop in range(flow.start, flow.stop):
+                other = network.resources[network.routes[hop]]
+                # Another resource is affected only if this one was or becomes the narrower of the two.
+                if other.number != resource.number and lower_level < other.level:
+                    _mark_outdated(status, network.resources, other)
 
-    # Update the NIC's entry in network.ends, which is the time at which its earliest follower ends.
-    owner = len(network.flows) + nic.number
-    if nic.n_followers:
+    # Update the resource's entry in network.ends, which is the time at which its earliest follower ends.
+    owner = len(network.flows) + resource.number
+    if resource.n_followers:
         status.serial += 1
-        earliest_follower = network.follower_ends[nic.start + 1]
-        bytes_left = earliest_follower.key - nic.served
-        end_ns = _end_ns(status.now_ns, bytes_left, nic.level)
-        # Among simultaneous ends, NICs come after single flows, in the order in which they were scheduled.
+        earliest_follower = network.follower_ends[resource.start + 1]
+        bytes_left = earliest_follower.key - resource.served
+        end_ns = _end_ns(status.now_ns, bytes_left, resource.level)
+        # Among simultaneous ends, resources come after single flows, in the order in which they were scheduled.
         heaps.put(network.ends, network.positions, owner, end_ns, _AFTER_FLOWS + status.serial)
     else:
         heaps.discard(network.ends, network.positions, owner)
 
 
 @subroutine
-def _divide_members(network, nic):
-    """Divide a NIC's members into limited ones and followers, and return the fair level.
+def _divide_members(network, resource):
+    """Divide a resource's members into limited ones and followers, and return the fair level.
 
-    ``network.limits`` must hold the sorted rates that its coupled flows could reach without this NIC.
+    ``network.limits`` must hold the sorted rates that its coupled flows could reach without this resource.
     """
-    level = _fair_level(nic, network.limits)
+    level = _fair_level(resource, network.limits)
     # Limited members whose limit exceeds the level become followers, the fastest first.
-    while nic.n_limited:
-        flow = network.flows[network.members[nic.start + nic.n_limited - 1]]
+    while resource.n_limited:
+        flow = network.flows[network.members[resource.start + resource.n_limited - 1]]
         if flow.limit <= level:
             break
-        nic.n_limited -= 1
-        nic.n_followers += 1
+        resource.n_limited -= 1
+        resource.n_followers += 1
         # Resetting an empty sum to exactly 0 discards its accumulated rounding errors.
-        nic.limited_rate = nic.limited_rate - flow.limit if nic.n_limited else 0.0
+        resource.limited_rate = resource.limited_rate - flow.limit if resource.n_limited else 0.0
         heaps.discard(network.ends, network.positions, flow.link)
-        _follow_level(network, flow, remaining_bytes(network.nics, flow, network.status[0].now_ns))
-        level = _fair_level(nic, network.limits)
+        _follow_level(network, flow, remaining_bytes(network.resources, flow, network.status[0].now_ns))
+        level = _fair_level(resource, network.limits)
     # Followers whose limit is below the level become limited, the slowest first.
-    while nic.n_followers:
-        flow = network.flows[network.members[nic.start + nic.n_limited]]
+    while resource.n_followers:
+        flow = network.flows[network.members[resource.start + resource.n_limited]]
         if flow.limit >= level:
             break
-        nic.n_limited += 1
-        nic.n_followers -= 1
-        nic.limited_rate += flow.limit
-        heaps.discard(network.follower_ends[nic.start :], network.positions, flow.link)
+        resource.n_limited += 1
+        resource.n_followers -= 1
+        resource.limited_rate += flow.limit
+        heaps.discard(network.follower_ends[resource.start :], network.positions, flow.link)
         flow.follows_level = False
-        # A follower's `remaining` is the value of nic.served at which it ends.
-        _run_at(network, flow, flow.limit, flow.remaining - nic.served)
-        # If the NIC is exactly full, rounding errors can give a level below the rate that was just granted.
-        level = max(_fair_level(nic, network.limits), flow.limit)
+        # A follower's `remaining` is the value of resource.served at which it ends.
+        _run_at(network, flow, flow.limit, flow.remaining - resource.served)
+        # If the resource is exactly full, rounding errors can give a level below the rate that was just granted.
+        level = max(_fair_level(resource, network.limits), flow.limit)
     return level
 
 
 @subroutine
-def _fair_level(nic, coupled_limits):
-    """Return the level that fills a NIC exactly, or infinity. The limits must be sorted."""
-    spare = nic.capacity - nic.limited_rate
-    sharers = nic.n_followers + nic.n_coupled
-    for k in range(nic.n_coupled):
+def _fair_level(resource, coupled_limits):
+    """Return the level that fills a resource exactly, or infinity. The limits must be sorted."""
+    spare = resource.capacity - resource.limited_rate
+    sharers = resource.n_followers + resource.n_coupled
+    for k in range(resource.n_coupled):
         if coupled_limits[k] * sharers > spare:
             break
         spare -= coupled_limits[k]
         sharers -= 1
     if sharers:
         return spare / sharers
-    return inf if spare >= -TOLERANCE * nic.capacity else 0.0
+    return inf if spare >= -TOLERANCE * resource.capacity else 0.0
 
 
 @subroutine
-def _other_nic(flow, nic):
-    return flow.nics[0] + flow.nics[1] - nic.number
+def _rate_without(network, flow, resource):
+    """Return the rate that a coupled flow would have without one of its resources."""
+    rate = flow.limit
+    for hop in range(flow.start, flow.stop):
+        if network.routes[hop] != resource.number:
+            rate = min(rate, network.resources[network.routes[hop]].level)
+    return rate
 
 
 # -- lists in the first `length` elements of an array ---------------------------------------------------------------------
 
 
 @subroutine
-def _index_among_members(flows, members, nic, flow):
+def _index_among_members(flows, members, resource, flow):
     low = 0
-    high = nic.n_limited + nic.n_followers
+    high = resource.n_limited + resource.n_followers
     while low < high:
         middle = (low + high) // 2
         if flows[members[middle]].rank_by_limit < flow.rank_by_limit:

@@ -34,8 +34,8 @@ PLAUSIBLE_LATENCY_S = (1e-7, 1.0)
 Light travels 30 m in the lower limit, and a geostationary satellite link takes about a third of the upper limit.
 """
 PLAUSIBLE_BYTES_PER_S = (1e4, 2e12)
-_SOURCES = {"src", "source", "from", "sender"}
-_TARGETS = {"dst", "dest", "destination", "target", "to", "receiver"}
+SOURCE_HEADERS = {"src", "source", "from", "sender"}
+TARGET_HEADERS = {"dst", "dest", "destination", "target", "to", "receiver"}
 _LATENCY_WORDS = {"rtt", "latency", "ping", "delay"}
 _BANDWIDTH_WORDS = {"bandwidth", "throughput", "bw", "rate", "bps", "mbps", "gbps"}
 
@@ -349,7 +349,7 @@ def _matrix_entries(rows: list[list[str]], sites: Sequence[str] | None) -> list[
             sites = [str(index) for index in range(width)]
         return _cells(sites, sites, rows)
     if len(rows) == width + 1 and all(map(_is_numeric, rows[1:])):  # Only the columns have labels.
-        is_list_of_pairs = any(header_words(cell) & _SOURCES for cell in header)
+        is_list_of_pairs = any(header_words(cell) & SOURCE_HEADERS for cell in header)
         return None if is_list_of_pairs else _cells(header, header, rows[1:])
     if len(rows) == width - 1 and all(_is_numeric(row[1:]) for row in rows):  # Only the rows have labels.
         names = [row[0] for row in rows]
@@ -375,7 +375,7 @@ def _has_both_labels(rows: list[list[str]], row_labels: list[str], column_labels
     if set(column_labels) <= set(row_labels) or set(row_labels) <= set(column_labels):
         return True
     # A list of pairs names sites in its second column, or has a header that names a column of targets.
-    has_targets = any(header_words(cell) & _TARGETS for cell in column_labels)
+    has_targets = any(header_words(cell) & TARGET_HEADERS for cell in column_labels)
     has_only_names = all(number_in(name) is None for name in (*column_labels, *row_labels))
     return has_only_names and not has_targets and all(_is_numeric(row[1:]) for row in rows[1:])
 
@@ -448,8 +448,8 @@ def _pair_columns(
     ]
     text_columns = [k for k in columns if k not in numeric_columns]
     site_columns = text_columns if len(text_columns) >= 2 else [0, 1]
-    sender = choose("source", source, having(_SOURCES, columns) or site_columns)
-    receiver = choose("target", target, having(_TARGETS, columns) or site_columns[1:])
+    sender = choose("source", source, having(SOURCE_HEADERS, columns) or site_columns)
+    receiver = choose("target", target, having(TARGET_HEADERS, columns) or site_columns[1:])
     value_columns = [k for k in numeric_columns if k not in (sender, receiver)]
     # Narrow the choice by each set of words that matches any header.
     for wanted in (keywords, {"avg", "average", "mean", "median", "p50"}):

@@ -12,7 +12,7 @@ import numpy as np
 
 from decentral._internal.config.kinds import function_of
 from decentral.cluster.devices import FrameRate, OpticalDevice, optical_unit
-from decentral.cluster.links import check_rate
+from decentral.cluster.links import TableLinks, check_rate
 from decentral.errors import Conflict, InvalidInput, check_integer, check_number
 
 MOST_UNITS = 2**20
@@ -35,6 +35,8 @@ class OpticalUnitNode:
         max_inputs: Its number of mirrors, if that differs from the one of ``device``.
         max_outputs: The same for its number of camera pixels.
         power_w: The same for its power in watts.
+        site: The index of its site in a network of sites. The default is the site of the first worker that it serves. A request
+            from another site also takes the latency and the narrowest bandwidth of its route.
 
     Raises:
         InvalidInput: ``serves`` is empty or has duplicates, the device is unknown, or the latency or bandwidth is out of range.
@@ -49,6 +51,7 @@ class OpticalUnitNode:
     max_inputs: int | None = None
     max_outputs: int | None = None
     power_w: float | None = None
+    site: int | None = None
 
     def __post_init__(self) -> None:
         if not isinstance(self.device, str):
@@ -81,6 +84,8 @@ class OpticalUnitNode:
         for field in ("frames_per_s", "max_inputs", "max_outputs", "power_w"):
             if getattr(self, field) is not None:
                 check_number(f"cluster.optical_units.{field}", getattr(self, field), 1)
+        if self.site is not None:
+            check_integer("cluster.optical_units.site", self.site, 0)
         if self.frames_per_s is None and (self.max_inputs or self.max_outputs):
             raise Conflict(
                 "cluster.optical_units.frames_per_s",
@@ -112,9 +117,8 @@ class OpticalUnitNode:
 def optical_units_from(given: Any, devices: int | Sequence[int]) -> tuple[OpticalUnitNode, ...]:
     """Create the optical processing units (OPUs) of a cluster, and assign the workers to them.
 
-    A dict describes one OPU or several identical ones. Its keys are the arguments of :class:`OpticalUnitNode`, and
-    all are optional. By default, one LightOn OPU Gen-3 serves all
-    workers. One of the following keys changes this:
+    A dict describes one OPU or several identical ones. Its keys are the arguments of :class:`OpticalUnitNode` except ``site``,
+    and all are optional. By default, one LightOn OPU Gen-3 serves all workers. One of the following keys changes this:
 
     - ``serves`` lists the workers of one OPU.
     - ``count`` divides the cluster's devices among this many OPUs.
@@ -158,6 +162,41 @@ def optical_units_from(given: Any, devices: int | Sequence[int]) -> tuple[Optica
                 f"only workers 0 to {len(devices) - 1}. Correct the list of workers in its setting 'serves'.",
             )
     return tuple(units)
+
+
+def units_at_sites(
+    given: Any, counts: Sequence[int], links: TableLinks, devices: Sequence[int]
+) -> tuple[OpticalUnitNode, ...]:
+    """Create ``counts[site]`` OPUs of the kind that the table ``given`` describes, each for its nearest workers."""
+    table = given or {}
+    if not isinstance(table, Mapping) or table.keys() & {"serves", "count", "devices_per_unit"}:
+        message = "The sites have optical_units, and each worker uses the nearest. Give one table that describes only the device."
+        raise Conflict("cluster.optical_units", message)
+    nearest = _nearest_sites(links, links.site_of(np.arange(len(devices))), np.flatnonzero(counts))
+    units = []
+    for site in np.unique(nearest).tolist():
+        clients = np.flatnonzero(nearest == site)
+        name = f"{table.get('name', 'OPU')} at {links.sites[site] if links.sites else site}"
+        settings = {**table, "name": name, "count": counts[site]}
+        for unit in optical_units_from(settings, [devices[client] for client in clients.tolist()]):
+            serves = tuple(clients[list(unit.serves)])
+            units.append(dataclasses.replace(unit, serves=serves, site=site))
+    return tuple(units)
+
+
+def _nearest_sites(links: TableLinks, sites: np.ndarray, candidates: np.ndarray) -> np.ndarray:
+    """Return the candidate with the shortest round trip from each site. Ties are broken by hops and then by names."""
+    is_remote = ~np.isin(sites, candidates)
+    origins, destinations = np.meshgrid(sites[is_remote], candidates, indexing="ij")
+    outward = origins.ravel(), destinations.ravel()
+    between_sites = links.placed(range(links.n_sites))
+    round_trip_s = between_sites.base(*outward)[0] + between_sites.base(*outward[::-1])[0]
+    keys = [round_trip_s.round(9)]
+    if between_sites.routing is not None:
+        keys += [between_sites.routing.routes(*outward).getnnz(axis=1), np.array(links.sites)[destinations]]
+    nearest = sites.copy()
+    nearest[is_remote] = candidates[np.lexsort([key.reshape(origins.shape) for key in reversed(keys)])[:, 0]]
+    return nearest
 
 
 def _units_of_table(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from decentral.cluster.links import TableLinks
 from decentral.cluster.transport import Transport
 
 _SAMPLES = 16
@@ -160,9 +161,17 @@ class SaturationMonitor:
     def _describe(self, resource: int) -> tuple[str, str]:
         """Return the name of a resource, and the setting that raises its capacity."""
         table = self._transport.table
+        links = self._transport.cluster.links
+        line = table.line_of_resource[resource]
+        if isinstance(links, TableLinks) and line >= 0:
+            source, target = (links.sites[site] for site in links.lines[line])
+            return (
+                f"The line from {source} to {target}",
+                "its edge's bandwidth or cluster.links.line_bytes_per_s",
+            )
         # Masks of the links for which the resource is the link itself, the sender's NIC or the receiver's
         # NIC.
-        as_link, outgoing, incoming = (table.resources == resource).T
+        as_link, outgoing, incoming = (table.resources[:, :3] == resource).T
         if as_link.any():
             source, target = (self._name(int(ends[as_link][0])) for ends in (table.source, table.target))
             return (

@@ -1,9 +1,9 @@
-"""Max-min fair sharing of links and NICs, as in flow-level network simulators.
+"""Max-min fair sharing of links, NICs and lines, as in flow-level network simulators.
 
 :mod:`decentral.cluster.max_min` describes the model and computes the rates. It is compiled when the first message is sent.
 
-``resources`` has the shape ``(links, 3)``. It holds the indices in ``capacity_bytes_per_s`` of each link, its
-sender's NIC and its receiver's NIC, or ``NO_RESOURCE``.
+``resources`` has the shape ``(links, 3 + hops)``. It holds the indices in ``capacity_bytes_per_s`` of each link, its
+sender's NIC, its receiver's NIC and the lines that it shares, or ``NO_RESOURCE``.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from decentral.cluster import max_min
 from decentral.cluster.max_min import NEVER, TOLERANCE, Network
 
 NO_RESOURCE = -1
-"""The resource number of a link or NIC whose capacity is unlimited."""
+"""The resource number of a link, NIC or line whose capacity is unlimited."""
 
 
 def uncontended_bytes_per_s(resources: np.ndarray, capacity_bytes_per_s: np.ndarray) -> np.ndarray:
@@ -26,44 +26,45 @@ def uncontended_bytes_per_s(resources: np.ndarray, capacity_bytes_per_s: np.ndar
     return np.append(capacity_bytes_per_s, inf)[resources].min(axis=1)
 
 
-def _contended_nics(resources: np.ndarray, capacity_bytes_per_s: np.ndarray) -> np.ndarray:
-    """Return each link's two NICs, with ``NO_RESOURCE`` where other links cannot slow it down.
+def _contended(resources: np.ndarray, capacity_bytes_per_s: np.ndarray) -> np.ndarray:
+    """Return each link's NICs and lines, with ``NO_RESOURCE`` where other links cannot slow it down.
 
-    That is so if a NIC can serve all its links in full, or if they all share another NIC that is no faster.
+    That is so if a resource can serve all its links in full, or if they all share another one that is no faster.
     """
-    nics = resources[:, 1:]
+    shared = resources[:, 1:]
     n_resources = len(capacity_bytes_per_s)
 
-    # These arrays have one entry for each end of a link that has a NIC. Side 0 sends, and side 1 receives.
-    link, side = np.nonzero(nics != NO_RESOURCE)
-    nic = nics[link, side]
-    far_nic = nics[link, 1 - side]
+    # These arrays have one entry for each use of a resource. Column 0 sends, and column 1 receives.
+    link, column = np.nonzero(shared != NO_RESOURCE)
+    resource = shared[link, column]
+    # The two NICs of a link are compared with each other, and a line with the resource before it.
+    compared = shared[link, np.abs(column - 1)]
     demand = uncontended_bytes_per_s(resources, capacity_bytes_per_s)[link]
 
-    # These have one entry per resource. A NIC's partner is the far NIC of any one of its links.
-    peak_demand = np.bincount(nic, weights=demand, minlength=n_resources)
-    n_links = np.bincount(nic, minlength=n_resources)
+    # These have one entry per resource. Its partner is the compared resource of any one of its links.
+    peak_demand = np.bincount(resource, weights=demand, minlength=n_resources)
+    n_links = np.bincount(resource, minlength=n_resources)
     partner = np.full(n_resources, NO_RESOURCE)
-    partner[nic] = far_nic
-    # If no link leads elsewhere, all links of the NIC share the partner, whichever link it was taken from.
-    n_links_elsewhere = np.bincount(nic, weights=far_nic != partner[nic], minlength=n_resources)
+    partner[resource] = compared
+    # If no link leads elsewhere, all links of the resource share the partner, whichever link it was taken from.
+    n_links_elsewhere = np.bincount(resource, weights=compared != partner[resource], minlength=n_resources)
     is_limited_by_partner = (
         (partner != NO_RESOURCE)
         & (n_links_elsewhere == 0)
         & (capacity_bytes_per_s[partner] <= capacity_bytes_per_s)
-        # Two NICs with the same links must not both be dropped in favor of each other.
+        # Two resources with the same links must not both be dropped in favor of each other.
         & (n_links[partner] > n_links)
     )
     is_contended = (peak_demand > capacity_bytes_per_s * (1 + TOLERANCE)) & ~is_limited_by_partner
     # NO_RESOURCE is -1, so it selects the appended False.
-    return np.where(np.append(is_contended, False)[nics], nics, NO_RESOURCE)
+    return np.where(np.append(is_contended, False)[shared], shared, NO_RESOURCE)
 
 
 def network_of(resources: np.ndarray, capacity_bytes_per_s: np.ndarray) -> Network:
     """Return an idle network for compiled code, from the same arguments as :class:`FairSharing`."""
     capacities = capacity_bytes_per_s / 1e9
     limits = uncontended_bytes_per_s(resources, capacities)
-    return max_min.idle_network(limits, _contended_nics(resources, capacity_bytes_per_s), capacities)
+    return max_min.idle_network(limits, _contended(resources, capacity_bytes_per_s), capacities)
 
 
 # The kernels take plain tuples, whose types numba recognizes much faster than those of named tuples.
@@ -114,7 +115,7 @@ def _advance(arrays, links, sizes_bytes, messages, sent_ns, until_ns, ends):
 
 
 class FairSharing:
-    """A simulator of messages that share the bandwidth of links and NICs max-min fairly, for use in an event loop.
+    """A simulator of messages that share the bandwidth of links, NICs and lines max-min fairly, for use in an event loop.
 
     Call :meth:`send` for each new message, then :meth:`next_finish_ns` before time advances, and :meth:`finish` at the time
     that it returns. Times are integer nanoseconds and must not decrease. Latency is not included.
@@ -127,8 +128,8 @@ class FairSharing:
     def __init__(self, resources: np.ndarray, capacity_bytes_per_s: np.ndarray) -> None:
         self._resources = resources
         self._capacity_bytes_per_s = capacity_bytes_per_s
-        nics = _contended_nics(resources, capacity_bytes_per_s)
-        self.can_contend: np.ndarray = (nics != NO_RESOURCE).any(axis=1)
+        contended = _contended(resources, capacity_bytes_per_s)
+        self.can_contend: np.ndarray = (contended != NO_RESOURCE).any(axis=1)
         self.unfinished = 0
         self._arrays: tuple[np.ndarray, ...] = ()
         self._items: list[Any] = []  # by message index

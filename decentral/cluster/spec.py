@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any, NamedTuple
 
@@ -12,21 +13,21 @@ import networkx as nx
 import numpy as np
 
 from decentral._internal.config.kinds import as_tuples
+from decentral.cluster.attributes import with_own_speeds
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.compute import Constant
 from decentral.cluster.faults import Faults
 from decentral.cluster.graph import GraphSpec
 from decentral.cluster.hardware import Hardware
+from decentral.cluster.inheritance import MergedSettings
 from decentral.cluster.job import Job, MeasuredStep
+from decentral.cluster.limits import MOST_WORKERS
 from decentral.cluster.links import LinkModel, Links, NodeLinks, TableLinks
-from decentral.cluster.optical_units import optical_units_from
+from decentral.cluster.optical_units import OpticalUnitNode, optical_units_from, units_at_sites
 from decentral.cluster.outages import read_outages
 from decentral.cluster.prices import Prices
-from decentral.errors import Conflict, InvalidInput, check_integer, collected_warnings
-from decentral.topology import Topology
-
-MOST_WORKERS = 2**20
-"""The largest number of workers, for which lists with one entry per worker still fit into memory."""
+from decentral.errors import Conflict, InvalidInput, check_integer, collected_warnings, suggest
+from decentral.topology import DirectedTopology, Topology
 
 
 @dataclasses.dataclass(frozen=True)
@@ -35,11 +36,13 @@ class Site:
 
     Attributes:
         name: The name of the site.
-        workers: The number of workers.
+        workers: The number of workers, which is 0 for a router.
         hardware: One of the site's devices, and the network within a worker.
         devices_per_worker: The number of devices of a worker.
         device_hour: The price of one hour of one device.
         traffic_gb: The price of 1e9 bytes that are sent to another site.
+        speed: The relative speed of its workers.
+        optical_units: The number of its optical processing units.
     """
 
     name: str = ""
@@ -48,6 +51,15 @@ class Site:
     devices_per_worker: int | None = None
     device_hour: float | None = None
     traffic_gb: float | None = None
+    speed: float | None = None
+    optical_units: int | None = None
+
+
+class Origin(NamedTuple):
+    """The settings from which a cluster was built, and that cluster before any changes by the user."""
+
+    settings: MergedSettings
+    cluster: Cluster
 
 
 class _UnusedKeys(NamedTuple):
@@ -71,6 +83,8 @@ class ClusterSpec:
         default_site: The hardware and prices of a cluster without sites.
         sites: The named locations of workers.
         graph_spec: The communication graph.
+        settings: The tables and graphs that were read.
+        placement: The site of each worker, or an empty tuple if any number of workers is spread evenly.
         name: The name of the cluster.
         description: A sentence about the cluster.
         workers: The number of workers, if it is given.
@@ -91,6 +105,8 @@ class ClusterSpec:
     default_site: Site
     sites: tuple[Site, ...]
     graph_spec: GraphSpec
+    settings: MergedSettings = dataclasses.field(repr=False)
+    placement: tuple[int, ...] = ()
     name: str = "cluster"
     description: str = ""
     workers: int | None = None
@@ -165,23 +181,91 @@ class ClusterSpec:
         if workers is None:
             is_grouped = self.job.model or self.default_site.devices_per_worker
             workers = self.workers or (self.worker_counts()[0] if is_grouped else self._ranks())
+        cluster = self._with_device_speeds(self._assembled(workers, graph_used), workers)
+        return dataclasses.replace(cluster, origin=Origin(self.settings, cluster))
+
+    def cluster_of(self, topology: Topology | DirectedTopology) -> Cluster:
+        """Return the cluster of a topology's workers, which are placed at the sites whose names they have.
+
+        Numbers that name no site are placed in the order of their values.
+
+        Raises:
+            InvalidInput: Another label names no site, or the cluster cannot have this number of workers.
+        """
+        has_nodes = isinstance(topology.network, nx.Graph)
+        placed = self
+        if self.sites and (topology.labels or has_nodes):
+            names = list(map(str, topology.labels or range(topology.n)))
+            placed = dataclasses.replace(self, placement=tuple(self._sites_named(names)))
+        return placed.cluster(topology.n, graph_used=topology.network is not None and not has_nodes)
+
+    def _sites_named(self, names: Sequence[str]) -> Sequence[int]:
+        """Return the site of each named worker."""
+        n = len(names)
+        are_numbers = all(name.isdecimal() for name in names)
+        site_of_name = {
+            site.name: index for index, site in enumerate(self.sites) if site.workers in (None, 1)
+        }
+        named_sites = [site_of_name[name] for name in names if name in site_of_name]
+        if "links.placement" in self.given:
+            if len(named_sites) == n and not are_numbers and tuple(named_sites) != self.placement:
+                message = "The workers have the names of other sites than this list gives them. Remove it."
+                raise Conflict("cluster.links.placement", message)
+            return self.placement
+        if len(named_sites) == n:
+            return named_sites
+        if are_numbers or n == len(self.placement or names):
+            self._check_workers(n)
+            sites = self._site_indices(n).tolist()
+            if are_numbers:
+                return [sites[rank] for rank in np.argsort(np.argsort(list(map(int, names))))]
+            site_of_name = dict(zip(self._worker_names(sites), sites, strict=True)) | site_of_name
+            if all(site.name.isdecimal() for site in self.sites) and not site_of_name.keys() >= set(names):
+                return sites
+        for name in names:
+            if name not in site_of_name:
+                raise Conflict(
+                    "topology",
+                    f"The node {name} is not a site of {self.name} with one worker. Rename it, or list the site of each node "
+                    f"in cluster.links.placement. {suggest(name, site_of_name)}",
+                )
+        return [site_of_name[name] for name in names]
+
+    def _worker_names(self, sites: Sequence[int]) -> list[str]:
+        """Name workers after their sites, as "Oslo", or as "Oslo/0" and "Oslo/1"."""
+        totals = Counter(sites)
+        counts = Counter[int]()
+        names = []
+        for site in sites:
+            name = self.sites[site].name
+            names.append(name if totals[site] == 1 else f"{name}/{counts[site]}")
+            counts[site] += 1
+        return names
+
+    def _assembled(self, workers: int, graph_used: bool) -> Cluster:
         self._check_workers(workers)
         links = self._links_between(workers)
         faults, messages = self._faults(workers)
         if self.job.model is not None and workers > 1:
             messages += _link_warnings(links, workers)
         server_rate = self.base.server_nic_bytes_per_s
-        cluster = dataclasses.replace(
+        own_speeds = [site.speed for site in self._sites_of(workers)]
+        optical_units = self._optical_units(links, workers)
+        messages += self._site_warnings(links, optical_units, workers)
+        return dataclasses.replace(
             self.base,
-            links=links,
+            speeds=with_own_speeds(self.base.speeds, own_speeds) if any(own_speeds) else self.base.speeds,
+            links=self._with_local_rates(links, workers),
             faults=faults,
             server_nic_bytes_per_s=server_rate and server_rate * self.bandwidth_factor,
             hardware=self.hardware_of(workers) if self.derives_times else (),
             workload=self.job if self.derives_times or self.job.model else None,
-            optical_units=optical_units_from(self.optical_units, self._devices_of(workers)),
+            optical_units=optical_units,
             prices=self._prices(workers),
             warnings=(*self.base.warnings, *messages, *self._unused(workers, graph_used)),
         )
+
+    def _with_device_speeds(self, cluster: Cluster, workers: int) -> Cluster:
         if self.derives_times or not (self.has_hardware or self.flops_per_gradient):
             return cluster
         # The compute time is not derived from a model, but the devices still set the relative speeds.
@@ -216,16 +300,18 @@ class ClusterSpec:
     def graph(self, n: int | None = None) -> nx.Graph:
         """Return the communication graph of ``n`` workers, or of all ranks by default.
 
-        If each site of a latency matrix has one worker, the nodes have the names of the sites.
+        If the edges are listed, or each site of a latency matrix has one worker, the nodes are named after the sites.
 
         Raises:
             InvalidInput: The graph cannot have ``n`` workers.
         """
-        n = check_integer("topology.n", self._ranks() if n is None else n, 2, MOST_WORKERS)
-        graph = self.graph_spec.build(n, len(self.sites), self._node_size if self.has_nodes else None)
+        n = check_integer("topology.n", self._ranks() if n is None else n, 1, MOST_WORKERS)
+        self._check_placed(n)
+        sites = self._site_indices(n).tolist() if self.sites else range(n)
+        graph = self.graph_spec.build(sites, self._node_size if self.has_nodes else None)
         graph.name = self.name
-        if isinstance(self.base.links, TableLinks) and n == len(self.sites):
-            return nx.relabel_nodes(graph, {index: site.name for index, site in enumerate(self.sites)})
+        if self.graph_spec.edges or (isinstance(self.base.links, TableLinks) and n == len(self.sites)):
+            return nx.relabel_nodes(graph, dict(enumerate(self._worker_names(sites))))
         return graph
 
     def topology(self, n: int | None = None, rate: float = 1.0) -> Topology:
@@ -242,8 +328,8 @@ class ClusterSpec:
     @property
     def _placed(self) -> int:
         """The number of workers that the description assigns to sites, or 0."""
-        if any(site.workers for site in self.sites):
-            return sum(site.workers or 1 for site in self.sites)
+        if self.placement:
+            return len(self.placement)
         links = self.base.links
         return len(links.placement or ()) if isinstance(links, NodeLinks | TableLinks) else 0
 
@@ -287,14 +373,18 @@ class ClusterSpec:
             return self._ranks() // workers
         return 1
 
-    def _check_workers(self, workers: int) -> None:
-        check_integer("cluster.workers", workers, 1, MOST_WORKERS)
-        if any(site.workers for site in self.sites) and workers != self._placed:
+    def _check_placed(self, workers: int) -> None:
+        if self.placement and workers != self._placed:
+            key = "cluster.workers" if workers == self.workers else "topology.n"
             raise Conflict(
-                "cluster.workers" if workers == self.workers else "topology.n",
-                f"This key is {workers}, but the sites have {self._placed} workers in total. Make the two equal.",
+                "cluster.links.placement" if "links.placement" in self.given else key,
+                f"The run has {workers} workers, but the sites have {self._placed} workers in total. Make the two equal.",
                 workers,
             )
+
+    def _check_workers(self, workers: int) -> None:
+        check_integer("cluster.workers", workers, 1, MOST_WORKERS)
+        self._check_placed(workers)
         if self.job.model and self.workers not in (None, workers):
             raise Conflict(
                 "topology.n",
@@ -319,12 +409,12 @@ class ClusterSpec:
 
     def _site_indices(self, workers: int) -> np.ndarray:
         """Return each worker's site. Without named sites, each node or else each worker counts as one."""
+        if self.placement:
+            return np.array(self.placement)
         links = self._links_between(workers)
         indices = np.arange(workers)
         if isinstance(links, TableLinks | NodeLinks):
             return links.site_of(indices)
-        if self._placed:
-            return np.repeat(np.arange(len(self.sites)), [site.workers or 1 for site in self.sites])
         if 0 < len(self.sites) < workers:
             return indices * len(self.sites) // workers
         return indices
@@ -375,10 +465,52 @@ class ClusterSpec:
 
     def _links_between(self, workers: int) -> LinkModel:
         links = self.base.links
+        if self.placement:
+            links = links.placed(self.placement)
         if isinstance(links, NodeLinks):
             links = _grouped(links, self._ranks_per_worker(workers), workers)
         links = scaled_links(links.for_workers(workers), "latency_s", self.latency_factor)
         return scaled_links(links, "bytes_per_s", self.bandwidth_factor)
+
+    def _with_local_rates(self, links: LinkModel, workers: int) -> LinkModel:
+        """Let the workers of one site reach each other at the rate of their hardware, unless the links give one."""
+        if not (isinstance(links, TableLinks) and self.derives_times and links.same_bytes_per_s == math.inf):
+            return links
+        sites = self._site_indices(workers)
+        if len(set(sites)) == workers or "links.same_bytes_per_s" in self.given:
+            return links
+        rates = np.full(links.n_sites, math.inf)
+        rates[sites] = [worker.local_bytes_per_s for worker in self.hardware_of(workers)]
+        return dataclasses.replace(links, same_bytes_per_s=tuple(rates.tolist()))
+
+    def _optical_units(self, links: LinkModel, workers: int) -> tuple[OpticalUnitNode, ...]:
+        counts = [site.optical_units or 0 for site in self.sites]
+        if any(counts) and isinstance(links, TableLinks):
+            return units_at_sites(self.optical_units, counts, links, self._devices_of(workers))
+        return optical_units_from(self.optical_units, self._devices_of(workers))
+
+    def _site_warnings(self, links: LinkModel, units: Sequence[OpticalUnitNode], workers: int) -> list[str]:
+        """Warn of OPUs that nobody uses, and of a limit per pair of workers that was probably meant for a line."""
+        used = {unit.site for unit in units}
+        idle = [
+            site.name for index, site in enumerate(self.sites) if site.optical_units and index not in used
+        ]
+        messages = (
+            [f"The OPUs at {', '.join(idle)} are not used: every worker has a nearer one."] if idle else []
+        )
+        if not isinstance(links, TableLinks) or "links.bandwidth_bytes_per_s" not in self.given:
+            return messages
+        if math.inf > np.min(links.bandwidth_bytes_per_s) > np.max(links.line_bytes_per_s):
+            messages.append(
+                "cluster.links.bandwidth_bytes_per_s is not used: links.line_bytes_per_s is lower."
+            )
+        has_lines = links.shares_lines or "links.line_bytes_per_s" in self.given
+        if not has_lines and len(set(self._site_indices(workers))) < workers:
+            messages.append(
+                "cluster.links.bandwidth_bytes_per_s limits each pair of workers separately, and nothing limits their sum. The "
+                "rate that the workers of two sites share is links.line_bytes_per_s. Set it to inf if there is no such limit."
+            )
+        return messages
 
     def _faults(self, workers: int) -> tuple[Faults, list[str]]:
         """Return the faults with the outages of ``outage_trace`` added, and the warnings about that file."""
@@ -431,6 +563,7 @@ class ClusterSpec:
         """
         hardware_kinds = set(self.hardware_of(workers)) if self.has_hardware else set()
         occupied_sites = set(self._sites_of(workers))
+        shares_sites = self.base.links.n_sites > 1 and bool(self.sites) and len(occupied_sites) < workers
         shares_nodes = self._ranks_per_worker(workers) < self._node_size
         uses_device_speeds = (
             self.flops_per_gradient or len({worker.flops_per_s for worker in hardware_kinds}) > 1
@@ -439,8 +572,8 @@ class ClusterSpec:
             "memory_*", "node_*", "scaleup_*", "power_w", "ceilings*", "compute_units"
         )
         graph_keys = [f"graph.{key}" for key in ("kind", "coordinates", *self.graph_spec.arguments)]
-        # With distances, the edges determine the latencies even if the run has another topology.
-        if "links.km" not in self.given:
+        # Lines carry the messages even if the run has another topology.
+        if self.base.links.routing is None:
             graph_keys.append("graph.edges")
         # These keys matter only if the time of a gradient is derived from a model and the hardware.
         cost_keys = [
@@ -460,11 +593,15 @@ class ClusterSpec:
             _UnusedKeys(
                 not graph_used,
                 graph_keys,
-                'the run has its own topology. To use this one, set topology.kind = "network" and topology.name',
+                'the run has its own topology. To use this one, set topology = "network"',
             ),
             _UnusedKeys(
                 True,
-                [f"sites.{site.name}.*" for site in self.sites if site not in occupied_sites],
+                [
+                    f"sites.{site.name}.*"
+                    for site in self.sites
+                    if site not in occupied_sites and site.workers != 0
+                ],
                 f"none of the {workers} workers is at this site",
             ),
             _UnusedKeys(
@@ -490,12 +627,12 @@ class ClusterSpec:
             ),
             _UnusedKeys(self.has_nodes, _hardware_keys("node_*"), "cluster.links describes the nodes"),
             _UnusedKeys(
-                not shares_nodes and all(worker.devices == 1 for worker in hardware_kinds),
+                not (shares_nodes or shares_sites) and all(worker.devices == 1 for worker in hardware_kinds),
                 _hardware_keys("node_size", "scaleup_*"),
                 "every worker has one device",
             ),
             _UnusedKeys(
-                all(worker.devices <= worker.node_size for worker in hardware_kinds),
+                not shares_sites and all(worker.devices <= worker.node_size for worker in hardware_kinds),
                 _hardware_keys("node_bytes_per_s"),
                 "no worker spans several nodes",
             ),

@@ -71,14 +71,14 @@ def _from_node_link(name: str, data: Mapping[str, Any]) -> dict[str, Any]:
         "links": {
             "kind": "sites",
             "km": [edge["dist"] for edge in edges],
-            "bandwidth_bytes_per_s": TOPOHUB_BYTES_PER_S,
+            "line_bytes_per_s": TOPOHUB_BYTES_PER_S,
             "nic_bytes_per_s": TOPOHUB_BYTES_PER_S,
         },
         "sources": {
             "graph": {"sites": source, "coordinates": source, "edges": source},
             "links": {
                 "latency_s": f"derived: kilometers of {origin}, over 200,000 km/s (2/3 of c), along shortest paths",
-                "bandwidth_bytes_per_s": "assumed: 10 Gb/s on every link; the collection gives no bandwidths",
+                "line_bytes_per_s": "assumed: 10 Gb/s on every link; the collection gives no bandwidths",
                 "nic_bytes_per_s": "assumed: each worker has one NIC of 10 Gb/s",
             },
         },

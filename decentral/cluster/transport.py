@@ -33,11 +33,12 @@ Ports and NICs share one range of indices, and no NIC has an index this high.
 class LinkTable:
     """A table of directed network links, with the latency of each link and the capacities that limit its messages.
 
-    There are three kinds of resources:
+    There are four kinds of resources:
 
     - A link. Each row of the table is a separate link, even if another row has the same sender and receiver.
     - One direction of a network interface (NIC), or both directions together if the NIC is half-duplex.
     - A worker's port to the interconnect of its machine. Messages within a machine use these ports instead of the NICs.
+    - A line between two sites. A line that only one link crosses counts as a limit of that link instead.
 
     Attributes:
         source: The index of the sending worker or server, shape ``(links,)``. The pair ``(source, target)`` also selects the
@@ -49,10 +50,11 @@ class LinkTable:
         empty_latency_ns: The latency of an empty message. It is ``latency_ns`` without the processing time that grows with the
             size of a message.
         transmission_ns: The mean time to transmit one message without contention, float64 of shape ``(links,)``.
-        resources: The three resources that each link's messages use, int64 of shape ``(links, 3)``. The columns are the link
-            itself, the sender's NIC and the receiver's NIC. Each entry is an index in ``capacity_bytes_per_s``. It is
-            :data:`NO_RESOURCE` if the capacity is unlimited or the link's messages are empty.
+        resources: The resources that each link's messages use, int64 of shape ``(links, 3 + hops)``. The columns are the link
+            itself, the sender's NIC, the receiver's NIC and any shared lines. Each entry is an index in
+            ``capacity_bytes_per_s``. It is :data:`NO_RESOURCE` if the capacity is unlimited or the link's messages are empty.
         capacity_bytes_per_s: The capacity of each resource, float64 of shape ``(resources,)``.
+        line_of_resource: The line that sets each capacity, or -1 if none does, int64 of shape ``(resources,)``.
     """
 
     source: np.ndarray
@@ -63,6 +65,7 @@ class LinkTable:
     transmission_ns: np.ndarray
     resources: np.ndarray
     capacity_bytes_per_s: np.ndarray
+    line_of_resource: np.ndarray
 
     def __len__(self) -> int:
         return len(self.source)
@@ -103,7 +106,6 @@ class LinkTable:
         origin = source if places is None else places[source]
         destination = target if places is None else places[target]
         sizes = np.broadcast_to(np.asarray(message_bytes, np.float64), source.shape)
-        links.check_routes(origin[sizes > 0], destination[sizes > 0])
         latency_s, link_rates = links.latency_and_capacity(origin, destination, seed)
         empty_latency_s = latency_s + links.host_s_per_message
 
@@ -123,8 +125,16 @@ class LinkTable:
             receiver_nic = np.where(target == owner, ~owner, receiver_nic)
             rates[source == owner, 1] = rates[target == owner, 2] = bytes_per_s
 
+        lines = np.broadcast_to(NO_RESOURCE, rates.shape)
+        if links.shares_lines:
+            # Empty messages cross no line.
+            rates, lines = _with_lines(links, origin, np.where(sizes > 0, destination, origin), rates)
+
         is_limited = np.isfinite(rates) & (sizes > 0)[:, None]
-        resources, capacities = _number_resources(sender_nic, receiver_nic, rates, is_limited, links.duplex)
+        resources, first_use = _number_resources(
+            sender_nic, receiver_nic, lines[:, 3:], is_limited, links.duplex
+        )
+        capacities = rates[is_limited][first_use]
         return cls(
             source,
             target,
@@ -134,6 +144,7 @@ class LinkTable:
             transmission_ns=1e9 / uncontended_bytes_per_s(resources, capacities) * sizes,
             resources=resources,
             capacity_bytes_per_s=capacities,
+            line_of_resource=lines[is_limited][first_use],
         )
 
     @classmethod
@@ -156,17 +167,40 @@ def _clipped_ns(seconds: np.ndarray) -> np.ndarray:
     return np.rint(np.minimum(seconds * 1e9, LONGEST_NS)).astype(np.int64)
 
 
-def _number_resources(
-    sender_nic: np.ndarray, receiver_nic: np.ndarray, rates: np.ndarray, is_limited: np.ndarray, duplex: str
+def _with_lines(
+    links: LinkModel, source: np.ndarray, target: np.ndarray, rates: np.ndarray
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Return a link table's resources and their capacities, from rates of shape ``(links, 3)``."""
-    # The remainder modulo 3 distinguishes the three kinds of resources.
+    """Extend rates of shape ``(links, 3)`` by the lines of each route, and also return the line that sets each rate."""
+    assert links.routing is not None
+    capacities = links.routing.bytes_per_s
+    rows, crossed = links.routing.routes(links.site_of(source), links.site_of(target)).nonzero()
+    is_shared = np.bincount(crossed)[crossed] > 1
+    shared_rows = rows[is_shared]
+    columns = 3 + np.arange(len(shared_rows)) - np.searchsorted(shared_rows, shared_rows)
+    lines = np.full((len(rates), columns.max(initial=2) + 1), NO_RESOURCE)
+    lines[shared_rows, columns] = crossed[is_shared]
+    rates = np.column_stack([rates, np.append(capacities, np.inf)[lines[:, 3:]]])
+
+    # A line that only one link crosses has the same queue as that link, which must not count twice.
+    np.minimum.at(rates[:, 0], rows[~is_shared], capacities[crossed[~is_shared]])
+    limits_link = ~is_shared & (capacities[crossed] == rates[rows, 0])
+    lines[rows[limits_link], 0] = crossed[limits_link]
+    return rates, lines
+
+
+def _number_resources(
+    sender_nic: np.ndarray, receiver_nic: np.ndarray, lines: np.ndarray, is_limited: np.ndarray, duplex: str
+) -> tuple[np.ndarray, np.ndarray]:
+    """Return a link table's resources, and where each first occurs among the limited entries."""
+    # The remainder modulo 4 distinguishes links, the two directions of NICs, and lines.
     incoming = 1 if duplex == "half" else 2
-    keys = np.stack([3 * np.arange(len(rates)), 3 * sender_nic + 1, 3 * receiver_nic + incoming], axis=1)
+    keys = np.column_stack(
+        [4 * np.arange(len(lines)), 4 * sender_nic + 1, 4 * receiver_nic + incoming, 4 * lines + 3]
+    )
     _, first_use, numbers = np.unique(keys[is_limited], return_index=True, return_inverse=True)
     resources = np.full(keys.shape, NO_RESOURCE)
     resources[is_limited] = numbers
-    return resources, rates[is_limited][first_use]
+    return resources, first_use
 
 
 class Link:
@@ -267,7 +301,7 @@ class Transport:
     def __init__(self, table: LinkTable, cluster: Cluster, seed: int) -> None:
         self.table = table
         self.sharing = FairSharing(table.resources, table.capacity_bytes_per_s)
-        self._cluster = cluster
+        self.cluster = cluster
         self._seed = seed
         keys = table.source << 32 | table.target
         self._rows = np.argsort(keys, kind="stable")
@@ -286,7 +320,7 @@ class Transport:
         """Return the :class:`Link` of one row of the link table."""
         if row in self._limited:
             return self._limited[row]
-        link = Link(self.table, row, self._cluster, self._seed, bool(self.sharing.can_contend[row]))
+        link = Link(self.table, row, self.cluster, self._seed, bool(self.sharing.can_contend[row]))
         if link.is_limited:
             self._limited[row] = link
         return link

@@ -1,7 +1,7 @@
 """The inverse question of ``decentral cost``: how much bandwidth does each method need?
 
-The *bandwidth* is the one-way rate of every node, or of every worker on a cluster without nodes. It replaces all
-other limits on the rate between them, except a TCP window. Latencies and the links within a node stay as they are.
+The *bandwidth* is the one-way rate of every line. Without lines, it is that of every node, or else of every worker. It replaces
+all other limits on the rate between them, except a TCP window. Latencies and the links within a node stay as they are.
 """
 
 from __future__ import annotations
@@ -55,8 +55,9 @@ def needed_bandwidth(report: CostReport, target: float) -> Section:
             else format_number(8 * needed / 1e9, ""),
             "with unlimited bandwidth": f"{utilization(UNLIMITED_BYTES_PER_S):.1%}",
         }
+    part = "line" if report.methods.cluster.base.links.shares_lines else "node"
     title = (
-        f"The one-way bandwidth per node at which workers compute {target:.3g} of the time, if they keep their batch "
+        f"The one-way bandwidth per {part} at which workers compute {target:.3g} of the time, if they keep their batch "
         "and make all their exchanges. It is 0 if they do not use the network:"
     )
     return Section(title, rows, values)
@@ -86,7 +87,9 @@ def _with_bandwidth(methods: Methods, bytes_per_s: float) -> Methods:
     links = cluster.base.links
     limits = [f"{prefix}_bytes_per_s" for prefix in _OTHER_LIMITS]
     rates = {limit: math.inf for limit in limits if hasattr(links, limit)}
-    rates["nic_bytes_per_s"] = bytes_per_s / cluster.bandwidth_factor
+    rates["nic_bytes_per_s"] = math.inf
+    varied = "line_bytes_per_s" if links.shares_lines else "nic_bytes_per_s"
+    rates[varied] = bytes_per_s / cluster.bandwidth_factor
     base = dataclasses.replace(cluster.base, links=dataclasses.replace(links, **rates))
     return methods.with_cluster(base=base)
 

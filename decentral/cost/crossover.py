@@ -33,7 +33,7 @@ def crossover(source: Source, overrides: Sequence[str]) -> Section:
     """
     tables = spec_tables(source) | {"algorithm": list(ALGORITHMS)}
     methods = Methods.read(tables, overrides, default_model="3b")
-    if not methods.cluster.optical_units:
+    if not (methods.cluster.optical_units or any(site.optical_units for site in methods.cluster.sites)):
         raise Conflict("cluster.optical_units", "There is no OPU. Describe one, or use the cluster opu_rack.")
     rows = {}
     points = []

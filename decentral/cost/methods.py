@@ -14,6 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import networkx as nx
+
 from decentral._internal.config.overrides import (
     algorithm_names,
     algorithm_tables,
@@ -23,17 +25,19 @@ from decentral._internal.config.overrides import (
 )
 from decentral.algorithm import StageAlgorithm
 from decentral.algorithm.base import settings_of
-from decentral.cluster import ClusterSpec, Faults, Links, read_cluster
+from decentral.cluster import Cluster, ClusterSpec, Faults, Links
+from decentral.cluster.graph_files import is_graph
+from decentral.cluster.network import description_of, is_network, with_embedded_graphs
 from decentral.cost.pricing import Price, price
 from decentral.errors import Conflict, InvalidInput, check_integer, warn
 from decentral.experiment.spec import Spec, precision, validate
 from decentral.protocol import AllReduce
-from decentral.simulation.tables import uses_cluster_graph
+from decentral.simulation.tables import as_topology
 from decentral.workload.of_problem import workload_of
 from decentral.workload.step.search import TooLarge
 from decentral.workload.step.worker import Performance, WorkerStep
 
-Source = str | os.PathLike | Mapping[str, Any]
+Source = str | os.PathLike | Mapping[str, Any] | nx.Graph
 DEFAULT_METHODS = ("all_reduce", "a2cid2", "acco", "diloco")
 """The methods that are priced if the user names none."""
 
@@ -42,11 +46,13 @@ def spec_tables(source: Source, algorithms: Sequence[str] = ()) -> dict[str, Any
     """Read a spec, or make one for a cluster. ``algorithms`` selects tables by name and adds other kinds."""
     if isinstance(source, Mapping):
         tables = {"name": "spec"} | read_tables(source)
+    elif isinstance(source, nx.Graph) or is_graph(source):
+        tables = {"name": "cluster", "cluster": {"file": source}}
     else:
         source = os.fspath(source)
         path = (packaged("experiments") | packaged("cost_specs")).get(source, source)
         tables = read_tables(path) if os.path.isfile(path) else {}
-        if not tables.keys() & {"cluster", "algorithm", "problem"}:
+        if not tables.keys() & {"cluster", "topology", "algorithm", "problem"}:
             # The source is not a spec, so it names a cluster.
             tables = {"name": "cluster", "cluster": {"file": source}}
         tables.setdefault("name", Path(source).stem)
@@ -76,9 +82,12 @@ class Methods:
     ) -> Methods:
         """Apply overrides of the form ``"key=value"`` to the tables of a spec, and validate them."""
         defaults = {"algorithm": [{"kind": kind} for kind in DEFAULT_METHODS]}
-        tables = read_tables(defaults | dict(tables), overrides=overrides)
+        tables = with_embedded_graphs(read_tables(defaults | dict(tables), overrides=overrides))
         spec = validate(tables, str(tables["name"]), is_partial=True)
-        cluster = read_cluster(tables.get("cluster", {}))
+        topology = tables.get("topology", {})
+        cluster = description_of(
+            tables.get("cluster"), topology.get("name") if is_network(topology) else None
+        )
         job = cluster.job
         if job.model is None and default_model:
             return cls.read(changed(tables, {"cluster.model": default_model}))
@@ -113,7 +122,10 @@ class Methods:
     @property
     def workers(self) -> int | None:
         """The number of workers if the spec determines it."""
-        workers = self.tables.get("topology", {}).get("n")
+        topology = self.tables.get("topology", {})
+        workers = topology.get("n")
+        if is_graph(topology.get("name")):
+            workers = as_topology(topology, 0, cluster=self.tables.get("cluster")).n
         if workers is not None:
             return check_integer("topology.n", workers)
         if self.cluster.job.model is None:
@@ -134,11 +146,20 @@ class Methods:
         """Return the settings of the algorithm ``name`` as the user gave them."""
         return algorithm_tables(self.tables)[self.spec.algorithm_names().index(name)]
 
+    def placed(self, workers: int | None) -> tuple[Cluster, Any]:
+        """Return the cluster of a number of workers, and their topology if the spec has one."""
+        table = self.tables.get("topology", {})
+        if not is_network(table):
+            return self.cluster.cluster(workers), table if table.keys() - {"n"} else None
+        graph = as_topology(table, self.spec.seed, workers, self.tables.get("cluster"))
+        # The cluster now has the attributes and the names, which must not be applied again.
+        return self.cluster.cluster_of(graph), dataclasses.replace(graph, network=None, labels=())
+
     def price_with(self, name: str, workers: int) -> Price:
         """Price the algorithm ``name`` with a given number of workers."""
         spec = self.spec
         topology = self.tables.get("topology", {})
-        cluster = self.cluster.cluster(workers, graph_used=uses_cluster_graph(topology))
+        cluster, graph = self.placed(workers)
         # The problem of a pipeline determines its stages, even if another model is priced.
         algorithm: Any = spec.algorithms[name]
         is_pipeline = isinstance(algorithm, StageAlgorithm)
@@ -151,7 +172,7 @@ class Methods:
                 algorithm,
                 cluster,
                 spec.protocol_of(name, workers, cluster),
-                topology if topology.keys() - {"n"} else None,
+                graph,
                 workers=workers,
                 problem=spec.problem_of(spec.seed, workers) if needs_problem else None,
                 stages=topology.get("stages"),

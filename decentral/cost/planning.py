@@ -94,7 +94,7 @@ def plan(
     MuLoCo the number of replicas, with the shortest time at the pessimistic end of the range. No model is trained.
 
     Args:
-        source: The name, path or contents of a spec, or the name or path of a cluster.
+        source: The name, path or contents of a spec, a graph or its file, or the name or path of a cluster.
         algorithms: Names of the spec's algorithms, or other kinds. The default is those of the spec, or else
             all-reduce, ACCO, DiLoCo, MuLoCo, gossip and A2CiD2. DiLoCo and MuLoCo default to 30 local steps.
         overrides: Strings such as ``"cluster.model=7b"``, with the values in TOML syntax.

@@ -8,13 +8,16 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+import networkx as nx
 import numpy as np
 
 from decentral.algorithm import Algorithm
 from decentral.algorithm.accelerated import Accelerated
 from decentral.algorithm.base import as_algorithm, settings_of
-from decentral.cluster import Cluster, Faults
+from decentral.cluster import Cluster, Faults, LinkModel, TableLinks
+from decentral.cluster.graph import workers_along
 from decentral.cluster.job import Job
+from decentral.cluster.network import as_cluster, is_network, workers_of_network
 from decentral.cost.failures import restart_goodput
 from decentral.cost.throughput import measure, with_faults
 from decentral.errors import (
@@ -32,7 +35,7 @@ from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.protocol.synchronous.collectives import communicator_of
 from decentral.simulation.environment import environment_of
 from decentral.simulation.pipelines import stages_with_cuts
-from decentral.simulation.tables import Table, as_cluster, as_topology, protocol_for, uses_cluster_graph
+from decentral.simulation.tables import Table, as_topology, protocol_for
 from decentral.topology import DirectedTopology, Topology, named
 from decentral.workload.models import Measured
 from decentral.workload.step.worker import Performance, performance
@@ -129,9 +132,9 @@ class Price:
 @checks_keywords
 def price(
     algorithm: Algorithm | Table | str,
-    cluster: Cluster | Table | str,
+    cluster: Cluster | nx.Graph | Table | str,
     protocol: Protocol | Table | str | None = None,
-    topology: Topology | DirectedTopology | Table | str | None = None,
+    topology: Topology | DirectedTopology | nx.Graph | Table | str | None = None,
     *,
     workers: int | None = None,
     problem: Problem | None = None,
@@ -147,9 +150,10 @@ def price(
     Args:
         algorithm: An algorithm, its name or its table. It needs no learning rate. Unless there is a problem, a pipeline
             whose name or table omits ``accumulate`` divides the batch of an update into the best number of micro-batches.
-        cluster: A ``Cluster``, or the name, path or contents of a cluster file.
+        cluster: A ``Cluster``, a graph or its file, or the name, path or contents of a cluster file.
         protocol: The protocol. The default is the algorithm's own.
-        topology: The communication graph. The default is a ring, except for pipelines and asynchronous gossip.
+        topology: The communication graph. By default, it follows the edges of the cluster's network. Without edges, it is
+            a ring, except for pipelines and asynchronous gossip.
             Gossip gets the exponential graph if the number of workers is a power of two, and otherwise the
             complete graph of up to 256 workers.
         workers: The number of workers, unless the topology or the cluster's hardware gives it.
@@ -180,15 +184,22 @@ def price(
         problem.refresh()
     graph_size = topology.get("n") if isinstance(topology, dict) else getattr(topology, "n", None)
     workers = workers or graph_size or getattr(problem, "n_workers", None)
-    cluster = as_cluster(cluster, workers, graph_used=uses_cluster_graph(topology)) or Cluster()
-    workers = check_integer("workers", workers or len(cluster.hardware) or None)
+    graph = None
+    if is_network(topology) or not isinstance(topology, str | Mapping | None):
+        graph = as_topology(topology, seed, workers, cluster)
+        workers = workers or graph.n
+    given_cluster = cluster
+    cluster = as_cluster(cluster, graph or workers) or Cluster()
+    workers = check_integer("workers", workers or len(cluster.hardware) or workers_of_network(given_cluster))
     cluster = _with_model_size(cluster, parameters, message_bits)
     if problem is None and cluster.compute.needs_problem:
         raise Conflict("cluster.compute", "This compute time is that of a problem. Pass the problem too.")
     protocol = protocol_for(algorithm, workers, cluster, protocol)
     if isinstance(protocol, Recorded):
         raise InvalidInput("protocol", "recorded", "a protocol that simulates its event times on the cluster")
-    graph = _default_graph(protocol, workers) if topology is None else as_topology(topology, seed, workers)
+    if topology is None:
+        graph = _default_graph(protocol, workers, cluster.links)
+    graph = graph or as_topology(topology, seed, workers)
     if graph.n != workers:
         message = f"The topology has {graph.n} workers, but there are {workers}. Make the two equal."
         raise Conflict("topology.n", message, got=graph.n)
@@ -263,9 +274,17 @@ def _with_model_size(cluster: Cluster, parameters: float | None, message_bits: f
     return dataclasses.replace(cluster, workload=job)
 
 
-def _default_graph(protocol: Protocol, workers: int) -> Topology:
+def _default_graph(protocol: Protocol, workers: int, links: LinkModel) -> Topology:
     if isinstance(protocol, Pipeline):
         return named("complete", n=workers)
+    # Lines between all pairs of sites say nothing about which of their many workers should talk.
+    if (
+        isinstance(links, TableLinks)
+        and links.lines
+        and (workers <= links.n_sites or len(links.lines) < math.perm(links.n_sites, 2))
+    ):
+        sites = links.for_workers(workers).site_of(np.arange(workers))
+        return Topology.from_graph(workers_along(nx.Graph(list(links.lines)), sites.tolist()), "network")
     if traits_of(protocol).gossips_asynchronously:
         if workers.bit_count() == 1:
             return named("exponential", n=workers)

@@ -98,7 +98,7 @@ def compare_methods(
     fastest layout that fits. A method that cannot run gets a row and a note with the reason.
 
     Args:
-        source: The name, path or contents of a spec, or the name or path of a cluster. A spec needs no
+        source: The name, path or contents of a spec, a graph or its file, or the name or path of a cluster. A spec needs no
             ``[problem]``, ``[topology]`` or ``[stop]``.
         algorithms: Names of the spec's algorithms, or other kinds. The default is those of the spec, or else
             all-reduce, A2CiD2, ACCO and DiLoCo.
@@ -365,7 +365,7 @@ class CostReport:
     def _all_reduce_notes(self, result: Price) -> Iterator[str]:
         # An algorithm lists its patterns with the preferred one first. These three run as an all-reduce.
         if {"gradient", "batches", "average"}.intersection(result.environment.requirements.patterns[:1]):
-            cluster = self.methods.cluster.cluster(self.methods.workers)
+            cluster, _ = self.methods.placed(self.methods.workers)
             caveat = all_reduce_caveat(cluster.links, len(cluster.hardware))
             if caveat:
                 yield caveat

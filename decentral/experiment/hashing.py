@@ -17,6 +17,7 @@ from decentral._internal.config.plugins import code_of
 from decentral.algorithm import Optimizer
 from decentral.algorithm.compression import COMPRESSORS
 from decentral.cluster.compute import COMPUTE
+from decentral.cluster.graph_files import is_graph
 from decentral.cluster.links import LINKS
 from decentral.experiment.input_files import hashes_under, input_hashes
 from decentral.experiment.registry import REGISTRIES
@@ -54,6 +55,8 @@ def _canonical(value: Any) -> Any:
 
     An object becomes ``[kind, arguments]``, and an array becomes its hash.
     """
+    if isinstance(value, Mapping) and is_graph(value):
+        return {**value, "graph": None}  # That entry only names the graph and its file.
     if isinstance(value, Mapping):
         # _contents recurses, and also replaces a path by the hashes of its files.
         return {str(key): _contents(str(key), item) for key, item in value.items()}
@@ -69,7 +72,7 @@ def _canonical(value: Any) -> Any:
         arguments = {
             field.name: getattr(value, field.name)
             for field in dataclasses.fields(value)
-            if field.init and field.name not in ("warnings", "notes")
+            if field.init and field.name not in ("warnings", "notes", "origin")
         }
         kind = _registered_kind(type(value))
         constructor = type(value)

@@ -67,7 +67,11 @@ def _fields(value: Any) -> Any:
     if dataclasses.is_dataclass(value):
         return [
             type(value).__name__,
-            *(_fields(getattr(value, field.name)) for field in dataclasses.fields(value)),
+            *(
+                _fields(getattr(value, field.name))
+                for field in dataclasses.fields(value)
+                if field.name != "origin"
+            ),
         ]
     return list(map(_fields, value)) if isinstance(value, list | tuple) else value
 

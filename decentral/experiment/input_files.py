@@ -11,6 +11,7 @@ from typing import Any
 
 from decentral._internal import files
 from decentral.cluster.file import read_cluster
+from decentral.cluster.graph_files import is_graph
 from decentral.errors import Conflict, InvalidInput, shown
 
 HASHED_BYTES = 2**28
@@ -75,7 +76,7 @@ def _paths(key: str, value: Any) -> Iterator[str]:
 
     ``key`` is the name of the setting. It helps to decide whether a string is meant as a path.
     """
-    if isinstance(value, Mapping):
+    if isinstance(value, Mapping) and not is_graph(value):  # An embedded graph no longer needs its file.
         for item_key, item in value.items():
             yield from _paths(str(item_key), item)
     elif isinstance(value, list | tuple):

@@ -24,6 +24,7 @@ from decentral._internal.config.plugins import needed, require_imported
 from decentral.algorithm import Algorithm
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.file import read_cluster
+from decentral.cluster.network import is_network, with_embedded_graphs, workers_of_network
 from decentral.errors import (
     Conflict,
     InvalidInputs,
@@ -49,7 +50,7 @@ from decentral.problem import Problem
 from decentral.protocol import Protocol
 from decentral.results.folder import check_name
 from decentral.simulation.inputs import Cache, Method
-from decentral.simulation.tables import protocol_for
+from decentral.simulation.tables import as_topology, protocol_for
 from decentral.topology import DirectedTopology, Topology
 
 OPTIONAL = ("protocol", "cluster", "tune", "devices")
@@ -127,9 +128,9 @@ class Spec:
         cache = cache or Cache()
 
         def shared_table(category: str, table: Any) -> dict[str, Any]:
-            # The cache recognizes a table by its identity, so equal tables must become one object.
+            # The cache recognizes a table by its identity, so equal tables must become one object. The order of sites matters.
             arguments = arguments_of(category, table)
-            key = category, json.dumps(arguments, sort_keys=True, default=str)
+            key = category, json.dumps(arguments, sort_keys=category != "cluster", default=str)
             return cache.get(key, lambda: arguments)[0]
 
         experiment = Experiment.of(
@@ -137,7 +138,7 @@ class Spec:
             shared_table("topology", self.topology),
             name=self.name,
             methods=tuple(map(self._method, self.algorithm)),
-            cluster=self._cluster,
+            cluster=self.cluster and shared_table("cluster", self.cluster),
             stop=build_object("stop", self.stop),
             record=build_object("record", self.record),
             devices=build_object("devices", self.devices),
@@ -184,7 +185,8 @@ class Spec:
 
     @cached_property
     def _cluster(self) -> Cluster | None:
-        return build_cluster(self.cluster, self.topology)
+        with collected_warnings():  # The run issues them.
+            return build_cluster(self.cluster, self.topology)
 
     def protocols(self) -> dict[str, Protocol]:
         """Return each algorithm's protocol: its own, the spec's, or else its default."""
@@ -194,7 +196,8 @@ class Spec:
 
     def topology_of(self, seed: int) -> Topology | DirectedTopology:
         """Build the communication graph for one seed."""
-        return build_object("topology", self.topology, seed)
+        cluster = self.cluster and arguments_of("cluster", self.cluster)
+        return as_topology(arguments_of("topology", self.topology), seed, cluster=cluster)
 
     def problem_of(self, seed: int, workers: int | None = None) -> Problem:
         """Build the optimization problem for one seed, by default for the workers of the topology."""
@@ -241,7 +244,9 @@ def validate(tables: Mapping[str, Any], where: str = "spec", *, is_partial: bool
     errors: list[str] = []
     tables = dict(tables)
     # Plug-ins register kinds, so the tables cannot be checked while one of them is missing.
-    attempt(lambda: require_imported(tables.pop("import", [])), errors)
+    attempt(partial(require_imported, tables.pop("import", [])), errors)
+    # Nor can they be checked without the graph, from which the number of workers follows.
+    tables = attempt(lambda: _with_graphs(tables, is_partial), errors)
     if errors:
         raise InvalidInputs(where, errors)
     known_keys = [field.name for field in dataclasses.fields(Spec)]
@@ -257,7 +262,9 @@ def validate(tables: Mapping[str, Any], where: str = "spec", *, is_partial: bool
     for category in REGISTRIES:
         if category != "algorithm" and category not in validated:
             validated[category] = read_table(category, tables.get(category, {}), category, errors, seed)
-    _check_cluster(tables.get("cluster"), validated, errors)
+    if validated["topology"] is not None or not is_network(tables.get("topology")):
+        with collected_warnings():
+            _check_cluster(tables.get("cluster"), validated, errors)
     if "executor" in tables:
         validated["executor"] = attempt(
             lambda: check_choice("executor", tables["executor"], EXECUTORS), errors
@@ -272,6 +279,22 @@ def validate(tables: Mapping[str, Any], where: str = "spec", *, is_partial: bool
     if conflicts:
         raise InvalidInputs(where, dict.fromkeys(conflicts))
     return spec
+
+
+def _with_graphs(tables: Mapping[str, Any], is_partial: bool) -> dict[str, Any]:
+    """Return a spec that holds its graphs, and the number of workers that follows from them."""
+    tables = with_embedded_graphs(tables)
+    topology = tables.get("topology")
+    if is_partial or not isinstance(topology, Mapping) or "n" in topology:
+        return tables
+    cluster = tables.get("cluster")
+    with collected_warnings():  # The run issues them.
+        n = (
+            as_topology(topology, 0, cluster=cluster).n
+            if is_network(topology)
+            else workers_of_network(cluster)
+        )
+    return tables | {"topology": {**topology, "n": n}} if n else tables
 
 
 def _read_seeds(tables: Mapping[str, Any], problems: list[str]) -> tuple[int, int]:
@@ -297,7 +320,7 @@ def _omitted_tables(tables: Mapping[str, Any], is_partial: bool) -> list[str]:
 
 def _check_cluster(source: Any, validated: Mapping[str, Any], problems: list[str]) -> None:
     """Build the cluster as a check. Without a valid table and topology, only read it."""
-    if validated["cluster"] is not None and validated["topology"] is not None:
+    if validated["topology"] is not None and (source is None or validated["cluster"] is not None):
         attempt(lambda: build_cluster(validated["cluster"], validated["topology"]), problems)
     elif isinstance(source, Mapping | str):
         reported_keys = {problem.partition(":")[0] for problem in problems}

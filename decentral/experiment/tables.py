@@ -10,7 +10,6 @@ from __future__ import annotations
 import dataclasses
 import difflib
 import inspect
-import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache, partial
 from typing import Any, Literal
@@ -22,6 +21,7 @@ from decentral.algorithm import ALGORITHMS
 from decentral.algorithm.base import NAMED_METHODS, OPTIMIZERS, as_algorithm, expand_method, method_name
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.keys import KEYS as CLUSTER_KEYS
+from decentral.cluster.network import as_cluster
 from decentral.errors import (
     InvalidInput,
     attempt,
@@ -31,7 +31,7 @@ from decentral.errors import (
 )
 from decentral.experiment.registry import DEFAULT_KINDS, REGISTRIES
 from decentral.results.folder import check_name
-from decentral.simulation.tables import as_cluster, as_problem, as_topology
+from decentral.simulation.tables import as_problem, as_topology
 from decentral.topology import DIRECTED
 
 MORE: dict[str, dict[str, Any]] = {
@@ -42,9 +42,9 @@ MORE: dict[str, dict[str, Any]] = {
 """The keys that a table accepts in addition to the arguments of its kind, with their types."""
 TYPES: dict[str, dict[str, Any]] = {
     "algorithm": dict.fromkeys(OPTIMIZERS, dict),
-    "cluster": dict.fromkeys([*CLUSTER_KEYS, "workload", "warnings"]),
+    "cluster": dict.fromkeys([*CLUSTER_KEYS, "workload", "warnings", "origin"]),
     "problem": {"n": None, "seed": int},  # The number of workers comes from the topology.
-    "topology": {"seed": int},
+    "topology": {"seed": int, "cluster": None, "rate": None, "rates": None},
     "record": {"states": None},  # A run folder does not store intermediate states.
 }
 """The types that replace the annotations of some arguments in a spec. None marks an argument that a spec cannot set."""
@@ -113,8 +113,6 @@ def read_table(key: str, table: Any, category: str, problems: list[str], seed: i
 
     ``key`` is the table's dotted key in error messages.
     """
-    if category == "cluster" and isinstance(table, str | os.PathLike):
-        table = {"file": os.fspath(table)}
     if not isinstance(table, Mapping):
         allowed = 'a TOML table, such as { kind = "NAME", ... }, not a single value or a list'
         problems.append(str(InvalidInput(key, table, allowed)))
@@ -161,7 +159,7 @@ def _with_read_protocol(key: str, table: Any, problems: list[str]) -> Any:
 def _is_cheap(category: str, table: Any) -> bool:
     """Return whether a table's object is built during validation, to find its errors early."""
     if category == "topology":
-        return table.n <= CHEAP_N
+        return table.kind != "network" and table.n <= CHEAP_N  # A network is built with its cluster.
     return category not in ("problem", "cluster")
 
 
@@ -184,9 +182,10 @@ def build_object(category: str, table: Any, seed: int = 0, n: int = 0) -> Any:
 
 def build_cluster(table: Any, topology: Any) -> Cluster | None:
     """Build the cluster, if any, from the validated tables of the cluster and the topology."""
-    if table is None:
-        return None
-    return as_cluster(grammar.arguments(table), topology.n, graph_used=topology.kind == "network")
+    cluster = table and grammar.arguments(table)
+    if topology.kind == "network":
+        return as_cluster(cluster, as_topology(grammar.arguments(topology), 0, cluster=cluster))
+    return as_cluster(cluster, topology.n)
 
 
 def arguments_of(category: str, table: Any) -> dict[str, Any]:

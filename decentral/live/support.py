@@ -6,15 +6,19 @@ import numpy as np
 
 from decentral.cluster.faults import Partitions
 from decentral.cluster.links import NodeLinks
+from decentral.cluster.sharing import NO_RESOURCE
+from decentral.cluster.transport import LinkTable
 from decentral.errors import Conflict, InvalidInput, warn
 from decentral.live.roles import roles_of
 from decentral.optimizer.schedules import run_unit
 from decentral.protocol import (
     Federated,
+    NodeProtocol,
     StopAtTime,
 )
 from decentral.simulation.setup import Setup
 from decentral.simulation.shapes import flows
+from decentral.trace.ops import has_collectives
 from decentral.trace.trace import Trace
 
 
@@ -32,6 +36,7 @@ def check_setup(run: Setup) -> None:
     _check_settings(run)
     _check_environment(run)
     _check_faults_and_schedule(run)
+    _check_lines(run)
     _warn_of_shared_nics(run)
 
 
@@ -82,8 +87,8 @@ def _check_environment(run: Setup) -> None:
             "cluster.optical_units",
             "Live runs do not support optical processing units. Remove them from the cluster, or use simulate.",
         )
-    has_collectives = any(op.is_group for op in roles_of(run.protocol, environment).ops)
-    if has_collectives and flows(run.problems[0], run.algorithms[0]):
+    has_groups = any(op.is_group for op in roles_of(run.protocol, environment).ops)
+    if has_groups and flows(run.problems[0], run.algorithms[0]):
         message = (
             f"The algorithm {run.name!r} has a continuous flow (its state keeps changing between events), so it cannot use "
             "collective communication in a live run. A real worker would have to send its state before it knows when the "
@@ -102,6 +107,24 @@ def _check_faults_and_schedule(run: Setup) -> None:
         if run.record.events is None:
             empty = Trace.from_arrays([], [], np.zeros((0, 2)), n_workers=n, horizon_s=run.stop.time_s)
             run.record.schedule(empty)
+
+
+def _check_lines(run: Setup) -> None:
+    """Reject links that share a line, because a process knows only its own messages."""
+    environment = run.environments[0]
+    links = environment.cluster_or_default.links
+    if not links.shares_lines or has_collectives(roles_of(run.protocol, environment).ops):
+        return
+    if isinstance(run.protocol, NodeProtocol):
+        table = run.protocol.links(environment, 0)
+    else:
+        table = LinkTable.of_graph(links, environment.topology, 1.0, 0)
+    if (table.resources[:, 3:] != NO_RESOURCE).any():
+        raise Conflict(
+            "cluster.links",
+            f"In {run.name}, several pairs of workers share a line, which a live run cannot emulate. Give each site one "
+            "worker and communicate only along the edges, or use simulate.",
+        )
 
 
 def _warn_of_shared_nics(run: Setup) -> None:

@@ -351,7 +351,8 @@ class Federated(NodeProtocol):
         """Return each worker's server, shape ``(n,)``: 0 is the global one, and regions count from 1."""
         n = environment.topology.n
         regions = self.regions
-        sites = environment.cluster_or_default.links.site_of(np.arange(n))
+        # In this order, consecutive sites are near each other.
+        sites = environment.cluster_or_default.links.ring_position(np.arange(n))
         _, site, site_sizes = np.unique(sites, return_inverse=True, return_counts=True)
         if regions <= len(site_sizes):  # A region consists of whole sites.
             first_server = 1 if regions > 1 else 0

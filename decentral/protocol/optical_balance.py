@@ -63,9 +63,12 @@ def optical_balance(environment: Environment, gpu_step_s: float) -> OpticalBalan
     if service.stages > 1 and environment.worker_step is not None:
         compute_s = environment.worker_step.step_s
     loads = optical_loads(service, cluster)  # one for each OPU in use
-    busiest = max(loads, key=lambda load: len(load.clients) * load.cost.bottleneck_s)
+    # The cost is that of one request, whose longest phase (either transfer, or serving) is bottleneck_s.
+    requests = [(load, load.cost_for(client)) for load in loads for client in load.clients]
+    busiest, cost = max(
+        requests, key=lambda pair: (len(pair[0].clients) * pair[1].bottleneck_s, pair[1].latency_s)
+    )
     n_clients = len(busiest.clients)
-    cost = busiest.cost  # of one request, whose longest phase (either transfer, or serving) is bottleneck_s
     link_s = max(cost.request_s, cost.reply_s)
     # The time for which each resource is busy while every client makes one request.
     busy_s = {
@@ -89,6 +92,10 @@ def optical_balance(environment: Environment, gpu_step_s: float) -> OpticalBalan
         after_transfers_s = allowed_s - cost.request_s - cost.reply_s
         # The last client waits for the others either at the OPU or at its link.
         frame_budget_s = min(after_transfers_s / n_clients, after_transfers_s - (n_clients - 1) * link_s)
+    # More OPUs do not widen the route to their site.
+    route_s = cost.request_s + cost.reply_s - busiest.cost.request_s - busiest.cost.reply_s
+    if busiest.routes and route_s > allowed_s:
+        allowed_s = 0.0
     # One OPU can project this many vectors in the allowed time, if time is proportional to their number.
     vectors_per_unit = math.floor(busiest.task.batch * allowed_s / unqueued_s)
     return OpticalBalance(

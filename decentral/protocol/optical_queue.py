@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import copy
 from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Hashable
 from typing import NamedTuple
 
 from decentral.cluster.limits import LONGEST_NS, to_ns
 from decentral.protocol.base import Environment
-from decentral.protocol.service import RequestCost, optical_loads
+from decentral.protocol.service import OpticalLoad, optical_loads
 
 _REMEMBERED_PERIODS = 1024
 """The number of busy periods that a queue remembers. The idle time between older ones can no longer be used."""
@@ -25,30 +27,44 @@ class RequestTimes(NamedTuple):
 class OpticalQueue:
     """An OPU and the two directions of its link, each of which handles one request at a time.
 
+    So do the two directions of the route from each other site, which come before and after the link.
+
     A request takes the first idle period that is long enough. Requests that are submitted in order of time are thus
     served in that order. Synchronous protocols submit them round by round, so earlier rounds have priority.
     """
 
-    def __init__(self, number: int, cost: RequestCost) -> None:
+    def __init__(self, number: int, load: OpticalLoad) -> None:
+        cost = load.cost
         self.number = number
         self.latency_ns = to_ns("cluster.optical_units", cost.latency_s)
         self.request_ns = to_ns("cluster.optical_units", cost.request_s)
         self.serve_ns = to_ns("cluster.optical_units", cost.serve_s)
         self.reply_ns = to_ns("cluster.optical_units", cost.reply_s)
-        self._busy_ns: list[list[int]] = [[], [], []]
+        self._routes = load.routes
+        self._busy_ns: dict[Hashable, list[int]] = defaultdict(list)
 
-    def submit(self, sent_ns: int) -> RequestTimes:
-        """Reserve the link and the OPU for a request that is sent at ``sent_ns``, and return its times."""
-        uplink, camera, downlink = self._busy_ns
-        arrived_ns = _reserve(uplink, sent_ns, self.request_ns) + self.latency_ns
-        served_ns = _reserve(camera, arrived_ns, self.serve_ns)
-        answered_ns = _reserve(downlink, served_ns, self.reply_ns) + self.latency_ns
+    def submit(self, sent_ns: int, client: int) -> RequestTimes:
+        """Reserve the links and the OPU for a request that is sent at ``sent_ns``, and return its times."""
+        route = self._routes.get(client)
+        if route is not None:
+            sent_ns = self._cross(("from", route.site), sent_ns, route.request_s, route.latency_s)
+        arrived_ns = _reserve(self._busy_ns["uplink"], sent_ns, self.request_ns) + self.latency_ns
+        served_ns = _reserve(self._busy_ns["camera"], arrived_ns, self.serve_ns)
+        answered_ns = _reserve(self._busy_ns["downlink"], served_ns, self.reply_ns) + self.latency_ns
+        if route is not None:
+            answered_ns = self._cross(("to", route.site), answered_ns, route.reply_s, route.latency_s)
         return RequestTimes(arrived_ns, served_ns, answered_ns)
+
+    def _cross(self, direction: Hashable, ready_ns: int, transmission_s: float, latency_s: float) -> int:
+        sent_ns = _reserve(self._busy_ns[direction], ready_ns, to_ns("cluster.links", transmission_s))
+        return sent_ns + to_ns("cluster.links", latency_s)
 
     def copy(self) -> OpticalQueue:
         """Return an independent queue with the same reservations."""
         queue = copy.copy(self)
-        queue._busy_ns = [bounds_ns.copy() for bounds_ns in self._busy_ns]
+        queue._busy_ns = defaultdict(
+            list, {part: bounds_ns.copy() for part, bounds_ns in self._busy_ns.items()}
+        )
         return queue
 
 
@@ -83,7 +99,7 @@ def optical_queues(environment: Environment) -> dict[int, list[OpticalQueue]]:
         return {}
     queues = {}
     for number, load in enumerate(optical_loads(service, environment.cluster_or_default)):
-        queue = OpticalQueue(number, load.cost)
+        queue = OpticalQueue(number, load)
         for client in load.clients:
             queues.setdefault(client, []).append(queue)
     return queues

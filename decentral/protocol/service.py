@@ -7,8 +7,12 @@ import math
 from collections import Counter
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from decentral.cluster.cluster import Cluster
+from decentral.cluster.links import TableLinks
 from decentral.cluster.optical_units import OpticalUnitNode
+from decentral.cluster.transport import LinkTable
 from decentral.errors import Conflict, check_number
 from decentral.topology import DirectedTopology, Topology
 
@@ -108,12 +112,33 @@ def request_cost(task: OpticalTask, unit: OpticalUnitNode) -> RequestCost:
     )
 
 
+class Route(NamedTuple):
+    """The way from another site to an OPU and back, with the time to transmit in each direction and the mean latency."""
+
+    site: int
+    request_s: float
+    reply_s: float
+    latency_s: float
+
+
 class OpticalLoad(NamedTuple):
-    """The workers that send requests to one OPU, and the projection and cost of each request."""
+    """The workers that send requests to one OPU, the projection and cost of each request, and the routes of remote clients."""
 
     clients: list[int]
     task: OpticalTask
     cost: RequestCost
+    routes: dict[int, Route]
+
+    def cost_for(self, client: int) -> RequestCost:
+        """Return the cost of a request with the client's route."""
+        if client not in self.routes:
+            return self.cost
+        route = self.routes[client]
+        return self.cost._replace(
+            request_s=self.cost.request_s + route.request_s,
+            reply_s=self.cost.reply_s + route.reply_s,
+            latency_s=self.cost.latency_s + route.latency_s,
+        )
 
 
 def optical_loads(service: Service, cluster: Cluster) -> list[OpticalLoad]:
@@ -130,8 +155,36 @@ def optical_loads(service: Service, cluster: Cluster) -> list[OpticalLoad]:
     for unit, clients in zip(cluster.optical_units, clients_of_unit, strict=True):
         parts = min(units_of_client[client] for client in clients)  # The largest request sets the load.
         task = dataclasses.replace(service.task, batch=math.ceil(service.task.batch / parts))
-        loads.append(OpticalLoad(clients, task, request_cost(task, unit)))
+        loads.append(OpticalLoad(clients, task, request_cost(task, unit), {}))
+    if isinstance(cluster.links, TableLinks) and loads:
+        _add_routes(loads, cluster.optical_units, cluster.links)
     return loads
+
+
+def _add_routes(loads: list[OpticalLoad], units: tuple[OpticalUnitNode, ...], links: TableLinks) -> None:
+    """Add the routes of the clients that are not at the site of their OPU."""
+    n = max(load.clients[-1] for load in loads) + 1
+    sites = links.for_workers(n).site_of(np.arange(n)).tolist()
+    # The OPUs are numbered after the workers.
+    sites += [sites[unit.serves[0]] if unit.site is None else unit.site for unit in units]
+    pairs = [(client, n + number) for number, load in enumerate(loads) for client in load.clients]
+    remote = [(client, unit) for client, unit in pairs if sites[client] != sites[unit]]
+    if not remote:
+        return
+    ends = np.array(remote).T
+    sizes_bytes = [loads[unit - n].cost.request_bytes for _, unit in remote]
+    sizes_bytes += [loads[unit - n].cost.reply_bytes for _, unit in remote]
+    links = dataclasses.replace(links, placement=tuple(sites), latency_sigma=0.0)
+    table = LinkTable.between(links, ends.ravel(), ends[::-1].ravel(), np.array(sizes_bytes), 0)
+    request_s, reply_s = table.transmission_ns.reshape(2, -1) / 1e9
+    latency_s = table.latency_ns.reshape(2, -1).mean(axis=0) / 1e9
+    # The OPUs that a site uses at another site each get an equal part of the route.
+    uses = {(sites[client], unit) for client, unit in remote}
+    units_on_route = Counter((site, sites[unit]) for site, unit in uses)
+    for row, (client, unit) in enumerate(remote):
+        parts = units_on_route[sites[client], sites[unit]]
+        route = Route(sites[client], parts * request_s[row], parts * reply_s[row], latency_s[row])
+        loads[unit - n].routes[client] = route
 
 
 def require_served(topology: Topology | DirectedTopology, cluster: Cluster) -> None:
@@ -142,7 +195,8 @@ def require_served(topology: Topology | DirectedTopology, cluster: Cluster) -> N
             "cluster.optical_units",
             "The algorithm uses optical projections, so every worker needs an optical processing unit, but "
             f"{len(without)} of {topology.n} workers have none (the first is worker {without[0]}). "
-            "Add these workers to the 'serves' list of a unit.",
+            "Add these workers to the 'serves' list of a unit, or give some sites optical_units, of which each worker uses "
+            "the nearest.",
         )
 
 
@@ -156,10 +210,10 @@ def gradient_rate(topology: Topology | DirectedTopology, service: Service | None
     if service is None or service.task is None:
         return rate
     rates = [math.inf] * topology.n
-    for clients, _, cost in optical_loads(service, cluster):
-        # A gradient takes its share of the usual compute time, and one in service.every also waits for a request.
-        unqueued_rate = 1 / (service.share / rate + cost.seconds / service.every)
-        for client in clients:
-            saturated_rate = service.every / cost.bottleneck_s / len(clients)
+    for load in optical_loads(service, cluster):
+        saturated_rate = service.every / load.cost.bottleneck_s / len(load.clients)
+        for client in load.clients:
+            # A gradient takes its share of the usual compute time, and one in service.every also waits for a request.
+            unqueued_rate = 1 / (service.share / rate + load.cost_for(client).seconds / service.every)
             rates[client] = min(rates[client], unqueued_rate, saturated_rate)
     return math.fsum(filter(math.isfinite, rates)) / topology.n

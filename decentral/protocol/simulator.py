@@ -611,7 +611,7 @@ class SimulatedContext(Context):
         heap = self._simulator.heap
         answered_ns = self.now_ns
         for queue in self._simulator.optical_queues[self.rank]:
-            times = queue.submit(self.now_ns)
+            times = queue.submit(self.now_ns, self.rank)
             tie_breaker = (serial << _MINOR_BITS) + queue.number
             # These events, given as (op, OPU, duration_ns), are only scheduled to be recorded on time.
             arrival_event = (REQUEST, queue.number, times.arrived_ns - self.now_ns)

@@ -43,7 +43,7 @@ def simulate(
     algorithm: Algorithm | Mapping[str, Any],
     protocol: Protocol | Mapping[str, Any] | str | None = None,
     *,
-    cluster: Cluster | Mapping[str, Any] | None = None,
+    cluster: Cluster | nx.Graph | str | Mapping[str, Any] | None = None,
     stop: AnyStop | Mapping[str, Any] | float,
     record: Record | Mapping[str, Any] | None = None,
     initial: Any = None,
@@ -69,13 +69,15 @@ def simulate(
     Args:
         problem: The objective and the workers' data, or a list with one problem per seed.
         topology: The communication graph, as a networkx graph, an adjacency matrix, a :class:`Topology` or a name such as
-            ``"ring"``. A named graph gets the problem's number of workers. A list gives one graph per seed.
+            ``"ring"``. A named graph gets the problem's number of workers. A list gives one graph per seed. It can also be
+            a graph file or a cluster file. Attributes such as ``speed`` and ``latency_s`` add to the cluster (docs/clusters.md).
         algorithm: The algorithm. Step sizes that are None are derived from the problem, the topology and the cluster.
         protocol: The protocol, which decides when workers compute and communicate. The default is the algorithm's own
             (:meth:`Algorithm.default_protocol`), and a dictionary without ``kind`` changes the settings of that default.
             ``result.info["protocol"]`` states which protocol ran.
         cluster: The simulated machines, with their compute times, links and failures. Without a cluster, communication takes no
-            time, and a gradient takes one second (or no time, if the protocol uses Poisson clocks).
+            time, and a gradient takes one second (or no time, if the protocol uses Poisson clocks). A graph or its file is
+            the physical network over which the messages of the topology are routed.
         stop: The end of the run. It is a number of simulated seconds, :class:`StopAtTime`, :class:`StopAtGradients`, or a budget
             of data such as :class:`StopAtSamples`, :class:`StopAtEpochs` or :class:`StopAtTokens`.
         record: A :class:`Record`, which specifies when metrics are evaluated and what is kept. The default is 101 evenly spaced

@@ -10,13 +10,12 @@ from decentral.algorithm.base import optimizers_of, settings_of
 from decentral.algorithm.compressor import Compressor
 from decentral.algorithm.petra import PETRA, VARIANTS
 from decentral.cluster import Cluster
-from decentral.cluster.cluster import linked
 from decentral.cluster.compute import DeviceTime, MeasuredTime
 from decentral.errors import warn
 from decentral.executor.memory import size_of
 from decentral.optimizer.base import bound_to
 from decentral.problem import Problem
-from decentral.protocol import Environment, Protocol, Recorded, Requirements, StepCosts
+from decentral.protocol import Environment, Protocol, Requirements, StepCosts
 from decentral.simulation.pipelines import arranged_for, stages_with_cuts
 from decentral.simulation.shapes import (
     bytes_at_cuts,
@@ -153,10 +152,8 @@ class Steps:
         return self.protocol.environment(self.topology, self.requirements, self.cluster, self.costs)
 
     def prepare(self) -> None:
-        """Set what is known before the rates: a pipeline's stages, and the links that the graph's edges specify."""
+        """Set what is known before the rates, such as a pipeline's stages."""
         self.add_stages()
-        if not isinstance(self.protocol, Recorded):
-            self.cluster = linked(self.cluster, self.topology)
 
     def add_stages(self) -> None:
         """Check that the algorithm can train the problem, and set the sizes of a pipeline's stages."""

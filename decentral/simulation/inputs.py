@@ -15,7 +15,8 @@ from decentral._internal.host_memory import require_memory
 from decentral._internal.pytrees import PyTree, with_own_arrays
 from decentral.algorithm.base import Algorithm, as_algorithm, method_name
 from decentral.algorithm.choco import for_unequal_starts
-from decentral.cluster import Cluster
+from decentral.cluster import Cluster, MeasuredTime
+from decentral.cluster.network import as_cluster, is_network
 from decentral.errors import (
     Conflict,
     InvalidInput,
@@ -31,7 +32,7 @@ from decentral.executor.memory import size_of
 from decentral.executor.start import starts_differ
 from decentral.optimizer.schedules import run_unit
 from decentral.problem import PROBLEMS, Problem
-from decentral.protocol import AnyStop, Environment, Protocol
+from decentral.protocol import AnyStop, Environment, Protocol, Recorded
 from decentral.protocol.stop import as_stop
 from decentral.results.record import Record
 from decentral.simulation.budgets import resolved_stop
@@ -44,13 +45,11 @@ from decentral.simulation.pipelines import arranged_for
 from decentral.simulation.setup import Setup, checked_executor, one_per_seed
 from decentral.simulation.tables import (
     ALL_TOPOLOGIES,
-    as_cluster,
     as_problem,
     as_record,
     as_topology,
     protocol_for,
     takes_seed,
-    uses_cluster_graph,
     workers_of,
 )
 from decentral.topology import DirectedTopology, Topology
@@ -113,6 +112,8 @@ class Inputs:
         topologies: The graph, or the name or table that describes it, once or for each seed.
         n_workers: The number of workers.
         methods: The algorithms with their protocols.
+        cluster: The cluster of the first graph.
+        given_cluster: The cluster as the user gave it, to which each graph adds its own attributes.
         cache: The graphs and problems that have been built.
     """
 
@@ -123,6 +124,7 @@ class Inputs:
     methods: tuple[Method, ...] = ()
     seeds: Sequence[int]
     cluster: Cluster | None
+    given_cluster: Any
     stop: AnyStop
     record: Record
     devices: Devices | None
@@ -150,17 +152,17 @@ class Inputs:
         problems = _one_or_per_seed("problem", problem, len(seed_list))
         topologies = _one_or_per_seed("topology", topology, len(seed_list))
         cache = cache or Cache()
-        n_workers = topologies[0].get("n") if isinstance(topologies[0], Mapping) else None
+        workers = topologies[0].get("n") if isinstance(topologies[0], Mapping) else None
         # A graph whose size is stated is built only after the run is known to fit into memory.
-        if not isinstance(n_workers, int):
-            graph, _ = _topology(cache, topologies[0], seed_list[0], workers_of(problems[0]))
-            n_workers = graph.n
+        if not isinstance(workers, int) or is_network(topologies[0]):
+            workers, _ = _topology(cache, topologies[0], seed_list[0], workers_of(problems[0]), cluster)
         return cls(
             problems=problems,
             topologies=topologies,
-            n_workers=n_workers,
+            n_workers=workers if isinstance(workers, int) else workers.n,
             seeds=seed_list,
-            cluster=as_cluster(cluster, n_workers, graph_used=uses_cluster_graph(topology)),
+            cluster=_cluster(cache, cluster, workers)[0],
+            given_cluster=cluster,
             stop=as_stop(stop),
             record=as_record(record),
             devices=as_devices(devices),
@@ -181,8 +183,21 @@ class Inputs:
     def topology_at(self, index: int) -> tuple[Topology | DirectedTopology, list[UserWarning]]:
         """Return the graph of the seed at a position, and the warnings about it."""
         return _topology(
-            self.cache, self.topologies[index % len(self.topologies)], self.seeds[index], self.n_workers
+            self.cache,
+            self.topologies[index % len(self.topologies)],
+            self.seeds[index],
+            self.n_workers,
+            self.given_cluster,
         )
+
+    def cluster_of(self, topology: Topology | DirectedTopology) -> tuple[Cluster | None, list[UserWarning]]:
+        """Return the cluster with the attributes and the names of a graph, and the warnings about these."""
+        cluster, noticed = _cluster(self.cache, self.given_cluster, topology)
+        if cluster and self.cluster and isinstance(self.cluster.compute, MeasuredTime):
+            cluster = dataclasses.replace(
+                cluster, compute=self.cluster.compute
+            )  # It may hold an earlier measurement.
+        return cluster, noticed
 
     def problem_at(self, index: int) -> tuple[Problem, list[UserWarning]]:
         """Return the problem of the seed at a position, and the warnings about it."""
@@ -210,9 +225,20 @@ def _one_or_per_seed(name: str, value: Any, n_seeds: int) -> tuple:
     return one_per_seed(name, value, n_seeds if isinstance(value, list | tuple) else 1)
 
 
-def _topology(cache: Cache, given: Any, seed: int, n_workers: int | None) -> tuple[Any, list[UserWarning]]:
-    key = "topology", id(given), seed if takes_seed(given, ALL_TOPOLOGIES) else None
-    return cache.get(key, partial(as_topology, given, seed, n_workers))
+def _topology(
+    cache: Cache, given: Any, seed: int, n_workers: int | None, cluster: Any
+) -> tuple[Any, list[UserWarning]]:
+    own_seed = seed if takes_seed(given, ALL_TOPOLOGIES) else None
+    key = "topology", id(given), own_seed, id(cluster) if is_network(given) else None
+    return cache.get(key, partial(as_topology, given, seed, n_workers, cluster))
+
+
+def _cluster(
+    cache: Cache, given: Any, workers: Topology | DirectedTopology | int
+) -> tuple[Any, list[UserWarning]]:
+    if not isinstance(workers, int) and workers.network is None and not workers.labels:
+        workers = workers.n  # All such graphs share one cluster.
+    return cache.get(("cluster", id(given), workers), partial(as_cluster, given, workers))
 
 
 def check_seeds(seeds: int | Sequence[int]) -> Sequence[int]:
@@ -324,6 +350,22 @@ def _checked_setup(
     return setup, [*method.warnings, *noticed, *named(method.name, findings)]
 
 
+def _clusters(
+    inputs: Inputs, topologies: Sequence, problem: Problem, protocol: Protocol
+) -> dict[Any, Cluster | None]:
+    """Return the cluster of each distinct graph, with a compute time that may depend on the problem."""
+    clusters: dict[Any, Cluster | None] = dict.fromkeys(topologies)
+    if isinstance(protocol, Recorded) and inputs.given_cluster is None:  # Its events have their times.
+        return clusters
+    for topology in clusters:
+        cluster, noticed = inputs.cluster_of(topology)
+        issue(noticed)
+        if cluster is not None and cluster.compute.needs_problem:
+            cluster = lazy_names.with_gradient_time(cluster, problem)
+        clusters[topology] = cluster
+    return clusters
+
+
 def _setup(
     inputs: Inputs, topologies: Sequence, problems: Sequence[Problem], may_stream: bool, method: Method
 ) -> Setup:
@@ -333,7 +375,9 @@ def _setup(
     if method.topology is not None:
         topologies = []
         for seed in inputs.seeds:
-            topology, noticed = _topology(inputs.cache, method.topology, seed, inputs.n_workers)
+            topology, noticed = _topology(
+                inputs.cache, method.topology, seed, inputs.n_workers, inputs.given_cluster
+            )
             if topology.n != problems[0].n_workers:
                 message = f"This graph has {topology.n} nodes, but all graphs of a comparison need {problems[0].n_workers}."
                 raise Conflict("topology", message)
@@ -342,9 +386,7 @@ def _setup(
     # A pipeline algorithm needs the model split into stages.
     problems = [arranged_for(algorithm, problem, topologies[0]) for problem in problems]
     executor = checked_executor(inputs.executor, problems, inputs.record, inputs.devices)
-    cluster = inputs.cluster
-    if cluster is not None and cluster.compute.needs_problem:
-        cluster = lazy_names.with_gradient_time(cluster, problems[0])
+    clusters = _clusters(inputs, topologies, problems[0], method.protocol)
     if starts_differ(problems, inputs.initial):
         algorithm = for_unequal_starts(algorithm)
     # Seeds that share their graph and problem share this work, for which JAX has to trace the algorithm.
@@ -359,7 +401,9 @@ def _setup(
             raise Conflict("problem.n_workers", message, problem.n_workers)
         key = id(topology), id(problem)
         if key not in environment_cache:
-            environment_cache[key] = environment_of(method.protocol, topology, algorithm, problem, cluster)
+            environment_cache[key] = environment_of(
+                method.protocol, topology, algorithm, problem, clusters[topology]
+            )
         environments.append(environment_cache[key].for_seed(seed))
     environments = with_common_ports(environments)
     setup = Setup(
@@ -372,7 +416,7 @@ def _setup(
         record=inputs.record.for_problem(problems[0]),
         graph_id=id(method.topology),
         protocol=method.protocol,
-        cluster=cluster,
+        cluster=clusters[topologies[0]],
         stop=resolved_stop(inputs.stop, problems, algorithm, method.protocol, environments[0]),
         given_stop=inputs.stop,
         constants=method.constants,

@@ -12,32 +12,24 @@ from collections import ChainMap
 from collections.abc import Callable, Mapping
 from typing import Any
 
+import networkx as nx
 import numpy as np
 import scipy.sparse as sp
 
 from decentral._internal.config.kinds import as_tuples, function_of, made, split_table
 from decentral.algorithm.base import Algorithm
 from decentral.cluster.cluster import Cluster
-from decentral.cluster.file import named_topology, network_graph, read_cluster
+from decentral.cluster.graph_files import is_graph
+from decentral.cluster.network import network_topology, topology_of_table, topology_table, workers_of_network
 from decentral.errors import Conflict, InvalidInput, check_choice, check_keys
 from decentral.problem import PROBLEMS, Problem
 from decentral.protocol import PROTOCOLS, Protocol
 from decentral.results.record import Record
-from decentral.topology import DIRECTED, TOPOLOGIES, DirectedTopology, Topology, named_directed
+from decentral.topology import DIRECTED, TOPOLOGIES, DirectedTopology, Topology, named, named_directed
 
 Table = Mapping[str, Any]
-ALL_TOPOLOGIES: ChainMap[str, Any] = ChainMap(TOPOLOGIES, DIRECTED, {"network": network_graph})
+ALL_TOPOLOGIES: ChainMap[str, Any] = ChainMap(TOPOLOGIES, DIRECTED, {"network": network_topology})
 RECORDS = {"uniform": Record}
-
-
-def as_cluster(value: Any, n: int | None = None, *, graph_used: bool = False) -> Cluster | None:
-    """Convert the name, path or table of a cluster file, for a run with ``n`` workers.
-
-    ``graph_used`` is true if the run takes its topology from that file.
-    """
-    if value is None or isinstance(value, Cluster):
-        return value
-    return read_cluster(value).cluster(n, graph_used=graph_used)
 
 
 def protocol_for(algorithm: Algorithm, n_workers: int, cluster: Cluster | None, *choices: Any) -> Protocol:
@@ -78,24 +70,29 @@ def as_record(value: Any) -> Record:
     return made("record", {} if value is None else value, RECORDS, Record, "uniform")
 
 
-def as_topology(value: Any, seed: int, n: int | None = None) -> Topology | DirectedTopology:
-    """Convert a networkx graph, a graph's name or a table. ``seed`` and ``n`` apply unless the value has its own."""
+def as_topology(
+    value: Any, seed: int, n: int | None = None, cluster: Any = None
+) -> Topology | DirectedTopology:
+    """Convert a graph, its file, its name or a table. ``seed``, ``n`` and the cluster's network apply unless it has its own."""
     if isinstance(value, Topology | DirectedTopology):
         return value
-    if not isinstance(value, Mapping | str):
-        return _from_graph(value)
-    kind, arguments = split_table("topology", value, ALL_TOPOLOGIES)
+    table = topology_table(value)
+    if not isinstance(table, Mapping):
+        return _from_matrix(value)
+    if table.get("kind") == "network":
+        return topology_of_table(table if is_graph(table.get("name")) else {"n": n, **table}, cluster)
+    kind, arguments = split_table("topology", table, ALL_TOPOLOGIES)
     check_choice("topology.kind", kind, ALL_TOPOLOGIES)
-    if arguments.setdefault("n", n) is None:
+    if arguments.get("n") is None:
+        arguments["n"] = workers_of_network(cluster) if n is None else n
+    if arguments["n"] is None:
         raise Conflict("topology.n", f"The topology {kind!r} needs the number of workers. Set topology.n.")
-    build = named_directed if kind in DIRECTED else named_topology
+    build = named_directed if kind in DIRECTED else named
     return build(kind, **_seeded(ALL_TOPOLOGIES[kind], arguments, seed))
 
 
-def _from_graph(graph: Any) -> Topology | DirectedTopology:
-    """Convert a networkx graph or an adjacency matrix."""
-    import networkx as nx
-
+def _from_matrix(graph: Any) -> Topology | DirectedTopology:
+    """Convert an adjacency matrix."""
     if sp.issparse(graph):
         graph = graph.toarray()
     if isinstance(graph, np.ndarray):
@@ -105,7 +102,7 @@ def _from_graph(graph: Any) -> Topology | DirectedTopology:
         is_symmetric = np.array_equal(graph, graph.T)
         graph = nx.from_numpy_array(graph, create_using=nx.Graph if is_symmetric else nx.DiGraph)
     if not isinstance(graph, nx.Graph):
-        allowed = "a networkx graph, a name such as 'ring', a decentral.Topology, or a dictionary with the key 'kind'"
+        allowed = "a networkx graph or its file, a name such as 'ring', a decentral.Topology, or a dictionary with the key 'kind'"
         raise InvalidInput("topology", graph, allowed)
     if isinstance(graph, nx.DiGraph):
         return DirectedTopology.from_graph(graph)
@@ -117,11 +114,6 @@ def workers_of(problem: Any) -> int | None:
     if isinstance(problem, Mapping):
         return problem.get("n")
     return problem.n_workers if isinstance(problem, Problem) else None
-
-
-def uses_cluster_graph(topology: Any) -> bool:
-    """Return whether the user's description of a topology refers to the graph of a cluster file."""
-    return isinstance(topology, Mapping) and topology.get("kind") == "network"
 
 
 def as_problem(value: Any, seed: int, n: int) -> Problem:

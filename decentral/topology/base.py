@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Hashable, Mapping
+from collections.abc import Hashable
 from functools import cached_property
 from typing import Any
 
@@ -29,10 +29,9 @@ from decentral.errors import Conflict, InvalidInput, check_choice, check_integer
 from decentral.topology import spectra
 from decentral.topology.graphs import TOPOLOGIES, check_edge_count
 from decentral.topology.nodes import (
-    LINK,
     Workers,
     edge_values,
-    links_of,
+    network_of,
     read_graph,
     require_connected,
     require_neighbors,
@@ -58,9 +57,8 @@ class Topology(Workers):
             stays in ``edges``, but it is never used and affects neither the spectral constants nor the mixing matrices.
         labels: The user's name for each worker, or an empty tuple if the workers are simply 0, 1, and so on. Tables, charts and
             messages show the labels.
-        links: The latencies and bandwidths between workers, as a dict with keys such as ``latency_s``, or None.
-            :func:`decentral.topology.nodes.links_of` describes the format. A run uses these values if its cluster
-            does not specify links.
+        network: The networkx graph or the cluster file from which the topology comes, or None. A run adds its speeds,
+            devices, latencies and bandwidths to the cluster.
         rates_are_optimal: Whether the edge rates were optimized for fast gossip. :meth:`from_graph` sets this flag if it is
             called with ``rates="optimal"``. The flag matters if the rates need more bandwidth than the cluster has. The protocol
             :class:`~decentral.Poisson` then optimizes them again within the bandwidth limits.
@@ -85,7 +83,7 @@ class Topology(Workers):
     edges: np.ndarray
     edge_rates: np.ndarray
     labels: tuple[Hashable, ...] = ()
-    links: Mapping[str, Any] | None = None
+    network: Any = None
     rates_are_optimal: bool = False
 
     def __post_init__(self) -> None:
@@ -129,7 +127,7 @@ class Topology(Workers):
         The following attributes of the graph are used:
 
         - The edge attribute ``multiplicity`` makes an edge count several times, as parallel edges do. ``weight`` is ignored.
-        - The edge attributes ``latency_s`` and ``bandwidth_bytes_per_s`` describe the network links between the workers.
+        - Attributes such as ``speed``, ``latency_s`` and ``bandwidth_bytes_per_s`` describe the cluster (see docs/clusters.md).
         - The edge attribute ``rate`` gives the exchanges per unit time on that edge. It is used only if all edges have it, as in
           a graph from :meth:`to_networkx`.
 
@@ -191,8 +189,9 @@ class Topology(Workers):
         shares = edge_shares(rates or "uniform", n, edges, shares)
         if n > 1:
             shares = shares * (total_rate / shares.sum())
-        links = links_of(graph, ends)
-        return cls(name or graph.name or "graph", n, edges, shares, labels, links, rates == "optimal")
+        return cls(
+            name or graph.name or "graph", n, edges, shares, labels, network_of(graph), rates == "optimal"
+        )
 
     def with_edge_rates(self, edge_rates: np.ndarray) -> Topology:
         """Return a copy of the topology with other exchange rates on its edges.
@@ -416,20 +415,17 @@ class Topology(Workers):
         """Return the topology as a ``networkx.Graph``, from which :meth:`from_graph` recreates it.
 
         The nodes are the labels of the workers (or 0 to n-1). The edge attribute
-        ``rate`` holds the exchanges per unit time.
+        ``rate`` holds the exchanges per unit time. The attributes of ``network`` are kept if it has the same nodes and edges.
         """
         graph = nx.Graph(name=self.name)
         nodes = self.labels or range(self.n)
         graph.add_nodes_from(nodes)
-        edge_attributes = {"rate": self.edge_rates.tolist()}
-        if self.links is not None and self.links["kind"] == "sites":
-            # The latencies and bandwidths cover all pairs of workers, so pick the entries of the edges.
-            for key in LINK:
-                values = np.broadcast_to(self.links[key], (self.n, self.n))[tuple(self.edges.T)]
-                if values.any() and np.isfinite(values).all():  # Otherwise the attribute was not given.
-                    edge_attributes[key] = values.tolist()
-        for (i, j), *values in zip(self.edges.tolist(), *edge_attributes.values(), strict=True):
-            graph.add_edge(nodes[i], nodes[j], **dict(zip(edge_attributes, values, strict=True)))
+        for (i, j), rate in zip(self.edges.tolist(), self.edge_rates.tolist(), strict=True):
+            graph.add_edge(nodes[i], nodes[j], rate=rate)
+        network = self.network
+        # Otherwise, the network's nodes and edges do not correspond to these one by one.
+        if isinstance(network, nx.Graph) and list(network) == list(graph) and network.size() == graph.size():
+            return nx.compose(nx.Graph(network), graph)
         return graph
 
     def summary(self) -> dict[str, Any]:

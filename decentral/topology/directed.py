@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Hashable, Mapping
+from collections.abc import Hashable
 from typing import Any
 
 import networkx as nx
@@ -14,7 +14,7 @@ from decentral._internal.config.kinds import function_of
 from decentral.errors import InvalidInput
 from decentral.topology.base import Topology
 from decentral.topology.graphs import DIRECTED
-from decentral.topology.nodes import Workers, links_of, read_graph, require_connected
+from decentral.topology.nodes import Workers, network_of, read_graph, require_connected
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -30,7 +30,7 @@ class DirectedTopology(Workers):
         arcs: The pairs ``(sender, receiver)``, as integers of shape ``(A, 2)``. They must be in lexicographic order, without
             duplicates and without self-loops.
         labels: The user's name for each worker, or an empty tuple if the workers are simply 0, 1, and so on.
-        links: The latencies and bandwidths between workers, or None. See :class:`Topology`.
+        network: The graph or the cluster file from which the topology comes, or None. See :class:`Topology`.
 
     Raises:
         InvalidInput: The arcs do not have the format above, or some workers cannot reach others.
@@ -40,7 +40,7 @@ class DirectedTopology(Workers):
     n: int
     arcs: np.ndarray
     labels: tuple[Hashable, ...] = ()
-    links: Mapping[str, Any] | None = None
+    network: Any = None
 
     def __post_init__(self) -> None:
         self._check_and_freeze("arcs")
@@ -64,7 +64,7 @@ class DirectedTopology(Workers):
             raise InvalidInput("graph", type(graph).__name__, "a directed networkx graph", advice)
         nodes, labels, ends = read_graph(graph)
         arcs = np.unique(ends, axis=0)
-        return cls(name or graph.name or "graph", len(nodes), arcs, labels, links_of(graph, ends))
+        return cls(name or graph.name or "graph", len(nodes), arcs, labels, network_of(graph))
 
     @property
     def out_degrees(self) -> np.ndarray:
@@ -84,7 +84,7 @@ class DirectedTopology(Workers):
         graph = nx.empty_graph(self.n)
         graph.add_edges_from(self.arcs.tolist())
         topology = Topology.from_graph(graph, name=self.name)
-        return dataclasses.replace(topology, labels=self.labels, links=self.links)
+        return dataclasses.replace(topology, labels=self.labels, network=self.network)
 
     def column_stochastic(self) -> sp.csr_matrix:
         """Return the column-stochastic mixing matrix of push-sum, as a sparse ``(n, n)`` matrix whose rows are receivers.

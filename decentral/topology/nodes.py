@@ -1,8 +1,9 @@
-"""Conversion of a user's graph to workers: node order, labels, connectivity checks and link attributes."""
+"""Conversion of a user's graph to workers: node order, labels and connectivity checks."""
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 import re
 from collections.abc import Hashable, Iterator, Sequence
@@ -11,20 +12,11 @@ from typing import Any
 import networkx as nx
 import numpy as np
 import scipy.sparse as sp
-from scipy.sparse.csgraph import connected_components, shortest_path
+from scipy.sparse.csgraph import connected_components
 
 from decentral.errors import Conflict, DecentralError, InvalidInput, check_integer, check_number, warn
 
-LINK = ("latency_s", "bandwidth_bytes_per_s")
-MOST_LINKED = 4096
 _MOST_NAMED = 10
-_LOOKALIKES = {
-    "latency_s": re.compile(r"latenc|delay|(^|[^a-z])(lat|rtt|ping)([^a-z]|$)"),
-    "bandwidth_bytes_per_s": re.compile(
-        r"band_?wi|throughput|capacity|speed|bit_?rate|bps|(bit|byte)s?_per|(^|[^a-z])bw([^a-z]|$)"
-    ),
-}
-"""For each attribute of a link, the names with which a user may have meant it."""
 
 
 class Workers:
@@ -158,8 +150,6 @@ def read_graph(graph: nx.Graph) -> tuple[list, tuple, np.ndarray]:
     """
     if not len(graph):
         raise Conflict("graph", "The graph has 0 nodes. Give a graph with at least 1 node.")
-    if nx.get_node_attributes(graph, "optical"):
-        raise Conflict("graph", "Every node of a graph is a worker. Give OPUs in cluster.optical_units.")
     loop = next(nx.selfloop_edges(graph), None)
     if loop:
         message = (
@@ -185,8 +175,8 @@ def read_graph(graph: nx.Graph) -> tuple[list, tuple, np.ndarray]:
     return nodes, tuple(nodes), ends
 
 
-def edge_values(graph: nx.Graph, key: str, *, above: bool = False) -> np.ndarray | None:
-    """Return a nonnegative (or, with ``above``, positive) attribute of all edges, or None if unset."""
+def edge_values(graph: nx.Graph, key: str) -> np.ndarray | None:
+    """Return a nonnegative attribute of all edges, or None if unset."""
     values = [value for *_, value in graph.edges(data=key)]
     missing = values.count(None)
     if missing == len(values):
@@ -194,83 +184,11 @@ def edge_values(graph: nx.Graph, key: str, *, above: bool = False) -> np.ndarray
     if missing:
         message = f"The edge attribute {key} is missing on {missing} of {len(values)} edges. Set it on all edges or on none."
         raise Conflict("graph", message)
-    return np.array(
-        [check_number(f"edge attribute {key}", value, 0, math.inf, above=above) for value in values]
-    )
+    return np.array([check_number(f"edge attribute {key}", value, 0, math.inf) for value in values])
 
 
-def links_of(graph: nx.Graph, ends: np.ndarray) -> dict[str, Any] | None:
-    """Return the links between all pairs of workers, or None if the edges do not describe any.
-
-    The result has ``kind = "sites"`` and the ``(n, n)`` matrices ``latency_s`` and ``bandwidth_bytes_per_s``.
-    Adjacent workers use their edge of lowest latency. Others use the path of lowest latency (without latencies,
-    of fewest edges), at the bandwidth of its slowest edge. ``ends`` holds the two workers of each edge.
-    """
-    _warn_of_unread_attributes(graph)
-    latency = edge_values(graph, "latency_s")
-    bandwidth = edge_values(graph, "bandwidth_bytes_per_s", above=True)
-    if latency is None and bandwidth is None:
-        return None
-    n = len(graph)
-    if n > MOST_LINKED:  # The result has an entry for every pair of workers.
-        message = (
-            f"The graph has {n:,} nodes, but the edge attributes latency_s and bandwidth_bytes_per_s are supported for at most "
-            f"{MOST_LINKED:,} nodes. Remove the attributes, and describe the network with cluster.links."
-        )
-        raise Conflict("graph", message)
-    if latency is None:
-        latency = np.zeros(len(ends))
-    if bandwidth is None:
-        bandwidth = np.full(len(ends), math.inf)
-
-    # These matrices have the shape (n, n). The latency is infinite where there is no edge.
-    edge_latency, edge_bandwidth = _edge_matrices(graph, ends, latency, bandwidth)
-    i, j = np.nonzero(edge_latency < math.inf)
-    lengths = edge_latency[i, j] if latency.any() else np.ones(len(i))
-    adjacency = sp.csr_matrix((lengths, (i, j)), shape=(n, n))
-    distances, predecessors = shortest_path(adjacency, method="D", return_predecessors=True)
-    path_latency = distances if latency.any() else np.zeros((n, n))
-    path_bandwidth = _bottlenecks(edge_bandwidth, predecessors)
-    # Adjacent workers use their edge even if a detour is faster.
-    path_latency[i, j] = edge_latency[i, j]
-    path_bandwidth[i, j] = edge_bandwidth[i, j]
-    return {"kind": "sites", "latency_s": path_latency, "bandwidth_bytes_per_s": path_bandwidth}
-
-
-def _warn_of_unread_attributes(graph: nx.Graph) -> None:
-    names = {str(name) for _, _, attributes in graph.edges(data=True) for name in attributes}
-    for expected, lookalike in _LOOKALIKES.items():
-        similar = sorted(name for name in names if lookalike.search(name.lower()))
-        if similar and expected not in names:
-            warn(
-                f"The edge attribute {similar[0]!r} has no effect. To describe the links, name it {expected!r} and convert "
-                "its values to that unit."
-            )
-
-
-def _edge_matrices(
-    graph: nx.Graph, ends: np.ndarray, latency: np.ndarray, bandwidth: np.ndarray
-) -> tuple[np.ndarray, np.ndarray]:
-    """Arrange the edges' latencies and bandwidths as ``(n, n)`` matrices, with infinity for no edge."""
-    n = len(graph)
-    # Among parallel edges, the one that is assigned last is kept, so the lowest latency comes last.
-    order = np.argsort(-latency, kind="stable")
-    directions = [ends[order].T]
-    if not graph.is_directed():
-        directions.append(ends[order, ::-1].T)
-    edge_latency, edge_bandwidth = np.full((2, n, n), math.inf)
-    for i, j in directions:
-        edge_latency[i, j] = latency[order]
-        edge_bandwidth[i, j] = bandwidth[order]
-    return edge_latency, edge_bandwidth
-
-
-def _bottlenecks(edge_bandwidth: np.ndarray, predecessors: np.ndarray) -> np.ndarray:
-    """Return the lowest bandwidth on each path of a matrix of predecessors, shape ``(n, n)``."""
-    n = len(predecessors)
-    ancestors = np.where(predecessors < 0, np.arange(n)[:, None], predecessors).astype(np.int64)
-    lowest = edge_bandwidth[ancestors, np.arange(n)]
-    for _ in range(n.bit_length()):  # Each pass doubles the number of path edges that the minimum covers.
-        lowest = np.minimum(lowest, np.take_along_axis(lowest, ancestors, axis=1))
-        ancestors = np.take_along_axis(ancestors, ancestors, axis=1)
-    return lowest
+def network_of(graph: nx.Graph) -> nx.Graph | None:
+    """Return a copy of a graph whose attributes may describe a cluster, or None if it is only a topology."""
+    parts = itertools.chain(graph.nodes(data=True), graph.edges(data=True))
+    keys = {key for *_, attributes in parts for key in attributes}
+    return graph.copy() if keys - {"pos", "rate", "multiplicity", "weight"} else None

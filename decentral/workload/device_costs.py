@@ -177,7 +177,7 @@ def on_devices(
         # Other protocols communicate after the devices of a worker have reduced their gradients.
         replicas = step.estimate.replicas if isinstance(protocol, AllReduce) else Communicator()
         costs = dataclasses.replace(
-            costs, optimizer_s=learned_optimizer_s, replicas=Communicator(*map(float, replicas))
+            costs, optimizer_s=learned_optimizer_s, replicas=Communicator._make(map(float, replicas))
         )
     elif costs.stages:
         compute_s = gradient_s
@@ -288,9 +288,6 @@ def _check_hardware(cluster: Cluster, workers: int) -> None:
             "Make topology.n and cluster.workers equal.",
             workers,
         )
-    if max(cluster.speeds) > 1:
-        advice = "A higher speed could exceed the peak FLOP/s. Divide all speeds by the largest one."
-        raise InvalidInput("cluster.speeds", cluster.speeds, "speeds of at most 1 on real devices", advice)
 
 
 def _feedback(

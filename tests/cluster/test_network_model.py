@@ -8,14 +8,12 @@ import warnings
 from collections import defaultdict
 from functools import partial
 
-import networkx as nx
 import numpy as np
 import pytest
 
 import decentral
 from decentral import Cluster, Faults, Links, Node, NodeProtocol, load_cluster
 from decentral.cluster import NodeLinks, TableLinks, cluster_names
-from decentral.cluster.cluster import linked
 from decentral.cluster.compute import Constant, Exponential, LogNormal
 from decentral.cluster.transport import LinkTable, finish_times_ns
 from decentral.protocol.federated import Federated
@@ -412,21 +410,6 @@ def test_settings_without_effect_are_reported(links, message):
 def test_a_gpu_of_a_packaged_node_sends_at_the_rate_of_its_port():
     table = LinkTable.between(load_cluster("nvlink_node").links, [0] * 7, range(1, 8), 360e9, 0)
     np.testing.assert_allclose(finish_times_ns(table, np.arange(7)) / 1e9, 7.0)
-
-
-def test_messages_between_workers_without_an_edge_warn_if_edges_have_a_bandwidth():
-    def run(protocol, graph, attribute, **requirements):
-        nx.set_edge_attributes(graph, 1000.0, attribute)
-        topology = decentral.Topology.from_graph(graph)
-        timeline(protocol, topology, linked(None, topology), 5.0, **SIZES, **requirements)
-
-    with warns_with(UserWarning, "bandwidth_bytes_per_s", "SpanningTree") as caught:
-        run(Server(), nx.path_graph(9), "bandwidth_bytes_per_s", patterns=("gradient",))
-    assert len(caught) == 1
-    with warnings.catch_warnings(action="error"):
-        run(Server(), nx.path_graph(9), "latency_s", patterns=("gradient",))
-        run(Server(), nx.star_graph(8), "bandwidth_bytes_per_s", patterns=("gradient",))
-        run(Mailbox(), nx.path_graph(9), "bandwidth_bytes_per_s")
 
 
 @pytest.mark.parametrize("links", [Links(nic_bytes_per_s=1e-9), Links(0.0, 1e-9), Links(1e12)])

@@ -12,11 +12,13 @@ import numpy as np
 import pytest
 
 from decentral import load_cluster
-from decentral.cluster.file import TAGS, cluster_names, named_topology, read_cluster
+from decentral.cluster.file import TAGS, cluster_names, read_cluster
+from decentral.cluster.network import network_topology
 from decentral.cluster.topohub import _from_node_link
 from decentral.errors import MissingExtra
 from decentral.topology import Topology
 from tests.helpers.errors import raises_invalid, raises_with, warns_with
+from tests.helpers.networks import latencies_s
 
 MINE = """
 name = "mine"
@@ -97,8 +99,8 @@ def test_homes_send_less_than_they_receive_and_lines_repeat():
 
 
 def test_networks_are_a_kind_of_topology():
-    assert named_topology("network", n=5, name="wan_five").summary()["edges"] == 10
-    assert named_topology("network", n=16).n == 16  # two nodes of Jean-Zay
+    assert network_topology(None, n=5, name="wan_five").summary()["edges"] == 10
+    assert network_topology("jean_zay_a100", n=16).n == 16  # two nodes of Jean-Zay
 
 
 # -- files and kilometers ----------------------------------------------------------------------------------------------
@@ -107,9 +109,9 @@ def test_networks_are_a_kind_of_topology():
 def test_a_file_of_your_own_with_lengths(tmp_path):
     (tmp_path / "mine.toml").write_text(MINE)
     network = read_cluster(tmp_path / "mine.toml")
-    # From a to c, the 1200 km via b are shorter than either direct cable.
+    # a and c use their own cable, although the 1200 km via b are shorter.
     np.testing.assert_allclose(
-        np.array(network.base.links.latency_s) * 200_000, [[0, 1000, 1200], [1000, 0, 200], [1200, 200, 0]]
+        latencies_s(network.base, 3) * 200_000, [[0, 1000, 3000], [1000, 0, 200], [3000, 200, 0]]
     )
     assert list(network.graph()) == ["a", "b", "c"]
     assert network.graph().number_of_edges() == 3  # parallel cables are one edge
@@ -117,7 +119,7 @@ def test_a_file_of_your_own_with_lengths(tmp_path):
 
 def test_the_shorter_of_parallel_cables_counts_in_any_order():
     for lengths in ("[1000, 9000, 4000, 3000]", "[1000, 9000, 3000, 4000]"):
-        latency = np.array(load_cluster(changed(("[1000, 200, 4000, 3000]", lengths))).links.latency_s)
+        latency = latencies_s(load_cluster(changed(("[1000, 200, 4000, 3000]", lengths))), 3)
         np.testing.assert_allclose(latency[0] * 200_000, [0, 1000, 3000])
 
 
@@ -133,14 +135,12 @@ def test_topohub_delays_are_its_shortest_paths():
     assert network.name == "topohub:topozoo/Geant2012"
     file = Path(topohub.__file__).parent / "data/topozoo/Geant2012.json"
     data = nx.node_link_graph(json.loads(file.read_text()), edges="edges")
-    assert np.array(network.base.links.latency_s).max() * 200_000 == pytest.approx(
-        data.graph["stats"]["diameter_len"]
-    )
+    assert latencies_s(network.base, 37).max() * 200_000 == pytest.approx(data.graph["stats"]["diameter_len"])
     lengths = dict(nx.all_pairs_dijkstra_path_length(data, weight="dist"))
     expected = [[lengths[a][b] / 200_000 for b in data] for a in data]
-    np.testing.assert_allclose(np.array(network.base.links.latency_s), expected, rtol=1e-12)
+    np.testing.assert_allclose(latencies_s(network.base, 37), expected, rtol=1e-12)
     assert network.sites[0].name == data.nodes["0"]["name"]
-    assert named_topology("network", n=37, name="topohub:topozoo/Geant2012").n == 37
+    assert network_topology(None, n=37, name="topohub:topozoo/Geant2012").n == 37
 
 
 @pytest.mark.slow
@@ -183,9 +183,7 @@ def test_a_disconnected_collection_loses_its_smaller_parts_with_a_warning():
     with warns_with(UserWarning, "x", "3 of 5", "2 components"):
         network = read_cluster(_from_node_link("x", data))
     assert tuple(network.graph()) == ("None (0)", "None (1)", "city 4")
-    np.testing.assert_allclose(
-        np.array(network.base.links.latency_s) * 200_000, [[0, 0, 20], [0, 0, 20], [20, 20, 0]]
-    )
+    np.testing.assert_allclose(latencies_s(network.base, 3) * 200_000, [[0, 0, 20], [0, 0, 20], [20, 20, 0]])
     assert network.graph().nodes["city 4"]["pos"] == (4.0, 0.5)
 
 
@@ -208,7 +206,7 @@ def test_invalid_networks_are_rejected(arguments, rejected):
 @pytest.mark.parametrize(
     ("name", "old", "new", "rejected"),
     [
-        (None, "km = [1000, 200, 4000, 3000]", "", raises_invalid("cluster.links", "latency_s")),
+        (None, "km = [", "latency_s = 0.1\nkm = [", raises_invalid("cluster.links", "latency_s")),
         (None, "[1000, 200, 4000, 3000]", "[1000]", raises_invalid("cluster.links.km", "(1,)", "(4,)")),
         (None, "[1000, 200, 4000, 3000]", "[1000, 200, -1, 1]", raises_invalid("cluster.links.km", got=-1.0)),
         (None, '["b", "c"]', '["b", "x"]', raises_invalid("cluster.graph.edges", "graph.sites")),

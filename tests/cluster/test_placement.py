@@ -8,8 +8,8 @@ import pytest
 import decentral
 from decentral import AllReduce, Cluster, Faults, Federated, Links, Server, StopAtTime
 from decentral.cluster import NodeLinks, TableLinks
+from decentral.cluster.network import as_cluster
 from decentral.protocol import Requirements, StepCosts
-from decentral.simulation.tables import as_cluster
 from decentral.topology import named
 from tests.helpers.errors import raises_invalid, warns_with
 

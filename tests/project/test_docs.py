@@ -33,6 +33,7 @@ from tests.helpers.pages import (
 from tests.helpers.paths import ROOT
 
 NOT_RUN = {
+    "docs/clusters.md": 1,
     "docs/cost_model.md": 1,
     "docs/data.md": 1,
     "docs/getting_started.md": 1,

@@ -13,8 +13,8 @@ from scipy.optimize import minimize
 import decentral as d
 from decentral import problem, topology
 from decentral.cluster import NodeLinks, TableLinks
-from decentral.cluster.cluster import linked
 from decentral.cluster.compute import Constant, Exponential, LogNormal, Markov
+from decentral.cluster.network import as_cluster
 from decentral.protocol import Requirements, StepCosts
 from decentral.trace.merging import joined
 from tests.helpers.errors import raises_invalid, warns_with
@@ -42,7 +42,7 @@ def alternating_ring(n, slow_s):
 
 def environment_of(graph, cluster=None, protocol=None, **sizes):
     return (protocol or d.Poisson()).environment(
-        graph, Requirements(), linked(cluster or d.Cluster(), graph), StepCosts(**sizes)
+        graph, Requirements(), as_cluster(cluster or d.Cluster(), graph), StepCosts(**sizes)
     )
 
 
@@ -378,7 +378,7 @@ def test_dadao_warns_if_it_was_resolved_for_a_faster_cluster():
 def test_a_slow_link_that_is_bypassed_does_not_slow_dadao_down():
     def time_unit(graph):
         requirements = d.DADAO().requirements(d.Environment(graph))
-        environment = d.Poisson().environment(graph, requirements, linked(d.Cluster(), graph))
+        environment = d.Poisson().environment(graph, requirements, as_cluster(d.Cluster(), graph))
         return d.DADAO(mu=0.1, L=1.0).resolve(None, environment).time_unit
 
     assert time_unit(with_edges(nx.complete_graph(12), latency_s=[100.0] + [0.0] * 65)) < 2

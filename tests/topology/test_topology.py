@@ -462,27 +462,6 @@ def test_integer_nodes_in_another_order_warn():
     assert Topology.from_graph(nx.compose(nx.empty_graph(3), graph)).edges.tolist() == [[0, 2], [1, 2]]
 
 
-@pytest.mark.parametrize(
-    ("name", "meant"),
-    [
-        ("latency", "latency_s"),
-        ("delay_ms", "latency_s"),
-        ("RTT", "latency_s"),
-        ("bandwidth", "bandwidth_bytes_per_s"),
-        ("LinkSpeed", "bandwidth_bytes_per_s"),
-        ("bw_gbps", "bandwidth_bytes_per_s"),
-    ],
-)
-def test_an_edge_attribute_that_looks_like_a_link_but_is_not_read_gets_a_warning(name, meant):
-    graph = nx.cycle_graph(4)
-    nx.set_edge_attributes(graph, "harmless", "relation_mapping")
-    graph.edges[0, 1][name] = 5.0
-    with pytest.warns(UserWarning, match=f"'{name}' has no effect.*'{meant}'"):
-        Topology.from_graph(graph)
-    nx.set_edge_attributes(graph, 5.0, meant)
-    assert Topology.from_graph(graph).links
-
-
 def to_networkx_and_back() -> list[Topology]:
     graph = nx.relabel_nodes(nx.cycle_graph(4), dict(enumerate(["10", "9", "x", "b"])))
     for k, edge in enumerate(graph.edges):
@@ -504,24 +483,8 @@ def test_to_networkx_and_back_is_the_same_topology(topology):
         assert getattr(again, field) == getattr(topology, field)
     np.testing.assert_array_equal(again.edges, topology.edges)
     np.testing.assert_array_equal(again.edge_rates, topology.edge_rates)
-    if topology.links is not None:
-        for key in ("latency_s", "bandwidth_bytes_per_s"):
-            np.testing.assert_array_equal(again.links[key], topology.links[key])
-
-
-def test_latency_and_bandwidth_of_edges_reach_workers_without_an_edge_too():
-    graph = nx.MultiGraph(
-        [("a", "b", {"latency_s": 0.1}), ("a", "b", {"latency_s": 0.3}), ("b", "c", {"latency_s": 0.2})]
-    )
-    nx.set_edge_attributes(
-        graph, dict(zip(graph.edges, (5.0, 9.0, 4.0), strict=True)), "bandwidth_bytes_per_s"
-    )
-    links = Topology.from_graph(graph).links
-    np.testing.assert_allclose(links["latency_s"], [[0, 0.1, 0.3], [0.1, 0, 0.2], [0.3, 0.2, 0]])
-    np.testing.assert_array_equal(links["bandwidth_bytes_per_s"][0], [math.inf, 5, 4])
-    del graph.edges["b", "c", 0]["latency_s"]
-    with raises_invalid("graph", 1, 3, "latency_s"):
-        Topology.from_graph(graph)
+    if topology.network is not None:
+        assert read_cluster(again.network).cluster() == read_cluster(topology.network).cluster()
 
 
 def test_parallel_edges_and_multiplicity_count_repeatedly():

@@ -19,6 +19,8 @@ SHORT = {"lr": "optimizer.learning_rate"}
 """The abbreviations of frequently used algorithm keys, such as ``lr``, with the full dotted key of each."""
 DEEPEST = 50
 """The deepest allowed nesting of tables and lists in a spec. It is limited because the functions that read them are recursive."""
+_KEY_OF_SHORT_FORM = {"cluster": "file", "topology": "kind"}
+NETWORK_SUFFIXES = (".toml", ".graphml", ".gml", ".json", ".csv")
 INNER = ("cost_specs", "meta_trainings")
 """The subfolders of ``experiments`` whose specs do not describe training runs."""
 
@@ -38,7 +40,7 @@ def read_tables(
     if not isinstance(source, Mapping):
         path = find_spec(source, category)
         source = files.read_toml(path, "SPEC")
-        _find_cluster_file(source, path.parent)
+        _find_network_files(source, path.parent)
     tables = _copy(source)
     smoke_table = tables.pop("smoke", None)
     if smoke_table is None and smoke:
@@ -80,18 +82,23 @@ def _keep_measured_cluster(tables: dict[str, Any], overrides: Collection[str]) -
         tables["cluster"] = with_measured_cluster(tables["cluster"], changes)
 
 
-def _find_cluster_file(tables: dict[str, Any], folder: Path) -> None:
-    """Point the spec to its cluster file in the spec's own ``folder``, if it is there."""
-    cluster = tables.get("cluster")
-    if isinstance(cluster, dict):
-        table = cluster
-        key = "file"
-    else:
-        table = tables
-        key = "cluster"
-    name = table.get(key)
-    if isinstance(name, str) and name.endswith(".toml") and os.path.isfile(folder / name):
-        table[key] = str(folder / name)
+def _find_network_files(tables: dict[str, Any], folder: Path) -> None:
+    """Point the spec to its cluster file and its graph in the spec's own ``folder``, if they are there."""
+    places = [
+        (tables, "cluster"),
+        (tables, "topology"),
+        (tables.get("cluster"), "file"),
+        (tables.get("topology"), "name"),
+    ]
+    for table, key in places:
+        name = table.get(key) if isinstance(table, dict) else None
+        if (
+            table
+            and isinstance(name, str)
+            and name.endswith(NETWORK_SUFFIXES)
+            and os.path.isfile(folder / name)
+        ):
+            table[key] = str(folder / name)
 
 
 def changed(tables: Mapping[str, Any], values: Mapping[str, Any], origin: str = "--set") -> dict[str, Any]:
@@ -250,9 +257,11 @@ def _set(tables: dict[str, Any], key: str, value: Any, origin: str) -> None:
     ``origin`` names the assignment in errors, such as ``"--set topology.n"``.
     """
     category, _, rest = key.partition(".")
-    # A cluster or a model that is given as a string must become a table before a key inside it can be set.
-    if category == "cluster" and rest and isinstance(tables.get("cluster"), str | os.PathLike):
-        tables["cluster"] = {"file": os.fspath(tables["cluster"])}
+    # A cluster, topology or model that is given as a name or a graph must become a table before a key in it can be set.
+    short_form = tables.get(category)
+    is_short = isinstance(short_form, str | os.PathLike) or hasattr(short_form, "nodes")
+    if category in _KEY_OF_SHORT_FORM and rest and is_short:
+        tables[category] = {_KEY_OF_SHORT_FORM[category]: short_form}
     cluster = tables.get("cluster")
     if (
         key.startswith("cluster.model.")

@@ -166,7 +166,8 @@ def _run(run: RunFolder) -> _Report:
     """Collect the content of a run's report."""
     topology = run.spec.get("topology", {})
     problem = run.spec.get("problem", {})
-    graph = f"{topology.get('name') or topology.get('kind')}, {topology.get('n')} workers"
+    name = topology.get("name")  # It may hold a whole graph.
+    graph = f"{name if isinstance(name, str) else topology.get('kind')}, {topology.get('n')} workers"
     results = list(run.results.values())
     curves = _curves_of_run(results) if results else None
     timelines = _timelines(run)

@@ -101,7 +101,7 @@ class AllReduce(ClusterProtocol):
             larger number can be divided more evenly.
         collective: The all-reduce algorithm, ``"ring"``, ``"ring_by_rank"`` or ``"tree"``. The first ring is ordered by site,
             and the second by rank, as in gloo. The default, ``"auto"``, is NCCL's choice between a ring and a tree
-            on real devices, and ``"ring"`` on other clusters.
+            on real devices, and ``"ring"`` on other clusters. It reduces within each site first if that is faster.
         accumulate: The number of micro-batches that each worker computes per round. With ``batches="speed"``, use ``per_round``
             instead.
         no_sync: Whether the micro-batches of a round share a single all-reduce, as with DDP's ``no_sync()``. If false, all

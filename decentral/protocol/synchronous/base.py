@@ -78,7 +78,7 @@ class OpticalComputeTimes(ComputeTimeBuffer):
             if self._sends_request(worker, step, time_ns):
                 self._peeked_requests.append((time_ns, position, step))
                 time_ns = max(
-                    queue_copies[queue].submit(time_ns).answered_ns for queue in self._queues[worker]
+                    queue_copies[queue].submit(time_ns, worker).answered_ns for queue in self._queues[worker]
                 )
             ends_ns[step, position] = min(time_ns + after_ns, NEVER)
             begin(position, step + 1, ends_ns.item(step, position))
@@ -144,7 +144,7 @@ class OpticalComputeTimes(ComputeTimeBuffer):
         log = partial(self._run.log.add, phase=COMPUTE, earliest_ns=self._run.complete_ns + 1)
         answered_ns = sent_ns
         for queue in self._queues[worker]:
-            times = queue.submit(sent_ns)
+            times = queue.submit(sent_ns, worker)
             log(REQUEST, times.arrived_ns, worker, queue.number, duration_ns=times.arrived_ns - sent_ns)
             log(SERVE, times.served_ns, worker, queue.number, duration_ns=queue.serve_ns)
             answered_ns = max(answered_ns, times.answered_ns)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import deque
+from typing import NamedTuple
 
 import numpy as np
 
-from decentral.cluster import LinkModel, Links
+from decentral.cluster import LinkModel, Links, TableLinks
 from decentral.cluster.communicator import Communicator
 from decentral.cluster.limits import LONGEST_NS
 from decentral.cluster.sharing import NO_RESOURCE
@@ -56,7 +57,7 @@ def has_identical_links(links: LinkModel) -> bool:
 
 
 def _busy_ns(table: LinkTable, links: np.ndarray) -> np.ndarray:
-    """Return how long each link's three resources need for one equally large message on all ``links``, shape ``(links, 3)``."""
+    """Return how long each resource of each link needs for one equally large message on all ``links``."""
     resources = table.resources[links] - NO_RESOURCE  # Resource 0 now stands for every unlimited one.
     alone_ns = 1e9 / np.append(np.inf, table.capacity_bytes_per_s) * table.message_bytes[0]
     return (np.bincount(resources.ravel(), minlength=len(alone_ns)) * alone_ns)[resources]
@@ -80,8 +81,7 @@ def step_ns(table: LinkTable, links: np.ndarray, latency_ns: np.ndarray | None =
     latency_ns = table.latency_ns[links] if latency_ns is None else latency_ns
     if len(links) == 0 or len(table.capacity_bytes_per_s) == 0:
         return float(latency_ns.max(initial=0))
-    # Each message uses three resources: its link and two NICs. busy_ns is the time that a resource needs for
-    # all its messages. Both arrays have the shape (messages, 3).
+    # busy_ns is the time that a resource needs for all its messages. Both arrays have one row per message.
     resources = table.resources[links]
     busy_ns = _busy_ns(table, links)
     # A message gets at least an equal share of each resource, so it is sent by the time its busiest resource needs.
@@ -102,14 +102,14 @@ def collective_order(links: LinkModel, members: np.ndarray, kind: str) -> np.nda
     """Return the ranks ``members`` in the order in which a collective of the given kind connects them."""
     if kind == "ring_by_rank":
         return np.sort(members)
-    return members[np.argsort(links.site_of(members), kind="stable")]
+    return members[np.argsort(links.ring_position(members), kind="stable")]
 
 
 def all_reduce_ns(links: LinkModel, members: np.ndarray, message_bytes: float, seed: int, kind: str) -> float:
     """Return the duration in nanoseconds of a collective among k workers, without losses and jitter.
 
     A collective is a sequence of steps, each of which begins when all messages of the previous one have arrived. The members
-    are ordered by site, so that a ring enters and leaves each site (such as a machine) only once.
+    are ordered by site, so that a ring enters and leaves each site (such as a machine) only once, and follows the lines.
 
     * ``ring`` is a reduce-scatter and an all-gather. In each of 2 (k - 1) steps, every member sends 1/k of the bytes to the
       next one.
@@ -135,8 +135,7 @@ def all_reduce_ns(links: LinkModel, members: np.ndarray, message_bytes: float, s
     else:
         steps = 2 * (k - 1)
         size_bytes = message_bytes / k
-    table = LinkTable.between(links, members, np.roll(members, -1), size_bytes, seed)
-    return steps * step_ns(table, np.arange(k))
+    return steps * _ring_step_ns(links, [members], size_bytes, seed)
 
 
 def _tree_ns(links: LinkModel, members: np.ndarray, message_bytes: float, seed: int) -> float:
@@ -152,11 +151,87 @@ def _tree_ns(links: LinkModel, members: np.ndarray, message_bytes: float, seed: 
     return sum(step_ns(table, rows, latency_ns[rows]) for rows in steps)
 
 
+class _SiteRings(NamedTuple):
+    """The rings of an all-reduce that reduces within each site, then between the sites, and then broadcasts within each.
+
+    Attributes:
+        within: The members at each site that has several.
+        between: The rings that visit all sites and divide the data among them, with one member of each site.
+    """
+
+    within: list[np.ndarray]
+    between: list[np.ndarray]
+
+    @classmethod
+    def of(cls, links: LinkModel, members: np.ndarray) -> _SiteRings | None:
+        """Return the rings, or None unless the members are at several sites and some share one."""
+        members = collective_order(links, members, "ring")
+        sites = np.split(members, np.flatnonzero(np.diff(links.site_of(members))) + 1)
+        if not 1 < len(sites) < len(members):
+            return None
+        return cls([site for site in sites if len(site) > 1], list(map(np.array, zip(*sites, strict=False))))
+
+    def duration_ns(self, links: LinkModel, message_bytes: float, seed: int) -> float:
+        """Return the duration of the three phases, which do not overlap."""
+        within_ns = 0.0
+        for size in set(map(len, self.within)):
+            sites = [site for site in self.within if len(site) == size]
+            # If only some members send to other sites, the sums take one more step in each direction to reach them.
+            steps = 2 * (size - 1) if size == len(self.between) else 2 * size
+            within_ns = max(within_ns, steps * _ring_step_ns(links, sites, message_bytes / size, seed))
+        n_sites = len(self.between[0])
+        size_bytes = message_bytes / n_sites / len(self.between)
+        return within_ns + 2 * (n_sites - 1) * _ring_step_ns(links, self.between, size_bytes, seed)
+
+    def routes(self) -> tuple[np.ndarray, ...]:
+        """Return the source, the target and the relative traffic of each link."""
+        traffic = [np.full(len(site), 1 - 1 / len(site)) for site in self.within]
+        traffic += [np.full(len(ring), (1 - 1 / len(ring)) / len(self.between)) for ring in self.between]
+        return *_ring_links(self.within + self.between), np.concatenate(traffic)
+
+    def communicator(self, links: LinkModel, n_members: int, seed: int) -> Communicator:
+        """Return the communicator whose nodes are the sites."""
+        within = LinkTable.between(links, *_ring_links(self.within), 1.0, seed)
+        between = LinkTable.between(links, *_ring_links(self.between), 1.0, seed)
+        n_sites = len(self.between[0])
+        local_latency_s = within.empty_latency_ns.max() / 1e9
+        return Communicator(
+            ranks=n_members,
+            nodes=n_sites,
+            bus_s_per_byte=max(_s_per_byte(links, within).max(), 1 / links.bus_bytes_per_s),
+            network_s_per_byte=_s_per_byte(links, between).max() / len(self.between),
+            mean_latency_s=between.empty_latency_ns.mean() / 1e9
+            + (n_members / n_sites - 1) * local_latency_s,
+            max_latency_s=between.empty_latency_ns.max() / 1e9
+            + np.log2(n_members / n_sites) * local_latency_s,
+            has_sites=True,
+        )
+
+
+def _ring_links(rings: list[np.ndarray]) -> tuple[np.ndarray, np.ndarray]:
+    return np.concatenate(rings), np.concatenate([np.roll(ring, -1) for ring in rings])
+
+
+def _ring_step_ns(links: LinkModel, rings: list[np.ndarray], size_bytes: float, seed: int) -> float:
+    """Return the time in which all members of some rings pass a message to their successors."""
+    table = LinkTable.between(links, *_ring_links(rings), size_bytes, seed)
+    return step_ns(table, np.arange(len(table)))
+
+
+def _s_per_byte(links: LinkModel, table: LinkTable) -> np.ndarray:
+    """Return the time of each link's message of one byte, if all links send at once."""
+    return _busy_ns(table, np.arange(len(table))).max(axis=1) / 1e9 + links.host_s_per_byte
+
+
 def communicator_of(links: LinkModel, members: np.ndarray, seed: int) -> Communicator:
     """Return the communicator of some workers. Within a node, NCCL's own latency replaces that of the links."""
+    # Between the nodes of one data center, NCCL chooses only between its ring and its tree.
+    rings = _SiteRings.of(links, members) if isinstance(links, TableLinks) else None
+    if rings is not None:
+        return rings.communicator(links, len(members), seed)
     members = collective_order(links, members, "ring")
     table = LinkTable.between(links, members, np.roll(members, -1), 1.0, seed)
-    s_per_byte = _busy_ns(table, np.arange(len(members))).max(axis=1) / 1e9 + links.host_s_per_byte
+    s_per_byte = _s_per_byte(links, table)
     nics = links.nic_of(members, members)
     leaves_node = nics != np.roll(nics, -1)
     inside_s_per_byte = s_per_byte[~leaves_node].max(initial=0.0)
@@ -170,6 +245,7 @@ def communicator_of(links: LinkModel, members: np.ndarray, seed: int) -> Communi
         network_s_per_byte=s_per_byte[leaves_node].max(),
         mean_latency_s=latencies_s.mean(),
         max_latency_s=latencies_s.max(),
+        has_sites=isinstance(links, TableLinks) and bool(np.ptp(links.site_of(members))),
     )
 
 
@@ -217,7 +293,8 @@ class Collective:
     their means are used.
 
     On real devices, the kinds ``"auto"`` and ``"gather"`` follow NCCL (see :mod:`decentral.workload.step.network`).
-    On other clusters, ``"auto"`` is ``"ring"``. Other kinds are those of :func:`all_reduce_ns`.
+    On other clusters, ``"auto"`` is ``"ring"``. On both, it reduces within each site first if that is faster.
+    Other kinds are those of :func:`all_reduce_ns`.
     """
 
     def __init__(
@@ -258,6 +335,26 @@ class Collective:
             self._cache[key] = round(min(self._attempts * self._lossless_ns(workers), LONGEST_NS))
         return self._cache[key]
 
+    def routes(self) -> tuple[np.ndarray, ...]:
+        """Return the source, the target and the relative traffic of each link in an all-reduce of all workers."""
+        workers = np.arange(self._n)
+        rings = _SiteRings.of(self._links, workers) if self._kind == "auto" else None
+        if rings is not None and self._beats_flat_ring(rings, workers):
+            return rings.routes()
+        order = collective_order(self._links, workers, self._kind)
+        if self._n > 1 and self._kind == "tree":
+            children = order[1:]
+            parents = order[workers[1:] & workers[:-1]]
+            return np.append(children, parents), np.append(parents, children), np.ones(2 * len(children))
+        return order, np.roll(order, -1), np.ones(self._n)
+
+    def _beats_flat_ring(self, rings: _SiteRings, members: np.ndarray) -> bool:
+        if self._replicas is not None:
+            sites = communicator_of(self._links, members, self._seed)
+            return sites.has_sites and bool(sites.all_reduce_s(self._bytes) < sites.ring_s(self._bytes, 2))
+        flat_ns = all_reduce_ns(self._links, members, self._bytes, self._seed, "ring")
+        return rings.duration_ns(self._links, self._bytes, self._seed) < flat_ns
+
     def _lossless_ns(self, members: np.ndarray) -> float:
         if len(members) == 1:
             return 0.0
@@ -269,6 +366,9 @@ class Collective:
         """Return the duration of the collective's steps, at no more than the bus bandwidth."""
         kind = "ring" if self._kind == "auto" else self._kind
         duration_ns = all_reduce_ns(self._links, members, self._bytes, self._seed, kind)
+        rings = _SiteRings.of(self._links, members) if self._kind == "auto" else None
+        if rings is not None:
+            duration_ns = min(duration_ns, rings.duration_ns(self._links, self._bytes, self._seed))
         is_within_node = np.ptp(self._links.nic_of(members, members)) == 0
         if is_within_node:
             return duration_ns

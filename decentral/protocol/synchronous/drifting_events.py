@@ -519,7 +519,7 @@ def move_transmissions(old_arrays, new_arrays, links, messages, now_ns):
         while index != NONE:
             size_bytes = old_network.messages[index].size_bytes
             if index == flow.message:
-                size_bytes = max_min.remaining_bytes(old_network.nics, flow, now_ns)
+                size_bytes = max_min.remaining_bytes(old_network.resources, flow, now_ns)
             new_flow = links[messages[index].link].flow
             max_min.send(new_network, new_flow, size_bytes, index, now_ns)
             index = old_network.messages[index].successor

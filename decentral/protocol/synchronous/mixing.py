@@ -314,7 +314,7 @@ class MixingSteps:
         if self.links is None:
             links = self._cluster.links
             rates = np.append(links.nic_rates(np.arange(self._n)), links.port_rate())
-            return bool(self.message_bytes and np.isfinite(rates).any())
+            return bool(self.message_bytes and (links.shares_lines or np.isfinite(rates).any()))
         table = self.links.table
         return bool(FairSharing(table.resources, table.capacity_bytes_per_s).can_contend.any())
 
@@ -353,16 +353,16 @@ class MixingSteps:
         return ends_ns
 
     def warn_if_expensive(self, cause: str, remedy: str) -> None:
-        """Warn if so many messages share NICs that a step is slow to simulate when they do not all end together."""
+        """Warn if so many messages share NICs or lines that a step is slow to simulate when they do not all end together."""
         if not self.cycle:
             return
         step = max(self.cycle, key=lambda step: len(step.rows))
-        nics = step.links.table.resources[step.rows, 1:]
-        messages = np.bincount(nics[nics != NO_RESOURCE])
+        shared = step.links.table.resources[step.rows, 1:]
+        messages = np.bincount(shared[shared != NO_RESOURCE])
         if messages @ messages > max(_MOST_COMPETING_PAIRS, _MOST_COMPETITORS * len(step.rows)):
             warn(
-                f"rounds: each mixing step has {len(step.rows):,} messages that share NICs, and {cause} every one of them "
-                "changes the rates of the others when it ends. One step can take seconds or minutes to simulate. "
+                f"rounds: each mixing step has {len(step.rows):,} messages that share NICs or lines, and {cause} every one "
+                "of them changes the rates of the others when it ends. One step can take seconds or minutes to simulate. "
                 f"For a faster run, {remedy} or use a sparser graph or schedule, such as mixing = 'matchings'."
             )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import math
 from functools import lru_cache
 
@@ -132,7 +133,9 @@ def worker_step(cluster: Cluster, job: Job, model: Workload, batch: float, metho
         memory=fullest,
         batch=batch,
         peak_flops=sum(
-            hardware.devices * estimates[hardware].machine.peak_flops for hardware in cluster.hardware
+            # A speed above 1 stands for a device with a higher peak, so that it does not raise the MFU.
+            hardware.devices * estimates[hardware].machine.peak_flops * max(factor, 1)
+            for hardware, factor in zip(cluster.hardware, itertools.cycle(cluster.speeds))
         ),
         layout_text="; ".join(dict.fromkeys(_layout_text(best) for best in estimates.values())),
         warnings=tuple(messages),

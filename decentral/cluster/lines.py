@@ -1,0 +1,139 @@
+"""The lines of a physical network, the fixed routes over them, and a ring that follows them.
+
+Ties are broken by the names of the sites, so that nothing depends on the order in which a network lists them.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from functools import cached_property
+
+import networkx as nx
+import numpy as np
+import scipy.sparse as sp
+from scipy.sparse.csgraph import dijkstra
+
+Pair = tuple[int, int]
+
+
+class Lines:
+    """Directed lines that connect all sites. A route is computed when it is first needed.
+
+    Attributes:
+        latency_s: The latency of each line, shape ``(lines,)``.
+        bytes_per_s: The capacity of each line, shape ``(lines,)``.
+    """
+
+    def __init__(
+        self, sites: Sequence[str], ends: Sequence[Pair], latency_s: np.ndarray, bytes_per_s: np.ndarray
+    ) -> None:
+        self.latency_s = latency_s
+        self.bytes_per_s = bytes_per_s
+        # Within this class, the sites are numbered in the order of their names.
+        self._number_of_site = np.argsort(np.argsort(sites))
+        self._ends = self._number_of_site[np.array(ends)]
+        # Adjacent sites use their line even if a detour is faster.
+        self._routes: dict[Pair, tuple[int, ...]] = {
+            (source, target): (line,) for line, (source, target) in enumerate(self._ends.tolist())
+        }
+
+    def routes(self, sources: np.ndarray, targets: np.ndarray) -> sp.csr_matrix:
+        """Return which lines lead from each source site to its target site, shape ``(pairs, lines)``."""
+        n_sites = len(self._number_of_site)
+        keys = self._number_of_site[sources] * n_sites + self._number_of_site[targets]
+        distinct_keys, rows = np.unique(keys, return_inverse=True)
+        pairs = [divmod(key, n_sites) for key in distinct_keys.tolist()]
+        self._add_routes([pair for pair in pairs if pair[0] != pair[1] and pair not in self._routes])
+        routes = [self._routes.get(pair, ()) for pair in pairs]
+        lines = np.fromiter(itertools.chain.from_iterable(routes), np.int64)
+        starts = np.cumsum([0, *map(len, routes)])
+        return sp.csr_matrix((np.ones(len(lines)), lines, starts), shape=(len(pairs), len(self._ends)))[rows]
+
+    def narrowest_bytes_per_s(self, routes: sp.csr_matrix) -> np.ndarray:
+        """Return the lowest capacity on each route."""
+        rows, lines = routes.nonzero()
+        bytes_per_s = np.full(routes.shape[0], np.inf)
+        np.minimum.at(bytes_per_s, rows, self.bytes_per_s[lines])
+        return bytes_per_s
+
+    @cached_property
+    def _lengths(self) -> tuple[sp.csr_matrix, sp.csr_matrix]:
+        """The outgoing and the incoming lines of each site, with whole lengths that order paths by latency and then by hops."""
+        n_sites = len(self._number_of_site)
+        lengths = np.rint(self.latency_s * 1e9) * n_sites + 1
+        outgoing = sp.csr_matrix((lengths, tuple(self._ends.T)), shape=(n_sites, n_sites))
+        return outgoing, outgoing.T.tocsr()
+
+    def _add_routes(self, pairs: list[Pair]) -> None:
+        """Search from the busier end of each pair, so that all clients of a server share two searches."""
+        uses = Counter(itertools.chain.from_iterable(pairs))
+        far_ends = defaultdict(list)
+        for source, target in pairs:
+            if uses[source] >= uses[target]:
+                far_ends[source, True].append(target)
+            else:
+                far_ends[target, False].append(source)
+        for (root, is_source), ends in far_ends.items():
+            away, back = self._lengths if is_source else self._lengths[::-1]
+            distances = dijkstra(away, indices=root)
+            for end in ends:
+                path = _first_shortest_path(back, distances, root, end, starts_at_root=is_source)
+                self._routes[path[0], path[-1]] = tuple(
+                    self._routes[hop][0] for hop in itertools.pairwise(path)
+                )
+
+    def ring(self, sites: np.ndarray) -> np.ndarray:
+        """Order distinct sites into a ring that follows wide and short lines.
+
+        The best ring is a traveling salesman's tour. This is the better of a walk that always takes the best line to a new
+        site, and a walk around the best spanning tree.
+        """
+        sources, targets = self._ends.T
+        preferred = np.lexsort((targets, sources, self.latency_s, -self.bytes_per_s))
+        graph = nx.DiGraph()
+        graph.add_weighted_edges_from(
+            (*ends, rank) for rank, ends in enumerate(self._ends[preferred].tolist())
+        )
+        site_of_number = np.argsort(self._number_of_site)
+        rings = []
+        for walked in (graph, nx.minimum_spanning_tree(nx.Graph(graph))):
+            walk = site_of_number[list(nx.dfs_preorder_nodes(walked, 0))]
+            rings.append(walk[np.isin(walk, sites)])
+        return min(rings, key=self._ring_cost)
+
+    def _ring_cost(self, ring: np.ndarray) -> tuple[float, float]:
+        """Return the seconds per byte of a ring's busiest line, and its longest latency."""
+        routes = self.routes(ring, np.roll(ring, -1))
+        crossings = np.bincount(routes.indices, minlength=len(self._ends))
+        return (crossings / self.bytes_per_s).max(), (routes @ self.latency_s).max()
+
+
+def _first_shortest_path(
+    back: sp.csr_matrix, distances: np.ndarray, root: int, end: int, *, starts_at_root: bool
+) -> tuple[int, ...]:
+    """Return the lexicographically first of the shortest paths, by walking ``back`` from ``end`` to the root of a search."""
+    paths: dict[int, tuple[int, ...]] = {end: (end,)}
+    while root not in paths:
+        longer_paths = {}
+        for site, path in paths.items():
+            row = slice(back.indptr[site], back.indptr[site + 1])
+            neighbors = back.indices[row]
+            for neighbor in neighbors[distances[neighbors] + back.data[row] == distances[site]].tolist():
+                longer = (neighbor, *path) if starts_at_root else (*path, neighbor)
+                longer_paths[neighbor] = min(longer, longer_paths.get(neighbor, longer))
+        paths = longer_paths
+    return paths[root]
+
+
+def lines_of_edges(
+    edges: np.ndarray, latency_s: np.ndarray, bytes_per_s: np.ndarray, *, directed: bool
+) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Return the ends, latencies and capacities of the lines. Parallel edges add their capacities, at the lowest latency."""
+    arcs = edges if directed else np.concatenate([edges, edges[:, ::-1]])
+    ends, line_of_arc = np.unique(arcs, axis=0, return_inverse=True)
+    line_latency_s = np.full(len(ends), np.inf)
+    with np.errstate(invalid="ignore"):  # A value that is unknown for one edge is unknown for its line.
+        np.minimum.at(line_latency_s, line_of_arc, np.resize(latency_s, len(arcs)))
+    return ends, line_latency_s, np.bincount(line_of_arc, np.resize(bytes_per_s, len(arcs)))

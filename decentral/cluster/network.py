@@ -1,0 +1,199 @@
+"""Join a run's topology and its cluster, either of which may describe the network."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+from collections.abc import Mapping
+from typing import Any
+
+import networkx as nx
+
+from decentral._internal.config.kinds import function_of
+from decentral._internal.config.overrides import read_tables
+from decentral.cluster.attributes import GraphAttributes
+from decentral.cluster.cluster import Cluster
+from decentral.cluster.file import described_by, merged_settings
+from decentral.cluster.graph_files import as_graph, is_graph
+from decentral.cluster.inheritance import MergedSettings, embedded, is_known_name, on_network
+from decentral.cluster.links import LINKS
+from decentral.cluster.spec import ClusterSpec
+from decentral.errors import Conflict, warn
+from decentral.topology import DIRECTED, TOPOLOGIES, DirectedTopology, Topology
+
+_RESOLVED_FIELDS = ("hardware", "workload", "prices", "warnings")
+"""The fields of a cluster whose values a description cannot hold."""
+
+
+def network_topology(
+    cluster: Any,
+    /,
+    n: int | None = None,
+    name: Any = None,
+    rate: float | None = None,
+    rates: str | None = None,
+) -> Topology | DirectedTopology:
+    """Join the workers as their network does, which is a graph, a graph file, a cluster file or the run's cluster.
+
+    Args:
+        cluster: The run's cluster as the user gave it, or None.
+        n: The number of workers. The default follows from the network.
+        name: The network. The default is the cluster.
+        rate: The exchanges per worker and unit of time, as in :meth:`Topology.from_graph`.
+        rates: The rule that divides them among the edges.
+    """
+    if name is None and cluster is None:
+        raise Conflict(
+            "topology.name", "There is no network. Name a graph or a cluster file, or set the cluster."
+        )
+    network = as_graph(name) if is_graph(name) else name
+    settings = on_network(_settings_of(cluster), network)
+    graph = settings.graphs[-1] if settings.graphs else None
+    if graph is None or _regroups_workers(settings, is_topology=graph is network):
+        if graph is not None and nx.get_edge_attributes(graph, "rate"):
+            raise Conflict(
+                "topology", "The edge attribute rate needs one worker at each node. Use topology.rates."
+            )
+        graph = described_by(settings).graph(n)
+    if n not in (None, len(graph)):
+        message = f"The run has {n} workers, but the graph has {len(graph)} nodes. Remove this key."
+        raise Conflict("topology.n", message, n)
+    if isinstance(graph, nx.DiGraph):
+        if rate or rates:
+            raise Conflict("topology.rates", "A directed graph has no exchange rates. Remove this setting.")
+        topology = DirectedTopology.from_graph(graph)
+    else:
+        topology = Topology.from_graph(graph, rate=rate, rates=rates)
+    return dataclasses.replace(topology, network={} if network is None else network)
+
+
+def _regroups_workers(settings: MergedSettings, *, is_topology: bool) -> bool:
+    """Return whether the nodes of the last graph are sites that may have other than one worker."""
+    if nx.get_node_attributes(settings.graphs[-1], "workers"):
+        return True
+    if is_topology and settings.has_other_network:
+        return False
+    nodes = set(map(str, settings.graphs[-1]))
+    keys = {"graph.workers", "links.placement", *(f"sites.{node}.workers" for node in nodes)}
+    return not keys.isdisjoint(settings.user_keys)
+
+
+def topology_table(topology: Any) -> Any:
+    """Expand a graph or a name to a table, whose kind is "network" unless it names a family of graphs."""
+    if isinstance(topology, str | os.PathLike | nx.Graph):
+        topology = {"kind": topology}
+    if not isinstance(topology, Mapping):
+        return topology
+    kind = topology.get("kind")
+    is_family = isinstance(kind, str) and kind in (*TOPOLOGIES, *DIRECTED, "network")
+    if not is_family and (is_graph(kind) or is_known_name(kind)):
+        return {**topology, "kind": "network", "name": kind}
+    return topology
+
+
+def is_network(topology: Any) -> bool:
+    """Return whether the user's description of a topology takes the graph from a network."""
+    table = topology_table(topology)
+    return isinstance(table, Mapping) and table.get("kind") == "network"
+
+
+def topology_of_table(table: Mapping[str, Any], cluster: Any) -> Topology | DirectedTopology:
+    """Build the topology of a table of the kind "network"."""
+    arguments = {key: value for key, value in table.items() if key != "kind"}
+    return function_of("topology", {"network": network_topology}, "network", arguments)(cluster, **arguments)
+
+
+def with_embedded_graphs(tables: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a spec that holds its graphs themselves, so that it needs neither their files nor their objects."""
+    tables = dict(tables)
+    if "topology" in tables:
+        topology = tables["topology"] = topology_table(tables["topology"])
+        if is_network(topology) and "name" in topology:
+            tables["topology"] = {**topology, "name": embedded(topology["name"])}
+    cluster = tables.get("cluster")
+    if isinstance(cluster, str | os.PathLike | nx.Graph):
+        cluster = {"file": cluster}
+    if isinstance(cluster, Mapping) and "file" in cluster:
+        tables["cluster"] = {**cluster, "file": embedded(cluster["file"])}
+    return tables
+
+
+def description_of(cluster: Any, network: Any = None) -> ClusterSpec:
+    """Return the one description of a cluster and of the network that is its topology."""
+    return described_by(on_network(_settings_of(cluster), network))
+
+
+def workers_of_network(cluster: Any) -> int | None:
+    """Return the number of workers of a cluster that has sites, and otherwise None."""
+    if cluster is None:
+        return None
+    description = description_of(cluster)
+    return description.worker_counts()[0] if description.sites else None
+
+
+def as_cluster(cluster: Any, workers: Topology | DirectedTopology | int | None = None) -> Cluster | None:
+    """Return the cluster of a topology, with its workers placed by name, or that of a number of workers."""
+    if workers is None or isinstance(workers, int):
+        is_resolved = cluster is None or isinstance(cluster, Cluster)
+        return cluster if is_resolved else description_of(cluster).cluster(workers)
+    network = workers.network
+    if isinstance(network, nx.Graph) and (cluster is None or isinstance(cluster, Cluster)):
+        attributes = GraphAttributes(network, {})
+        if not attributes.describe_cluster:
+            for message in attributes.warnings():
+                warn(message)
+            network = None
+    has_sites = isinstance(cluster, Cluster) and (
+        _is_described(cluster) or getattr(cluster.links, "sites", ())
+    )
+    if (
+        not network
+        and (cluster is None or isinstance(cluster, Cluster))
+        and not (has_sites and workers.labels)
+    ):
+        return cluster
+    joined = description_of(cluster, network).cluster_of(workers)
+    if not isinstance(cluster, Cluster):
+        return joined
+    if _is_described(cluster):
+        return dataclasses.replace(joined, **_changed_fields(cluster, cluster.origin.cluster))
+    kept = {
+        name: value for name, value in _changed_fields(cluster, Cluster()).items() if name in _RESOLVED_FIELDS
+    }
+    return dataclasses.replace(joined, **kept)
+
+
+def _is_described(cluster: Cluster) -> bool:
+    """Return whether a cluster still has the links of a description."""
+    return cluster.origin is not None and cluster.links == cluster.origin.cluster.links
+
+
+def _settings_of(cluster: Any) -> MergedSettings:
+    if not isinstance(cluster, Cluster):
+        return merged_settings({} if cluster is None else cluster)
+    if _is_described(cluster):
+        return cluster.origin.settings
+    tables = {
+        name: value
+        for name, value in _changed_fields(cluster, Cluster()).items()
+        if name not in _RESOLVED_FIELDS
+    }
+    links = cluster.links
+    kind = next((kind for kind, link_class in LINKS.items() if type(links) is link_class), None)
+    if kind is not None and links.routing is None:
+        tables["links"] = read_tables(_changed_fields(links, type(links)))
+        if kind != "uniform":
+            tables["links"]["kind"] = kind
+    if getattr(links, "sites", ()):
+        tables["graph"] = {"sites": links.sites}  # type: ignore[attr-defined]
+    return merged_settings(tables)
+
+
+def _changed_fields(instance: Any, original: Any) -> dict[str, Any]:
+    """Return the fields of a dataclass that differ from those of another instance, or from the defaults of its class."""
+    values = {
+        field.name: getattr(instance, field.name)
+        for field in dataclasses.fields(instance)
+        if field.name != "origin"
+    }
+    return {name: value for name, value in values.items() if value != getattr(original, name)}
