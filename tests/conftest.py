@@ -174,7 +174,7 @@ def _bounded_programs() -> None:
 def _shared_programs(request: pytest.FixtureRequest) -> Iterator[None]:
     programs.are_shared = not request.node.nodeid.startswith(WITHOUT_SHARED_PROGRAMS)
     yield
-    programs.are_shared = False
+    programs.stop_sharing()
 
 
 @pytest.fixture
@@ -182,7 +182,7 @@ def monkeypatch(monkeypatch: pytest.MonkeyPatch, _shared_programs: None) -> pyte
     """pytest's fixture, except that a test neither uses nor leaves shared programs once it has patched code."""
 
     def unshared(patch: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
-        programs.are_shared = False
+        programs.stop_sharing()
         patch(*arguments, **keywords)
 
     monkeypatch.setattr = partial(unshared, monkeypatch.setattr)
