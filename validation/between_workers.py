@@ -13,7 +13,8 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
@@ -423,8 +424,11 @@ _IMAGENET = {
 """The simulated method and the kind of algorithm of Assran et al.'s runs. Their job script runs SGP with ``--overlap False``."""
 
 
-def _imagenet(row: Row) -> list[Simulated]:
-    """Read a row of Assran et al. Each node is one worker, whose messages pass through the memory of its host."""
+def _imagenet(row: Row, message_s: float | None = None) -> list[Simulated]:
+    """Read a row of Assran et al. Each node is one worker, whose messages pass through the memory of its host.
+
+    ``message_s`` is the calibrated time of one message with their transport, which all-reduces by recursive doubling.
+    """
     hardware, device, (method, kind) = row["hardware"], device_of(row), _known_method(row, _IMAGENET)
     batch, epochs = row["batch"]["global_samples"], row["batch"].get("epochs") or 90
     machine, peak = of_device(device, 1, 1, math.inf, precision="fp16"), device.peaks["fp32"]
@@ -434,11 +438,59 @@ def _imagenet(row: Row) -> list[Simulated]:
     links = Links(nic_bytes_per_s=_nic_bytes_per_s(hardware), host_s_per_byte=2 / PCIE_BYTES_PER_S)
     size = hardware["count"] // hardware["gpus_per_node"], row["model"]["params"], 32
 
+    if message_s is not None:
+        links = Links(nic_bytes_per_s=4 * row["model"]["params"] / message_s)
+
     def simulate(_: WideArea) -> float:
-        return _step_s(method, links, compute_s, *size) * epochs * IMAGENET_IMAGES / batch / 3600
+        if message_s is not None and kind == "ddp":
+            step_s = compute_s + math.log2(size[0]) * message_s
+        else:
+            step_s = _step_s(method, links, compute_s, *size)
+        return step_s * epochs * IMAGENET_IMAGES / batch / 3600
 
     published = row["measured"].get("hours") or row["measured"]["hours_90_epochs_SGP"]
     return _case(row, "gossip", "hours", published, simulate, kind)
+
+
+def transport_section(rows: Iterable[Row]) -> list[str]:
+    """Return the report's section on the runs of Assran et al., with and without a calibration of their transport."""
+    groups = defaultdict(list)
+    for row in rows:
+        if "Assran" in row["source"]["paper"]:
+            groups[
+                row["parallelism"]["algorithm"] if row.get("verified") is False else "SGP, the verified row"
+            ].append(row)
+    all_reduces = groups["AR-SGD"]
+    doublings = [math.log2(row["hardware"]["count"]) for row in all_reduces]
+    steps_s = [
+        3600 * row["measured"]["hours"] * row["batch"]["global_samples"] / 90 / IMAGENET_IMAGES
+        for row in all_reduces
+    ]
+    message_s = float(np.polyfit(doublings, steps_s, 1)[0])
+    gbit_per_s = 4 * all_reduces[0]["model"]["params"] / message_s / GBIT
+
+    def mean_error(group: list[Row], message_s: float | None) -> float:
+        cases = [case for row in group for case in _imagenet(row, message_s)]
+        return 100 * np.mean([abs(math.log(case.predict() / case.published)) for case in cases])
+
+    return [
+        "## The transport of Assran et al.",
+        "",
+        "Most of the error on these runs comes from their transport. Their first commit (33c362c) uses the `tcp`",
+        "backend of PyTorch 0.5, which sends through host memory and all-reduces by recursive doubling. Each doubling of the",
+        f"nodes then adds one message. Their steps grow by {message_s:.2f} s per doubling, so a message",
+        f"moved at {gbit_per_s:.1f} of 10 Gb/s. The last column uses that rate. It is a calibration after the fact, from",
+        "the unverified rows of AR-SGD, so all other means on this page keep the uncalibrated rows.",
+        "Their AD-PSGD also waits for a process that averages on the CPU, which is not modeled.",
+        "",
+        "| method | rows | mean error, % | calibrated, % |",
+        "|---|---:|---:|---:|",
+        *(
+            f"| {name} | {len(group)} | {mean_error(group, None):.1f} | {mean_error(group, message_s):.1f} |"
+            for name, group in groups.items()
+        ),
+        "",
+    ]
 
 
 _TRANSFORMER = {

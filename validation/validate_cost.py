@@ -19,7 +19,7 @@ import numpy as np
 import plans
 import scipy  # SciPy loads its subpackages on first use.
 import timing
-from between_workers import Simulated, WideArea, fit_wide_area, measured_rows, read_row
+from between_workers import Simulated, WideArea, fit_wide_area, measured_rows, read_row, transport_section
 from published import FIT_SCALE, REGIMES, Measurement, measurements, read
 from published_memory import estimate_memory, implementation
 
@@ -329,6 +329,8 @@ def report(rows: Iterable[Mapping[str, Any]] | None = None) -> str:
         lines += _regime_section(found, regime, description, own)
         if regime == "memory":
             lines += _verdicts_section(rows)
+        if regime == "unverified" and own:
+            lines += transport_section(rows)
     lines += _calibration_section(found)
     if own:
         lines += [

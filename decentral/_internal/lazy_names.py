@@ -37,6 +37,7 @@ NAMES = {
     # result.plot()
     "plotting.metrics": ("plot_metric",),
     # Clusters that name devices or a model.
+    "cost.trust": ("evidence_of",),
     "workload.config": ("read_model",),
     "workload.step.layout": ("Layout",),
     "workload.step.worker": ("Performance",),

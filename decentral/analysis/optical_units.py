@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -66,6 +67,20 @@ class OpticalUnitUsage(NamedTuple):
             f"{self.workers} workers, {self.frames:,} frames, busy {100 * self.utilization:.3g} % of the time, {wait}, "
             f"energy {self.frames_j:.3g} J while busy or {self.on_j:.3g} J if always on (head unit without its host)"
         )
+
+
+def usage_lines(units: Sequence[OpticalUnitUsage]) -> list[str]:
+    """Describe OPUs with one line for all those of the same hardware, task and number of workers."""
+    groups = defaultdict(list)
+    for unit in units:
+        groups[unit.hardware, unit.task, unit.workers].append(unit)
+    lines = []
+    for group in groups.values():
+        busiest = max(group, key=lambda unit: unit.utilization)
+        if len(group) > 1:
+            busiest = busiest._replace(name=f"the busiest of {len(group)} equal OPUs")
+        lines.append(busiest.description)
+    return lines
 
 
 def unit_accounts(trace: Trace, cluster: Cluster, service: Service | None) -> tuple[OpticalUnitUsage, ...]:

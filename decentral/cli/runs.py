@@ -236,6 +236,8 @@ def _print_results(finished: Comparison) -> None:
 
 def _print_costs(name: str, result: Result) -> None:
     """Print what a result's learned optimizer, devices, traffic and optical units cost."""
+    from decentral.analysis.optical_units import usage_lines
+
     optimizer = result.info.get("optimizer")
     if optimizer:
         print(
@@ -255,8 +257,8 @@ def _print_costs(name: str, result: Result) -> None:
     if result.optical_units:
         first_seed_units = result.optical_units[0]
         which_seed = " (first seed)" if len(result.optical_units) > 1 else ""
-        for unit in first_seed_units:
-            print(f"{name}: {unit.description}{which_seed}")
+        for line in usage_lines(first_seed_units):
+            print(f"{name}: {line}{which_seed}")
 
 
 def _format_money(amount: float | None) -> str:

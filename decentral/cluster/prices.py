@@ -33,6 +33,16 @@ class Prices:
     pue: float = 1.0
     load_power_w: float | None = None
 
+    def of_one_worker(self, worker: int, devices: int) -> Prices:
+        """Return the prices of a cluster that has only one worker, with ``devices`` devices at the site of ``worker``."""
+        return dataclasses.replace(
+            self,
+            devices=(devices,),
+            sites=(0,),
+            device_hour=self.device_hour and (self.device_hour[worker],),
+            traffic_gb=self.traffic_gb and (self.traffic_gb[worker],),
+        )
+
     def of_devices(self, seconds: float) -> float | None:
         """Return the price of renting all devices for ``seconds``, or None if it is not known. Outages are paid for too."""
         if self.device_hour is None:

@@ -76,17 +76,31 @@ def crossover(source: Source, overrides: Sequence[str]) -> Section:
             "The OPUs do not grow with the cluster. To add them, set optical_units.devices_per_unit."
         )
     notes = [
-        f"Optical feedback beats backpropagation {', and '.join(findings)}.",
+        f"DFA with OPUs beats backpropagation {', and '.join(findings)}, {_against_gpus(points)}.",
         *caveats,
         "DFA's higher loss is not counted. Waiting GPUs draw power. The OPU is modeled, not measured.",
     ]
-    if all(point["time on GPU"] < point["time with OPU"] for point in points):
-        notes.insert(1, "DFA on the GPUs alone is faster than with OPUs at all these sizes.")
     title = (
         f"Backpropagation on {device_name} ({methods.cluster.name}), and the time and energy per "
         "token of direct feedback alignment (DFA) relative to it, with one projection that all layers share."
     )
     return Section(title, rows, values, first="model", notes=notes)
+
+
+def _against_gpus(points: Sequence[dict[str, float]]) -> str:
+    """Say where the OPUs themselves gain something, as opposed to DFA, by more than the table's last digit."""
+    gains = []
+    for quantity in ("time", "energy"):
+        sizes = [
+            format_number(point["parameters"])
+            for point in points
+            if point.get(f"{quantity} with OPU", 1) < point.get(f"{quantity} on GPU", 1) - 0.01
+        ]
+        if sizes:
+            gains.append(f"in {quantity} at {', '.join(sizes)}")
+    if gains:
+        return f"and it beats DFA on the GPUs alone {', and '.join(gains)}"
+    return "but DFA on the GPUs alone needs as little or less at every size"
 
 
 def _with_size(methods: Methods, parameters: float) -> Methods:

@@ -6,6 +6,7 @@ larger workers, with more memory each.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import math
 import os
@@ -24,11 +25,13 @@ from decentral._internal.config.overrides import (
     read_tables,
 )
 from decentral.algorithm import StageAlgorithm
+from decentral.algorithm.accelerated import Accelerated
 from decentral.algorithm.base import settings_of
 from decentral.cluster import Cluster, ClusterSpec, Faults, Links
 from decentral.cluster.graph_files import is_graph
 from decentral.cluster.network import description_of, is_network, with_embedded_graphs
 from decentral.cost.pricing import Price, price
+from decentral.cost.single_site import ALONE, single_sites
 from decentral.errors import Conflict, InvalidInput, check_integer, warn
 from decentral.experiment.spec import Spec, precision, validate
 from decentral.protocol import AllReduce
@@ -159,6 +162,8 @@ class Methods:
         """Price the algorithm ``name`` with a given number of workers."""
         spec = self.spec
         topology = self.tables.get("topology", {})
+        if name == ALONE:
+            return self._best_site_alone()
         cluster, graph = self.placed(workers)
         # The problem of a pipeline determines its stages, even if another model is priced.
         algorithm: Any = spec.algorithms[name]
@@ -167,6 +172,8 @@ class Methods:
             table = self.table_of(name)
             algorithm = {key: table[key] for key in ("kind", *settings_of(algorithm)) if key in table}
         needs_problem = self.cluster.job.model is None or (is_pipeline and "problem" in self.tables)
+        # The step sizes of these methods are checked against the problem's curvature.
+        needs_problem |= isinstance(algorithm, Accelerated) and "problem" in self.tables
         with precision(needs_problem and spec.dtype == "float64"):
             return price(
                 algorithm,
@@ -179,8 +186,41 @@ class Methods:
                 seed=spec.seed,
             )
 
+    def _best_site_alone(self) -> Price:
+        """Price all-reduce at the fastest site whose memory holds the model."""
+        spec = self.spec
+        needs_problem = self.cluster.job.model is None
+        prices = []
+        with precision(needs_problem and spec.dtype == "float64"):
+            problem = spec.problem_of(spec.seed, 1) if needs_problem else None
+            for site in single_sites(self.placed(self.workers)[0], spec.seed):
+                with contextlib.suppress(InvalidInput):
+                    prices.append(price("all_reduce", site, problem=problem, seed=spec.seed))
+        fitting = [result for result in prices if on_devices(result)[0].memory.fits]
+        if not fitting:
+            raise Conflict("cluster.model", "No single site can train this model.")
+        return max(fitting, key=tokens_per_s)
+
+    def with_baseline(self) -> tuple[Methods, dict[str, Price | InvalidInput]]:
+        """Return the methods and their prices, with the best site alone if that beats all-reduce over all sites."""
+        prices = self.prices()
+        with contextlib.suppress(InvalidInput):
+            alone = self._best_site_alone()
+            everywhere = prices.get("all_reduce") or self._only_all_reduce().best_price("all_reduce")
+            if not isinstance(everywhere, Price) or tokens_per_s(alone) > tokens_per_s(everywhere):
+                tables = [*algorithm_tables(self.tables), {"name": ALONE, "kind": "all_reduce"}]
+                return self.with_values({"algorithm": tables}), prices | {ALONE: alone}
+        return self, prices
+
+    def _only_all_reduce(self) -> Methods:
+        """Return plain all-reduce on the same cluster."""
+        tables = {key: table for key, table in self.tables.items() if key not in ("protocol", "tune")}
+        return self.read(tables | {"algorithm": [{"kind": "all_reduce"}]})
+
     def worker_counts(self, name: str) -> list[int]:
         """List the numbers of workers that an algorithm can have, from the most to the least preferred."""
+        if name == ALONE:
+            return [1]
         if self.workers is not None:
             return [self.workers]
         counts = self.cluster.worker_counts()

@@ -17,21 +17,25 @@ from decentral.cost.methods import Methods, Source, on_devices, spec_tables, tok
 from decentral.cost.pricing import Price
 from decentral.cost.report import (
     FORMATS,
-    MARGIN,
     CostReport,
     Section,
     as_csv,
     faster_unless,
     formatted,
     row_of,
+    tie,
 )
+from decentral.cost.single_site import ALONE
 from decentral.cost.tokens import TokenFactor
+from decentral.cost.trust import SIMILAR, tie_ratio
 from decentral.errors import Conflict, check_choice, check_number, checks_keywords
 
 DEFAULT_METHODS = ("all_reduce", "acco", "diloco", "muloco", "gossip", "a2cid2")
 """The methods that are compared if neither the user nor the spec names any."""
 SYNCHRONOUS = ("all_reduce", "acco", "gpipe", "1f1b")
 """The methods that need the tokens of all-reduce at the same batch. ACCO's paper reports the same loss curves."""
+SMALLEST_GAIN = 1.02
+"""The gain for which the search for a batch goes on, because simulated throughputs are accurate to about 2%."""
 GIVEN_SOURCE = "your measurement"
 _NEUTRAL_KEYS = {"name", "kind", "local_steps", "accumulate"}
 _SHOWN_COLUMNS = (
@@ -40,7 +44,7 @@ _SHOWN_COLUMNS = (
     "tokens/s",
     "samples/s",
     "batch per update",
-    "exchanges",
+    "steps to agree",
 )
 
 
@@ -70,7 +74,7 @@ class Forecast:
     def beats(self, other: Forecast) -> bool:
         """Return whether both factors are known, and this method is faster over their whole ranges."""
         is_known = self.factor is not None and other.factor is not None
-        return is_known and bool(np.all(MARGIN * self.hours[:, 1] < other.hours[:, 0]))
+        return is_known and bool(np.all(tie_ratio() * self.hours[:, 1] < other.hours[:, 0]))
 
     @property
     def is_bounded(self) -> bool:
@@ -125,12 +129,15 @@ def plan(
         for name, factor in (factors or {}).items()
     }
     tokens = job.tokens or evidence.TOKENS_PER_PARAMETER * float(methods.cluster.job.model.active_parameters)
+    methods, results = methods.with_baseline()
     search = _Search(methods, tokens, measured, is_language_model)
-    results = methods.prices()
     forecasts = {
         name: search.best(name, result) for name, result in results.items() if isinstance(result, Price)
     }
     results |= {name: forecast.price for name, forecast in forecasts.items()}
+    # A larger batch can make all sites the better baseline after all.
+    if forecasts.keys() >= {ALONE, "all_reduce"} and _rank(forecasts["all_reduce"]) < _rank(forecasts[ALONE]):
+        del forecasts[ALONE], results[ALONE]
     return Plan(CostReport(methods, results), tokens, forecasts)
 
 
@@ -157,10 +164,11 @@ class _Search:
             choices = [self.methods.with_cluster(workers=count) for count in counts]
         else:
             choices = [self.methods]
-        forecasts = [forecast for methods in choices for forecast in self._by_batch(name, methods)]
+        devices = on_devices(default)[1].devices
+        forecasts = [forecast for methods in choices for forecast in self._by_batch(name, methods, devices)]
         return min([start, *forecasts], key=_rank)
 
-    def _by_batch(self, name: str, methods: Methods) -> Iterator[Forecast]:
+    def _by_batch(self, name: str, methods: Methods, devices: int) -> Iterator[Forecast]:
         """Yield forecasts from the default batch upward and downward, as long as they improve."""
         job = methods.cluster.job
         if job.batch or job.global_batch or not self.is_language_model:
@@ -169,14 +177,14 @@ class _Search:
                 yield self._forecast(name, result)
             return
         for step in (2, 1 / 2):
-            batch = float(job.gradient_batch(methods.cluster.total_devices, 1))
+            batch = float(job.gradient_batch(devices, 1))
             previous = None
             while batch.is_integer():
                 result = methods.with_job(global_batch=int(batch)).best_price(name)
                 if not isinstance(result, Price):
                     break
                 forecast = self._forecast(name, result)
-                if previous is not None and MARGIN * forecast.hours.min() > previous.hours.min():
+                if previous is not None and SMALLEST_GAIN * forecast.hours.min() > previous.hours.min():
                     break
                 yield forecast
                 previous = forecast
@@ -196,7 +204,7 @@ class _Search:
         """Return the factor of a method whose settings are those of the evidence, or None."""
         table = self.methods.table_of(name)
         kind = table["kind"]
-        if table.keys() - _NEUTRAL_KEYS or "protocol" in self.methods.tables:
+        if table.keys() - _NEUTRAL_KEYS or ("protocol" in self.methods.tables and name != ALONE):
             return None
         if not self.is_language_model:
             return TokenFactor(1.0, 1.0, "the reference") if kind == "all_reduce" else None
@@ -214,10 +222,10 @@ def _has_replicas(factor: TokenFactor | None) -> bool:
     return factor is not None and factor.source in evidence.SOURCES.values()
 
 
-def _rank(forecast: Forecast) -> tuple[bool, float, float]:
-    """Order forecasts by whether they surely fit into memory, and then by their longest and shortest times."""
+def _rank(forecast: Forecast) -> tuple[bool, bool, float, float]:
+    """Order forecasts by whether they surely fit into memory and make their exchanges, and then by their times."""
     step, _ = on_devices(forecast.price)
-    return not step.memory.fits, forecast.hours.max(), forecast.hours.min()
+    return not step.memory.fits, forecast.price.is_starved, forecast.hours.max(), forecast.hours.min()
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -235,9 +243,14 @@ class Plan:
     forecasts: dict[str, Forecast]
 
     @property
+    def _known(self) -> dict[str, Forecast]:
+        """The forecasts of the methods that take part in the verdict and have a known factor."""
+        return {name: self.forecasts[name] for name in self.report.competitors if self.forecasts[name].factor}
+
+    @property
     def contenders(self) -> list[str]:
         """The methods with a known factor that no other method beats over the whole range."""
-        known = {name: forecast for name, forecast in self.forecasts.items() if forecast.factor is not None}
+        known = self._known
         return [
             name
             for name, forecast in known.items()
@@ -247,14 +260,13 @@ class Plan:
     @property
     def winner(self) -> str | None:
         """The method that beats all others with a known factor, or None. It needs at least one such rival."""
-        n_known = sum(forecast.factor is not None for forecast in self.forecasts.values())
-        return self.contenders[0] if len(self.contenders) == 1 < n_known else None
+        return self.contenders[0] if len(self.contenders) == 1 < len(self._known) else None
 
     @property
     def safest(self) -> str | None:
         """The method whose time has the lowest upper bound, or None if none has one."""
         most_hours = {
-            name: forecast.hours.max() for name, forecast in self.forecasts.items() if forecast.is_bounded
+            name: forecast.hours.max() for name, forecast in self._known.items() if forecast.is_bounded
         }
         return min(most_hours, key=most_hours.__getitem__, default=None)
 
@@ -317,7 +329,7 @@ class Plan:
         mark = self.report.evidence(name)
         if mark != "not validated" and (self._extrapolations(name) or forecast.price.misses_exchanges):
             mark = "extrapolated"
-        if mark == "measured" and forecast.factor.source == GIVEN_SOURCE:
+        if mark == SIMILAR and forecast.factor.source == GIVEN_SOURCE:
             mark = "assumed"
         return row | {
             "factor": _range(forecast.hours / forecast.plain_hours),
@@ -335,24 +347,22 @@ class Plan:
         most_hours = self.forecasts[safest].hours[:, 1]
         slower = {}
         undecided = []
-        for name, forecast in self.forecasts.items():
-            if not self.report.can_train(name):
-                continue
-            if np.all(MARGIN * most_hours < forecast.hours[:, 0]):
+        for name in self.report.competitors:
+            if np.all(tie_ratio() * most_hours < self.forecasts[name].hours[:, 0]):
                 slower[name] = self.break_even(safest, name) or 0.0
             elif name != safest:
                 undecided.append(name)
         if slower:
-            yield faster_unless(safest, slower)
+            yield self.report.lead(safest, slower)
         tied = []
         for name in undecided:
             limit = self.break_even(name) or 0.0
-            if limit > MARGIN:
+            if limit > tie_ratio():
                 yield faster_unless(name, {safest: limit})
             else:
                 tied.append(name)
         if tied:
-            yield f"No clear gap separates {safest} from {', '.join(tied)}."
+            yield tie([safest, *tied])
 
     def _extrapolations(self, name: str) -> list[str]:
         """List the ways in which a method with a known factor lies outside its evidence."""

@@ -18,6 +18,7 @@ from decentral.cluster import Cluster, Faults, LinkModel, TableLinks
 from decentral.cluster.graph import workers_along
 from decentral.cluster.job import Job
 from decentral.cluster.network import as_cluster, is_network, workers_of_network
+from decentral.cost.agreement import step_s_with_all_exchanges, steps_to_agree
 from decentral.cost.failures import restart_goodput
 from decentral.cost.throughput import measure, with_faults
 from decentral.errors import (
@@ -29,7 +30,7 @@ from decentral.errors import (
     collected_warnings,
 )
 from decentral.problem import Problem
-from decentral.protocol import AllReduce, Environment, Pipeline, Protocol, Recorded
+from decentral.protocol import AllReduce, Environment, Overlapped, Pipeline, Poisson, Protocol, Recorded
 from decentral.protocol.base import traits_of
 from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.protocol.synchronous.collectives import communicator_of
@@ -72,6 +73,12 @@ class Price:
         graph: The name of the graph on which workers communicate. It is "all" for an all-reduce, and "server" or
             "pipeline" for methods that have one.
         requested_exchanges: The pairwise exchanges per step that the protocol asks for, or 0.
+        requested_step_s: The seconds per step of workers that slow down until they make all those exchanges, or until
+            ACCO's batch no longer grows.
+        steps_to_agree: The steps in which averaging alone divides the consensus distance by e, in the long run. With the
+            constants of :attr:`Environment.delayed <decentral.Environment.delayed>`, it is ``chi_1`` for gossip and
+            ``sqrt(chi_1 chi_2)`` for A2CiD2 and DADAO with their default momentum. It is the period of a method that
+            averages all workers, and None for other methods.
         gradients_per_update: The gradients that each worker contributes to one update of the global model or of
             the pipelines, or 1 if every worker updates its own model. In ACCO, slow links increase this number.
         protocol: The protocol that was simulated.
@@ -90,6 +97,8 @@ class Price:
     fewest_exchanges: float | None
     graph: str
     requested_exchanges: float
+    requested_step_s: float
+    steps_to_agree: float | None
     gradients_per_update: float
     protocol: Protocol
     environment: Environment = dataclasses.field(repr=False)
@@ -127,6 +136,11 @@ class Price:
     def misses_exchanges(self) -> bool:
         """Whether the workers make less than 80% of the exchanges that the protocol asks for."""
         return self.exchanges is not None and self.exchanges < ENOUGH_EXCHANGES * self.requested_exchanges
+
+    @property
+    def is_starved(self) -> bool:
+        """Whether the workers make less than half of those exchanges, so that their throughput wins no verdict."""
+        return self.exchanges is not None and self.exchanges < self.requested_exchanges / 2
 
 
 @checks_keywords
@@ -209,7 +223,13 @@ def price(
         algorithm = _with_best_micro_batches(algorithm, protocol, graph, cluster, stages)
     with collected_warnings() as caught:
         environment = environment_of(protocol, graph, algorithm, problem, cluster, stages=stages)
-    result = _measured_price(protocol, environment.for_seed(seed), algorithm.events_per_update)
+    result = _measured_price(protocol, environment.for_seed(seed), algorithm)
+    if isinstance(graph, DirectedTopology):
+        graph = graph.undirected()
+    if isinstance(protocol, Poisson) and graph is not None and result.misses_exchanges:
+        # The slowest edges fall further behind than the mean.
+        slowest_s = step_s_with_all_exchanges(protocol, graph, result.environment)
+        result = dataclasses.replace(result, requested_step_s=max(slowest_s, result.requested_step_s))
     notes = [*(str(warning) for warning in caught), *result.notes]
     if problem is None and isinstance(algorithm, Accelerated):
         notes.append("This method needs a strongly convex problem, so it cannot train a neural network.")
@@ -293,12 +313,12 @@ def _default_graph(protocol: Protocol, workers: int, links: LinkModel) -> Topolo
     return named("ring", n=workers)
 
 
-def _measured_price(protocol: Protocol, environment: Environment, events_per_update: int) -> Price:
+def _measured_price(protocol: Protocol, environment: Environment, algorithm: Algorithm) -> Price:
     """Simulate the events without and with faults, and convert their rates to means per step.
 
-    A step is one gradient of one worker, and the rates are per worker and second. ``events_per_update`` is
-    the number of reductions that make up one update of the global model.
+    A step is one gradient of one worker, and the rates are per worker and second.
     """
+    events_per_update = algorithm.events_per_update
     cluster = environment.cluster_or_default
     workers = environment.topology.n
     requirements = environment.requirements
@@ -352,6 +372,11 @@ def _measured_price(protocol: Protocol, environment: Environment, events_per_upd
         between_sites_bytes += worker_step.between_sites_bytes
         if traffic_money is not None:
             traffic_money += worker_step.traffic_money(cluster.prices, workers)
+    shortfall = requested_exchanges * rates.gradients / rates.exchanges if rates.exchanges else 1.0
+    if isinstance(
+        protocol, Overlapped
+    ):  # It asks for an all-reduce per batch, and otherwise enlarges the batch.
+        shortfall = protocol.background_s(environment) / step_s
     return Price(
         step_s=step_s,
         fault_free_step_s=max(1 / fault_free.gradients, compute_s),
@@ -366,6 +391,8 @@ def _measured_price(protocol: Protocol, environment: Environment, events_per_upd
         fewest_exchanges=None if has_no_peers else rates.fewest_exchanges / rates.gradients,
         graph=rates.graph,
         requested_exchanges=requested_exchanges,
+        requested_step_s=step_s * max(shortfall, 1.0),
+        steps_to_agree=None if has_no_peers else steps_to_agree(algorithm, environment, rates),
         gradients_per_update=gradients_per_update,
         protocol=protocol,
         environment=environment,

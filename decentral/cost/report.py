@@ -16,7 +16,8 @@ from decentral.analysis.tables import comparison_table
 from decentral.cluster.job import Job
 from decentral.cost.methods import Methods, Source, on_devices, spec_tables, tokens_per_s
 from decentral.cost.pricing import Price
-from decentral.cost.trust import EXPOSED, Trust, evidence_of, trust_of
+from decentral.cost.single_site import ALONE
+from decentral.cost.trust import EXPOSED, SIMILAR, evidence_of, tie_ratio, trusts_of
 from decentral.errors import InvalidInput, check_choice, checks_keywords
 from decentral.protocol import Overlapped
 from decentral.protocol.optical_balance import optical_balance
@@ -27,18 +28,17 @@ from decentral.workload.step.worker import worker_step
 
 WIDTH = 110
 FORMATS = ("text", "latex", "markdown", "csv")
-MARGIN = 1.02
-"""The ratio of times that counts as a difference, because simulated throughputs are accurate to about 2%."""
 MORE_NOTES = "For the layouts, the assumptions and the sources, add --why (in Python, call table(why=True))."
 _LEGEND = (
     "A worker is a group of GPUs, and the method runs between workers. If each worker updates its own model, "
-    "the batch is that of one local step of all workers together. Exchanges are per worker and update, as the mean "
-    "and for the slowest worker. MFU is the share of the GPUs' 16-bit peak that the model's own FLOPs "
+    "the batch is that of one local step of all workers together. The steps to agree are the updates in which averaging "
+    "divides the consensus distance by e, or the period of a method that averages all workers. "
+    "MFU is the share of the GPUs' 16-bit peak that the model's own FLOPs "
     "use. Within a worker, dp, tp and pp are the degrees of data, tensor and pipeline parallelism. "
     "The memory includes Adam's state wherever a method's optimizer is the default, plain SGD. "
-    "A larger batch or rarer exchanges may need more tokens, which decentral plan takes into account. "
-    'The evidence is "measured" if the model was tested on published runs like this one, and "extrapolated" if those '
-    "had another device or size."
+    "A larger batch or a slower agreement may need more tokens. decentral plan counts those where evidence exists. "
+    f'All values are projections. The evidence is "{SIMILAR}" if the model was tested on published runs like this one, and '
+    '"extrapolated" if those had another device or size, or if the network takes over a fifth of the time.'
 )
 _TOTALS = {
     "hours": "hours",
@@ -95,7 +95,8 @@ def compare_methods(
     """Estimate the tokens/s, MFU and memory of training methods on real devices, as ``decentral cost`` does.
 
     Unless the spec fixes them, each method gets one worker per node, or fewer if it needs more memory, and the
-    fastest layout that fits. A method that cannot run gets a row and a note with the reason.
+    fastest layout that fits. A method that cannot run gets a row and a note with the reason. If the best site alone beats
+    all-reduce over all sites, it gets the row ``"one_site_alone"``.
 
     Args:
         source: The name, path or contents of a spec, a graph or its file, or the name or path of a cluster. A spec needs no
@@ -111,7 +112,7 @@ def compare_methods(
         InvalidInput: The spec is invalid, has no model or no devices, or no method can run on the cluster.
     """
     methods = Methods.read(spec_tables(source, algorithms), overrides)
-    return CostReport(methods, methods.prices())
+    return CostReport(*methods.with_baseline())
 
 
 def row_of(result: Price | InvalidInput) -> dict[str, str]:
@@ -128,12 +129,16 @@ def row_of(result: Price | InvalidInput) -> dict[str, str]:
         "batch per update": f"{result.update_batch:,.0f}",
         "update time": format_number(result.update_s, "seconds"),
     }
-    row["exchanges"] = ""
-    if result.exchanges is not None and result.fewest_exchanges is not None:
-        mean = f"{result.exchanges * result.gradients_per_update:.2g}"
-        fewest = f"{result.fewest_exchanges * result.gradients_per_update:.2g}"
-        row["exchanges"] = mean if mean == fewest else f"{mean} (slowest {fewest})"
+    row["steps to agree"] = ""
+    if result.steps_to_agree is not None:
+        updates = max(result.steps_to_agree / result.gradients_per_update, 1.0)
+        row["steps to agree"] = format_number(float(f"{updates:.2g}"), "")
     return row
+
+
+def tie(names: Sequence[str]) -> str:
+    """Say that no method of several is clearly the fastest."""
+    return f"It is a tie between {', '.join(names[:-1])} and {names[-1]}, within the model's error of {tie_ratio() - 1:.0%}."
 
 
 def faster_unless(name: str, limits: Mapping[str, float]) -> str:
@@ -191,6 +196,7 @@ class CostReport:
                 "batch_per_update": result.update_batch,
                 "graph": result.graph,
                 "exchanges_per_step": result.exchanges,
+                "steps_to_agree": result.steps_to_agree,
                 "fewest_exchanges_per_step": result.fewest_exchanges,
                 "gradients_per_update": result.gradients_per_update,
                 "sent_bytes_per_worker_and_step": result.sent_bytes,
@@ -246,27 +252,51 @@ class CostReport:
 
     def verdict(self) -> Iterator[str]:
         """Yield sentences that say which method is the fastest, and how many more tokens it could afford."""
-        rates = {name: tokens_per_s(result) for name, result in self.prices.items() if self.can_train(name)}
+        rates = {
+            name: tokens_per_s(self.prices[name])
+            for name in self.competitors
+            if not _outgrows_batch(self.prices[name])
+        }
         if not rates:
             return
         fastest = max(rates, key=rates.__getitem__)
-        gaps = {name: rates[fastest] / rate for name, rate in rates.items() if MARGIN * rate < rates[fastest]}
+        gaps = {
+            name: rates[fastest] / rate for name, rate in rates.items() if tie_ratio() * rate < rates[fastest]
+        }
         tied = [name for name in rates if name not in gaps]
-        if gaps:
-            yield faster_unless(fastest, gaps)
         if len(tied) > 1:
-            yield f"Within 2%, these are equally fast per token: {', '.join(tied)}."
+            yield tie(tied)
+        if gaps:
+            yield self.lead(fastest, gaps)
 
-    def can_train(self, name: str) -> bool:
-        """Return whether a method can train a neural network, and so takes part in a verdict."""
-        return not isinstance(self.methods.spec.algorithms[name], Accelerated)
+    def lead(self, name: str, limits: Mapping[str, float]) -> str:
+        """Say by how much a method leads, but not over all-reduce if one site alone is the better baseline."""
+        if name == ALONE:
+            return f"{ALONE} is faster than {', '.join(limits)} on all sites."
+        if ALONE in limits:
+            limits = {ALONE: limits[ALONE]} | {
+                rival: limit for rival, limit in limits.items() if limit < limits[ALONE]
+            }
+        elif ALONE in self.prices:
+            return f"{name} is faster than {', '.join(limits)}."
+        return faster_unless(name, limits)
+
+    @property
+    def competitors(self) -> list[str]:
+        """The methods in a verdict, which can train a neural network and make at least half of their exchanges."""
+        algorithms = self.methods.spec.algorithms
+        return [
+            name
+            for name, result in self.prices.items()
+            if not (result.is_starved or isinstance(algorithms[name], Accelerated))
+        ]
 
     def evidence(self, name: str) -> str:
-        """Return "measured", "calibrated", "extrapolated", "assumed" or "not validated" for a method that can run."""
+        """Return "similar validated", "calibrated", "extrapolated", "assumed" or "not validated" for a method that can run."""
         result = self.prices[name]
-        step, _ = on_devices(result)
-        cluster = result.environment.cluster_or_default
-        return evidence_of(self._trust(name), step.estimate, _communication_share(result), cluster)
+        return evidence_of(
+            self.methods.spec.algorithms[name], result.environment, on_devices(result)[1].waiting
+        )
 
     def notes(self, *, why: bool = False) -> list[str]:
         """Return the notes that could change the choice of a method, or with ``why`` all notes."""
@@ -287,7 +317,6 @@ class CostReport:
         cluster_name = self.methods.cluster.name
         if not self.prices:
             return f"No method can run on {cluster_name}."
-        # All methods have the same model and devices, so any price describes them.
         first_price = next(iter(self.prices.values()))
         step, _ = on_devices(first_price)
         devices = Counter[str]()
@@ -324,12 +353,21 @@ class CostReport:
         ignored_keys = self.methods.keys_between_workers
         if spans_nodes and ignored_keys:
             yield f"Messages between the nodes of one worker ignore {', '.join(ignored_keys)}."
+        if name == ALONE:
+            yield f"This is all-reduce on the {step.estimate.machine.device.name} of the best site. The other sites are idle."
+        rate = format_number(tokens_per_s(result) * result.step_s / result.requested_step_s, "")
         if result.misses_exchanges:
+            consequence = "it is left out of the verdict" if result.is_starved else "it will need more tokens"
             yield (
-                f"Workers achieve {result.exchanges:.2g} of the {result.requested_exchanges:.2g} exchanges per "
-                "step that the method asks for, and keep computing meanwhile. They will then need more tokens."
+                f"Workers achieve {result.exchanges:.2g} of the {result.requested_exchanges:.2g} exchanges per step that the "
+                f"method asks for, so {consequence}. Slowed down to make them all, it reaches {rate} {step.unit}/s."
             )
-        if isinstance(result.protocol, Overlapped) and result.gradients_per_update > 3:
+        if _outgrows_batch(result):
+            yield (
+                f"Slow links make its batch {format_number(result.requested_step_s / result.step_s, '')} times as large, so only "
+                f"decentral plan can rank it. With the batch that it asks for, it reaches {rate} {step.unit}/s."
+            )
+        elif isinstance(result.protocol, Overlapped) and result.gradients_per_update > 3:
             yield "Slow links enlarge its batch, so it may need many more tokens. decentral plan takes that into account."
         if step.estimate.method.is_reversible:
             yield "The model is assumed to be reversible."
@@ -358,9 +396,12 @@ class CostReport:
                 f"The workers are the {step.stages} stages of a pipeline, with algorithm.accumulate = "
                 f"{result.gradients_per_update * step.stages:.0f} batches of {step.batch:g} per update."
             )
-        if _communication_share(result) <= EXPOSED:
+        if _communication_share(result) <= EXPOSED and name != ALONE:
             yield from self._all_reduce_notes(result)
-        yield from map(str, self._trust(name))
+        yield from map(
+            str,
+            trusts_of(self.methods.spec.algorithms[name], result.environment, on_devices(result)[1].waiting),
+        )
 
     def _all_reduce_notes(self, result: Price) -> Iterator[str]:
         # An algorithm lists its patterns with the preferred one first. These three run as an all-reduce.
@@ -369,18 +410,6 @@ class CostReport:
             caveat = all_reduce_caveat(cluster.links, len(cluster.hardware))
             if caveat:
                 yield caveat
-
-    def _trust(self, name: str) -> list[Trust]:
-        result = self.prices[name]
-        # Measurements are looked up by the kind of algorithm, and all methods with a server count as one
-        # kind.
-        if result.environment.has_server:
-            kind = "server"
-        else:
-            spec = self.methods.spec
-            kind = spec.algorithm[spec.algorithm_names().index(name)].kind
-        step, _ = on_devices(result)
-        return trust_of(kind, step.estimate, _communication_share(result), self.methods.cluster.job)
 
     def general_notes(self) -> Iterator[str]:
         """Yield the notes that concern all methods: sources and assumptions."""
@@ -407,6 +436,11 @@ class CostReport:
             f"nodes) implies {step.estimate.machine.speed:.2f} times the predicted speed of computation. All rows assume "
             "that ratio. The links and the overlap of communication with computation were not measured."
         )
+
+
+def _outgrows_batch(result: Price) -> bool:
+    """Return whether a method makes less than half of its all-reduces, and accumulates gradients instead."""
+    return isinstance(result.protocol, Overlapped) and result.requested_step_s > 2 * result.step_s
 
 
 def _communication_share(result: Price) -> float:
@@ -436,4 +470,4 @@ def _optical_note(result: Price) -> str:
     backpropagation = worker_step(cluster, cluster.workload or Job(), step.estimate.model, step.batch, method)
     balance = optical_balance(result.environment, backpropagation.step_s)
     assert balance is not None
-    return f"{balance.description} The OPU is modeled, not measured."
+    return f"{balance.description} The same method without OPUs may be faster than both. The OPU is modeled, not measured."

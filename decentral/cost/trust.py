@@ -16,14 +16,25 @@ from typing import NamedTuple
 import numpy as np
 
 from decentral._internal.units import format_number
-from decentral.cluster import Cluster
+from decentral.algorithm import ALGORITHMS, Algorithm
 from decentral.cluster.job import Job
+from decentral.protocol import Environment
 from decentral.workload.models import Transformer
 from decentral.workload.step.estimate import Estimate
 from decentral.workload.step.layout import FLOAT32
 
 SHARE = 0.8
 """The intended coverage of a cost estimate's prediction interval, for measurements from sources that were not fitted."""
+SIMILAR = "similar validated"
+"""The mark of a projection for which the cost model was validated in similar settings."""
+_NETWORK_PARTS = (
+    "tensor parallel",
+    "context parallel",
+    "expert parallel",
+    "sends",
+    "sharding",
+    "data parallel",
+)
 _DIRECTION = "The estimate omits overheads, so it is probably too fast."
 
 
@@ -146,6 +157,14 @@ def trust(regime: str) -> Trust:
     return Trust(regime, n_sources, n_measurements, float(np.exp(low)), float(np.exp(high)))
 
 
+def tie_ratio() -> float:
+    """Return the ratio of two times that lies within the model's error: half the width of its best validated interval."""
+    interval = trust("dense, 16 bit")
+    assert interval.low is not None
+    assert interval.high is not None
+    return math.sqrt(interval.high / interval.low)
+
+
 def _unmeasured_regime(estimate: Estimate, job: Job) -> str | None:
     """Return the regime of a worker's own step if no measurement resembles it, and otherwise None."""
     model = estimate.model
@@ -199,9 +218,24 @@ def trust_of(kind: str, estimate: Estimate, exposed: float, job: Job) -> list[Tr
     return [*step_trust, network_trust._replace(regime="The time between workers")]
 
 
-def evidence_of(trusts: list[Trust], estimate: Estimate, exposed: float, cluster: Cluster) -> str:
-    """Summarize the result of :func:`trust_of` in a word or two, which describe the weakest part of an estimate."""
-    unmeasured = [part for part in trusts if not part.sources]
+def trusts_of(algorithm: Algorithm, environment: Environment, waiting: float) -> list[Trust]:
+    """Apply :func:`trust_of` to a method on real devices whose workers wait for the share ``waiting`` of the time."""
+    assert environment.worker_step is not None
+    kinds = [kind for kind in MEASURED_BY if ALGORITHMS.get(kind) is type(algorithm)]
+    kind = kinds[0] if kinds and not environment.has_server else ""
+    return trust_of(
+        kind, environment.worker_step.estimate, waiting, environment.cluster_or_default.workload or Job()
+    )
+
+
+def evidence_of(algorithm: Algorithm, environment: Environment, waiting: float) -> str:
+    """Summarize the result of :func:`trusts_of` in a word or two, which describe the weakest part of an estimate."""
+    assert environment.worker_step is not None
+    estimate = environment.worker_step.estimate
+    cluster = environment.cluster_or_default
+    within_workers = sum(estimate.parts[name] for name in _NETWORK_PARTS) / estimate.step_s
+    exposed = waiting + (1 - waiting) * within_workers
+    unmeasured = [part for part in trusts_of(algorithm, environment, waiting) if not part.sources]
     if estimate.method.gradient_share < 1 or not all(part.is_extrapolated for part in unmeasured):
         return "not validated"
     if estimate.machine.efficiency:
@@ -211,7 +245,7 @@ def evidence_of(trusts: list[Trust], estimate: Estimate, exposed: float, cluster
     job = cluster.workload or Job()
     measured = job.measured_step
     if measured is None:
-        return "measured"
+        return SIMILAR
     has_same_hardware = all(
         dataclasses.replace(worker, devices=1) == measured.hardware for worker in cluster.hardware
     )

@@ -34,6 +34,7 @@ PART_LABELS = {
     "sharding": "sharding",
     "data parallel": "data parallel",
     "optimizer": "optimizer",
+    "averaging": "averaging and momentum",
     "offloading": "offloading of state",
     "projection": "projection of the error",
     "optical": "waiting for OPUs and workers",

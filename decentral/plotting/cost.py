@@ -31,6 +31,7 @@ COLORS = {
     "sharding": "#a96b59",
     "data parallel": "#c8937f",
     "optimizer": "#d8d8d8",
+    "averaging": "#4f7a5e",
     "offloading": "#7a9e4f",
     "projection": "#e0a3a3",
     "optical": "#e377c2",

@@ -67,7 +67,7 @@ class ClusterProtocol(ProtocolTraits):
         """
         if environment.exchanges_overlap is None:
             return 1.0
-        return environment.exchanges_per_s / environment.gradients_per_s
+        return environment.exchanges_per_s / (environment.gradients_per_s or 1 / environment.time_unit_s)
 
     def background_s(self, environment: Environment) -> float:
         """Return the expected seconds of communication per gradient during which a worker keeps computing.

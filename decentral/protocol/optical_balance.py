@@ -37,11 +37,9 @@ class OpticalBalance(NamedTuple):
     def description(self) -> str:
         """The bottleneck and the break-even values as sentences."""
         if self.break_even_units is None:
-            units = "No number of OPUs breaks even with the GPU alone."
+            units = "No number of OPUs breaks even with backpropagation."
         else:
-            units = (
-                f"Breaking even with the GPU alone takes {self.break_even_units:,} OPUs (now {self.units:,})."
-            )
+            units = f"Breaking even with backpropagation takes {self.break_even_units:,} OPUs (now {self.units:,})."
         if self.break_even_frames_per_s is None:
             rate = "No frame rate suffices with the present OPUs and their links."
         else:

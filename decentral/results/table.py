@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from decentral._internal.metrics import DECIDING, better_direction, require_direction
+from decentral._internal.units import format_number
 from decentral.analysis.statistics import AXES, final_metrics, paired, time_to_target
 from decentral.analysis.tables import COLUMNS, Column, column_of, comparison_table, format_value
 from decentral.errors import InvalidInput, printable, suggest
@@ -51,10 +52,11 @@ PREFERRED = (
 """The order in which default columns are chosen, after the metric by which the results are ranked."""
 BOLD = "bold: significantly better than every other row (paired over seeds, 95% level, not corrected for multiple comparisons)"
 PERFORMANCE = {
-    "tokens_per_s": Column("tokens/s", "count"),
-    "samples_per_s": Column("samples/s", "count"),
+    "tokens_per_s": Column("tokens/s"),
+    "samples_per_s": Column("samples/s"),
     "mfu": Column("MFU"),
     "memory_bytes": Column("memory", "bytes"),
+    "evidence": Column("evidence"),
 }
 """The columns that every run on real devices shows."""
 TUNED = "tuned_"
@@ -364,10 +366,10 @@ def _performance_cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell
     performance = result.performance
     if performance is None:
         return
-    if performance.tokens_per_s is None:
-        yield "samples_per_s", Cell(PERFORMANCE["samples_per_s"], performance.samples_per_s)
-    else:
-        yield "tokens_per_s", Cell(PERFORMANCE["tokens_per_s"], performance.tokens_per_s)
+    name = "samples_per_s" if performance.tokens_per_s is None else "tokens_per_s"
+    rate = getattr(performance, name)
+    yield name, Cell(PERFORMANCE[name], rate if is_raw else format_number(rate, ""))
+    yield "evidence", Cell(PERFORMANCE["evidence"], result.info["cost"].get("evidence"))
     yield "memory_bytes", Cell(PERFORMANCE["memory_bytes"], performance.memory_bytes)
     yield "mfu", Cell(PERFORMANCE["mfu"], performance.mfu if is_raw else f"{100 * performance.mfu:.3g}%")
 

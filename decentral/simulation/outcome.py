@@ -11,6 +11,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from decentral._internal import lazy_names
 from decentral._internal.files import LazyArrays
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm import Algorithm
@@ -388,8 +389,9 @@ class RunOutcome:
         cluster = environment.cluster_or_default
         gradients = float(self.trace.gradients_of_workers.sum()) / len(self.trace.seed_runs)
         achieved = step.performance(cluster, gradients / duration_s, self.run.program.gradients_per_batch)
+        evidence = lazy_names.evidence_of(self.setup.given, environment, achieved.waiting)
         return {
-            "cost": dataclasses.asdict(achieved) | achieved.totals(duration_s),
+            "cost": dataclasses.asdict(achieved) | achieved.totals(duration_s) | {"evidence": evidence},
             "gradient_s": step.step_s if step.stages > 1 else cluster.compute.mean_s,
         }
 

@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 
 import jax
 import numpy as np
+import scipy
 
 from decentral.algorithm import SGD, Algorithm, DeMo, Optimizer, StageAlgorithm
 from decentral.algorithm.backpropagation import Backpropagation
@@ -32,6 +33,7 @@ from decentral.problem import Problem
 from decentral.problem.pipelining import required_stages
 from decentral.protocol import AllReduce, Environment, Pipeline, Protocol, StepCosts
 from decentral.protocol.base import setting_of, traits_of
+from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.protocol.service import Service
 from decentral.protocol.synchronous.collectives import communicator_of
 from decentral.simulation.shapes import bytes_at_cuts, bytes_per_parameter, shapes_of, state_vectors
@@ -47,6 +49,8 @@ NORM_BYTES = 4
 """The size of the squared norm that a stage of a pipeline sends for clipping."""
 STATE_BYTES = 4
 """The size of one value of an algorithm's state, which is float32."""
+BUFFERED_SHARE = 0.999
+"""The share of the time for which the buffers of the busiest worker hold all its exchanges in flight."""
 LEARNED_STATE_BYTES = 8
 """The bytes per parameter that a learned optimizer's four moving averages need beyond Adam's two."""
 
@@ -92,11 +96,17 @@ def with_model_sizes(costs: StepCosts, resolved: Algorithm, parameters: float, b
 
 
 def on_devices(
-    protocol: Protocol, algorithm: Algorithm, resolved: Algorithm, problem: Problem, environment: Environment
+    protocol: Protocol,
+    algorithm: Algorithm,
+    resolved: Algorithm,
+    problem: Problem,
+    environment: Environment,
+    timed: Environment | None = None,
 ) -> tuple[StepCosts, Cluster]:
     """Derive every duration of an algorithm's steps from the cluster's hardware and workload.
 
     ``resolved`` is ``algorithm`` with its step sizes. ``environment`` has the message sizes, but no durations yet.
+    ``timed`` has the durations of an earlier call, which show how many of the requested exchanges the links carry.
     """
     cluster = environment.cluster_or_default
     costs = environment.costs
@@ -151,7 +161,7 @@ def on_devices(
             )
             raise Conflict("cluster.parallelism.forward_fraction", message)
     else:
-        n_buffers = _message_buffers(protocol, environment)
+        message_bytes = costs.message_bytes / float(model.trainable_parameters)
         # The state of an outer optimizer is needed once per round. Other state may be needed in every step.
         has_rare_state = "outer_learning_rate" in settings_of(algorithm) or "offload_state" in parallelism
         method = dataclasses.replace(
@@ -159,8 +169,13 @@ def on_devices(
             state_uses=1 / environment.requirements.local_steps if has_rare_state else 1.0,
             all_reduce=_gradient_all_reduce(protocol, environment),
             state_bytes=STATE_BYTES * _state_copies(_with_plain_sgd(resolved), priced_problem),
-            buffer_bytes=round(n_buffers * costs.message_bytes / float(model.trainable_parameters), 3),
+            buffer_bytes=round(_message_buffers(protocol, environment, timed) * message_bytes, 3),
         )
+        if not has_global_model:
+            message_rate = _message_rate(protocol, environment, timed)
+            method = dataclasses.replace(
+                method, moved_bytes=_moved_bytes(method, algorithm, message_rate, message_bytes)
+            )
         occupancy = 1.0
 
     # Find the worker's fastest layout, and divide its time between the gradient and the optimizer.
@@ -359,8 +374,37 @@ def _state_copies(resolved: Algorithm, problem: Problem | None) -> float:
     return max(size_of(shapes.state) / size_of(shapes.params) - 1, 0.0)
 
 
-def _message_buffers(protocol: Protocol, environment: Environment) -> int:
+def _message_rate(protocol: Protocol, environment: Environment, timed: Environment | None) -> float:
+    """Return the messages per gradient that a worker writes, and as many it averages with."""
+    if environment.topology.n == 1 or not isinstance(protocol, ClusterProtocol):
+        return 0.0
+    if timed is not None and timed.exchanges_overlap is not None:
+        return timed.delayed.expected_topology.rate
+    if timed is not None:
+        return protocol.message_rate(timed)
+    return protocol.exchange_rate(environment.requirements) or protocol.message_rate(environment)
+
+
+def _moved_bytes(
+    method: MethodCosts, algorithm: Algorithm, message_rate: float, message_bytes: float
+) -> float:
+    """Return the bytes per parameter and gradient that fused kernels read and write, beyond those of the optimizer."""
+    settings = settings_of(algorithm)
+    # A gradient reads and writes the method's own state, unless only an outer optimizer needs it.
+    of_gradient = 0.0 if "outer_learning_rate" in settings else 2 * method.state_bytes
+    # Sending reads the master copy. Receiving reads and writes it and the state, and writes the weights in 16 bits.
+    of_model = (3 * STATE_BYTES + 2 * method.state_bytes + 2) / settings.get("fragments", 1)
+    # The own message is written, and both messages are read.
+    return round(of_gradient + message_rate * (of_model + 3 * message_bytes), 2)
+
+
+def _message_buffers(protocol: Protocol, environment: Environment, timed: Environment | None) -> int:
     """Return the number of messages that a worker holds while it computes."""
+    if timed is not None and timed.exchanges_overlap and timed.delayed.delays is not None:
+        # By Little's law, this many exchanges are in flight on average. Their number has about a Poisson distribution.
+        graph = timed.undirected
+        in_flight = np.bincount(graph.edges.ravel(), np.repeat(graph.edge_rates * timed.delayed.delays, 2))
+        return 2 * max(math.ceil(scipy.special.pdtrik(BUFFERED_SHARE, in_flight.max())), 1)
     if traits_of(protocol).gossips_asynchronously:
         return 2  # One is being sent while another is received.
     return int(traits_of(protocol).buffers_message or environment.requirements.delay_steps > 0)

@@ -127,11 +127,17 @@ class ModeledSteps(Steps):
     def revised(self, environment: Environment) -> Environment:  # noqa: D102
         protocol = self.protocol
         if self.has_hardware:
-            self.costs, self.cluster = on_devices(
-                protocol, self.algorithm, self.traced, self.problem, environment
-            )
-            with collected_warnings():  # The final rates below issue the warnings.
-                environment = self.built()
+            untimed = environment
+            timed = None
+            # The time of a gradient sets the exchanges, whose buffers and passes over memory change that time again.
+            for _ in range(2):
+                self.costs, self.cluster = on_devices(
+                    protocol, self.algorithm, self.traced, self.problem, untimed, timed
+                )
+                with collected_warnings():  # The final rates below issue the warnings.
+                    environment = timed = self.built()
+                if not self.costs.worker_step.estimate.method.moved_bytes:
+                    break
         else:
             environment = super().revised(environment)
         # Communication can also slow the gradients, through optical sketches or by sharing their devices.
@@ -248,7 +254,8 @@ def _stage_shapes(count: int) -> tuple[StageShape, ...]:
 @lru_cache(maxsize=8)
 def _stand_in(n: int) -> Problem:
     """Return a small problem with which an algorithm can be resolved, to find the sizes of its messages."""
-    return quadratic(n, d=64, structure="diagonal", dtype="float32")
+    # Its curvatures span a wide range, so that it suits the step sizes that are meant for any real problem.
+    return quadratic(n, d=64, condition_number=1e6, structure="diagonal", dtype="float32")
 
 
 def _for_stand_in(algorithm: Algorithm) -> Algorithm:

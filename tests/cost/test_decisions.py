@@ -221,7 +221,7 @@ def test_caveats_survive_every_option(options, capsys):
 def test_an_interval_is_printed_only_for_what_was_measured(changes, has_interval):
     report = report_of({"file": "jean_zay_a100", "devices": 8, "model": "2b"} | changes, "all_reduce")
     text = " ".join(report.notes(why=True))
-    assert report.evidence("all_reduce") == ("measured" if has_interval else "extrapolated")
+    assert report.evidence("all_reduce") == ("similar validated" if has_interval else "extrapolated")
     assert ("80 % of" in text) == has_interval
     assert ("probably too fast" in text) != has_interval
 

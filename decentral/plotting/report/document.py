@@ -13,6 +13,7 @@ import numpy as np
 
 from decentral._internal import files
 from decentral.analysis.html import Content, Markup, element, facts, folded
+from decentral.analysis.optical_units import usage_lines
 from decentral.analysis.statistics import mean_interval
 from decentral.analysis.tables import comparison_table
 from decentral.errors import Conflict, InvalidInput, quoted
@@ -202,7 +203,7 @@ def _result_tables(results: list[Result]) -> list[Content]:
     tables = _tables(comparison, json.loads(comparison.table(format="json")))
     for result in results:
         first_seed_units = next(iter(result.optical_units), ())
-        tables += [element("p", f"{result.name}: {unit.description}") for unit in first_seed_units]
+        tables += [element("p", f"{result.name}: {line}") for line in usage_lines(first_seed_units)]
     return tables
 
 

@@ -24,7 +24,7 @@ from decentral.workload.step.optimizers import OptimizerCost
 
 PASSES = ("peak", "ceiling", "shape", "attention", "memory-bound", "quantization", "launches")
 """The parts of a step that make up the forward and the backward pass."""
-COMPUTE = (*PASSES, "recompute", "routing", "optimizer", "projection")
+COMPUTE = (*PASSES, "recompute", "routing", "optimizer", "averaging", "projection")
 """The parts of a step during which a device draws its full power."""
 
 
@@ -176,6 +176,10 @@ def estimate(
     if method.optimizer is not None:
         parts["optimizer"] = optimizer_step_s(method.optimizer, plain_step, layout, machine)
     parts["optimizer"] = method.optimizer_steps * parts["optimizer"] / method.state_shards
+    if method.moved_bytes:
+        parts["averaging"] = optimizer_step_s(
+            OptimizerCost(0.0, method.moved_bytes), plain_step, layout, machine
+        )
     if layout.offload_state:
         # Each device fetches and stores its own share of the state.
         moved_bytes = 2 * method.state_bytes * plain_step.held.trainable.shard

@@ -139,7 +139,8 @@ def memory(
     # ZeRO shards the optimizer from stage 1 on, the gradients from stage 2, and the weights at stage 3.
     optimizer_values = parameters.shard if zero_stage >= 1 else unsharded
     weights = parameters.shard if zero_stage >= 3 else unsharded
-    state_values = weights
+    # Averaging is elementwise, so a device needs the state and the messages only for the values that it updates.
+    state_values = buffered_values = optimizer_values
     if method.state_shards > 1:  # Table 1 of ACCO.
         optimizer_values = parameters.shard / method.state_shards
         state_values = optimizer_values
@@ -154,7 +155,7 @@ def memory(
         "parameters": layout.value_bytes * weights,
         "gradients": gradient_bytes * (parameters.shard if zero_stage >= 2 else unsharded),
         "optimizer": optimizer_bytes * optimizer_values,
-        "algorithm": method.state_bytes * state_values + method.buffer_bytes * weights,
+        "algorithm": method.state_bytes * state_values + method.buffer_bytes * buffered_values,
         "activations": size_factor * _activation_bytes(model, layout, method),
         "unsharded copies": size_factor * _unsharded_bytes(model, layout)
         if zero_stage >= 2

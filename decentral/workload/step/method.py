@@ -40,6 +40,7 @@ class MethodCosts:
         all_reduce: The all-reduce with other workers for which a gradient waits, or None. It affects only the search
             for a layout.
         buffer_bytes: The bytes per trainable parameter of messages that are in flight during a gradient.
+        moved_bytes: The bytes per trainable parameter and gradient that averaging and the own state read and write.
         state_shards: The number of workers that divide the state and the optimizer among them (ZeRO-1).
         optimizer_bytes: The optimizer's bytes per trainable parameter, including a float32 master copy.
             That copy is not counted for training in float32.
@@ -69,6 +70,7 @@ class MethodCosts:
     stage_parameters_share: float = 1.0
     stashed_batches: int = 0
     is_reversible: bool = False
+    moved_bytes: float = 0.0
 
 
 BACKPROPAGATION = MethodCosts()

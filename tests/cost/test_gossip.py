@@ -1,0 +1,151 @@
+"""The throughput of gossip is earned: its baseline, its agreement, its own costs and its place in the verdict."""
+
+import networkx as nx
+import numpy as np
+import pytest
+
+import decentral
+from decentral import cost
+from decentral.analysis.optical_units import OpticalUnitUsage, usage_lines
+
+pytestmark = pytest.mark.slow
+ALONE = "one_site_alone"
+WIDE = {"file": "wan_five", "model": "350m"}
+H100 = "H100-SXM5-80GB"
+
+
+@pytest.fixture(scope="module")
+def wide():
+    return cost.compare_methods({"cluster": WIDE})
+
+
+def test_the_verdict_is_against_one_site_and_omits_methods_that_hardly_communicate(wide):
+    site = cost.price(
+        "all_reduce", {"model": "350m", "workers": 1, "hardware": {"device": H100, "devices_per_worker": 8}}
+    )
+    assert wide.prices[ALONE].performance == site.performance
+    verdict = " ".join(wide.verdict())
+    assert ALONE in verdict
+    for name in ("a2cid2", "acco"):
+        assert wide.prices[name].performance.tokens_per_s > site.performance.tokens_per_s
+        assert name not in verdict
+
+
+def test_the_best_site_has_all_its_workers_and_is_shown_only_if_it_wins():
+    network = nx.Graph([("small", "large", {"bandwidth_bytes_per_s": 1e7})])
+    network.nodes["large"]["workers"] = 4
+    cluster = {"file": network, "model": "350m", "hardware": {"device": H100}, "prices": {"device_hour": 2.0}}
+    plan = cost.plan({"cluster": cluster}, algorithms=["all_reduce"])
+    assert plan.winner == ALONE
+    assert plan.forecasts[ALONE].price.performance.money_per_hour == 8
+    assert (
+        ALONE
+        not in cost.compare_methods(
+            {"cluster": cluster | {"bandwidth_factor": 1e4}}, algorithms=["diloco"]
+        ).results
+    )
+
+
+def test_workers_that_slow_down_as_the_note_says_make_their_exchanges(wide):
+    price = wide.prices["a2cid2"]
+    for factor, is_enough in ((1.0, True), (0.7, False)):
+        slowed = cost.price("a2cid2", WIDE | {"speeds": [price.step_s / price.requested_step_s / factor]})
+        assert (slowed.environment.topology.rate > 0.97) == is_enough
+
+
+def test_a_tie_is_one_sentence():
+    (verdict,) = cost.compare_methods("jean_zay_a100", overrides=["cluster.model=1b"]).verdict()
+    assert "tie" in verdict
+
+
+@pytest.mark.filterwarnings("ignore::decentral.RunWarning")
+@pytest.mark.parametrize("method", [decentral.Gossip, decentral.A2CiD2])
+@pytest.mark.parametrize(
+    ("name", "graph", "n"),
+    [("jean_zay_a100", "ring", 32), ("jean_zay_a100", "exponential", 32), ("wan_five", "complete", 5)],
+)
+def test_the_steps_to_agree_are_those_of_pure_averaging(method, name, graph, n):
+    cluster = {"file": name, "model": "350m", "workers": n}
+    price = cost.price(method(0.0), cluster, topology=graph)
+    result = decentral.simulate(
+        decentral.problem.quadratic(n=n, d=8),
+        graph,
+        method(0.0),
+        decentral.Poisson(gradients_per_s=0),
+        cluster=cluster,
+        stop=12 * price.steps_to_agree * price.step_s,
+        seeds=8,
+        initial=np.random.default_rng(0).normal(size=(n, 8)),
+        record={"count": 12},
+    )
+    log_distances = np.log(result.metrics["consensus_distance"]).mean(axis=0)
+    assert 0.5 < (log_distances[2] - log_distances[12]) / 10 < 2
+
+
+def test_diloco_agrees_after_its_period(wide):
+    assert wide.data()["algorithms"]["diloco"]["steps_to_agree"] == pytest.approx(50, rel=0.02)
+    streaming = {"kind": "streaming_diloco", "local_steps": 60, "fragments": 3, "delay_steps": 5}
+    assert cost.price(streaming, WIDE).steps_to_agree == pytest.approx(65, rel=0.02)
+
+
+def test_the_buffers_hold_the_exchanges_in_flight(wide):
+    price = wide.prices["a2cid2"]
+    trace = price.protocol.timeline(price.environment, decentral.StopAtTime(3000 * price.step_s), 0)
+    names = np.array([op.name for op in trace.ops])[trace.op]
+    capacity = price.environment.worker_step.estimate.method.buffer_bytes / 4
+    for worker in range(price.workers):
+        starts = (names == "exchange_start") & (trace.operands[:, :2] == worker).any(axis=1)
+        ends = (names == "exchange_commit") & (trace.operands[:, 0] == worker)
+        assert 1 < np.quantile(starts.cumsum() - ends.cumsum(), 0.99) <= capacity
+
+
+def test_averaging_takes_time_and_memory_only_for_the_values_that_a_device_updates():
+    def estimate(kind, sharding):
+        cluster = {
+            "file": "nvlink_node",
+            "model": "350m",
+            "workers": 2,
+            "parallelism": {"dp": 4, "sharding": sharding},
+        }
+        return cost.price(kind, cluster).environment.worker_step.estimate
+
+    whole = estimate("a2cid2", "none")
+    sharded = estimate("a2cid2", "zero_1")
+    assert whole.memory.parts["algorithm"] == pytest.approx(4 * sharded.memory.parts["algorithm"])
+    assert whole.parts["averaging"] == pytest.approx(4 * sharded.parts["averaging"])
+    second_copy_s = 8 * whole.model.parameters / whole.machine.memory_bytes_per_s
+    for kind in ("gossip", "dpsgd", "diloco"):
+        assert 0 < estimate(kind, "none").parts["averaging"] < whole.parts["averaging"] - second_copy_s
+
+
+def test_slow_links_within_a_worker_are_an_extrapolation():
+    layout = {"sharding": "zero_3", "dp": 16}
+    cluster = {
+        "file": "jean_zay_a100",
+        "model": "7b",
+        "devices": 16,
+        "links": {"nic_bytes_per_s": 125e6},
+        "parallelism": layout,
+    }
+    report = cost.compare_methods({"cluster": cluster}, algorithms=["all_reduce"])
+    assert report.evidence("all_reduce") == "extrapolated"
+
+
+def test_a_run_has_the_mark_of_its_price(wide):
+    problem = decentral.problem.quadratic(n=5, d=2)
+    results = decentral.compare(problem, "ring", [decentral.SGD(0.1)], cluster=WIDE, stop=400.0)
+    assert wide.evidence("all_reduce") in results.table()
+
+
+def test_step_sizes_for_a_real_problem_do_not_prevent_a_price():
+    assert cost.price({"kind": "dadao", "L_factor": 0.01}, WIDE).step_s == cost.price("dadao", WIDE).step_s
+
+
+def test_equal_opus_share_one_line():
+    unit = OpticalUnitUsage("unit", "Gen-3", "task", 1, 9, 9, 90, 1.0, 0.1, 0.0, 0.0, 3.0, 30.0)
+    many, other = usage_lines(
+        [*[unit] * 63, unit._replace(utilization=0.25), unit._replace(hardware="Gen-2")]
+    )
+    assert "64 equal OPUs" in many
+    assert "25 %" in many
+    assert "Gen-2" in other
