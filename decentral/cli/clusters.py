@@ -196,7 +196,8 @@ def _graph_arguments(name: str, overrides: list[str]) -> tuple[dict[str, Any], A
     is_cluster_file = name.endswith(".toml") and bool(read_tables(name).keys() & {"graph", "links", "file"})
     if name in graph_builders or is_cluster_file or (is_network(name) and not name.endswith(".toml")):
         overrides = [
-            text if text.startswith(("topology.", "cluster.")) else f"topology.{text}" for text in overrides
+            text if text.startswith(("topology.", "cluster.", "cluster=")) else f"topology.{text}"
+            for text in overrides
         ]
         tables = read_tables({"topology": name}, overrides=overrides)
     elif os.path.exists(name) or name in packaged("experiments"):

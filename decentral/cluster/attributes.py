@@ -29,7 +29,10 @@ EARTH_RADIUS_KM = 6371.0
 _UNITS = {"latency": LATENCY_UNITS | {"km": 1 / FIBER_KM_PER_S}, "bandwidth": BANDWIDTH_UNITS}
 _OWN_NAMES = {"latency": {"latency_s": "s", "km": "km"}, "bandwidth": {"bandwidth_bytes_per_s": "B/s"}}
 """The edge attributes that are read without being named, with their units."""
-_USUAL_UNITS = {"latency": "ms or km", "bandwidth": "b/s or Mb/s"}
+_USUAL_UNITS = {
+    "latency": "ms or km. For round trips, add cluster.graph.latency.round_trip=true",
+    "bandwidth": "b/s or Mb/s",
+}
 _LINK_KEYS = {"latency": "latency_s", "bandwidth": "line_bytes_per_s"}
 _EDGE_LOOKALIKES = {
     "latency": r"laten|delay|\b(lat|rtt|ping|ms|km|dist|distance|length)\b",
@@ -57,7 +60,7 @@ class GraphAttributes:
         self._graph = graph
         self._origin = origin_of(graph)
         self._named = named
-        self._edges = list(graph.edges(data=True))
+        self._edges = [edge for edge in graph.edges(data=True) if edge[0] != edge[1]]
         self._edge_keys = {key for *_, attributes in self._edges for key in attributes}
 
     @property
@@ -103,7 +106,7 @@ class GraphAttributes:
                 if attributes.get(key) is None:
                     continue
                 value = factor * check(f"{key} of {self._edge_name(index)}", attributes[key])
-                if abs(value - values.item(index)) > 1e-9:
+                if quantity not in self._named and abs(value - values.item(index)) > 1e-9:
                     raise Conflict(
                         "graph", f"latency_s and km of {self._edge_name(index)} disagree. Remove one."
                     )
@@ -111,10 +114,11 @@ class GraphAttributes:
         return values
 
     def _factors(self, quantity: str) -> dict[str, float]:
-        """Return the edge attributes that hold a quantity, each with the factor that converts it."""
+        """Return the edge attributes that hold a quantity, each with the factor that converts it. A named one comes last."""
         units = _UNITS[quantity]
+        own = {key: units[unit] for key, unit in _OWN_NAMES[quantity].items()}
         if quantity not in self._named or not self._edge_keys:
-            return {key: units[unit] for key, unit in _OWN_NAMES[quantity].items()}
+            return own
         name = f"cluster.graph.{quantity}"
         table = self._named[quantity]
         if not isinstance(table, Mapping):
@@ -123,7 +127,10 @@ class GraphAttributes:
         check_keys(name, table, ["attribute", "unit", *optional], optional)
         key = check_choice(f"{name}.attribute", table["attribute"], map(str, self._edge_keys))
         factor = units[check_choice(f"{name}.unit", table["unit"], units)]
-        return {key: factor / 2 if table.get("round_trip") else factor}
+        is_round_trip = table.get("round_trip", False)
+        if not isinstance(is_round_trip, bool):
+            raise InvalidInput(f"{name}.round_trip", is_round_trip, "true or false")
+        return own | {key: factor / 2 if is_round_trip else factor}
 
     def _edge_name(self, index: int) -> str:
         source, target, _ = self._edges[index]
@@ -169,7 +176,7 @@ class GraphAttributes:
             raise Conflict("graph", f"{message} {suggest(min(unknown), graph['sites'])}")
         links = tables.get("links", {})
         if "edges" not in graph and isinstance(links, dict):
-            graph = graph | self._edge_table()
+            graph = graph | self.edge_table()
             links = self._with_lines(links)
         sites = dict(tables.get("sites", {}))
         for name, settings in self.sites.items():
@@ -205,7 +212,8 @@ class GraphAttributes:
             table["coordinates"] = [list(map(_plain, position)) for position in positions]
         return table
 
-    def _edge_table(self) -> Table:
+    def edge_table(self) -> Table:
+        """Return the keys of ``[graph]`` that list the edges, which must connect all nodes."""
         names = list(map(str, self._graph))
         directed = self._graph.is_directed()
         advice = f"Add edges to {self._origin}, or remove these nodes."
@@ -227,6 +235,8 @@ class GraphAttributes:
             message = f"Both these nodes and the edges in {self._origin} describe the network. Remove one of the two."
             raise Conflict("cluster.links", message)
         links = {key: value for key, value in links.items() if (key, value) != ("kind", "uniform")}
+        if "latency" in self._edge_values and "latency_s" in links:
+            links.pop("latency_sigma", None)  # It is the spread of the general latency.
         for quantity, values in self._edge_values.items():
             key = _LINK_KEYS[quantity]
             missing = np.flatnonzero(np.isnan(values))
@@ -286,7 +296,12 @@ class GraphAttributes:
             for key in _matching(pattern, self._edge_keys)[:1]:
                 yield f"The edge attribute {key!r} in {self._origin} has no effect. Set {setting} for all links."
         warned = set()
-        for own_key, pattern in _NODE_LOOKALIKES.items():
+        coordinates = (
+            {}
+            if "latency" in self._edge_values
+            else {"Latitude": "^lat(itude)?$", "Longitude": "^lon(gitude)?$"}
+        )
+        for own_key, pattern in (_NODE_LOOKALIKES | coordinates).items():
             unread = set()
             for node, attributes in self._graph.nodes.items():
                 if own_key not in attributes:

@@ -153,7 +153,8 @@ def _with_graphs(settings: MergedSettings) -> tuple[Table, list[GraphAttributes]
         return tables, []  # The check of the tables reports them.
     named = {key: tables["graph"].pop(key) for key in subtable(sections[0], "latency", "bandwidth")}
     # These keys are about the nodes and edges even of a graph that has no attributes.
-    needs_sites = "links.line_bytes_per_s" in settings.user_keys or "graph.workers" in settings.user_keys
+    needs_sites = not {"links.line_bytes_per_s", "graph.workers"}.isdisjoint(settings.user_keys)
+    needs_sites |= isinstance(tables.get("server_site"), str)
     attributes = []
     for graph in settings.graphs:
         attributes.append(GraphAttributes(graph, named))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 import os
 import re
@@ -16,6 +17,7 @@ import networkx as nx
 from decentral._internal import files
 from decentral.cluster.csv_cells import number_in, read_rows
 from decentral.cluster.measurements import SOURCE_HEADERS, TARGET_HEADERS
+from decentral.errors import warn
 
 _ALLOWED = "a graph as GraphML, GML, node-link JSON or a CSV list of edges"
 _ORIGIN = "read_from"
@@ -65,8 +67,7 @@ def _read_graphml(path: Path) -> nx.Graph:
             "It defines XML entities, which could exhaust the memory or name other files. Remove them."
         )
     graph = nx.parse_graphml(text, force_multigraph=True)
-    declared = {node.get("id") for node in ElementTree.fromstring(text).findall(".//{*}node")}
-    _require_declared(graph, len(declared))
+    _require_declared(graph, [node.get("id") for node in ElementTree.fromstring(text).findall(".//{*}node")])
     for default, parts in (("node_default", graph.nodes), ("edge_default", graph.edges)):
         for attributes in parts.values():
             attributes |= graph.graph[default] | attributes
@@ -85,13 +86,15 @@ def _read_json(path: Path) -> nx.Graph:
 
 def _from_node_link(data: Mapping[str, Any]) -> nx.Graph:
     graph = nx.node_link_graph({**data, "multigraph": True}, edges="links" if "links" in data else "edges")
-    _require_declared(graph, len(data["nodes"]))
+    _require_declared(graph, [repr(node.get("id", index)) for index, node in enumerate(data["nodes"])])
     return graph
 
 
-def _require_declared(graph: nx.Graph, n_declared: int) -> None:
-    """Reject the nodes that networkx has appended because an edge names them."""
-    if len(graph) > n_declared:
+def _require_declared(graph: nx.Graph, declared: list[str | None]) -> None:
+    """Reject the nodes that networkx has merged, or has appended because an edge names them."""
+    if len(set(declared)) < len(declared):
+        raise ValueError(f"Several nodes have the ID {Counter(declared).most_common(1)[0][0]}.")
+    if len(graph) > len(declared):
         raise ValueError(f"An edge ends at {list(graph)[-1]!r}, which is not among its nodes.")
 
 
@@ -113,8 +116,13 @@ def _read_csv(path: Path) -> nx.Graph:
             )
         edges.append((cells.pop(sources[0]), cells.pop(targets[0]), cells))
     directed = nx.MultiDiGraph(edges)
-    has_both_directions = all(directed.has_edge(target, source) for source, target, _ in edges)
-    return directed if has_both_directions else nx.MultiGraph(edges)
+    one_way = [f"{target},{source}" for source, target, _ in edges if not directed.has_edge(target, source)]
+    if 0 < len(one_way) < len(edges) - nx.number_of_selfloops(directed):
+        warn(
+            f"{path} lists only some edges in both directions, so these count as parallel edges, whose bandwidths add up. If "
+            f"each row is one direction, add the missing rows, such as {one_way[0]}."
+        )
+    return nx.MultiGraph(edges) if one_way else directed
 
 
 def _convert_numbers(attributes: dict[str, Any]) -> None:
@@ -125,6 +133,8 @@ def _convert_numbers(attributes: dict[str, Any]) -> None:
             attributes[name] = number
             if math.isnan(number):
                 del attributes[name]
+        elif isinstance(value, list | dict) and "null" in json.dumps(value):
+            attributes[name] = json.dumps(value)  # The TOML file of a run cannot hold it otherwise.
 
 
 def _with_names(graph: nx.Graph) -> nx.Graph:

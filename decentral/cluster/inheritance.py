@@ -91,7 +91,9 @@ def on_network(settings: MergedSettings, network: Any) -> MergedSettings:
         raise Conflict("cluster.links", message)
     # The network's tables and lengths are more specific than the cluster's value for all links.
     specific = [key for key, value in own_links.items() if isinstance(value, list | dict)]
-    overridden = {"kind", *("latency_s" if key == "km" else key for key in specific)} if own_links else ()
+    overridden = {"kind", *("latency_s" if key == "km" else key for key in specific)} if own_links else set()
+    if "latency_s" in overridden and "latency_s" in links:
+        overridden.add("latency_sigma")
     tables = settings.tables | {
         "links": {key: value for key, value in links.items() if key not in overridden}
     }

@@ -55,6 +55,8 @@ def network_topology(
                 "topology", "The edge attribute rate needs one worker at each node. Use topology.rates."
             )
         graph = described_by(settings).graph(n)
+    elif graph is not name:
+        GraphAttributes(graph, {}).edge_table()  # Its error names the file of a disconnected graph.
     if n not in (None, len(graph)):
         message = f"The run has {n} workers, but the graph has {len(graph)} nodes. Remove this key."
         raise Conflict("topology.n", message, n)
@@ -156,7 +158,9 @@ def as_cluster(cluster: Any, workers: Topology | DirectedTopology | int | None =
     if not isinstance(cluster, Cluster):
         return joined
     if _is_described(cluster):
-        return dataclasses.replace(joined, **_changed_fields(cluster, cluster.origin.cluster))
+        original = cluster.origin.cluster
+        links = dataclasses.replace(joined.links, **_changed_fields(cluster.links, original.links))
+        return dataclasses.replace(joined, **_changed_fields(cluster, original) | {"links": links})
     kept = {
         name: value for name, value in _changed_fields(cluster, Cluster()).items() if name in _RESOLVED_FIELDS
     }
@@ -164,8 +168,13 @@ def as_cluster(cluster: Any, workers: Topology | DirectedTopology | int | None =
 
 
 def _is_described(cluster: Cluster) -> bool:
-    """Return whether a cluster still has the links of a description."""
-    return cluster.origin is not None and cluster.links == cluster.origin.cluster.links
+    """Return whether a cluster still has the sites of a description, or else its links and speeds."""
+    if cluster.origin is None:
+        return False
+    original = cluster.origin.cluster
+    if sites := getattr(original.links, "sites", ()):
+        return getattr(cluster.links, "sites", ()) == sites
+    return cluster.links == original.links and cluster.speeds == original.speeds
 
 
 def _settings_of(cluster: Any) -> MergedSettings:

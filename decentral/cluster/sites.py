@@ -39,7 +39,7 @@ def _kind_of(links: Table, tables: Table) -> Literal["nodes", "sites", "uniform"
         return "sites"
     # Edges between workers that differ only in their speed take no time, so they need no routes.
     needs_routes = links or site_keys - {"speed"} or tables["hardware"] or "server_site" in tables
-    return "sites" if tables["graph"].get("edges") and needs_routes else "uniform"
+    return "sites" if "edges" in tables["graph"] and needs_routes else "uniform"
 
 
 def sites_and_links(tables: Table, user_keys: Sequence[str]) -> tuple[tuple[str, ...], Table | LinkModel]:

@@ -569,7 +569,7 @@ class ClusterSpec:
             self.flops_per_gradient or len({worker.flops_per_s for worker in hardware_kinds}) > 1
         )
         device_detail_keys = _hardware_keys(
-            "memory_*", "node_*", "scaleup_*", "power_w", "ceilings*", "compute_units"
+            "memory_*", "node_*", "scaleup_*", "latency_s", "power_w", "ceilings*", "compute_units"
         )
         graph_keys = [f"graph.{key}" for key in ("kind", "coordinates", *self.graph_spec.arguments)]
         # Lines carry the messages even if the run has another topology.
@@ -590,6 +590,11 @@ class ClusterSpec:
             cost_keys += _hardware_keys("device", "peak*", "efficiency")
         return [
             _UnusedKeys(self.workers != workers, ["workers"], f"the topology has {workers} workers"),
+            _UnusedKeys(
+                self.settings.graph is not None,
+                ["graph.kind", "graph.directed"],
+                "the graph has its own edges",
+            ),
             _UnusedKeys(
                 not graph_used,
                 graph_keys,

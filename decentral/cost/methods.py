@@ -100,7 +100,7 @@ class Methods:
             raise Conflict(
                 "cluster.hardware",
                 "Tokens/s and MFU need real devices instead of a compute time. Name a cluster of 'decentral list "
-                "networks', or set cluster.hardware.device and cluster.model.",
+                "networks', or name a model and a device, as in --model 1b --set cluster.hardware.device=H100-SXM5.",
             )
         # The cluster sets a batch but no model, so the model is taken from the spec's problem.
         if job.model is None and (job.batch or job.global_batch):

@@ -1,6 +1,7 @@
 """A user's graph as the description of a cluster: its attributes, names, files and mistakes."""
 
 import dataclasses
+import json
 import shutil
 
 import networkx as nx
@@ -261,3 +262,53 @@ def test_a_faster_device_raises_the_throughput_but_not_the_mfu():
     node.nodes["Oslo"]["speed"] = 3.0
     fast = cost.price("all_reduce", cluster).performance
     assert (fast.tokens_per_s, fast.mfu) == pytest.approx((3 * usual.tokens_per_s, usual.mfu))
+
+
+def test_measured_latencies_replace_a_general_distribution(cities):
+    for network in (cities, "wan_five"):
+        assert (
+            joined(network, {"links": {"latency_s": 0.02, "latency_sigma": 1.0}})[1].links.latency_sigma == 0
+        )
+        assert joined(network, {"links": {"latency_sigma": 1.0}})[1].links.latency_sigma == 1
+
+
+def test_an_edited_cluster_keeps_the_speeds_of_its_sites():
+    graph = random_network(0, 3)
+    graph.nodes["Paris"]["speed"] = 2.0
+    loaded = decentral.load_cluster(graph)
+    edited = dataclasses.replace(loaded, links=dataclasses.replace(loaded.links, nic_bytes_per_s=1e6))
+    _, cluster = joined(nx.path_graph(["Lima", "Oslo", "Paris"]), edited)
+    assert cluster.speeds == (1, 1, 2)
+    assert cluster.links.nic_bytes_per_s == 1e6
+    general = dataclasses.replace(decentral.load_cluster({"compute": 0.1, "workers": 3}), speeds=(3.0,))
+    assert joined(graph, general)[1].speeds == (2, 3, 3)
+
+
+def test_an_unused_router_changes_no_price():
+    graph = nx.Graph()
+    graph.add_node("Paris", workers=8, scaleup_bytes_per_s=1e9)
+    cluster = {"file": graph, "hardware": {"device": "H100-SXM5"}, "model": "1b", "batch": 1}
+    alone_s = decentral.cost.price("all_reduce", cluster).step_s
+    graph.add_node("Oslo", workers=0)
+    graph.add_edge("Paris", "Oslo", bandwidth_bytes_per_s=1e9)
+    assert decentral.cost.price("all_reduce", cluster).step_s == pytest.approx(alone_s)
+
+
+def test_an_incomplete_table_of_directions_gets_a_warning(tmp_path):
+    path = tmp_path / "iperf.csv"
+    path.write_text("source,target,bandwidth_bytes_per_s\na,b,1e8\nb,a,1e8\nb,c,1e8")
+    with pytest.warns(UserWarning, match="add the missing rows, such as c,b"):
+        joined(str(path))
+
+
+@pytest.mark.parametrize(
+    ("nodes", "problem"), [("abb", "Several nodes have the ID 'b'"), ("abc", "Add edges")]
+)
+def test_repeated_and_isolated_nodes_are_rejected(nodes, problem, tmp_path):
+    path = tmp_path / "mine.json"
+    path.write_text(
+        json.dumps({"nodes": [{"id": node} for node in nodes], "edges": [{"source": "a", "target": "b"}]})
+    )
+    with pytest.raises(decentral.InvalidInput, match=problem) as error:
+        joined(str(path))
+    assert "mine.json" in str(error.value)

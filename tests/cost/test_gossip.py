@@ -84,7 +84,7 @@ def test_the_steps_to_agree_are_those_of_pure_averaging(method, name, graph, n):
 
 def test_diloco_agrees_after_its_period(wide):
     assert wide.data()["algorithms"]["diloco"]["steps_to_agree"] == pytest.approx(50, rel=0.02)
-    streaming = {"kind": "streaming_diloco", "local_steps": 60, "fragments": 3, "delay_steps": 5}
+    streaming = {"kind": "streaming_diloco", "local_steps": 60, "fragments": 3, "delay": 5}
     assert cost.price(streaming, WIDE).steps_to_agree == pytest.approx(65, rel=0.02)
 
 
