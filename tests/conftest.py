@@ -9,7 +9,6 @@ import os
 import signal
 from collections import Counter
 from collections.abc import Callable, Iterator
-from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
@@ -175,19 +174,6 @@ def _shared_programs(request: pytest.FixtureRequest) -> Iterator[None]:
     programs.are_shared = not request.node.nodeid.startswith(WITHOUT_SHARED_PROGRAMS)
     yield
     programs.stop_sharing()
-
-
-@pytest.fixture
-def monkeypatch(monkeypatch: pytest.MonkeyPatch, _shared_programs: None) -> pytest.MonkeyPatch:
-    """pytest's fixture, except that a test neither uses nor leaves shared programs once it has patched code."""
-
-    def unshared(patch: Callable[..., None], *arguments: Any, **keywords: Any) -> None:
-        programs.stop_sharing()
-        patch(*arguments, **keywords)
-
-    monkeypatch.setattr = partial(unshared, monkeypatch.setattr)
-    monkeypatch.setitem = partial(unshared, monkeypatch.setitem)
-    return monkeypatch
 
 
 @pytest.fixture

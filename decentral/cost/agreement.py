@@ -1,4 +1,4 @@
-"""How fast the workers of a method come to agree, and what all the exchanges that it asks for would cost."""
+"""How fast the workers of a method come to agree."""
 
 from __future__ import annotations
 
@@ -6,13 +6,11 @@ import math
 
 from decentral.algorithm import DADAO, A2CiD2, Algorithm
 from decentral.algorithm.base import settings_of
-from decentral.cluster.edge_links import EdgeLinks
 from decentral.cost.throughput import Rates
-from decentral.protocol import Environment, Poisson
-from decentral.topology import Topology
+from decentral.protocol import Environment
 
 
-def steps_to_agree(algorithm: Algorithm, environment: Environment, rates: Rates) -> float | None:
+def gradients_to_agree(algorithm: Algorithm, environment: Environment, rates: Rates) -> float | None:
     """Return the gradients per worker in which averaging divides the consensus distance by e, or None if that is not known.
 
     A method that averages all workers at once needs its period.
@@ -25,14 +23,8 @@ def steps_to_agree(algorithm: Algorithm, environment: Environment, rates: Rates)
     if rates.graph not in ("all", "server") or not rates.exchanges:
         return None
     requirements = environment.requirements
-    averages = max(requirements.periods, default=1) * settings_of(algorithm).get("fragments", 1)
+    settings = settings_of(algorithm)
+    # One average of Streaming DiLoCo or SPARTA covers only a part of the model.
+    averaged_share = settings.get("fraction", 1) / settings.get("fragments", 1)
+    averages = max(requirements.periods, default=1) / averaged_share
     return averages * rates.gradients / rates.exchanges + requirements.delay_steps
-
-
-def step_s_with_all_exchanges(protocol: Poisson, graph: Topology, environment: Environment) -> float:
-    """Return the shortest step at which the links carry the requested exchanges on every edge."""
-    requested = graph.with_total_rate(protocol.exchange_rate(environment.requirements) * graph.n / 2)
-    links = EdgeLinks(
-        environment.cluster_or_default.links, graph, environment.costs.message_bytes, environment.seed
-    )
-    return float((links.busy_s @ requested.edge_rates).max(initial=0)) / protocol.max_utilization

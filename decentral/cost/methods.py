@@ -193,9 +193,11 @@ class Methods:
         prices = []
         with precision(needs_problem and spec.dtype == "float64"):
             problem = spec.problem_of(spec.seed, 1) if needs_problem else None
-            for site in single_sites(self.placed(self.workers)[0], spec.seed):
+            for name, site in single_sites(self.placed(self.workers)[0], spec.seed):
                 with contextlib.suppress(InvalidInput):
-                    prices.append(price("all_reduce", site, problem=problem, seed=spec.seed))
+                    result = price("all_reduce", site, problem=problem, seed=spec.seed)
+                    note = f"This is synchronous training at {name}. All other devices are idle."
+                    prices.append(dataclasses.replace(result, notes=(note, *result.notes)))
         fitting = [result for result in prices if on_devices(result)[0].memory.fits]
         if not fitting:
             raise Conflict("cluster.model", "No single site can train this model.")
@@ -208,9 +210,20 @@ class Methods:
             alone = self._best_site_alone()
             everywhere = prices.get("all_reduce") or self._only_all_reduce().best_price("all_reduce")
             if not isinstance(everywhere, Price) or tokens_per_s(alone) > tokens_per_s(everywhere):
-                tables = [*algorithm_tables(self.tables), {"name": ALONE, "kind": "all_reduce"}]
-                return self.with_values({"algorithm": tables}), prices | {ALONE: alone}
+                return self._with_site_alone(), prices | {ALONE: alone}
         return self, prices
+
+    def _with_site_alone(self) -> Methods:
+        return self.with_values(
+            {"algorithm": [*algorithm_tables(self.tables), {"name": ALONE, "kind": "all_reduce"}]}
+        )
+
+    def with_overrides(self, overrides: Sequence[str]) -> Methods:
+        """Apply overrides, of which those of all algorithms leave the baseline unchanged."""
+        if ALONE not in self.spec.algorithm_names():
+            return self.read(self.tables, overrides)
+        *own, _ = algorithm_tables(self.tables)
+        return self.read(self.tables | {"algorithm": own}, overrides)._with_site_alone()
 
     def _only_all_reduce(self) -> Methods:
         """Return plain all-reduce on the same cluster."""

@@ -345,24 +345,26 @@ class Plan:
             yield from self.report.verdict()
             return
         most_hours = self.forecasts[safest].hours[:, 1]
+        rivals = [name for name in self.report.competitors if name != safest]
         slower = {}
-        undecided = []
-        for name in self.report.competitors:
-            if np.all(tie_ratio() * most_hours < self.forecasts[name].hours[:, 0]):
-                slower[name] = self.break_even(safest, name) or 0.0
-            elif name != safest:
-                undecided.append(name)
+        faster = {}
+        for name in rivals:
+            is_surely_slower = np.all(tie_ratio() * most_hours < self.forecasts[name].hours[:, 0])
+            limit = self.break_even(name) or 0.0
+            limit_of_safest = self.break_even(safest, name) or 0.0
+            if is_surely_slower or limit_of_safest > tie_ratio():
+                slower[name] = limit_of_safest
+            elif limit > tie_ratio():
+                faster[name] = limit
         if slower:
             yield self.report.lead(safest, slower)
-        tied = []
-        for name in undecided:
-            limit = self.break_even(name) or 0.0
-            if limit > tie_ratio():
-                yield faster_unless(name, {safest: limit})
-            else:
-                tied.append(name)
+        for name, limit in faster.items():
+            yield faster_unless(name, {safest: limit})
+        tied = [name for name in rivals if name not in slower | faster]
         if tied:
             yield tie([safest, *tied])
+        if not rivals:
+            yield from self.report.verdict()
 
     def _extrapolations(self, name: str) -> list[str]:
         """List the ways in which a method with a known factor lies outside its evidence."""

@@ -15,10 +15,11 @@ from decentral.algorithm import Algorithm
 from decentral.algorithm.accelerated import Accelerated
 from decentral.algorithm.base import as_algorithm, settings_of
 from decentral.cluster import Cluster, Faults, LinkModel, TableLinks
+from decentral.cluster.edge_links import EdgeLinks
 from decentral.cluster.graph import workers_along
 from decentral.cluster.job import Job
 from decentral.cluster.network import as_cluster, is_network, workers_of_network
-from decentral.cost.agreement import step_s_with_all_exchanges, steps_to_agree
+from decentral.cost.agreement import gradients_to_agree
 from decentral.cost.failures import restart_goodput
 from decentral.cost.throughput import measure, with_faults
 from decentral.errors import (
@@ -73,9 +74,11 @@ class Price:
         graph: The name of the graph on which workers communicate. It is "all" for an all-reduce, and "server" or
             "pipeline" for methods that have one.
         requested_exchanges: The pairwise exchanges per step that the protocol asks for, or 0.
+        exchange_share: The share of them that the workers make. Under :class:`~decentral.Poisson`, it is at most the share at
+            the graph's bottleneck, which is ``chi_1`` with the requested rates over ``chi_1`` with those that the links carry.
         requested_step_s: The seconds per step of workers that slow down until they make all those exchanges, or until
             ACCO's batch no longer grows.
-        steps_to_agree: The steps in which averaging alone divides the consensus distance by e, in the long run. With the
+        steps_to_agree: The updates in which averaging alone divides the consensus distance by e, in the long run. With the
             constants of :attr:`Environment.delayed <decentral.Environment.delayed>`, it is ``chi_1`` for gossip and
             ``sqrt(chi_1 chi_2)`` for A2CiD2 and DADAO with their default momentum. It is the period of a method that
             averages all workers, and None for other methods.
@@ -97,6 +100,7 @@ class Price:
     fewest_exchanges: float | None
     graph: str
     requested_exchanges: float
+    exchange_share: float
     requested_step_s: float
     steps_to_agree: float | None
     gradients_per_update: float
@@ -135,12 +139,12 @@ class Price:
     @property
     def misses_exchanges(self) -> bool:
         """Whether the workers make less than 80% of the exchanges that the protocol asks for."""
-        return self.exchanges is not None and self.exchanges < ENOUGH_EXCHANGES * self.requested_exchanges
+        return self.exchange_share < ENOUGH_EXCHANGES
 
     @property
     def is_starved(self) -> bool:
         """Whether the workers make less than half of those exchanges, so that their throughput wins no verdict."""
-        return self.exchanges is not None and self.exchanges < self.requested_exchanges / 2
+        return self.exchange_share < 0.5
 
 
 @checks_keywords
@@ -226,14 +230,29 @@ def price(
     result = _measured_price(protocol, environment.for_seed(seed), algorithm)
     if isinstance(graph, DirectedTopology):
         graph = graph.undirected()
-    if isinstance(protocol, Poisson) and graph is not None and result.misses_exchanges:
-        # The slowest edges fall further behind than the mean.
-        slowest_s = step_s_with_all_exchanges(protocol, graph, result.environment)
-        result = dataclasses.replace(result, requested_step_s=max(slowest_s, result.requested_step_s))
+    if isinstance(protocol, Poisson) and graph is not None and result.exchanges and protocol.schedule is None:
+        result = _with_bottleneck(result, protocol, graph)
     notes = [*(str(warning) for warning in caught), *result.notes]
     if problem is None and isinstance(algorithm, Accelerated):
         notes.append("This method needs a strongly convex problem, so it cannot train a neural network.")
     return dataclasses.replace(result, notes=tuple(dict.fromkeys(notes)))
+
+
+def _with_bottleneck(result: Price, protocol: Poisson, graph: Topology) -> Price:
+    """Judge the exchanges by the slowest edges, because fast edges within a site can fill the mean."""
+    environment = result.environment
+    requested = graph.with_total_rate(result.requested_exchanges * graph.n / 2)
+    links = EdgeLinks(
+        environment.cluster_or_default.links, graph, environment.costs.message_bytes, environment.seed
+    )
+    busiest_s = float((links.busy_s @ requested.edge_rates).max(initial=0)) / protocol.max_utilization
+    if busiest_s <= result.step_s:
+        return result
+    return dataclasses.replace(
+        result,
+        exchange_share=min(result.exchange_share, requested.chi_1 / environment.undirected.chi_1),
+        requested_step_s=max(result.requested_step_s, busiest_s),
+    )
 
 
 def _with_update_batch(cluster: Cluster, algorithm: Algorithm, pipelines: int) -> Cluster:
@@ -352,7 +371,7 @@ def _measured_price(protocol: Protocol, environment: Environment, algorithm: Alg
     gradients_per_update = rates.gradients * events_per_update / rates.updates if rates.updates else 1.0
     if environment.costs.stages:
         gradients_per_update = events_per_update / len(environment.costs.stages)
-    if isinstance(protocol, AllReduce) and cluster.faults.crash_every_s < math.inf:
+    if isinstance(protocol, AllReduce) and workers > 1 and cluster.faults.crash_every_s < math.inf:
         hit_share = 1 - math.exp(-workers * step_s / cluster.faults.crash_every_s)
         notes.append(
             f"The other workers are assumed to finish a step in which one crashes. If they discard it, as in torchft, "
@@ -372,11 +391,14 @@ def _measured_price(protocol: Protocol, environment: Environment, algorithm: Alg
         between_sites_bytes += worker_step.between_sites_bytes
         if traffic_money is not None:
             traffic_money += worker_step.traffic_money(cluster.prices, workers)
-    shortfall = requested_exchanges * rates.gradients / rates.exchanges if rates.exchanges else 1.0
-    if isinstance(
-        protocol, Overlapped
-    ):  # It asks for an all-reduce per batch, and otherwise enlarges the batch.
+    exchange_share = 1.0
+    if requested_exchanges and not has_no_peers:
+        exchange_share = rates.exchanges / rates.gradients / requested_exchanges
+    shortfall = 1 / exchange_share if exchange_share else 1.0
+    if isinstance(protocol, Overlapped):
+        # It asks for an all-reduce per batch, and otherwise enlarges the batch.
         shortfall = protocol.background_s(environment) / step_s
+    gradients = None if has_no_peers else gradients_to_agree(algorithm, environment, rates)
     return Price(
         step_s=step_s,
         fault_free_step_s=max(1 / fault_free.gradients, compute_s),
@@ -391,8 +413,9 @@ def _measured_price(protocol: Protocol, environment: Environment, algorithm: Alg
         fewest_exchanges=None if has_no_peers else rates.fewest_exchanges / rates.gradients,
         graph=rates.graph,
         requested_exchanges=requested_exchanges,
+        exchange_share=exchange_share,
         requested_step_s=step_s * max(shortfall, 1.0),
-        steps_to_agree=None if has_no_peers else steps_to_agree(algorithm, environment, rates),
+        steps_to_agree=None if gradients is None else max(gradients / gradients_per_update, 1.0),
         gradients_per_update=gradients_per_update,
         protocol=protocol,
         environment=environment,

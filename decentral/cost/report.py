@@ -121,7 +121,7 @@ def row_of(result: Price | InvalidInput) -> dict[str, str]:
         return {"workers x GPUs": "does not fit" if isinstance(result, TooLarge) else "cannot run"}
     step, achieved = on_devices(result)
     row = {
-        "workers x GPUs": f"{result.workers} x {achieved.devices / result.workers:g}",
+        "workers x GPUs": f"{result.workers} x {round(achieved.devices / result.workers, 1):g}",
         "graph": result.graph,
         f"{step.unit}/s": format_number(tokens_per_s(result), ""),
         "MFU": f"{achieved.mfu:.1%}",
@@ -131,8 +131,7 @@ def row_of(result: Price | InvalidInput) -> dict[str, str]:
     }
     row["steps to agree"] = ""
     if result.steps_to_agree is not None:
-        updates = max(result.steps_to_agree / result.gradients_per_update, 1.0)
-        row["steps to agree"] = format_number(float(f"{updates:.2g}"), "")
+        row["steps to agree"] = format_number(float(f"{result.steps_to_agree:.2g}"), "")
     return row
 
 
@@ -268,11 +267,14 @@ class CostReport:
             yield tie(tied)
         if gaps:
             yield self.lead(fastest, gaps)
+        if len(rates) == 1 < len(self.results):
+            yield f"{fastest} has no rival, for the reasons in the notes."
 
     def lead(self, name: str, limits: Mapping[str, float]) -> str:
         """Say by how much a method leads, but not over all-reduce if one site alone is the better baseline."""
         if name == ALONE:
-            return f"{ALONE} is faster than {', '.join(limits)} on all sites."
+            leads = [f"{limit:.3g} times as fast as {rival}" for rival, limit in limits.items()]
+            return f"{ALONE} is {', '.join(leads)}."
         if ALONE in limits:
             limits = {ALONE: limits[ALONE]} | {
                 rival: limit for rival, limit in limits.items() if limit < limits[ALONE]
@@ -320,7 +322,10 @@ class CostReport:
         first_price = next(iter(self.prices.values()))
         step, _ = on_devices(first_price)
         devices = Counter[str]()
-        for worker in first_price.environment.cluster_or_default.hardware:
+        cluster = first_price.environment.cluster_or_default
+        if list(self.prices) == [ALONE]:
+            cluster, _ = self.methods.placed(self.methods.workers)
+        for worker in cluster.hardware:
             devices[worker.device.name] += worker.devices
         hardware = " and ".join(f"{count:,} x {name}" for name, count in devices.items())
         unit = f"sequences of {step.sequence:,.0f} tokens" if step.sequence else "samples"
@@ -353,19 +358,17 @@ class CostReport:
         ignored_keys = self.methods.keys_between_workers
         if spans_nodes and ignored_keys:
             yield f"Messages between the nodes of one worker ignore {', '.join(ignored_keys)}."
-        if name == ALONE:
-            yield f"This is all-reduce on the {step.estimate.machine.device.name} of the best site. The other sites are idle."
         rate = format_number(tokens_per_s(result) * result.step_s / result.requested_step_s, "")
         if result.misses_exchanges:
             consequence = "it is left out of the verdict" if result.is_starved else "it will need more tokens"
             yield (
-                f"Workers achieve {result.exchanges:.2g} of the {result.requested_exchanges:.2g} exchanges per step that the "
+                f"At the bottleneck, workers achieve {100 * result.exchange_share:.2g}% of the exchanges per step that the "
                 f"method asks for, so {consequence}. Slowed down to make them all, it reaches {rate} {step.unit}/s."
             )
         if _outgrows_batch(result):
             yield (
-                f"Slow links make its batch {format_number(result.requested_step_s / result.step_s, '')} times as large, so only "
-                f"decentral plan can rank it. With the batch that it asks for, it reaches {rate} {step.unit}/s."
+                f"Slow links make its batch {format_number(result.requested_step_s / result.step_s, '')} times as large, so its "
+                f"throughput does not rank it. With the batch that it asks for, it reaches {rate} {step.unit}/s."
             )
         elif isinstance(result.protocol, Overlapped) and result.gradients_per_update > 3:
             yield "Slow links enlarge its batch, so it may need many more tokens. decentral plan takes that into account."

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Iterator
 
 import numpy as np
 
@@ -13,8 +14,8 @@ ALONE = "one_site_alone"
 """The name of this baseline in tables."""
 
 
-def single_sites(cluster: Cluster, seed: int) -> list[Cluster]:
-    """Return each kind of site or node as a cluster of one worker, or nothing if there is only one site."""
+def single_sites(cluster: Cluster, seed: int) -> Iterator[tuple[str, Cluster]]:
+    """Yield the name of each kind of site with a cluster of one worker, which has all its devices or one node."""
     n = len(cluster.hardware)
     workers = np.arange(n)
     # Without sites in the links, each worker is one.
@@ -23,9 +24,17 @@ def single_sites(cluster: Cluster, seed: int) -> list[Cluster]:
     groups = [workers[sites == site] for site in np.unique(sites)]
     # Of the sites with equal hardware, the fastest comes last and is kept.
     groups.sort(key=lambda members: speeds[members].min())
-    kinds = {_as_one_worker(cluster, members, seed): members for members in groups}
-    return [
-        dataclasses.replace(
+    total_devices = sum(worker.devices for worker in cluster.hardware)
+    kinds = {}
+    for members in groups:
+        whole = _as_one_worker(cluster, members, seed)
+        if whole.devices < total_devices:
+            one_node = dataclasses.replace(whole, devices=min(whole.devices, whole.node_size))
+            kinds |= dict.fromkeys([whole, one_node], members)
+    names = getattr(cluster.links, "sites", ())
+    for hardware, members in kinds.items():
+        name = names[sites[members[0]]] if names else "the best site or node"
+        site = dataclasses.replace(
             cluster,
             hardware=(hardware,),
             links=Links(),
@@ -37,9 +46,7 @@ def single_sites(cluster: Cluster, seed: int) -> list[Cluster]:
             optical_units=(),
             prices=cluster.prices.of_one_worker(int(members[0]), hardware.devices),
         )
-        for hardware, members in kinds.items()
-        if hardware.devices < sum(worker.devices for worker in cluster.hardware)
-    ]
+        yield name, site
 
 
 def _as_one_worker(cluster: Cluster, members: np.ndarray, seed: int) -> Hardware:

@@ -233,7 +233,7 @@ def evidence_of(algorithm: Algorithm, environment: Environment, waiting: float) 
     assert environment.worker_step is not None
     estimate = environment.worker_step.estimate
     cluster = environment.cluster_or_default
-    within_workers = sum(estimate.parts[name] for name in _NETWORK_PARTS) / estimate.step_s
+    within_workers = sum(estimate.parts.get(name, 0.0) for name in _NETWORK_PARTS) / estimate.step_s
     exposed = waiting + (1 - waiting) * within_workers
     unmeasured = [part for part in trusts_of(algorithm, environment, waiting) if not part.sources]
     if estimate.method.gradient_share < 1 or not all(part.is_extrapolated for part in unmeasured):

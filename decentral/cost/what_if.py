@@ -97,7 +97,7 @@ def search(report: CostReport) -> Section:
 
 def against(report: CostReport, overrides: Sequence[str]) -> Section:
     """Compare every method with itself after some keys of the spec have changed."""
-    methods = Methods.read(report.methods.tables, overrides)
+    methods = report.methods.with_overrides(overrides)
     changed_report = CostReport(methods, methods.prices())
     if len(changed_report.results) != len(report.results):
         raise InvalidInput("--against", " ".join(overrides), "a change that keeps the number of algorithms")

@@ -1,6 +1,7 @@
 """A worker can be a pipeline whose activations are compressed, in the arithmetic, the bytes and the seconds."""
 
 import dataclasses
+import functools
 
 import jax
 import numpy as np
@@ -27,6 +28,7 @@ DENSE_BYTES = 32 * 2048 * 2048 * 2
 """The activations of one gradient at one cut of the model of ``HOMES``."""
 
 
+@functools.cache
 def network(n=4, **options):
     return dc.problem.mlp(n, data="teacher", hidden=(32, 32, 32), batch_size=16, dtype="float64", **options)
 
@@ -78,14 +80,16 @@ def test_lossless_cuts_change_only_the_bytes(kind):
 
 @pytest.mark.slow
 def test_petra_stores_its_inputs_behind_a_lossy_cut_and_pays_for_them():
-    problem = dc.problem.mlp(4, data="teacher", hidden=(8,), blocks=2, reversible=True, dtype="float64")
+    problem = dc.problem.mlp(
+        4, data="teacher", hidden=(8,), blocks=2, reversible=True, batch_size=16, dtype="float64"
+    )
     cuts = {"stages": 4, "compressor": "int8"}
     with pytest.warns(UserWarning, match="stores its inputs"):
         petra = run(problem, "path", dc.PETRA(0.05, cuts=cuts))
     stored = run(problem, "path", dc.PETRA(0.05, variant="dsp", cuts=cuts))
     np.testing.assert_array_equal(flat(petra), flat(stored))
 
-    cluster = HOMES | {"devices": 4, "batch": 4}
+    cluster = HOMES | {"devices": 4, "batch": 4, "model": {"name": "150m", "tied": False}}
     price = cost.price({"kind": "petra", "cuts": cuts}, cluster)
     assert any("stores its inputs" in note for note in price.notes)
     assert price.performance.memory_bytes > cost.price("petra", cluster).performance.memory_bytes

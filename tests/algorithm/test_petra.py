@@ -22,7 +22,7 @@ from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import DATA
 from tests.helpers.pipelines import rows as rows_of
 
-RECORDED = np.load(ENGINE)
+RECORDED = dict(np.load(ENGINE))
 TICKS = 40
 LOCK_STEP = Pipeline(backward=1, reconstruct=0, turn=1)
 ONE_BY_ONE = Pipeline(schedule="backprop")
@@ -183,9 +183,10 @@ def test_a_flush_is_one_step_of_the_mean_gradient():
     states = replay(trace, task, algorithm, record=record).states
     simulation = Simulation(replay_setup(trace, task, algorithm))
     key = jax.random.fold_in(simulation.context.keys[0], 1)
+    gradient = jax.jit(task.gradient)
     for flush, (before, after) in enumerate(itertools.pairwise(states)):
         batches = range(3 * flush, 3 * flush + 3)
-        gradients = [task.gradient(model(task, before), task.shards, 0, key, np.uint32(b)) for b in batches]
+        gradients = [gradient(model(task, before), task.shards, 0, key, np.uint32(b)) for b in batches]
         mean = jax.tree.map(lambda *leaves: sum(leaves) / 3, *gradients)
         expected = jax.tree.map(lambda x, g: x - 0.1 * g, model(task, before), mean)
         jax.tree.map(

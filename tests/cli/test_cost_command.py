@@ -35,7 +35,7 @@ def test_one_line_gives_every_method_a_layout_that_fits():
         "tokens/s",
         "MFU",
         "memory per GPU",
-        "exchanges",
+        "steps to agree",
         "batch per update",
         "2,048 tokens",
     ):

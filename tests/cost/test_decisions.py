@@ -230,8 +230,9 @@ def test_an_interval_is_printed_only_for_what_was_measured(changes, has_interval
 def test_the_validated_sizes_are_those_of_the_measurements():
     from validate_cost import cases
 
+    measurements, _ = cases()
     for regime, sizes in MEASURED_PARAMETERS.items():
-        parameters = [one.model.parameters for _, one in cases()[0] if one.regime == regime]
+        parameters = [one.model.parameters for _, one in measurements if one.regime == regime]
         assert sizes == pytest.approx((min(parameters), max(parameters)), rel=0.01)
 
 
@@ -336,14 +337,20 @@ SITES = {
 
 def test_the_default_report_has_one_table_a_verdict_and_few_notes():
     report = cost.compare_methods({"cluster": SITES}, algorithms=["all_reduce", "diloco", "decoupled_diloco"])
-    speedup = report.prices["all_reduce"].step_s / report.prices["diloco"].step_s
+    rates = {name: price.performance.tokens_per_s for name, price in report.prices.items()}
+    speedup = rates["diloco"] / rates["one_site_alone"]
     text = " ".join(report.table().split())
-    assert f"diloco is faster than all_reduce unless it needs over {speedup:.3g} times the tokens" in text
+    assert f"diloco is faster than one_site_alone unless it needs over {speedup:.3g} times the tokens" in text
     assert "decoupled_diloco: The link of one server limits" in text
     assert report.table().count("\nmethod ") == 1 < report.table(why=True).count("\nmethod ")
     assert "cross-validated" in " ".join(report.table(why=True).split())
     assert "cross-validated" not in text
-    assert list(map(report.evidence, report.prices)) == ["extrapolated", "extrapolated", "not validated"]
+    assert list(map(report.evidence, report.prices)) == [
+        "extrapolated",
+        "extrapolated",
+        "not validated",
+        "similar validated",
+    ]
 
 
 def test_a_calibration_carries_over_to_other_devices_as_a_relative_speed():

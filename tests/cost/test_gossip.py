@@ -7,6 +7,7 @@ import pytest
 import decentral
 from decentral import cost
 from decentral.analysis.optical_units import OpticalUnitUsage, usage_lines
+from decentral.cost.what_if import against
 
 pytestmark = pytest.mark.slow
 ALONE = "one_site_alone"
@@ -86,6 +87,9 @@ def test_diloco_agrees_after_its_period(wide):
     assert wide.data()["algorithms"]["diloco"]["steps_to_agree"] == pytest.approx(50, rel=0.02)
     streaming = {"kind": "streaming_diloco", "local_steps": 60, "fragments": 3, "delay": 5}
     assert cost.price(streaming, WIDE).steps_to_agree == pytest.approx(65, rel=0.02)
+    assert cost.price({"kind": "sparta", "fraction": 0.01}, WIDE).steps_to_agree == pytest.approx(
+        100, rel=0.02
+    )
 
 
 def test_the_buffers_hold_the_exchanges_in_flight(wide):
@@ -149,3 +153,29 @@ def test_equal_opus_share_one_line():
     assert "64 equal OPUs" in many
     assert "25 %" in many
     assert "Gen-2" in other
+
+
+def test_exchanges_within_sites_do_not_hide_a_starved_line():
+    network = nx.Graph([("Oslo", "Lima", {"bandwidth_bytes_per_s": 1e7})])
+    nx.set_node_attributes(network, {"Oslo": 8, "Lima": 4}, "workers")
+    cluster = {"file": network, "model": "350m", "hardware": {"device": H100}}
+    report = cost.compare_methods({"cluster": cluster, "topology": "ring"}, algorithms=["gossip"])
+    assert report.prices["gossip"].exchanges > 0.7
+    assert list(report.verdict()) == [f"{ALONE} has no rival, for the reasons in the notes."]
+    assert "at Oslo" in " ".join(report.notes())
+
+
+def test_more_devices_do_not_slow_the_baseline(wide):
+    doubled = cost.compare_methods({"cluster": WIDE | {"workers": 10}}, algorithms=["all_reduce"])
+    assert doubled.prices[ALONE].performance.tokens_per_s >= wide.prices[ALONE].performance.tokens_per_s
+
+
+def test_a_change_of_the_methods_leaves_the_baseline_alone():
+    report = cost.compare_methods({"cluster": WIDE}, algorithms=["diloco"])
+    values = against(report, ["algorithm.local_steps=500"]).values
+    assert values["diloco"]["speedup"] > values[ALONE]["speedup"] == 1
+
+
+def test_uncertain_tokens_are_not_called_a_tie():
+    plan = cost.plan({"cluster": WIDE | {"model": "1b"}}, algorithms=["all_reduce", "diloco"])
+    assert plan.data()["notes"][0].startswith(f"diloco is faster than {ALONE} unless")

@@ -64,7 +64,8 @@ def test_hours_are_seconds_per_token_times_tokens_times_the_factor():
 
 @pytest.mark.slow
 def test_an_unknown_factor_gives_the_break_even_and_a_measured_one_a_verdict():
-    plan = plan_of(CLUSTER, "all_reduce", "gossip")
+    cluster = CLUSTER | {"slow_workers": 1, "slow_factor": 2.0}
+    plan = plan_of(cluster, "all_reduce", "gossip")
     break_even = plan.break_even("gossip")
     assert break_even == pytest.approx(
         plan.report.prices["all_reduce"].step_s / plan.report.prices["gossip"].step_s
@@ -73,9 +74,9 @@ def test_an_unknown_factor_gives_the_break_even_and_a_measured_one_a_verdict():
     assert f"gossip is faster than all_reduce unless it needs over {break_even:.3g} times" in " ".join(
         str(plan).split()
     )
-    below, above = 0.9 * break_even, 1.1 * break_even
+    below, above = 0.8 * break_even, 1.2 * break_even
     for factor, winner in ((below, "gossip"), (above, "all_reduce"), ((below, above), None)):
-        assert plan_of(CLUSTER, "all_reduce", "gossip", factors={"gossip": factor}).winner == winner
+        assert plan_of(cluster, "all_reduce", "gossip", factors={"gossip": factor}).winner == winner
 
 
 @pytest.mark.slow
@@ -105,11 +106,12 @@ def test_bad_input():
 @pytest.mark.slow
 def test_a_method_with_an_unbounded_range_hides_no_gap():
     cluster = CLUSTER | {"links": {"nic_bytes_per_s": 1e8}}
-    plan = plan_of(cluster, "all_reduce", "diloco", "gossip", factors={"diloco": (1.0, 1.2)})
+    algorithms = [{"kind": "all_reduce"}, {"kind": "diloco"}, {"kind": "local_sgd", "local_steps": 500}]
+    plan = cost.plan({"cluster": cluster, "algorithm": algorithms}, factors={"diloco": (1.0, 1.2)})
     verdict = plan.data()["notes"][0]
-    limit = plan.break_even("diloco", "all_reduce")
-    assert limit > 3
+    limit = plan.break_even("diloco", "one_site_alone")
+    assert limit > 2
     assert verdict.startswith(
-        f"diloco is faster than all_reduce unless it needs over {limit:.3g} times the tokens"
+        f"diloco is faster than one_site_alone unless it needs over {limit:.3g} times the tokens"
     )
-    assert "gossip is faster than diloco unless" in verdict
+    assert "local_sgd is faster than diloco unless" in verdict

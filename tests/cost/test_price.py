@@ -177,8 +177,9 @@ def test_senders_that_never_wait_are_priced_at_the_pace_of_their_links(protocol)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("kind", "share"), [("sgd", 2 / 8), ("dpsgd", 2 / 8), ("fedbuff", 4 / 8)])
+@pytest.mark.parametrize(("kind", "share"), [("sgd", 2 / 14), ("dpsgd", 2 / 8), ("fedbuff", 4 / 8)])
 def test_traffic_between_nodes(kind, share):
+    """Of the 14 models that an all-reduce of 8 workers sends, one crosses in each direction."""
     found = priced(kind, Cluster(links=NodeLinks(4, inter_latency_s=1e-3)))
     assert found.between_sites_bytes == pytest.approx(share * found.sent_bytes, rel=0.03)
 

@@ -88,7 +88,10 @@ def _text_lines(name: str, texts: list[str]) -> Iterator[str]:
     counts = Counter(texts)
     shown = [text if count == 1 else f"{text} ({count} times)" for text, count in counts.items()]
     if len(shown) > MOST_TEXTS:
-        shown = shown[:MOST_NUMBERS]
+        # Each wording is kept, without its numbers.
+        lines = _NUMBER.sub("#", "\n".join(texts)).splitlines()
+        wordings = dict.fromkeys(" ".join(line.split()) for line in lines if line.strip("- "))
+        shown = [*shown[:3], *wordings]
         yield f"{name} (numbers in the texts): {_described(np.array(_numbers_in(' '.join(texts))))}"
     if 1 < len(shown) < len(texts):  # The counts do not show the order.
         lengths = [len(_NUMBER.sub("#", text)) for text in texts]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Hashable
 
-from jax._src.interpreters import mlir
+import pytest
 
 from decentral._internal import cache
 
@@ -16,27 +16,30 @@ are_shared = False
 """Whether the current test shares programs. tests/conftest.py sets it."""
 
 _cached_per_call = cache.cached_per_call
-_new_context = getattr(mlir, "make_ir_context", None)
 
 
 def install() -> None:
     """Replace the package's decorator, which must happen before the executors are imported."""
     cache.cached_per_call = _cached_between_calls
-    if _new_context is not None:
-        mlir.make_ir_context = lambda: _shared_context() if are_shared else _new_context()
-
-
-@functools.cache
-def _shared_context():
-    """Return one MLIR context for many programs, because creating one takes longer than lowering a small program."""
-    return _new_context()
+    for name in ("setattr", "delattr", "setitem"):
+        setattr(pytest.MonkeyPatch, name, _unshared(getattr(pytest.MonkeyPatch, name)))
 
 
 def stop_sharing() -> None:
-    """Return to what users get, and release the constants that the shared context holds."""
+    """Return to what users get."""
     global are_shared
     are_shared = False
-    _shared_context.cache_clear()
+
+
+def _unshared(patch: Callable) -> Callable:
+    """Wrap a method of ``MonkeyPatch``, so that a test neither uses nor leaves shared programs once it has patched code."""
+
+    @functools.wraps(patch)
+    def unshared(*arguments, **keywords):
+        stop_sharing()
+        patch(*arguments, **keywords)
+
+    return unshared
 
 
 def _cached_between_calls(function: Callable) -> Callable:

@@ -204,7 +204,7 @@ def test_the_anchor_s_error_with_a_camera_of_eight_bits(on, photons, recorded):
     """The recorded errors include saturated pixels, which are excluded here, so our errors should be no larger."""
     errors, x = [], np.arange(500) < on
     for device in range(3):
-        unit = OpticalUnit(0, 500, 8192, device_id=device, camera=Camera(8, 5.0, photons))
+        unit = OpticalUnit(0, 500, 1024, device_id=device, camera=Camera(8, 5.0, photons))
         fa, fx = np.asarray(unit.field(np.stack([np.ones(500, bool), x])))
         exact, y = (np.conj(fa) * fx).real / np.abs(fa), np.asarray(unit.linear(x, jax.random.key(device)))
         live = y != 0

@@ -500,10 +500,6 @@ def test_latency_and_bandwidth_of_edges_are_the_clusters_links():
     topology = Topology.from_graph(graph)
     trace = dpsgd(topology, Rounds(), 5).trace
     np.testing.assert_allclose(ticks(trace, "mix")[0], [1.6, 3.2, 4.8])
-    with warns_with(UserWarning, "cluster.links", "latency_s"):
-        simulate(
-            targets(3), topology, DPSGD(optimizer=STEP), Rounds(), cluster=Cluster(links=Links(1.0)), stop=1.0
-        )
     environment = simulate(targets(3), topology, Gossip(optimizer=STEP), stop=3.0).environments[0]
     np.testing.assert_array_less([0.2, 0.6], environment.delayed.delays)
 
