@@ -142,7 +142,7 @@ def comparison_table(
             - Text or a number.
             - ``None``, for an unknown value.
             - A mean with its confidence interval, as ``{"mean": ..., "half_width": ...}``. Add ``"best": True`` to print it in
-              bold.
+              bold, or ``"is_upper_bound": True`` to print "<" before it.
         format: One of ``"text"``, ``"latex"`` (which needs booktabs), ``"markdown"``, ``"html"``, ``"csv"`` and ``"json"``
             (a list of rows). CSV and JSON keep the column keys and every digit. The other formats round all numbers of a
             column in the same way. They also give standard metrics a descriptive heading and a readable unit,
@@ -204,6 +204,8 @@ def _printed_column(column: Column, values: Sequence[Value]) -> list[_Cell]:
     for row, value in enumerate(values):
         is_best = isinstance(value, Mapping) and bool(value.get("best"))
         text = text_of_row[row] if row in text_of_row else format_value(value)
+        if isinstance(value, Mapping) and value.get("is_upper_bound"):
+            text = f"< {text}"
         cells.append(_Cell(text, is_number=row in text_of_row, is_best=is_best))
     return cells
 

@@ -36,7 +36,9 @@ def call_hash(
 
     It needs the ``setups`` with their events, or the first ``trials`` if the experiment is tuned.
     """
-    parts = [manifest.get(key) for key in ("source_hash", "titles", "versions")] + [manifest["flags"]["x64"]]
+    parts = [manifest.get(key) for key in ("source_hash", "titles", "versions", "package_hash")] + [
+        manifest["flags"]["x64"]
+    ]
     if experiment.tables is not None and "code_hash" not in manifest:
         return tree_hash(repr(parts))
     batches = [[setup] for setup in setups]

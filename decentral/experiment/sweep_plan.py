@@ -120,6 +120,10 @@ def plan_sweep(
     requested_points = points_of(axes or {}, listed=points)
     folder = Path(out) if out is not None else Path("runs") / f"{tables.get('name')}-sweep"
     earlier_record = _record_of(folder, tables)
+    current = provenance(command_line, device=False)
+    if earlier_record and earlier_record["provenance"].get("package_hash") != current["package_hash"]:
+        message = f"The sweep in {folder} was computed by other sources of decentral or its libraries. Choose another folder."
+        raise Conflict("--out", message, str(folder))
     earlier_runs = earlier_record["runs"] if earlier_record else []
     earlier_groups = {run["id"]: run["group"] for run in earlier_runs}
 
@@ -133,9 +137,7 @@ def plan_sweep(
         "name": next(iter(runs.specs.values())).name,
         "source": tables,
         "search": "grid" if points is None else "list",
-        "provenance": earlier_record["provenance"]
-        if earlier_record
-        else provenance(command_line, device=False),
+        "provenance": earlier_record["provenance"] if earlier_record else current,
         "runs": _run_entries(earlier_runs, runs.points, new_groups),
     }
     to_compute = ("missing", "failed") if retry else ("missing",)

@@ -196,7 +196,8 @@ def _point_at(grid: Mapping[str, list], index: Index) -> Point:
 
 def _order(trial: Mapping[str, Any], sign: int) -> tuple:
     """Return a key that sorts trials from best to worst."""
-    return missing_and_mean(trial.get("time_to_target_s", ())), missing_and_mean(trial["final"], sign)
+    n_diverged, mean_final = missing_and_mean(trial["final"], sign)
+    return n_diverged, missing_and_mean(trial.get("time_to_target_s", ())), mean_final
 
 
 def trial_setups(experiment: Experiment, done: Iterable[str] = ()) -> dict[str, Trials]:
@@ -281,7 +282,20 @@ def with_choices(experiment: Experiment, record: Mapping[str, Any]) -> Experimen
             findings = _tuning_findings(experiment.grids()[name], entry, _tune_of(experiment).target)
             warnings = (*methods[name].warnings, *named(name, findings))
             methods[name] = dataclasses.replace(methods[name], tuned=entry["chosen"], warnings=warnings)
+            experiment = _with_tuned_target(experiment, entry)
     return experiment.with_methods(list(methods.values()))
+
+
+def _with_tuned_target(experiment: Experiment, entry: Mapping[str, Any]) -> Experiment:
+    """Report the time to the target of the search, unless ``record`` asks for another."""
+    record = experiment.record
+    target = _tune_of(experiment).target
+    if target is None or record.target is not None or record.target_metric not in (None, entry["metric"]):
+        return experiment
+    record = dataclasses.replace(
+        record, target=target, target_metric=entry["metric"], target_direction=entry["direction"]
+    )
+    return dataclasses.replace(experiment, record=record)
 
 
 def _tuning_findings(
@@ -295,11 +309,28 @@ def _tuning_findings(
         if "error" in trial:
             yield f"the trial with {trial['values']} could not run, and ranks last. {trial['error']}"
     chosen = entry["chosen"]
+    for trial in entry["trials"]:
+        if None in trial["final"] and "error" not in trial and _are_adjacent(grid, chosen, trial["values"]):
+            yield (
+                f"the best trial, {chosen}, is next to {trial['values']}, which diverged, so it may be unstable on other "
+                "seeds. Raise tune.seeds, or remove it from the grid."
+            )
+            break
     for key, extreme in on_edge(grid, chosen).items():
         yield GridEdgeWarning(
             f"the best {key}, {chosen[key]:g}, is the {extreme} value that was tried, so the optimum may be outside the "
             "grid. Extend its list in tune before you draw conclusions from this run."
         )
+
+
+def _are_adjacent(grid: Mapping[str, list], first: Point, second: Point) -> bool:
+    """Return whether two points differ in one number, with no other value of the grid in between."""
+    keys = [key for key in grid if first[key] != second[key]]
+    if len(keys) != 1 or not all(isinstance(value, int | float) for value in grid[keys[0]]):
+        return False
+    (key,) = keys
+    low, high = sorted([first[key], second[key]])
+    return not any(low < value < high for value in grid[key])
 
 
 def _title(name: str, point: Mapping[str, Any]) -> str:

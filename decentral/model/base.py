@@ -34,6 +34,7 @@ class Model(abc.ABC):
         draws_initial_params: Whether the initial parameters depend on a random key.
         independent_samples: Whether the model is known to treat the samples of a batch independently.
         parameter_names: For a PyTorch module, the name of each of the user's parameter objects by its identifier.
+        name_tree: For a Flax or Equinox model, the user's own pytree of parameters, with their names as its leaves.
         used_parameters: For a PyTorch module, the names of the parameters that some backward pass has reached.
         unused_parameters: For a PyTorch module, the names of the parameters that some backward pass has not reached.
         config: The contents of the model's Hugging Face ``config.json``, if it has one.
@@ -50,6 +51,7 @@ class Model(abc.ABC):
     declares_stages: bool = False
     config: Mapping[str, Any] | None = None
     parameter_names: Mapping[str, str] = {}
+    name_tree: PyTree = None
     used_parameters: frozenset[str] = frozenset()
     unused_parameters: frozenset[str] = frozenset()
     roles: PyTree | None = None

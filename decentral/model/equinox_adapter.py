@@ -66,6 +66,10 @@ def make_model(
     adapted = conventions.named_model(run, params, named_leaves(state), frozen, **options)
     # These paths name each array of the state after its layer, so that the user's patterns can select it.
     adapted.state_paths = _state_paths(model, state)
+    adapted.name_tree = eqx.filter(
+        with_leaves(model, {name: name for name in params}, _is_index),
+        lambda leaf: isinstance(leaf, str) and leaf in params,
+    )
     return with_stages(adapted, equinox_layers.model_layers(model, stages, assemble))
 
 

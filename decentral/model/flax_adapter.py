@@ -51,6 +51,7 @@ def make_model(
             )
         run, params, state = _linen_parts(module, variables, output)
         model = conventions.named_model(run, params, state, frozen, **options)
+        model.name_tree = with_leaves(variables["params"], {name: name for name in params})
         return with_stages(model, flax_layers.linen_layers(module, variables, stages, run))
     if not isinstance(module, nnx.Module):
         raise InvalidInput("module", type(module).__name__, "a flax.nnx.Module or a flax.linen.Module")
@@ -61,6 +62,11 @@ def make_model(
         )
     run, params, state = _nnx_parts(module, output)
     model = conventions.named_model(run, params, state, frozen, **options)
+    # The last key of a path is the attribute in which a variable holds its array.
+    model.name_tree = jax.tree.map_with_path(
+        lambda path, _: jax.tree_util.keystr(path[:-1], simple=True, separator="."),
+        nnx.state(module, nnx.Param),
+    )
     return with_stages(model, flax_layers.nnx_layers(module, stages, run))
 
 

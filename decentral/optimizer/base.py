@@ -16,7 +16,7 @@ import optax.contrib
 
 from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput, check_choice, shown, suggest, warn
-from decentral.optimizer.binding import Binding, contents, in_mup, in_standard_form, needs_layouts
+from decentral.optimizer.binding import contents, in_mup, in_standard_form, needs_layouts
 from decentral.optimizer.catalog import (
     CONSTANT_RATE,
     CONTRIBUTED,
@@ -247,10 +247,16 @@ class Optimizer(Recipe):
             return self
         params = _parameter_shapes(problem)
         matched = copy.copy(self)
-        matched.binding = dataclasses.replace(self.binding, shapes=Labels.of(params))
+        matched.binding = dataclasses.replace(self.binding, shapes=Labels.of(params), indices=None)
         if isinstance(self.kind, TorchGroups):
             model = problem.model
             matched.kind = self.kind.matched(model.parameter_names if model else {}, params)
+        elif self.has_groups and problem.model and problem.model.name_tree is not None:
+            positions = {name: index for index, name in enumerate(jax.tree.leaves(problem.model.name_tree))}
+            indices = {name: None if shape is None else positions[name] for name, shape in params.items()}
+            matched.binding = dataclasses.replace(
+                self.binding, shapes=Labels.of(_user_shapes(problem)), indices=Labels.of(indices)
+            )
         return matched
 
     def checked_state(self, problem: Problem, name: str = "optimizer") -> PyTree:
@@ -268,7 +274,7 @@ class Optimizer(Recipe):
         is_standard = isinstance(self.kind, str) and self.kind in (*vars(optax), "learned", "muon")
         if is_standard and not self.has_groups:
             return None
-        return trial_state(self._transformation(), _parameter_shapes(problem), name)
+        return trial_state(self._transformation(), _user_shapes(problem), name)
 
     def without_groups(self) -> Optimizer:
         """Return an optimizer for cost estimates of any model, with as much state per parameter as this one.
@@ -318,7 +324,7 @@ class Optimizer(Recipe):
         bound = copy.copy(self.matched_to(problem))
         is_oriented = not self.needs_learning_rate and needs_layouts(bound._transformation())
         layouts = problem.layouts if is_oriented else None
-        bound.binding = Binding(Labels.of(layouts), Labels.of(roles), bound.binding.shapes)
+        bound.binding = dataclasses.replace(bound.binding, layouts=Labels.of(layouts), roles=Labels.of(roles))
         return bound
 
     def for_part(self, part: Callable[[PyTree], PyTree]) -> Optimizer:
@@ -400,11 +406,13 @@ class Optimizer(Recipe):
         if isinstance(self.kind, TorchGroups):
             optimizer.kind, term = self.kind.split_decay(params)
             return optimizer, term
-        term = coupled_decay(self.kind, self.arguments, params) if isinstance(self.kind, str) else None
+        embedding = self._embedding
+        whole = params if embedding is None else embedding.whole(params)
+        term = coupled_decay(self.kind, self.arguments, whole) if isinstance(self.kind, str) else None
         if term is None:
             return self, optax.tree.zeros_like(params)
         optimizer.arguments = self.arguments | {"weight_decay": 0.0}
-        return optimizer, term
+        return optimizer, term if embedding is None else embedding.part(term, params)
 
     def descend(self, params: PyTree, gradient: PyTree, state: PyTree) -> tuple[PyTree, PyTree]:
         """Take one optimizer step.
@@ -482,6 +490,16 @@ def _parameter_shapes(problem: Problem) -> PyTree:
     """Return the shapes of a problem's parameters, in the user's structure also if it is a pipeline."""
     initial = problem.model.initial_params if problem.model else problem.initial
     return jax.eval_shape(lambda: initial(jax.random.key(0)))
+
+
+def _user_shapes(problem: Problem) -> PyTree:
+    """Return the shapes of the parameters as the user's masks expect them, which for Flax and Equinox is not by name."""
+    shapes = _parameter_shapes(problem)
+    model: Any = problem.model
+    if model is None or model.name_tree is None:
+        return shapes
+    by_name = shapes | jax.eval_shape(lambda: model.frozen)
+    return jax.tree.map(by_name.__getitem__, model.name_tree)
 
 
 def _torch_arguments(groups: TorchGroups, arguments: Mapping[str, Any]) -> dict[str, Any]:

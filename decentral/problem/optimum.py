@@ -163,13 +163,15 @@ def _newton(mean: Callable, x: np.ndarray) -> np.ndarray:
         decrement = -gradient @ step
         if decrement <= 1e-9 * max(abs(value), initial_magnitude):
             # Differences of f are now lost in rounding, so take full steps until the gradient stops shrinking.
-            while True:
+            for _ in range(ITERATIONS):
                 _, next_gradient = evaluate(x + step, order=1)
                 if not np.linalg.norm(next_gradient) < np.linalg.norm(gradient):
                     break
                 x = x + step
                 gradient = next_gradient
                 step = -scipy.linalg.cho_solve(cholesky, gradient)
+            else:  # On separable data, the gradient shrinks forever.
+                return no_minimum
             if is_singular(hessian):
                 return no_minimum
             value, _ = evaluate(x, order=1)

@@ -431,6 +431,7 @@ class Environment:
             ``topology`` have been replaced by rates that were measured in a simulation.
         exchanges_overlap: Whether a worker can have several pairwise exchanges in flight (True) or only one (False). It is
             None unless workers exchange asynchronously on a cluster.
+        exchanges_in_bursts: Whether workers make their exchanges right after their gradients, without a common barrier.
         seed: The seed of the random worker speeds, link latencies and crashes. It is 0 if the cluster has none.
         has_server: Whether the protocol has a server besides the workers.
         gradient_budget: The number of gradients at which the run stops, for protocols that complete the communication after the
@@ -453,6 +454,7 @@ class Environment:
     has_server: bool = False
     gradient_budget: float = dataclasses.field(default=math.inf, compare=False, repr=False)
     fewest_ports: int = 1
+    exchanges_in_bursts: bool = False
 
     @cached_property
     def neighbors(self) -> np.ndarray:

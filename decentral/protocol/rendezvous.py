@@ -329,7 +329,16 @@ class Rendezvous(NodeProtocol):
         requirements.check_clocks("rendezvous")
         rate = gradient_rate(topology, costs.service, cluster)
         topology = topology.with_total_rate(self.exchange_rate(requirements) * topology.n / 2)
-        return Environment(topology, rate, 1 / rate, requirements, cluster, costs, exchanges_overlap=False)
+        return Environment(
+            topology,
+            rate,
+            1 / rate,
+            requirements,
+            cluster,
+            costs,
+            exchanges_overlap=False,
+            exchanges_in_bursts=self.pairing != "released",
+        )
 
     def events_per_gradient(self, environment: Environment) -> float:
         """Return the expected number of trace events per gradient, counting the gradient's own events and those of exchanges."""

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
 import importlib.metadata
 import os
 import platform
 import subprocess
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +16,12 @@ from decentral.results.arithmetic import arithmetic_settings
 from decentral.version import __version__
 
 PACKAGES = ("jax", "jaxlib", "optax", "networkx", "numpy", "scipy", "numba", "matplotlib")
+PACKAGE = Path(__file__).resolve().parents[1]
+_NOT_HASHED = ("cli", "loggers.py", "plotting", "testing.py")
+"""The files and folders of the package that take no part in a simulated run."""
+_DATA = ("topologies", "experiments/cost_specs")
+"""The folders of the checkout whose files a spec can refer to by name."""
+_NUMERICAL_LIBRARIES = ("jax", "jaxlib", "networkx", "numpy", "optax", "scipy")
 
 
 def provenance(command_line: list[str] | None, *, device: bool = True) -> dict[str, Any]:
@@ -32,6 +40,7 @@ def provenance(command_line: list[str] | None, *, device: bool = True) -> dict[s
     facts: dict[str, Any] = {
         "versions": versions,
         "commit": _commit(),
+        "package_hash": code_hash(PACKAGE),
         "command_line": command_line,
         "arithmetic": arithmetic_settings(),
         "host": {"name": platform.node(), "system": platform.platform(), "cpus": os.cpu_count()},
@@ -45,9 +54,26 @@ def provenance(command_line: list[str] | None, *, device: bool = True) -> dict[s
     return facts | {"flags": {"x64": x64, "XLA_FLAGS": os.environ.get("XLA_FLAGS", "")}}
 
 
+@cache
+def code_hash(package: Path) -> str:
+    """Return a hash of the package's sources and data, and of the versions of the numerical libraries.
+
+    It is computed once, because a process keeps running the code that it has imported.
+    """
+    digest = hashlib.sha256(" ".join(map(importlib.metadata.version, _NUMERICAL_LIBRARIES)).encode())
+    roots = [path for path in package.glob("*") if path.name not in _NOT_HASHED]
+    roots += [package.parent / folder for folder in _DATA]
+    for path in sorted(path for root in roots for path in (root, *root.rglob("*"))):
+        name = path.relative_to(package.parent)
+        is_generated = any(part == "__pycache__" or part.startswith(".") for part in name.parts)
+        if not is_generated and path.suffix not in (".css", ".js") and path.is_file():
+            digest.update(name.as_posix().encode() + hashlib.sha256(path.read_bytes()).digest())
+    return digest.hexdigest()
+
+
 def _commit() -> dict[str, Any] | None:
     """Return this package's git commit and whether it is modified, if it is a checkout."""
-    checkout = Path(__file__).resolve().parents[2]
+    checkout = PACKAGE.parent
     if not (checkout / ".git").exists():
         return None
     command = ["git", "-C", str(checkout), "describe", "--always", "--dirty", "--abbrev=40", "--exclude=*"]

@@ -59,6 +59,8 @@ PERFORMANCE = {
     "evidence": Column("evidence"),
 }
 """The columns that every run on real devices shows."""
+LOST_SHARE = 0.1
+"""The share of its way to the default target that a run must fall back for the target to count as lost."""
 TUNED = "tuned_"
 """The prefix of the columns with tuned hyperparameters."""
 ALIASES = {"seconds": "time_s"}
@@ -76,6 +78,7 @@ class Cell(NamedTuple):
         target: For a time-to-target column, the metric and the value that had to be reached. Times to different targets are not
             compared with each other.
         on_request: Whether the column appears only if it is requested.
+        note: A caveat to print under the table.
     """
 
     column: Column
@@ -84,6 +87,7 @@ class Cell(NamedTuple):
     side: str = ""
     target: tuple = ()
     on_request: bool = False
+    note: str = ""
 
 
 class Row(NamedTuple):
@@ -143,6 +147,7 @@ def table(
     notes = list(_notes(rows))
     if columns is None:
         notes += _protocol_notes(results, names)
+    notes += _result_notes(rows, names, shown_keys)
     recorded_metrics = dict.fromkeys(name for row in rows for name in row.result.metrics)
     not_shown = [name for name in COLUMNS if name in recorded_metrics and name not in shown_keys]
     if not_shown and columns is None and format != "html":
@@ -344,6 +349,13 @@ def _target_cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell]]:
     metric = target["metric"]
     level = target["target"]
     metric_direction = require_direction(metric, target.get("direction"))
+    sign = 1 if metric_direction == "below" else -1
+    excess = sign * (result.metrics[metric] - level)
+    first_evaluation = min(int((result.metrics["time_s"][0] == 0).sum()), excess.shape[1] - 1)
+    is_early = excess[:, first_evaluation] < 0
+    # The default target is some seed's best value, around which that seed may then fluctuate.
+    tolerance = 0.0 if target.get("is_given") else LOST_SHARE * np.abs(excess[:, 0])
+    is_lost = (excess <= 0).any(axis=1) & ~(excess[:, -1] <= tolerance)
     for axis in AXES:
         if axis not in target:
             continue
@@ -357,7 +369,18 @@ def _target_cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell]]:
             time_to_target(result.metrics[axis], result.metrics[metric], level, metric_direction)
         )
         column = column_of(f"{axis}_to_target", f"{column_of(metric).heading} {level:.6g}")
-        yield f"{axis}_to_target", Cell(column, value, seeds=per_seed, side="below", target=(metric, level))
+        notes = []
+        if is_early.any() and isinstance(value, dict) and not is_raw:
+            bounds = np.where(is_early, result.metrics[axis][:, first_evaluation], per_seed)
+            value = {"mean": float(bounds.mean()), "half_width": None, "is_upper_bound": True}
+            notes.append(
+                "< means that the target was passed before the first evaluation (raise record.count)"
+            )
+        if is_lost.any():
+            notes.append(f"the target was lost again in {is_lost.sum()} of {len(is_lost)} seeds")
+        # An interpolated time must not win a comparison.
+        side = "" if is_early.any() and not is_raw else "below"
+        yield f"{axis}_to_target", Cell(column, value, per_seed, side, (metric, level), note="; ".join(notes))
     yield "target_metric", Cell(column_of("target_metric"), metric)
     yield "target", Cell(column_of("target"), level)
 
@@ -498,6 +521,18 @@ def _notes(rows: Sequence[Row]) -> Iterator[str]:
         )
         names = ", ".join(row.result.name for row in unpaired)
         yield f"not paired by seed, because they differ in {' or '.join(reasons)}: {names}"
+
+
+def _result_notes(rows: Sequence[Row], names: Mapping[str, str], shown_keys: Sequence[str]) -> list[str]:
+    """Return each distinct note of the results and of their shown cells, with the names of those that have it."""
+    labels: dict[str, list[str]] = {}
+    for row in rows:
+        of_cells = [row.cells[key].note for key in shown_keys if key in row.cells]
+        for note in dict.fromkeys(filter(None, [*row.result.info.get("notes", ()), *of_cells])):
+            labels.setdefault(note, []).append(renamed(row.result.name, row.result, names))
+    return [
+        note if len(users) == len(rows) else f"{', '.join(users)}: {note}" for note, users in labels.items()
+    ]
 
 
 def _protocol_notes(results: Sequence[Result], names: Mapping[str, str]) -> list[str]:

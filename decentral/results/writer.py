@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from decentral._internal import ranks
-from decentral.errors import Conflict, RunWarning, described, warning_kind
+from decentral.errors import Conflict, RunWarning, described, warn, warning_kind
 from decentral.results import folder as folders
 from decentral.results.checkpoint import write_checkpoint
 from decentral.results.provenance import provenance
@@ -34,7 +34,15 @@ def new_manifest(
 def mark_resumed(manifest: dict[str, Any]) -> None:
     """Set a manifest's status to running, and log the time and the versions."""
     current = provenance(None)
-    resumption = {"start": folders.now(), "versions": current["versions"], "commit": current["commit"]}
+    resumption = {"start": folders.now()} | {
+        key: current[key] for key in ("versions", "commit", "package_hash")
+    }
+    if current["package_hash"] != manifest.get("package_hash"):
+        warn(
+            "The sources of decentral or its libraries have changed since this run began, so its results mix two versions. "
+            "For those of the present one, start a new run."
+        )
+        manifest.pop("call_hash", None)  # No call would compute these results.
     if "ranks" in current:
         resumption["ranks"] = current["ranks"]
     manifest |= {

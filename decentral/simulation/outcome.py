@@ -29,6 +29,7 @@ from decentral.results.result import KEPT_STATE_BYTES, Info, Result, Session
 from decentral.simulation.budgets import round_gradients
 from decentral.simulation.diagnostics import after_run
 from decentral.simulation.diagnostics.findings import findings_of, named
+from decentral.simulation.diagnostics.notes import notes_on
 from decentral.simulation.environment import has_learned_optimizer
 from decentral.simulation.extension import ExtendedRecord
 from decentral.simulation.fingerprint import Fingerprint, problem_hash
@@ -195,6 +196,9 @@ class RunOutcome:
         trace = self.trace
         # The hash is not deferred, because the problem's code may be edited before it is read.
         values: dict[str, Any] = self._constants() | {"problem_hash": problem_hash(self.problems)}
+        notes = notes_on(self.setup)
+        if notes:
+            values["notes"] = notes
         money = self._money()
         if money:
             values["cost"] = money | values.get("cost", {})

@@ -7,6 +7,7 @@ number of steps, so it scales the optimizer's steps, where normalization and cli
 from __future__ import annotations
 
 import enum
+import itertools
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -21,12 +22,14 @@ from decentral._internal.pytrees import PyTree
 from decentral.algorithm import Algorithm
 from decentral.algorithm.averaging import accumulators_of
 from decentral.algorithm.base import WithOptimizer, optimizers_of, settings_of, with_step_scale
-from decentral.errors import Conflict
+from decentral.analysis.events import where
+from decentral.errors import Conflict, collected_warnings
 from decentral.executor.program import Program, of_first_worker
-from decentral.optimizer.schedules import at_position
+from decentral.optimizer.schedules import at_position, run_unit
 from decentral.problem import Problem
 from decentral.simulation.weights import worker_weights
-from decentral.trace.ops import AVERAGE, PUSH
+from decentral.trace.ops import AVERAGE, JOIN, LEAVE, PUSH
+from decentral.trace.stream import Stream
 from decentral.trace.trace import Trace
 
 _LARGE_GRADIENT = 1e6
@@ -78,8 +81,7 @@ def worker_scales(
 
     step_scales = None
     if algorithm.rescale == "realized_rate":
-        gradient_counts = trace.gradients_of_workers.reshape(len(trace.seed_runs), -1)
-        inverse_rates = (gradient_counts.mean(1, keepdims=True) / np.maximum(gradient_counts, 1)).ravel()
+        inverse_rates = _inverse_speeds(trace)
         if _steps_with_optimizer(
             of_first_worker(algorithm, problem.dtype), problem
         ) and not _averages_accumulators(algorithm, problem):
@@ -90,6 +92,39 @@ def worker_scales(
             gradient_scales = inverse_rates if gradient_scales is None else gradient_scales * inverse_rates
     arrays = jax.tree.map(lambda factors: to_device(factors, problem.dtype), (gradient_scales, step_scales))
     return WorkerScales(*arrays)
+
+
+def _inverse_speeds(trace: Trace | Stream) -> np.ndarray:
+    """Return the mean gradient rate over that of each worker, both while the workers are up."""
+    counts = trace.gradients_of_workers.reshape(len(trace.seed_runs), -1)
+    shares = _working_shares(trace).reshape(counts.shape)
+    has_worked = shares > 0
+    rates = counts / np.where(has_worked, shares, 1.0)
+    mean_rates = rates.sum(1, keepdims=True) / np.maximum(has_worked.sum(1, keepdims=True), 1)
+    return (mean_rates / np.maximum(rates, 1)).ravel()
+
+
+def _working_shares(trace: Trace | Stream) -> np.ndarray:
+    """Return each worker's share of the run without its absences, which begin with the gradient that it loses."""
+    if not trace.counts.get(LEAVE.name):
+        return np.ones(trace.total_workers)
+    working_s = np.zeros(trace.total_workers)
+    joined_s = np.zeros_like(working_s)  # This is infinite while a worker is down.
+    last_gradient_s = np.zeros_like(working_s)
+    parts = (window.trace for window in trace.windows()) if isinstance(trace, Stream) else [trace]
+    with collected_warnings():  # A stream would repeat those of its protocol.
+        for part in parts:
+            events, workers = part.applied
+            marks = np.flatnonzero(where(part, lambda op: op in (LEAVE, JOIN)))
+            between_marks = np.split(np.argsort(events), np.searchsorted(np.sort(events), marks))
+            for gradients, mark in itertools.zip_longest(between_marks, marks):
+                np.maximum.at(last_gradient_s, workers[gradients], part.time_s[events[gradients]])
+                if mark is not None:
+                    worker = part.operands[mark, 0]
+                    working_s[worker] += max(last_gradient_s[worker] - joined_s[worker], 0.0)
+                    joined_s[worker] = part.time_s[mark] if part.ops[part.op[mark]] == JOIN else np.inf
+    horizons_s = np.repeat([seed_run.horizon_s for seed_run in trace.seed_runs], trace.n_workers)
+    return (working_s + np.maximum(horizons_s - joined_s, 0.0)) / horizons_s
 
 
 def _steps_with_optimizer(algorithm: Algorithm, problem: Problem) -> bool:
@@ -173,6 +208,33 @@ def _response(algorithm: Algorithm, problem: Problem) -> _Response:
     if _are_close(step_per_unit, other_step_per_unit):
         return _Response.PROPORTIONAL
     return _Response.CLIPPED if _are_close(accumulators, other_accumulators) else _Response.NORMALIZED
+
+
+def scheduled_step_lengths(algorithm: Algorithm, problem: Problem, counts: np.ndarray) -> np.ndarray | None:
+    """Return the lengths of an optimizer's step at several counts of its schedule, or None if no schedule counts its steps."""
+    optimizer = optimizers_of(algorithm).get("optimizer")
+    if optimizer is None or run_unit(algorithm) is not None:
+        return None
+    if isinstance(optimizer.kind, str) and optimizer.arguments.get("schedule") is None:
+        return None
+    transformation = optimizer.transformation()
+    params = _small_params(problem)
+
+    def is_counter(node: object) -> bool:
+        return type(node).__name__ in ("ScaleByScheduleState", "WrappedScheduleState")
+
+    def length_at(count):
+        state = jax.tree.map(
+            lambda node: node._replace(count=count) if is_counter(node) else node,
+            transformation.init(params),
+            is_leaf=is_counter,
+        )
+        step, _ = transformation.update(optax.tree.ones_like(params), state, params)
+        return optax.tree.norm(step)
+
+    if not any(map(is_counter, jax.tree.leaves(jax.eval_shape(transformation.init, params), is_counter))):
+        return None
+    return np.asarray(jax.lax.map(length_at, counts.astype(np.int32)))
 
 
 def _small_params(problem: Problem) -> Any:

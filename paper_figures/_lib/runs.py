@@ -3,58 +3,27 @@
 from __future__ import annotations
 
 import hashlib
-import importlib.metadata
 import json
 import re
 import shlex
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import cache
 from itertools import count
 from pathlib import Path
 
-import decentral
 from decentral._internal.config.overrides import read_tables
 from decentral.errors import Conflict, InvalidInput, RunFailed
 from decentral.results import folder as folders
+from decentral.results import provenance
 from decentral.results.result import RunFolder
 from paper_figures._lib.stored import TABLES, StoredRun
 
-PACKAGE = Path(decentral.__file__).resolve().parent
-NOT_HASHED = ("cli", "loggers.py", "plotting", "testing.py")
-"""Files and folders of the package that take no part in a simulated run."""
-NOT_HASHED_SUFFIXES = (".css", ".js")
-DATA = ("topologies", "experiments/cost_specs")
-"""Folders of the checkout whose files a spec can refer to by name."""
-LIBRARIES = ("jax", "jaxlib", "networkx", "numpy", "optax", "scipy")
-"""Libraries whose version can change the results of a run."""
 OUTDATED = "outdated"
 """The folder, among the run folders, that keeps the runs that were replaced."""
 LONGEST_NAME = 150
 
 Run = RunFolder | StoredRun
-
-
-@cache
-def code_hash(package: Path) -> str:
-    """Return a hash of the code and data that can affect the results of a run, apart from its spec.
-
-    The hash covers the source and data files of the package, the folders in :data:`DATA`, and the versions of
-    the numerical libraries. It is computed once per process, because a process keeps running the code that it has imported.
-    """
-    digest = hashlib.sha256(" ".join(map(importlib.metadata.version, LIBRARIES)).encode())
-    skipped = [package / name for name in NOT_HASHED]
-    paths = list(package.rglob("*"))
-    for folder in DATA:
-        paths.extend((package.parent / folder).rglob("*"))
-    for path in sorted(paths):
-        name = path.relative_to(package.parent)
-        generated = any(part == "__pycache__" or part.startswith(".") for part in name.parts)
-        unused = path.suffix in NOT_HASHED_SUFFIXES or any(map(path.is_relative_to, skipped))
-        if path.is_file() and not generated and not unused:
-            digest.update(name.as_posix().encode() + hashlib.sha256(path.read_bytes()).digest())
-    return digest.hexdigest()
 
 
 @dataclass(frozen=True)
@@ -130,12 +99,10 @@ class Experiment:
             manifest = folders.read_manifest(path)
         except InvalidInput:
             return "its manifest cannot be read"
-        recorded_hash = manifest.get("code_hash")
-        if recorded_hash is None and _marker(path).is_file():
-            recorded_hash = _marker(path).read_text()
-        if recorded_hash is None:
-            return "it does not record which code made it"
-        if recorded_hash != code_hash(PACKAGE):
+        current_hash = provenance.code_hash(provenance.PACKAGE)
+        if any(
+            start.get("package_hash") != current_hash for start in (manifest, *manifest.get("resumed", ()))
+        ):
             return "it was made by other code"
         if manifest.get("source_hash") != source_hash(self.load_spec(smoke=smoke)):
             return f"it was made from another version of {self.spec}"
@@ -192,26 +159,16 @@ class Experiment:
         path = self.path(runs, smoke=smoke)
         self.set_aside(runs, smoke=smoke)
         runs.mkdir(parents=True, exist_ok=True)
-        # The run rewrites its manifest until it ends, and it may be killed, so the hash waits in a file beside the folder.
-        folders.write_bytes(_marker(path), code_hash(PACKAGE).encode())
         run_alone(spec, path, shlex.split(self.command(runs, smoke=smoke)))
-        manifest = folders.read_manifest(path) | {"code_hash": code_hash(PACKAGE)}
-        folders.write_json(path / "manifest.json", manifest)
-        _marker(path).unlink()
         run = RunFolder(path)
         if not self._is_usable(run):
             raise RunFailed(run.manifest["error"])
         if self.stored and not smoke:
-            cpu_s = None if manifest.get("resumed") else round(time.process_time() - start_s)
+            cpu_s = None if run.manifest.get("resumed") else round(time.process_time() - start_s)
             StoredRun.of(run, self.stored, self.spec_hash, cpu_s).write(self.table)
 
     def _is_usable(self, run: RunFolder) -> bool:
         return run.finished or (self.may_diverge and run.diverged)
-
-
-def _marker(folder: Path) -> Path:
-    """Return the file that holds the code hash of a run that has not ended."""
-    return folder.with_name(f"{folder.name}.started")
 
 
 class Runs:

@@ -61,7 +61,9 @@ def timeline(name: str, cluster: Cluster, n: int, stop, collective_s=None, accum
     """
     _, how = METHODS[name]
     kind, how = (Overlapped, {}) if how is None else (AllReduce, {"accumulate": accumulate, **how})
-    return all_reduce_trace(kind(collective="ring", collective_s=collective_s, **how), n, stop, cluster, model_bytes)
+    return all_reduce_trace(
+        kind(collective="ring", collective_s=collective_s, **how), n, stop, cluster, model_bytes
+    )
 
 
 def rates(name: str, cluster: Cluster, n: int, collective_s: float) -> Rates:

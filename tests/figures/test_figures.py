@@ -18,6 +18,7 @@ from decentral.experiment import batch as merging
 from decentral.optimizer.meta_parameters import provenance
 from decentral.plotting.canvas import canvas
 from decentral.protocol import AllReduce, Pipeline, StopAtGradients, StopAtTime
+from decentral.results.provenance import code_hash
 from decentral.workload.of_problem import stage_workloads
 from paper_figures._lib import runs as run_folders
 from paper_figures._lib.build import (
@@ -32,7 +33,7 @@ from paper_figures._lib.build import (
 from paper_figures._lib.claims import NOT_JUDGED, Claims
 from paper_figures._lib.claims_table import write_table
 from paper_figures._lib.helpers import all_reduce_trace, curves, final, pipeline_trace, series
-from paper_figures._lib.runs import Experiment, code_hash
+from paper_figures._lib.runs import Experiment
 from tests.helpers.errors import raises_invalid
 from tests.helpers.paths import ROOT
 
@@ -126,14 +127,14 @@ def test_a_run_of_other_code_is_made_again_and_the_old_folder_is_kept(root, monk
     assert not experiment.set_aside(runs)
     old = (experiment.path(runs) / "manifest.json").read_bytes()
 
-    monkeypatch.setattr(run_folders, "PACKAGE", root / "tiny_figures")
+    monkeypatch.setattr("decentral.results.provenance.PACKAGE", root / "tiny_figures")
     assert_rejected(experiment, runs)
     experiment.make(runs)
     experiment.open(runs)
     (kept,) = (runs / "outdated").iterdir()
     assert (kept / "manifest.json").read_bytes() == old
 
-    change_manifest(experiment.path(runs), code_hash=None)  # As in a folder that `decentral run` wrote.
+    change_manifest(experiment.path(runs), package_hash=None)
     assert_rejected(experiment, runs)
     message = experiment.set_aside(runs)
     (second,) = set((runs / "outdated").iterdir()) - {kept}
@@ -229,7 +230,7 @@ def test_an_interrupted_run_is_left_for_resuming_only_to_the_same_code(root, mon
     with pytest.raises(KeyboardInterrupt):
         experiment.make(runs)
     assert not experiment.set_aside(runs)
-    monkeypatch.setattr(run_folders, "PACKAGE", root / "tiny_figures")
+    monkeypatch.setattr("decentral.results.provenance.PACKAGE", root / "tiny_figures")
     assert experiment.set_aside(runs)
     assert not experiment.path(runs).exists()
 
@@ -456,7 +457,7 @@ def test_figures_from_nothing_and_again(root, capsys):
     tasks_s = [float(found[1]) for line in lines if (found := re.search(r" in ([\d.]+) s of CPU", line))]
     assert float(re.findall(r"\d+", lines[-1])[0]) >= tasks_s[-1] - 0.6 > -0.6
 
-    change_manifest(root / "runs" / "tiny", code_hash="of other code")
+    change_manifest(root / "runs" / "tiny", package_hash="of other code")
     lines.clear()
     assert make_figures(runs=root / "runs", package=root / "tiny_figures", jobs=1, log=lines.append) == 0
     (kept,) = (root / "runs" / "outdated").iterdir()

@@ -7,7 +7,9 @@ from collections.abc import Iterator
 import numpy as np
 
 from decentral.algorithm.base import declared_requirements, settings_of
+from decentral.algorithm.dadao import DADAO
 from decentral.analysis.events import where
+from decentral.executor.program import of_first_worker
 from decentral.optimizer.schedules import schedules_of
 from decentral.protocol.recorded import Recorded
 from decentral.simulation.budgets import schedule_positions
@@ -17,6 +19,7 @@ from decentral.simulation.graph_constants import has_graph_constants
 from decentral.simulation.hyperparameters import hyperparameters
 from decentral.simulation.setup import Setup
 from decentral.simulation.shapes import flows
+from decentral.simulation.worker_scales import scheduled_step_lengths
 from decentral.topology.nodes import listed_workers
 from decentral.trace import ops
 from decentral.trace.stream import Stream
@@ -28,6 +31,9 @@ ENOUGH_EXCHANGES = 100
 """The number of exchanges per edge above which realized graph constants are reliable enough to compare with assumed ones."""
 MANY_CONTRIBUTIONS = 3
 """The mean contributions of the other workers beyond log n, from which on a worker without any is reported."""
+SCHEDULE_GAP = 0.1
+"""The difference between the final learning rates of two workers, as a share of the peak, above which it is reported."""
+FEWEST_TIME_UNITS = 10
 _DELIVERIES = (
     *(ops.EXCHANGE, ops.EXCHANGE_COMMIT, ops.RECEIVE, ops.AVERAGE, ops.GATHER, ops.MIX),
     *(ops.PUSH, ops.STEP, ops.REDUCE, ops.SYNC, ops.ANSWER, ops.RESPOND, ops.DELIVER),
@@ -134,6 +140,8 @@ def other_graph_constants(setup: Setup) -> Iterator[str]:
     # On a time-varying graph the step sizes assume the worst graph, not the average one.
     if setup.constants != "assumed" or not has_graph_constants(environment) or environment.worst is not None:
         return
+    if environment.exchanges_in_bursts and setup.given.step_sizes == "cluster":
+        return  # These step sizes have a margin for the uneven use of edges.
     # The realized constants are reliable only with ENOUGH_EXCHANGES per edge. This first test is cheap.
     if events.realized_rates()["exchange"] * events.horizon_s < ENOUGH_EXCHANGES:
         return
@@ -178,6 +186,43 @@ def unfinished_schedule(setup: Setup) -> Iterator[str]:
                 f"the run ends after {reached:.3g} {schedule.unit}, but its learning-rate schedule ends after {length:g}. "
                 "To fit the schedule to the run, set its unit to 'budget'."
             )
+
+
+def unequal_schedules(setup: Setup) -> Iterator[str]:
+    """Find a schedule of each worker's own steps, on which fast and slow workers end at clearly different rates."""
+    events = _events(setup)
+    environment = setup.environments[0]
+    has_local_steps = any(op.gradients and op.changes("worker") for op in events.ops)
+    if not (has_local_steps and environment and environment.cluster_or_default.unequal):
+        return
+    counts = events.gradients_of_workers[: events.n_workers]
+    if counts.min() >= (1 - SCHEDULE_GAP) * counts.max():
+        return
+    problem = setup.problems[0]
+    probed = np.concatenate([[counts.min()], np.linspace(0, counts.max(), 16)])
+    lengths = scheduled_step_lengths(of_first_worker(setup.algorithms[0], problem.dtype), problem, probed)
+    if lengths is not None and abs(lengths[0] - lengths[-1]) > SCHEDULE_GAP * lengths.max():
+        slowest, fastest = lengths[[0, -1]] / lengths.max()
+        yield (
+            f"its learning-rate schedule counts each worker's own steps, so the slowest worker ends at {slowest:.0%} of the peak "
+            f"rate and the fastest at {fastest:.0%}. This weights their data unequally, even with rescale. Give the optimizer "
+            "by name, with a schedule whose unit is 'budget'."
+        )
+
+
+def too_few_time_units(setup: Setup) -> Iterator[str]:
+    """Find a run of DADAO whose time unit, which grows with the delays, leaves it hardly any steps."""
+    algorithm = setup.algorithms[0]
+    environment = setup.environments[0]
+    if not isinstance(algorithm, DADAO) or environment is None:
+        return
+    gradients = _events(setup).horizon_s / environment.time_unit_s
+    units = gradients / algorithm.time_unit
+    if units < FEWEST_TIME_UNITS < algorithm.time_unit:
+        yield (
+            f"its time_unit is {algorithm.time_unit:.3g} gradients, which slow links or workers need for stability, so the whole "
+            f"run amounts to {units:.2g} of its steps. Use a later stop."
+        )
 
 
 def of_problem(setup: Setup) -> Iterator[Finding]:
@@ -260,6 +305,8 @@ CHECKS = (
     unused_workers,
     too_little_communication,
     unfinished_schedule,
+    unequal_schedules,
+    too_few_time_units,
     of_problem,
     other_graph_constants,
     missing_weights,

@@ -73,8 +73,8 @@ def remedy(algorithm: Algorithm, environment: Environment | None, holder: str) -
         changes.append("a smaller outer_learning_rate")
     elif holder == "stage":
         changes.append("a larger algorithm.accumulate")
-    elif environment is not None and _has_exchange_rate(environment):
-        changes.append("more frequent exchanges")
+    elif "alpha_tilde" in settings and "optimizer" in settings:
+        changes.append("less momentum (a smaller alpha_tilde)")
     if settings.get("compressor") is not None:
         changes.append("a more accurate compressor")
     if isinstance(algorithm, DADAO) and not algorithm.warm_start:
@@ -106,12 +106,6 @@ def _smaller_steps(algorithm: Algorithm, environment: Environment | None) -> str
     if "time_unit" in settings_of(algorithm) and environment is not None and environment.exchanges_overlap:
         return "a larger algorithm.time_unit"
     return f"smaller step sizes (the arguments of {type(algorithm).__name__})"
-
-
-def _has_exchange_rate(environment: Environment) -> bool:
-    """Return whether the workers exchange asynchronously, on ideal clocks or on a cluster."""
-    is_asynchronous = environment.cluster is None or environment.exchanges_overlap is not None
-    return is_asynchronous and environment.topology.n > 1
 
 
 class Growth(NamedTuple):

@@ -1,0 +1,63 @@
+"""Facts about a healthy run that its reader should know, which appear under its table."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from decentral.algorithm.compression import is_coarse
+from decentral.problem.finite_sum import FiniteSum
+from decentral.problem.optimum import LARGEST
+from decentral.protocol import Poisson, Rendezvous
+from decentral.simulation.graph_constants import has_graph_constants
+from decentral.simulation.setup import Setup
+
+CLEAR_GAIN = 2.0
+"""The factor on the exchanges or on the speed of mixing that is worth a note."""
+
+
+def notes_on(setup: Setup) -> list[str]:
+    """Return the notes on the first seed of a run."""
+    return [*_missing_optimum(setup), *_limited_exchanges(setup), *_uncompressed_evaluation(setup)]
+
+
+def _missing_optimum(setup: Setup) -> Iterator[str]:
+    problem = setup.problems[0]
+    if isinstance(problem, FiniteSum) and problem.convex and problem.optimum is None:
+        yield (
+            "no suboptimality, because no unique optimum was found. Separable classes or dependent features need l2 above 0, "
+            f"and the search is limited to {LARGEST:,} parameters"
+        )
+
+
+def _limited_exchanges(setup: Setup) -> Iterator[str]:
+    environment = setup.environments[0]
+    protocol = setup.protocol
+    if not isinstance(protocol, Poisson | Rendezvous) or not has_graph_constants(environment):
+        return
+    is_paired = isinstance(protocol, Rendezvous)
+    if environment.delayed.delays is None or (is_paired and protocol.waits_for_exchanges):
+        return
+    requested = protocol.exchange_rate(environment.requirements)
+    graph = environment.undirected
+    carried = graph.rate
+    if is_paired:  # A worker has one exchange at a time.
+        carried = min(carried, graph.total_rate / (graph.edge_rates @ environment.delayed.delays))
+    if CLEAR_GAIN * carried > requested:
+        return
+    note = f"the links carry about {carried:.2g} of the {requested:.2g} requested exchanges per gradient"
+    if not environment.requirements.independent_clocks:
+        other = Poisson() if is_paired else Rendezvous(requested)
+        uniform = graph.with_edge_rates((graph.edge_rates > 0) * 1.0)
+        alternative = other.environment(
+            uniform, environment.requirements, environment.cluster, environment.costs
+        )
+        gain = environment.delayed.chi_1 / alternative.for_seed(environment.seed).delayed.chi_1
+        if gain > CLEAR_GAIN:
+            note += f". The protocol {type(other).__name__} would mix about {gain:.1f} times as fast"
+    yield note
+
+
+def _uncompressed_evaluation(setup: Setup) -> Iterator[str]:
+    cuts = setup.algorithms[0].cuts
+    if cuts is not None and is_coarse(cuts.compressor):
+        yield "only batch_loss includes the compressor of cuts, so the other metrics may be far worse than the trained network's"

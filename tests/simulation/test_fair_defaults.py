@@ -1,0 +1,176 @@
+"""Defaults do not distort a comparison, and a run says so if its settings do."""
+
+import math
+
+import jax
+import numpy as np
+import optax
+import pytest
+
+import decentral
+from decentral.errors import RunWarning
+from tests.helpers.errors import raises_invalid
+
+pytestmark = pytest.mark.slow
+SPEC = {
+    "name": "tiny",
+    "topology": {"kind": "ring", "n": 4},
+    "problem": {"kind": "quadratic", "d": 2},
+    "stop": {"kind": "time", "time_s": 10.0},
+    "record": {"count": 2},
+    "algorithm": [{"kind": "gossip", "optimizer": {"kind": "sgd", "learning_rate": 0.05}}],
+}
+
+
+@pytest.fixture(scope="module")
+def problem():
+    return decentral.problem.quadratic(n=4, d=2)
+
+
+@pytest.mark.filterwarnings("ignore:.*realized communication graph")
+@pytest.mark.parametrize("keeps_trace", [True, False])
+def test_a_later_outage_does_not_change_rescaled_steps(problem, keeps_trace):
+    def error(*down):
+        cluster = decentral.Cluster(speeds=(1.0, 0.5), faults=decentral.Faults(down=down))
+        gossip = decentral.Gossip(0.2, rescale="realized_rate")
+        record = {"times_s": [19.0], "trace": keeps_trace}
+        result = decentral.simulate(
+            problem, "ring", gossip, cluster=cluster, stop=200.0, record=record, seeds=2
+        )
+        return result.metrics["distance_to_optimum"][:, 0]
+
+    assert error((3, 21.5, math.inf), (0, 30.2, 150.0)) == pytest.approx(error())
+
+
+def test_a_schedule_of_own_steps_is_reported_on_unequal_workers(problem):
+    def run(optimizer):
+        cluster = decentral.Cluster(speeds=(1.0, 0.5))
+        return decentral.simulate(problem, "ring", decentral.Gossip(optimizer), cluster=cluster, stop=40.0)
+
+    named = {"kind": "sgd", "learning_rate": 0.05, "schedule": {"kind": "cosine", "steps": 40}}
+    for optimizer in (named, optax.adam(optax.cosine_decay_schedule(0.05, 40))):
+        with pytest.warns(RunWarning, match="ends at 50% of the peak rate and the fastest at 0%.*'budget'"):
+            run(optimizer)
+    assert not run(optax.sgd(optax.linear_schedule(0.0, 0.05, 10))).warnings
+
+
+@pytest.mark.parametrize(("exchanges", "sigma"), [(8.0, 0.1), (2.0, 1.0)])
+def test_a2cid2_is_stable_and_quiet_with_bursts_of_exchanges(exchanges, sigma):
+    problem = decentral.problem.quadratic(n=64, d=2)
+    cluster = decentral.Cluster(decentral.cluster.LogNormal(1.0, sigma), decentral.Links(0.01))
+    protocol = decentral.Rendezvous(exchanges)
+    result = decentral.simulate(
+        problem, "ring", decentral.A2CiD2(0.02), protocol, cluster=cluster, stop=150.0
+    )
+    errors = result.metrics["distance_to_optimum"][0]
+    assert errors[-1] < 0.2 * errors[0]
+    assert not result.warnings
+
+
+@pytest.mark.filterwarnings("ignore::decentral.RunWarning")
+@pytest.mark.parametrize(
+    ("links", "worse", "better"),
+    [({"nic_bytes_per_s": 8.0}, "Poisson", "Rendezvous"), ({"latency_s": 8.0}, "Rendezvous", None)],
+)
+def test_a_note_names_a_protocol_only_if_it_uses_slow_links_better(problem, links, worse, better):
+    methods = {name: (decentral.Gossip(0.01), name.lower()) for name in ("Poisson", "Rendezvous")}
+    results = decentral.compare(problem, "ring", methods, cluster={"links": links}, stop=400.0)
+    table = results.table()
+    assert f"{worse}: the links carry" in table
+    assert table.count("would mix") == bool(better)
+    if better:
+        assert f"{better} would mix" in table
+        distances = {result.name: result.metrics["consensus_distance"].mean() for result in results}
+        assert 2 * distances[better] < distances[worse]
+
+
+def test_dadao_reports_a_time_unit_that_leaves_it_few_steps(problem):
+    with pytest.warns(RunWarning, match="its time_unit is"):
+        decentral.simulate(
+            problem, "ring", decentral.DADAO(), cluster={"links": {"latency_s": 30.0}}, stop=100.0
+        )
+
+
+def test_tuning_for_a_target_avoids_divergence_and_reports_that_target():
+    centers = 1 + 0.02 * np.random.default_rng(0).normal(size=(8, 6))
+    problem = decentral.problem.Quadratic.of(np.tile(np.logspace(-2.5, 0, 6), (8, 1)), centers, noise=0.003)
+    cluster = decentral.Cluster(speed_sigma=0.3, links=decentral.Links(0.05))
+    gossip = decentral.Gossip("sgd", rescale="realized_rate")
+    tune = {"learning_rate": [0.5, 1.0], "target": 0.003, "seeds": 8}
+    with pytest.warns(RunWarning) as caught:
+        (result,) = decentral.compare(problem, "ring", [gossip], cluster=cluster, stop=80.0, tune=tune)
+    assert result.info["tuned"] == {"optimizer.learning_rate": 0.5}
+    assert result.info["to_target"]["target"] == 0.003
+    assert any("which diverged" in str(warning.message) for warning in caught)
+
+
+def test_the_table_marks_early_and_lost_targets():
+    problem = decentral.problem.quadratic(n=4, d=2, heterogeneity=0.0)
+    methods = {
+        "fast": decentral.Gossip(0.5),
+        "slow": decentral.Gossip(0.05),
+        "hopeless": decentral.Gossip(0.003),
+    }
+    results = decentral.compare(problem, "ring", methods, stop=120.0, record={"count": 4})
+    fast, slow, hopeless = results.table(columns=["time_s_to_target"]).splitlines()[2:5]
+    assert "< 30" in fast
+    assert "<" not in slow
+    assert "not reached" in hopeless
+    assert "lost" not in results.table()
+    errors = results["fast"].metrics["suboptimality"]
+    errors[0, -1] = errors[0, 0]
+    assert "the target was lost again in 1 of 1 seeds" in results.table()
+
+
+def test_separable_data_run_without_an_optimum():
+    features = np.random.default_rng(0).normal(size=(4, 50, 3))
+    problem = decentral.problem.logistic_from_arrays(features, np.sign(features.sum(-1)), l2=0.0)
+    results = decentral.compare(problem, "ring", [decentral.Gossip(0.1)], stop=5.0)
+    assert "no unique optimum" in results.table()
+
+
+def test_other_sources_reject_a_repetition_and_mark_a_resumption(tmp_path, monkeypatch):
+    def run():
+        decentral.run(SPEC, out=tmp_path / "run", plot=False)
+
+    def sweep():
+        decentral.sweep(SPEC, {"seed": [0]}, out=tmp_path / "sweep")
+
+    run()
+    sweep()
+    monkeypatch.setattr("decentral.results.provenance.PACKAGE", tmp_path / "edited")
+    for repeat in (run, sweep):
+        with raises_invalid("--out"):
+            repeat()
+    with pytest.warns(RunWarning, match="mix two versions"):
+        decentral.resume(tmp_path / "run", stop=20.0, plot=False)
+    assert "mix two versions" in (tmp_path / "run" / "manifest.json").read_text()
+
+
+@pytest.mark.parametrize("framework", ["linen", "nnx", "equinox"])
+def test_a_mask_sees_the_tree_of_the_framework(framework):
+    linen = pytest.importorskip("flax.linen")
+    nnx = pytest.importorskip("flax.nnx")
+    eqx = pytest.importorskip("equinox")
+    key = jax.random.key(0)
+    data = (np.ones((8, 2), "float32"), np.zeros(8, int))
+    options = {"n": 2, "frozen": "*1.bias"}
+    if framework == "linen":
+        module = linen.Sequential([linen.Dense(2), linen.Dense(2)])
+        tree = module.init(key, data[0])["params"]
+        problem = decentral.Problem.from_flax(module, data, variables={"params": tree}, **options)
+    elif framework == "nnx":
+        module = nnx.Sequential(*(nnx.Linear(2, 2, rngs=nnx.Rngs(0)) for _ in range(2)))
+        tree = nnx.state(module, nnx.Param)
+        problem = decentral.Problem.from_flax(module, data, **options)
+    else:
+        module = eqx.nn.MLP(2, 2, 2, 1, jax.nn.tanh, key=key)
+        tree = eqx.filter(module, eqx.is_inexact_array)
+        problem = decentral.Problem.from_equinox(module, data, **options)
+    labels = jax.tree.map(lambda leaf: "trained" if leaf.ndim == 2 else "frozen", tree)
+    optimizer = optax.multi_transform(
+        {"trained": optax.adam(0.01), "frozen": optax.set_to_zero()}, lambda _: labels
+    )
+    trained = decentral.simulate(problem, "path", decentral.Gossip(optimizer), stop=5.0).model()
+    for before, after in zip(jax.tree.leaves(problem.initial(key)), jax.tree.leaves(trained), strict=True):
+        assert np.allclose(before, after) == (before.ndim == 1)
