@@ -23,7 +23,7 @@ def tiny_problem(method: str, workers: int, *, has_cuts: bool = False) -> decent
     """Return a small problem that the method can train."""
     network = {"data": "clusters", "hidden": (4,), "batch_size": 2, "dtype": "float32"}
     if method == "petra":
-        return decentral.problem.mlp(workers, blocks=workers - 2, reversible=True, **network)
+        return decentral.problem.mlp(workers, blocks=max(workers - 2, 1), reversible=True, **network)
     if has_cuts or method in ("mulo", "optical_dfa"):
         return decentral.problem.mlp(
             workers, parametrization="mup" if method == "mulo" else "standard", **network

@@ -157,6 +157,11 @@ def stagewise_gradient(algorithm: Algorithm) -> Any:
     return algorithm.feedback
 
 
+def names_its_model(algorithm: Algorithm) -> bool:
+    """Return whether an algorithm defines ``model_priority``."""
+    return type(algorithm).model_priority is not Algorithm.model_priority
+
+
 def optimizers_of(algorithm: Algorithm) -> dict[str, Optimizer]:
     """Return those of the fields ``OPTIMIZERS`` that an algorithm has set."""
     settings = settings_of(algorithm)
@@ -457,6 +462,14 @@ class Algorithm:
     def eval_params(self, state):
         """Return the model parameters in ``state`` on which the loss and the other metrics are evaluated."""
         raise self._lacks("eval_params(state)")
+
+    def model_priority(self, state) -> Any:
+        """Return a scalar for a worker's ``state``. The run's model averages the workers that are up and have the highest one.
+
+        A random walk returns the number of steps that its copy has taken, and a method with attackers whether the worker is
+        honest. The loss still covers the data of all workers, but the consensus distance and :meth:`metrics` only those chosen.
+        """
+        return 0
 
     def metrics(self, state) -> dict[str, Any]:
         """Return custom metrics of one worker's ``state``, as a dict from names to scalars. The default is empty.

@@ -230,6 +230,10 @@ class Executor(abc.ABC):
         """Return a part of each state of a bank, stacked on the host. The default is one per model."""
 
     @abc.abstractmethod
+    def priorities(self) -> np.ndarray:
+        """Return each worker's ``model_priority``."""
+
+    @abc.abstractmethod
     def magnitudes(self) -> np.ndarray:
         """Return the largest absolute value in each model's state, which is infinite if any value is not finite."""
 

@@ -19,6 +19,7 @@ from decentral.algorithm.compression import COMPRESSORS
 from decentral.cluster.compute import COMPUTE
 from decentral.cluster.graph_files import is_graph
 from decentral.cluster.links import LINKS
+from decentral.experiment.experiment import Experiment
 from decentral.experiment.input_files import hashes_under, input_hashes
 from decentral.experiment.registry import REGISTRIES
 from decentral.experiment.spec import Spec
@@ -28,12 +29,13 @@ from decentral.optimizer.schedules import SCHEDULES
 from decentral.topology import named
 
 
-def source_hash(spec: Spec) -> str:
+def source_hash(spec: Spec, experiment: Experiment | None = None) -> str:
     """Hash a spec as the user wrote it, without derived step sizes.
 
-    Equivalent specs have the same hash. Input files and the user's modules count by their contents.
+    Equivalent specs have the same hash. Input files and the user's modules count by their contents. The methods and the
+    search are those of ``experiment`` if it is given.
     """
-    experiment = spec.experiment()
+    experiment = experiment or spec.experiment()
     cluster = _canonical(experiment.cluster)  # This is [kind, arguments].
     if spec.cluster is not None and spec.cluster.file:
         # The kind is left out for a cluster file, so that the hashes in existing run folders stay valid.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 import zlib
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -16,7 +17,9 @@ from decentral.errors import collected_warnings
 from decentral.executor import instructions
 from decentral.executor.evaluation import model_view
 from decentral.experiment.experiment import Experiment, checked_setups
-from decentral.experiment.tuning import Trials
+from decentral.experiment.hashing import source_hash
+from decentral.experiment.spec import validate
+from decentral.experiment.tuning import Trials, trial_setups
 from decentral.problem import Problem
 from decentral.problem.base import take
 from decentral.simulation.events import with_events
@@ -36,9 +39,14 @@ def call_hash(
 
     It needs the ``setups`` with their events, or the first ``trials`` if the experiment is tuned.
     """
-    parts = [manifest.get(key) for key in ("source_hash", "titles", "versions", "package_hash")] + [
-        manifest["flags"]["x64"]
-    ]
+    parts = [manifest["versions"], manifest["package_hash"], manifest["flags"]["x64"]]
+    parts += [manifest.get("titles", {}).get(name) for name in experiment.by_name]
+    # One search can be written in several ways, so it counts by its grids.
+    search = experiment.tune and vars(experiment.tune) | {"algorithm": experiment.grids()}
+    parts.append(json.dumps(search, default=repr))
+    if experiment.tables is not None:
+        with collected_warnings():
+            parts.append(source_hash(validate(experiment.tables), dataclasses.replace(experiment, tune=None)))
     if experiment.tables is not None and "code_hash" not in manifest:
         return tree_hash(repr(parts))
     batches = [[setup] for setup in setups]
@@ -58,10 +66,42 @@ def call_hash(
         experiment.cluster,
         experiment.stop,
         experiment.record,
-        experiment.tune,
     )
     scores = _scores_hash(batches[0][0].problems[0])
     return tree_hash((repr(parts), _fields(settings), experiment.initial, scores))
+
+
+def grids_of(experiment: Experiment) -> dict[str, dict[str, list]]:
+    """Return the grid of every method as the manifest stores it. That of an untuned method is empty."""
+    grids = {name: {} for name in experiment.by_name} | experiment.grids()
+    return json.loads(json.dumps(grids, default=repr))
+
+
+def has_grown(experiment: Experiment, manifest: Mapping[str, Any], earlier: Mapping[str, Any]) -> bool:
+    """Return whether a call differs from that of an earlier manifest only by further methods or values in its grids."""
+    grids = grids_of(experiment)
+    earlier_grids = earlier.get("grids", grids)
+    if earlier_grids == grids:
+        return False
+    earlier_lists = {}
+    for name, grid in earlier_grids.items():
+        if name not in grids or grid.keys() != grids[name].keys():
+            return False
+        for key, values in grid.items():
+            if any(value not in grids[name][key] for value in values):
+                return False
+            given = experiment.grids()[name][key]
+            earlier_lists[f"{name}.{key}"] = [given[grids[name][key].index(value)] for value in values]
+    part = experiment.with_methods([experiment.by_name[name] for name in earlier_grids])
+    with collected_warnings():
+        if experiment.tune is not None and earlier_lists:
+            part = dataclasses.replace(
+                part, tune=dataclasses.replace(experiment.tune, algorithm=earlier_lists)
+            )
+            return call_hash(part, manifest, [], trial_setups(part)) == earlier["call_hash"]
+        part = dataclasses.replace(part, tune=None)
+        setups = with_events(checked_setups(part, may_stream=part.devices is None))
+        return call_hash(part, manifest, setups, None) == earlier["call_hash"]
 
 
 def _fields(value: Any) -> Any:

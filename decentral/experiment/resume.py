@@ -321,7 +321,8 @@ def _unchanged_spec(writer: RunWriter) -> tuple[Spec, dict[str, Any] | None]:
             f"Set JAX_ENABLE_X64={int(bool(x64_before))}.",
             got=x64_now,
         )
-    if (path / "spec.toml").is_file():
+    # While a run that has grown is tuned, the file is still that of the smaller run.
+    if (path / "spec.toml").is_file() and ("spec_hash" in manifest or not (path / "tuning.json").is_file()):
         spec = _load_unedited_spec(path, manifest)
         tuning = None
     else:

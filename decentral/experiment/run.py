@@ -25,13 +25,14 @@ from decentral.errors import Conflict, InvalidInput, RunFailed, quoted
 from decentral.experiment.checkpoints import CHECKPOINT_EVERY_S, Checkpoints, run_with_checkpoints
 from decentral.experiment.experiment import Experiment, checked_setups
 from decentral.experiment.hashing import fingerprints
-from decentral.experiment.identity import call_hash
+from decentral.experiment.identity import call_hash, grids_of, has_grown
 from decentral.experiment.interrupt import interruptible
 from decentral.experiment.output import write_figures, write_inputs
 from decentral.experiment.spec import Spec, precision, validate
 from decentral.experiment.tuning import trial_setups, tuned
 from decentral.results import folder as folders
 from decentral.results.arithmetic import warn_of_inexact_resumption
+from decentral.results.checkpoint import read_checkpoint
 from decentral.results.common_target import with_target
 from decentral.results.comparison import Comparison, load, titled
 from decentral.results.result import Callback, Place, Result, RunFolder
@@ -111,6 +112,7 @@ def run(
             ``Spec`` object is also accepted, but cannot be combined with ``seeds``, ``smoke`` or ``**overrides``.
         out: The run folder. The default is ``runs/NAME-001``, or the next unused number. If the same call has written
             to this folder before, its finished trials and algorithms are reused, and the rest continues from its checkpoints.
+            The call may add algorithms, and values to the lists of its search.
         overwrite: Whether to replace an existing run folder.
         seeds: The number of seeds, which overrides the one in the spec.
         smoke: Whether to run the small test version of the experiment, which the spec's ``[smoke]`` table defines.
@@ -215,8 +217,13 @@ def run_experiment(
                 manifest["measured_s"] = first_setup.measured_s
                 experiment = experiment.with_measurement(first_setup.measured_s)
             manifest["call_hash"] = call_hash(experiment, manifest, setups, trials)
+            manifest["grids"] = grids_of(experiment)
         if destination is not None and earlier is not None:
-            _require_same_call(experiment, destination, manifest, earlier)
+            _require_reusable(experiment, destination, manifest, earlier)
+        is_grown = earlier is not None and manifest["call_hash"] != earlier["call_hash"]
+        if earlier is not None and is_grown:
+            manifest["wall_s"] = earlier.get("wall_s", {})
+        elif destination is not None and earlier is not None:
             if earlier["status"] == "finished":
                 return load(str(destination.out))
             manifest |= {key: earlier[key] for key in earlier.keys() - {"warnings", "warning_kinds", "log"}}
@@ -233,6 +240,8 @@ def run_experiment(
                 )
             )
             stack.enter_context(explaining_failures(writer))
+            if is_grown:
+                ranks.on_first(partial(_remove_outdated, writer.path), "the growth of a run")
             import_flags = "" if live else flags(experiment.as_dict())
             set_resume_hint(how_to_continue(writer) + import_flags)
 
@@ -252,7 +261,7 @@ def run_experiment(
             loggers.claim_files(manifest.get("log", ()), writer.path)
             callbacks = [*open_loggers, *callbacks]
             if earlier is not None:
-                simulations = map(partial(_restored, Checkpoints.of_run(writer.path, manifest)), simulations)
+                simulations = map(partial(_restored, writer), simulations)
         checkpoint_every_s = None if destination is None else destination.checkpoint_every_s
         results = execute(writer, simulations, checkpoint_every_s, progress=progress, callbacks=callbacks)
     if writer is None or destination is None:
@@ -272,11 +281,12 @@ def _earlier_manifest(destination: Destination) -> dict[str, Any] | None:
     return None
 
 
-def _require_same_call(
+def _require_reusable(
     experiment: Experiment, destination: Destination, manifest: Mapping[str, Any], earlier: Mapping[str, Any]
 ) -> None:
     advice = "Choose another folder, or add --overwrite (overwrite=True in Python)."
-    if manifest.get("call_hash") != earlier["call_hash"]:
+    is_same = manifest.get("call_hash") == earlier["call_hash"]
+    if "live" in manifest or not (is_same or has_grown(experiment, manifest, earlier)):
         message = (
             f"The folder {destination.out} holds a run with other inputs, code or package versions. {advice}"
         )
@@ -290,9 +300,21 @@ def _require_same_call(
         raise Conflict("resume", message)
 
 
-def _restored(checkpoints: Checkpoints, simulation: Simulation) -> Simulation:
-    if not simulation.record.states:  # A checkpoint lacks the history of the states.
-        checkpoints.restore(simulation)
+def _remove_outdated(path: Path) -> None:
+    """Remove the files that describe a run as a whole. Its trials, metrics and final states remain."""
+    for pattern in ("checkpoint/*", "overview.png", "tuning.png", "report.html"):
+        folders.remove(path, pattern)
+
+
+def _restored(writer: RunWriter, simulation: Simulation) -> Simulation:
+    """Continue from a checkpoint, or else take the final state of an equal simulation."""
+    if simulation.record.states:  # Neither has the history of the states.
+        return simulation
+    final = writer.path / f"final_{simulation.name}.npz"
+    if not Checkpoints.of_run(writer.path, writer.manifest).restore(simulation) and final.is_file():
+        difference = simulation.continue_after(read_checkpoint(final))
+        if not difference:
+            simulation.wall_s |= writer.manifest.get("wall_s", {}).get(simulation.name, {})
     return simulation
 
 

@@ -248,6 +248,12 @@ def tuned(
     tune = _tune_of(experiment)
     entries = dict(done.get("algorithms", {}))
     unfinished = dict(done.get("unfinished", {}))
+    # The grids may have grown, so finished searches are repeated, which takes no time for the trials that they have.
+    earlier_wall_s = {}
+    for name in trials.keys() & entries.keys():
+        entry = entries.pop(name)
+        unfinished[name] = _finished_trials(name, entry)
+        earlier_wall_s[name] = entry["wall_s"]
     record = {
         "spec": experiment.as_dict(),
         "seeds": list(_trials_experiment(experiment, {}).seeds),
@@ -263,15 +269,21 @@ def tuned(
 
     save()
     for name, first_round in trials.items():
-        if name not in entries:
-            finished_trials = unfinished.setdefault(name, {})
-            entries[name] = tune_algorithm(
-                experiment, name, first_round, finished_trials, save, progress=progress
-            )
-            del unfinished[name]
-            save()
+        finished_trials = unfinished.setdefault(name, {})
+        entries[name] = tune_algorithm(
+            experiment, name, first_round, finished_trials, save, progress=progress
+        )
+        entries[name]["wall_s"] += earlier_wall_s.get(name, 0.0)
+        del unfinished[name]
+        save()
     chosen = {name: entries[name]["chosen"] for name in experiment.grids()}
     return with_choices(experiment.at(chosen), record)
+
+
+def _finished_trials(name: str, entry: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the trials of a finished search by title, as an unfinished search stores them."""
+    ranking = {"metric": entry["metric"], "direction": entry["direction"]}
+    return {_title(name, trial["values"]): ranking | {"result": trial} for trial in entry["trials"]}
 
 
 def with_choices(experiment: Experiment, record: Mapping[str, Any]) -> Experiment:
@@ -416,8 +428,9 @@ def _run_trials(
     trials: list[dict[str, Any]] = []
     current_round = first_round
     while True:
-        for batch in current_round.batches:
-            if all(setup.name in finished for setup in batch):
+        for planned in current_round.batches:
+            batch = [setup for setup in planned if setup.name not in finished]
+            if not batch:
                 continue
             simulation = together(batch, f"tuning {name}", compiled_shapes)
             metric, direction = deciding(tune, experiment.record, simulation.metric_names())

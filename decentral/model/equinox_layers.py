@@ -67,9 +67,9 @@ def model_layers(model: eqx.Module, stages: Any, assemble: Callable) -> Layers |
     # Equinox layers take one sample. BatchNorm finds the batch through the name of the vmap axis.
     axis_name = next((layer.axis_name for layer in _instances(model, eqx.nn.BatchNorm)), "batch")
 
-    def apply(index, params, state, x, key, inverse):
+    def apply(index, params, state, x, key, inverse, train):
         """Run layer ``index`` or its inverse on a batch, and return its output and the new state."""
-        instance, model_state = assemble(params, state)
+        instance, model_state = assemble(params, state, train)
         if stages is None:
             layer = instance.layers[index]
         else:

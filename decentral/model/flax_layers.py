@@ -67,7 +67,7 @@ def _in_mode(layer: Callable, train: bool | None) -> Callable:
 def _layer_runner(run: Callable, find: Callable, *, is_listed: bool) -> Callable:
     """Return ``Layers.apply``, given the adapter's ``run`` and the function ``find(instance, index)`` that selects a layer."""
 
-    def apply(index, params, state, x, key, inverse):
+    def apply(index, params, state, x, key, inverse, train):
         def output(instance, x, key, train):
             layer = find(instance, index)
             layer = layer.inverse if inverse else layer
@@ -75,7 +75,7 @@ def _layer_runner(run: Callable, find: Callable, *, is_listed: bool) -> Callable
                 return layer_lists.call_layer(layer, x)
             return layer_lists.call_layer(_in_mode(layer, train), x, **conventions.accepted(layer, key=key))
 
-        return run(params, state, x, key, True, output)
+        return run(params, state, x, key, train, output)
 
     return apply
 

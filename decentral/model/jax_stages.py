@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import re
 from collections.abc import Callable, Hashable, Mapping, Sequence
@@ -58,7 +59,8 @@ _UNSPLITTABLE = define_prng_impl(
 class JaxStage(AbstractStage):
     """A stage that is given as pure JAX functions.
 
-    Only stages with the same function may share a name. Unnamed stages are compared by their programs.
+    Only stages with the same function may share a name. Unnamed stages are compared by their programs. The keyword
+    ``train`` of ``forward`` is True by default, and False in an evaluation.
     """
 
     def __init__(self, forward: Callable, inverse: Callable | None = None, name: str = "") -> None:
@@ -67,9 +69,9 @@ class JaxStage(AbstractStage):
         self.is_reversible = inverse is not None
         self.name = name
 
-    def forward(self, params, state, x, key) -> StageOutput:  # noqa: D102
+    def forward(self, params, state, x, key, **mode) -> StageOutput:  # noqa: D102
         with fresh_traces():
-            y, auxiliary_loss, new_state = self._forward(params, state, x, key)
+            y, auxiliary_loss, new_state = self._forward(params, state, x, key, **mode)
         pairs = zip(jax.tree.leaves(new_state), jax.tree.leaves(state), strict=True)
         stored = [jnp.asarray(new, old.dtype) if is_float(old) else new for new, old in pairs]
         return StageOutput(y, auxiliary_loss, jax.tree.structure(state).unflatten(stored))
@@ -186,6 +188,7 @@ def _traced_stages(
             batch,
             inputs,
             partial(output_error, loss),
+            evaluated_through=partial(evaluated_through, model, batch),
         )
 
     # The check runs the stages, and derives output_loss if it is None. They are therefore built twice.
@@ -210,9 +213,9 @@ class _ModelPart(JaxStage):
             all_state = among_zeros(state, self.state_indices, stage_state)
             return all_params, all_state
 
-        def forward(stage_params, stage_state, x, key):
+        def forward(stage_params, stage_state, x, key, **mode):
             y, auxiliary_loss, new_state = whole.forward(
-                *whole_model_arrays(stage_params, stage_state), x, key
+                *whole_model_arrays(stage_params, stage_state), x, key, **mode
             )
             leaves = jax.tree.leaves(new_state)
             return y, auxiliary_loss, tuple(leaves[index] for index in self.state_indices)
@@ -252,17 +255,56 @@ class _ModelPart(JaxStage):
         self.has_frozen_parameters = not self.param_indices and any(map(is_float, closed_jaxpr.consts))
 
 
+def evaluated_output(
+    stages: Stages, received: Callable, params: PyTree, state: PyTree, batch: PyTree
+) -> jax.Array:
+    """Return the model's output in evaluation mode, with ``received`` applied to the activations between the stages."""
+    x = stages.inputs(batch)
+    for j, parts in enumerate(stages.parts(params, state)):
+        x = received(x) if j else x
+        for part, part_params, part_state in parts:
+            x = part.forward(part_params, part_state, x, jax.random.key(0), train=False).output
+    return x
+
+
+def evaluated_through(model: JaxModel, example: PyTree, stages: Stages, received: Callable) -> JaxModel:
+    """Return a copy of a model whose metrics continue from :func:`evaluated_output`."""
+
+    def plain_metrics(params, state, batch, key):
+        return model._metrics(params, state, batch, model.frozen)
+
+    arrays = (_noisy_params(model), model.initial_state(), example)
+    expected = _run(partial(evaluated_output, stages, lambda x: x), *arrays)
+    _, candidates = _output_candidates(plain_metrics, (*arrays, None), expected.size)
+    tolerance = float(jnp.finfo(model.compute_dtype or model.dtype).eps) ** 0.5
+    index = _matching_index(_run(candidates, *arrays), expected, tolerance)
+
+    def metrics(params, state, batch, frozen):
+        output = evaluated_output(stages, received, params, state, batch)
+        tails, _ = _output_candidates(plain_metrics, (params, state, batch, None), output.size)
+        return tails[index](output, batch)
+
+    evaluated = copy.copy(model)
+    evaluated.independent_samples = False  # A compressor sees whole batches.
+    evaluated.traced_metrics = jax.jit(metrics)
+    return evaluated
+
+
+def _noisy_params(model: JaxModel) -> PyTree:
+    """Return the initial parameters with noise, because weights that are zero could hide a mistake."""
+    generator = np.random.default_rng(0)
+    return jax.tree.map(
+        lambda leaf: (np.asarray(leaf) + generator.normal(0, 0.01, leaf.shape)).astype(leaf.dtype),
+        model.initial_params(jax.random.key(0)),
+    )
+
+
 def _checked_loss(model: JaxModel, stages: Stages, batch: PyTree, output_loss: Callable | None) -> Callable:
     """Compare the stages with the model on a batch, and return the loss as a function ``(output, batch)``.
 
     Without ``output_loss``, this is the part of the model's loss that follows the last stage's output.
     """
-    generator = np.random.default_rng(0)
-    # Noise is added, because weights that are initialized to zero could hide a mistake.
-    params = jax.tree.map(
-        lambda leaf: (np.asarray(leaf) + generator.normal(0, 0.01, leaf.shape)).astype(leaf.dtype),
-        model.initial_params(jax.random.key(0)),
-    )
+    params = _noisy_params(model)
 
     def loss(params, state, batch, key):
         return weighted(model._training_loss(params, state, batch, key, model.frozen)[0], sample_count(batch))
@@ -283,8 +325,8 @@ def _checked_loss(model: JaxModel, stages: Stages, batch: PyTree, output_loss: C
     check_inverses(stages, activations, arguments, tolerance, _run)
     if output_loss is None:
         # Cut the model's loss at the intermediate array whose value equals the last stage's output.
-        candidates = _output_candidates(loss, arguments, output_size)
-        output_loss = _matching_loss(candidates, activations[-1], tolerance)
+        tails, candidates = _output_candidates(loss, arguments, output_size)
+        output_loss = tails[_matching_index(_run(candidates, *arguments), activations[-1], tolerance)]
     with reporting_errors(
         "output_loss", "output_loss(output, batch) must return the mean loss, but it failed"
     ):
@@ -296,11 +338,9 @@ def _checked_loss(model: JaxModel, stages: Stages, batch: PyTree, output_loss: C
     return output_loss
 
 
-def _matching_loss(
-    candidates: list[tuple[jax.Array, Callable]], output: jax.Array, tolerance: float
-) -> Callable:
-    """Return the loss function of the candidate whose value equals the last stage's output."""
-    errors = [relative_error(value.ravel(), output.ravel()) for value, _ in candidates]
+def _matching_index(candidates: Sequence[jax.Array], output: jax.Array, tolerance: float) -> int:
+    """Return the index of the candidate that equals the last stage's output."""
+    errors = [relative_error(value.ravel(), output.ravel()) for value in candidates]
     if not min(errors, default=np.inf) <= tolerance:
         raise Conflict(
             "stages",
@@ -308,15 +348,14 @@ def _matching_loss(
             "order. The loss must depend on the parameters only through the output of the last stage, so move a penalty "
             "on the weights to the optimizer's weight decay.",
         )
-    _, output_loss = candidates[np.argmin(errors)]
-    return output_loss
+    return int(np.argmin(errors))
 
 
-def _output_candidates(loss: Callable, arguments: tuple, size: int) -> list[tuple[jax.Array, Callable]]:
+def _output_candidates(loss: Callable, arguments: tuple, size: int) -> tuple[list[Callable], Callable]:
     """Find the intermediate arrays of ``loss(params, state, batch, key)`` that could be the model's output.
 
-    A candidate has ``size`` entries, and the loss follows from it and the batch alone. Each result is a pair
-    of its value at ``arguments`` and its *tail*, the function ``(output, batch) -> loss``.
+    A candidate has ``size`` entries, and the loss follows from it and the batch alone. The results are their *tails*,
+    the functions ``(output, batch) -> loss``, and the function that computes all candidates from ``arguments``.
     """
     with jax.disable_jit():  # This inlines nested programs.
         # The lambda is a new function, so JAX cannot reuse an earlier trace that was not inlined.
@@ -353,9 +392,7 @@ def _output_candidates(loss: Callable, arguments: tuple, size: int) -> list[tupl
             needed_inputs = read_variables.intersection([*jaxpr.invars, *producer.outvars])
             if needed_inputs.difference(batch_variables) == {variable}:
                 tails[variable] = partial(tail, variable, equations)
-    # Run the whole program once, with the candidates as its outputs.
-    values = _run(partial(evaluate, jaxpr.invars, jaxpr.eqns, list(tails)), *arguments)
-    return list(zip(values, tails.values(), strict=True))
+    return list(tails.values()), partial(evaluate, jaxpr.invars, jaxpr.eqns, list(tails))
 
 
 def _run(function: Callable, *arguments: Any) -> Any:

@@ -23,8 +23,8 @@ class Layers:
 
     Attributes:
         layers: The layers, which hold the initial arrays or none.
-        apply: The function ``(index, params, state, x, key, inverse) -> (y, state)`` that runs one layer or its inverse on a
-            batch, with all of the model's arrays.
+        apply: The function ``(index, params, state, x, key, inverse, train) -> (y, state)`` that runs one layer or its inverse
+            on a batch, with all of the model's arrays.
         has_parameters: For a ``Sequential`` container, whether each layer has parameters. None for the user's own list.
     """
 
@@ -38,14 +38,14 @@ def with_stages(model: JaxModel, layers: Layers | None) -> JaxModel:
     if layers is None:
         return model
 
-    def apply_layer(index, params, state, x, key, inverse=False):
-        return layers.apply(index, params | model.frozen, state or {}, x, key, inverse)
+    def apply_layer(index, params, state, x, key, inverse=False, train=True):
+        return layers.apply(index, params | model.frozen, state or {}, x, key, inverse, train)
 
-    def forward(layer_indices, params, state, x, key):
+    def forward(layer_indices, params, state, x, key, train=True):
         """Run the layers of one stage. A model without state has None here, but {} in its layers."""
         auxiliary_loss = 0.0
         for position, index in enumerate(layer_indices):
-            x, state = apply_layer(index, params, state, x, jax.random.fold_in(key, position))
+            x, state = apply_layer(index, params, state, x, jax.random.fold_in(key, position), train=train)
             if isinstance(x, StageOutput):
                 auxiliary_loss += jnp.mean(x.auxiliary_loss)
                 x = x.output

@@ -137,14 +137,20 @@ def _whole_model_stage(function: Callable, path: tuple, frozen: PyTree) -> JaxSt
     """
     stage = function if isinstance(function, Stage) else Stage(None, function)
 
-    def call(function, params, state, x, key):
+    def call(function, params, state, x, key, train=True):
         stage_params = _entry(params, path, default=_entry(frozen, path))
         return call_stage(
-            function, stage_params, x, state=_entry(state, path, default=state), key=key, frozen=frozen
+            function,
+            stage_params,
+            x,
+            state=_entry(state, path, default=state),
+            key=key,
+            frozen=frozen,
+            train=train,
         )
 
-    def forward(params, state, x, key):
-        returned = call(stage.apply, params, state, x, key)
+    def forward(params, state, x, key, train=True):
+        returned = call(stage.apply, params, state, x, key, train)
         if "state" not in inspect.signature(stage.apply).parameters:
             return as_output(returned)._replace(state=state)
         # A stage with state returns (y, state) or (y, auxiliary loss, state).

@@ -107,6 +107,10 @@ class AbstractStage(abc.ABC):
         """Reconstruct the input of a reversible stage from its output ``y``."""
         raise Conflict("stages", "This stage is not reversible, so the algorithm must store its inputs.")
 
+    def parts(self, params: PyTree, state: PyTree) -> list[tuple[Any, PyTree, PyTree]]:
+        """Return the model's own stages that this one consists of, each with its parameters and its state."""
+        return [(self, params, state)]
+
     @abc.abstractmethod
     def operations(self, params: PyTree, state: PyTree, x: PyTree) -> Operations:
         """Return the operations of one forward and one backward pass. The arguments hold ``jax.ShapeDtypeStruct`` objects."""
@@ -153,6 +157,9 @@ class _Group(AbstractStage):
             y = self._members[j].inverse(params[j], state[j], y, key[j])
         return y
 
+    def parts(self, params, state):
+        return [part for j, member in enumerate(self._members) for part in member.parts(params[j], state[j])]
+
     def operations(self, params, state, x):
         total = Operations()
         for j, member in enumerate(self._members):
@@ -185,6 +192,9 @@ class _Cut(AbstractStage):
 
     def inverse(self, params, state, y, key):
         return self._stage.inverse(params, state, y, key)
+
+    def parts(self, params, state):
+        return self._stage.parts(params, state)
 
     def operations(self, params, state, x):
         return self._stage.operations(params, state, x)
@@ -269,6 +279,8 @@ class Stages:
         takes_any_batch_size: Whether the stages and the loss also accept batches of other sizes than the example.
         transposed: Whether the activations have their first two axes in the opposite order to the model's output, or None if
             the user has not said so.
+        evaluated_through: The function ``(stages, received) -> Model`` that returns a copy of the model whose evaluation applies
+            ``received`` to the activations between the given groups of these stages.
 
     Raises:
         InvalidInput: A trainable parameter belongs to no stage.
@@ -284,6 +296,7 @@ class Stages:
     labels: Sequence[Hashable] = ()
     takes_any_batch_size: bool = False
     transposed: bool | None = None
+    evaluated_through: Callable[[Stages, Callable], Any] | None = None
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "batch", jax.eval_shape(lambda batch: batch, self.batch))
@@ -325,6 +338,13 @@ class Stages:
             activations.append(y)
             total_auxiliary_loss += auxiliary_loss
         return StageOutput(activations, total_auxiliary_loss, self.state.join(states, state))
+
+    def parts(self, params: PyTree, state: PyTree) -> list[list[tuple[Any, PyTree, PyTree]]]:
+        """Return the ``parts`` of every stage, given the whole model's ``params`` and ``state``."""
+        return [
+            stage.parts(self.params.part(j, params), self.state.part(j, state))
+            for j, stage in enumerate(self.stages)
+        ]
 
     def objective(self, params: PyTree, state: PyTree, batch: PyTree, key: jax.Array) -> jax.Array:
         """Return the training loss of a batch, including the auxiliary losses."""

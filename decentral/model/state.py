@@ -257,6 +257,9 @@ class WithModelState:
     def eval_params(self, state):  # noqa: D102
         return self.algorithm.eval_params(state.algorithm)
 
+    def model_priority(self, state):  # noqa: D102
+        return self.algorithm.model_priority(state.algorithm)
+
     def metrics(self, state):  # noqa: D102
         return self.algorithm.metrics(state.algorithm)
 

@@ -10,6 +10,7 @@ is the result of the *head*, which are the scores from which the loss follows. *
 from __future__ import annotations
 
 import contextlib
+import copy
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
@@ -117,6 +118,12 @@ class CutLoss:
             # A batch may not reach all tensors of a block, such as those of an idle expert.
             reads.names.setdefault(2 * index + 1, set()).update(reads.names_in(block))
         return dict(sorted(reads.names.items()))
+
+    def with_function(self, function: Callable) -> CutLoss:
+        """Return the same points in another ``function(batch, device)`` of the module, such as its metrics."""
+        other = copy.copy(self)
+        other._loss = function
+        return other
 
     def stand_in(self, point: int, device: torch.device) -> PyTree:
         """Return tensors like the value at a point."""

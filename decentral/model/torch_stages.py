@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import dataclasses
 import functools
 import hashlib
@@ -121,7 +122,31 @@ class StagedTorchModel(TorchModel):
 
         params = Partition.of(self._params, split_by_stage)
         state = Partition.of(self.initial_state(), split_by_stage)
-        return Stages(stages, params, state, batch, lambda batch: batch, error)
+        return Stages(
+            stages,
+            params,
+            state,
+            batch,
+            lambda batch: batch,
+            error,
+            evaluated_through=functools.partial(self._evaluated_through, loss),
+        )
+
+    def _evaluated_through(self, loss: CutLoss, stages: Stages, received: Callable) -> TorchModel:
+        _, *later_stages = stages.parts(stages.params.shapes, stages.state.shapes)
+        cut_points = {first_part._start for (first_part, _, _), *_ in later_stages}
+        metrics = loss.with_function(self._metrics)
+
+        def visit(point: int, value: PyTree) -> PyTree:
+            return _as_tensors(received(_as_arrays(value))) if point in cut_points else value
+
+        def evaluate(params: PyTree, state: PyTree, batch: PyTree, device: Any) -> Mapping[str, Any]:
+            with self._bound(params, state or {}, device, 0, training=False) as target:
+                return metrics.run(self._tensors(batch, target), target, 0, visit)
+
+        evaluated = copy.copy(self)
+        evaluated.evaluate = evaluate
+        return evaluated
 
     def _check(self, stages: Stages, loss: CutLoss, batch: PyTree) -> None:
         """Check that the stages give the loss and the gradient of the whole module."""

@@ -6,6 +6,7 @@ parameters and the model state at which a gradient is computed.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import dataclasses
 import hashlib
@@ -29,7 +30,15 @@ from decentral.data.batches import BatchReader, model_key
 from decentral.data.datasets import Dataset, as_dataset
 from decentral.data.prefetch import Prefetcher
 from decentral.data.shards import Shard, make_shards, merged
-from decentral.errors import Conflict, InvalidInput, check_choice, check_flag, check_integer, checks_keywords
+from decentral.errors import (
+    Conflict,
+    InvalidInput,
+    check_choice,
+    check_flag,
+    check_integer,
+    checks_keywords,
+    warn,
+)
 from decentral.model.base import Model
 from decentral.model.diagnostics import slow_evaluation, unexpected_training
 from decentral.model.evaluation import (
@@ -922,13 +931,28 @@ class ModelProblem(Problem):
             isinstance(batch, dict) and "input_ids" in batch and np.ndim(batch.get("labels", 0)) == 2
         )
         return BatchEvaluator(
-            self.model,
+            self._evaluated_model(),
             self._sources,
             self.eval_batch_size,
             is_compiled=self.model.is_traceable and self._fits_on_device(self.samples_per_evaluation),
             has_perplexity=self.tokens_per_sample is not None or labels_tokens,
             derived=self.derived,
         )
+
+    def _evaluated_model(self) -> Model:
+        """Return the model with the forward compressor of the cuts, through which it is trained."""
+        if self.cuts is None or self.cuts.compressor is None:
+            return self.model
+        stages = required_stages(self, "algorithm.cuts")
+        received = jax.jit(lambda activations: self.cuts.received_activations(activations, jax.random.key(0)))
+        with jax.core.eval_context(), contextlib.suppress(Conflict):
+            if stages.evaluated_through is not None:
+                return stages.evaluated_through(stages, received)
+        warn(
+            "Only batch_loss includes the compressor of cuts, because the stages do not reproduce the model's evaluation. The "
+            "metrics must follow from the last stage's output, and stages with dropout or a state need an argument named train."
+        )
+        return self.model
 
     @cached_property
     def _sources(self) -> dict[str, list[Source]]:

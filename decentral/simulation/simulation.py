@@ -20,7 +20,7 @@ from decentral._internal.files import LazyArrays
 from decentral._internal.progress import explained_wait
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm import Algorithm
-from decentral.algorithm.base import stagewise_gradient
+from decentral.algorithm.base import names_its_model, stagewise_gradient
 from decentral.errors import Conflict, collected_warnings
 from decentral.executor.base import Executor, RunLayout, other_states, stored_array
 from decentral.executor.choice import EXECUTOR_CLASSES
@@ -134,6 +134,11 @@ class Simulation:
             operand.bank for op in trace.ops if op.name in self.program.occurs for operand in op.operands
         }
         self.holder, self.models = self._model_holders(used_banks)
+        if self.holder != "worker" and names_its_model(self.algorithms[0]):
+            raise Conflict(
+                "algorithm",
+                "model_priority needs a model on each worker, but this run has a global one. Remove it.",
+            )
 
         shapes = checked_shapes(self.program, trace, self.algorithms[0], self.holder, self.served)
         self.elements = slot_shapes(self.problems[0], self.algorithms[0], shapes)
@@ -414,9 +419,16 @@ class Simulation:
     def members_after(self, events: int) -> np.ndarray | None:
         """Return a mask ``(seeds, workers)`` of the workers that count in the model, or None if none can fail.
 
-        ``events`` is a number of events since the start of the run. It is clipped to the current window.
+        ``events`` is a number of events since the start of the run. It is clipped to the current window. An algorithm's
+        ``model_priority`` narrows the mask by the present states.
         """
-        return None if self._membership is None else self._membership.after(events - self.window.first)
+        is_up = None if self._membership is None else self._membership.after(events - self.window.first)
+        if not names_its_model(self.algorithms[0]):
+            return is_up
+        priorities = np.nan_to_num(self.executor.priorities().astype(float)).reshape(-1, self.models)
+        if is_up is not None:
+            priorities[~is_up] = -np.inf
+        return priorities == priorities.max(axis=1, keepdims=True)
 
     @property
     def executed_events(self) -> int:

@@ -20,6 +20,7 @@ from jax import lax
 
 from decentral._internal.metrics import require_recorded
 from decentral._internal.pytrees import PyTree
+from decentral.algorithm.base import names_its_model
 from decentral.errors import Conflict
 from decentral.executor.batched.executor import BatchedExecutor
 from decentral.executor.batched.schedule import BatchPlan
@@ -107,6 +108,10 @@ class Unroll:
         if not isinstance(simulation.executor, BatchedExecutor):
             message = "A run with the sequential executor cannot be differentiated. Prepare it with executor='batched'."
             raise Conflict("simulation.executor", message, simulation.executor.name)
+        if names_its_model(simulation.algorithms[0]):
+            raise Conflict(
+                "algorithm", "A run whose algorithm defines model_priority cannot be differentiated."
+            )
         self._executor = simulation.executor
         self.simulation = simulation
         self.algorithm = simulation.context.algorithm

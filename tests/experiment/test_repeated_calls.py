@@ -11,6 +11,7 @@ import pytest
 import decentral
 from decentral import DPSGD, Gossip, Record, compare
 from decentral._internal import progress
+from decentral.simulation.simulation import Simulation
 from tests.helpers.errors import raises_invalid
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::decentral.errors.GridEdgeWarning")]
@@ -113,6 +114,7 @@ def test_edited_code_is_never_taken_for_finished_work(folder, edited, monkeypatc
     [
         {"features": 2 * FEATURES},
         {"algorithms": [Scaled(0.04)]},
+        {"algorithms": [Scaled(0.04), Gossip(0.05)]},
         {"topology": "complete"},
         {"stop": 7.0},
         {"seeds": [1]},
@@ -189,3 +191,44 @@ def test_a_trial_that_cannot_run_ranks_last_and_a_log_file_shows_progress(tmp_pa
     trials = json.loads((tmp_path / "tuning.json").read_text())["algorithms"]["a2cid2"]["trials"]
     assert ["error" in trial for trial in trials] == [True, False]
     assert "tuning a2cid2" in capsys.readouterr().err
+
+
+@pytest.mark.filterwarnings("ignore::decentral.errors.GridEdgeWarning")
+@pytest.mark.parametrize("has_spec", [False, True])
+def test_a_comparison_that_grows_computes_only_what_is_new_and_equals_one_call(
+    has_spec, tmp_path, monkeypatch
+):
+    def run(out, kinds, rates):
+        computed.clear()
+        if not has_spec:
+            return call(tmp_path / out, algorithms=kinds, tune={"learning_rate": rates, "seeds": 1})
+        spec = {
+            "name": "growing",
+            "topology": {"kind": "ring", "n": 4},
+            "problem": {"kind": "quadratic", "d": 2},
+            "stop": {"kind": "time", "time_s": 6.0},
+            "algorithm": [{"kind": kind} for kind in kinds],
+            "tune": {"seeds": 1, "algorithm": {"optimizer": {"learning_rate": rates}}},
+        }
+        return decentral.run(spec, out=tmp_path / out, plot=False)
+
+    def step(simulation, original=Simulation.step):
+        if simulation.position == 0:
+            computed[simulation.name] = len(simulation.algorithms)
+        original(simulation)
+
+    computed = {}
+    monkeypatch.setattr(Simulation, "step", step)
+    run("grown", ["gossip"], [0.001])
+    run("grown", ["gossip"], [0.01, 0.001])
+    assert computed == {"tuning gossip": 1, "gossip": 1}
+    run("grown", ["a2cid2", "gossip"], [0.01, 0.001])
+    assert computed == {"tuning a2cid2": 2, "a2cid2": 1}
+    with raises_invalid("--out"):
+        run("grown", ["a2cid2", "gossip"], [0.01, 0.1])
+    at_once = run("at_once", ["a2cid2", "gossip"], [0.01, 0.001])
+    grown = decentral.load(tmp_path / "grown")
+    assert grown.table() == at_once.table()
+    for result in at_once:
+        np.testing.assert_allclose(grown[result.name].metrics["loss"], result.metrics["loss"], rtol=1e-12)
+        np.testing.assert_allclose(grown[result.name].model(), result.model(), rtol=1e-12)

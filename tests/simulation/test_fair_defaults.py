@@ -1,5 +1,6 @@
 """Defaults do not distort a comparison, and a run says so if its settings do."""
 
+import functools
 import math
 
 import jax
@@ -12,6 +13,7 @@ from decentral.errors import RunWarning
 from tests.helpers.errors import raises_invalid
 
 pytestmark = pytest.mark.slow
+CUTS = decentral.algorithm.Cuts(2, {"kind": "subspace", "fraction": 0.25})
 SPEC = {
     "name": "tiny",
     "topology": {"kind": "ring", "n": 4},
@@ -174,3 +176,66 @@ def test_a_mask_sees_the_tree_of_the_framework(framework):
     trained = decentral.simulate(problem, "path", decentral.Gossip(optimizer), stop=5.0).model()
     for before, after in zip(jax.tree.leaves(problem.initial(key)), jax.tree.leaves(trained), strict=True):
         assert np.allclose(before, after) == (before.ndim == 1)
+
+
+@decentral.pytree
+class WithAttacker(decentral.Gossip):
+    is_honest: float = 1.0
+
+    def model_priority(self, state):
+        return self.is_honest
+
+
+@pytest.mark.filterwarnings("ignore::decentral.errors.RestartWarning")
+@pytest.mark.parametrize("executor", ["batched", "sequential"])
+def test_an_algorithm_names_the_workers_of_its_model(problem, executor):
+    method = WithAttacker(0.1, is_honest=decentral.PerWorker([1.0, 0.0, 1.0, 1.0]))
+    cluster = decentral.Cluster(faults=decentral.Faults(down=[(2, 6.5, math.inf)]))
+    short = decentral.simulate(problem, "complete", method, cluster=cluster, stop=5.0, executor=executor)
+    for result, members in ((short, [0, 2, 3]), (decentral.resume(short, stop=9.0), [0, 3])):
+        models = np.asarray(result.final.x)[members]
+        np.testing.assert_allclose(result.model(), models.mean(axis=0))
+        assert result.metrics["consensus_distance"][0, -1] == pytest.approx(models.var(axis=0).sum())
+
+
+def staged_problem(framework, data):
+    """Return a classifier of two stages with dropout, which is validated on its own data in other batches."""
+    options = {"n": 2, "batch_size": 4, "validation": data, "eval_batch_size": 6}
+    key = jax.random.key(0)
+    if framework == "torch":
+        nn = pytest.importorskip("torch.nn")
+        layers = [nn.Linear(3, 8, bias=False), nn.Dropout(0.5), nn.Linear(8, 2, bias=False)]
+        return decentral.Problem.from_torch(nn.Sequential(*layers), data, **options)
+    if framework == "nnx":
+        nnx = pytest.importorskip("flax.nnx")
+        linear = functools.partial(nnx.Linear, use_bias=False, rngs=nnx.Rngs(0))
+        module = nnx.Sequential(linear(3, 8), nnx.Dropout(0.5, rngs=nnx.Rngs(0)), linear(8, 2))
+        return decentral.Problem.from_flax(module, data, **options)
+    nn = pytest.importorskip("equinox.nn")
+    linear = functools.partial(nn.Linear, use_bias=False, key=key)
+    return decentral.Problem.from_equinox(
+        nn.Sequential([linear(3, 8), nn.Dropout(0.5), linear(8, 2)]), data, **options
+    )
+
+
+@pytest.mark.parametrize("framework", ["torch", "nnx", "equinox"])
+def test_evaluation_passes_through_the_forward_compressor_without_dropout(framework):
+    inputs = np.random.default_rng(0).normal(size=(19, 3)).astype("float32")
+    labels = (inputs[:, 0] > 0).astype(int)
+    problem = staged_problem(framework, (inputs, labels)).with_cuts(CUTS)
+    params = problem.initial(jax.random.key(0))
+    first, second = (weight if framework == "nnx" else weight.T for weight in jax.tree.leaves(params))
+    logits = CUTS.received_activations(inputs @ first, jax.random.key(0)) @ second
+    metrics = problem.evaluate_model(params, None, jax.devices()[0])
+    expected = optax.softmax_cross_entropy_with_integer_labels(logits, labels).mean()
+    assert metrics["validation_loss"] == pytest.approx(float(expected), rel=1e-5)
+    assert metrics["validation_accuracy"] == pytest.approx(float(np.mean(logits.argmax(axis=1) == labels)))
+
+
+def test_a_network_that_was_trained_in_a_subspace_is_reported_with_its_accuracy():
+    problem = decentral.problem.mlp(2, hidden=(64,), batch_size=32)
+    method = decentral.Gossip({"kind": "adam", "learning_rate": 0.01}, cuts=CUTS)
+    result = decentral.simulate(problem, "path", method, stop=300.0, record={"count": 1})
+    uncompressed = problem.evaluate_model(result.model(), None, jax.devices()[0])
+    assert result.metrics["validation_accuracy"][0, -1] > 0.93
+    assert result.metrics["loss"][0, -1] < 0.8 * uncompressed["loss"]

@@ -31,7 +31,7 @@ def test_the_layout_leaves_room_for_the_state_of_the_algorithm():
     dadao = step_on(TWO_NODES, "dadao")
     assert dadao.memory.fits
     assert dadao.step_s > step_on(TWO_NODES).step_s
-    replicated = {"dp": 8, "sharding": "zero_2"}
+    replicated = {"dp": 4, "tp": 2, "sharding": "none"}
     assert step_on(TWO_NODES, parallelism=replicated).memory.fits
     with raises_invalid("cluster.model"):
         step_on(TWO_NODES, "dadao", parallelism=replicated)

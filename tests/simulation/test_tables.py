@@ -63,7 +63,9 @@ def test_constructors_build_what_the_spec_builds(name):
         is_file = category == "cluster" and (
             isinstance(table, str) or table.keys() & {"file", "optical_units"}
         )
-        workers = tables["topology"]["n"]
+        if category == "cluster" and tables["topology"]["kind"] == "network":
+            continue  # The topology then places the workers, which tests/cluster/test_graphs.py checks.
+        workers = tables["topology"].get("n")
         built = (
             decentral.load_cluster(table, default_workers=workers) if is_file else construct(category, table)
         )

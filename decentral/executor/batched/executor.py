@@ -313,6 +313,15 @@ class BatchedExecutor(Executor):
     def states(self, select: Callable[[Any], Any] = whole_state, bank: str | None = None) -> Any:  # noqa: D102
         return fetched(select(self._held() if bank is None else self.banks[bank]))
 
+    def priorities(self) -> np.ndarray:  # noqa: D102
+        layout = self.layout
+
+        def of_worker(state, index):
+            seed_index, worker = divmod(index, layout.models)
+            return layout.program.algorithm_of(layout.context, seed_index, worker).model_priority(state)
+
+        return np.asarray(jax.vmap(of_worker)(self._held(), np.arange(layout.n_seeds * layout.models)))
+
     def magnitudes(self) -> np.ndarray:  # noqa: D102
         return _magnitudes(self._held())
 

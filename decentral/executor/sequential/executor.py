@@ -111,6 +111,10 @@ class SequentialExecutor(Executor):
         views = (self._reader.part(select, index, bank) for index in range(self._reader.count(bank)))
         return stack(gather(self.interpreter.store, views))
 
+    def priorities(self) -> np.ndarray:  # noqa: D102
+        views = (self._reader.priority(index) for index in range(self._reader.count(None)))
+        return stack(gather(self.interpreter.store, views))
+
     def magnitudes(self) -> np.ndarray:  # noqa: D102
         return model_magnitudes(self._reader)
 

@@ -81,6 +81,14 @@ class StateReader:
         """Return the part of a state that ``select`` picks. Each such function is traced once."""
         return self._read(select, lambda algorithm, state, elapsed: (select(state),), index, bank, 0.0)[0]
 
+    def priority(self, index: int) -> View:
+        """Return a worker's ``model_priority``."""
+
+        def read(algorithm, state, elapsed):
+            return (algorithm.model_priority(state),)
+
+        return self._read("priority", read, index, None, 0.0)[0]
+
     def model(self, index: int, elapsed: float) -> ModelView:
         """Return a model as it is ``elapsed`` units of time after its last update."""
         return ModelView(*self._read(_model_view, _model_view, index, None, elapsed))

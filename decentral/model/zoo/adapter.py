@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import copy
+import dataclasses
 import functools
 import weakref
-from collections.abc import Hashable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from typing import Any
 
 import jax
@@ -13,7 +15,7 @@ import numpy as np
 from decentral._internal.pytrees import PyTree
 from decentral.model.base import check_compute_dtype
 from decentral.model.jax_adapter import JaxModel
-from decentral.model.jax_stages import JaxStage, output_error
+from decentral.model.jax_stages import JaxStage, evaluated_output, output_error
 from decentral.model.stages import Partition, StageOutput, Stages, is_float, key_shape
 from decentral.model.zoo.network import Block, Network
 from decentral.problem.checks import check_dtype
@@ -49,7 +51,23 @@ class NetworkModel(JaxModel):
                 output_error, lambda output, batch: self.network.prediction_loss(output, batch[1])
             ),
             takes_any_batch_size=True,
+            evaluated_through=self._evaluated_through,
         )
+
+    def _evaluated_through(self, stages: Stages, received: Callable) -> NetworkModel:
+        def evaluate(params: PyTree, state: PyTree, batch: PyTree) -> dict[str, jax.Array]:
+            inputs, targets = batch
+            value = evaluated_output(stages, received, params, state, batch)
+            # Only statistics of inner layers, such as the load of experts, come from this second pass.
+            output = dataclasses.replace(self.network.apply(params, state, inputs), value=value)
+            return {"loss": self.network.prediction_loss(value, targets)} | self.network.scores(
+                output, targets
+            )
+
+        evaluated = copy.copy(self)
+        evaluated.independent_samples = False  # A compressor sees whole batches.
+        evaluated._evaluate = evaluate
+        return evaluated
 
     def named_activations(self, params: PyTree, batch: PyTree) -> Mapping[str, Any]:  # noqa: D102
         params, inputs = self._in_compute_dtype((params, batch[0]))
@@ -57,8 +75,10 @@ class NetworkModel(JaxModel):
         return intermediates or super().named_activations(params, batch)
 
     def _stage(self, block: Block) -> JaxStage:
-        def forward(params: PyTree, state: PyTree, x: PyTree, key: jax.Array) -> StageOutput:
-            output = block.forward(self._in_compute_dtype(params), state, x, key)
+        def forward(
+            params: PyTree, state: PyTree, x: PyTree, key: jax.Array, train: bool = True
+        ) -> StageOutput:
+            output = block.forward(self._in_compute_dtype(params), state, x, key if train else None)
             return StageOutput(output.value, output.auxiliary_loss, output.state)
 
         def inverse(params: PyTree, state: PyTree, y: PyTree, key: jax.Array) -> PyTree:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from decentral.algorithm.compression import is_coarse
 from decentral.problem.finite_sum import FiniteSum
 from decentral.problem.optimum import LARGEST
 from decentral.protocol import Poisson, Rendezvous
@@ -17,7 +16,7 @@ CLEAR_GAIN = 2.0
 
 def notes_on(setup: Setup) -> list[str]:
     """Return the notes on the first seed of a run."""
-    return [*_missing_optimum(setup), *_limited_exchanges(setup), *_uncompressed_evaluation(setup)]
+    return [*_missing_optimum(setup), *_limited_exchanges(setup)]
 
 
 def _missing_optimum(setup: Setup) -> Iterator[str]:
@@ -55,9 +54,3 @@ def _limited_exchanges(setup: Setup) -> Iterator[str]:
         if gain > CLEAR_GAIN:
             note += f". The protocol {type(other).__name__} would mix about {gain:.1f} times as fast"
     yield note
-
-
-def _uncompressed_evaluation(setup: Setup) -> Iterator[str]:
-    cuts = setup.algorithms[0].cuts
-    if cuts is not None and is_coarse(cuts.compressor):
-        yield "only batch_loss includes the compressor of cuts, so the other metrics may be far worse than the trained network's"
