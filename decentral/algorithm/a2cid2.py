@@ -91,7 +91,7 @@ class A2CiD2(WithOptimizer):
             so they are rejected unless ``eta`` and ``alpha_tilde`` are given. :class:`~decentral.CHOCO` is designed for them.
             Even the error of ``"int8"``, up to 1% of a tensor's largest entry, is amplified, so fine-tune with ``"fp16"``.
         rescale: ``"none"``, or ``"realized_rate"`` to divide each worker's steps by its relative speed (its gradient rate
-            while it is up, over the mean rate of all workers). This removes the bias toward the data of fast workers.
+            without outages, over the mean rate of all workers). This removes the bias toward the data of fast workers.
         step_sizes: The rule for step sizes if the links have delays. ``"cluster"`` scales down the averaging step on such links,
             and includes the delays in :math:`\chi_1` and :math:`\chi_2`. It also raises the default ``alpha_tilde`` and lowers
             the default ``eta`` by a common factor of at most 2. This rule is ours (:doc:`/delays`). ``"paper"`` keeps

@@ -30,7 +30,7 @@ class DPSGD(Averaging):
         accumulators: The treatment of the optimizer's state (momentum, second moments) at each synchronization. ``"local"`` keeps
             it, ``"average"`` sends it with the model and averages it, and ``"reset"`` starts a new optimizer.
         rescale: ``"none"``, or ``"realized_rate"`` to divide each worker's steps by its relative speed (its gradient rate
-            while it is up, over the mean rate of all workers). This removes the bias toward the data of fast workers.
+            without outages, over the mean rate of all workers). This removes the bias toward the data of fast workers.
 
     References:
         Lian et al.: Can decentralized algorithms outperform centralized algorithms?, NeurIPS 2017

@@ -40,7 +40,7 @@ class Gossip(Averaging):
         accumulators: The treatment of the optimizer's state (momentum, second moments) at each synchronization. ``"local"`` keeps
             it, ``"average"`` sends it with the model and averages it, and ``"reset"`` starts a new optimizer.
         rescale: ``"none"``, or ``"realized_rate"`` to divide each worker's steps by its relative speed (its gradient rate
-            while it is up, over the mean rate of all workers). This removes the bias toward the data of fast workers.
+            without outages, over the mean rate of all workers). This removes the bias toward the data of fast workers.
         step_sizes: The rule for step sizes if the links have delays. ``"cluster"`` scales down the averaging step on such links,
             and adjusts :math:`\chi_1` in the default learning rate to match. This rule is ours (:doc:`/delays`). ``"paper"``
             keeps the paper's constants, with which the method can diverge if delays exceed the time between a worker's exchanges.

@@ -274,7 +274,11 @@ def tuned(
             experiment, name, first_round, finished_trials, save, progress=progress
         )
         entries[name]["wall_s"] += earlier_wall_s.get(name, 0.0)
-        del unfinished[name]
+        # A Bayesian search takes another path on a larger grid. Only trials of earlier searches include their values.
+        results = [trial["result"] for trial in unfinished.pop(name).values()]
+        left_out = [trial for trial in results if "values" in trial and trial not in entries[name]["trials"]]
+        if left_out:
+            entries[name]["earlier_trials"] = left_out
         save()
     chosen = {name: entries[name]["chosen"] for name in experiment.grids()}
     return with_choices(experiment.at(chosen), record)
@@ -283,7 +287,8 @@ def tuned(
 def _finished_trials(name: str, entry: Mapping[str, Any]) -> dict[str, Any]:
     """Return the trials of a finished search by title, as an unfinished search stores them."""
     ranking = {"metric": entry["metric"], "direction": entry["direction"]}
-    return {_title(name, trial["values"]): ranking | {"result": trial} for trial in entry["trials"]}
+    trials = [*entry["trials"], *entry.get("earlier_trials", ())]
+    return {_title(name, trial["values"]): ranking | {"result": trial} for trial in trials}
 
 
 def with_choices(experiment: Experiment, record: Mapping[str, Any]) -> Experiment:
@@ -321,6 +326,11 @@ def _tuning_findings(
         if "error" in trial:
             yield f"the trial with {trial['values']} could not run, and ranks last. {trial['error']}"
     chosen = entry["chosen"]
+    if "earlier_trials" in entry:
+        sign = 1 if entry["direction"] == "below" else -1
+        best = min([*entry["trials"], *entry["earlier_trials"]], key=lambda trial: _order(trial, sign))
+        if best["values"] != chosen:
+            yield f"the search of the larger grid missed the better trial {best['values']} of the smaller one. Raise tune.trials."
     for trial in entry["trials"]:
         if None in trial["final"] and "error" not in trial and _are_adjacent(grid, chosen, trial["values"]):
             yield (

@@ -437,6 +437,7 @@ class Environment:
         gradient_budget: The number of gradients at which the run stops, for protocols that complete the communication after the
             last gradient. It is set only while such a protocol generates its events, and is infinite otherwise.
         fewest_ports: The smallest width of :attr:`neighbors`, which all seeds of a run share.
+        gradients_without_outages: Each worker's gradients in the same run without outages, if ``rescale`` needs them.
     """
 
     topology: Topology | DirectedTopology
@@ -455,6 +456,7 @@ class Environment:
     gradient_budget: float = dataclasses.field(default=math.inf, compare=False, repr=False)
     fewest_ports: int = 1
     exchanges_in_bursts: bool = False
+    gradients_without_outages: tuple[int, ...] = ()
 
     @cached_property
     def neighbors(self) -> np.ndarray:

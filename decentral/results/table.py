@@ -356,6 +356,12 @@ def _target_cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell]]:
     # The default target is some seed's best value, around which that seed may then fluctuate.
     tolerance = 0.0 if target.get("is_given") else LOST_SHARE * np.abs(excess[:, 0])
     is_lost = (excess <= 0).any(axis=1) & ~(excess[:, -1] <= tolerance)
+    notes = []
+    if is_early.any():
+        notes.append("the target was passed before the first evaluation (raise record.count)")
+    if is_lost.any():
+        notes.append(f"the target was lost again in {is_lost.sum()} of {len(is_lost)} seeds")
+    note = "; ".join(notes)
     for axis in AXES:
         if axis not in target:
             continue
@@ -369,7 +375,6 @@ def _target_cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell]]:
             time_to_target(result.metrics[axis], result.metrics[metric], level, metric_direction)
         )
         column = column_of(f"{axis}_to_target", f"{column_of(metric).heading} {level:.6g}")
-        notes = []
         if is_early.any() and isinstance(value, dict) and not is_raw:
             bounds = np.where(is_early, result.metrics[axis][:, first_evaluation], per_seed)
             value = {"mean": float(bounds.mean()), "half_width": None, "is_upper_bound": True}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 import time
 from collections.abc import Callable, Hashable, Sequence
 
@@ -10,6 +11,7 @@ from decentral._internal.progress import explained_wait
 from decentral.errors import Conflict, collected_warnings, without_numbers
 from decentral.protocol import Environment, Protocol, Recorded, Stop
 from decentral.protocol.stop import StopAtBytes
+from decentral.results.record import Record
 from decentral.simulation.budgets import stop_at_bytes
 from decentral.simulation.diagnostics import after_events
 from decentral.simulation.diagnostics.findings import diagnosed
@@ -23,6 +25,7 @@ from decentral.simulation.weights import unequal_samples
 from decentral.topology.nodes import naming
 from decentral.trace import stream as windows
 from decentral.trace.merging import merge
+from decentral.trace.ops import LEAVE
 from decentral.trace.stream import Stream
 from decentral.trace.trace import SeedRun, Trace
 
@@ -54,6 +57,8 @@ def with_events(setups: Sequence[Setup], checks: Sequence[Callable] = after_even
         source, noticed = sources[key]
         assert source.events is not None
         setup = dataclasses.replace(setup, events=source.events, events_wall_s=wall_s, trace_name=source.name)
+        if setup.given.rescale == "realized_rate" and source.events.counts.get(LEAVE.name):
+            setup = _with_gradients_without_outages(setup)
         if setup.constants == "realized":
             # `setup.given` is the user's algorithm, whose default step sizes are still unset.
             realized = realized_environments(source.events, setup.environments)
@@ -63,6 +68,27 @@ def with_events(setups: Sequence[Setup], checks: Sequence[Callable] = after_even
             noticed = noticed + of_algorithm
         completed.append(diagnosed(setup, checks, noticed))
     return completed
+
+
+def _with_gradients_without_outages(setup: Setup) -> Setup:
+    """Generate the events once more, because an absence also changes the rates of the workers that would have waited."""
+    if isinstance(setup.protocol, Recorded):
+        return setup
+    steady = []
+    for environment in setup.environments:
+        cluster = environment.cluster_or_default
+        faults = dataclasses.replace(cluster.faults, down=(), crash_every_s=math.inf)
+        steady.append(dataclasses.replace(environment, cluster=dataclasses.replace(cluster, faults=faults)))
+    with collected_warnings():
+        events = _events_of(
+            dataclasses.replace(setup, environments=tuple(steady), record=Record(trace=setup.record.trace))
+        )
+    counts = events.gradients_of_workers.reshape(len(steady), -1).tolist()
+    environments = tuple(
+        dataclasses.replace(environment, gradients_without_outages=tuple(of_seed))
+        for environment, of_seed in zip(setup.environments, counts, strict=True)
+    )
+    return dataclasses.replace(setup, environments=environments)
 
 
 def _timing_key(setup: Setup) -> Hashable:

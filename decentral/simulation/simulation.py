@@ -304,7 +304,12 @@ class Simulation:
         has_one_optimizer = self.holder == "server" and not self.served
         # These factors weight workers by their share of the data, or correct for their unequal speeds.
         scales = worker_scales(
-            self.program, trace, self.problems, self.algorithms[0], has_one_optimizer=has_one_optimizer
+            self.program,
+            trace,
+            self.problems,
+            self.algorithms[0],
+            self.environments,
+            has_one_optimizer=has_one_optimizer,
         )
         context = ExecutionContext(
             algorithm=algorithm,

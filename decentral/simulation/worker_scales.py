@@ -7,7 +7,6 @@ number of steps, so it scales the optimizer's steps, where normalization and cli
 from __future__ import annotations
 
 import enum
-import itertools
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -22,14 +21,13 @@ from decentral._internal.pytrees import PyTree
 from decentral.algorithm import Algorithm
 from decentral.algorithm.averaging import accumulators_of
 from decentral.algorithm.base import WithOptimizer, optimizers_of, settings_of, with_step_scale
-from decentral.analysis.events import where
-from decentral.errors import Conflict, collected_warnings
+from decentral.errors import Conflict, warn
 from decentral.executor.program import Program, of_first_worker
 from decentral.optimizer.schedules import at_position, run_unit
 from decentral.problem import Problem
+from decentral.protocol import Environment
 from decentral.simulation.weights import worker_weights
-from decentral.trace.ops import AVERAGE, JOIN, LEAVE, PUSH
-from decentral.trace.stream import Stream
+from decentral.trace.ops import AVERAGE, LEAVE, PUSH
 from decentral.trace.trace import Trace
 
 _LARGE_GRADIENT = 1e6
@@ -61,6 +59,7 @@ def worker_scales(
     trace: Trace,
     problems: Sequence[Problem],
     algorithm: Algorithm,
+    environments: Sequence[Environment | None],
     *,
     has_one_optimizer: bool,
 ) -> WorkerScales:
@@ -81,7 +80,7 @@ def worker_scales(
 
     step_scales = None
     if algorithm.rescale == "realized_rate":
-        inverse_rates = _inverse_speeds(trace)
+        inverse_rates = _inverse_speeds(trace, environments)
         if _steps_with_optimizer(
             of_first_worker(algorithm, problem.dtype), problem
         ) and not _averages_accumulators(algorithm, problem):
@@ -94,37 +93,19 @@ def worker_scales(
     return WorkerScales(*arrays)
 
 
-def _inverse_speeds(trace: Trace | Stream) -> np.ndarray:
-    """Return the mean gradient rate over that of each worker, both while the workers are up."""
+def _inverse_speeds(trace: Trace, environments: Sequence[Environment | None]) -> np.ndarray:
+    """Return the mean gradient rate over that of each worker, both without outages."""
     counts = trace.gradients_of_workers.reshape(len(trace.seed_runs), -1)
-    shares = _working_shares(trace).reshape(counts.shape)
-    has_worked = shares > 0
-    rates = counts / np.where(has_worked, shares, 1.0)
-    mean_rates = rates.sum(1, keepdims=True) / np.maximum(has_worked.sum(1, keepdims=True), 1)
-    return (mean_rates / np.maximum(rates, 1)).ravel()
-
-
-def _working_shares(trace: Trace | Stream) -> np.ndarray:
-    """Return each worker's share of the run without its absences, which begin with the gradient that it loses."""
-    if not trace.counts.get(LEAVE.name):
-        return np.ones(trace.total_workers)
-    working_s = np.zeros(trace.total_workers)
-    joined_s = np.zeros_like(working_s)  # This is infinite while a worker is down.
-    last_gradient_s = np.zeros_like(working_s)
-    parts = (window.trace for window in trace.windows()) if isinstance(trace, Stream) else [trace]
-    with collected_warnings():  # A stream would repeat those of its protocol.
-        for part in parts:
-            events, workers = part.applied
-            marks = np.flatnonzero(where(part, lambda op: op in (LEAVE, JOIN)))
-            between_marks = np.split(np.argsort(events), np.searchsorted(np.sort(events), marks))
-            for gradients, mark in itertools.zip_longest(between_marks, marks):
-                np.maximum.at(last_gradient_s, workers[gradients], part.time_s[events[gradients]])
-                if mark is not None:
-                    worker = part.operands[mark, 0]
-                    working_s[worker] += max(last_gradient_s[worker] - joined_s[worker], 0.0)
-                    joined_s[worker] = part.time_s[mark] if part.ops[part.op[mark]] == JOIN else np.inf
-    horizons_s = np.repeat([seed_run.horizon_s for seed_run in trace.seed_runs], trace.n_workers)
-    return (working_s + np.maximum(horizons_s - joined_s, 0.0)) / horizons_s
+    if trace.counts.get(LEAVE.name):
+        of_seeds = [environment.gradients_without_outages for environment in environments if environment]
+        if of_seeds and all(of_seeds):
+            counts = np.array(of_seeds)
+        else:
+            warn(
+                "These events have outages, which rescale takes for slowness, so the steps of absent workers are too long. Pass "
+                "environment=result.environments of a run with rescale, or simulate on the original cluster."
+            )
+    return (counts.mean(1, keepdims=True) / np.maximum(counts, 1)).ravel()
 
 
 def _steps_with_optimizer(algorithm: Algorithm, problem: Problem) -> bool:

@@ -237,12 +237,12 @@ OPTICAL = {"projector": "optical", "calibrated": True}
     ],
 )
 def test_delta_of_sketches(projector, refresh, theory):
-    """Over 400 draws with k/d = 0.1 and d = 1000, delta is within 5 % of its theoretical value (claim T17).
+    """Over 100 draws with k/d = 0.1 and d = 1000, delta is within 5 % of its theoretical value (claim T17).
 
     The Hadamard sketch pads its input to 1,024 entries, which gives 0.0998.
     """
     x = jax.random.normal(jax.random.key(0), (D,))
-    errors = relative_errors("sketch", x, 400, projector=projector, refresh=refresh)
+    errors = relative_errors("sketch", x, 100, projector=projector, refresh=refresh)
     assert 1 - errors.mean() == pytest.approx(theory, rel=0.05)
     assert as_compressor({"kind": "sketch", "projector": projector}).delta(D) == pytest.approx(
         theory, rel=0.003

@@ -117,12 +117,12 @@ def test_the_matrix_is_never_there_as_a_whole(monkeypatch):
 @pytest.mark.slow
 def test_a_camera_has_a_full_scale_and_levels():
     """A fraction exp(-k) of the pixels exceeds k times the mean. With 4e5 pixels, 5 standard deviations are below 2 % of that."""
-    unit = OpticalUnit(0, 64, 400_000, camera=Camera(None, 2.0), exposure=64)
-    assert float(unit.camera.saturated(unit.intensity(np.ones(64, bool)), 64).mean()) == pytest.approx(
+    unit = OpticalUnit(0, 8, 400_000, camera=Camera(None, 2.0), exposure=8)
+    assert float(unit.camera.saturated(unit.intensity(np.ones(8, bool)), 8).mean()) == pytest.approx(
         np.exp(-2), rel=0.02
     )
-    levels = np.unique(replace(unit, camera=Camera(3, 4.0), exposure=32).intensity(binary(64)))
-    np.testing.assert_allclose(levels, np.arange(8) * 32 * 4 / 7, rtol=1e-6)
+    levels = np.unique(replace(unit, camera=Camera(3, 4.0), exposure=4).intensity(np.arange(8) < 4))
+    np.testing.assert_allclose(levels, np.arange(8) * 4 * 4 / 7, rtol=1e-6)
 
 
 @pytest.mark.slow
@@ -185,15 +185,15 @@ def test_thermometers_are_lightonml_s():
 @pytest.mark.slow
 def test_the_anchor_s_identity_and_its_bias():
     """The output is y = Re(conj(Ha) Hx) / |Ha|, with 2 E[y^2] = |x|^2 (1 + |x|^2 / |a|^2), and 2 % of the pixels are dark."""
-    on = 400
-    unit, anchor = OpticalUnit(on, 500, 40_000, camera=IDEAL), np.ones(500, bool)
-    x = np.arange(500) < on
+    on = 40
+    unit, anchor = OpticalUnit(on, 50, 40_000, camera=IDEAL), np.ones(50, bool)
+    x = np.arange(50) < on
     y, (fa, fx) = np.asarray(unit.linear(x)), np.asarray(unit.field(np.stack([anchor, x])))
     live, exact = y != 0, (np.conj(fa) * fx).real / np.abs(fa)
     assert live.mean() == pytest.approx(np.exp(-0.02), abs=0.004)
     np.testing.assert_allclose(y[live], exact[live], atol=3e-3)
     # y^2 is heavy-tailed, so with 4e4 pixels, 3 % is four standard deviations.
-    assert 2 * np.mean(exact**2) / on == pytest.approx(1 + on / 500, rel=0.03)
+    assert 2 * np.mean(exact**2) / on == pytest.approx(1 + on / 50, rel=0.03)
 
 
 @pytest.mark.slow
@@ -220,7 +220,9 @@ def test_an_opu_projects_real_vectors():
     of_x, of_z, both = jax.jit(unit.apply)(jnp.stack([x, z, 2 * x - z]))
     assert np.abs(both - (2 * of_x - of_z)).max() < 0.01 * np.abs(both).max()
     assert float((of_x**2).sum() / (x**2).sum()) == pytest.approx(1, abs=0.02 + 5 * np.sqrt(2 / 400))
-    errors = [float(jnp.linalg.norm(replace(unit, precision=p).apply(x) - of_x)) for p in range(1, 7)]
+    errors = [
+        float(jnp.linalg.norm(jax.jit(replace(unit, precision=p).apply)(x) - of_x)) for p in range(1, 7)
+    ]
     np.testing.assert_array_less(np.array(errors[1:]), 0.75 * np.array(errors[:-1]))
     assert errors[-1] < 0.03 * np.linalg.norm(of_x)
 

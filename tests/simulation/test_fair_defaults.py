@@ -30,12 +30,12 @@ def problem():
 
 
 @pytest.mark.filterwarnings("ignore:.*realized communication graph")
-@pytest.mark.parametrize("keeps_trace", [True, False])
-def test_a_later_outage_does_not_change_rescaled_steps(problem, keeps_trace):
+@pytest.mark.parametrize("method", [decentral.Gossip, decentral.DPSGD])
+def test_a_later_outage_does_not_change_rescaled_steps(problem, method):
     def error(*down):
         cluster = decentral.Cluster(speeds=(1.0, 0.5), faults=decentral.Faults(down=down))
-        gossip = decentral.Gossip(0.2, rescale="realized_rate")
-        record = {"times_s": [19.0], "trace": keeps_trace}
+        gossip = method(0.2, rescale="realized_rate")
+        record = {"times_s": [19.0]}
         result = decentral.simulate(
             problem, "ring", gossip, cluster=cluster, stop=200.0, record=record, seeds=2
         )
@@ -50,8 +50,8 @@ def test_a_schedule_of_own_steps_is_reported_on_unequal_workers(problem):
         return decentral.simulate(problem, "ring", decentral.Gossip(optimizer), cluster=cluster, stop=40.0)
 
     named = {"kind": "sgd", "learning_rate": 0.05, "schedule": {"kind": "cosine", "steps": 40}}
-    for optimizer in (named, optax.adam(optax.cosine_decay_schedule(0.05, 40))):
-        with pytest.warns(RunWarning, match="ends at 50% of the peak rate and the fastest at 0%.*'budget'"):
+    for optimizer in (named, optax.adam(lambda count: 0.1 / (1 + count))):
+        with pytest.warns(RunWarning, match="ends at (0|51)% of the rate.*'budget'"):
             run(optimizer)
     assert not run(optax.sgd(optax.linear_schedule(0.0, 0.05, 10))).warnings
 

@@ -31,8 +31,8 @@ ENOUGH_EXCHANGES = 100
 """The number of exchanges per edge above which realized graph constants are reliable enough to compare with assumed ones."""
 MANY_CONTRIBUTIONS = 3
 """The mean contributions of the other workers beyond log n, from which on a worker without any is reported."""
-SCHEDULE_GAP = 0.1
-"""The difference between the final learning rates of two workers, as a share of the peak, above which it is reported."""
+SCHEDULE_GAP = 0.2
+"""The relative difference between the steps and between the final learning rates of two workers above which it is reported."""
 FEWEST_TIME_UNITS = 10
 _DELIVERIES = (
     *(ops.EXCHANGE, ops.EXCHANGE_COMMIT, ops.RECEIVE, ops.AVERAGE, ops.GATHER, ops.MIX),
@@ -199,14 +199,20 @@ def unequal_schedules(setup: Setup) -> Iterator[str]:
     if counts.min() >= (1 - SCHEDULE_GAP) * counts.max():
         return
     problem = setup.problems[0]
-    probed = np.concatenate([[counts.min()], np.linspace(0, counts.max(), 16)])
-    lengths = scheduled_step_lengths(of_first_worker(setup.algorithms[0], problem.dtype), problem, probed)
-    if lengths is not None and abs(lengths[0] - lengths[-1]) > SCHEDULE_GAP * lengths.max():
-        slowest, fastest = lengths[[0, -1]] / lengths.max()
+    probed = np.outer(np.linspace(0.25, 1, 7), [counts.min(), counts.max()])
+    lengths = scheduled_step_lengths(
+        of_first_worker(setup.algorithms[0], problem.dtype), problem, probed.ravel()
+    )
+    if lengths is None or not lengths.any():
+        return
+    # A schedule may reach zero early, so the last time at which either worker still moves counts.
+    pairs = lengths.reshape(-1, 2)
+    shorter, longer = sorted(pairs[pairs.any(axis=1)][-1])
+    if shorter < (1 - SCHEDULE_GAP) * longer:
         yield (
-            f"its learning-rate schedule counts each worker's own steps, so the slowest worker ends at {slowest:.0%} of the peak "
-            f"rate and the fastest at {fastest:.0%}. This weights their data unequally, even with rescale. Give the optimizer "
-            "by name, with a schedule whose unit is 'budget'."
+            f"its learning-rate schedule counts each worker's own steps, so one worker ends at {shorter / longer:.0%} of the "
+            "rate of another. This weights their data unequally, even with rescale. Give the optimizer by name, with a "
+            "schedule whose unit is 'budget'."
         )
 
 

@@ -232,15 +232,9 @@ def _slow_parts(environment: Environment, protocol: Protocol, seed: int) -> list
             causes.append(
                 f'pairing="{pairing}", which locks workers into pairs across slow links (use the default pairing)'
             )
-        # Several messages in flight hide latency, but on a busy link they only queue.
-        slowest = delay_s.argmax()
-        is_latency = links.latency_ns[slowest] > links.transmission_ns[slowest]
-        remedy = (
-            "use Poisson(), which keeps several messages in flight" if is_latency else "send smaller messages"
-        )
         causes.append(
             f"slow links, on which a message takes up to {delay_s.max():.3g} s while a gradient takes "
-            f"{environment.time_unit_s:.3g} s ({remedy}, or choose a topology without these links)"
+            f"{environment.time_unit_s:.3g} s (use faster links, or a topology without these)"
         )
     gradient_s = cluster.gradient_s(graph.n, seed)
     if gradient_s.max() > 4 * gradient_s.min():
