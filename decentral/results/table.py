@@ -378,14 +378,11 @@ def _target_cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell]]:
         if is_early.any() and isinstance(value, dict) and not is_raw:
             bounds = np.where(is_early, result.metrics[axis][:, first_evaluation], per_seed)
             value = {"mean": float(bounds.mean()), "half_width": None, "is_upper_bound": True}
-            notes.append(
-                "< means that the target was passed before the first evaluation (raise record.count)"
-            )
-        if is_lost.any():
-            notes.append(f"the target was lost again in {is_lost.sum()} of {len(is_lost)} seeds")
-        # An interpolated time must not win a comparison.
-        side = "" if is_early.any() and not is_raw else "below"
-        yield f"{axis}_to_target", Cell(column, value, per_seed, side, (metric, level), note="; ".join(notes))
+        # An interpolated or passing success must not be printed as the best.
+        side = "" if note and not is_raw else "below"
+        yield f"{axis}_to_target", Cell(column, value, per_seed, side, (metric, level), note=note)
+    if note:
+        yield "target_note", Cell(Column("target_note"), note)
     yield "target_metric", Cell(column_of("target_metric"), metric)
     yield "target", Cell(column_of("target"), level)
 

@@ -47,7 +47,9 @@ def test_a_later_outage_does_not_change_rescaled_steps(problem, method):
 def test_a_schedule_of_own_steps_is_reported_on_unequal_workers(problem):
     def run(optimizer):
         cluster = decentral.Cluster(speeds=(1.0, 0.5))
-        return decentral.simulate(problem, "ring", decentral.Gossip(optimizer), cluster=cluster, stop=40.0)
+        return decentral.simulate(
+            problem, "ring", decentral.Gossip(optimizer, rescale="realized_rate"), cluster=cluster, stop=40.0
+        )
 
     named = {"kind": "sgd", "learning_rate": 0.05, "schedule": {"kind": "cosine", "steps": 40}}
     for optimizer in (named, optax.adam(lambda count: 0.1 / (1 + count))):

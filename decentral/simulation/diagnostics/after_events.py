@@ -207,8 +207,11 @@ def unequal_schedules(setup: Setup) -> Iterator[str]:
         return
     # A schedule may reach zero early, so the last time at which either worker still moves counts.
     pairs = lengths.reshape(-1, 2)
-    shorter, longer = sorted(pairs[pairs.any(axis=1)][-1])
-    if shorter < (1 - SCHEDULE_GAP) * longer:
+    final = pairs[pairs.any(axis=1)][-1]
+    shorter, longer = sorted(final)
+    # Without rescale, a rate like 1 / t makes up for the fewer steps of slow workers.
+    weights = final * probed[-1] if setup.given.rescale == "none" else final
+    if max(shorter / longer, weights.min() / weights.max()) < 1 - SCHEDULE_GAP:
         yield (
             f"its learning-rate schedule counts each worker's own steps, so one worker ends at {shorter / longer:.0%} of the "
             "rate of another. This weights their data unequally, even with rescale. Give the optimizer by name, with a "
@@ -220,7 +223,7 @@ def too_few_time_units(setup: Setup) -> Iterator[str]:
     """Find a run of DADAO whose time unit, which grows with the delays, leaves it hardly any steps."""
     algorithm = setup.algorithms[0]
     environment = setup.environments[0]
-    if not isinstance(algorithm, DADAO) or environment is None:
+    if not isinstance(algorithm, DADAO) or algorithm.time_unit is None or environment is None:
         return
     gradients = _events(setup).horizon_s / environment.time_unit_s
     units = gradients / algorithm.time_unit
