@@ -102,7 +102,7 @@ def test_a_ring_crosses_between_two_nodes_only_once_in_each_direction():
     """Each of the 6 steps sends 25 bytes through each NIC, however the workers are numbered."""
     for placement in ((0, 0, 1, 1), (0, 1, 0, 1)):
         cluster = Cluster(links=NodeLinks(nic_bytes_per_s=100.0, placement=placement))
-        np.testing.assert_allclose(events(AllReduce(), cluster, 4, "step")[2], 6 * 0.25)
+        np.testing.assert_allclose(events(AllReduce(collective="ring"), cluster, 4, "step")[2], 6 * 0.25)
 
 
 @pytest.mark.parametrize("protocol", [Server(), Federated()])

@@ -385,7 +385,7 @@ def test_a_slow_link_that_is_bypassed_does_not_slow_dadao_down():
     assert time_unit(with_edges(nx.path_graph(12), latency_s=[100.0] + [0.0] * 10)) > 50
 
 
-@pytest.mark.parametrize("protocol", [d.Poisson(), d.Rendezvous()])
+@pytest.mark.parametrize("protocol", [d.Poisson(), d.Rendezvous(pairing="released")])
 @pytest.mark.parametrize("method", [d.Gossip, d.A2CiD2, d.DADAO])
 def test_without_delays_and_at_equal_speeds_the_constants_are_those_of_the_papers(method, protocol):
     graph, quadratic = topology.named("barbell", n=8), problem.quadratic(n=8, d=2)

@@ -148,8 +148,10 @@ def test_times_to_different_targets_are_not_judged_against_each_other(target, ju
         reached = {"mean": mean, "half_width": half_width, "seeds": 4, "reached": 4}
         output = {"metric": metric, "target": level, "is_given": True} | dict.fromkeys(axes, reached)
         summary["algorithms"][name]["to_target"] = output
-        arrays[f"{name}/{metric}"] = arrays[f"{name}/loss"]  # from 1 to 0 in a straight line
-        arrays |= {f"{name}/{axis}": np.stack([0 * times, times / (1 - level)], axis=1) for axis in axes}
+        progress = np.tile([0.0, 0.1, 1.0], (4, 1))
+        arrays[f"{name}/gradients"] = 9 * progress
+        arrays[f"{name}/{metric}"] = arrays[f"{name}/loss"] = 1 - progress
+        arrays |= {f"{name}/{axis}": progress * times[:, None] / (1 - level) for axis in axes}
     (path / "summary.json").write_text(json.dumps(summary))
     np.savez(path / "metrics.npz", **arrays)
     assert bold(compare([path], "latex")) == ["a"] * judged
