@@ -60,13 +60,13 @@ def main(names: list[str]) -> int:
                 continue
             price = cost.compare_methods({"cluster": cluster}, algorithms=[method]).prices.get(method)
             if price is None:
-                print(f"{name:16}{method:12} does not fit")
+                print(f"{name:18}{method:12} does not fit")
                 continue
             estimated = price.performance.tokens_per_s
             error = run(method, cluster, price).tokens_per_s / estimated - 1
             worst = max(worst, abs(error))
             print(
-                f"{name:16}{method:12}{price.workers:3} workers{estimated:12,.0f} tokens/s, run {error:+.1%}",
+                f"{name:18}{method:12}{price.workers:3} workers{estimated:12,.0f} tokens/s, run {error:+.1%}",
                 flush=True,
             )
     print(f"largest difference: {worst:.1%}")
