@@ -17,7 +17,7 @@ from decentral.results.result import Info, Result
 if TYPE_CHECKING:
     from decentral.results.record import Record
 
-LEAST_IMPROVEMENT = 0.75
+LEAST_IMPROVEMENT = 0.5
 """The share of the best method's improvement below which a method does not set the default target."""
 
 

@@ -353,7 +353,9 @@ def test_killed_twice(whole, tmp_path, monkeypatch):
     assert same_metrics(folder, whole)
     manifest = manifest_of(folder)
     assert manifest["start"] == first
-    assert [set(again) for again in manifest["resumed"]] == 2 * [{"start", "versions", "commit"}]
+    assert [set(again) for again in manifest["resumed"]] == 2 * [
+        {"start", "versions", "commit", "package_hash"}
+    ]
     assert manifest["wall_s"]["gossip"]["compile"] > compiled_s > 0  # The time is summed over all attempts.
 
 
