@@ -158,6 +158,9 @@ def test_metrics_and_manifest(three):
 def test_summary(three):
     summary = json.loads((three / "summary.json").read_text())
     with np.load(three / "metrics.npz") as metrics:
+        curves = {name: metrics[f"{name}/suboptimality"] for name in summary["algorithms"]}
+        gains = {name: (curve[:, 0] - curve[:, -1]).min() for name, curve in curves.items()}
+        learners = [name for name in gains if gains[name] >= max(gains.values()) / 2]
         for name, entry in summary["algorithms"].items():
             last, final = metrics[f"{name}/loss"][:, -1], entry["final"]["loss"]
             assert final["mean"] == pytest.approx(last.mean())
@@ -167,9 +170,9 @@ def test_summary(three):
             assert (entry["counts"], entry["events"]) == (trace.counts, len(trace))
             assert entry["realized_per_worker_and_s"] == trace.realized_rates()
             target = entry["to_target"]
-            assert target["time_s"]["reached"] == target["time_s"]["seeds"] == 2
-            assert 0 < target["time_s"]["mean"] <= 16
-            reached = [metrics[f"{other}/suboptimality"].min(axis=1).max() for other in summary["algorithms"]]
+            assert (target["time_s"]["reached"] == target["time_s"]["seeds"]) == (name in learners)
+            assert name not in learners or 0 < target["time_s"]["mean"] <= 16
+            reached = [curves[other].min(axis=1).max() for other in learners]
             assert (target["metric"], target["target"]) == ("suboptimality", max(reached))
             assert {"samples", "updates", "gradients", "exchanges", "bytes"} <= set(target)
     assert summary["algorithms"]["a2cid2"]["hyper_parameters"]["alpha"] == 0.5
