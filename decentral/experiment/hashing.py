@@ -29,27 +29,37 @@ from decentral.optimizer.schedules import SCHEDULES
 from decentral.topology import named
 
 
-def source_hash(spec: Spec, experiment: Experiment | None = None) -> str:
+def source_hash(spec: Spec, *, with_methods: bool = True) -> str:
     """Hash a spec as the user wrote it, without derived step sizes.
 
-    Equivalent specs have the same hash. Input files and the user's modules count by their contents. The methods and the
-    search are those of ``experiment`` if it is given.
+    Equivalent specs have the same hash. Input files and the user's modules count by their contents.
     """
-    experiment = experiment or spec.experiment()
+    experiment = spec.experiment()
+    if not with_methods:
+        experiment = dataclasses.replace(experiment, methods=(), tune=None)
     cluster = _canonical(experiment.cluster)  # This is [kind, arguments].
     if spec.cluster is not None and spec.cluster.file:
         # The kind is left out for a cluster file, so that the hashes in existing run folders stay valid.
         cluster[0] = None
     settings = [cluster, experiment.stop, experiment.record, experiment.tune, experiment.devices]
-    settings += [
-        [method.name, method.algorithm, method.protocol, method.constants] for method in experiment.methods
-    ]
+    settings += _method_settings(experiment)
     if spec.executor not in (None, "auto"):  # The executors round differently.
         settings.append(spec.executor)
     canonical = _canonical(
         [spec.name, spec.seed, spec.seeds, spec.topology, spec.problem, *settings, *code_of(spec.as_dict())]
     )
     return hash_of(json.dumps(canonical, sort_keys=True, default=str).encode())
+
+
+def canonical_methods(experiment: Experiment) -> list:
+    """Return the methods of a spec as plain data that are equal for equivalent ones."""
+    return _canonical(_method_settings(experiment))
+
+
+def _method_settings(experiment: Experiment) -> list:
+    return [
+        [method.name, method.algorithm, method.protocol, method.constants] for method in experiment.methods
+    ]
 
 
 def _canonical(value: Any) -> Any:
@@ -139,6 +149,7 @@ def fingerprints(spec: Spec) -> dict[str, Any]:
     """Return the manifest's hashes of the spec, its input files and the user's code."""
     tables = spec.as_dict()
     hashes = {"source_hash": source_hash(spec), "input_hashes": input_hashes(tables)}
+    hashes["common_hash"] = source_hash(spec, with_methods=False)
     code = code_of(tables)
     if code:
         hashes["code_hash"] = hash_of("\n".join(code).encode())

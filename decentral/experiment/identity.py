@@ -17,8 +17,7 @@ from decentral.errors import collected_warnings
 from decentral.executor import instructions
 from decentral.executor.evaluation import model_view
 from decentral.experiment.experiment import Experiment, checked_setups
-from decentral.experiment.hashing import source_hash
-from decentral.experiment.spec import validate
+from decentral.experiment.hashing import canonical_methods
 from decentral.experiment.tuning import Trials, trial_setups
 from decentral.problem import Problem
 from decentral.problem.base import take
@@ -45,8 +44,10 @@ def call_hash(
     search = experiment.tune and vars(experiment.tune) | {"algorithm": experiment.grids()}
     parts.append(json.dumps(search, default=repr))
     if experiment.tables is not None:
-        with collected_warnings():
-            parts.append(source_hash(validate(experiment.tables), dataclasses.replace(experiment, tune=None)))
+        parts += [
+            manifest["common_hash"],
+            json.dumps(canonical_methods(experiment), sort_keys=True, default=str),
+        ]
     if experiment.tables is not None and "code_hash" not in manifest:
         return tree_hash(repr(parts))
     batches = [[setup] for setup in setups]

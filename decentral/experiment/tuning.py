@@ -346,13 +346,13 @@ def _tuning_findings(
 
 
 def _are_adjacent(grid: Mapping[str, list], first: Point, second: Point) -> bool:
-    """Return whether two points differ in one number, at most tenfold and with no other value of the grid in between."""
+    """Return whether two points differ in one number, at most fourfold and with no other value of the grid in between."""
     keys = [key for key in grid if first[key] != second[key]]
     if len(keys) != 1 or not all(isinstance(value, int | float) for value in grid[keys[0]]):
         return False
     (key,) = keys
     low, high = sorted([first[key], second[key]])
-    return high <= 10.001 * low and not any(low < value < high for value in grid[key])
+    return high <= 4 * low and not any(low < value < high for value in grid[key])
 
 
 def _title(name: str, point: Mapping[str, Any]) -> str:

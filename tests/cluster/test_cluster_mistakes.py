@@ -104,8 +104,8 @@ def test_a_cluster_that_makes_no_progress_is_rejected():
 @pytest.mark.parametrize(
     ("algorithm", "links", "paid"),
     [
-        # One of the ring's eight links leaves site a.
-        ("sgd", {"latency_s": [[0, 0.01], [0.01, 0]]}, 1 / 8),
+        # Of the 14 models that the all-reduce sends, one leaves site a.
+        ("sgd", {"latency_s": [[0, 0.01], [0.01, 0]]}, 1 / 14),
         # Six of the eight workers are at site a, and two of their seven neighbors are not.
         ("gossip", {"latency_s": 0.01}, 6 / 8 * 2 / 7),
         # The server is at site a, so only its replies to the two other workers have a price.
