@@ -475,6 +475,7 @@ SITES = TableLinks(((0, 0.05, 2.0), (0.3, 0, 1.0), (3.0, 0.5, 0)))
         ),
     ],
 )
+@pytest.mark.filterwarnings("ignore:.*its time_unit is")  # The first run only finds that unit.
 def test_dadao_converges_at_the_rate_of_its_own_time_unit(kind, cluster, condition_number):
     quadratic, graph = (
         problem.quadratic(n=12, d=5, condition_number=condition_number),

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from decentral.problem.finite_sum import FiniteSum
 from decentral.problem.optimum import LARGEST
 from decentral.protocol import Poisson, Rendezvous
 from decentral.simulation.graph_constants import has_graph_constants
@@ -21,7 +20,7 @@ def notes_on(setup: Setup) -> list[str]:
 
 def _missing_optimum(setup: Setup) -> Iterator[str]:
     problem = setup.problems[0]
-    if isinstance(problem, FiniteSum) and problem.convex and problem.optimum is None:
+    if getattr(problem, "convex", False) and problem.optimum is None:
         yield (
             "no suboptimality, because no unique optimum was found. Separable classes or dependent features need l2 above 0, "
             f"and the search is limited to {LARGEST:,} parameters"
