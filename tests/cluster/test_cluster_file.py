@@ -127,7 +127,7 @@ def test_cost_uses_the_links_sites_faults_and_prices():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("workers", "leaving"), [(4, 1.0), (8, 0.5)])
+@pytest.mark.parametrize(("workers", "leaving"), [(4, 1.0), (8, 6 / 14)])
 def test_a_run_reports_the_price_of_devices_and_of_traffic_between_sites(workers, leaving):
     def cost(**prices):
         cluster = {"links": tomllib.loads(MINE.replace("rtt", "lab/rtt"))["links"], "prices": prices}
