@@ -90,8 +90,12 @@ def on_network(settings: MergedSettings, network: Any) -> MergedSettings:
         )
         raise Conflict("cluster.links", message)
     # The network's tables and lengths are more specific than the cluster's value for all links.
-    specific = [key for key, value in own_links.items() if isinstance(value, list | dict)]
-    overridden = {"kind", *("latency_s" if key == "km" else key for key in specific)} if own_links else set()
+    overridden = {key for key, value in own_links.items() if isinstance(value, list | dict)}
+    if own_links:
+        overridden.add("kind")
+    if "km" in overridden:
+        overridden.remove("km")
+        overridden.add("latency_s")
     if "latency_s" in overridden and "latency_s" in links:
         overridden.add("latency_sigma")
     tables = settings.tables | {

@@ -330,12 +330,15 @@ def _tuning_findings(
         sign = 1 if entry["direction"] == "below" else -1
         best = min([*entry["trials"], *entry["earlier_trials"]], key=lambda trial: _order(trial, sign))
         if best["values"] != chosen:
-            yield f"the search of the larger grid missed the better trial {best['values']} of the smaller one. Raise tune.trials."
+            yield (
+                f"the search of the larger grid missed the better trial {best['values']} of the smaller one. Search again with "
+                "more tune.trials, in another folder."
+            )
     for trial in entry["trials"]:
         if None in trial["final"] and "error" not in trial and _are_adjacent(grid, chosen, trial["values"]):
             yield (
                 f"the best trial, {chosen}, is next to {trial['values']}, which diverged, so it may be unstable on other "
-                "seeds. Raise tune.seeds, or remove it from the grid."
+                "seeds. Tune again with more tune.seeds, or without these two values."
             )
             break
     for key, extreme in on_edge(grid, chosen).items():
