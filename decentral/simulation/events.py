@@ -57,7 +57,10 @@ def with_events(setups: Sequence[Setup], checks: Sequence[Callable] = after_even
         source, noticed = sources[key]
         assert source.events is not None
         setup = dataclasses.replace(setup, events=source.events, events_wall_s=wall_s, trace_name=source.name)
-        if setup.given.rescale == "realized_rate" and source.events.counts.get(LEAVE.name):
+        has_absences = source.events.counts.get(LEAVE.name) or (
+            setup.cluster and setup.cluster.faults.partitions
+        )
+        if setup.given.rescale == "realized_rate" and has_absences:
             setup = _with_gradients_without_outages(setup)
         if setup.constants == "realized":
             # `setup.given` is the user's algorithm, whose default step sizes are still unset.
@@ -77,7 +80,7 @@ def _with_gradients_without_outages(setup: Setup) -> Setup:
     steady = []
     for environment in setup.environments:
         cluster = environment.cluster_or_default
-        faults = dataclasses.replace(cluster.faults, down=(), crash_every_s=math.inf)
+        faults = dataclasses.replace(cluster.faults, down=(), partitions=(), crash_every_s=math.inf)
         steady.append(dataclasses.replace(environment, cluster=dataclasses.replace(cluster, faults=faults)))
     with collected_warnings():
         events = _events_of(

@@ -96,15 +96,14 @@ def worker_scales(
 def _inverse_speeds(trace: Trace, environments: Sequence[Environment | None]) -> np.ndarray:
     """Return the mean gradient rate over that of each worker, both without outages."""
     counts = trace.gradients_of_workers.reshape(len(trace.seed_runs), -1)
-    if trace.counts.get(LEAVE.name):
-        of_seeds = [environment.gradients_without_outages for environment in environments if environment]
-        if of_seeds and all(of_seeds):
-            counts = np.array(of_seeds)
-        else:
-            warn(
-                "These events have outages, which rescale takes for slowness, so the steps of absent workers are too long. Pass "
-                "environment=result.environments of a run with rescale, or simulate on the original cluster."
-            )
+    of_seeds = [environment.gradients_without_outages for environment in environments if environment]
+    if of_seeds and all(of_seeds):
+        counts = np.array(of_seeds)
+    elif trace.counts.get(LEAVE.name):
+        warn(
+            "These events have outages, which rescale takes for slowness, so the steps of absent workers are too long. Pass "
+            "environment=result.environments of a run with rescale, or simulate on the original cluster."
+        )
     return (counts.mean(1, keepdims=True) / np.maximum(counts, 1)).ravel()
 
 

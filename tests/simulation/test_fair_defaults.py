@@ -44,6 +44,17 @@ def test_a_later_outage_does_not_change_rescaled_steps(problem, method):
     assert error((3, 21.5, math.inf), (0, 30.2, 150.0)) == pytest.approx(error())
 
 
+def test_a_later_partition_does_not_change_the_rescaled_steps_of_workers_that_wait(problem):
+    def error(*partitions):
+        cluster = decentral.Cluster(faults=decentral.Faults(partitions=partitions))
+        gossip = decentral.Gossip(0.2, rescale="realized_rate")
+        options = {"cluster": cluster, "stop": 400.0, "record": {"times_s": [19.0]}}
+        result = decentral.simulate(problem, "complete", gossip, decentral.Rendezvous(wait=True), **options)
+        return result.metrics["distance_to_optimum"]
+
+    assert error((25.0, 380.0, 1)) == pytest.approx(error())
+
+
 def test_a_schedule_of_own_steps_is_reported_on_unequal_workers(problem):
     def run(optimizer):
         cluster = decentral.Cluster(speeds=(1.0, 0.5))
