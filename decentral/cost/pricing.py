@@ -31,7 +31,16 @@ from decentral.errors import (
     collected_warnings,
 )
 from decentral.problem import Problem
-from decentral.protocol import AllReduce, Environment, Overlapped, Pipeline, Poisson, Protocol, Recorded
+from decentral.protocol import (
+    AllReduce,
+    Environment,
+    Overlapped,
+    Pipeline,
+    Poisson,
+    Protocol,
+    Recorded,
+    Rendezvous,
+)
 from decentral.protocol.base import traits_of
 from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.protocol.synchronous.collectives import communicator_of
@@ -74,7 +83,7 @@ class Price:
         graph: The name of the graph on which workers communicate. It is "all" for an all-reduce, and "server" or
             "pipeline" for methods that have one.
         requested_exchanges: The pairwise exchanges per step that the protocol asks for, or 0.
-        exchange_share: The share of them that the workers make. Under :class:`~decentral.Poisson`, it is at most the share at
+        exchange_share: The share of them that the workers make. If they never wait for one, it is at most the share at
             the graph's bottleneck, which is ``chi_1`` with the requested rates over ``chi_1`` with those that the links carry.
         requested_step_s: The seconds per step of workers that slow down until they make all those exchanges, or until
             ACCO's batch no longer grows.
@@ -230,7 +239,9 @@ def price(
     result = _measured_price(protocol, environment.for_seed(seed), algorithm)
     if isinstance(graph, DirectedTopology):
         graph = graph.undirected()
-    if isinstance(protocol, Poisson) and graph is not None and result.exchanges and protocol.schedule is None:
+    has_edge_clocks = isinstance(protocol, Poisson) and protocol.schedule is None
+    pairs_without_waiting = isinstance(protocol, Rendezvous) and not protocol.waits_for_exchanges
+    if (has_edge_clocks or pairs_without_waiting) and graph is not None and result.exchanges:
         result = _with_bottleneck(result, protocol, graph)
     notes = [*(str(warning) for warning in caught), *result.notes]
     if problem is None and isinstance(algorithm, Accelerated):
@@ -238,19 +249,24 @@ def price(
     return dataclasses.replace(result, notes=tuple(dict.fromkeys(notes)))
 
 
-def _with_bottleneck(result: Price, protocol: Poisson, graph: Topology) -> Price:
+def _with_bottleneck(result: Price, protocol: Protocol, graph: Topology) -> Price:
     """Judge the exchanges by the slowest edges, because fast edges within a site can fill the mean."""
     environment = result.environment
     requested = graph.with_total_rate(result.requested_exchanges * graph.n / 2)
     links = EdgeLinks(
         environment.cluster_or_default.links, graph, environment.costs.message_bytes, environment.seed
     )
-    busiest_s = float((links.busy_s @ requested.edge_rates).max(initial=0)) / protocol.max_utilization
+    busiest_s = float((links.busy_s @ requested.edge_rates).max(initial=0))
+    carried = environment.undirected
+    if isinstance(protocol, Poisson):
+        busiest_s /= protocol.max_utilization
+    else:
+        carried = environment.delayed.expected_topology
     if busiest_s <= result.step_s:
         return result
     return dataclasses.replace(
         result,
-        exchange_share=min(result.exchange_share, requested.chi_1 / environment.undirected.chi_1),
+        exchange_share=min(result.exchange_share, requested.chi_1 / carried.chi_1),
         requested_step_s=max(result.requested_step_s, busiest_s),
     )
 

@@ -493,6 +493,8 @@ def _overload(protocol: Protocol, environment: Environment, seed: int, horizon_s
     """Return the traffic that workers push into the busiest link or NIC, as a multiple of its bandwidth."""
     if not isinstance(protocol, NodeProtocol) or protocol.pattern != "push" or environment.costs.stages:
         return 0.0
+    if environment.exchanges_overlap is False:  # With one exchange at a time, no queue grows.
+        return 0.0
     # A trace lacks the receivers of queued messages, so the counts come from the simulator's links.
     simulator = Simulator(protocol, environment, seed, horizon_s)
     for _ in simulator.run(MOST_EVENTS):

@@ -163,6 +163,9 @@ def test_exchanges_within_sites_do_not_hide_a_starved_line():
     assert report.prices["gossip"].exchanges > 0.7
     assert list(report.verdict()) == [f"{ALONE} has no rival, for the reasons in the notes."]
     assert "at Oslo" in " ".join(report.notes())
+    paired = cost.price("gossip", cluster, "rendezvous", "ring")
+    assert paired.exchange_share < paired.exchanges / 10
+    assert paired.step_s == pytest.approx(report.prices["gossip"].step_s, rel=0.1)
 
 
 def test_more_devices_do_not_slow_the_baseline(wide):
