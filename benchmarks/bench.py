@@ -33,6 +33,7 @@ MEASUREMENTS = {
     "wide": "speed.whole_runs",
     "own_graph": "speed.whole_runs",
     "real_jobs": "speed.plain_loops",
+    "on_a_cluster": "speed.plain_loops",
     "networks": "speed.neural",
     "learned": "speed.optimizers",
     "pipelines": "speed.neural",

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import heapq
+import itertools
 import time
 from collections.abc import Callable
 from functools import partial
@@ -20,6 +22,8 @@ BATCH_SIZE = 32
 SAMPLES = 4096
 LEARNING_RATE = 0.02
 MOMENTUM = 0.9
+LATENCY_S = 0.05
+SPEEDS = tuple(np.linspace(0.6, 1.4, WORKERS).tolist())
 SGD = {"kind": "sgd", "learning_rate": LEARNING_RATE, "momentum": MOMENTUM}
 
 Job = Callable[[int], object]
@@ -31,11 +35,8 @@ def real_jobs(table: Table, quick: bool) -> None:
     table.section(
         f"CPU time per additional gradient / that of a loop, ring n={WORKERS}, batches of {BATCH_SIZE}"
     )
-    generator = np.random.default_rng(0)
-    images = generator.normal(size=(SAMPLES, 28, 28, 1)).astype(np.float32)
-    data = (images, generator.integers(10, size=SAMPLES).astype(np.int32))
-    shapes = [(784, 128), (128,), (128, 10), (10,)]
-    params = [0.03 * generator.normal(size=shape).astype(np.float32) for shape in shapes]
+    data = _images()
+    params = _mlp_params(128)
     mlp = decentral.Problem.from_loss(_mlp_loss, params, data, n=WORKERS, batch_size=BATCH_SIZE)
 
     def add(title: str, ours: Job, loop: Job, steps: int, at_most: float | None = None) -> None:
@@ -58,15 +59,58 @@ def real_jobs(table: Table, quick: bool) -> None:
         loop = _events(_mlp_loss, params, data, is_accelerated=isinstance(method, decentral.A2CiD2))
         add(f"MLP, {type(method).__name__}, one jitted step per event", _simulation(mlp, method), loop, steps)
 
-    network = decentral.problem.ConvNet(images.shape[1:], classes=10)
-    key = jax.random.key(0)
-    cnn = decentral.problem.image_classifier(WORKERS, data=data, batch_size=BATCH_SIZE)
+    cnn, cnn_loss, cnn_params = _cnn(data)
+    loop = _events(cnn_loss, cnn_params, data, is_accelerated=False)
+    add("CNN, Gossip, one jitted step per event", _simulation(cnn, decentral.Gossip(SGD)), loop, 20)
 
-    def cnn_loss(params, batch):
+
+def on_a_cluster(table: Table, quick: bool) -> None:
+    """Compare both executors with a loop that has unequal workers, stale gradients and exchanges in flight."""
+    if quick:
+        return
+    table.section("The same with unequal workers and delays. * marks the automatic choice of the executor")
+    data = _images()
+    cluster = decentral.Cluster(speeds=SPEEDS, links=decentral.Links(latency_s=LATENCY_S))
+    models = {}
+    for width, steps in ((16, 200), (48, 150), (128, 100), (1280, 15)):
+        params = _mlp_params(width)
+        problem = decentral.Problem.from_loss(_mlp_loss, params, data, n=WORKERS, batch_size=BATCH_SIZE)
+        models[f"MLP of {problem.n_parameters:,}"] = (problem, _mlp_loss, params, steps)
+    models["CNN"] = (*_cnn(data), 10)
+    for name, (problem, loss, params, steps) in models.items():
+        for method in (decentral.Gossip(SGD), decentral.A2CiD2(SGD)):
+            loop = _delayed_events(loss, params, data, is_accelerated=isinstance(method, decentral.A2CiD2))
+            loop_s = _gradient_s(loop, steps)
+            chosen = _simulation(problem, method, cluster=cluster)(2)
+            for executor in ("batched", "sequential"):
+                ours_s = _gradient_s(_simulation(problem, method, cluster=cluster, executor=executor), steps)
+                mark = "*" if executor == chosen else ""
+                title = f"{name}, {type(method).__name__}, {executor}{mark} (loop: {1e3 * loop_s:.2f} ms)"
+                table.add(title, ours_s / loop_s, "x")
+
+
+def _images() -> tuple[np.ndarray, np.ndarray]:
+    generator = np.random.default_rng(0)
+    images = generator.normal(size=(SAMPLES, 28, 28, 1)).astype(np.float32)
+    return images, generator.integers(10, size=SAMPLES).astype(np.int32)
+
+
+def _mlp_params(width: int) -> list[np.ndarray]:
+    generator = np.random.default_rng(1)
+    shapes = [(784, width), (width,), (width, 10), (10,)]
+    return [0.03 * generator.normal(size=shape).astype(np.float32) for shape in shapes]
+
+
+def _cnn(data):
+    """Return the built-in CNN as a problem, and its loss and initial parameters for a loop."""
+    network = decentral.problem.ConvNet(data[0].shape[1:], classes=10)
+    key = jax.random.key(0)
+
+    def loss(params, batch):
         return network.loss(params, network.initial_state(), batch, key)[0]
 
-    loop = _events(cnn_loss, network.init(key), data, is_accelerated=False)
-    add("CNN, Gossip, one jitted step per event", _simulation(cnn, decentral.Gossip(SGD)), loop, 20)
+    problem = decentral.problem.image_classifier(WORKERS, data=data, batch_size=BATCH_SIZE)
+    return problem, loss, network.init(key)
 
 
 def _mlp_loss(params, batch):
@@ -88,12 +132,15 @@ def _gradient_s(job: Job, steps: int) -> float:
     return (best_s[steps] - best_s[few_steps]) / (WORKERS * (steps - few_steps))
 
 
-def _simulation(problem: decentral.Problem, algorithm: decentral.Algorithm) -> Job:
-    def run(steps: int) -> None:
+def _simulation(problem: decentral.Problem, algorithm: decentral.Algorithm, **options) -> Job:
+    """Return a job that also returns the name of its executor."""
+
+    def run(steps: int) -> str:
         stop = decentral.StopAtGradients(WORKERS * steps)
-        decentral.simulate(
-            problem, "ring", algorithm, stop=stop, record=decentral.Record(count=1, evaluate=False)
-        )
+        record = decentral.Record(count=1, evaluate=False)
+        return decentral.simulate(problem, "ring", algorithm, stop=stop, record=record, **options).info[
+            "executor"
+        ]
 
     return run
 
@@ -158,6 +205,75 @@ def _events(loss, params, data, *, is_accelerated: bool) -> Job:
             if index % 2:
                 peer = (worker + 1) % WORKERS
                 points[worker], points[peer] = exchange(points[worker], points[peer])
+        return points
+
+    return run
+
+
+def _delayed_events(loss, params, data, *, is_accelerated: bool) -> Job:
+    """Return the gossip of :func:`_events` with a queue, in which gradients and messages take time."""
+    optimizer = optax.sgd(LEARNING_RATE, MOMENTUM)
+
+    @jax.jit
+    def flow(points, elapsed_s):
+        if not is_accelerated:
+            return points
+        gap = optax.tree.sub(*points)
+        share = -jnp.expm1(-0.28 * elapsed_s) / 2
+        return [optax.tree.add_scale(points[0], -share, gap), optax.tree.add_scale(points[1], share, gap)]
+
+    @jax.jit
+    def gradient_step(points, elapsed_s, state, stale, batch):
+        updates, state = optimizer.update(jax.grad(loss)(stale, batch), state)
+        return [optax.apply_updates(point, updates) for point in flow(points, elapsed_s)], state
+
+    @jax.jit
+    def average(points, elapsed_s, mine, theirs):
+        gap = optax.tree.sub(theirs, mine)
+        return [optax.tree.add_scale(point, 0.5, gap) for point in flow(points, elapsed_s)]
+
+    def run(steps: int):
+        generator = np.random.default_rng(0)
+        points = [jax.device_put([params] * (1 + is_accelerated))] * WORKERS
+        states = [optimizer.init(params)] * WORKERS
+        written_s = [0.0] * WORKERS
+        queue = []
+        tie_breaker = itertools.count()
+        now_s = 0.0
+
+        def schedule(delay_s, *call):
+            heapq.heappush(queue, (now_s + delay_s, next(tie_breaker), partial(*call)))
+
+        def advance_clock(worker):
+            elapsed_s = now_s - written_s[worker]
+            written_s[worker] = now_s
+            return elapsed_s
+
+        def finish_gradient(worker, stale):
+            rows = generator.integers(SAMPLES, size=BATCH_SIZE)
+            batch = tuple(array[rows] for array in data)
+            points[worker], states[worker] = gradient_step(
+                points[worker], advance_clock(worker), states[worker], stale, batch
+            )
+            schedule(1 / SPEEDS[worker], finish_gradient, worker, points[worker][0])
+
+        def start_exchange(edge):
+            if is_accelerated:
+                for worker in edge:
+                    points[worker] = flow(points[worker], advance_clock(worker))
+            for worker, peer in itertools.permutations(edge):
+                schedule(LATENCY_S, receive, worker, points[worker][0], points[peer][0])
+            schedule(generator.exponential(2), start_exchange, edge)
+
+        def receive(worker, mine, theirs):
+            points[worker] = average(points[worker], advance_clock(worker), mine, theirs)
+
+        for worker in range(WORKERS):
+            schedule(1 / SPEEDS[worker], finish_gradient, worker, points[worker][0])
+            schedule(generator.exponential(2), start_exchange, (worker, (worker + 1) % WORKERS))
+        while now_s < steps:  # The mean speed is one gradient per second.
+            now_s, _, handle = heapq.heappop(queue)
+            handle()
         return points
 
     return run

@@ -163,3 +163,8 @@ def share_of(weight: Any, total: Any) -> jax.Array:
 def zero_if_weightless(tree: PyTree, weight: Any) -> PyTree:
     """Replace a loss or a gradient with zeros if its weight is zero, because a mean over nothing may be NaN."""
     return jax.tree.map(lambda leaf: jnp.where(weight == 0, jnp.zeros_like(leaf), leaf), tree)
+
+
+def size_in_bytes(leaf: jax.Array | jax.ShapeDtypeStruct) -> int:
+    """Return the size in bytes of an array, or of the array that a ``jax.ShapeDtypeStruct`` describes."""
+    return leaf.size * leaf.dtype.itemsize

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import jax
+
 from decentral._internal import ranks
 from decentral._internal.debugging import is_jit_disabled
 from decentral._internal.lazy_names import Kinds
@@ -22,10 +24,17 @@ LARGE_PARAMETERS = 2**18
 
 For such a model, batching saves no time, and stacking the workers' states costs memory.
 """
+LARGE_GOSSIP_PARAMETERS = 2**16
+"""The same for a model under asynchronous gossip on a CPU, where batching copies every state and message that it uses.
+
+``make bench`` measures both executors on either side of these limits.
+"""
 MOST_FROZEN_PARAMETERS = 2**20
 
 
-def choose_executor(requested: str, problems: Sequence[Problem], devices: Devices | None) -> str:
+def choose_executor(
+    requested: str, problems: Sequence[Problem], devices: Devices | None, is_asynchronous_gossip: bool
+) -> str:
     """Return ``"batched"`` or ``"sequential"``. With ``"auto"``, small models are batched if possible."""
     reason = _reason_against_batching(problems, devices)
     if check_choice("executor", requested, EXECUTORS) == "batched" and reason:
@@ -35,11 +44,29 @@ def choose_executor(requested: str, problems: Sequence[Problem], devices: Device
         raise Conflict("executor", message, requested)
     if requested != "auto":
         return requested
-    if reason:
-        return "sequential"
     problem = problems[0]
-    is_large = parameters_of(problem) >= LARGE_PARAMETERS or problem.has_costly_gradient
-    return "sequential" if is_large else "batched"
+    if reason or _is_large(problem):
+        return "sequential"
+    is_bound_by_copies = (
+        is_asynchronous_gossip and problem.model is not None and jax.default_backend() == "cpu"
+    )
+    return (
+        "sequential"
+        if is_bound_by_copies and parameters_of(problem) >= LARGE_GOSSIP_PARAMETERS
+        else "batched"
+    )
+
+
+def has_small_gradients(problems: Sequence[Problem]) -> bool:
+    """Return whether even the sequential executor keeps the data on the device, and compiles gradients into their events.
+
+    The answer ignores the devices, so that results do not depend on them.
+    """
+    return not _reason_against_tracing(problems) and not _is_large(problems[0])
+
+
+def _is_large(problem: Problem) -> bool:
+    return parameters_of(problem) >= LARGE_PARAMETERS or problem.has_costly_gradient
 
 
 def _reason_against_batching(problems: Sequence[Problem], devices: Devices | None) -> str:
@@ -53,6 +80,11 @@ def _reason_against_batching(problems: Sequence[Problem], devices: Devices | Non
         return "devices.memory_gib keeps states in host memory"
     if devices is not None and (devices.count or len(devices.chosen())) > 1:
         return "it uses several devices"
+    return _reason_against_tracing(problems)
+
+
+def _reason_against_tracing(problems: Sequence[Problem]) -> str:
+    """Return why one compiled program cannot compute all gradients, or an empty string if it can."""
     distinct = list({id(problem): problem for problem in problems}.values())
     for problem in distinct:
         if problem.untraceable_reason:

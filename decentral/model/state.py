@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from decentral._internal.jaxpr.packing import LARGEST_PACKED_SIZE_ON_CPU
 from decentral._internal.pytrees import PyTree
 from decentral.problem.model_state import (
     MODEL_ORACLE,
@@ -281,6 +282,14 @@ def _trained(state: TrainingState, algorithm: Any, gradient: ModelTensors) -> Tr
     )
     # The norm has no derivative at zero, which would spoil the gradient of a whole run.
     leaves = jax.lax.stop_gradient(jax.tree.leaves(gradient.tensors))
-    norm = jnp.sqrt(sum(jnp.vdot(leaf, leaf) for leaf in leaves))
+    norm = jnp.sqrt(sum(map(_squared_norm, leaves)))
     log = BatchLog(gradient.loss / weight, norm, jnp.asarray(True))
     return state._replace(algorithm=algorithm, model_state=model_state, log=log)
+
+
+def _squared_norm(tensor: jax.Array) -> jax.Array:
+    if tensor.size <= LARGEST_PACKED_SIZE_ON_CPU or jax.default_backend() != "cpu":
+        return jnp.vdot(tensor, tensor)
+    # On a CPU, XLA vectorizes the product of a matrix and a vector, but not that of two vectors.
+    rows = tensor.reshape(-1, tensor.shape[-1])
+    return jnp.sum(rows**2 @ jnp.ones_like(rows[0]))

@@ -33,6 +33,7 @@ from decentral.executor.start import starts_differ
 from decentral.optimizer.schedules import run_unit
 from decentral.problem import PROBLEMS, Problem
 from decentral.protocol import AnyStop, Environment, Protocol, Recorded
+from decentral.protocol.base import traits_of
 from decentral.protocol.stop import as_stop
 from decentral.results.record import Record
 from decentral.simulation.budgets import resolved_stop
@@ -385,7 +386,10 @@ def _setup(
             issue(noticed)
     # A pipeline algorithm needs the model split into stages.
     problems = [arranged_for(algorithm, problem, topologies[0]) for problem in problems]
-    executor = checked_executor(inputs.executor, problems, inputs.record, inputs.devices)
+    is_asynchronous_gossip = traits_of(method.protocol).gossips_asynchronously
+    executor = checked_executor(
+        inputs.executor, problems, inputs.record, inputs.devices, is_asynchronous_gossip
+    )
     clusters = _clusters(inputs, topologies, problems[0], method.protocol)
     if starts_differ(problems, inputs.initial):
         algorithm = for_unequal_starts(algorithm)

@@ -170,7 +170,8 @@ def replay_setup(
     if isinstance(trace, Stream):
         executor = "batched"
     else:
-        executor = checked_executor(executor, problems, record, fields.get("devices"))
+        is_asynchronous_gossip = any(op.pattern in ("exchange", "push") for op in trace.ops)
+        executor = checked_executor(executor, problems, record, fields.get("devices"), is_asynchronous_gossip)
     return Setup(
         name=name,
         seeds=tuple(seed_run.seed or 0 for seed_run in trace.seed_runs),
@@ -202,7 +203,11 @@ def _with_message_format(environments: tuple, algorithm: Algorithm) -> tuple:
 
 
 def checked_executor(
-    requested: str, problems: Sequence[Problem], record: Record, devices: Devices | Table | int | None
+    requested: str,
+    problems: Sequence[Problem],
+    record: Record,
+    devices: Devices | Table | int | None,
+    is_asynchronous_gossip: bool,
 ) -> str:
     """Check that the problems can run together, and return the name of their executor."""
     _check_compatible(problems)
@@ -213,7 +218,7 @@ def checked_executor(
             "mini-batch gradient is always recorded as batch_gradient_norm."
         )
         raise Conflict("record.gradient_norm", message, True)
-    return choose_executor(requested, problems, as_devices(devices))
+    return choose_executor(requested, problems, as_devices(devices), is_asynchronous_gossip)
 
 
 def _check_compatible(problems: Sequence[Problem]) -> None:

@@ -23,7 +23,7 @@ from decentral.algorithm import Algorithm
 from decentral.algorithm.base import names_its_model, stagewise_gradient
 from decentral.errors import Conflict, collected_warnings
 from decentral.executor.base import Executor, RunLayout, other_states, stored_array
-from decentral.executor.choice import EXECUTOR_CLASSES
+from decentral.executor.choice import EXECUTOR_CLASSES, has_small_gradients
 from decentral.executor.devices import as_devices
 from decentral.executor.edge_weights import EdgeWeights
 from decentral.executor.instructions import FromWorker, Pair
@@ -278,8 +278,9 @@ class Simulation:
         self.op_bytes = [costs.pipeline_bytes(op) for op in self.trace.ops]
 
     def _shards(self, is_batched: bool) -> PyTree:
-        if not is_batched and self.program.model_state is not None:
-            return None  # The sequential executor reads the batches of a model by index.
+        is_model = self.program.model_state is not None
+        if is_model and not is_batched and (self.program.readers or not has_small_gradients(self.problems)):
+            return None  # The batches are read by index.
         return stack_shards(self.problems) if self.per_problem else self.problems[0].device_shards
 
     def _context(

@@ -13,6 +13,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Sequence
 from dataclasses import astuple, dataclass
+from functools import cached_property
 from typing import Any, NamedTuple
 
 from decentral.errors import Conflict, InvalidInput, suggest
@@ -145,7 +146,7 @@ class Op:
             ]
         return tuple(sends) if len(sends) == self.messages else ()
 
-    @property
+    @cached_property
     def is_group(self) -> bool:
         """Whether events of this type involve many workers at once, as an all-reduce or a mixing step does."""
         return any(operand.bank == "group" for operand in self.operands)
@@ -171,7 +172,7 @@ class Op:
             operand.bank == "worker" and (operand.reads or operand.writes) for operand in self.operands
         )
 
-    @property
+    @cached_property
     def is_of_pipeline(self) -> bool:
         """Whether events of this type run on a pipeline stage, whose type is :attr:`kind`."""
         return bool(self.kind)
@@ -196,14 +197,14 @@ class Op:
         """Whether events of this type start a computation that lasts until a later event uses its result."""
         return self.computes == "until used"
 
-    @property
+    @cached_property
     def is_mark(self) -> bool:
         """Whether events of this type are only markers for statistics and charts, which change nothing and are not executed."""
         return not self.is_group and not any(
             operand.reads or operand.writes or operand.opens or operand.closes for operand in self.operands
         )
 
-    @property
+    @cached_property
     def opens_slots(self) -> bool:
         """Whether events of this type create a gradient or message that is stored (in a buffer slot) until a later event."""
         return any(operand.opens for operand in self.operands)
@@ -245,7 +246,7 @@ class Op:
             operand.bank == bank and operand.writes for operand in self.operands
         )
 
-    @property
+    @cached_property
     def instruction(self) -> str:
         """The name of this event type without its suffix for a pipeline stage, such as ``"forward"`` for ``"forward:block"``."""
         return self.name.partition(":")[0]

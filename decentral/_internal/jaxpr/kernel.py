@@ -14,6 +14,7 @@ import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, Literal, jaxpr_as_fun
 from jax.sharding import make_single_device_sharding
 
+from decentral._internal.arrays import size_in_bytes
 from decentral._internal.debugging import unobserved
 from decentral._internal.jaxpr.external import Cut, cut_at_calls, needed_equations, rewired
 from decentral._internal.jaxpr.fusion import fuse_tensors
@@ -45,6 +46,8 @@ class Call(NamedTuple):
     donated: int
     function: Any
     has_effects: bool
+    output_shapes: list[jax.ShapeDtypeStruct]
+    output_bytes: list[int]
     executables: dict[Any, Any]
     temporary_bytes: dict[Any, int]
 
@@ -169,7 +172,19 @@ class Kernel:
             return jaxpr_as_fun(ClosedJaxpr(pruned_jaxpr, self._closed.consts))(*values)
 
         has_effects = effects and any(equation.effects for equation in self._closed.jaxpr.eqns)
-        return Call(outputs, inputs, len(donated), compute, has_effects, executables={}, temporary_bytes={})
+        shapes = [self.output_shapes[k] for k in outputs]
+        sizes = list(map(size_in_bytes, shapes))
+        return Call(
+            outputs,
+            inputs,
+            len(donated),
+            compute,
+            has_effects,
+            shapes,
+            sizes,
+            executables={},
+            temporary_bytes={},
+        )
 
     def executable(self, call: Call, device: Any) -> Any:
         """Compile ``call``, which computes some outputs of the traced function, for one device. The result is cached."""
@@ -180,9 +195,12 @@ class Kernel:
             # Floating-point results are always fully optimized, so that their rounding does not depend on their size.
             is_tiny = all(
                 shape.size <= _TINY_SIZE and not jnp.issubdtype(shape.dtype, jnp.inexact)
-                for shape in (self.output_shapes[k] for k in call.outputs)
+                for shape in call.output_shapes
             )
-            call.executables[device] = jitted.lower(*shapes).compile(QUICK_COMPILATION if is_tiny else None)
+            with jax.disable_jit(False):
+                call.executables[device] = jitted.lower(*shapes).compile(
+                    QUICK_COMPILATION if is_tiny else None
+                )
             analysis = call.executables[device].memory_analysis()
             call.temporary_bytes[device] = 0 if analysis is None else analysis.temp_size_in_bytes
         return call.executables[device]

@@ -58,6 +58,10 @@ class EventClock:
         self.written_s = {bank: np.zeros(size) for bank, size in sizes.items()}
         self.seen = {bank: np.zeros((len(trace.ops), size), np.uint32) for bank, size in sizes.items()}
         self.gradients = np.zeros(trace.total_workers, np.uint32)
+        self._state_operands = [
+            [(position, operand) for position, operand in enumerate(op.operands) if operand.bank in sizes]
+            for op in trace.ops
+        ]
         self.follow(trace)
 
     def follow(self, trace: Trace) -> None:
@@ -70,29 +74,24 @@ class EventClock:
         """The time of the last write to each worker, server and stage, in this order."""
         return np.concatenate(list(self.written_s.values()))
 
-    def tick(self, event: int) -> tuple[np.ndarray, np.ndarray]:
+    def tick(self, event: int) -> tuple[list[float], list[int]]:
         """Advance past one event, and return each operand's elapsed time units and earlier uses.
 
         Both are 0 for a gradient or message.
         """
-        op_index = self.trace.op[event]
-        time_s = self.trace.time_s[event]
-        operands = self.trace.ops[op_index].operands
-        elapsed_s = np.zeros(len(operands))
-        count = np.zeros(len(operands), np.uint32)
-        state_operands = [
-            (position, operand) for position, operand in enumerate(operands) if operand.bank in self.written_s
-        ]
-        for position, operand in state_operands:
-            element = self.operands[event, position]
-            elapsed_s[position] = time_s - self.written_s[operand.bank][element]
-            count[position] = self.seen[operand.bank][op_index, element]
-        for position, operand in state_operands:
-            element = self.operands[event, position]
-            self.seen[operand.bank][op_index, element] += 1
+        op_index = self.trace.op.item(event)
+        time_s = self.trace.time_s.item(event)
+        indices = self.operands[event].tolist()
+        elapsed = [0.0] * len(self.trace.ops[op_index].operands)
+        count = [0] * len(elapsed)
+        for position, operand in self._state_operands[op_index]:
+            elapsed[position] = (time_s - self.written_s[operand.bank].item(indices[position])) / self.unit_s
+            count[position] = self.seen[operand.bank].item(op_index, indices[position])
+        for position, operand in self._state_operands[op_index]:
+            self.seen[operand.bank][op_index, indices[position]] += 1
             if operand.writes:
-                self.written_s[operand.bank][element] = time_s
-        return elapsed_s / self.unit_s, count
+                self.written_s[operand.bank][indices[position]] = time_s
+        return elapsed, count
 
     def tick_group(self, event: int) -> GroupEvent:
         """Record that an all-reduce or mixing step takes place, and return its inputs."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-import jax
 import numpy as np
 
 from decentral._internal.arrays import as_stored
@@ -37,7 +36,7 @@ class TwoSidedEvent:
     """
 
     def __init__(
-        self, workspace: Workspace, op: Op, places: Sequence[Place], elapsed: np.ndarray, count: np.ndarray
+        self, workspace: Workspace, op: Op, places: Sequence[Place], elapsed: list[float], count: list[int]
     ) -> None:
         self._workspace = workspace
         self._op = op
@@ -131,7 +130,8 @@ class TwoSidedEvent:
 
 
 def _scalar(value: int, dtype: Any) -> _Value:
-    return _Value(scalars([value], dtype), jax.ShapeDtypeStruct((), dtype))
+    (buffer,) = scalars([value], dtype)
+    return _Value([buffer], shapes=buffer.value)
 
 
 def _offer_stage(stage: Actor, side):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -73,7 +72,7 @@ class SequentialExecutor(Executor):
         self._reader = StateReader(self.layout, self.interpreter)
         self._is_reordered = None
         # All ranks must execute the events in the same order.
-        is_offloading = ranks.all_gather(bool(store.capacity_bytes < math.inf), name="offloading")
+        is_offloading = ranks.all_gather(bool(store.may_offload), name="offloading")
         self._choose_order(is_reordered=any(is_offloading))
 
     def _choose_order(self, *, is_reordered: bool) -> None:
@@ -142,6 +141,6 @@ class SequentialExecutor(Executor):
         entries: dict[str, Any] = {"estimated_peak_bytes": round(self.estimated_bytes)}
         if len(self.devices) > 1:
             entries["devices"] = {"count": len(self.devices), "platform": self.devices[0].platform}
-        if self.interpreter.store.capacity_bytes < math.inf:
+        if self.interpreter.store.may_offload:
             entries["fetched_from_host_bytes"] = self.interpreter.store.fetched_bytes
         return entries

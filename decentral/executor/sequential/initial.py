@@ -32,9 +32,8 @@ from decentral.trace.trace import Trace
 
 def start_interpreter(layout: RunLayout, events: Trace, store: Store) -> EventInterpreter:
     """Fill a store with the initial states, each on its device, and return an interpreter for them."""
-    # The gradients of a ModelProblem are computed outside the compiled code of the events.
-    is_model = layout.program.problem.model is not None
-    gradient = partial(_model_gradient, layout.problems) if is_model else None
+    # Without the data on the device, gradients are computed outside the compiled code of the events.
+    gradient = partial(_model_gradient, layout.problems) if layout.context.shards is None else None
     clock = EventClock(events, layout.unit_s)
     interpreter = EventInterpreter(layout.program, layout.context, layout.elements, store, clock, gradient)
     if layout.initial_states is None:

@@ -49,7 +49,7 @@ class EventInterpreter(Workspace):
     def advance(self, first: int, last: int) -> None:
         """Execute the events ``first:last`` of the clock's trace."""
         trace = self.clock.trace
-        may_offload = self.store.capacity_bytes < math.inf
+        may_offload = self.store.may_offload
         # Which states move to the host depends on their next use after the current event.
         if may_offload and self._uses.trace is not trace:
             self._index_uses()
@@ -85,7 +85,7 @@ class EventInterpreter(Workspace):
             self._deliveries.after(self, event, places)
 
     def _compute_on_one_device(
-        self, op: Op, places: Sequence[Place], elapsed: np.ndarray, count: np.ndarray
+        self, op: Op, places: Sequence[Place], elapsed: list[float], count: list[int]
     ) -> None:
         """Compute an event with one routine, and replace its operands in the store with the results.
 

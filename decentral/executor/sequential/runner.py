@@ -13,20 +13,22 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
+from decentral._internal.arrays import size_in_bytes
 from decentral._internal.debugging import is_jit_disabled
 from decentral._internal.jaxpr.external import Cut
 from decentral._internal.jaxpr.kernel import Call, Kernel, mask_of, shapes_like
 from decentral._internal.jaxpr.packing import Packing
 from decentral._internal.pytrees import PyTree
-from decentral.executor.sequential.store import Buffer, Element, Store, size_in_bytes
+from decentral.executor.sequential.store import Buffer, Element, Store
 
 SMALLEST_DONATED_BYTES = 2**19
 """The size in bytes of the smallest array that is updated in place (donated to JAX).
@@ -34,9 +36,29 @@ SMALLEST_DONATED_BYTES = 2**19
 For smaller arrays, allocating a new result is faster than copying the input whenever it is shared.
 """
 MAX_QUEUED_CALLS = 64
-"""The number of computations by which the host may be ahead of an accelerator."""
+"""The number of computations by which the host may be ahead of a device."""
+MAX_QUEUED_CPU_BYTES = 2**24
+"""The limit on the memory of the queued computations of a CPU, which allocates it as soon as they are queued."""
 _supplied: ContextVar[Iterator] = ContextVar("supplied")
 """The gradients that the function which is running without compilation will request."""
+
+
+class Plan(NamedTuple):
+    """What is the same in every run of a routine.
+
+    Attributes:
+        call: The call that computes the missing outputs.
+        forwarded: The inputs that are outputs too.
+        unread: The consumed inputs that the call does not read.
+        read: The consumed inputs that it reads without overwriting them.
+        sources: For each output, its position in the inputs followed by the known and the new outputs.
+    """
+
+    call: Call
+    forwarded: list[int]
+    unread: list[int]
+    read: list[int]
+    sources: list[int]
 
 
 class Routine:
@@ -90,12 +112,30 @@ class Routine:
         # The kernel's further outputs, which follow the results, only serve the external calls.
         self.outputs = range(self.results[-1].stop)
         self.computed = kernel.computed(self.outputs)
-        self.output_bytes = [size_in_bytes(shape) for shape in kernel.output_shapes]
         self.expired, final_intermediates = self._last_uses()
         # A call releases the consumed arguments, and the values from cuts that have not expired.
         self.consumed = [k for argument in consumed for k in kernel.argument_inputs[argument]]
         self.consumed += final_intermediates
         self.donors = self._donors(consumed)
+        self._plans: dict[tuple[tuple[int, ...], bool], Plan] = {}
+
+    def plan(self, known: tuple[int, ...], effects: bool) -> Plan:
+        """Return the plan of a run in which the outputs ``known`` are not computed again."""
+        if (known, effects) in self._plans:
+            return self._plans[known, effects]
+        kernel = self.kernel
+        missing = tuple(k for k in self.computed if k not in known)
+        call = kernel.call(missing, self.donors, effects=effects)
+        position_of = dict(zip(known + call.outputs, itertools.count(len(kernel.input_shapes))))
+        position_of |= kernel.forwarded
+        self._plans[known, effects] = Plan(
+            call,
+            forwarded=[kernel.forwarded[k] for k in self.outputs if k in kernel.forwarded],
+            unread=[k for k in self.consumed if k not in call.inputs],
+            read=[k for k in self.consumed if k in call.inputs[call.donated :]],
+            sources=[position_of[kernel.first_equal[k]] for k in self.outputs],
+        )
+        return self._plans[known, effects]
 
     def _last_uses(self) -> tuple[dict[Cut, list[int]], list[int]]:
         """Return the results of external calls that can be freed after each cut, and those needed until the end."""
@@ -171,6 +211,8 @@ class Runner:
     def __init__(self, store: Store) -> None:
         self.store = store
         self._pending: defaultdict[int, deque[Any]] = defaultdict(deque)
+        self._queued_bytes = 0.0
+        self._is_cpu = store.devices[0].platform == "cpu"
         self.on_call: Callable[[Kernel, Call, int], Any] | None = None
 
     def run(
@@ -201,27 +243,17 @@ class Runner:
             # from the compiled code, so that debugging does not change them.
             _supplied.set(iter(gradients))
             routine.on_buffers(*(store.values(argument, device) for argument in arguments))
-        buffer_by_output = dict(known or {})
-        missing_outputs = tuple(k for k in routine.computed if k not in buffer_by_output)
-        call = kernel.call(missing_outputs, routine.donors, effects=not is_eager)
-        # Forwarded outputs are held before the inputs are released. The other outputs are filled in below.
-        outputs = [inputs[kernel.forwarded[k]] if k in kernel.forwarded else None for k in routine.outputs]
-        store.hold(filter(None, outputs))
-        # Inputs that are given up without being read are freed before the results are allocated.
-        read_inputs = set(call.inputs)
-        store.release(inputs[k] for k in routine.consumed if k not in read_inputs)
-        new_buffers = self._call(routine, call, inputs, device)
-        # The donated inputs come first, and the call has released them.
-        donated_inputs = set(call.inputs[: call.donated])
-        store.release(inputs[k] for k in routine.consumed if k in read_inputs and k not in donated_inputs)
-        # Equal outputs share the buffer of the first of them, and each holds a reference of its own.
-        buffer_by_output.update(zip(call.outputs, new_buffers, strict=True))
-        for k in routine.outputs:
-            if outputs[k] is None:
-                outputs[k] = buffer = buffer_by_output[kernel.first_equal[k]]
-                buffer.holders += 1
-        store.release(new_buffers)  # Only the outputs' references remain.
-        return [outputs[result.start : result.stop] for result in routine.results]  # type: ignore[misc]
+        known = known or {}
+        plan = routine.plan(tuple(known), effects=not is_eager)
+        # Inputs that are given up without being read or forwarded are freed before the results are allocated.
+        forwarded = store.hold([inputs[k] for k in plan.forwarded])
+        store.release([inputs[k] for k in plan.unread])
+        new_buffers = self._call(routine, plan.call, inputs, device)
+        # Equal outputs share a buffer, and each holds a reference of its own.
+        buffers = [*inputs, *known.values(), *new_buffers]
+        outputs = store.hold([buffers[k] for k in plan.sources])
+        store.release(forwarded + new_buffers + [inputs[k] for k in plan.read])
+        return [outputs[result.start : result.stop] for result in routine.results]
 
     def _run_cut(
         self,
@@ -258,7 +290,7 @@ class Runner:
                 results = function(values)
             smallest_result = results[result_bytes.index(min(result_bytes))]
             self.launched(device, smallest_result)  # A later wait() can block on it.
-        buffers = store.new(results, cut.callee.result_shapes, device)
+        buffers = store.new(results, cut.callee.result_shapes, result_bytes, device)
         store.release(arguments)
         return buffers
 
@@ -313,44 +345,46 @@ class Runner:
             return []
         store = self.store
         arguments = [inputs[k] for k in call.inputs]
-        output_bytes = [routine.output_bytes[k] for k in call.outputs]
+        output_bytes = call.output_bytes
         # call.donated is the number of donated inputs, which come first.
         donated = arguments[: call.donated]
         read_only = arguments[call.donated :]
-        reused_bytes = sum(buffer.nbytes for buffer in donated if not buffer.is_shared)
-        store.reserve(device, sum(output_bytes) - reused_bytes, arguments)
-        self.wait(device)  # This bounds the number of queued computations.
-        # A donated buffer that something else still uses is copied first.
-        donated = store.exclusive(donated, device)
+        if store.may_offload:
+            reused_bytes = sum(buffer.nbytes for buffer in donated if not buffer.is_shared)
+            store.reserve(device, sum(output_bytes) - reused_bytes, arguments)
+        self.wait(device, sum(output_bytes) + call.temporary_bytes.get(store.devices[device], math.inf))
+        if donated:  # A buffer that something else still uses is copied first.
+            donated = store.exclusive(donated, device)
         values = store.values(donated + read_only, device)
         if self.on_call is not None and store.is_local(device):
             self.on_call(routine.kernel, call, device)  # A dry run measures the call's working memory here.
         if not store.computes_on(device):
             results = [None] * len(output_bytes)
         else:
-            with jax.disable_jit(False):
-                results = routine.kernel.executable(call, store.devices[device])(*values)
+            results = routine.kernel.executable(call, store.devices[device])(*values)
             if results:
                 smallest_result = results[output_bytes.index(min(output_bytes))]
                 self.launched(device, smallest_result)  # A later wait() can block on it.
             else:
                 jax.effects_barrier()  # There is no result to wait for later.
         store.release(donated)
-        return store.new(results, [routine.kernel.output_shapes[k] for k in call.outputs], device)
+        return store.new(results, call.output_shapes, output_bytes, device)
 
     def launched(self, device: int, result: Any) -> None:
         """Remember one result of the latest computation on a device, so that :meth:`wait` can block on it."""
         # The queue must not keep large arrays alive. Waiting for a later computation covers this one too.
-        if self.store.devices[device].platform == "cpu" or size_in_bytes(result) < SMALLEST_DONATED_BYTES:
+        if self._is_cpu or size_in_bytes(result) < SMALLEST_DONATED_BYTES:
             self._pending[device].append(result)
 
-    def wait(self, device: int | None = None) -> None:
-        """Block until a device has room for another computation, or without one until all devices have finished.
-
-        A CPU allocates the memory of a computation as soon as it is queued, so it gets only one at a time.
-        """
-        has_queue = device is not None and self.store.devices[device].platform != "cpu"
-        limit = MAX_QUEUED_CALLS if has_queue else 1
+    def wait(self, device: int | None = None, nbytes: float = math.inf) -> None:
+        """Block until a device has room for a computation that allocates ``nbytes``, or else until all have finished."""
+        self._queued_bytes += nbytes
+        limit = MAX_QUEUED_CALLS
+        has_room = self._queued_bytes <= MAX_QUEUED_CPU_BYTES and len(self.store.devices) == 1
+        if device is None or (self._is_cpu and not has_room):
+            # Emptying the queue lets Python and the compiled code each run for a while with warm caches.
+            limit = 1
+            self._queued_bytes = nbytes
         for queue in self._pending.values() if device is None else [self._pending[device]]:
             while len(queue) >= limit:
                 result = queue.popleft()

@@ -19,9 +19,9 @@ from typing import Any
 import jax
 import numpy as np
 
-from decentral._internal.arrays import is_key
+from decentral._internal.arrays import is_key, size_in_bytes
 from decentral._internal.pytrees import PyTree
-from decentral.executor.sequential.transfers import Transfers, size_in_bytes
+from decentral.executor.sequential.transfers import Transfers
 
 Place = tuple[str, int]
 """The address of a state or message in the store: the name of its state array (bank) and its index in that array."""
@@ -64,13 +64,19 @@ class Buffer:
     )
 
     def __init__(
-        self, value: Any, shape: Any = None, owner: int | None = None, *, is_constant: bool = False
+        self,
+        value: Any,
+        shape: Any = None,
+        nbytes: int = 0,
+        owner: int | None = None,
+        *,
+        is_constant: bool = False,
     ) -> None:
         self.value = value
         self.shape = shape
         self.owner = owner
         self.location = HOST if owner is None else owner
-        self.nbytes = 0 if shape is None else size_in_bytes(shape)
+        self.nbytes = nbytes
         self.holders = 1
         self.is_borrowed = False
         self.copies: dict[int, Any] | None = {} if is_constant else None
@@ -119,6 +125,7 @@ class Store:
     ) -> None:
         self.devices = list(devices)
         self.capacity_bytes = capacity_bytes
+        self.may_offload = capacity_bytes < math.inf
         self.is_dry = is_dry
         rank = jax.process_index()
         self.local_devices = [k for k, device in enumerate(devices) if device.process_index == rank]
@@ -142,11 +149,12 @@ class Store:
         """Return whether this rank has the values on a device, and not only their shapes."""
         return device in self._local and not self.is_dry
 
-    def new(self, values: Iterable[Any], shapes: Iterable[Any], device: int) -> Element:
+    def new(
+        self, values: Iterable[Any], shapes: Iterable[Any], nbytes: Sequence[int], device: int
+    ) -> Element:
         """Wrap the arrays of a device in buffers, to which the caller holds the only references."""
-        buffers = [Buffer(value, shape, device) for value, shape in zip(values, shapes, strict=True)]
-        self._add(device, sum(buffer.nbytes for buffer in buffers))
-        return buffers
+        self._add(device, sum(nbytes))
+        return list(map(Buffer, values, shapes, nbytes, itertools.repeat(device)))
 
     def adopt(self, tree: PyTree, owner: int | None = None) -> Element:
         """Wrap the arrays of a pytree in buffers that are never overwritten, since the caller may still use them.
@@ -157,7 +165,7 @@ class Store:
         device = self.local_devices[0] if owner is None else owner
         buffers = []
         for leaf in jax.tree.leaves(tree):
-            buffer = Buffer(None, jax.ShapeDtypeStruct(leaf.shape, leaf.dtype), owner)
+            buffer = Buffer(None, jax.ShapeDtypeStruct(leaf.shape, leaf.dtype), size_in_bytes(leaf), owner)
             buffer.is_borrowed = True
             if self.is_local(device):
                 is_on_host = self.is_dry or isinstance(leaf, np.ndarray | np.generic)
@@ -273,7 +281,7 @@ class Store:
             # JAX does not report when a send to another rank has finished, so its source must never be overwritten.
             buffer.is_borrowed |= self._transfers.crosses_ranks(source, target)
             self.transferred_bytes += buffer.nbytes
-        mirrors = self.new(values, shapes, target)
+        mirrors = self.new(values, shapes, [buffer.nbytes for buffer in buffers], target)
         self.mark_mirrors(mirrors, buffers)
         return mirrors
 
@@ -292,7 +300,8 @@ class Store:
             if self.computes_on(device):
                 values = [buffer.value for buffer in shared_buffers]
                 values = jax.device_put(values, self.devices[device], may_alias=False)
-            copies = self.new(values, [buffer.shape for buffer in shared_buffers], device)
+            shapes = [buffer.shape for buffer in shared_buffers]
+            copies = self.new(values, shapes, [buffer.nbytes for buffer in shared_buffers], device)
             self.release(shared_buffers)
             for position, copy in zip(shared_positions, copies, strict=True):
                 buffers[position] = copy
@@ -346,7 +355,7 @@ class Store:
 
         Elements that are used at or before the event ``after`` stay on the device.
         """
-        if self.capacity_bytes == math.inf or not self.is_local(device):
+        if not self.may_offload or not self.is_local(device):
             return True
         pinned = set(needed)
         incoming_bytes = sum(buffer.nbytes for buffer in pinned if buffer.location != device)

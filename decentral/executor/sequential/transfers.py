@@ -6,7 +6,6 @@ order, including the ranks that are neither the source nor the target.
 
 from __future__ import annotations
 
-import math
 from collections import Counter, deque
 from collections.abc import Sequence
 from typing import Any
@@ -16,7 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import make_single_device_sharding
 
-from decentral._internal.arrays import is_key, unwrap_keys, wrap_keys
+from decentral._internal.arrays import is_key, size_in_bytes, unwrap_keys, wrap_keys
 
 RECEIPT_INTERVAL_BYTES = 2**25
 """The traffic from one rank to another after which the target confirms that it has caught up."""
@@ -98,8 +97,3 @@ class Transfers:
                 plain.shape, self._shardings[device], [], dtype=plain.dtype
             )
         return self._placeholders[key]
-
-
-def size_in_bytes(leaf: Any) -> int:
-    """Return the size in bytes of an array, or of the array that a ``jax.ShapeDtypeStruct`` describes."""
-    return math.prod(leaf.shape) * leaf.dtype.itemsize
