@@ -32,10 +32,7 @@ templates_path = ["_templates"]
 # -- pages -------------------------------------------------------------------------------------------------------------
 myst_enable_extensions = ["attrs_inline", "colon_fence", "deflist", "dollarmath"]
 myst_heading_anchors = 3
-nb_execution_mode = "cache"  # A notebook is executed again only if it has changed.
-nb_execution_cache_path = str(DOCS.parent / "build" / "notebooks")
-nb_execution_show_tb = True
-nb_execution_timeout = 600
+nb_execution_mode = "off"
 nb_merge_streams = True
 nb_ipywidgets_js = {}  # The scripts that draw widgets would be fetched from the internet.
 bibtex_bibfiles = ["references.bib"]

@@ -170,4 +170,4 @@ for name, reached in times.items():
 # * **Asynchronous methods are hardly affected**, because no worker waits. They pay with stale gradients, even without stragglers.
 #
 # No method is best on all clusters. `docs/paper_figures.md` shows which method is fastest under which conditions. The next
-# tutorial [estimates the cost of training on a real cluster](04_price_it_on_a_cluster.py).
+# tutorial [estimates the cost of training on a real cluster](04_price_it_on_a_cluster.ipynb).

@@ -193,8 +193,7 @@ trained.plot("validation_accuracy", against="gradients", title=f"Digits on a rin
 # A cluster can contain OPUs for which the workers queue. The cluster `"opu_rack"` has eight workers and one OPU.
 
 # %%
-rack = decentral.cluster.read_cluster("opu_rack")
-plotting.topology_figure(rack.topology(), optical_units=rack.cluster().optical_units)
+plotting.network_figure("opu_rack")
 
 # %% [markdown]
 # The square is the OPU. It computes projections for the workers that are connected to it, one request at a time.

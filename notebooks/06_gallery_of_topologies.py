@@ -35,7 +35,7 @@ names = (
     "exponential", "complete", "barbell", "lollipop", "random_geometric", "watts_strogatz",
 )  # fmt: skip
 graphs = {name: topology.named(name, n=n) for name in names}
-plotting.topology_figure(graphs, columns=6)
+plotting.network_figure(graphs, columns=6)
 
 # %% [markdown]
 # ## The graph constants χ₁ and χ₂
@@ -143,7 +143,7 @@ bells = {
     for rates in ("uniform", "optimal")
     for bell in [topology.named("barbell", n=8 if smoke else 12, rates=rates)]
 }
-plotting.topology_figure(bells)
+plotting.network_figure(bells)
 
 # %% [markdown]
 # ## Real networks
@@ -156,7 +156,7 @@ plotting.topology_figure(bells)
 real = {name: decentral.cluster.read_cluster(name) for name in decentral.cluster.cluster_names()}
 for name, spec in real.items():
     print(f"{name:16s}{spec.total_devices:4d} devices: {spec.description}")
-plotting.topology_figure({name: spec.topology() for name, spec in real.items()}, columns=6)
+plotting.network_figure({name: name for name in real})
 
 # %% [markdown]
 # To use your own graph, pass any connected networkx graph to `decentral.simulate` or `decentral.compare`.

@@ -35,7 +35,7 @@ plt.rcParams.update(plotting.STYLE)
 # %% [markdown]
 # ## Define the algorithm
 #
-# This is gossip SGD with sign updates. [02_write_your_own_algorithm.py](02_write_your_own_algorithm.py) explains the five
+# This is gossip SGD with sign updates. [02_write_your_own_algorithm.ipynb](02_write_your_own_algorithm.ipynb) explains the five
 # methods.
 
 

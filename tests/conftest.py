@@ -63,6 +63,12 @@ hypothesis.settings.register_profile(
 hypothesis.settings.load_profile("reproducible")
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _wide_terminal() -> None:
+    """Keep each row of a table on one line, unless a test sets another width."""
+    os.environ["COLUMNS"] = "300"
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--all-cases",

@@ -23,6 +23,15 @@ from decentral.protocol import PROTOCOLS, Environment, Protocol, StepCosts
 MEASUREMENTS = Path(__file__).with_name("measured_timing.json")
 TOLERANCE = 0.1
 SEEDS = range(5)
+PROGRAM_NAMES = {
+    "ddp": "DDP",
+    "ddp_buckets": "DDP with buckets",
+    "post_local_sgd": "Local SGD",
+    "ring": "Gossip on a ring",
+    "one_peer": "Gossip with one peer per step",
+    "server": "Parameter server",
+    "acid": "A2CiD2, released code",
+}
 PROGRAM_COLORS = {
     "ddp": BLUE,
     "ddp_buckets": SKY,
@@ -199,11 +208,11 @@ def plot(scores: Sequence[Score], path: Path) -> None:
                 facecolors=["none" if score.in_lockstep else color for score in group],
                 edgecolors=color,
                 s=22,
-                label=program,
+                label=PROGRAM_NAMES[program],
                 zorder=3,
             )
         axes.set(xlabel="measured time per step (s)", ylabel="predicted time per step (s)")
-        axes.legend(loc="upper left")
+        axes.legend(loc="upper left", frameon=True, title="Measured program")
     save_figure(figure, path)
 
 

@@ -15,7 +15,7 @@ NAMES = {
     # decentral.problem.mlp, Problem.from_torch and the like.
     "data.datasets": ("Dataset",),
     "data.partitions": ("partition",),
-    "data.problems": ("breast_cancer", "digits", "libsvm"),
+    "data.problems": ("breast_cancer", "csv", "digits", "libsvm"),
     "data.tokens": ("Tokens",),
     "model.adapters": ("Reversible", "from_equinox", "from_flax", "from_loss", "from_torch", "load_into"),
     "model.base": ("Model",),
@@ -36,6 +36,7 @@ NAMES = {
     "optical.sketch": ("Sketch",),
     # result.plot()
     "plotting.metrics": ("plot_metric",),
+    "plotting.report.document": ("report",),
     # Clusters that name devices or a model.
     "cost.trust": ("evidence_of",),
     "workload.config": ("read_model",),

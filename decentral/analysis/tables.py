@@ -11,6 +11,8 @@ import io
 import json
 import math
 import re
+import shutil
+import textwrap
 from collections.abc import Mapping, Sequence
 from html import escape
 from typing import NamedTuple
@@ -275,17 +277,38 @@ def format_value(value: Value) -> str:
     return format_interval(value)
 
 
+def text_width() -> int:
+    """Return the width of the terminal, which is at least 80 characters."""
+    return max(shutil.get_terminal_size().columns, 80)
+
+
+def wrapped(text: str, prefix: str = "", indent: str = "  ") -> str:
+    """Wrap a paragraph at spaces, with ``prefix`` on each line and ``indent`` after it on all but the first."""
+    return textwrap.fill(
+        text,
+        text_width(),
+        initial_indent=prefix,
+        subsequent_indent=prefix + indent,
+        break_on_hyphens=False,
+        break_long_words=False,
+    )
+
+
 def _text(rows: Sequence[Sequence[_Cell]]) -> str:
-    headings, *body = rows
-    cells = [[cell.text for cell in headings]]
-    cells += [[cell.text or "-" for cell in row] for row in body]
-    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-    lines = [
-        "  ".join([line[0].ljust(widths[0]), *map(str.rjust, line[1:], widths[1:])]).rstrip()
-        for line in cells
-    ]
-    lines.insert(1, "  ".join("-" * width for width in widths))
-    return "\n".join(lines) + "\n"
+    """Align the columns. Those that do not fit the terminal follow in further blocks, which repeat the names."""
+    columns = []
+    for heading, *cells in zip(*rows, strict=True):
+        texts = [heading.text, *(cell.text or "-" for cell in cells)]
+        width = max(map(len, texts))
+        texts.insert(1, "-" * width)
+        columns.append([text.rjust(width) if columns else text.ljust(width) for text in texts])
+    names = columns.pop(0)
+    blocks = [names]
+    for column in columns:
+        if blocks[-1] is not names and len(f"{blocks[-1][0]}  {column[0]}") > text_width():
+            blocks.append(names)
+        blocks[-1] = [f"{line}  {text}" for line, text in zip(blocks[-1], column, strict=True)]
+    return "\n".join("".join(f"{line.rstrip()}\n" for line in block) for block in blocks)
 
 
 def _latex(rows: Sequence[Sequence[_Cell]]) -> str:

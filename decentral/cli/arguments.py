@@ -17,7 +17,7 @@ def add_command(
 ) -> argparse.ArgumentParser:
     """Add a subcommand whose ``function`` takes the options and returns an exit status or None."""
     parser = commands.add_parser(name, help=summary, description=description or summary)
-    parser.set_defaults(function=function)
+    parser.set_defaults(function=function, parser=parser)
     return parser
 
 

@@ -29,7 +29,10 @@ def add_commands(commands: Commands) -> None:
 
 def _add_topology(commands: Commands) -> None:
     parser = add_command(
-        commands, "topology", topology, "print the constants of a graph: chi_1, chi_2, spectral gap, ..."
+        commands,
+        "topology",
+        topology,
+        "draw a graph, and print its constants: chi_1, chi_2, spectral gap, ...",
     )
     parser.add_argument(
         "name",
@@ -45,6 +48,7 @@ def _add_topology(commands: Commands) -> None:
     )
     add_overrides(parser, "degree=6 (with a spec: topology.degree=6)")
     parser.add_argument("--json", action="store_true", help="print JSON")
+    parser.add_argument("--plot", metavar="FILE", help="draw the network (PNG, PDF, SVG)")
 
 
 def _add_cost(commands: Commands) -> None:
@@ -177,6 +181,12 @@ def topology(options: argparse.Namespace) -> None:
             arguments["rate"],
         )
     summary = _graph_summary(arguments, cluster, options.rate)
+    if options.plot:
+        from decentral.plotting.network import network_figure
+
+        summary["plot"] = save_requested_figure(
+            "--plot", options.plot, network_figure(arguments, cluster=cluster)
+        )
     if options.json:
         print(json.dumps(summary, indent=2))
         return

@@ -24,9 +24,14 @@ LISTED = (
 
 def add_commands(commands: Commands) -> None:
     """Add the subcommands ``list`` and ``download`` to the command-line parser."""
-    parser = add_command(commands, "list", list_names, "list the names that a spec can use")
+    parser = add_command(
+        commands, "list", list_names, "list the names that a spec can use, or print a packaged spec"
+    )
     parser.set_defaults(compiles=False)
     parser.add_argument("what", nargs="?", choices=LISTED, help="the category to list (default: all)")
+    parser.add_argument(
+        "name", nargs="?", help="print this packaged spec or network with its comments, to start from"
+    )
     add_imports(parser)
 
     parser = add_command(
@@ -49,6 +54,15 @@ def download(options: argparse.Namespace) -> None:
 
 def list_names(options: argparse.Namespace) -> None:
     """Run ``decentral list``, which prints the names that a spec can use."""
+    from decentral.analysis.tables import wrapped
+
+    if options.name:
+        from decentral._internal.config.overrides import INNER, packaged
+
+        category = check_choice("what", options.what, ("experiments", "networks", *INNER))
+        paths = packaged("topologies" if category == "networks" else category)
+        print(paths[check_choice("name", options.name, paths)].read_text(encoding="utf-8"), end="")
+        return
     categories = [options.what] if options.what else LISTED
     for category in categories:
         if len(categories) > 1:
@@ -56,7 +70,7 @@ def list_names(options: argparse.Namespace) -> None:
         entries = _entries(category)
         width = max(map(len, entries), default=0)
         for name, line in entries.items():
-            print(f"  {name:<{width}}  {line}")
+            print(wrapped(f"{name:<{width}}  {line}", "  ", indent=" " * (width + 2)))
 
 
 def _entries(category: str) -> dict[str, str]:

@@ -109,7 +109,12 @@ class _Escaping:
 
 def _run_command(arguments: list[str]) -> int:
     """Parse the arguments, run the command that they select, and return its exit status."""
-    options = parser().parse_args(arguments)
+    options, unknown = parser().parse_known_args(arguments)
+    if unknown:
+        advice = f"See: {options.parser.prog} --help"
+        if hasattr(options, "set"):
+            advice = f"Other settings are given as --set KEY=VALUE. {advice}"
+        options.parser.error(f"unrecognized arguments: {' '.join(unknown)}\n{advice}")
     options.command_line = ["decentral", *arguments]
     if options.function not in (runs.run, runs.resume):
         require_one_process(f"The command 'decentral {arguments[0]}'")

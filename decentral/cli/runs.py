@@ -226,12 +226,7 @@ def _print_results(finished: Comparison) -> None:
     print(f"plot        {overview}")
     for path in tuning:
         print(f"tuning      {path} (the values chosen are in spec.toml)")
-    # Only a run whose events take time has anything to show in a Gantt chart.
-    timed = any(
-        result.info.get("timeline", {}).get("idle_mean") is not None for result in finished.results.values()
-    )
-    if timed:
-        print(f"timelines   decentral trace {quoted(finished.folder)} --gantt gantt.png")
+    print(f"report      decentral report {quoted(finished.folder)} --open")
 
 
 def _print_costs(name: str, result: Result) -> None:
@@ -249,11 +244,6 @@ def _print_costs(name: str, result: Result) -> None:
         device_cost = _format_money(cost["money"])
         traffic_cost = _format_money(cost["traffic_money"])
         print(f"{name}: the devices cost {device_cost}, and the traffic between sites costs {traffic_cost}")
-    if "layout" in cost:
-        energy = "" if cost["kwh"] is None else f", {cost['kwh']:.3g} kWh"
-        print(
-            f"{name}: batch {cost['batch']:g} per worker ({cost['layout']}), {cost['device_hours']:.3g} device hours{energy}"
-        )
     if result.optical_units:
         first_seed_units = result.optical_units[0]
         which_seed = " (first seed)" if len(result.optical_units) > 1 else ""

@@ -177,6 +177,7 @@ def _print_sweep(completed: Sweep, requested: Container[str]) -> int:
     for edge in edges[:MOST_LISTED]:
         print(f"grid edge     {edge}: extend the grid in this direction")
     print(f"sweep folder  {completed.folder}")
+    print(f"report        decentral report {quoted(completed.folder)} --open")
     if n_finished and len(completed.having("finished")) > TABLE_RUNS:
         print(f"table         decentral compare {quoted(completed.folder)}")
     return 0 if n_finished else 1

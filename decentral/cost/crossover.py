@@ -58,7 +58,8 @@ def crossover(source: Source, overrides: Sequence[str]) -> Section:
             "OPUs": f"{len(prices['opu'].environment.cluster_or_default.optical_units):,}",
             "tokens/s": format_number(tokens_per_s(prices["all_reduce"]), ""),
             "MFU": f"{achieved.mfu:.1%}",
-            **{heading: f"{ratio:.2f}" for heading, ratio in ratios.items()},
+            # For example, "time with OPU" is shortened to "OPU time".
+            **{f"{key[-3:]} {key.split()[0]}": f"{ratio:.2f}" for key, ratio in ratios.items()},
         }
     values: dict[str, Any] = {"points": points}
     findings = []
@@ -81,8 +82,8 @@ def crossover(source: Source, overrides: Sequence[str]) -> Section:
         "DFA's higher loss is not counted. Waiting GPUs draw power. The OPU is modeled, not measured.",
     ]
     title = (
-        f"Backpropagation on {device_name} ({methods.cluster.name}), and the time and energy per "
-        "token of direct feedback alignment (DFA) relative to it, with one projection that all layers share."
+        f"Backpropagation on {device_name} ({methods.cluster.name}), and relative to it, direct "
+        "feedback alignment (DFA) with one shared projection on OPUs or on the GPUs."
     )
     return Section(title, rows, values, first="model", notes=notes)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import textwrap
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -12,7 +11,7 @@ from typing import Any, NamedTuple
 
 from decentral._internal.units import format_number
 from decentral.algorithm.accelerated import Accelerated
-from decentral.analysis.tables import comparison_table
+from decentral.analysis.tables import comparison_table, wrapped
 from decentral.cluster.job import Job
 from decentral.cost.methods import Methods, Source, on_devices, spec_tables, tokens_per_s
 from decentral.cost.pricing import Price
@@ -26,7 +25,6 @@ from decentral.workload.step.memory import MARGINAL
 from decentral.workload.step.search import TooLarge
 from decentral.workload.step.worker import worker_step
 
-WIDTH = 110
 FORMATS = ("text", "latex", "markdown", "csv")
 MORE_NOTES = "For the layouts, the assumptions and the sources, add --why (in Python, call table(why=True))."
 _LEGEND = (
@@ -66,16 +64,13 @@ def formatted(sections: Sequence[Section], notes: Sequence[str], format: str = "
     """Return tables with their titles, followed by notes. In LaTeX, the sentences are comments."""
     comment = "% " if format == "latex" else ""
 
-    def paragraph(text: str, indent: str = "") -> str:
-        return textwrap.fill(text, WIDTH, initial_indent=comment, subsequent_indent=comment + indent)
-
     def bullets(sentences: Sequence[str]) -> str:
-        return "".join(f"{paragraph(f'- {sentence}', '  ')}\n" for sentence in sentences)
+        return "".join(f"{wrapped(f'- {sentence}', comment)}\n" for sentence in sentences)
 
     blocks = []
     for section in sections:
         table = comparison_table(section.rows, format, first=section.first)
-        blocks += [f"{paragraph(section.title)}\n", table, bullets(section.notes)]
+        blocks += [f"{wrapped(section.title, comment, indent='')}\n", table, bullets(section.notes)]
     return "\n".join(filter(None, [*blocks, bullets(notes)]))
 
 

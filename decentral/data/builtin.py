@@ -11,6 +11,7 @@ import gzip
 import inspect
 import math
 import os
+import re
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
@@ -20,6 +21,7 @@ from typing import Any
 import numpy as np
 
 from decentral._internal import files
+from decentral.cluster.csv_cells import read_rows
 from decentral.data.images import IMAGE_SETS, Pair, read_images
 from decentral.data.markov_language import MarkovLanguage
 from decentral.data.partitions import partition
@@ -104,16 +106,16 @@ class DataSet:
         test = function(self.validation_features)
         return replace(self, train_features=train, validation_features=test)
 
-    def standardized(self) -> DataSet:
+    def standardized(self, axis: int | None = None) -> DataSet:
         """Return a copy in which each feature is centered and all features are divided by one common standard deviation.
 
         Both statistics come from the training set. Dividing each feature by its own standard deviation would amplify pixels
-        that are almost constant.
+        that are almost constant. ``axis=0`` does so, for features with different units.
         """
         mean = self.train_features.mean(axis=0)
         centered = self.mapped(lambda x: x - mean)
-        deviation = centered.train_features.std() or 1.0  # The deviation is 0 if there is only one sample.
-        return centered.mapped(lambda x: x / deviation)
+        deviation = centered.train_features.std(axis)
+        return centered.mapped(lambda x: x / np.where(deviation > 1e-12, deviation, 1))
 
 
 def split(total: int, validation_fraction: float, seed: int) -> tuple[np.ndarray, np.ndarray]:
@@ -224,20 +226,46 @@ def libsvm(*, path: str, validation_fraction: float = 0.2, seed: int = 0) -> Dat
     Each line has the form ``label index:value index:value ...``. The labels may be any numbers, and are mapped to 0, 1, ... in
     increasing order. The features are made dense and standardized. The file may be compressed (``.gz`` or ``.bz2``).
     """
-    features, labels = read_libsvm(path)
+    return classified(*read_libsvm(path), path, validation_fraction, seed).standardized()
+
+
+def read_table(path: str, label: str | None) -> Pair:
+    """Return the features of a CSV table, and the text of its column ``label``, by default the last."""
+    with files.blaming(path, "problem.path", "a CSV table with a header, whose features are finite numbers"):
+        header, *rows = read_rows(path, "problem.path")
+        for row in rows:
+            if len(row) != len(header) or not all(row):
+                raise ValueError(f"The row {','.join(row)!r} needs {len(header)} values.")
+        if len(rows) < 2 or len(header) < 2 or any(re.fullmatch(r"-?\d*\.\d+", name) for name in header):
+            raise ValueError("It needs a row of names, and at least two columns and two samples.")
+        column = -1 if label is None else header.index(check_choice("problem.label", label, header))
+        cells = np.array(rows, object)
+        return np.asarray_chkfinite(np.delete(cells, column, 1), float), cells[:, column]
+
+
+def csv(*, path: str, label: str | None = None, validation_fraction: float = 0.2, seed: int = 0) -> DataSet:
+    """Load a classification data set from a CSV table, and standardize each feature."""
+    return classified(*read_table(path, label), path, validation_fraction, seed).standardized(axis=0)
+
+
+def classified(
+    features: np.ndarray, labels: np.ndarray, path: str, validation_fraction: float, seed: int
+) -> DataSet:
+    """Number the classes of a file's samples, and split them."""
     names, labels = np.unique(labels, return_inverse=True)
     if not 2 <= len(names) <= math.isqrt(len(labels)) + 10:
         raise InvalidInput(
             "problem.path",
             path,
             f"a classification data set with 2 to {math.isqrt(len(labels)) + 10} classes",
-            f"The number of distinct labels in this file is {len(names)}.",
+            f"The number of distinct labels in this file is {len(names)}. "
+            "To predict a number, set problem.loss to 'least_squares'.",
         )
-    return DataSet.of(features, labels, len(names), validation_fraction, seed).standardized()
+    return DataSet.of(features, labels, len(names), validation_fraction, seed)
 
 
 DATA: dict[str, Callable[..., DataSet]] = {
-    **{build.__name__: build for build in (digits, clusters, mixture, parity, teacher, libsvm)},
+    **{build.__name__: build for build in (digits, clusters, mixture, parity, teacher, libsvm, csv)},
     **{name: partial(image_files, name) for name in IMAGE_SETS},
 }
 """The function that loads or generates each built-in classification data set, by name."""
@@ -261,7 +289,7 @@ def labeled(
                 f"The data set {data!r} does not use {key}, but it is set to {value!r}. Remove problem.{key}."
             )
             raise Conflict(f"problem.{key}", message, got=value)
-    if build is libsvm and path is None:
+    if build in (libsvm, csv) and path is None:
         raise Conflict(
             "problem.path",
             f"The data set {data!r} is read from local files. Set problem.path to their location.",

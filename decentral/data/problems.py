@@ -1,4 +1,4 @@
-"""Linear models on LIBSVM files, and on small real data sets that ship with scikit-learn. Nothing is downloaded."""
+"""Linear models on CSV and LIBSVM files, and on small real data sets that ship with scikit-learn. Nothing is downloaded."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from functools import partial
 
 import numpy as np
 
+from decentral._internal import files
 from decentral.data import builtin as sets
 from decentral.data.partitions import PARTITIONS
 from decentral.errors import Conflict, check_choice, checks_keywords
@@ -205,6 +206,68 @@ def libsvm(
         raise Conflict("problem.l2", "Least squares has no L2 term. Remove problem.l2.", l2)
     data = sets.DataSet(features, labels, features[:0], labels[:0], classes=0)
     return build(*_partitioned(data, n, partition, alpha, seed), **options)
+
+
+@checks_keywords
+def csv(
+    n: int,
+    *,
+    path: str,
+    label: str | None = None,
+    loss: str = "softmax",
+    partition: str = "iid",
+    alpha: float = 1.0,
+    validation_fraction: float | None = None,
+    l2: float | None = None,
+    batch_size: int | None = None,
+    seed: int = 0,
+    dtype: str | None = None,
+) -> FiniteSum:
+    """Create a softmax regression or least-squares problem from a CSV table with a header and one sample per row.
+
+    Each feature is standardized on the training samples, and an intercept is added. In a spec, ``problem = "table.csv"`` is
+    short for this problem. For a neural network, pass ``data="csv"`` and ``path`` to :func:`mlp`.
+
+    Args:
+        n: The number of workers.
+        path: The file. All columns but the label must be numbers.
+        label: The name of the column to predict, by default the last.
+        loss: ``"softmax"`` for classes, which are numbered in the order of their text, or ``"least_squares"`` for numbers.
+        partition: The data split: ``"iid"``, or the non-IID ``"label"`` or ``"dirichlet"`` (see :func:`partition`).
+        alpha: The concentration parameter of the ``"dirichlet"`` partition.
+        validation_fraction: The fraction of the samples that softmax regression holds out, by default 0.2.
+        l2: The coefficient of its regularizer ``(l2 / 2) ||x||^2``, by default 0.001.
+        batch_size: The number of samples per gradient, drawn with replacement. None gives full gradients.
+        seed: The seed of the split and of the partition.
+        dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is ``"float64"`` in a spec.
+
+    Returns:
+        A convex problem, whose parameters have the shape ``(features + 1, classes)`` or ``(features + 1,)``.
+
+    Raises:
+        InvalidInput: The file cannot be read, a value is missing, or the labels do not suit the loss.
+    """
+    if check_choice("problem.loss", loss, ("softmax", "least_squares")) == "softmax":
+        held_out = 0.2 if validation_fraction is None else validation_fraction
+        data = sets.csv(path=path, label=label, validation_fraction=held_out, seed=seed).mapped(
+            with_intercept
+        )
+        l2 = 1e-3 if l2 is None else l2
+        build = partial(softmax_from_arrays, classes=data.classes, l2=l2, validation=data.validation)
+    elif l2 or validation_fraction:
+        raise Conflict(
+            "problem.loss", "Least squares has neither l2 nor validation_fraction. Remove them.", loss
+        )
+    else:
+        features, labels = sets.read_table(path, label)
+        with files.blaming(path, "problem.label", "a table whose labels are numbers"):
+            labels = labels.astype(float)
+        data = sets.DataSet(features, labels, features[:0], labels[:0], classes=0)
+        data = data.standardized(axis=0).mapped(with_intercept)
+        build = least_squares_from_arrays
+    return build(
+        *_partitioned(data, n, partition, alpha, seed), batch_size=batch_size, dtype=dtype, name="csv"
+    )
 
 
 def _partitioned(data: sets.DataSet, n: int, kind: str, alpha: float, seed: int) -> tuple[list, list]:

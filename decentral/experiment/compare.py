@@ -15,7 +15,7 @@ import numpy as np
 from decentral._internal.cache import public_call
 from decentral._internal.config.overrides import addressed, flat, named_algorithm
 from decentral.algorithm import ALGORITHMS, Algorithm, Optimizer
-from decentral.algorithm.base import as_algorithm, method_name, optimizers_of
+from decentral.algorithm.base import as_algorithm, method_name, optimizers_of, settings_of
 from decentral.cluster import Cluster
 from decentral.errors import Conflict, InvalidInput, checks_keywords, collected_warnings
 from decentral.executor.devices import Devices
@@ -26,8 +26,9 @@ from decentral.experiment.spec import precision
 from decentral.experiment.tune import Tune
 from decentral.problem import Problem
 from decentral.protocol import AnyStop, Protocol
+from decentral.protocol.defaults import describe_protocol
 from decentral.results import folder as folders
-from decentral.results.comparison import Comparison
+from decentral.results.comparison import Comparison, with_settings
 from decentral.results.record import Record
 from decentral.results.result import Callback
 from decentral.simulation.driver import as_callbacks
@@ -196,7 +197,7 @@ def _labeled_graphs(topology: Any) -> dict[str, Any]:
 def _labeled(algorithms: Any) -> dict[str, Any]:
     """Return the entries of ``algorithms`` by their labels.
 
-    The algorithms of a list are labeled by their kind, and repetitions are numbered, as in "gossip (2)".
+    The algorithms of a list are labeled by their kind, and those of one kind also by the settings that differ.
     """
     if isinstance(algorithms, Algorithm | str):
         algorithms = [algorithms]
@@ -206,19 +207,40 @@ def _labeled(algorithms: Any) -> dict[str, Any]:
         )
     if isinstance(algorithms, Mapping):
         return {str(label): entry for label, entry in algorithms.items()}
+    described = list(map(_kind_and_settings, algorithms))
     occurrences = Counter[str]()
     entries = {}
-    for entry in algorithms:
-        algorithm, _ = _with_protocol(entry)
-        with collected_warnings():  # The comparison builds the algorithm again.
-            cls = type(as_algorithm(algorithm, "algorithms"))
-        # A method that was selected by name keeps that name, instead of the kind of its class.
-        kinds = (kind for kind in ALGORITHMS if ALGORITHMS[kind] is cls)  # Each lookup imports a module.
-        kind = method_name(algorithm) or next(kinds, cls.__name__)
-        occurrences[kind] += 1
-        label = kind if occurrences[kind] == 1 else f"{kind} ({occurrences[kind]})"
-        entries[label] = entry
+    for entry, (kind, settings) in zip(algorithms, described, strict=True):
+        rivals = [other for other_kind, other in described if other_kind == kind]
+        differing = {
+            key: text for key, text in settings.items() if any(other.get(key) != text for other in rivals)
+        }
+        label = with_settings(kind, differing)
+        occurrences[label] += 1
+        entries[label if occurrences[label] == 1 else f"{label} ({occurrences[label]})"] = entry
     return entries
+
+
+def _kind_and_settings(entry: object) -> tuple[str, dict[str, str]]:
+    """Return the kind of an algorithm, and those of its settings that have a short and stable text."""
+    given, protocol = _with_protocol(entry)
+    with collected_warnings():  # The comparison builds the algorithm again.
+        algorithm = as_algorithm(given, "algorithms")
+    # A method that was selected by name keeps that name, instead of the kind of its class.
+    kinds = (
+        kind for kind in ALGORITHMS if ALGORITHMS[kind] is type(algorithm)
+    )  # Each lookup imports a module.
+    kind = method_name(given) or next(kinds, type(algorithm).__name__)
+    settings = settings_of(algorithm)
+    settings["protocol"] = (
+        describe_protocol(protocol) if dataclasses.is_dataclass(type(protocol)) else protocol
+    )
+    for name, optimizer in optimizers_of(algorithm).items():
+        settings[name] = optimizer.kind
+        prefix = name.removesuffix("optimizer")
+        settings |= {prefix + key: value for key, value in optimizer.arguments.items()}
+    texts = {key: str(value) for key, value in settings.items() if value is not None}
+    return kind, {key: text for key, text in texts.items() if len(text) <= 40 and "<" not in text}
 
 
 def _with_protocol(entry: Any) -> Sequence[Any]:

@@ -12,6 +12,7 @@ from decentral.algorithm.base import optimizers_of, settings_of
 from decentral.errors import Conflict, warn
 from decentral.experiment.experiment import Experiment
 from decentral.experiment.hashing import hash_of
+from decentral.plotting.overview import overview_figure
 from decentral.plotting.style import save_figure
 from decentral.plotting.tuning import plot_tuning
 from decentral.results import folder as folders
@@ -63,10 +64,12 @@ def _step_size_origin(setup: Setup) -> str:
     optimizer = optimizers_of(setup.given).get("optimizer")
     if optimizer is not None:
         return "theory" if optimizer.needs_learning_rate else "given"
-    if settings_of(setup.given).get("learning_rate") is not None:
+    given = settings_of(setup.given)
+    is_rescaled = any(given.get(name, 1.0) != 1.0 for name in ("L_factor", "mu_factor"))
+    if is_rescaled or given.get("learning_rate") is not None:
         return "given"
     resolved = settings_of(setup.algorithms[0])
-    unset = [name for name, value in settings_of(setup.given).items() if value is None]
+    unset = [name for name, value in given.items() if value is None]
     return "theory" if any(resolved[name] is not None for name in unset) else "given"
 
 
@@ -83,7 +86,7 @@ def write_figures(results: Comparison) -> list[Path]:
     run = RunFolder(results.folder)
     paths = []
     try:
-        paths.append(save_figure(results.plot(title=run.name), folders.claim(run.path, "overview.png")))
+        paths.append(save_figure(overview_figure(results, run.name), folders.claim(run.path, "overview.png")))
         if run.tuning:
             paths.append(
                 plot_tuning(run.tuning, folders.claim(run.path, "tuning.png"), run.manifest.get("titles"))

@@ -55,9 +55,10 @@ def mlp(
 
     Args:
         n: The number of workers.
-        data: The data set: ``"digits"``, ``"clusters"``, ``"mixture"``, ``"parity"``, ``"teacher"``, ``"libsvm"``, or
+        data: The data set: ``"digits"``, ``"clusters"``, ``"mixture"``, ``"parity"``, ``"teacher"``, ``"csv"``,
+            ``"libsvm"``, or
             one of the image files of ``image_classifier``, such as ``"fashion_mnist"``.
-        path: The file of ``"libsvm"``, or the folder of image files.
+        path: The file of ``"csv"`` (with the label last) or ``"libsvm"``, or the folder of image files.
         scaling: The scaling of pixels. ``"standard"`` (the default) standardizes them, and ``"range"`` maps them to [0, 1].
         hidden: The width of each hidden layer.
         activation: The nonlinearity: ``"relu"``, ``"tanh"`` or ``"gelu"``.

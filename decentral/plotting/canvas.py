@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import textwrap
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
@@ -11,6 +12,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from decentral.analysis.statistics import mean_interval
+from decentral.errors import Conflict
 from decentral.plotting.style import STYLE
 
 if TYPE_CHECKING:
@@ -51,6 +53,41 @@ def canvas(
             add_note(figure, note, characters_per_line=int(17.5 * figure.get_figwidth()))
 
 
+@contextlib.contextmanager
+def panels_on(
+    ax: Axes | Sequence[Axes] | None,
+    count: int,
+    size_in: tuple[float, float],
+    columns: int = 1,
+    settings: dict = STYLE,
+) -> Iterator[tuple[Figure, list[Axes]]]:
+    """Yield a figure and ``count`` axes, which are the user's in their own style, or else new ones in ours."""
+    import matplotlib
+
+    from decentral.plotting.figure import ShownFigure
+
+    if ax is not None:
+        given = np.array(ax).ravel().tolist()
+        if len(given) != count:
+            raise Conflict(
+                "ax", f"This plot has {count} panels, but got {len(given)} axes. Pass one for each panel."
+            )
+        yield given[0].figure.figure, given
+        return
+    with matplotlib.rc_context(settings):
+        figure = ShownFigure(figsize=size_in, layout="constrained")
+        grid = figure.add_gridspec(math.ceil(count / columns), columns, wspace=0.04)
+        yield figure, [figure.add_subplot(grid[index]) for index in range(count)]
+
+
+def lower_end(mean: np.ndarray, half_width: np.ndarray, *, is_log: bool) -> np.ndarray:
+    """Return the lower end of a confidence interval, which on a log axis mirrors the upper end."""
+    if not is_log:
+        return mean - half_width
+    positive = np.where(mean > 0, mean, np.nan)
+    return positive / (1 + half_width / positive)
+
+
 def add_note(figure: Figure, note: str, characters_per_line: int) -> None:
     """Print a note in small type below the panels."""
     text = textwrap.fill(note, characters_per_line)
@@ -88,7 +125,8 @@ def curve(
         band: How the spread across seeds is shown.
 
             - ``"range"`` shades the area between the smallest and the largest value.
-            - ``"interval"`` shades the 95% confidence interval of the mean (Student's t).
+            - ``"interval"`` shades the 95% confidence interval of the mean (Student's t). If the axis is
+              already logarithmic, the lower end mirrors the upper one.
             - ``"bars"`` draws that confidence interval as error bars.
             - ``"quartiles"`` shades the interquartile range, and draws the median instead of the mean.
             - None draws only the line.
@@ -106,7 +144,7 @@ def curve(
         high = values.max(0)
     elif band == "interval":
         _, half_width = mean_interval(values)
-        low = middle - half_width
+        low = lower_end(middle, half_width, is_log=axes.get_yscale() == "log")
         high = middle + half_width
     elif band == "bars":
         style = {"marker": "o", "markersize": 5, "capsize": 3} | style

@@ -7,10 +7,14 @@ from typing import TYPE_CHECKING, SupportsFloat
 
 import numpy as np
 
+from decentral.plotting.canvas import panels_on
 from decentral.plotting.names import proper_name
 from decentral.plotting.style import STYLE, styles
 
 if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
+
     from decentral.plotting.figure import ShownFigure
 
 COLORS = {
@@ -46,8 +50,12 @@ Computation is blue, communication within a worker is amber, communication betwe
 
 
 def breakdown_figure(
-    title: str, parts: Mapping[str, Mapping[str, SupportsFloat]], labels: Mapping[str, str] | None = None
-) -> ShownFigure:
+    title: str,
+    parts: Mapping[str, Mapping[str, SupportsFloat]],
+    labels: Mapping[str, str] | None = None,
+    *,
+    ax: Axes | None = None,
+) -> Figure:
     """Draw the time of a training step as one stacked bar per algorithm.
 
     Each segment of a bar is one part of the step, such as attention or the optimizer's update. The times usually come from
@@ -59,18 +67,13 @@ def breakdown_figure(
             part of a step. The part names must be among those of a cost estimate, such as ``"attention"`` or ``"optimizer"``.
         labels: A dictionary from the name of each part to its legend label. The parts are stacked in the order of this
             dictionary. By default, the parts are labeled with their names.
+        ax: Your own matplotlib axes to draw on.
 
     Returns:
         A matplotlib figure. Parts that take at most 0.2% of every algorithm's step are left out.
     """
-    import matplotlib
-
-    from decentral.plotting.figure import ShownFigure
-
     labels = {part: part for part in COLORS} if labels is None else labels
-    with matplotlib.rc_context(STYLE):
-        figure = ShownFigure(figsize=(9.0, 1.6 + 0.55 * len(parts)), layout="constrained")
-        axes = figure.add_subplot()
+    with panels_on(ax, 1, (9.0, 1.6 + 0.55 * len(parts))) as (figure, (axes,)):
         totals_s = np.array([sum(map(float, times_s.values())) for times_s in parts.values()])
         units_per_s, unit = (1e3, "ms") if max(totals_s) < 1 else (1.0, "s")
         left_edges = np.zeros(len(parts))
@@ -94,7 +97,10 @@ def breakdown_figure(
         axes.set_xlabel(f"time per step ({unit})")
         axes.grid(axis="y", visible=False)
         axes.set_title(title)
-        figure.legend(loc="outside lower center", ncols=5, fontsize=8, frameon=False)
+        if ax is None:
+            figure.legend(loc="outside lower center", ncols=5, fontsize=8, frameon=False)
+        else:
+            axes.legend()
     return figure
 
 

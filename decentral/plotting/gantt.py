@@ -29,6 +29,7 @@ from decentral.analysis.traffic import Traffic, bytes_per_link
 from decentral.errors import InvalidInput
 from decentral.plotting.canvas import add_legend, add_note
 from decentral.plotting.style import BLUE, OTHERS, PURPLE, RED, STYLE
+from decentral.results.result import Result
 from decentral.trace.ops import SERVER, UNKNOWN
 from decentral.trace.trace import Trace
 
@@ -188,7 +189,7 @@ def _beginning_s(trace: Trace, intervals: Activity) -> float:
 
 
 def gantt_figure(
-    trace: Trace,
+    trace: Trace | Result,
     *,
     until_s: float | None = None,
     title: str = "",
@@ -230,6 +231,12 @@ def gantt_figure(
 
     if until_s is not None and not 0 < until_s < np.inf:
         raise InvalidInput("until_s", until_s, "a positive, finite number of seconds")
+    if isinstance(trace, Result):
+        if trace.trace is None:
+            raise InvalidInput(
+                "trace", trace.name, "a result that has kept its events, with record.trace = true"
+            )
+        trace = trace.trace
     seed_runs = trace.seed_runs
     trace = trace.of_seed(0)
     chart = chart_of(trace)

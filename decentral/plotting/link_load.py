@@ -1,6 +1,6 @@
 """Figures of the load on each link and NIC of a run.
 
-A *panel* shows one quantity, with a value per link and per node. ``places`` holds the (x, y) position of each node.
+A *panel* shows one quantity, with a value per link and per node.
 """
 
 from __future__ import annotations
@@ -9,11 +9,12 @@ import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
+import networkx as nx
 import numpy as np
 
 from decentral.analysis.link_load import MOST_LINKS, MOST_NODES, LinkLoad
+from decentral.plotting.graph import Shading, draw_graph, place_nodes
 from decentral.plotting.style import STYLE
-from decentral.plotting.topology import MOST_NAMES, layout
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -23,7 +24,6 @@ if TYPE_CHECKING:
     from decentral.plotting.figure import ShownFigure
 
 _MATRIX_CELLS = 200
-_GRAY = "#c4c8cc"
 
 
 def node_names(load: LinkLoad, workers: Sequence[str]) -> list[str]:
@@ -52,17 +52,19 @@ def link_load_figure(load: LinkLoad, workers: Sequence[str]) -> ShownFigure:
 
     from decentral.plotting.figure import ShownFigure
 
-    names = node_names(load, workers)
     panels = _panels(load)
-    places = _node_places(load, len(workers))
+    arcs = list(zip(load.source.tolist(), load.target.tolist(), strict=True))
+    graph = _placed_graph(arcs, node_names(load, workers), len(workers))
     with matplotlib.rc_context(STYLE):
         figure = ShownFigure(figsize=(5.4 * len(panels), 4.4), layout="constrained")
         row = figure.subplots(1, len(panels), squeeze=False)[0]
         for axes, panel in zip(row, panels, strict=True):
-            if places is None:
+            if graph is None:
                 _draw_matrix(axes, load, panel, len(workers))
             else:
-                _draw_graph(axes, load, panel, places, names, len(workers))
+                used = {arcs[link]: panel.link_values[link] for link in np.flatnonzero(load.bytes_per_s)}
+                nics = dict(enumerate(panel.node_values))
+                draw_graph(axes, graph, Shading(used, panel.colors), Shading(nics, panel.colors))
             axes.set_title(panel.title, loc="center")
             colorbar = figure.colorbar(panel.colors, ax=axes, format=panel.formatter, shrink=0.85)
             colorbar.ax.yaxis.set_minor_formatter(NullFormatter())
@@ -72,18 +74,13 @@ def link_load_figure(load: LinkLoad, workers: Sequence[str]) -> ShownFigure:
 def _panels(load: LinkLoad) -> list[_Panel]:
     """Return the panel of the traffic, and that of the utilization if any capacity is finite."""
     from matplotlib.cm import ScalarMappable
-    from matplotlib.colors import LogNorm, Normalize
+    from matplotlib.colors import Normalize
     from matplotlib.ticker import EngFormatter, PercentFormatter
 
     rates = load.bytes_per_s
-    highest = rates.max() or 1.0
-    lowest_positive = rates[rates > 0].min(initial=highest)
-    # The color scale is logarithmic if the rates span more than two decades.
-    norm = LogNorm(lowest_positive, highest) if highest > 100 * lowest_positive else Normalize(0, highest)
+    scale = Shading.of(dict(enumerate(rates)), "viridis").scale
     no_node_values = np.full(len(load.nic_utilization), np.nan)
-    traffic = _Panel(
-        "Traffic per link", rates, no_node_values, ScalarMappable(norm, "viridis"), EngFormatter("B/s")
-    )
+    traffic = _Panel("Traffic per link", rates, no_node_values, scale, EngFormatter("B/s"))
     if not np.isfinite(np.append(load.utilization, load.nic_utilization)).any():
         return [traffic]
     colors = ScalarMappable(Normalize(0, 1), "plasma")
@@ -91,82 +88,16 @@ def _panels(load: LinkLoad) -> list[_Panel]:
     return [traffic, _Panel(title, load.utilization, load.nic_utilization, colors, PercentFormatter(1))]
 
 
-def _node_places(load: LinkLoad, n_workers: int) -> np.ndarray | None:
-    """Return the position of each node, or None if the graph is too large to draw."""
-    import networkx as nx
-
-    n_nodes = len(load.nic_utilization)
-    if n_nodes > MOST_NODES or len(load.source) > MOST_LINKS:
+def _placed_graph(arcs: Sequence[tuple[int, int]], names: Sequence[str], n_workers: int) -> nx.DiGraph | None:
+    """Return the graph of the links, or None if it is too large to draw."""
+    if len(names) > MOST_NODES or len(arcs) > MOST_LINKS:
         return None
-    graph = nx.empty_graph(n_nodes)
-    graph.add_edges_from(zip(load.source.tolist(), load.target.tolist(), strict=True))
-    if n_nodes == n_workers + 1:  # A single server is at the center.
-        places = nx.circular_layout(nx.empty_graph(n_workers)) | {n_workers: np.zeros(2)}
-    elif nx.is_connected(graph):
-        places = layout(graph, n_nodes)
-    else:
-        places = nx.circular_layout(graph)
-    return np.array([places[node] for node in graph])
-
-
-def _draw_graph(
-    axes: Axes, load: LinkLoad, panel: _Panel, places: np.ndarray, names: Sequence[str], n_workers: int
-) -> None:
-    """Draw each link as the half of an edge that touches its sender. Unused links are dotted."""
-    from matplotlib.collections import LineCollection
-
-    sender_positions = places[load.source]
-    is_used = load.bytes_per_s > 0
-    midpoints = (sender_positions + places[load.target]) / 2
-    half_edges = np.stack([sender_positions, midpoints], axis=1)  # The shape is (links, 2 ends, 2).
-    line_width = float(np.clip(28 / math.sqrt(len(half_edges)), 1.0, 4.5))
-    axes.add_collection(
-        LineCollection(list(half_edges[~is_used]), colors=_GRAY, linewidths=1.0, linestyles="dotted")
-    )
-    # The busiest links are drawn on top. Links and nodes whose value is NaN are gray.
-    busiest_last = np.argsort(np.nan_to_num(panel.link_values[is_used]), kind="stable")
-    drawing_order = np.flatnonzero(is_used)[busiest_last]
-    colormap = panel.colors.get_cmap().with_extremes(bad=_GRAY)
-    axes.add_collection(
-        LineCollection(
-            list(half_edges[drawing_order]),
-            array=panel.link_values[drawing_order],
-            cmap=colormap,
-            norm=panel.colors.norm,
-            linewidths=line_width,
-        )
-    )
-    # Workers are circles, which shrink as their number grows, and servers are squares.
-    worker_area = float(np.clip(2400 / len(names), 20, 130))
-    for nodes, marker, area in ((slice(n_workers), "o", worker_area), (slice(n_workers, None), "s", 160.0)):
-        face_colors = colormap(panel.colors.norm(np.ma.masked_invalid(panel.node_values[nodes])))
-        axes.scatter(
-            *places[nodes].T,
-            s=area,
-            marker=marker,
-            facecolors=face_colors,
-            edgecolors="#444444",
-            linewidths=0.6,
-            zorder=3,
-        )
-    # If there are many workers, only the servers get a label.
-    first_named = 0 if n_workers <= MOST_NAMES else n_workers
-    for node in range(first_named, len(names)):
-        axes.annotate(
-            names[node],
-            places[node],
-            (0, -9),
-            textcoords="offset points",
-            ha="center",
-            va="top",
-            fontsize=7,
-            zorder=5,
-            parse_math=False,
-            bbox={"facecolor": "white", "edgecolor": "none", "alpha": 0.8, "pad": 0.6},
-        )
-    axes.set_aspect("equal", adjustable="datalim")
-    axes.margins(0.08)
-    axes.set_axis_off()
+    graph = nx.DiGraph()
+    for node, name in enumerate(names):
+        graph.add_node(node, label=name, role=None if node < n_workers else "server")
+    graph.add_edges_from(arcs)
+    place_nodes(graph)
+    return graph
 
 
 def _draw_matrix(axes: Axes, load: LinkLoad, panel: _Panel, n_workers: int) -> None:

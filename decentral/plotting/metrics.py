@@ -7,7 +7,7 @@ the horizontal axis. A ``venue`` selects the figure style of a conference or jou
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -17,16 +17,17 @@ from decentral._internal.host_memory import rare_collections
 from decentral._internal.metrics import METRICS, require_recorded
 from decentral.analysis.statistics import TIME_UNITS, axis_metric, mean_interval
 from decentral.errors import Conflict, InvalidInput, check_choice, suggest
-from decentral.plotting.canvas import add_legend, add_note
+from decentral.plotting.canvas import add_legend, add_note, lower_end, panels_on
 from decentral.plotting.names import proper_name
 from decentral.plotting.style import STYLE, paper_style, styles, with_marker
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
     from matplotlib.lines import Line2D
 
-    from decentral.plotting.figure import ShownFigure
-
+Panel = tuple[str, list[str]] | Callable[["Axes"], str]
+"""A horizontal axis with its metrics, or a function that draws something else and returns a caption."""
 Results = Mapping[str, Mapping[str, ArrayLike]]
 """The arrays of shape ``(seeds, evaluations)`` by algorithm and metric."""
 
@@ -74,7 +75,8 @@ def plot_metric(
     names: Mapping[str, str] | None = None,
     venue: str | None = None,
     highlight: str | None = None,
-) -> ShownFigure:
+    ax: Axes | Sequence[Axes] | None = None,
+) -> Figure:
     """Plot the learning curves of several algorithms, as means over the seeds with 95% confidence bands.
 
     If ``metric`` is given, the figure shows only that metric. Otherwise it is an overview of up to four panels, which show the
@@ -90,7 +92,8 @@ def plot_metric(
     shows the loss against the number of updates too.
 
     The number of algorithms affects the figure. With up to three, the overview's validation accuracy panel includes the accuracy
-    of the worst worker. With more than three, a few error bars replace each confidence band.
+    of the worst worker. With more than three, a few error bars replace each confidence band. On a log axis, the lower
+    end of an interval mirrors the upper one, so that both differ from the mean by the same factor.
 
     Args:
         results: A nested dictionary, in which ``results[algorithm][metric]`` is an array of shape ``(seeds, evaluations)``. An
@@ -104,6 +107,7 @@ def plot_metric(
         venue: A publication venue such as ``"icml"`` (a key of :data:`~decentral.plotting.style.WIDTHS_IN`). The figure then has
             the width of that venue's columns, and no titles or notes.
         highlight: The name of an algorithm whose line is thicker and drawn on top, while the others are paler.
+        ax: Your own matplotlib axes to draw on, one per panel. They get labels and a legend, but no notes.
 
     Returns:
         A matplotlib figure that is not registered with pyplot. :func:`~decentral.plotting.save_figure` writes it to a file.
@@ -111,34 +115,50 @@ def plot_metric(
     Raises:
         InvalidInput: The metric was not recorded, the axis or the venue is unknown, or a venue is given without a metric.
     """
-    import matplotlib
-    from matplotlib.layout_engine import ConstrainedLayoutEngine
-
-    from decentral.plotting.figure import ShownFigure
-
     panels = _choose_panels(results, metric, x, venue)
+    return panels_figure(results, panels, title, log, names, venue, highlight, ax)
+
+
+def panels_figure(
+    results: Results,
+    panels: Sequence[Panel],
+    title: str = "",
+    log: bool | None = None,
+    names: Mapping[str, str] | None = None,
+    venue: str | None = None,
+    highlight: str | None = None,
+    ax: Axes | Sequence[Axes] | None = None,
+) -> Figure:
+    """Draw a row of panels with the options of :func:`plot_metric`."""
     line_styles = _line_styles(results, highlight)
-    layout = ConstrainedLayoutEngine()
-    if venue is None:
-        size = (0.6 + 3.7 * len(panels), 3.7)
-        settings = STYLE
-        layout.set(w_pad=0.1, h_pad=0.08, wspace=0.04)
-    else:
+    size = (0.6 + 3.7 * len(panels), 3.7)
+    if callable(panels[0]):  # A network needs more room.
+        size = (4.2 * len(panels), 4.4)
+    settings = STYLE
+    if venue is not None:
         size, settings = paper_style(venue, height=0.7)
-    with matplotlib.rc_context(settings):
-        figure = ShownFigure(figsize=size, layout=layout)
-        has_one_axis = len({axis for axis, _ in panels}) == 1
-        row = figure.subplots(1, len(panels), sharex=has_one_axis, squeeze=False)[0]
-        notes: list[str] = []
-        for axes, (axis, metrics) in zip(row, panels, strict=True):
+    is_for_paper = venue is not None or ax is not None
+    with panels_on(ax, len(panels), size, len(panels), settings) as (figure, row):
+        notes = [_seeds_note(results)]
+        shows_worst = False
+        for axes, panel in zip(row, panels, strict=True):
+            if callable(panel):
+                notes.append(panel(axes))
+                continue
+            axis, metrics = panel
+            shows_worst |= len(metrics) > 1
             _draw_panel(axes, results, metrics, axis, line_styles, log, notes)
-            _label_panel(axes, axis, metrics[0], for_paper=venue is not None)
-        shows_worst = any(len(metrics) > 1 for _, metrics in panels)
+            _label_panel(axes, axis, metrics[0], for_paper=is_for_paper)
         handles = _legend_handles(results, names or {}, line_styles, shows_worst)
-        _fit_legend(figure, handles, title, character_in=0.08 if venue is None else 0.065)
-        if venue is None:
-            note = " ".join([_seeds_note(results), *dict.fromkeys(notes)])
-            add_note(figure, note, characters_per_line=int(18 * figure.get_figwidth()))
+        if ax is None:
+            _fit_legend(figure, handles, title, character_in=0.08 if venue is None else 0.065)
+        else:
+            for handle in handles:  # A later call of legend() then finds them too.
+                row[0].add_line(handle)
+            row[0].legend(title=title)
+        if not is_for_paper:
+            note = " ".join(filter(None, dict.fromkeys(notes)))
+            add_note(figure, note, characters_per_line=int(17.5 * figure.get_figwidth()))
     return figure
 
 
@@ -219,7 +239,7 @@ def _legend_handles(
     return handles
 
 
-def _fit_legend(figure: ShownFigure, handles: list[Line2D], title: str, character_in: float) -> None:
+def _fit_legend(figure: Figure, handles: list[Line2D], title: str, character_in: float) -> None:
     """Add a legend with as many columns as fit, given the width of a character in inches."""
     width_in = figure.get_figwidth()
     entries_in = np.array(
@@ -353,7 +373,7 @@ def _draw_panel(
         raise InvalidInput("axis", x_metric, f"a metric that was recorded together with {main_metric}")
     values = np.concatenate([curve.values.ravel() for curve in curves])
     # This is the bottom of a logarithmic axis, or None for a linear one.
-    log_floor = _log_floor(main_metric, values, log)
+    log_floor = _log_floor(main_metric, values, curves, log)
     if log_floor is not None:
         axes.set_yscale("log")
         if (values <= 0).any():
@@ -392,13 +412,16 @@ def _draw_panel(
         _format_accuracy_axis(axes, curves, notes)
 
 
-def _log_floor(metric: str, values: np.ndarray, log: bool | None) -> float | None:
+def _log_floor(metric: str, values: np.ndarray, curves: Sequence[_Curve], log: bool | None) -> float | None:
     """Return the bottom of a logarithmic axis, or None if the axis is linear."""
     log_by_default, least = log_axis(metric, values)
     if log is None:
         log = log_by_default
     if not log or not (values > 0).any():
         return None
+    for curve in curves:
+        lower = lower_end(curve.mean, curve.half_width, is_log=True)
+        least = np.nanmin(lower[curve.mean >= least], initial=least)
     return least * (least / values.max()) ** 0.05
 
 
@@ -406,12 +429,10 @@ def _interval(
     curve: _Curve, points: np.ndarray, floor: float | None, notes: list[str]
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Return the positions and both ends of the confidence intervals at some points."""
-    lower = (curve.mean - curve.half_width)[points]
+    lower = lower_end(curve.mean, curve.half_width, is_log=floor is not None)[points]
     upper = (curve.mean + curve.half_width)[points]
-    if floor is not None and (lower < floor).any():
-        notes.append("Intervals are clipped at the bottom of a log axis.")
-        lower = np.maximum(lower, floor)
-        upper = np.maximum(upper, floor)
+    if floor is not None:
+        notes.append("On a log axis, the lower end of an interval mirrors the upper one.")
     return curve.x[points], lower, upper
 
 

@@ -36,6 +36,7 @@ __all__ = [
     "WeightedMean",
     "breast_cancer",
     "classification_metrics",
+    "csv",
     "digits",
     "from_equinox",
     "from_flax",

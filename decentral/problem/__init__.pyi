@@ -1,6 +1,7 @@
 from decentral.data.datasets import Dataset as Dataset
 from decentral.data.partitions import partition as partition
 from decentral.data.problems import breast_cancer as breast_cancer
+from decentral.data.problems import csv as csv
 from decentral.data.problems import digits as digits
 from decentral.data.problems import libsvm as libsvm
 from decentral.data.tokens import Tokens as Tokens

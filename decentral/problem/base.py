@@ -37,6 +37,7 @@ PROBLEMS = Kinds.of(
     breast_cancer="breast_cancer",
     digits="digits",
     libsvm="libsvm",
+    csv="csv",
     language_model="language_model",
     image_classifier="image_classifier",
     mlp="mlp",

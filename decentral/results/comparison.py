@@ -6,6 +6,7 @@ A result's ``place`` is its location in a run folder, or None if it exists only 
 from __future__ import annotations
 
 import os
+import tempfile
 from collections import Counter
 from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, Sequence, ValuesView
 from dataclasses import replace
@@ -15,17 +16,30 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from decentral._internal import files, lazy_names
+from decentral._internal.config.overrides import SHORT
+from decentral.analysis.html import element
 from decentral.errors import Conflict, InvalidInput, quoted, suggest, warn
 from decentral.results import folder as folders
 from decentral.results.common_target import with_shared_targets
-from decentral.results.result import Result, RunFolder, details_html
+from decentral.results.result import Result, RunFolder, details_html, with_tokens
 from decentral.results.saving import save_results
 from decentral.results.sweep import Sweep, is_sweep
 from decentral.results.table import own_name, renamed, table
 
 if TYPE_CHECKING:
+    from matplotlib.axes import Axes
     from matplotlib.figure import Figure
     from pandas import DataFrame
+
+
+class ShownReport(str):
+    """The text of an HTML page, which a notebook displays in a frame."""
+
+    def __repr__(self) -> str:
+        return "<HTML report>"
+
+    def _repr_html_(self) -> str:
+        return element("iframe", "", srcdoc=str(self), style="width:100%;height:700px;border:0")
 
 
 class Comparison:
@@ -184,6 +198,7 @@ class Comparison:
         title: str = "",
         venue: str | None = None,
         highlight: str | None = None,
+        ax: Axes | Sequence[Axes] | None = None,
     ) -> Figure:
         """Plot a metric with one line per result, which shows the mean over the seeds and its 95% confidence interval.
 
@@ -192,6 +207,8 @@ class Comparison:
             against: The horizontal axis. It is simulated ``"seconds"``, ``"minutes"`` or ``"hours"``, or one of the counts
                 ``"gradients"``, ``"samples"``, ``"tokens"``, ``"epochs"``, ``"updates"``, ``"rounds"``, ``"messages"``,
                 ``"exchanges"`` and ``"bytes"``. Any other recorded metric, such as one of your algorithm, can be the axis too.
+                The tokens are those of the cluster's model if the problem has none. For a sweep, a swept key such as
+                ``"topology.n"`` plots the final values.
             log: Whether the vertical axis is logarithmic. By default it is if the values span more than a factor of ten.
             names: A dictionary from the names of results to the labels to show, such as ``{"gossip": "Gossip SGD"}``.
             title: The title of the figure.
@@ -199,6 +216,7 @@ class Comparison:
                 has the column width of that venue and no explanatory text. State in your caption that the bands are 95%
                 confidence intervals.
             highlight: The name of a result, such as that of your own method, whose line is thicker and drawn on top.
+            ax: Your own matplotlib axes to draw on, one per panel. They get labels and a legend, but no notes.
 
         Returns:
             A matplotlib figure. A notebook displays it if it is the last value of a cell, and
@@ -215,8 +233,18 @@ class Comparison:
             raise InvalidInput("names", unknown[0], "the name of a result", suggest(unknown[0], known))
         labels = {name: renamed(name, result, names) for name, result in self.results.items()}
         labels = {name: label for name, label in labels.items() if label != name or name in names}
-        return lazy_names.plot_metric(
-            self.metrics,
+        curves = {name: with_tokens(result) for name, result in self.items()}
+        categories = []
+        swept = {key for result in self for key in _settings(result)}
+        # A table shows the keys of algorithms without their prefix.
+        against = against.removeprefix("algorithm.")
+        against = SHORT.get(against, against)
+        if against not in swept and swept and "." in against:
+            raise InvalidInput("against", against, "a swept key or a metric", suggest(against, swept))
+        if against in swept:
+            curves, categories = _sweep_curves(list(self), against, names)
+        figure = lazy_names.plot_metric(
+            curves,
             metric,
             against,
             title=title,
@@ -224,7 +252,21 @@ class Comparison:
             names=labels,
             venue=venue,
             highlight=highlight,
+            ax=ax,
         )
+        for axes in figure.axes if ax is None else np.array(ax).flat:
+            if categories:
+                axes.set_xticks(range(len(categories)), categories)
+        return figure
+
+    def report(self) -> str:
+        """Return the interactive HTML report, which a notebook displays if it is the last value of a cell.
+
+        The report of results from a folder covers that whole folder, and is also written to its ``report.html``.
+        """
+        with tempfile.TemporaryDirectory() as parent:
+            path = lazy_names.report(self.folder or self.save(Path(parent, "comparison")))
+            return ShownReport(path.read_text(encoding="utf-8"))
 
     def to_dataframe(self) -> DataFrame:
         """Return all metrics as a pandas data frame with one row per algorithm, seed and record (evaluation point).
@@ -256,6 +298,39 @@ class Comparison:
 
     def _repr_html_(self) -> str:
         return self.table(format="html") + "\n" + details_html(list(self))
+
+
+def _settings(result: Result) -> dict[str, object]:
+    return (result.place and result.place.settings) or {}
+
+
+def with_settings(name: str, settings: Mapping[str, object]) -> str:
+    """Return a label such as "gossip (n = 16)"."""
+    label = ", ".join(f"{key.rpartition('.')[2]} = {value}" for key, value in settings.items())
+    return f"{name} ({label})" if label else name
+
+
+def _sweep_curves(
+    results: Sequence[Result], key: str, names: Mapping[str, str]
+) -> tuple[dict[str, dict[str, np.ndarray]], list[str]]:
+    """Return final metrics ``(seeds, points)`` along a swept key, and the names of its values unless they are numbers."""
+    values = {result: _settings(result)[key] for result in results if key in _settings(result)}
+    categories = []
+    if not all(type(value) in (int, float) for value in values.values()):
+        categories = list(dict.fromkeys(map(str, values.values())))
+        values = {result: categories.index(str(value)) for result, value in values.items()}
+    lines: dict[str, list[Result]] = {}
+    for result in sorted(values, key=values.__getitem__):  # type: ignore[arg-type]
+        others = {name: value for name, value in _settings(result).items() if name != key}
+        label = renamed(with_settings(own_name(result), others), result, names)
+        lines.setdefault(label, []).append(result)
+    curves = {}
+    for label, line in lines.items():
+        n_seeds = min(len(result.seeds) for result in line)
+        curves[label] = {key: np.tile(np.array([values[result] for result in line]), (n_seeds, 1))}
+        for metric in set.intersection(*(set(result.metrics) for result in line)):
+            curves[label][metric] = np.stack([result.metrics[metric][:n_seeds, -1] for result in line], 1)
+    return curves, categories
 
 
 def load(*directories: str | Path) -> Comparison:
@@ -333,9 +408,8 @@ def _results_of(path: Path, settings_of: Callable[[str], dict[str, Any]] | None 
             yield titled(result, run.manifest)
             continue
         settings = settings_of(name)
-        label = ", ".join(f"{key.rpartition('.')[2]} = {value}" for key, value in settings.items())
         place = result.place and result.place._replace(settings=settings)
-        yield replace(result, name=f"{name} ({label})" if label else name, place=place)
+        yield replace(result, name=with_settings(name, settings), place=place)
 
 
 def _check_unfinished(run: RunFolder) -> None:

@@ -19,7 +19,7 @@ from decentral._internal import files, lazy_names
 from decentral._internal.metrics import require_direction, require_recorded
 from decentral.analysis.html import element, facts, folded
 from decentral.analysis.statistics import axis_metric, final_metrics, mean_interval, time_to_target
-from decentral.analysis.tables import comparison_table
+from decentral.analysis.tables import comparison_table, format_value
 from decentral.errors import InvalidInput, MissingExtra, NotHeld
 from decentral.results import folder as folders
 from decentral.results.checkpoint import read_checkpoint
@@ -27,6 +27,7 @@ from decentral.results.model import FinalModels
 from decentral.results.saving import save_results
 
 if TYPE_CHECKING:
+    from matplotlib.axes import Axes
     from matplotlib.figure import Figure
     from pandas import DataFrame
 
@@ -656,7 +657,14 @@ class Result:
         }
         return pandas.DataFrame(columns)
 
-    def plot(self, metric: str | None = None, against: str = "seconds", *, log: bool | None = None) -> Figure:
+    def plot(
+        self,
+        metric: str | None = None,
+        against: str = "seconds",
+        *,
+        log: bool | None = None,
+        ax: Axes | Sequence[Axes] | None = None,
+    ) -> Figure:
         """Plot the mean of a metric over the seeds, with its 95% confidence interval as a band.
 
         Args:
@@ -664,6 +672,7 @@ class Result:
             against: The horizontal axis. It is simulated ``"seconds"``, ``"minutes"`` or ``"hours"``, or a count such as
                 ``"gradients"``, ``"tokens"`` or ``"bytes"``.
             log: Whether the vertical axis is logarithmic. By default it is if the values span more than a factor of ten.
+            ax: Your own matplotlib axes to draw on, one per panel. They get labels and a legend, but no notes.
 
         Returns:
             A matplotlib figure. A notebook displays it if it is the last value of a cell, and
@@ -680,12 +689,27 @@ class Result:
             >>> axes.get_xlabel(), axes.get_yscale()
             ('bytes sent', 'log')
         """
-        return lazy_names.plot_metric({self.name: self.metrics}, metric, against, log=log)
+        return lazy_names.plot_metric({self.name: with_tokens(self)}, metric, against, log=log, ax=ax)
+
+    def _shown_values(self) -> dict:
+        final = final_metrics(self.metrics)
+        return {name: final[name] for name in _SHOWN_METRICS if name in final}
+
+    def __str__(self) -> str:
+        rows = {
+            metric: {"final value": format_value(value)} for metric, value in self._shown_values().items()
+        }
+        return comparison_table(rows, first=self.name).rstrip()
 
     def _repr_html_(self) -> str:
-        final = final_metrics(self.metrics)
-        shown = {name: final[name] for name in _SHOWN_METRICS if name in final}
-        return comparison_table({self.name: shown}, "html") + "\n" + details_html([self])
+        return comparison_table({self.name: self._shown_values()}, "html") + "\n" + details_html([self])
+
+
+def with_tokens(result: Result) -> dict[str, np.ndarray]:
+    """Return a result's metrics, with the tokens of the cluster's model if the problem has none of its own."""
+    if "tokens_per_gradient" not in result.info:
+        return result.metrics
+    return {"tokens": result.info["tokens_per_gradient"] * result.metrics["gradients"]} | result.metrics
 
 
 KEPT_STATE_BYTES = 2**30

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import json
 import re
+import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from html import escape
 from typing import Any, NamedTuple
@@ -25,7 +26,15 @@ import numpy as np
 from decentral._internal.metrics import DECIDING, better_direction, require_direction
 from decentral._internal.units import format_number
 from decentral.analysis.statistics import AXES, final_metrics, paired, time_to_target
-from decentral.analysis.tables import COLUMNS, Column, column_of, comparison_table, format_value
+from decentral.analysis.tables import (
+    COLUMNS,
+    Column,
+    column_of,
+    comparison_table,
+    format_value,
+    text_width,
+    wrapped,
+)
 from decentral.errors import InvalidInput, printable, suggest
 from decentral.results.folder import SAVED
 from decentral.results.result import Result
@@ -55,10 +64,17 @@ PERFORMANCE = {
     "tokens_per_s": Column("tokens/s"),
     "samples_per_s": Column("samples/s"),
     "mfu": Column("MFU"),
-    "memory_bytes": Column("memory", "bytes"),
     "evidence": Column("evidence"),
 }
 """The columns that every run on real devices shows."""
+DEVICE_DETAILS = {
+    "memory_bytes": Column("memory", "bytes"),
+    "batch": Column("batch per worker"),
+    "layout": Column("layout"),
+    "device_hours": Column("device hours"),
+    "kwh": Column("kWh"),
+}
+"""The further columns of such a run."""
 LOST_SHARE = 0.1
 """The share of its way to the default target that a run must fall back for the target to count as lost."""
 TUNED = "tuned_"
@@ -134,6 +150,12 @@ def table(
         )
     else:
         shown_keys = _default_columns(rows)
+        target = results[0].info.get("to_target")
+        if (
+            format == "text" and target and target["metric"] in shown_keys
+        ):  # An earlier column names the metric.
+            heading = rows[0].cells["time_s_to_target"].column.heading
+            names.setdefault(heading, f"time to {target['target']:.3g}")
 
     entries, column_of_heading = _entries(
         rows, shown_keys, names, is_raw=is_raw, differences=is_raw and columns is None
@@ -148,10 +170,11 @@ def table(
     if columns is None:
         notes += _protocol_notes(results, names)
     notes += _result_notes(rows, names, shown_keys)
-    recorded_metrics = dict.fromkeys(name for row in rows for name in row.result.metrics)
-    not_shown = [name for name in COLUMNS if name in recorded_metrics and name not in shown_keys]
+    available = {key for row in rows for key in row.cells} - {*shown_keys}
+    not_shown = [name for name in (*DEVICE_DETAILS, *COLUMNS) if name in available]
     if not_shown and columns is None and format != "html":
-        notes.append(f"more columns (decentral compare --columns): {', '.join(not_shown)}")
+        note = f"more columns (decentral compare --columns): {', '.join(not_shown)}"
+        notes.append(textwrap.shorten(note, text_width(), placeholder=" ..."))
     has_bold_value = (format == "latex" and r"\mathbf" in text) or (format == "html" and "<b>" in text)
     if has_bold_value:
         notes.append(BOLD)
@@ -190,7 +213,7 @@ def _format_notes(notes: Sequence[str], format: str) -> str:
     if format == "html":
         return "".join(f"<p>{escape(note)}</p>\n" for note in notes)
     mark = "% " if format == "latex" else ""
-    return "".join(f"{mark}{printable(note, kept='')}\n" for note in notes)
+    return "".join(f"{wrapped(printable(note, kept=''), mark)}\n" for note in notes)
 
 
 def _entries(
@@ -395,7 +418,8 @@ def _performance_cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell
     rate = getattr(performance, name)
     yield name, Cell(PERFORMANCE[name], rate if is_raw else format_number(rate, ""))
     yield "evidence", Cell(PERFORMANCE["evidence"], result.info["cost"].get("evidence"))
-    yield "memory_bytes", Cell(PERFORMANCE["memory_bytes"], performance.memory_bytes)
+    for key, column in DEVICE_DETAILS.items():
+        yield key, Cell(column, result.info["cost"][key], on_request=key != "memory_bytes")
     yield "mfu", Cell(PERFORMANCE["mfu"], performance.mfu if is_raw else f"{100 * performance.mfu:.3g}%")
 
 
@@ -459,7 +483,7 @@ def _default_columns(rows: Sequence[Row]) -> list[str]:
     by_priority = [*swept_settings, *main_metric, *differing, *constant]
     performance = [name for name in PERFORMANCE if name in cells_by_column]
     # One column holds the names. The settings and one more column are always shown.
-    max_prioritized = max(MAX_COLUMNS - 1 - len(step_size_columns), len(swept_settings) + 1)
+    max_prioritized = max(MAX_COLUMNS - 1 - len(step_size_columns + performance), len(swept_settings) + 1)
     return [*by_priority[:max_prioritized], *performance, *tuned, *step_size_columns]
 
 
@@ -507,7 +531,7 @@ def _notes(rows: Sequence[Row]) -> Iterator[str]:
     seed_counts = sorted({len(row.result.seeds) for row in rows})
     if seed_counts[-1] > 1:
         number = str(seed_counts[0]) if len(seed_counts) == 1 else f"{seed_counts[0]} to {seed_counts[-1]}"
-        note = f"mean ± half-width of the 95% confidence interval over {number} seeds"
+        note = f"mean ± 95% confidence interval over {number} seeds"
     else:
         note = "one seed"
     # A pairing is "trace" for the same events, "random_streams" for the same draws, or "-" for none.
@@ -529,8 +553,9 @@ def _result_notes(rows: Sequence[Row], names: Mapping[str, str], shown_keys: Seq
     """Return each distinct note of the results and of their shown cells, with the names of those that have it."""
     labels: dict[str, list[str]] = {}
     for row in rows:
+        info = row.result.info
         of_cells = [row.cells[key].note for key in shown_keys if key in row.cells]
-        for note in dict.fromkeys(filter(None, [*row.result.info.get("notes", ()), *of_cells])):
+        for note in dict.fromkeys(filter(None, [*info.get("notes", ()), info.get("stand_in"), *of_cells])):
             labels.setdefault(note, []).append(renamed(row.result.name, row.result, names))
     return [
         note if len(users) == len(rows) else f"{', '.join(users)}: {note}" for note, users in labels.items()

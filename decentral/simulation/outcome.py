@@ -14,6 +14,7 @@ import numpy as np
 from decentral._internal import lazy_names
 from decentral._internal.files import LazyArrays
 from decentral._internal.pytrees import PyTree
+from decentral._internal.units import format_number
 from decentral.algorithm import Algorithm
 from decentral.algorithm.base import declared_requirements
 from decentral.analysis.link_load import link_load, traffic_routes
@@ -22,6 +23,7 @@ from decentral.analysis.pipeline import in_flight, stage_bytes
 from decentral.analysis.trace_summary import summary_of
 from decentral.cluster import Cluster, DeviceTime, MeasuredTime
 from decentral.errors import DivergenceWarning
+from decentral.executor.memory import parameters_of
 from decentral.protocol import Environment, StepCosts
 from decentral.protocol.defaults import describe_protocol
 from decentral.results.model import FinalModels
@@ -394,7 +396,16 @@ class RunOutcome:
         gradients = float(self.trace.gradients_of_workers.sum()) / len(self.trace.seed_runs)
         achieved = step.performance(cluster, gradients / duration_s, self.run.program.gradients_per_batch)
         evidence = lazy_names.evidence_of(self.setup.given, environment, achieved.waiting)
-        return {
+        entries = {}
+        if achieved.tokens_per_s:
+            entries["tokens_per_gradient"] = achieved.tokens_per_s * duration_s / gradients
+        trained = parameters_of(self.problems[0])
+        timed = float(step.estimate.model.parameters)
+        if cluster.workload and cluster.workload.model and not 0.5 < timed / trained < 2:
+            entries["stand_in"] = (
+                f"The loss is a {format_number(trained)}-parameter model's, and the times are a {format_number(timed)} model's."
+            )
+        return entries | {
             "cost": dataclasses.asdict(achieved) | achieved.totals(duration_s) | {"evidence": evidence},
             "gradient_s": step.step_s if step.stages > 1 else cluster.compute.mean_s,
         }

@@ -17,6 +17,7 @@ import numpy as np
 import scipy.sparse as sp
 
 from decentral._internal.config.kinds import as_tuples, function_of, made, split_table
+from decentral._internal.config.overrides import table_of_name
 from decentral.algorithm.base import Algorithm
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.graph_files import is_graph
@@ -121,7 +122,7 @@ def as_problem(value: Any, seed: int, n: int) -> Problem:
     if isinstance(value, Problem):
         value.refresh()
         return value
-    kind, arguments = split_table("problem", value, PROBLEMS)
+    kind, arguments = split_table("problem", table_of_name(value), PROBLEMS)
     check_choice("problem.kind", kind, PROBLEMS)
     arguments.setdefault("n", n)
     arguments = _seeded(PROBLEMS[kind], arguments, seed)
@@ -130,8 +131,7 @@ def as_problem(value: Any, seed: int, n: int) -> Problem:
 
 def takes_seed(table: Any, kinds: Mapping[str, Callable]) -> bool:
     """Return whether a table leaves its constructor's argument ``seed`` to the run."""
-    if isinstance(table, str):
-        table = {"kind": table}
+    table = table_of_name(table)
     if not isinstance(table, Mapping):
         return False
     build = kinds.get(str(table.get("kind")))

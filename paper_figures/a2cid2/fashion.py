@@ -88,6 +88,10 @@ def draw(runs):
             gains = {name: points(run, name, "gossip") for name in ("a2cid2", "gossip-2", "all-reduce")}
             differences(paired_axes, gains, lines_of(run))
             paired_axes.set_xlabel("final accuracy minus gossip's (points)")
+        for row, limit in zip(rows, ("ylim", "ylim", "xlim"), strict=True):
+            ends = [getattr(axes, f"get_{limit}")() for axes in row]
+            for axes in row:
+                axes.set(**{limit: (np.min(ends), np.max(ends))})
         legend_above(rows[0, 0], "A2CiD2 against gossip and all-reduce on Fashion-MNIST")
     return figure
 

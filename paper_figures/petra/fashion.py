@@ -14,7 +14,6 @@ from decentral.workload.of_problem import stage_workloads
 from paper_figures._lib.claims import Claims
 from paper_figures._lib.helpers import (
     bars,
-    differences,
     legend_above,
     method_lines,
     percent_correct,
@@ -80,13 +79,13 @@ def draw(runs):
     speeds = {"backpropagation": 1.0, "petra": speedup(streams=1)}
     note = (
         "A RevNet-18 with a sixteenth of the channels, on Fashion-MNIST at 7 x 7 pixels. Both update after two batches of "
-        f"64, at the authors' untuned learning rate of 0.05. Means of {seeds(runs[METHODS['petra']])} seeds with 95 % intervals, "
-        "paired by seed for the difference. Times follow the FLOPs of the 10 stages, with instant links and one pass at a time "
+        f"64, at the authors' untuned learning rate of 0.05. Means of {seeds(runs[METHODS['petra']])} seeds with 95 % intervals. "
+        "Times follow the FLOPs of the 10 stages, with instant links and one pass at a time "
         f"per device. Backpropagation has one batch in flight. PETRA is then {speeds['petra']:.1f} times as fast, and its "
         "authors reportedly measured 2.4 to 3.0. Memory follows the formula of the paper's table 3."
     )
-    with canvas("", rows=2, columns=2, panel=(4.4, 2.6), note=note) as (figure, rows):
-        (by_epochs, by_time), (paired_axes, memory_axes) = rows
+    with canvas("", columns=3, panel=(3.7, 3.2), note=note) as (figure, rows):
+        by_epochs, by_time, memory_axes = rows[0]
         for name, experiment in METHODS.items():
             epochs = runs[experiment].metric(name, "epochs")
             accuracy = percent_correct(runs[experiment], name)
@@ -95,8 +94,6 @@ def draw(runs):
         for axes, label in ((by_epochs, "epochs"), (by_time, "time by FLOPs (epochs of backpropagation)")):
             axes.set(xlabel=label, ylabel="test accuracy (%)")
             zoom(axes, first=1)
-        differences(paired_axes, {"petra": accuracy_gap(runs)}, lines)
-        paired_axes.set_xlabel("final accuracy minus backpropagation's (points)")
         memory = megabytes().values()
         labels = "Backpropagation", "PETRA", "Same delays, storing\ninputs and weights"
         colors = lines["backpropagation"]["color"], lines["petra"]["color"], SILVER

@@ -81,7 +81,10 @@ def test_a_function_of_buffers_equals_that_of_tensors(function, shapes, buffer_s
 
 
 @pytest.mark.slow
-def test_the_events_of_a_run_do_not_grow_with_the_number_of_tensors():
+def test_the_events_of_a_run_do_not_grow_with_the_number_of_tensors(monkeypatch):
+    # The events of a small model include its gradient, which does grow.
+    monkeypatch.setattr("decentral.executor.choice.LARGE_PARAMETERS", 0)
+
     def program_sizes(shapes):
         def record(kernel, call, device):
             program = jax.make_jaxpr(call.function)(*(kernel.input_shapes[index] for index in call.inputs))
@@ -100,3 +103,28 @@ def test_the_events_of_a_run_do_not_grow_with_the_number_of_tensors():
         return sizes
 
     assert program_sizes(SHAPES[:2]) == program_sizes(SHAPES)
+
+
+@pytest.mark.slow
+def test_gossip_on_a_medium_model_is_sequential_and_equals_the_other_routes(monkeypatch):
+    def run(method, **options):
+        return decentral.simulate(
+            problem, "ring", method, cluster=cluster, stop=3.0, record={"count": 1}, **options
+        )
+
+    data = np.random.default_rng(0).normal(size=(12, 257))
+    problem = decentral.Problem.from_loss(
+        lambda params, batch: ((batch @ params) ** 2).mean(), np.ones((257, 256)), data, n=3, batch_size=2
+    )
+    cluster = decentral.Cluster(links=decentral.Links(latency_s=0.1))
+    result = run(decentral.A2CiD2(0.1))
+    assert result.info["executor"] == "sequential"
+    assert prepare(problem, "ring", decentral.DPSGD(0.1), stop=3.0).executor.name == "batched"
+    batched = run(decentral.A2CiD2(0.1), executor="batched")
+    monkeypatch.setattr("decentral.executor.choice.LARGE_PARAMETERS", 0)
+    monkeypatch.setattr("decentral.model.state.LARGEST_PACKED_SIZE_ON_CPU", 2**20)
+    for other in (batched, run(decentral.A2CiD2(0.1))):
+        np.testing.assert_allclose(other.model(), result.model())
+        np.testing.assert_allclose(
+            other.metrics["batch_gradient_norm"], result.metrics["batch_gradient_norm"]
+        )

@@ -6,7 +6,7 @@ import pytest
 import decentral
 from decentral.plotting.coordinate_check import CoordinateCheck, coordinate_figure
 from decentral.plotting.cost import breakdown_figure
-from decentral.plotting.topology import topology_figure
+from decentral.plotting.network import network_figure
 from decentral.topology import named
 from tests.helpers.outputs import figure_contents, outcome
 from tests.helpers.run_folders import make_run
@@ -47,6 +47,6 @@ def test_other_figures(golden_output):
     figures = {
         "coordinates": coordinate_figure({"mup": check, "standard": check}),
         "breakdown": breakdown_figure("a step", parts),
-        "graphs": topology_figure({kind: named(kind, n=6) for kind in ("ring", "complete")}),
+        "graphs": network_figure({kind: named(kind, n=6) for kind in ("ring", "complete")}),
     }
     golden_output({name: figure_contents(figure) for name, figure in figures.items()})

@@ -12,7 +12,6 @@ import pytest
 import decentral
 from decentral import analysis, plotting, problem, topology
 from decentral._internal.metrics import better_direction
-from decentral.cluster import read_cluster
 from decentral.errors import MissingExtra
 from decentral.plotting.report.timeline import timeline_view
 from tests.helpers.errors import raises_invalid, raises_with
@@ -236,24 +235,6 @@ def test_data_frame(both, monkeypatch):
         both.to_dataframe()
 
 
-def test_topologies_are_drawn():
-    graphs = {"a barbell": topology.named("barbell", n=8), "ring": topology.named("ring", n=6)}
-    figure = plotting.topology_figure(graphs, columns=2)
-    assert [axes.get_title() for axes in figure.axes] == list(graphs)
-    for axes, graph in zip(figure.axes, graphs.values(), strict=True):
-        workers = axes.collections[-1].get_offsets()
-        assert workers.shape == (graph.n, 2)
-        # No two workers are drawn at the same position.
-        assert len(np.unique(np.round(workers, 6), axis=0)) == graph.n
-    ring = figure.axes[1].collections[-1].get_offsets()
-    np.testing.assert_allclose(np.linalg.norm(ring, axis=1), 1.0, atol=1e-6)
-    rack = read_cluster("opu_rack")
-    with_unit = plotting.topology_figure(rack.topology(), optical_units=rack.cluster().optical_units)
-    assert len(with_unit.axes[0].collections[-1].get_offsets()) == 1  # The OPU is drawn as a square.
-    with raises_invalid("ring", 400):
-        plotting.topology_figure(topology.named("ring", n=401))
-
-
 @pytest.mark.slow
 def test_charts_call_workers_what_the_user_calls_them(tmp_path):
     names = ["10", "$9$", "Łódź", "x"]
@@ -271,7 +252,7 @@ def test_charts_call_workers_what_the_user_calls_them(tmp_path):
     figure = plotting.gantt_figure(trace, title="four workers")
     assert [label.get_text() for label in figure.axes[0].get_yticklabels()] == names
     assert timeline_view(trace)["rows"] == names
-    drawn = plotting.topology_figure(graph).axes[0]
+    drawn = plotting.network_figure(graph).axes[0]
     assert [text.get_text() for text in drawn.texts] == names
     assert figure._repr_png_()[0].startswith(PNG)
 
@@ -293,5 +274,5 @@ def test_a_progress_bar_is_closed_whatever_ends_the_run(capsys):
 
 
 def test_a_graph_without_edges_is_drawn():
-    (axes,) = plotting.topology_figure(topology.named("ring", n=1)).axes
+    (axes,) = plotting.network_figure(topology.named("ring", n=1)).axes
     assert len(axes.collections[-1].get_offsets()) == 1

@@ -102,7 +102,7 @@ def test_readme_is_short():
 
 
 @pytest.mark.slow
-def test_getting_started_shows_the_output_of_the_demo(tmp_path, monkeypatch):
+def test_getting_started_shows_the_output_of_the_quickstart(tmp_path, monkeypatch):
     monkeypatch.delenv("XLA_FLAGS", raising=False)  # The demo runs with the compiler's optimizations.
     command = [sys.executable, "-m", "decentral", "run", "quickstart"]
     printed = subprocess.check_output(command, cwd=tmp_path, text=True)
@@ -154,6 +154,9 @@ def test_page_runs(page, tmp_path, monkeypatch, capsys):
     """A page's Python blocks and commands run in order, and their results are as the page describes."""
     skip_if_it_imports_an_absent_framework("\n".join(block.text for block in blocks(page)))
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("COLUMNS", "80")
+    if page == "README.md":  # Its commands read the graph that its first example writes.
+        exec(README[0].text.partition("problem =")[0], {})
     assert run_page(page, python=page != "README.md") > 0  # test_readme_code_runs covers its Python.
     output = capsys.readouterr()
     if check := AFTER.get(page):
@@ -214,7 +217,8 @@ def getting_started_page(output):
 
 def readme_page(output):
     """Check that the README shows the table that its command prints."""
-    assert README_COST in output.out
+    assert set(README_COST.splitlines()) <= set(output.out.splitlines())
+    assert "warning" not in output.err
 
 
 AFTER = {

@@ -26,12 +26,10 @@ def build(source, target, *arguments):
 
 
 @pytest.mark.slow
-def test_build(tmp_path, monkeypatch):
-    """Build as `make docs` does, but execute only the first notebook, because the notebooks have their own tests."""
+def test_build(tmp_path):
     from sphinx.util.inventory import InventoryFile
 
-    monkeypatch.setenv("DECENTRAL_NOTEBOOKS", "first")
-    done = build(ROOT / "docs", tmp_path, "-D", "nb_execution_mode=force")
+    done = build(ROOT / "docs", tmp_path)
     assert done.returncode == 0, done.stderr
     with open(tmp_path / "objects.inv", "rb") as file:
         inventory = InventoryFile.load(file, "", lambda base, uri: uri)
@@ -43,8 +41,8 @@ def test_build(tmp_path, monkeypatch):
         assert not FETCHES.search(page.read_text()), page
     for sheet in tmp_path.rglob("*.css"):
         assert not FETCHES.search(sheet.read_text()), sheet
-    executed = (tmp_path / "generated" / "notebooks" / "01_first_run.html").read_text()
-    assert '<img src="data:image/png;base64,' in executed
+    executed = (tmp_path / "generated" / "notebooks" / "01_your_own_graph.html").read_text()
+    assert "over 5 seeds" in executed  # The version for the tests has two.
     assert not re.search(r"jupyter\.widget|\d k events/s", executed)  # There are no progress bars.
     with_formulas = (tmp_path / "time_model.html").read_text()
     assert re.search(r'src="_static/mathjax/tex-svg\.js', with_formulas)

@@ -3,6 +3,7 @@
 import ast
 import importlib
 import inspect
+import json
 import pkgutil
 import re
 import subprocess
@@ -21,7 +22,7 @@ from tests.helpers.paths import ROOT
 from tools.public_imports import private_uses
 
 PACKAGE = Path(decentral.__file__).parent
-NOTEBOOKS = sorted(str(path.relative_to(ROOT)) for path in (ROOT / "notebooks").glob("*.py"))
+NOTEBOOKS = sorted(str(path.relative_to(ROOT)) for path in (ROOT / "notebooks").glob("[0-9]*"))
 
 STABLE = """
     simulate compare replay run resume sweep load load_cluster register enable_compilation_cache
@@ -152,6 +153,9 @@ problem._constants
 def test_examples_use_only_public_names(file):
     if file.endswith(".py"):
         code = (ROOT / file).read_text()
+    elif file.endswith(".ipynb"):
+        cells = json.loads((ROOT / file).read_bytes())["cells"]
+        code = "\n".join("".join(cell["source"]) for cell in cells if cell["cell_type"] == "code")
     else:
         code = "\n".join(block.text for block in blocks(file) if block.language == "python")
     assert not private_uses(code)

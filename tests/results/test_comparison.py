@@ -79,7 +79,7 @@ def test_exact_latex_output(tmp_path):
         r"a2cid2 & $\mathbf{25 \pm 20}$ & $9 \pm 0$ \\",
         r"\bottomrule",
         r"\end{tabular}",
-        "% mean ± half-width of the 95% confidence interval over 4 seeds, on the same events",
+        "% mean ± 95% confidence interval over 4 seeds, on the same events",
         "% bold: significantly better than every other row (paired over seeds, 95% level, not corrected for multiple "
         "comparisons)",
     ]

@@ -40,8 +40,12 @@ def read_tables(
     if not isinstance(source, Mapping):
         path = find_spec(source, category)
         source = files.read_toml(path, "SPEC")
+        if "stop" in source:  # The spec of a run, unlike a cluster file.
+            source.setdefault("name", path.stem)
+        _expand_short_forms(source)
         _find_network_files(source, path.parent)
     tables = _copy(source)
+    _expand_short_forms(tables)
     smoke_table = tables.pop("smoke", None)
     if smoke_table is None and smoke:
         raise Conflict(
@@ -65,6 +69,28 @@ def read_tables(
     return _copy(tables) if overrides else tables
 
 
+def _expand_short_forms(tables: dict) -> None:
+    """Replace the numbers and names that stand for tables, as they do in Python, in place."""
+    if type(tables.get("stop")) in (int, float):
+        tables["stop"] = {"kind": "time", "time_s": tables["stop"]}
+    for key in tables.keys() & {"problem", "protocol", "algorithm"}:
+        tables[key] = table_of_name(tables[key])
+    if isinstance(tables.get("algorithm"), list):
+        tables["algorithm"] = list(map(table_of_name, tables["algorithm"]))
+    for algorithm in algorithm_tables(tables):
+        for key in algorithm.keys() & {"optimizer", "outer_optimizer", "protocol"}:
+            algorithm[key] = table_of_name(algorithm[key])
+            if key != "protocol" and type(algorithm[key]) in (int, float):
+                algorithm[key] = {"kind": "sgd", "learning_rate": algorithm[key]}
+
+
+def table_of_name(value: object) -> object:
+    """Return the table of a kind or of a CSV file of samples, and any other value unchanged."""
+    if not isinstance(value, str):
+        return value
+    return {"kind": "csv", "path": value} if value.endswith(".csv") else {"kind": value}
+
+
 def with_measured_cluster(cluster: Mapping[str, Any], changes: Collection[str]) -> dict[str, Any]:
     """Let a cluster's calibration name the present settings as the measured ones, before the keys ``changes`` override them."""
     tables = dict(cluster)
@@ -83,12 +109,13 @@ def _keep_measured_cluster(tables: dict[str, Any], overrides: Collection[str]) -
 
 
 def _find_network_files(tables: dict[str, Any], folder: Path) -> None:
-    """Point the spec to its cluster file and its graph in the spec's own ``folder``, if they are there."""
+    """Point the spec to its cluster file, graph and CSV data in the spec's own ``folder``, if they are there."""
     places = [
         (tables, "cluster"),
         (tables, "topology"),
         (tables.get("cluster"), "file"),
         (tables.get("topology"), "name"),
+        (tables.get("problem"), "path"),
     ]
     for table, key in places:
         name = table.get(key) if isinstance(table, dict) else None
@@ -271,6 +298,7 @@ def _set(tables: dict[str, Any], key: str, value: Any, origin: str) -> None:
         cluster["model"] = {"name": cluster["model"]}
     if category != "algorithm" or not rest:
         set_in(tables, key, value, origin)
+        _expand_short_forms(tables)
         return
     # algorithm.NAME.SETTING changes one algorithm, and algorithm.SETTING changes all of them.
     names = algorithm_names(tables)
@@ -279,6 +307,7 @@ def _set(tables: dict[str, Any], key: str, value: Any, origin: str) -> None:
         if name in addressed_names:
             # Each algorithm gets its own copy, which a later override may change.
             set_in(table, setting, _copy(value), origin)
+    _expand_short_forms(tables)
 
 
 def named_algorithm(key: str, names: Sequence[str]) -> str | None:

@@ -1,0 +1,175 @@
+"""The drawing of a directed graph of workers, sites, servers and optical processing units.
+
+A node may have the attributes ``role`` (a worker by default), ``label``, ``speed``, ``device`` and ``pos``. An arc may have
+``latency_s`` and ``rate``. It is drawn as the half of an edge that touches its sender, or as an arrow if it has no reverse.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Hashable, Mapping
+from typing import TYPE_CHECKING, NamedTuple
+
+import networkx as nx
+import numpy as np
+
+from decentral._internal.units import format_number
+from decentral.plotting.style import BLUE, GRAY, GREEN, INK, ORANGE, PURPLE, RED, SILVER, YELLOW
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from matplotlib.cm import ScalarMappable
+
+MOST_NAMES = 40
+"""The number of nodes above which their names would overlap."""
+MOST_NUMBERS = 20
+"""The number of nodes or edges above which their speeds or latencies would overlap."""
+_DEVICE_COLORS = (BLUE, YELLOW, GREEN, PURPLE, RED)
+_ROLES = {"site": (".", GRAY), "server": ("D", GRAY), "OPU": ("s", ORANGE)}
+_LABEL_BOX = {"facecolor": "white", "edgecolor": "none", "alpha": 0.8, "pad": 0.6}
+
+
+class Shading(NamedTuple):
+    """The values of some nodes or arcs, and their color scale."""
+
+    values: Mapping[Hashable, float]
+    scale: ScalarMappable
+
+    @classmethod
+    def of(cls, values: Mapping, colormap: str) -> Shading:
+        """Use a logarithmic scale if the values span more than two decades."""
+        from matplotlib.cm import ScalarMappable
+        from matplotlib.colors import LogNorm, Normalize
+
+        positive = [value for value in values.values() if 0 < value < math.inf] or [1.0]
+        norm = Normalize(0, max(positive))
+        if max(positive) > 100 * min(positive):
+            norm = LogNorm(min(positive), max(positive), clip=True)
+        return cls(values, ScalarMappable(norm, colormap))
+
+    def color(self, key: Hashable) -> str | np.ndarray:
+        """Return the color of a node or an arc, which is gray if it has no value."""
+        value = self.values.get(key, math.nan)
+        return SILVER if math.isnan(value) else self.scale.to_rgba(np.array([value]))[0]
+
+
+def place_nodes(graph: nx.DiGraph) -> None:
+    """Give every node a ``pos``. Workers that form a cycle in their order lie on a circle."""
+    plain = graph.to_undirected()
+    positions = {node: np.array(pos[:2], float) for node, pos in graph.nodes(data="pos") if pos is not None}
+    if not positions:
+        workers = [node for node, role in graph.nodes(data="role") if role is None]
+        if nx.is_path(plain, workers + workers[:1]) or not nx.is_connected(plain):
+            positions = nx.circular_layout(workers)
+        else:
+            positions = nx.kamada_kawai_layout(plain)
+    if len(positions) < len(graph):
+        # The springs expect coordinates of about 1.
+        positions = nx.rescale_layout_dict(positions)
+        distance = 0.6 / math.sqrt(len(graph))
+        positions = nx.spring_layout(plain, distance, positions, fixed=positions, iterations=200, seed=0)
+    nx.set_node_attributes(graph, positions, "pos")
+
+
+def draw_graph(axes: Axes, graph: nx.DiGraph, arcs: Shading | None, nodes: Shading | None = None) -> None:
+    """Draw a graph whose nodes are placed. The area of a worker is proportional to its speed."""
+    largest_area = float(np.clip(2400 / len(graph), 40, 260))
+    _draw_arcs(axes, graph, arcs, largest_area)
+    speeds = nx.get_node_attributes(graph, "speed")
+    fastest = max(speeds.values(), default=1.0)
+    groups: dict[str, list] = {}
+    for node, attributes in graph.nodes.items():
+        groups.setdefault(attributes.get("role") or attributes.get("device", ""), []).append(node)
+    for number, (group, members) in enumerate(groups.items()):
+        marker, color = _ROLES.get(group, ("o", _DEVICE_COLORS[number % len(_DEVICE_COLORS)]))
+        areas = [largest_area * max(speeds.get(node, fastest / 2) / fastest, 0.1) for node in members]
+        is_shaded = nodes is not None and members[0] in nodes.values
+        axes.scatter(
+            *np.transpose([graph.nodes[node]["pos"] for node in members]),
+            s=areas,
+            marker=marker,
+            color=list(map(nodes.color, members)) if nodes and is_shaded else color,
+            edgecolors=INK,
+            linewidths=0.5,
+            zorder=3,
+            label="" if is_shaded else group,
+        )
+    shows_speeds = len(set(speeds.values())) > 1 and len(speeds) <= MOST_NUMBERS
+    for node, attributes in graph.nodes.items() if len(graph) <= MOST_NAMES else ():
+        label = attributes.get("label", "")
+        if shows_speeds and node in speeds and "device" not in attributes:
+            label += f" {speeds[node]:.2g}×"
+        _write(axes, label.strip(), attributes["pos"], _free_side(graph, node), 2 + largest_area**0.5 / 2)
+    if axes.get_legend_handles_labels()[0]:
+        axes.legend(loc="upper center", bbox_to_anchor=(0.5, -0.02), ncols=2, fontsize=7, markerscale=0.6)
+    # A flat map is stretched to make room for its labels.
+    width, height = np.ptp([pos for _, pos in graph.nodes(data="pos")], axis=0) + 1e-9
+    axes.set_aspect(np.clip(width / height, 1 / 3, 3), adjustable="datalim")
+    axes.margins(0.12)
+    axes.set_axis_off()
+
+
+def _draw_arcs(axes: Axes, graph: nx.DiGraph, shading: Shading | None, node_area: float) -> None:
+    """Draw arcs wider at higher exchange rates, and dotted if they lack a value in the shading or else any attribute."""
+    from matplotlib.collections import LineCollection
+
+    base_width = float(np.clip(14 / math.sqrt(graph.size() + 1), 0.4, 3.0))
+    highest_rate = max(nx.get_edge_attributes(graph, "rate").values(), default=1.0)
+    positions = graph.nodes(data="pos")
+    halves = []
+    for source, target, rate in graph.edges(data="rate", default=highest_rate):
+        color = shading.color((source, target)) if shading else SILVER
+        width = base_width * max(0.2, rate / highest_rate)
+        style = "solid"
+        is_attachment = not graph.edges[source, target] and not shading
+        if is_attachment or (shading and (source, target) not in shading.values):
+            style = "dotted"
+            width /= 3
+        if graph.has_edge(target, source):
+            middle = (positions[source] + positions[target]) / 2
+            halves.append(((positions[source], middle), color, width, style))
+        else:
+            arrow = {
+                "arrowstyle": "->",
+                "color": color,
+                "linewidth": width / 2,
+                "shrinkB": node_area**0.5 / 2,
+            }
+            axes.annotate("", positions[target], positions[source], arrowprops=arrow, zorder=2)
+    if halves:
+        segments, colors, widths, styles = map(list, zip(*halves, strict=True))
+        axes.add_collection(LineCollection(segments, colors=colors, linewidths=widths, linestyles=styles))
+    edges = graph.to_undirected().edges
+    for source, target in edges if len(edges) <= MOST_NUMBERS else ():
+        # The two directions may differ, and the slower one delays an exchange.
+        both = graph.subgraph([source, target]).edges(data="latency_s", default=0.0)
+        latency_s = max(value for _, _, value in both)
+        if latency_s:
+            _write(
+                axes, f"{format_number(1e3 * latency_s, '')} ms", (positions[source] + positions[target]) / 2
+            )
+
+
+def _free_side(graph: nx.DiGraph, node: Hashable) -> complex:
+    """Return that of eight directions in the complex plane which is farthest from a node's edges."""
+    positions = graph.nodes(data="pos")
+    edges = [complex(*positions[other] - positions[node]) for other in nx.all_neighbors(graph, node)]
+    sides = -1j * np.exp(0.25j * np.pi * np.arange(8))
+    angles = np.abs(np.angle(np.outer(edges, 1 / sides)))
+    return sides[angles.min(0, initial=np.pi).argmax()]
+
+
+def _write(axes: Axes, text: str, position: np.ndarray, side: complex = 0j, offset_pt: float = 0.0) -> None:
+    if text:
+        axes.annotate(
+            text,
+            tuple(position),
+            (offset_pt * side.real, offset_pt * side.imag),
+            textcoords="offset points",
+            ha=("center", "left", "right")[round(side.real)],
+            va=("center", "bottom", "top")[round(side.imag)],
+            fontsize=7,
+            zorder=5,
+            parse_math=False,
+            bbox=_LABEL_BOX,
+        )

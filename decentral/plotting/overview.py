@@ -1,0 +1,55 @@
+"""The picture of a whole run: its network, its learning curves and its throughput."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from decentral._internal.host_memory import rare_collections
+from decentral.errors import DecentralError
+from decentral.plotting.metrics import Panel, overview_panels, panels_figure
+from decentral.plotting.names import proper_name
+from decentral.plotting.network import draw_networks, drawn_graph
+from decentral.plotting.style import colors
+from decentral.results.comparison import Comparison
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
+
+
+@rare_collections()
+def overview_figure(results: Comparison, title: str) -> Figure:
+    """Draw the overview. On real devices, the throughput replaces all metrics but the first."""
+    panels: list[Panel] = [*overview_panels(results.metrics, "time_s")]
+    if all(result.performance for result in results):
+        panels[1:] = [partial(_draw_throughput, results)]
+    try:
+        graph = drawn_graph(results[0], with_load=False)
+    except DecentralError:  # The graph is too large, or is not stored.
+        graph = None
+    if graph and len({result.topology for result in results}) == 1:
+        panels.insert(0, lambda axes: draw_networks([axes], [("Network", graph, {})]))
+    if "stand_in" in results[0].info:
+        title += f": {results[0].info['stand_in']}"
+    return panels_figure(results.metrics, panels, title=title)
+
+
+def _draw_throughput(results: Comparison, axes: Axes) -> str:
+    from matplotlib.ticker import EngFormatter
+
+    color_of = colors(results.keys())
+    for name, result in results.items():
+        achieved = result.performance
+        rate = achieved.tokens_per_s or achieved.samples_per_s
+        bar = axes.barh(proper_name(name), rate, height=0.6, color=color_of[name])
+        axes.bar_label(
+            bar, [f"MFU {achieved.mfu:.1%}\n{result.info['cost']['evidence']}"], padding=4, fontsize=8
+        )
+    axes.set_title("Projected throughput")
+    axes.set_xlabel("tokens/s" if results[0].performance.tokens_per_s else "samples/s")
+    axes.xaxis.set_major_formatter(EngFormatter(sep=""))
+    axes.margins(x=0.42)
+    axes.grid(visible=False, axis="y")
+    axes.invert_yaxis()
+    return "Each bar says how far its projection is validated."
