@@ -52,6 +52,8 @@ settings that it ignores, under their dotted keys.
 LONGEST_SHOWN = 500
 """The maximum number of characters of a value that an error message quotes."""
 _GUESSES = {
+    "accuracy": ("validation_accuracy",),
+    "target": ("label",),
     "lr": ("learning_rate", "optimizer"),
     "step_size": ("learning_rate", "optimizer"),
     "learning_rate": ("optimizer",),
@@ -392,6 +394,21 @@ def without_numbers(message: str) -> str:
     return re.sub(r"\d+(\.\d+)?(e[+-]?\d+)?", "", message)
 
 
+_ELSEWHERE = {
+    "latency|bandwidth": "Links are described by cluster.links.latency_s and cluster.links.bandwidth_bytes_per_s",
+    "(message|packet)_?loss|drop_|crash|fail|faults": "Faults are set by cluster.faults.loss, crash_every_s and down_s",
+    "straggl": "Stragglers are set by cluster.slow_workers and cluster.slow_factor",
+    "gpu": "The GPU is set by cluster.hardware.device (see: decentral list hardware)",
+    "^(n_|num_)?workers$": "The number of workers is topology.n, and n in a problem",
+    "^(sweep|grid)$": "A sweep is started with: decentral sweep SPEC --set KEY=V1,V2",
+    "push.?sum": "Push-sum is the algorithm SGP",
+    "fed.?avg": "FedAvg is the algorithm LocalSGD",
+    "mnist|cifar": "Images are loaded by the problem image_classifier, with data='mnist' or the like",
+    "^(plot|draw)": "Results have the method plot, and decentral.plotting.network_figure draws graphs",
+}
+"""The place of each feature that users look for under another name or in another table."""
+
+
 def suggest(word: str, allowed: Iterable[str]) -> str:
     """Return advice that proposes the closest allowed name and then lists them all."""
     names = sorted(allowed)
@@ -409,7 +426,10 @@ def did_you_mean(word: str, names: Iterable[str]) -> str:
     names = list(names)
     meant = [name for name in _GUESSES.get(word, ()) if name in names]
     near = meant or difflib.get_close_matches(word, names, n=1)
-    return f"Did you mean {near[0]!r}?" if near else ""
+    sentences = [f"Did you mean {name!r}?" for name in near[:1]]
+    if not difflib.get_close_matches(word, names, cutoff=0.8):  # It is more than a typing error.
+        sentences += [f"{place}." for topic, place in _ELSEWHERE.items() if re.search(topic, word.lower())]
+    return " ".join(sentences)
 
 
 def check_magnitude(name: str, value: Any) -> None:

@@ -38,6 +38,7 @@ class Column(NamedTuple):
 
     heading: str
     quantity: str = ""
+    names_row: bool = False
 
 
 COLUMNS = {
@@ -187,6 +188,7 @@ class _Cell(NamedTuple):
     text: str
     is_number: bool = False
     is_best: bool = False
+    names_row: bool = False
 
 
 def _printed_column(column: Column, values: Sequence[Value]) -> list[_Cell]:
@@ -202,7 +204,7 @@ def _printed_column(column: Column, values: Sequence[Value]) -> list[_Cell]:
     text_of_row = dict(zip(interval_of_row, _common_format(scaled), strict=True))
     suffix = f" ({unit})" if unit else ""
     # The heading may already end in the unit, which must not appear twice.
-    cells = [_Cell(format_value(column.heading.removesuffix(suffix) + suffix))]
+    cells = [_Cell(format_value(column.heading.removesuffix(suffix) + suffix), names_row=column.names_row)]
     for row, value in enumerate(values):
         is_best = isinstance(value, Mapping) and bool(value.get("best"))
         text = text_of_row[row] if row in text_of_row else format_value(value)
@@ -304,10 +306,12 @@ def _text(rows: Sequence[Sequence[_Cell]]) -> str:
         columns.append([text.rjust(width) if columns else text.ljust(width) for text in texts])
     names = columns.pop(0)
     blocks = [names]
-    for column in columns:
+    for heading, column in zip(rows[0][1:], columns, strict=True):
         if blocks[-1] is not names and len(f"{blocks[-1][0]}  {column[0]}") > text_width():
             blocks.append(names)
         blocks[-1] = [f"{line}  {text}" for line, text in zip(blocks[-1], column, strict=True)]
+        if heading.names_row:
+            names = blocks[-1]
     return "\n".join("".join(f"{line.rstrip()}\n" for line in block) for block in blocks)
 
 

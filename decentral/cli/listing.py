@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import re
 
 from decentral.cli.arguments import Commands, add_command, add_imports
 from decentral.errors import check_choice
@@ -70,7 +71,7 @@ def list_names(options: argparse.Namespace) -> None:
         entries = _entries(category)
         width = max(map(len, entries), default=0)
         for name, line in entries.items():
-            print(wrapped(f"{name:<{width}}  {line}", "  ", indent=" " * (width + 2)))
+            print(wrapped(f"{name:<{width}}  {' '.join(line.split())}", "  ", indent=" " * (width + 2)))
 
 
 def _entries(category: str) -> dict[str, str]:
@@ -121,7 +122,8 @@ def _entries(category: str) -> dict[str, str]:
 
         registry = REGISTRIES[category.removesuffix("s")]
     descriptions = {
-        name: (entry.__doc__ or "").strip().partition("\n")[0] for name, entry in registry.items()
+        name: re.sub(r":\w+:|`", "", (entry.__doc__ or "").strip().partition("\n\n")[0])
+        for name, entry in registry.items()
     }
     if category == "algorithms":
         from decentral.algorithm.base import NAMED_METHODS

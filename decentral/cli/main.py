@@ -17,7 +17,7 @@ import warnings
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from threading import Event
-from typing import Any, TextIO
+from typing import Any, NoReturn, TextIO
 
 from decentral import ranks
 from decentral._internal.cache import enable_compilation_cache
@@ -34,11 +34,35 @@ for _library in ("OPENBLAS", "OMP", "MKL"):
     os.environ.setdefault(f"{_library}_NUM_THREADS", "1")
 
 
+_EXAMPLES = {
+    "decentral": "To start a spec: decentral list experiments quickstart > mine.toml\n"
+    "To run it: decentral run mine.toml\n"
+    "To plot any metric of a run: decentral report DIR --open",
+    "run": "Start from a spec, and change its keys:\n"
+    "  decentral run quickstart --set topology.n=4 algorithm=gossip stop=10",
+    "sweep": "For example: decentral sweep quickstart --set topology.n=8,16 algorithm.lr=0.1,0.3",
+    "topology": "For example: decentral topology ring --n 16 --plot ring.png",
+    "cost": "Start from a graph file or a cluster (see: decentral list networks):\n"
+    "  decentral cost jean_zay_a100 --model 7b --devices 64 \\\n"
+    "    --set cluster.hardware.device=H100-SXM5-80GB",
+    "plan": "The target is the loss that all-reduce reaches on a number of tokens:\n"
+    "  decentral plan wan_five --model 1b --set cluster.tokens=20e9",
+}
+
+
+class _Parser(argparse.ArgumentParser):
+    """A parser whose errors end with an example of its command."""
+
+    def error(self, message: str) -> NoReturn:
+        example = _EXAMPLES.get(self.prog.split()[-1], f"See: {self.prog} --help")
+        super().error(f"{message}\n{example}")
+
+
 def parser() -> argparse.ArgumentParser:
     """Return the parser of all commands."""
     from decentral import __version__
 
-    top = argparse.ArgumentParser(
+    top = _Parser(
         prog="decentral",
         description="Simulate decentralized and asynchronous training, and measure convergence against simulated time.",
         epilog="To get started, run: decentral run quickstart --smoke",
@@ -111,10 +135,7 @@ def _run_command(arguments: list[str]) -> int:
     """Parse the arguments, run the command that they select, and return its exit status."""
     options, unknown = parser().parse_known_args(arguments)
     if unknown:
-        advice = f"See: {options.parser.prog} --help"
-        if hasattr(options, "set"):
-            advice = f"Other settings are given as --set KEY=VALUE. {advice}"
-        options.parser.error(f"unrecognized arguments: {' '.join(unknown)}\n{advice}")
+        options.parser.error(f"unrecognized arguments: {' '.join(unknown)}")
     options.command_line = ["decentral", *arguments]
     if options.function not in (runs.run, runs.resume):
         require_one_process(f"The command 'decentral {arguments[0]}'")

@@ -227,6 +227,9 @@ def _print_results(finished: Comparison) -> None:
     for path in tuning:
         print(f"tuning      {path} (the values chosen are in spec.toml)")
     print(f"report      decentral report {quoted(finished.folder)} --open")
+    # Only a run whose events take time has anything to show in a Gantt chart.
+    if any(result.info.get("timeline", {}).get("idle_mean") is not None for result in finished):
+        print(f"timelines   decentral trace {quoted(finished.folder)} --gantt gantt.png")
 
 
 def _print_costs(name: str, result: Result) -> None:

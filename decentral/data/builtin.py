@@ -234,10 +234,12 @@ def read_table(path: str, label: str | None) -> Pair:
     with files.blaming(path, "problem.path", "a CSV table with a header, whose features are finite numbers"):
         header, *rows = read_rows(path, "problem.path")
         for row in rows:
-            if len(row) != len(header) or not all(row):
+            if len(row) != len(header) or any(cell.lower() in ("", "nan", "na", "n/a") for cell in row):
                 raise ValueError(f"The row {','.join(row)!r} needs {len(header)} values.")
-        if len(rows) < 2 or len(header) < 2 or any(re.fullmatch(r"-?\d*\.\d+", name) for name in header):
+        if len(rows) < 2 or len(header) < 2 or re.fullmatch(r"[-+\d.][-+\d.e]*", header[0]):
             raise ValueError("It needs a row of names, and at least two columns and two samples.")
+        if not all(header):
+            raise ValueError("A column has no name. If it is an index, remove it (index=False in pandas).")
         column = -1 if label is None else header.index(check_choice("problem.label", label, header))
         cells = np.array(rows, object)
         return np.asarray_chkfinite(np.delete(cells, column, 1), float), cells[:, column]

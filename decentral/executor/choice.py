@@ -57,11 +57,13 @@ def choose_executor(
     )
 
 
-def has_small_gradients(problems: Sequence[Problem]) -> bool:
+def has_small_gradients(problems: Sequence[Problem], devices: Devices | None) -> bool:
     """Return whether even the sequential executor keeps the data on the device, and compiles gradients into their events.
 
-    The answer ignores the devices, so that results do not depend on them.
+    The answer ignores the number of devices, so that results do not depend on it.
     """
+    if devices is not None and devices.memory_gib is not None:
+        return False
     return not _reason_against_tracing(problems) and not _is_large(problems[0])
 
 

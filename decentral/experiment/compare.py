@@ -6,14 +6,14 @@ import dataclasses
 import itertools
 import json
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from decentral._internal.cache import public_call
-from decentral._internal.config.overrides import addressed, flat, named_algorithm
+from decentral._internal.config.overrides import SHORT, addressed, flat, named_algorithm
 from decentral.algorithm import ALGORITHMS, Algorithm, Optimizer
 from decentral.algorithm.base import as_algorithm, method_name, optimizers_of, settings_of
 from decentral.cluster import Cluster
@@ -142,9 +142,16 @@ def compare(
         initial=initial,
     )
     labeled_algorithms = _labeled(algorithms)
-    titles = {label: [f"{label}{suffix}" for suffix in graphs] for label in labeled_algorithms}
-    all_titles = [title for of_label in titles.values() for title in of_label]
-    file_names = {title: title for title in all_titles} if out is None else folders.file_names(all_titles)
+    shown = (
+        labeled_algorithms if isinstance(algorithms, Mapping) else _titles(labeled_algorithms.values(), tune)
+    )
+    titles = {
+        label + suffix: title + suffix
+        for label, title in zip(labeled_algorithms, shown, strict=True)
+        for suffix in graphs
+    }
+    # Unlike a title, the name of a file stays the same when a comparison grows.
+    file_names = titles if out is None else folders.file_names(list(titles))
     methods = {}
     for label, entry in labeled_algorithms.items():
         algorithm, own_protocol = _with_protocol(entry)
@@ -155,7 +162,7 @@ def compare(
             )
         methods[label] = [
             Method(
-                file_names[title],
+                file_names[label + suffix],
                 algorithm,
                 chosen_protocol,
                 constants,
@@ -163,7 +170,7 @@ def compare(
                 warnings=tuple(noticed),
                 topology=graph if len(graphs) > 1 else None,
             )
-            for title, graph in zip(titles[label], graphs.values(), strict=True)
+            for suffix, graph in graphs.items()
         ]
     search = None if tune is None else _as_tune(tune, methods)
     first_problem, _ = experiment.problem_at(0)
@@ -171,7 +178,7 @@ def compare(
         return run_experiment(
             dataclasses.replace(experiment, methods=tuple(itertools.chain(*methods.values())), tune=search),
             None if out is None else Destination(out, overwrite, trusts_code=resume),
-            {"kind": folders.SAVED, "titles": {name: label for label, name in file_names.items()}},
+            {"kind": folders.SAVED, "titles": {name: titles[label] for label, name in file_names.items()}},
             progress=progress,
             callbacks=as_callbacks(callback),
         )
@@ -197,7 +204,7 @@ def _labeled_graphs(topology: Any) -> dict[str, Any]:
 def _labeled(algorithms: Any) -> dict[str, Any]:
     """Return the entries of ``algorithms`` by their labels.
 
-    The algorithms of a list are labeled by their kind, and those of one kind also by the settings that differ.
+    The algorithms of a list are labeled by their kind, and repetitions are numbered, as in "gossip (2)".
     """
     if isinstance(algorithms, Algorithm | str):
         algorithms = [algorithms]
@@ -207,18 +214,28 @@ def _labeled(algorithms: Any) -> dict[str, Any]:
         )
     if isinstance(algorithms, Mapping):
         return {str(label): entry for label, entry in algorithms.items()}
-    described = list(map(_kind_and_settings, algorithms))
+    kinds = [kind for kind, _ in map(_kind_and_settings, algorithms)]
+    return dict(zip(_numbered(kinds), algorithms, strict=True))
+
+
+def _numbered(labels: Sequence[str]) -> Iterator[str]:
     occurrences = Counter[str]()
-    entries = {}
-    for entry, (kind, settings) in zip(algorithms, described, strict=True):
-        rivals = [other for other_kind, other in described if other_kind == kind]
-        differing = {
-            key: text for key, text in settings.items() if any(other.get(key) != text for other in rivals)
-        }
-        label = with_settings(kind, differing)
+    for label in labels:
         occurrences[label] += 1
-        entries[label if occurrences[label] == 1 else f"{label} ({occurrences[label]})"] = entry
-    return entries
+        yield label if occurrences[label] == 1 else f"{label} ({occurrences[label]})"
+
+
+def _titles(entries: Iterable[object], tune: object) -> Iterator[str]:
+    """Name the algorithms of one kind by the settings in which they differ, unless tuning replaces these."""
+    grid = flat({str(key): values for key, values in tune.items()}) if isinstance(tune, Mapping) else ()
+    tuned = {SHORT.get(key, key).rpartition(".")[2] for key, _ in grid}
+    described = list(map(_kind_and_settings, entries))
+    titles = []
+    for kind, settings in described:
+        rivals = [other for other_kind, other in described if other_kind == kind]
+        differing = [key for key in settings if any(other.get(key) != settings[key] for other in rivals)]
+        titles.append(with_settings(kind, {key: settings[key] for key in differing if key not in tuned}))
+    return _numbered(titles)
 
 
 def _kind_and_settings(entry: object) -> tuple[str, dict[str, str]]:
@@ -235,12 +252,19 @@ def _kind_and_settings(entry: object) -> tuple[str, dict[str, str]]:
     settings["protocol"] = (
         describe_protocol(protocol) if dataclasses.is_dataclass(type(protocol)) else protocol
     )
+    if isinstance(protocol, Mapping):
+        settings |= protocol
+        settings["protocol"] = settings.pop("kind", None)
     for name, optimizer in optimizers_of(algorithm).items():
         settings[name] = optimizer.kind
         prefix = name.removesuffix("optimizer")
         settings |= {prefix + key: value for key, value in optimizer.arguments.items()}
-    texts = {key: str(value) for key, value in settings.items() if value is not None}
-    return kind, {key: text for key, text in texts.items() if len(text) <= 40 and "<" not in text}
+    texts = {
+        key: f"{value:g}" if isinstance(value, float) else str(value)
+        for key, value in settings.items()
+        if value is not None
+    }
+    return kind, {key: text for key, text in texts.items() if len(text) <= 60 and "<" not in text}
 
 
 def _with_protocol(entry: Any) -> Sequence[Any]:

@@ -84,6 +84,7 @@ def has_grown(experiment: Experiment, manifest: Mapping[str, Any], earlier: Mapp
     earlier_grids = earlier.get("grids", grids)
     if earlier_grids == grids:
         return False
+    manifest = {**manifest, "titles": earlier.get("titles", {})}  # A further method may change the titles.
     earlier_lists = {}
     for name, grid in earlier_grids.items():
         if name not in grids or grid.keys() != grids[name].keys():

@@ -56,7 +56,11 @@ class Shading(NamedTuple):
 def place_nodes(graph: nx.DiGraph) -> None:
     """Give every node a ``pos``. Workers that form a cycle in their order lie on a circle."""
     plain = graph.to_undirected()
-    positions = {node: np.array(pos[:2], float) for node, pos in graph.nodes(data="pos") if pos is not None}
+    positions = {
+        node: np.array(pos[:2], float)
+        for node, pos in graph.nodes(data="pos")
+        if np.shape(pos) in ((2,), (3,))
+    }
     if not positions:
         workers = [node for node, role in graph.nodes(data="role") if role is None]
         if nx.is_path(plain, workers + workers[:1]) or not nx.is_connected(plain):

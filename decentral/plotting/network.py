@@ -15,7 +15,15 @@ import numpy as np
 from decentral.analysis.link_load import traffic_routes
 from decentral.cluster import Cluster, OpticalUnitNode, TableLinks
 from decentral.cluster.network import as_cluster, description_of
-from decentral.errors import Conflict, InvalidInput, NotHeld, check_integer, check_number, collected_warnings
+from decentral.errors import (
+    Conflict,
+    InvalidInput,
+    NotHeld,
+    check_integer,
+    check_number,
+    collected_warnings,
+    warn,
+)
 from decentral.plotting.canvas import add_note, panels_on
 from decentral.plotting.graph import MOST_NUMBERS, Shading, draw_graph, place_nodes
 from decentral.results.comparison import Comparison
@@ -144,7 +152,10 @@ def drawn_graph(source: object, cluster: object = None, *, with_load: bool = Tru
             cluster = source
             source = {"kind": "network", "n": len(source.hardware) or None}
         topology = as_topology(source, 0, cluster=cluster)
-        network = _Network(topology, as_cluster(cluster, topology), seed=0)
+        placed = as_cluster(cluster, topology)
+        for message in placed.warnings if placed else ():
+            warn(message)
+        network = _Network(topology, placed, seed=0)
     place_nodes(network.graph)
     return network.graph
 
@@ -243,7 +254,7 @@ class _Network:
         if traffic is None:
             return
         sources, targets, bytes_per_s = traffic
-        ends = np.minimum([sources, targets], self._n)  # All servers are one node.
+        ends = np.array([sources, targets])  # The node n is the global server.
         arcs = list(zip(*ends.tolist(), strict=True))
         if self._links.routing and self._lines:
             sites = np.append(self._sites, self._cluster.server_site)
@@ -262,11 +273,15 @@ def _traffic(result: Result) -> tuple[np.ndarray, ...] | None:
     load = result.link_load()
     if not load:
         return None
-    if load["bytes_per_s"].any() or not result.session or result.trace is None:
-        return load["source"], load["target"], load["bytes_per_s"]
-    # The events of a collective do not list its messages.
+    if not result.session or result.trace is None:
+        # A folder does not store the places of regional servers.
+        has_regions = len(load["nic_utilization"]) > result.info["workers"] + 1
+        return None if has_regions else (load["source"], load["target"], load["bytes_per_s"])
     environment = result.environments[0]
     routes = traffic_routes(result.trace.of_seed(0), result.protocol, environment)
+    if load["bytes_per_s"].any():
+        return routes
+    # The events of a collective do not list its messages, so its routes have only shares.
     final = {name: values[0, -1] for name, values in result.metrics.items()}
     sent_bytes = final["bytes"] - environment.costs.cut_bytes * final["gradients"]
     if routes is None or not sent_bytes:
@@ -282,6 +297,10 @@ def _errors_at(result: object, time_s: float) -> tuple[float, dict[int, float]]:
     recorded_s = result.metrics["time_s"][0]
     evaluation = np.abs(recorded_s - check_number("times_s", time_s)).argmin()
     problem = result.problems[0]
+    if problem.workers_per_model > 1:
+        raise Conflict(
+            "times_s", "The stages of a pipeline have no errors of their own. Remove this argument."
+        )
     states = jax.tree.map(lambda leaf: leaf[: len(leaf) // len(result.seeds)], result.states[evaluation])
     with jax.enable_x64(problem.dtype == np.float64):
         models = jax.device_get(
@@ -292,5 +311,5 @@ def _errors_at(result: object, time_s: float) -> tuple[float, dict[int, float]]:
         center = jax.tree.map(lambda leaf: leaf.mean(0), models)
     gaps = jax.tree.leaves(jax.tree.map(np.subtract, models, center))
     errors = np.sum([(np.abs(gap) ** 2).reshape(len(gap), -1).sum(1) for gap in gaps], axis=0)
-    # The workers of an all-reduce, a server or a pipeline share one model.
+    # The workers of an all-reduce or a server share one model.
     return recorded_s[evaluation], dict(enumerate(errors.repeat(problem.n_workers // len(errors))))

@@ -26,7 +26,7 @@ def overview_figure(results: Comparison, title: str) -> Figure:
         panels[1:] = [partial(_draw_throughput, results)]
     try:
         graph = drawn_graph(results[0], with_load=False)
-    except DecentralError:  # The graph is too large, or is not stored.
+    except (DecentralError, ValueError):  # The graph is too large, is not stored, or has unusable positions.
         graph = None
     if graph and len({result.topology for result in results}) == 1:
         panels.insert(0, lambda axes: draw_networks([axes], [("Network", graph, {})]))

@@ -239,7 +239,7 @@ class Comparison:
         # A table shows the keys of algorithms without their prefix.
         against = against.removeprefix("algorithm.")
         against = SHORT.get(against, against)
-        if against not in swept and swept and "." in against:
+        if against not in swept and ("." in against or any(key.endswith(f".{against}") for key in swept)):
             raise InvalidInput("against", against, "a swept key or a metric", suggest(against, swept))
         if against in swept:
             curves, categories = _sweep_curves(list(self), against, names)

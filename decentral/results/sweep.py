@@ -71,7 +71,7 @@ class SweepRun:
                 continue
             owners, setting = _owners(self.tables, key)
             if algorithm in owners:
-                settings[setting] = _under(owners[algorithm], setting)
+                settings[setting] = _under(owners[algorithm], setting) if value is None else value
         return settings
 
 
@@ -137,6 +137,10 @@ class Sweep:
             keys = dict.fromkeys(key for run in record["runs"] for key in run["set"])
             # A column holds one setting's value in every run, including the runs that keep the base value.
             columns = {key: [value_at(tables, key) for tables in specs] for key in keys}
+            for position, run in enumerate(record["runs"]):
+                for key, value in run["set"].items():
+                    if isinstance(columns[key][position], Mapping) and not isinstance(value, Mapping):
+                        columns[key][position] = value  # A short form is shown as it was given.
             varied_columns = {
                 key: column for key, column in columns.items() if any(value != column[0] for value in column)
             }

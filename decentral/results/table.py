@@ -348,7 +348,7 @@ def _sweep_cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell]]:
             number = isinstance(value, int | float) and not isinstance(value, bool)
             as_given = value is None or isinstance(value, str) or (is_raw and number)
             # A setting is printed as it was given, without rounding.
-            yield key, Cell(Column(key), value if as_given else json.dumps(value))
+            yield key, Cell(Column(key, names_row=True), value if as_given else json.dumps(value))
 
 
 def _metric_cells(result: Result) -> Iterator[tuple[str, Cell]]:

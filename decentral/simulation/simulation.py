@@ -279,7 +279,13 @@ class Simulation:
 
     def _shards(self, is_batched: bool) -> PyTree:
         is_model = self.program.model_state is not None
-        if is_model and not is_batched and (self.program.readers or not has_small_gradients(self.problems)):
+        if (
+            is_model
+            and not is_batched
+            and (
+                self.program.readers or not has_small_gradients(self.problems, as_devices(self.setup.devices))
+            )
+        ):
             return None  # The batches are read by index.
         return stack_shards(self.problems) if self.per_problem else self.problems[0].device_shards
 

@@ -268,7 +268,7 @@ def test_an_overview_has_a_panel_for_what_there_is():
 @pytest.mark.parametrize(
     ("loss", "scale", "says"),
     [
-        ([[1, 1e-2, 1e-4], [3, 3e-2, 9e-4]], "log", "clipped"),
+        ([[1, 1e-2, 1e-4], [3, 3e-2, 9e-4]], "log", "mirrors"),
         ([[1, 0.5, 0.2]], "linear", "no confidence interval"),  # within a decade
         ([[1, -0.5, -20]], "linear", "One seed"),
         ([[9, 1, 0.1], [8, 1, NAN]], "linear", "no finite value"),

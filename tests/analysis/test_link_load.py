@@ -128,7 +128,9 @@ def test_large_and_dense_graphs_are_drawn_as_matrices(kind, n, cells):
     panel, color_bar = link_load_figure(load, trace.names).axes
     assert color_bar.get_ylim()[1] == load.bytes_per_s.max()
     if cells is None:
-        assert sorted(panel.collections[1].get_array()) == sorted(load.bytes_per_s[load.bytes_per_s > 0])
+        is_used = load.bytes_per_s > 0
+        expected = matplotlib.colormaps["viridis"](load.bytes_per_s / load.bytes_per_s.max())
+        np.testing.assert_allclose(panel.collections[0].get_colors()[is_used], expected[is_used])
     else:
         image = panel.images[0].get_array()
         assert image.shape == (cells, cells, 4)

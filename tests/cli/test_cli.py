@@ -105,7 +105,11 @@ def test_run_prints_a_table_and_where_everything_is(decentral):
     assert [line.split()[0] for line in lines[2:4]] == ["gossip", "a2cid2"]
     assert [line.split()[-1] for line in lines[2:4]] == ["given", "theory"]
     assert lines[4] == "one seed, on the same events"
-    assert lines[-2:] == ["run folder  runs/tiny-001", "plot        runs/tiny-001/overview.png"]
+    assert lines[-3:] == [
+        "run folder  runs/tiny-001",
+        "plot        runs/tiny-001/overview.png",
+        "report      decentral report runs/tiny-001 --open",
+    ]
     manifest = json.loads(Path("runs/tiny-001/manifest.json").read_text())
     assert manifest["command_line"] == ["decentral", "run", "tiny.toml", "--smoke"]
     assert manifest["seeds"] == [0]

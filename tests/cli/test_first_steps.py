@@ -67,7 +67,15 @@ def test_a_wide_interval_stays_above_the_bottom_of_a_log_axis():
 
 
 @pytest.mark.parametrize(
-    "text", ["x,y\n1,a\n2\n", "x,y\n1,a\nnan,b\n", "x,y\nred,a\n2,b\n", "0.5,a\n1.5,b\n2.5,a\n"]
+    "text",
+    [
+        "x,y\n1,a\n2\n",
+        ",x,y\n0,1,a\n1,2,b\n",
+        "x,y\n1,a\n2,NaN\n",
+        "x,y\n1,a\nnan,b\n",
+        "x,y\nred,a\n2,b\n",
+        "0.5,a\n1.5,b\n2.5,a\n",
+    ],
 )
 def test_a_faulty_table_is_rejected(text, tmp_path):
     (tmp_path / "table.csv").write_text(text)
@@ -85,10 +93,20 @@ def test_a_sweep_on_a_table_is_plotted_against_its_key(tmp_path):
     np.testing.assert_allclose(fit.optimum, expected, atol=1e-10)
 
     spec = SHORT | {"problem": str(path), "algorithm": "gossip"}
-    runs = decentral.load(decentral.sweep(spec, {"algorithm.lr": [0.5, 0.1]}, out=tmp_path / "sweep").folder)
+    runs = decentral.load(
+        decentral.sweep(spec, {"algorithm.optimizer": [0.5, 0.1]}, out=tmp_path / "sweep").folder
+    )
     assert runs[0].metrics["train_accuracy"][0, -1] > 0.85
-    (line,) = runs.plot("loss", against="algorithm.lr").axes[0].lines
+    (line,) = runs.plot("loss", against="algorithm.optimizer").axes[0].lines
     assert line.get_xydata().tolist() == [
         [0.1, runs[1].metrics["loss"][0, -1]],
         [0.5, runs[0].metrics["loss"][0, -1]],
     ]
+
+
+@pytest.mark.parametrize(
+    ("key", "place"), [("cluster.message_loss", "cluster.faults.loss"), ("sweep", "decentral sweep")]
+)
+def test_a_key_in_the_wrong_place_is_told_its_place(key, place):
+    with pytest.raises(decentral.InvalidInput, match=place):
+        load_spec(SHORT, overrides=[f"{key}=0.1"])

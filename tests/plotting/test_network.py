@@ -64,6 +64,16 @@ def test_what_cannot_be_drawn_is_explained(arguments, remedy):
 
 
 @pytest.mark.slow
+def test_a_comparison_can_grow_although_that_renames_its_rows(tmp_path):
+    problem = decentral.problem.quadratic(n=3, d=2)
+    for rates in ([0.1], [0.1, 0.05]):
+        runs = decentral.compare(
+            problem, "ring", list(map(decentral.Gossip, rates)), stop=5.0, out=tmp_path / "run"
+        )
+    assert runs[0].name == decentral.load(tmp_path / "run")[0].name == "gossip (learning_rate = 0.1)"
+
+
+@pytest.mark.slow
 def test_a_result_shows_its_traffic_and_errors():
     problem = decentral.problem.quadratic(n=3, d=2)
     methods = [decentral.Gossip(0.1), decentral.Gossip(0.05), decentral.SGD(0.1)]

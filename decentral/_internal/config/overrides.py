@@ -41,7 +41,7 @@ def read_tables(
         path = find_spec(source, category)
         source = files.read_toml(path, "SPEC")
         if "stop" in source:  # The spec of a run, unlike a cluster file.
-            source.setdefault("name", path.stem)
+            source.setdefault("name", re.sub(r"[^a-zA-Z0-9_-]", "_", path.stem))
         _expand_short_forms(source)
         _find_network_files(source, path.parent)
     tables = _copy(source)
@@ -86,6 +86,8 @@ def _expand_short_forms(tables: dict) -> None:
 
 def table_of_name(value: object) -> object:
     """Return the table of a kind or of a CSV file of samples, and any other value unchanged."""
+    if isinstance(value, dict) and str(value.get("path")).endswith(".csv"):
+        return {"kind": "csv"} | value
     if not isinstance(value, str):
         return value
     return {"kind": "csv", "path": value} if value.endswith(".csv") else {"kind": value}

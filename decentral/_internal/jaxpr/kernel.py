@@ -197,10 +197,7 @@ class Kernel:
                 shape.size <= _TINY_SIZE and not jnp.issubdtype(shape.dtype, jnp.inexact)
                 for shape in call.output_shapes
             )
-            with jax.disable_jit(False):
-                call.executables[device] = jitted.lower(*shapes).compile(
-                    QUICK_COMPILATION if is_tiny else None
-                )
+            call.executables[device] = jitted.lower(*shapes).compile(QUICK_COMPILATION if is_tiny else None)
             analysis = call.executables[device].memory_analysis()
             call.temporary_bytes[device] = 0 if analysis is None else analysis.temp_size_in_bytes
         return call.executables[device]

@@ -18,6 +18,7 @@ from decentral.executor.base import (
     whole_state,
 )
 from decentral.executor.devices import devices_of_run
+from decentral.executor.memory import size_of
 from decentral.executor.sequential.checkpoint import checkpoint_arrays, load_checkpoint
 from decentral.executor.sequential.clock import EventClock
 from decentral.executor.sequential.final import final_models, final_states
@@ -66,7 +67,9 @@ class SequentialExecutor(Executor):
 
     def allocate(self) -> None:  # noqa: D102
         plan = plan_memory(self.layout, self._trace, self.slots, self.devices)
-        self.estimated_bytes = plan.peak_bytes
+        self.estimated_bytes = (
+            plan.peak_bytes + size_of(self.layout.context.shards) * len(self.devices) / ranks.count()
+        )
         store = guarded_store(self.layout, plan, self.devices)
         self.interpreter = start_interpreter(self.layout, self._trace, store)
         self._reader = StateReader(self.layout, self.interpreter)

@@ -361,7 +361,8 @@ class Runner:
         if not store.computes_on(device):
             results = [None] * len(output_bytes)
         else:
-            results = routine.kernel.executable(call, store.devices[device])(*values)
+            with jax.disable_jit(False):
+                results = routine.kernel.executable(call, store.devices[device])(*values)
             if results:
                 smallest_result = results[output_bytes.index(min(output_bytes))]
                 self.launched(device, smallest_result)  # A later wait() can block on it.
