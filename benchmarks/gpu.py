@@ -117,7 +117,7 @@ def measure(name: str, n: int, *, smoke: bool, profile: str | None = None) -> di
         run = simulation()
         plan, moved = run.executor.plan, _moved_bytes(run)
         if attempt == 0:
-            compiled = _memory(wave_loops(run.program), run)
+            compiled = _memory(wave_loops(run.layout.program), run)
         if profile and attempt == rounds - 1:
             with jax.profiler.trace(profile):
                 result = run_to_end(run)
@@ -147,7 +147,7 @@ def measure(name: str, n: int, *, smoke: bool, profile: str | None = None) -> di
 
 def _moved_bytes(run) -> float:
     """Return the bytes of worker state that the events read and write, plus the bytes of data that they read."""
-    size, data, total = run.element_bytes, max(problem.gradient_bytes for problem in run.problems), 0.0
+    size, data, total = run.layout.element_bytes, max(problem.gradient_bytes for problem in run.problems), 0.0
     for op in run.trace.ops:
         each = sum(size.get(o.bank, 0) * (o.reads + o.writes) for o in op.operands)
         total += run.trace.counts[op.name] * (each + (data if op.name == "gradient" else 0))
@@ -165,7 +165,9 @@ def _memory(compiled, run) -> dict[str, float]:
     bank = sum(leaf.nbytes for leaf in jax.tree.leaves(run.executor.banks))
     waves = run.executor.plan.waves(0, 0, run.executor.capacity, run.dtype)
     analysis = (
-        compiled.run_waves.lower(run.executor.banks, waves, 0, 0, run.context).compile().memory_analysis()
+        compiled.run_waves.lower(run.executor.banks, waves, 0, 0, run.layout.context)
+        .compile()
+        .memory_analysis()
     )
     return {"bank_mib": bank / 2**20, "temporary_mib": analysis.temp_size_in_bytes / 2**20}
 

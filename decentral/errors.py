@@ -17,7 +17,7 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 __all__ = [
     "Conflict",
@@ -52,6 +52,9 @@ settings that it ignores, under their dotted keys.
 LONGEST_SHOWN = 500
 """The maximum number of characters of a value that an error message quotes."""
 _GUESSES = {
+    "network": ("cluster",),
+    "test_data": ("validation",),
+    "to_pandas": ("to_dataframe",),
     "accuracy": ("validation_accuracy",),
     "target": ("label",),
     "lr": ("learning_rate", "optimizer"),
@@ -396,11 +399,12 @@ def without_numbers(message: str) -> str:
 
 _ELSEWHERE = {
     "latency|bandwidth": "Links are described by cluster.links.latency_s and cluster.links.bandwidth_bytes_per_s",
-    "(message|packet)_?loss|drop_|crash|fail|faults": "Faults are set by cluster.faults.loss, crash_every_s and down_s",
+    "(message|packet)_?loss|drop_|crash|fail|faults": "Faults are set by cluster.faults.loss, crash_every_s, or down = [[worker, from_s, to_s]]",
     "straggl": "Stragglers are set by cluster.slow_workers and cluster.slow_factor",
     "gpu": "The GPU is set by cluster.hardware.device (see: decentral list hardware)",
-    "^(n_|num_)?workers$": "The number of workers is topology.n, and n in a problem",
+    "^(n|(n_|num_)?workers)$": "The number of workers is topology.n in a spec, and a problem's n in Python",
     "^(sweep|grid)$": "A sweep is started with: decentral sweep SPEC --set KEY=V1,V2",
+    "^time_to|^target_(loss|acc)": "A target is set by record.target, and each result has the method time_to_target",
     "push.?sum": "Push-sum is the algorithm SGP",
     "fed.?avg": "FedAvg is the algorithm LocalSGD",
     "mnist|cifar": "Images are loaded by the problem image_classifier, with data='mnist' or the like",
@@ -425,11 +429,21 @@ def did_you_mean(word: str, names: Iterable[str]) -> str:
     """Return a question that proposes the name closest to a misspelled word, or ``""`` if no name is close."""
     names = list(names)
     meant = [name for name in _GUESSES.get(word, ()) if name in names]
-    near = meant or difflib.get_close_matches(word, names, n=1)
-    sentences = [f"Did you mean {name!r}?" for name in near[:1]]
-    if not difflib.get_close_matches(word, names, cutoff=0.8):  # It is more than a typing error.
-        sentences += [f"{place}." for topic, place in _ELSEWHERE.items() if re.search(topic, word.lower())]
-    return " ".join(sentences)
+    near = meant or difflib.get_close_matches(re.sub(r"_lr$", "_learning_rate", word), names, n=1)
+    places = [f"{place}." for topic, place in _ELSEWHERE.items() if re.search(topic, word.lower())]
+    if (
+        places and not meant and not difflib.get_close_matches(word, names, cutoff=0.8)
+    ):  # It is no typing error.
+        return places[0]
+    return f"Did you mean {near[0]!r}?" if near else ""
+
+
+def missing_attribute(owner: object, name: str) -> NoReturn:
+    """Serve as a ``__getattr__`` whose error lists the public attributes."""
+    names = [attribute for attribute in dir(owner) if not attribute.startswith("_")]
+    if name in names:  # A property has raised its own AttributeError, which this raises again.
+        object.__getattribute__(owner, name)
+    raise AttributeError(f"{type(owner).__name__} has no attribute {name!r}. {suggest(name, names)}")
 
 
 def check_magnitude(name: str, value: Any) -> None:

@@ -19,6 +19,7 @@ import numpy as np
 
 from decentral._internal import ranks
 from decentral._internal.arrays import unwrap_keys
+from decentral._internal.cache import within_call
 from decentral._internal.pytrees import PyTree, of_worker
 from decentral.algorithm import Algorithm
 from decentral.algorithm.pipeline import StageAlgorithm
@@ -146,7 +147,7 @@ def check_algorithm(
             topology.n,
         )
     # Without x64, JAX would silently convert an accidental float64 constant to float32. The float64 checks need x64 too.
-    with jax.enable_x64(True):
+    with within_call(), jax.enable_x64(True):
         if problem is None:
             problems = [_small_problem(topology.n, dtype, seed) for dtype in TOLERANCE]
         else:

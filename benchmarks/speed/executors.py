@@ -77,7 +77,7 @@ def _measure_ring(table: Table, n: int, time_s: float, rounds: int) -> Replay:
     if n == 64:
         table.add("n=64: compile time of the run and its evaluation", batched.compile_s, "s")
         simulation = Simulation(replay_setup(trace, problem, algorithm, environment=environment))
-        compilations = wave_loops(simulation.program).run_waves._cache_size()
+        compilations = wave_loops(simulation.layout.program).run_waves._cache_size()
         table.add("n=64: compilations of the batched loop in all of these runs", compilations, "", at_most=1)
         short_trace, _ = poisson_trace(n, 30.0, algorithm)
         sequential = Replay(short_trace, problem, algorithm, environment, executor="sequential")

@@ -31,7 +31,7 @@ def networks(table: Table, quick: bool) -> None:
     simulation = Simulation(replay_setup(trace, problem, algorithm, environment=environment))
 
     replay = Replay(trace, problem, algorithm, environment, record=Record(count=1))
-    loop = NetworkLoop(trace, problem, simulation.algorithms[0], simulation.context.keys)
+    loop = NetworkLoop(trace, problem, simulation.algorithms[0], simulation.layout.context.keys)
     loop()  # Compile.
     best_s = best_times({"replay": replay, "loop": loop}, 2 if quick else 5)
     loop_weights = np.stack([x[0]["weight"] for x, _, _ in loop.states])
@@ -69,7 +69,7 @@ def pipelines(table: Table, quick: bool) -> None:
     timeline_s = generate()
     trace = generate.result
 
-    keys = Simulation(replay_setup(trace, problem, algorithm, environment=environment)).context.keys
+    keys = Simulation(replay_setup(trace, problem, algorithm, environment=environment)).layout.context.keys
     initial_params = problem.initial(jax.random.fold_in(jax.random.key(0), int(Draw.INITIAL_POINT)))
     run_scan = petra_scan(problem, keys[0], ticks, learning_rate, momentum)
     scan = Stopwatch(lambda: jax.block_until_ready(run_scan(initial_params)))

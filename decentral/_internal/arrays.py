@@ -10,6 +10,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.core import ShapedArray
 from jax.extend.core import ClosedJaxpr, Jaxpr
 
 from decentral._internal.pytrees import PyTree
@@ -165,6 +166,6 @@ def zero_if_weightless(tree: PyTree, weight: Any) -> PyTree:
     return jax.tree.map(lambda leaf: jnp.where(weight == 0, jnp.zeros_like(leaf), leaf), tree)
 
 
-def size_in_bytes(leaf: jax.Array | jax.ShapeDtypeStruct) -> int:
+def size_in_bytes(leaf: jax.Array | jax.ShapeDtypeStruct | ShapedArray) -> int:
     """Return the size in bytes of an array, or of the array that a ``jax.ShapeDtypeStruct`` describes."""
     return leaf.size * leaf.dtype.itemsize

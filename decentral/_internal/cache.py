@@ -13,6 +13,7 @@ import os
 import platform
 import re
 import sys
+import threading
 import time
 import warnings
 from collections.abc import Callable, Hashable, Iterator
@@ -22,6 +23,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, TypeVar
 
+from decentral._internal import compat
 from decentral._internal.host_memory import rare_collections, release_unused_memory, used_mapping_fraction
 from decentral.errors import Conflict, InvalidInput
 
@@ -42,6 +44,8 @@ TRIM_INTERVAL_S = 600.0
 LARGEST_MAPPING_FRACTION = 0.25
 """The part of the limit on memory mappings above which compiled programs are unloaded."""
 
+_active_converters: list[Callable] = []
+_converters_lock = threading.Lock()
 _caches_of_call: ContextVar[dict[Callable, Callable] | None] = ContextVar("caches_of_call", default=None)
 
 
@@ -116,7 +120,7 @@ def public_call() -> Iterator[None]:
 
     options = {name: getattr(jax.config, name) for name in ("jax_compilation_cache_dir", *THRESHOLDS)}
     variables = {name: os.environ.get(name) for name in (*map(str.upper, options), XLA_LOG_LEVEL)}
-    with rare_collections(), contextlib.ExitStack() as stack:
+    with rare_collections(), _fresh_conversions(), contextlib.ExitStack() as stack:
         stack.callback(_caches_of_call.reset, _caches_of_call.set({}))
         if not options["jax_compilation_cache_dir"]:
             stack.callback(_restore, jax, options, variables)
@@ -130,9 +134,47 @@ def within_call() -> Iterator[None]:
     """Use the caches of the current :func:`public_call`, or outside of one start with empty caches."""
     token = _caches_of_call.set(_caches_of_call.get() if is_in_call() else {})
     try:
-        yield
+        with _fresh_conversions():
+            yield
     finally:
         _caches_of_call.reset(token)
+
+
+@contextlib.contextmanager
+def _fresh_conversions() -> Iterator[None]:
+    """Let JAX reuse a converted NumPy array only within one call, and for one value of ``jax_enable_x64``.
+
+    JAX 0.10.1 and 0.12.1 keep the first conversion. A loss that closes over a 64-bit array would then miss an edit of it, and
+    would get the wrong dtype where a problem's optimum or hash is not computed in the mode of the run.
+    """
+    import jax
+    import numpy as np
+
+    conversion = compat.stale_conversion()
+    if conversion is None:
+        yield
+        return
+    converter_of_call = cached_per_call(_new_converter)
+
+    def convert(array: np.ndarray) -> np.ndarray:
+        if not is_in_call():  # The user's other threads keep JAX's behavior.
+            return conversion.original(array)
+        return converter_of_call(conversion.renewed, jax.config.read("jax_enable_x64"))(array)
+
+    with _converters_lock:
+        _active_converters.append(convert)
+        conversion.handlers[np.ndarray] = convert
+    try:
+        yield
+    finally:
+        with _converters_lock:  # Calls in different threads may end in any order.
+            _active_converters.remove(convert)
+            if not _active_converters:
+                conversion.handlers[np.ndarray] = conversion.original
+
+
+def _new_converter(renewed: Callable[[], Callable], has_x64: bool) -> Callable:
+    return renewed()
 
 
 def is_in_call() -> bool:

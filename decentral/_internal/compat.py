@@ -20,7 +20,6 @@ import zlib
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeVar
 
-from decentral._internal.cache import cached_per_call, is_in_call
 from decentral.errors import Conflict
 
 _Parameters = ParamSpec("_Parameters")
@@ -149,37 +148,31 @@ def reuses_conversions() -> bool:
         return bool(is_stale) or convert(array).dtype == narrow.dtype
 
 
-@_optional
-def limit_reuse_of_conversions() -> None:
-    """Let JAX reuse a converted NumPy array only within one public call, and for one value of ``jax_enable_x64``.
+class ArrayConversion(NamedTuple):
+    """JAX's table of conversions by type, its entry for NumPy arrays, and a factory of equal entries with empty caches."""
 
-    JAX 0.10.1 and 0.12.1 keep the first conversion. A loss that closes over a 64-bit array would then miss an edit of it, and
-    would get the wrong dtype where a problem's optimum or hash is not computed in the mode of the run.
-    """
+    handlers: dict[type, Callable]
+    original: Callable
+    renewed: Callable[[], Callable]
+
+
+@functools.cache
+def stale_conversion() -> ArrayConversion | None:
+    """Return the means to replace JAX's conversion of NumPy arrays, or None if that is unnecessary or impossible."""
     import jax
     import numpy as np
 
-    if not reuses_conversions():
-        return
-    typed_array = importlib.import_module("jax._src.literals").TypedNdArray
-    weak_cache = importlib.import_module("jaxlib.weakref_lru_cache").weak_key_weak_value_cache
+    with contextlib.suppress(*_MISSING_NAME, KeyError):
+        typed_array = importlib.import_module("jax._src.literals").TypedNdArray
+        weak_cache = importlib.import_module("jaxlib.weakref_lru_cache").weak_key_weak_value_cache
+        handlers = importlib.import_module("jax._src.dtypes").canonicalize_value_handlers
 
-    def convert(array: np.ndarray) -> np.ndarray:
-        return typed_array(np.asarray(array, jax.dtypes.canonicalize_dtype(array.dtype)))
+        def convert(array: np.ndarray) -> np.ndarray:
+            return typed_array(np.asarray(array, jax.dtypes.canonicalize_dtype(array.dtype)))
 
-    def new_converter(has_x64: bool) -> Callable:
-        return weak_cache(convert)
-
-    converter_of_call = cached_per_call(new_converter)
-    lasting_converter = functools.cache(new_converter)  # The user's own programs keep JAX's behavior.
-
-    def convert_in_current_mode(array: np.ndarray) -> np.ndarray:
-        converter = converter_of_call if is_in_call() else lasting_converter
-        return converter(bool(jax.config.read("jax_enable_x64")))(array)
-
-    importlib.import_module("jax._src.dtypes").canonicalize_value_handlers[np.ndarray] = (
-        convert_in_current_mode
-    )
+        if reuses_conversions():
+            return ArrayConversion(handlers, handlers[np.ndarray], functools.partial(weak_cache, convert))
+    return None
 
 
 # -- numba -------------------------------------------------------------------------------------------------------------

@@ -63,6 +63,8 @@ def require_direction(metric: str, given: str | None = None, name: str = "direct
 def require_recorded(name: str, metric: str, recorded: Iterable[str]) -> str:
     """Check that the metric selected by the key ``name`` is recorded, and return it."""
     recorded = tuple(recorded)
+    if isinstance(metric, list | tuple):
+        raise InvalidInput(name, metric, "one metric", "Make one call for each.")
     if metric not in recorded:
         raise InvalidInput(name, metric, "a recorded metric", suggest(str(metric), recorded))
     return metric

@@ -17,6 +17,7 @@ from typing import Any
 
 import networkx as nx
 
+from decentral._internal.cache import within_call
 from decentral._internal.config.overrides import (
     algorithm_names,
     algorithm_tables,
@@ -105,7 +106,7 @@ class Methods:
         # The cluster sets a batch but no model, so the model is taken from the spec's problem.
         if job.model is None and (job.batch or job.global_batch):
             # Only the model is needed, so one worker stands in for a missing topology.
-            with precision(spec.dtype == "float64"):
+            with within_call(), precision(spec.dtype == "float64"):
                 model = workload_of(spec.problem_of(spec.seed, 1 if spec.topology is None else None))
             cluster = dataclasses.replace(cluster, job=dataclasses.replace(job, model=model))
         return cls(tables, spec, cluster)
@@ -174,7 +175,7 @@ class Methods:
         needs_problem = self.cluster.job.model is None or (is_pipeline and "problem" in self.tables)
         # The step sizes of these methods are checked against the problem's curvature.
         needs_problem |= isinstance(algorithm, Accelerated) and "problem" in self.tables
-        with precision(needs_problem and spec.dtype == "float64"):
+        with within_call(), precision(needs_problem and spec.dtype == "float64"):
             return price(
                 algorithm,
                 cluster,
@@ -191,7 +192,7 @@ class Methods:
         spec = self.spec
         needs_problem = self.cluster.job.model is None
         prices = []
-        with precision(needs_problem and spec.dtype == "float64"):
+        with within_call(), precision(needs_problem and spec.dtype == "float64"):
             problem = spec.problem_of(spec.seed, 1) if needs_problem else None
             for name, site in single_sites(self.placed(self.workers)[0], spec.seed):
                 with contextlib.suppress(InvalidInput):

@@ -10,7 +10,7 @@ import itertools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple, Protocol
 
 import jax
 import numpy as np
@@ -19,7 +19,9 @@ from decentral._internal.jaxpr.kernel import shapes_like
 from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput
 from decentral.executor.batched.schedule import BatchShapes
-from decentral.executor.devices import Devices
+from decentral.executor.devices import Devices, as_devices
+from decentral.executor.holders import Holders
+from decentral.executor.memory import size_of
 from decentral.executor.program import ExecutionContext, Program
 from decentral.executor.start import Start
 from decentral.executor.targets import Targets
@@ -46,6 +48,43 @@ class Piece(NamedTuple):
         return self.end_wave > self.first_wave or self.end_section > self.first_section
 
 
+@dataclass(frozen=True)
+class RunInputs(Protocol):
+    """The part of a run's ``Setup`` that an executor reads."""
+
+    problems: tuple[Problem, ...]
+    record: Record
+    devices: Devices | int | None
+    states: PyTree
+    shapes: BatchShapes | None
+
+    @property
+    def unit_s(self) -> float:
+        """The algorithm's unit of time."""
+        ...
+
+
+class SentBytes(NamedTuple):
+    """The sizes on the wire.
+
+    Attributes:
+        message_bytes: A worker's message.
+        state_bytes: A worker's download after an outage.
+        cut_bytes: The traffic within a worker per gradient.
+        op_bytes: What one event of each type sends.
+    """
+
+    message_bytes: float
+    state_bytes: float
+    cut_bytes: float
+    op_bytes: Sequence[float]
+
+
+def has_several(problems: Sequence[Problem]) -> bool:
+    """Return whether the seeds have different problems."""
+    return len(set(map(id, problems))) > 1
+
+
 @dataclass(frozen=True, eq=False)
 class RunLayout:
     """Everything that an executor needs to know about a run in order to allocate its states and execute its events.
@@ -54,48 +93,49 @@ class RunLayout:
     ``"worker"`` (a worker's state) and ``"message"`` (a message in flight).
 
     Attributes:
-        trace: The events of the run. If they are generated part by part, this is a ``Stream``, which has the same totals.
-        problems: The problem of each seed.
-        record: The recording options.
-        devices: The user's choice of devices, or None.
-        initial_states: The states that the user gave, or None to create them with the algorithm's ``init``.
-        shapes: The array shapes of an earlier batched run whose compiled code this run may reuse, or None.
-        program: The types of events and the problem, which together determine the compiled code.
+        setup: The inputs of the run.
+        start: The object that creates the initial states.
         context: The arrays that events read, namely the hyperparameters, the random keys and the data.
+        elements: The shapes and dtypes of one item of each kind of data, by name.
+        sent: The sizes of messages on the wire.
         targets: The reference values of the metrics, such as the optimum.
         evaluator: The object that computes the metrics that need data.
-        start: The object that creates the initial states.
-        holder: Where the trained models are stored: ``"worker"``, ``"server"`` or ``"stage"`` (for pipelines).
-        served: Whether both the workers and the servers have states of their own.
-        models: The number of models per seed.
-        per_problem: Whether the seeds have different problems.
-        elements: The shapes and dtypes of one item of each kind of data, by name.
-        element_bytes: The size in bytes of one item of each kind of data, by name.
-        used: The names of the kinds of data that at least one event uses.
-        unit_s: The algorithm's unit of time, in seconds.
         positions: The function that gives ``ExecutionContext.position`` for each event of a trace, or None.
     """
 
-    trace: Trace
-    problems: Sequence[Problem]
-    record: Record
-    devices: Devices | None
-    initial_states: PyTree
-    shapes: BatchShapes | None
-    program: Program
+    setup: RunInputs
+    start: Start
     context: ExecutionContext
+    elements: dict[str, PyTree]
+    sent: SentBytes
     targets: Targets
     evaluator: Evaluator
-    start: Start
-    holder: str
-    served: bool
-    models: int
-    per_problem: bool
-    elements: Mapping[str, Any]
-    element_bytes: Mapping[str, int]
-    used: frozenset[str]
-    unit_s: float
-    positions: Callable[[Trace], np.ndarray] | None = None
+    positions: Callable[[Trace], np.ndarray] | None
+
+    @property
+    def trace(self) -> Trace:
+        """The events, or a ``Stream`` with the same totals."""
+        return self.start.trace
+
+    @property
+    def program(self) -> Program:
+        """The types of events and the problem, which together determine the compiled code."""
+        return self.start.program
+
+    @property
+    def holders(self) -> Holders:
+        """The nodes that hold the models."""
+        return self.start.holders
+
+    @property
+    def devices(self) -> Devices | None:
+        """The user's choice of devices."""
+        return as_devices(self.setup.devices)
+
+    @cached_property
+    def element_bytes(self) -> dict[str, int]:
+        """The size of one item of each kind of data."""
+        return {bank: size_of(element) for bank, element in self.elements.items()}
 
     @property
     def n_seeds(self) -> int:
@@ -115,15 +155,12 @@ class RunLayout:
     @property
     def state_shapes(self) -> Any:
         """The shapes and dtypes of the state of one model."""
-        return self.elements[self.holder]
+        return self.elements[self.holders.kind]
 
     @property
     def state_banks(self) -> dict[str, int]:
         """The number of states in each bank, over all seeds."""
-        if self.served:
-            names = ["worker", "server"]
-        else:
-            names = [name for name, _ in self.trace.banks] or [self.holder]
+        names = [name for name, _ in self.trace.banks] if self.trace.has_stages else self.holders.banks
         return {name: self.trace.persistent[name] * self.n_seeds for name in names}
 
     @property
@@ -133,7 +170,7 @@ class RunLayout:
 
     def among_models(self, members: np.ndarray | None) -> np.ndarray | None:
         """Return the mask ``members`` if workers hold the evaluated models, and otherwise None."""
-        return members if self.holder == "worker" else None
+        return members if self.holders.kind == "worker" else None
 
     def among_model_states(self, members: np.ndarray | None) -> np.ndarray | None:
         """Return the mask ``members`` if workers hold the evaluated non-trainable states, and otherwise None."""
@@ -145,7 +182,7 @@ class RunLayout:
         rule = self.program.model_state
         # A server that receives no model state cannot be evaluated with its own.
         has_local_state = rule is not None and (rule.local_state or not rule.is_averaged)
-        return "worker" if self.served and has_local_state else self.holder
+        return "worker" if self.holders.is_served and has_local_state else self.holders.kind
 
     @property
     def model_state_bank(self) -> str | None:
@@ -155,7 +192,7 @@ class RunLayout:
     @property
     def log_bank(self) -> str | None:
         """The ``bank`` of :meth:`Executor.states` that has the losses of the latest batches."""
-        return "worker" if self.served else None
+        return "worker" if self.holders.is_served else None
 
 
 def whole_state(state: PyTree) -> Any:

@@ -25,7 +25,7 @@ def log_of(state: TrainingState) -> BatchLog:
 def batch_metrics(layout: RunLayout, logs: BatchLog, members: np.ndarray | None) -> dict[str, np.ndarray]:
     """Average the stacked logs of ``layout.log_bank`` over the workers that are up, for each seed."""
     is_set = logs.is_set.reshape(layout.n_seeds, -1)
-    if members is not None and (layout.served or layout.holder == "worker"):
+    if members is not None and "worker" in layout.holders.banks:
         is_set = is_set & members
     metrics = {}
     for name, latest in (("batch_loss", logs.loss), ("batch_gradient_norm", logs.gradient_norm)):
@@ -43,14 +43,14 @@ def alignments(layout: RunLayout, seed_index: int, params: PyTree, state: PyTree
     pipeline. ``seed_index`` is the index of the seed. The batch is the same in every evaluation.
     """
     feedback = stagewise_gradient(layout.context.algorithm)
-    if layout.context.feedback_keys is None or not feedback.is_random or layout.holder == "stage":
+    if layout.context.feedback_keys is None or not feedback.is_random or layout.holders.kind == "stage":
         return {}
     recorded_workers = np.asarray(layout.targets.recorded)[seed_index]
     # Workers with private feedback matrices are averaged. Otherwise, the first worker stands for all.
     if feedback.units != "private" or not len(recorded_workers):
         recorded_workers = [0]
     feedback_keys = layout.context.feedback_keys.reshape(layout.n_seeds, -1)[seed_index]
-    batch = example_batch(layout.problems[seed_index], AT_ONCE)
+    batch = example_batch(layout.setup.problems[seed_index], AT_ONCE)
     layer_cosines = _alignment(feedback, layout.program.problem.stages)
     cosines = np.mean(
         [layer_cosines(params, state, batch, feedback_keys[worker]) for worker in recorded_workers], axis=0

@@ -99,6 +99,10 @@ class Program:
     periods: tuple[int, ...] = ()
     gradients_per_batch: int = 1
 
+    def used_banks(self) -> set[str]:
+        """Return the kinds of data that at least one event uses."""
+        return {operand.bank for op in self.ops if op.name in self.occurs for operand in op.operands}
+
     def algorithm_of(self, context: ExecutionContext, seed_index, worker, kind: str = "") -> Any:
         """Return the algorithm of a seed's worker, for whole models or one ``kind`` of stage, with any model state."""
         leaves, structure = jax.tree.flatten(context.algorithm)

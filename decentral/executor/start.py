@@ -16,6 +16,7 @@ from decentral._internal.cache import cached_per_call
 from decentral._internal.pytrees import PyTree
 from decentral._internal.random_keys import Draw, worker_keys
 from decentral.errors import Conflict, InvalidInput
+from decentral.executor.holders import Holders
 from decentral.executor.program import ExecutionContext, Program
 from decentral.optimizer.noise import own_noise
 from decentral.problem import Problem
@@ -33,8 +34,7 @@ class Start:
     trace: Trace
     problems: Sequence[Problem]
     program: Program
-    models: int
-    served: bool
+    holders: Holders
     initial: PyTree
 
     def keys_of(self, roots: Sequence[jax.Array]) -> jax.Array:
@@ -117,8 +117,8 @@ class Start:
         If the run is ``served``, there is one stack for ``"worker"`` and one for ``"server"``. Servers start from the
         parameters of the first worker.
         """
-        servers = self.trace.persistent["server"] if self.served else 0
-        return _starter(self.program, self.models, servers)(params, context)
+        servers = self.trace.persistent["server"] if self.holders.is_served else 0
+        return _starter(self.program, self.holders.per_seed, servers)(params, context)
 
 
 @partial(jax.jit, static_argnums=1)  # One program replaces one for each shape of a tensor.

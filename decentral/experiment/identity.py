@@ -23,8 +23,8 @@ from decentral.problem import Problem
 from decentral.problem.base import take
 from decentral.simulation.events import with_events
 from decentral.simulation.fingerprint import problem_hash, tree_hash
+from decentral.simulation.layout import layout_of
 from decentral.simulation.setup import Setup
-from decentral.simulation.simulation import Simulation
 from decentral.trace.ops import REDUCE, RESET
 
 
@@ -149,30 +149,30 @@ def _scores_hash(problem: Problem) -> str:
 
 def _program_hash(setup: Setup) -> str:
     """Hash the traced code of an algorithm: its initial state, every kind of event that occurs, and its metrics."""
-    run = Simulation(setup, allocates=False)
-    program = run.program
+    layout = layout_of(setup)
+    program = layout.program
     worker = np.int32(0)
 
     def compute(context, elements, elapsed, count, key):
         # The loss has a hash of its own, so the point stands in for its gradient.
         context = context._replace(gradient=lambda point, *_: point)
         actor = program.actor(context, elements["worker"], worker, elapsed, count)
-        params = run.problems[0].initial(key)
+        params = layout.setup.problems[0].initial(key)
         results = [actor.algorithm.init(params, key)]
-        if run.served:
+        if layout.holders.is_served:
             results.append(actor.algorithm.init_server(params, key))
-        results.append(model_view(actor.algorithm, elements[run.holder], elapsed))
+        results.append(model_view(actor.algorithm, elements[layout.holders.kind], elapsed))
         for op in program.active():
             states = [elements[operand.bank] if operand.reads else None for operand in op.operands]
             workers, times, counts = ([value] * len(states) for value in (worker, elapsed, count))
             if op != RESET:  # It only copies the initial state.
                 results.append(
-                    program.apply(op, run.elements, context, tuple(states), workers, times, counts)
+                    program.apply(op, layout.elements, context, tuple(states), workers, times, counts)
                 )
         return results + [_group_event(op, actor, count) for op in program.active_groups()]
 
-    scalars = np.zeros((), run.dtype), np.uint32(0), jax.random.key(0)
-    traced = jax.make_jaxpr(compute)(run.context, run.elements, *scalars)
+    scalars = np.zeros((), layout.dtype), np.uint32(0), jax.random.key(0)
+    traced = jax.make_jaxpr(compute)(layout.context, layout.elements, *scalars)
     return program_digest(traced)
 
 

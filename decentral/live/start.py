@@ -40,10 +40,14 @@ def at_start(
     is_external = bool(problem.untraceable_reason)
     executor = "sequential" if is_external else "batched"
     start = Simulation(replay_setup(trace, problem, algorithm, environment=environment, executor=executor))
-    context = start.context
+    context = start.layout.context
     if is_external and stagewise_gradient(algorithm) is None:
-        context = context._replace(gradient=start.program.problem.portable_oracle())
-    return export(start.program, context, start.elements), states_of(start), start.elements
+        context = context._replace(gradient=start.layout.program.problem.portable_oracle())
+    return (
+        export(start.layout.program, context, start.layout.elements),
+        states_of(start),
+        start.layout.elements,
+    )
 
 
 def states_of(simulation: Simulation) -> Elements:

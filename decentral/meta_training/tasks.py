@@ -171,7 +171,7 @@ class TraceTask:
         models = self.unroll.models(algorithm, run_state, chunk)
         simulation = self.unroll.simulation
         problem = simulation.problems[0]
-        context = simulation.context
+        context = simulation.layout.context
         n_workers = simulation.trace.n_workers
         objective_weights = problem.worker_weights(context.shards)
 
@@ -187,7 +187,7 @@ class TraceTask:
             return loss if objective_weights is None else loss * objective_weights[shard].astype(loss.dtype)
 
         # Select one worker per model: every worker, or the first of each seed if they share a model.
-        workers_per_model = n_workers // simulation.models
+        workers_per_model = n_workers // simulation.layout.holders.per_seed
         model_owners = jnp.arange(0, len(context.keys), workers_per_model, jnp.int32)
         losses = jax.vmap(evaluate)(models, run_state.keys[model_owners], model_owners // n_workers)
         is_up = None if chunk.members is None else chunk.members.ravel()

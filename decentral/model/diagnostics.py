@@ -68,7 +68,7 @@ def unexpected_training(ending: Ending) -> Iterator[str]:
     """Find ways in which a run treated a model differently than an ordinary training loop would."""
     problem: Any = ending.setup.problems[0]
     rule = problem.state_rule()
-    yield from _statistics_warnings(problem.model, rule, ending.trace, ending.run.elements)
+    yield from _statistics_warnings(problem.model, rule, ending.trace, ending.run.layout.elements)
     yield from _optimizer_warnings(problem.model, ending.setup.algorithms[0])
 
 

@@ -32,7 +32,7 @@ _LABEL_BOX = {"facecolor": "white", "edgecolor": "none", "alpha": 0.8, "pad": 0.
 class Shading(NamedTuple):
     """The values of some nodes or arcs, and their color scale."""
 
-    values: Mapping[Hashable, float]
+    values: Mapping
     scale: ScalarMappable
 
     @classmethod
@@ -58,15 +58,18 @@ def place_nodes(graph: nx.DiGraph) -> None:
     plain = graph.to_undirected()
     positions = {
         node: np.array(pos[:2], float)
-        for node, pos in graph.nodes(data="pos")
+        for node, pos in nx.get_node_attributes(graph, "pos").items()
         if np.shape(pos) in ((2,), (3,))
     }
     if not positions:
         workers = [node for node, role in graph.nodes(data="role") if role is None]
         if nx.is_path(plain, workers + workers[:1]) or not nx.is_connected(plain):
-            positions = nx.circular_layout(workers)
+            positions = nx.circular_layout(nx.empty_graph(workers))
         else:
-            positions = nx.kamada_kawai_layout(plain)
+            # From its default start on a circle, this layout leaves grids twisted.
+            jitter = np.random.default_rng(0).normal(scale=0.01, size=(len(plain), 2))
+            start = np.array([*nx.spectral_layout(plain).values()]) + jitter
+            positions = nx.kamada_kawai_layout(plain, pos=dict(zip(plain, start, strict=True)))
     if len(positions) < len(graph):
         # The springs expect coordinates of about 1.
         positions = nx.rescale_layout_dict(positions)
@@ -107,7 +110,7 @@ def draw_graph(axes: Axes, graph: nx.DiGraph, arcs: Shading | None, nodes: Shadi
     if axes.get_legend_handles_labels()[0]:
         axes.legend(loc="upper center", bbox_to_anchor=(0.5, -0.02), ncols=2, fontsize=7, markerscale=0.6)
     # A flat map is stretched to make room for its labels.
-    width, height = np.ptp([pos for _, pos in graph.nodes(data="pos")], axis=0) + 1e-9
+    width, height = np.ptp([pos for _, pos in nx.get_node_attributes(graph, "pos").items()], axis=0) + 1e-9
     axes.set_aspect(np.clip(width / height, 1 / 3, 3), adjustable="datalim")
     axes.margins(0.12)
     axes.set_axis_off()
@@ -119,7 +122,7 @@ def _draw_arcs(axes: Axes, graph: nx.DiGraph, shading: Shading | None, node_area
 
     base_width = float(np.clip(14 / math.sqrt(graph.size() + 1), 0.4, 3.0))
     highest_rate = max(nx.get_edge_attributes(graph, "rate").values(), default=1.0)
-    positions = graph.nodes(data="pos")
+    positions = nx.get_node_attributes(graph, "pos")
     halves = []
     for source, target, rate in graph.edges(data="rate", default=highest_rate):
         color = shading.color((source, target)) if shading else SILVER
@@ -156,11 +159,11 @@ def _draw_arcs(axes: Axes, graph: nx.DiGraph, shading: Shading | None, node_area
 
 def _free_side(graph: nx.DiGraph, node: Hashable) -> complex:
     """Return that of eight directions in the complex plane which is farthest from a node's edges."""
-    positions = graph.nodes(data="pos")
+    positions = nx.get_node_attributes(graph, "pos")
     edges = [complex(*positions[other] - positions[node]) for other in nx.all_neighbors(graph, node)]
     sides = -1j * np.exp(0.25j * np.pi * np.arange(8))
     angles = np.abs(np.angle(np.outer(edges, 1 / sides)))
-    return sides[angles.min(0, initial=np.pi).argmax()]
+    return complex(sides[int(angles.min(0, initial=np.pi).argmax())])
 
 
 def _write(axes: Axes, text: str, position: np.ndarray, side: complex = 0j, offset_pt: float = 0.0) -> None:

@@ -16,15 +16,12 @@ import numpy as np
 
 from decentral._internal.arrays import array_digest, program_digest
 from decentral._internal.cache import cached_per_call, is_in_call, within_call
-from decentral._internal.compat import limit_reuse_of_conversions
 from decentral._internal.lazy_names import Kinds
 from decentral._internal.pytrees import PyTree, pytree
 from decentral.errors import Conflict, InvalidInput, check_choice
 from decentral.problem.evaluation import Evaluator, ObjectiveEvaluator
 from decentral.problem.model_state import StateRule
 from decentral.problem.stacked import pad
-
-limit_reuse_of_conversions()
 
 INITIAL = ("zeros", "common", "per_worker")
 WEIGHTS = ("workers", "samples")
@@ -508,7 +505,7 @@ class Problem(abc.ABC):
         """The value of the objective at ``optimum``, computed in float64, or None if ``optimum`` is None."""
         if self.optimum is None:
             return None
-        with jax.enable_x64(True):
+        with within_call(), jax.enable_x64(True):
             losses_at = jax.jit(lambda x, shards: jax.lax.map(lambda shard: self.loss(x, shard), shards))
             losses = np.asarray(losses_at(self.optimum, to_float64(self.shards)))
             return float(self.mean(losses, self.shards))

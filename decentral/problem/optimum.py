@@ -11,6 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.flatten_util import ravel_pytree
 
+from decentral._internal.cache import within_call
 from decentral._internal.pytrees import PyTree
 from decentral.problem.base import to_float64
 
@@ -39,7 +40,7 @@ class Minimizer:
         self._l1 = l1
         self._shards = shards
         self._factors = {}  # The latest Cholesky factor of a Hessian, with which BFGS starts.
-        with jax.enable_x64(True):
+        with within_call(), jax.enable_x64(True):
             _, unravel = ravel_pytree(to_float64(like))
             self._unravel = unravel
             # The solvers work on flat vectors. order is the highest derivative that this function returns.
@@ -53,7 +54,7 @@ class Minimizer:
         If ``start`` is the minimizer for ``start_weights``, BFGS is tried before Newton's method. It is much
         faster, but is accurate to only about 13 digits, and assumes that the minimizer is unique.
         """
-        with jax.enable_x64(True):
+        with within_call(), jax.enable_x64(True):
             x = np.asarray(ravel_pytree(to_float64(start))[0])
             solution = self._solve(x, weights, start_weights)
             # The solution is [minimum value, *minimizer], or empty if there is no unique minimizer.

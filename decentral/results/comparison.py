@@ -18,7 +18,7 @@ import numpy as np
 from decentral._internal import files, lazy_names
 from decentral._internal.config.overrides import SHORT
 from decentral.analysis.html import element
-from decentral.errors import Conflict, InvalidInput, quoted, suggest, warn
+from decentral.errors import Conflict, InvalidInput, missing_attribute, quoted, suggest, warn
 from decentral.results import folder as folders
 from decentral.results.common_target import with_shared_targets
 from decentral.results.result import Result, RunFolder, details_html, with_tokens
@@ -93,6 +93,9 @@ class Comparison:
             raise InvalidInput("results", names, "results with distinct names", advice)
         self.results = dict(zip(names, members, strict=True))
         self.folder = folder
+
+    if not TYPE_CHECKING:  # A type checker would accept every attribute.
+        __getattr__ = missing_attribute
 
     def __len__(self) -> int:
         return len(self.results)

@@ -20,7 +20,7 @@ from decentral._internal.metrics import require_direction, require_recorded
 from decentral.analysis.html import element, facts, folded
 from decentral.analysis.statistics import axis_metric, final_metrics, mean_interval, time_to_target
 from decentral.analysis.tables import comparison_table, format_value
-from decentral.errors import InvalidInput, MissingExtra, NotHeld
+from decentral.errors import InvalidInput, MissingExtra, NotHeld, missing_attribute
 from decentral.results import folder as folders
 from decentral.results.checkpoint import read_checkpoint
 from decentral.results.model import FinalModels
@@ -253,6 +253,9 @@ class Result:
         count = next(iter(self.metrics.values())).shape[1] if self.metrics else 0
         protocol = f"protocol {self.info['protocol']}, " if "protocol" in self.info else ""
         return f"<Result {self.name}: seeds {list(self.seeds)}, {count} records, {protocol}metrics {', '.join(self.metrics)}>"
+
+    if not TYPE_CHECKING:  # A type checker would accept every attribute.
+        __getattr__ = missing_attribute
 
     def __getstate__(self) -> bytes:
         import cloudpickle  # Algorithms hold closures, such as the functions of an optax optimizer.

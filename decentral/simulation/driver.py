@@ -170,10 +170,12 @@ def as_callbacks(callback: Callback | Sequence[Callback] | None) -> list[Callbac
 
 def _divergence_error(run: Simulation) -> Diverged:
     """Return an error that names the worker, the seed and the time of a divergence."""
-    magnitudes = run.executor.magnitudes()  # There is one per model, and each seed has run.models of them.
-    is_in_diverged_seed = np.repeat(run.bad, run.models)
+    magnitudes = (
+        run.executor.magnitudes()
+    )  # There is one per model, and each seed has run.layout.holders.per_seed of them.
+    is_in_diverged_seed = np.repeat(run.bad, run.layout.holders.per_seed)
     largest_model = int(np.argmax(np.where(is_in_diverged_seed, magnitudes, -1.0)))
-    seed_index, worker = divmod(largest_model, run.models)
+    seed_index, worker = divmod(largest_model, run.layout.holders.per_seed)
     seed_run = run.trace.seed_runs[seed_index]
     # A finite state can still overflow its loss, which may be a sum of squares.
     symptom = "too large for a finite loss" if np.isfinite(magnitudes[largest_model]) else "NaN or infinite"
@@ -188,11 +190,11 @@ def _divergence_error(run: Simulation) -> Diverged:
         "worker": worker_name(seed_run.labels, worker),
         "server": "the server",
         "stage": f"pipeline {worker}",
-    }[run.holder]
+    }[run.layout.holders.kind]
     message = (
         f"the state of {owner} (seed {seed_run.seed}) became {symptom} "
         f"between {since_s:.6g} and {time_s:.6g} s. "
-        + remedy(run.algorithms[seed_index], run.environments[seed_index], run.holder)
+        + remedy(run.algorithms[seed_index], run.environments[seed_index], run.layout.holders.kind)
     )
     if run.executed_events == 0:
         message = (

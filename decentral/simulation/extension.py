@@ -147,7 +147,7 @@ def continue_from(
         difference = simulation.continue_after(checkpoint)
         if not difference:
             # optax.inject_hyperparams stores them in a named tuple, whose name the structure shows.
-            if not may_restart and "HyperparamsState" in str(jax.tree.structure(simulation.elements)):
+            if not may_restart and "HyperparamsState" in str(jax.tree.structure(simulation.layout.elements)):
                 message = "optax.inject_hyperparams keeps its constants in the state, so the earlier run's values continue."
                 simulation.warnings.append(RunWarning(f"{simulation.name}: {message}"))
             return

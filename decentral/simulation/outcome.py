@@ -39,7 +39,7 @@ from decentral.simulation.graph_constants import GRAPH_CONSTANTS, graph_constant
 from decentral.simulation.hyperparameters import hyperparameters
 from decentral.simulation.setup import Setup
 from decentral.simulation.simulation import Simulation
-from decentral.simulation.weights import unequal_samples
+from decentral.simulation.weights import relative_rates, unequal_samples
 from decentral.trace.ops import AVERAGE, EXCHANGE, FETCH, has_collectives
 from decentral.trace.slots import assign_slots
 from decentral.trace.stream import Stream, count_events
@@ -53,8 +53,7 @@ class RunOutcome:
     and execution statistics still cover the whole simulation.
 
     ``times_s`` and ``events`` give the time of each evaluation and the number of events before it. ``slots`` counts the buffers
-    in each bank. ``run.holder`` is the kind of node that stores the models, and ``run.served`` says whether both workers and
-    servers have states.
+    in each bank.
     """
 
     def __init__(self, run: Simulation, first: int = 0, member: Setup | None = None) -> None:
@@ -98,7 +97,7 @@ class RunOutcome:
         else:
             samples_per_gradient = np.array([problem.samples_per_gradient for problem in self.problems])
             metrics["samples"] = metrics["gradients"] * samples_per_gradient[:, None]
-        metrics["samples"] /= self.run.program.gradients_per_batch
+        metrics["samples"] /= self.run.layout.program.gradients_per_batch
         if all(problem.model is not None for problem in self.problems):
             samples_per_epoch = [[problem.samples_per_epoch] for problem in self.problems]
             metrics["epochs"] = metrics["samples"] / samples_per_epoch
@@ -109,13 +108,15 @@ class RunOutcome:
         for name, values in self.run.recorded_metrics(first).items():
             metrics[name] = values.T[self._seed_range].copy()
         # Pipelines and servers send messages of several sizes, so their bytes were counted by event type.
-        metrics["bytes"] = metrics.pop("activation_bytes", metrics["messages"] * self.run.message_bytes)
+        metrics["bytes"] = metrics.pop(
+            "activation_bytes", metrics["messages"] * self.run.layout.sent.message_bytes
+        )
         attempts = (self.setup.cluster or Cluster()).faults.mean_attempts
         if has_collectives(self.trace.ops):
             metrics["bytes"] *= attempts
         metrics["bytes"] += attempts * metrics.pop("state_bytes", 0)  # These are the downloads after outages.
-        if self.run.cut_bytes:
-            metrics["bytes"] = metrics["bytes"] + self.run.cut_bytes * metrics["gradients"]
+        if self.run.layout.sent.cut_bytes:
+            metrics["bytes"] = metrics["bytes"] + self.run.layout.sent.cut_bytes * metrics["gradients"]
         return metrics
 
     def result(self) -> Result:
@@ -127,8 +128,11 @@ class RunOutcome:
         if run.recorded and not run.done and run.stream is None:
             # The trace and the totals of a stopped run end where its metrics do.
             self.trace = self.trace.cut(self.events[len(run.recorded) - 1], list(metrics["time_s"][:, -1]))
-        model_range = slice(self._seed_range.start * run.models, self._seed_range.stop * run.models)
-        layout = run.executor.layout
+        model_range = slice(
+            self._seed_range.start * run.layout.holders.per_seed,
+            self._seed_range.stop * run.layout.holders.per_seed,
+        )
+        layout = run.layout
         # The result gets functions that return the final states and models on demand.
         get_final_states, get_models = run.executor.final(
             model_range, run.elapsed_at_end(), layout.among_models(run.members)
@@ -136,7 +140,7 @@ class RunOutcome:
         # The members are the workers that are up. Only they count in the average model.
         members = None if run.members is None else run.members[self._seed_range]
         get_models = partial(_with_members, get_models, layout.among_models(members))
-        if run.program.model_state is not None:
+        if run.layout.program.model_state is not None:
             # A neural network may also have non-trainable state, such as BatchNorm statistics.
             model_states = jax.tree.map(lambda leaf: leaf[self._seed_range], run.executor.model_states())
             get_models = partial(
@@ -190,7 +194,7 @@ class RunOutcome:
         return partial(LazyArrays.merge, arrays, fingerprint.arrays())
 
     def _state_bytes(self) -> int:
-        layout = self.run.executor.layout
+        layout = self.run.layout
         return sum(layout.element_bytes[bank] * count for bank, count in layout.state_banks.items())
 
     def _info(self) -> Info:
@@ -244,17 +248,21 @@ class RunOutcome:
         counts |= self._rounds(counts_by_op, counts["gradients"])
         # A worker fetches another one's state after an outage.
         if FETCH in trace.ops:
-            counts["state_bytes"] = counts_by_op[trace.ops.index(FETCH)] * self.run.state_bytes
-        if self.run.holder == "stage" or self.run.served:
+            counts["state_bytes"] = counts_by_op[trace.ops.index(FETCH)] * self.run.layout.sent.state_bytes
+        if self.run.layout.holders.kind == "stage" or self.run.layout.holders.is_served:
             # Here the size of a message depends on its event type. Despite its name, this counter also covers
             # the messages of servers.
-            counts["activation_bytes"] = np.tensordot(np.array(self.run.op_bytes, float), counts_by_op, 1)
-        if self.run.program.periods:
+            counts["activation_bytes"] = np.tensordot(
+                np.array(self.run.layout.sent.op_bytes, float), counts_by_op, 1
+            )
+        if self.run.layout.program.periods:
             shares = np.array(self.environments[0].costs.message_shares)
             averages = counts_by_op[[op.pattern for op in trace.ops].index(AVERAGE.pattern)].astype(int)
             cycles, rest = np.divmod(averages, len(shares))
             whole_messages = cycles * shares.sum() + np.append(0, shares.cumsum())[rest]
-            bytes_per_average = counts["messages"] / np.maximum(averages, 1) * self.run.message_bytes
+            bytes_per_average = (
+                counts["messages"] / np.maximum(averages, 1) * self.run.layout.sent.message_bytes
+            )
             counts["activation_bytes"] = np.rint(whole_messages * bytes_per_average)
         return counts
 
@@ -283,7 +291,7 @@ class RunOutcome:
         routes = None
         if cluster.prices.traffic_gb is not None:
             metrics = self.metrics()
-            between_workers_bytes = metrics["bytes"] - self.run.cut_bytes * metrics["gradients"]
+            between_workers_bytes = metrics["bytes"] - self.run.layout.sent.cut_bytes * metrics["gradients"]
             sent_bytes = float(between_workers_bytes[:, -1:].sum()) / len(trace.seed_runs)
             if self.run.stream is None and not trace.has_stages:
                 routes = traffic_routes(trace.of_seed(0), self.setup.protocol, environment)
@@ -303,19 +311,19 @@ class RunOutcome:
         run = self.run
         trace = self.trace
         environment = self.environments[0]
-        relative_gradient_rates = run.rates[self._seed_range]
+        relative_gradient_rates = relative_rates(run.trace, run.layout.holders.per_seed)[self._seed_range]
         constants: dict[str, Any] = {
             "workers": trace.n_workers,
             "events": len(trace),
             "counts": trace.counts,
-            "message_bytes": run.message_bytes,
+            "message_bytes": run.layout.sent.message_bytes,
             "realized_per_worker_and_s": trace.realized_rates(),
             "rate_spread": float(relative_gradient_rates.std(1).mean())
             if trace.gradients_of_workers.any()
             else None,
             "slots_in_flight": self.slots,
             "memory_bytes": self._memory_bytes(),
-            "time_unit_s": run.unit_s,
+            "time_unit_s": run.setup.unit_s,
         }
         if self.setup.protocol is not None:
             constants["protocol"] = describe_protocol(self.setup.protocol)
@@ -371,7 +379,7 @@ class RunOutcome:
         environment = self.environments[0]
         if environment and environment.worker_step:
             cluster = environment.cluster  # Only this one has the compute times of the hardware.
-        if cluster is not None and cluster.faults.outage and self.run.holder != "stage":
+        if cluster is not None and cluster.faults.outage and self.run.layout.holders.kind != "stage":
             possible_gradients = sum(
                 seed_run.horizon_s * (1 / cluster.gradient_s(self.trace.n_workers, seed_run.seed or 0)).sum()
                 for seed_run in self.trace.seed_runs
@@ -382,7 +390,7 @@ class RunOutcome:
     def _assumed_rates(self, environment: Environment) -> dict[str, float]:
         rates = {"gradient": environment.gradients_per_s}
         # In a pipeline, the protocol counts the passes between exchanges instead of assuming a rate.
-        if self.run.holder != "stage" and self._has_exchanges:
+        if self.run.layout.holders.kind != "stage" and self._has_exchanges:
             rates["exchange"] = environment.exchanges_per_s
         return rates
 
@@ -394,7 +402,9 @@ class RunOutcome:
             return {}
         cluster = environment.cluster_or_default
         gradients = float(self.trace.gradients_of_workers.sum()) / len(self.trace.seed_runs)
-        achieved = step.performance(cluster, gradients / duration_s, self.run.program.gradients_per_batch)
+        achieved = step.performance(
+            cluster, gradients / duration_s, self.run.layout.program.gradients_per_batch
+        )
         evidence = lazy_names.evidence_of(self.setup.given, environment, achieved.waiting)
         entries = {}
         if achieved.tokens_per_s:
@@ -419,9 +429,9 @@ class RunOutcome:
 
         For pipelines, return instead the peak of each stage of each pipeline of the first seed.
         """
-        bytes_of = self.run.element_bytes
-        if self.run.holder != "stage":
-            banks = ("worker", "server") if self.run.served else (self.run.holder,)
+        bytes_of = self.run.layout.element_bytes
+        if self.run.layout.holders.kind != "stage":
+            banks = self.run.layout.holders.banks
             slots = {bank: count * bytes_of[bank] for bank, count in self.slots.items()}
             return {bank: bytes_of[bank] for bank in banks} | {"in_flight": slots}
         if self.run.stream is not None:

@@ -21,7 +21,7 @@ from decentral.executor.choice import choose_executor
 from decentral.executor.devices import Devices, as_devices
 from decentral.executor.start import starts_differ
 from decentral.problem import Problem
-from decentral.protocol import Environment
+from decentral.protocol import Environment, Requirements
 from decentral.results.record import Record
 from decentral.simulation.environment import with_common_ports
 from decentral.simulation.hyperparameters import resolve_all
@@ -112,6 +112,19 @@ class Setup:
         """The events, which must all be in memory."""
         assert isinstance(self.events, Trace)
         return self.events
+
+    @property
+    def requirements(self) -> Requirements:
+        """The algorithm's requirements, which are the defaults in a replay without a graph."""
+        return self.environments[0].requirements if self.environments[0] else Requirements()
+
+    @property
+    def unit_s(self) -> float:
+        """The algorithm's unit of time."""
+        if self.environments[0]:
+            return self.environments[0].time_unit_s
+        assert self.events is not None
+        return self.events.seed_runs[0].unit_s or 1.0
 
     @property
     def measured_s(self) -> float | None:

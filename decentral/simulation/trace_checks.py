@@ -9,11 +9,13 @@ import numpy as np
 
 from decentral._internal.pytrees import is_per_worker
 from decentral.algorithm import Algorithm
+from decentral.algorithm.base import names_its_model
 from decentral.algorithm.pipeline import StageAlgorithm
 from decentral.algorithm.server import QuorumAlgorithm
 from decentral.analysis.pipeline import broadcasts_errors
 from decentral.analysis.traffic import bytes_per_link
 from decentral.errors import Conflict
+from decentral.executor.holders import Holders
 from decentral.executor.program import Program
 from decentral.problem import Problem
 from decentral.simulation.shapes import Shapes, shapes_of
@@ -25,11 +27,13 @@ ONE_MODEL = {"server": "a single global model at a server", "stage": "the stages
 """Descriptions, for error messages, of the ways to store a model other than one state per worker."""
 
 
-def checked_shapes(program: Program, trace: Trace, algorithm: Algorithm, holder: str, served: bool) -> Shapes:
-    """Check that an algorithm can run on a trace, and return the shapes of its states and messages.
-
-    ``holder`` is the kind of node that stores the models, and ``served`` says whether both workers and servers have states.
-    """
+def checked_shapes(program: Program, trace: Trace, algorithm: Algorithm, holders: Holders) -> Shapes:
+    """Check that an algorithm can run on a trace, and return the shapes of its states and messages."""
+    if holders.kind != "worker" and names_its_model(algorithm):
+        raise Conflict(
+            "algorithm",
+            "model_priority needs a model on each worker, but this run has a global one. Remove it.",
+        )
     name = type(algorithm).__name__
     worker_ops = [op for op in trace.ops if op.name in program.occurs and op.is_of_workers]
     sending_ops = [op for op in worker_ops if op.messages or op.is_group]
@@ -42,14 +46,16 @@ def checked_shapes(program: Program, trace: Trace, algorithm: Algorithm, holder:
         )
         raise Conflict("trace", message, names)
 
-    if worker_ops and holder != "worker" and not served:
-        reject(worker_ops, f"that need one model per worker, but its other events need {ONE_MODEL[holder]}")
-    has_values_per_worker = any(map(is_per_worker, jax.tree.leaves(algorithm, is_leaf=is_per_worker)))
-    if has_values_per_worker and holder != "worker" and not served:
-        raise Conflict(
-            "algorithm", f"{name} trains {ONE_MODEL[holder]} here, so it cannot have values per worker."
+    if worker_ops and "worker" not in holders.banks:
+        reject(
+            worker_ops, f"that need one model per worker, but its other events need {ONE_MODEL[holders.kind]}"
         )
-    if holder == "stage":
+    has_values_per_worker = any(map(is_per_worker, jax.tree.leaves(algorithm, is_leaf=is_per_worker)))
+    if has_values_per_worker and "worker" not in holders.banks:
+        raise Conflict(
+            "algorithm", f"{name} trains {ONE_MODEL[holders.kind]} here, so it cannot have values per worker."
+        )
+    if holders.kind == "stage":
         _check_pipeline(trace, program.problem, algorithm)
     if trace.persistent["server"] > 1 and program.active_groups():
         reject(
@@ -57,7 +63,7 @@ def checked_shapes(program: Program, trace: Trace, algorithm: Algorithm, holder:
             "that synchronize all workers with one server, but it has several servers",
         )
     shapes = shapes_of(program.problem, algorithm)
-    if served and shapes.server is None:
+    if holders.is_served and shapes.server is None:
         syncs = [op for op in trace.ops if op.pattern == SYNC.pattern]
         reject(syncs, f"in which workers synchronize with a server, but {name} has no server")
     if COLLECT.name in program.occurs and not isinstance(algorithm, QuorumAlgorithm):

@@ -114,8 +114,8 @@ class Unroll:
             )
         self._executor = simulation.executor
         self.simulation = simulation
-        self.algorithm = simulation.context.algorithm
-        self.program = simulation.program
+        self.algorithm = simulation.layout.context.algorithm
+        self.program = simulation.layout.program
         plan = self._executor.plan
         events_before_evaluation = simulation.events
         # If several evaluations follow the same event, the last of them ends the chunk.
@@ -149,7 +149,9 @@ class Unroll:
             groups=jax.tree.map(lambda column: jnp.asarray(column[section_indices]), groups),
             elapsed=jnp.asarray(elapsed),
             members=jax.tree.map(lambda *masks: jnp.asarray(np.stack(masks)), *members),
-            recorded=jnp.asarray(np.stack([simulation.targets.among(mask).recorded for mask in members])),
+            recorded=jnp.asarray(
+                np.stack([simulation.layout.targets.among(mask).recorded for mask in members])
+            ),
         )
 
     @property
@@ -165,9 +167,11 @@ class Unroll:
             seed_keys = [jax.random.key(seed) for seed in seeds]
         else:
             seed_keys = [jax.random.fold_in(key, index) for index in range(len(seeds))]
-        worker_keys = simulation.start.keys_of(seed_keys)
-        context = simulation.context._replace(algorithm=algorithm, keys=worker_keys)
-        states = simulation.start.states_at(simulation.start.starting_points(seed_keys), context)
+        worker_keys = simulation.layout.start.keys_of(seed_keys)
+        context = simulation.layout.context._replace(algorithm=algorithm, keys=worker_keys)
+        states = simulation.layout.start.states_at(
+            simulation.layout.start.starting_points(seed_keys), context
+        )
         has_resets = self._executor.context.start is not None
         return Moment(self._executor.banks_of(states), worker_keys, states if has_resets else None)
 
@@ -199,10 +203,16 @@ class Unroll:
         simulation = self.simulation
         context = self._context(algorithm, moment)
         n_seeds = len(simulation.trace.seed_runs)
-        indices = jnp.arange(n_seeds * simulation.models)
-        states = held(simulation.program, simulation.context, moment.banks, simulation.holder, len(indices))
+        indices = jnp.arange(n_seeds * simulation.layout.holders.per_seed)
+        states = held(
+            simulation.layout.program,
+            simulation.layout.context,
+            moment.banks,
+            simulation.layout.holders.kind,
+            len(indices),
+        )
         return flowed_params(
-            self.program, context, states, chunk.elapsed, *divmod(indices, simulation.models)
+            self.program, context, states, chunk.elapsed, *divmod(indices, simulation.layout.holders.per_seed)
         )
 
     def values(self, algorithm: Any, moment: Moment, metric: str = "loss") -> jax.Array:
@@ -212,7 +222,7 @@ class Unroll:
 
         @jax.checkpoint
         def measured(banks: Banks, chunk: Chunk) -> jax.Array:
-            targets = simulation.targets._replace(
+            targets = simulation.layout.targets._replace(
                 members=chunk.members, state_members=chunk.members, recorded=chunk.recorded
             )
             metrics = self._executor.traced_metrics(banks, chunk.elapsed, context, targets)
@@ -226,7 +236,9 @@ class Unroll:
         return metric_per_chunk
 
     def _context(self, algorithm: Any, moment: Moment) -> ExecutionContext:
-        return self.simulation.context._replace(algorithm=algorithm, keys=moment.keys, start=moment.start)
+        return self.simulation.layout.context._replace(
+            algorithm=algorithm, keys=moment.keys, start=moment.start
+        )
 
 
 def _frames(plan: BatchPlan, ends: np.ndarray) -> tuple[np.ndarray, np.ndarray]:

@@ -102,7 +102,10 @@ def test_a_flush_is_one_step_of_one_worker(name, micro_batches, keep_weights):
     states = replay(trace, task, algorithm, record=record).states
     assert len(states) == flushes + 1
     simulation = Simulation(replay_setup(trace, task, algorithm))
-    key, unit = jax.random.fold_in(simulation.context.keys[0], 1), simulation.context.feedback_keys[0]
+    key, unit = (
+        jax.random.fold_in(simulation.layout.context.keys[0], 1),
+        simulation.layout.context.feedback_keys[0],
+    )
     oracle, optimizer = jax.jit(feedback.oracle(task), static_argnums=2), as_optimizer(MOMENTUM)
     params = model(task, states[0])
     memory = optimizer.transformation().init(params)
@@ -121,7 +124,10 @@ def by_hand(trace, task, algorithm, start, simulation):
     """Replay the events of one pipeline in order in plain Python, without an execution schedule or buffer slots."""
     stages, n = task.stages, trace.n_workers
     names, feedback = [op.instruction for op in trace.ops], algorithm.feedback
-    key, unit = jax.random.fold_in(simulation.context.keys[0], 1), simulation.context.feedback_keys[0]
+    key, unit = (
+        jax.random.fold_in(simulation.layout.context.keys[0], 1),
+        simulation.layout.context.feedback_keys[0],
+    )
     params = list(start)
     applies = [
         lambda p, x, stage=stage: stage.forward(jax.tree.leaves(p), (), x, key).output for stage in stages

@@ -182,7 +182,7 @@ def test_a_flush_is_one_step_of_the_mean_gradient():
     record = Record(events=(0, *(1 + last).tolist()), states=True, evaluate=False)
     states = replay(trace, task, algorithm, record=record).states
     simulation = Simulation(replay_setup(trace, task, algorithm))
-    key = jax.random.fold_in(simulation.context.keys[0], 1)
+    key = jax.random.fold_in(simulation.layout.context.keys[0], 1)
     gradient = jax.jit(task.gradient)
     for flush, (before, after) in enumerate(itertools.pairwise(states)):
         batches = range(3 * flush, 3 * flush + 3)

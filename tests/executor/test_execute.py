@@ -113,7 +113,9 @@ def test_wave_widths_do_not_matter():
     for widths in ((1, 1), (16, 9)):
         plan = make_plan(trace, widths=widths)
         waves = plan.waves(0, plan.n_waves, plan.n_waves, simulation.dtype)
-        after = jax.jit(scan_waves, static_argnums=0)(simulation.program, start, waves, simulation.context)
+        after = jax.jit(scan_waves, static_argnums=0)(
+            simulation.layout.program, start, waves, simulation.layout.context
+        )
         assert_close(jax.device_get(after["worker"]), expected, 1e-12)
     assert simulation.executor.plan.widths not in [(1, 1), (16, 9)]
 
@@ -289,7 +291,7 @@ def test_compiled_once_per_shape(small_chunks):
             assert len(chunks) > 5
             assert len(set(chunks)) > 1, "the last chunk of a segment is shorter"
             run_to_end(simulation)
-        assert wave_loops(simulation.program).run_waves._cache_size() == 1
+        assert wave_loops(simulation.layout.program).run_waves._cache_size() == 1
 
 
 @pytest.mark.slow
@@ -350,11 +352,11 @@ def core(algorithm, problem, trace):
     waves = plan.waves(0, plan.n_waves, plan.n_waves, simulation.dtype)
 
     def loss(numbers):
-        context = simulation.context._replace(algorithm=numbers)
-        after = scan_waves(simulation.program, simulation.executor.banks, waves, context)
-        return jnp.mean((after["worker"].x - simulation.targets.optimum) ** 2)
+        context = simulation.layout.context._replace(algorithm=numbers)
+        after = scan_waves(simulation.layout.program, simulation.executor.banks, waves, context)
+        return jnp.mean((after["worker"].x - simulation.layout.targets.optimum) ** 2)
 
-    return loss, simulation.context.algorithm
+    return loss, simulation.layout.context.algorithm
 
 
 @pytest.mark.slow
@@ -527,13 +529,18 @@ def test_a_wave_copies_no_bank(protocol, algorithm, d):
             trace, problem, algorithm, environment=environment, record=Record(count=1, evaluate=False)
         )
     )
-    waves, compiled = run.executor.plan.waves(0, 0, run.executor.capacity, run.dtype), wave_loops(run.program)
-    if run.program.active_groups():
+    waves, compiled = (
+        run.executor.plan.waves(0, 0, run.executor.capacity, run.dtype),
+        wave_loops(run.layout.program),
+    )
+    if run.layout.program.active_groups():
         groups = run.executor.plan.group_inputs(0, 0, run.executor.group_capacity, run.dtype)
         ends = np.zeros(run.executor.group_capacity, np.int32)
-        lowered = compiled.run_sections.lower(run.executor.banks, waves, groups, ends, 0, 0, run.context)
+        lowered = compiled.run_sections.lower(
+            run.executor.banks, waves, groups, ends, 0, 0, run.layout.context
+        )
     else:
-        lowered = compiled.run_waves.lower(run.executor.banks, waves, 0, 0, run.context)
+        lowered = compiled.run_waves.lower(run.executor.banks, waves, 0, 0, run.layout.context)
     copied = re.findall(r"= \w+\[([\d,]+)\]\S* copy\(", lowered.compile().as_text())
     banks = {
         ",".join(map(str, leaf.shape)): f"{name} {leaf.shape}"

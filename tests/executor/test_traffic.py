@@ -31,7 +31,7 @@ def test_model_copies_per_event(algorithm, protocol, cluster, n_workers, event, 
     problem = dc.problem.quadratic(n=n_workers, d=SIZE)
     topology = "complete" if n_workers == 2 else "ring"
     run = prepare(problem, topology, algorithm, protocol, cluster=cluster, stop=60.0, executor="sequential")
-    layout = run.executor.layout
+    layout = run.layout
     store = Store(jax.devices()[:1] * 2, is_dry=True)
     start_interpreter(layout, layout.trace, store).advance(0, len(layout.trace))
     assert store.transferred_bytes / (8 * SIZE) == pytest.approx(copies * layout.trace.counts[event], rel=0.1)

@@ -133,23 +133,30 @@ jax.devices()
 
 
 def test_jax_canonicalize_value_handlers():
-    compat.limit_reuse_of_conversions()
     constant = np.zeros(2)
     for value in (1, 2):
         constant[:] = value
         with public_call(), jax.enable_x64(False):
             assert jax.make_jaxpr(lambda: jax.lax.sin(constant))().consts[0][0] == value
     programs = {}
-    for dtype in ("float32", "float64"):
-        with jax.enable_x64(dtype == "float64"):
-            programs[dtype] = jax.make_jaxpr(lambda: jax.lax.sin(constant))()
-        assert programs[dtype].out_avals[0].dtype == dtype
+    with public_call():
+        for dtype in ("float32", "float64"):
+            with jax.enable_x64(dtype == "float64"):
+                programs[dtype] = jax.make_jaxpr(lambda: jax.lax.sin(constant))()
+            assert programs[dtype].out_avals[0].dtype == dtype
+
+
+def test_jax_keeps_its_own_conversion_outside_our_calls():
+    conversion = compat.stale_conversion()
+    with pytest.raises(ZeroDivisionError), public_call(), public_call():
+        raise ZeroDivisionError
+    assert conversion is None or conversion.handlers[np.ndarray] is conversion.original
 
 
 def test_missing_names_of_jax_are_done_without_or_blamed_on_its_version(monkeypatch):
     for module in ("distributed", "dtypes", "lib", "xla_bridge"):
         monkeypatch.setitem(sys.modules, f"jax._src.{module}", None)
-    compat.limit_reuse_of_conversions()
+    assert compat.stale_conversion.__wrapped__() is None
     compat.set_xla_log_level(0)
     assert compat.distributed_state() is None
     monkeypatch.setattr(jax.distributed, "is_initialized", lambda: True)

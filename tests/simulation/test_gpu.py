@@ -67,7 +67,9 @@ def test_convex_gradients_and_their_mean_avoid_tf32(kind):
     problem = getattr(decentral.problem, kind)(n=3, d=2)
     run = prepare(problem, "ring", decentral.SGD({"learning_rate": 0.1}), decentral.AllReduce(), stop=2.0)
     wave = jax.tree.map(lambda column: column[0], run.executor.plan.group_inputs(0, 1, 1, run.dtype))
-    lowered = jax.jit(group_step, static_argnums=0).lower(run.program, run.executor.banks, wave, run.context)
+    lowered = jax.jit(group_step, static_argnums=0).lower(
+        run.layout.program, run.executor.banks, wave, run.layout.context
+    )
     products = [line for line in lowered.as_text().splitlines() if "dot_general" in line]
     assert products
     assert all("HIGHEST" in product for product in products)

@@ -84,7 +84,7 @@ def test_an_unrolled_run_is_the_run(case):
     simulation = CASES[case]()
     unroll = Unroll(simulation)
     metric = "loss" if simulation.record.evaluate else "consensus_distance"
-    if simulation.holder == "server":
+    if simulation.layout.holders.kind == "server":
         metric = "distance_to_optimum"
     values = jax.jit(lambda own: unroll.values(own, unroll.start(own), metric))(unroll.algorithm)
     result = run_to_end(simulation)

@@ -24,6 +24,7 @@ from decentral.executor.base import (
     Piece,
     RunLayout,
     cut_into_pieces,
+    has_several,
     other_states,
     stored_array,
     whole_state,
@@ -85,7 +86,11 @@ class BatchedExecutor(Executor):
         self._stream = layout.trace if isinstance(layout.trace, Stream) else None
         self._loops = wave_loops(self.program)
         self._recorder = state_recorder(
-            self.program, layout.holder, layout.model_state_bank, layout.per_problem, layout.record.evaluate
+            self.program,
+            layout.holders.kind,
+            layout.model_state_bank,
+            has_several(layout.setup.problems),
+            layout.setup.record.evaluate,
         )
 
     def plan_window(self, window: Window, trace: Trace, events: np.ndarray, is_first: bool) -> list[Piece]:
@@ -104,7 +109,7 @@ class BatchedExecutor(Executor):
             window.evaluations,
             self._widths,
             self._event_bytes(),
-            self.layout.unit_s,
+            self.layout.setup.unit_s,
             self._carry,
             self.program.problem.reads_in_place,
         )
@@ -113,7 +118,11 @@ class BatchedExecutor(Executor):
         if is_first:
             # These sizes are array shapes of the compiled loop, so later windows must keep them.
             self.capacity, self.group_capacity = self._capacities(events)
-            self.slots = {bank: size for bank, size in self.plan.slots.items() if bank in self.layout.used}
+            self.slots = {
+                bank: size
+                for bank, size in self.plan.slots.items()
+                if bank in self.layout.program.used_banks()
+            }
             self._adopt_earlier_sizes()  # The plan's banks may then have spare slots.
         segment_sections = self.plan.segment_sections.tolist()
         return cut_into_pieces(
@@ -126,7 +135,7 @@ class BatchedExecutor(Executor):
         # A run that extends a finished one keeps that run's evaluation times. The widths affect the rounding,
         # so they are chosen for the evaluations that an uninterrupted run would have.
         horizons_s = np.array([seed_run.horizon_s for seed_run in layout.trace.seed_runs])
-        evaluation_points = layout.record.uninterrupted_marks(horizons_s, layout.trace.one_horizon)
+        evaluation_points = layout.setup.record.uninterrupted_marks(horizons_s, layout.trace.one_horizon)
         choose = partial(
             choose_widths, event_bytes=self._event_bytes(), reads_in_place=self.program.problem.reads_in_place
         )
@@ -172,7 +181,7 @@ class BatchedExecutor(Executor):
 
     def _earlier_shapes(self) -> BatchShapes | None:
         """Return the shapes to reuse: empty ones if the earlier ops differ, or None for no reuse."""
-        shapes = self.layout.shapes
+        shapes = self.layout.setup.shapes
         trace = self.layout.trace
         # Code is reused only on request, and never by a run that generates its events part by part.
         if shapes is None or self._stream is not None:
@@ -193,7 +202,7 @@ class BatchedExecutor(Executor):
         total = sum(self.layout.element_bytes.get(bank, 0) for bank in banks)
         computes_whole_gradient = op.ends_computation and not op.is_of_pipeline
         if computes_whole_gradient:
-            total += max(problem.gradient_bytes for problem in self.layout.problems)
+            total += max(problem.gradient_bytes for problem in self.layout.setup.problems)
         return total
 
     def _capacities(self, events: np.ndarray) -> tuple[int, int]:
@@ -212,11 +221,13 @@ class BatchedExecutor(Executor):
         layout = self.layout
         check_banks(layout.state_banks, self.slots, layout.element_bytes)
         states = layout.start.states_at(layout.start.starting_points(layout.roots), self.context)
-        if layout.initial_states is not None:
-            user_states = checked_states(layout.initial_states, states)
+        if layout.setup.states is not None:
+            user_states = checked_states(layout.setup.states, states)
             states = wrap_keys(jax.tree.map(jnp.asarray, user_states), states)
         if RESET.name in self.program.occurs:
-            self.context = self.context._replace(start=states["worker"] if layout.served else states)
+            self.context = self.context._replace(
+                start=states["worker"] if layout.holders.is_served else states
+            )
         # Algorithms may put one array in two fields, but donated buffers must be distinct.
         copies = jax.device_put(states, may_alias=False)
         self.banks = self.banks_of(copies)
@@ -224,11 +235,11 @@ class BatchedExecutor(Executor):
     def banks_of(self, states: PyTree) -> Banks:
         """Return banks with the given states and zeroed buffers. This works under ``jax.jit``."""
         layout = self.layout
-        if layout.holder == "stage":
+        if layout.holders.kind == "stage":
             split = jax.jit(jax.vmap(partial(stage_banks, self.program.problem.stages)))
             banks = jax.tree.map(lambda leaf: jnp.copy(jax.lax.collapse(leaf, 0, 2)), split(states))
         else:
-            banks = dict(states) if layout.served else {layout.holder: states}
+            banks = dict(states) if layout.holders.is_served else {layout.holders.kind: states}
         for bank in self.slots:
             size = self.plan.slots[bank]
             banks[bank] = jax.tree.map(
@@ -306,8 +317,8 @@ class BatchedExecutor(Executor):
             self.program,
             self.context,
             self.banks,
-            self.layout.holder,
-            self.layout.models * self.layout.n_seeds,
+            self.layout.holders.kind,
+            self.layout.holders.per_seed * self.layout.n_seeds,
         )
 
     def states(self, select: Callable[[Any], Any] = whole_state, bank: str | None = None) -> Any:  # noqa: D102
@@ -317,10 +328,12 @@ class BatchedExecutor(Executor):
         layout = self.layout
 
         def of_worker(state, index):
-            seed_index, worker = divmod(index, layout.models)
+            seed_index, worker = divmod(index, layout.holders.per_seed)
             return layout.program.algorithm_of(layout.context, seed_index, worker).model_priority(state)
 
-        return np.asarray(jax.vmap(of_worker)(self._held(), np.arange(layout.n_seeds * layout.models)))
+        return np.asarray(
+            jax.vmap(of_worker)(self._held(), np.arange(layout.n_seeds * layout.holders.per_seed))
+        )
 
     def magnitudes(self) -> np.ndarray:  # noqa: D102
         return _magnitudes(self._held())
@@ -333,11 +346,11 @@ class BatchedExecutor(Executor):
             states, elapsed = jax.tree.map(lambda leaf: leaf[models], (states, elapsed))
         final = fetched(states)
         # The parameters are computed now, because the algorithm's code may be edited before they are read.
-        places = np.divmod(np.arange(models.start, models.stop, dtype=np.int32), self.layout.models)
+        places = np.divmod(np.arange(models.start, models.stop, dtype=np.int32), self.layout.holders.per_seed)
         params = fetched(_params_reader(self.program)(self.context, states, elapsed, *places))
         of_seeds = [
-            jax.tree.map(itemgetter(slice(first, first + self.layout.models)), params)
-            for first in range(0, len(elapsed), self.layout.models)
+            jax.tree.map(itemgetter(slice(first, first + self.layout.holders.per_seed)), params)
+            for first in range(0, len(elapsed), self.layout.holders.per_seed)
         ]
         return lambda: final, partial(FinalModels.of, of_seeds)
 

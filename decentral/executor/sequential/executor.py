@@ -60,7 +60,11 @@ class SequentialExecutor(Executor):
     def plan_window(self, window: Window, trace: Trace, events: np.ndarray, is_first: bool) -> list[Piece]:  # noqa: D102
         self._trace = trace
         self._evaluations = window.evaluations
-        self.slots = {bank: size for bank, size in assign_slots(trace)[1].items() if bank in self.layout.used}
+        self.slots = {
+            bank: size
+            for bank, size in assign_slots(trace)[1].items()
+            if bank in self.layout.program.used_banks()
+        }
         waves = np.concatenate([[0], window.evaluations, [len(trace)]])
         self._stops = set(waves.tolist())
         return cut_into_pieces(window, waves, range(len(waves)), STEP_EVENTS, STEP_EVENTS)
@@ -87,7 +91,7 @@ class SequentialExecutor(Executor):
         order = np.arange(len(trace))
         if is_reordered:
             trace, order = with_consecutive_local_steps(trace, self._evaluations)
-        self.interpreter.clock = EventClock(trace, self.layout.unit_s)
+        self.interpreter.clock = EventClock(trace, self.layout.setup.unit_s)
         if self.layout.positions is not None:
             self.interpreter.positions = self.layout.positions(self._trace)[order]
 

@@ -29,7 +29,7 @@ def final_states(reader: StateReader, models: range) -> Callable[[], PyTree] | N
     """Return a function that stacks the states of the given models, or None if this rank does not keep them."""
     layout = reader.layout
     total_bytes = len(models) * size_of(layout.state_shapes)
-    if total_bytes > KEPT_STATE_BYTES and layout.record.final != "checkpoint":
+    if total_bytes > KEPT_STATE_BYTES and layout.setup.record.final != "checkpoint":
         return None
     views = (reader.part(whole_state, index) for index in models)
     states = _gather_if_possible(reader.store, views, total_bytes, "final states")
@@ -41,7 +41,7 @@ def final_models(
 ) -> FinalModels:
     """Return the average model of each seed, and the workers' own models if this rank keeps them.
 
-    ``models`` has the indices of the models of whole seeds, each of which has ``layout.models``. ``elapsed`` is the time
+    ``models`` has the indices of the models of whole seeds, each of which has ``layout.holders.per_seed``. ``elapsed`` is the time
     since each model's last update, and ``members`` is a mask of those that count in the average.
     """
     layout = reader.layout
@@ -50,20 +50,23 @@ def final_models(
     # Models that are too large to copy to all ranks are averaged here, on their devices.
     # The condition does not depend on the number of ranks, so the rounding of the average does not either.
     if total_bytes > REPLICATED_BYTES:
-        seed_indices = [index // layout.models for index in models[:: layout.models]]
+        seed_indices = [index // layout.holders.per_seed for index in models[:: layout.holders.per_seed]]
         averages = gather(
             reader.store, (_average(reader, seed_index, elapsed, members) for seed_index in seed_indices)
         )
-        if layout.models == 1:  # A seed's only model equals its average.
+        if layout.holders.per_seed == 1:  # A seed's only model equals its average.
             return FinalModels.of_workers([[average] for average in averages])
     worker_params = []
     # The workers' own models are dropped if they are large and the user does not want them saved.
-    if total_bytes <= KEPT_STATE_BYTES or layout.record.final != "none":
+    if total_bytes <= KEPT_STATE_BYTES or layout.setup.record.final != "none":
         views = (reader.parameters(index, elapsed[index]) for index in models)
         worker_params = _gather_if_possible(reader.store, views, total_bytes, "own models")
     if not worker_params:
         return FinalModels.of_averages(averages)
-    by_seed = [worker_params[first : first + layout.models] for first in range(0, len(models), layout.models)]
+    by_seed = [
+        worker_params[first : first + layout.holders.per_seed]
+        for first in range(0, len(models), layout.holders.per_seed)
+    ]
     return replace(FinalModels.of_workers(by_seed), averages=[jax.tree.leaves(tree) for tree in averages])
 
 

@@ -1,7 +1,7 @@
 """The initial states of the sequential executor's workers, servers and stages.
 
-In a *served* run, both workers and servers have states. Otherwise, only the bank ``layout.holder`` has them, one for each of a
-seed's ``layout.models`` models.
+In a *served* run, both workers and servers have states. Otherwise, only the bank ``layout.holders.kind`` has them, one for each of a
+seed's ``layout.holders.per_seed`` models.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ from decentral.trace.trace import Trace
 def start_interpreter(layout: RunLayout, events: Trace, store: Store) -> EventInterpreter:
     """Fill a store with the initial states, each on its device, and return an interpreter for them."""
     # Without the data on the device, gradients are computed outside the compiled code of the events.
-    gradient = partial(_model_gradient, layout.problems) if layout.context.shards is None else None
-    clock = EventClock(events, layout.unit_s)
+    gradient = partial(_model_gradient, layout.setup.problems) if layout.context.shards is None else None
+    clock = EventClock(events, layout.setup.unit_s)
     interpreter = EventInterpreter(layout.program, layout.context, layout.elements, store, clock, gradient)
-    if layout.initial_states is None:
+    if layout.setup.states is None:
         for seed_index in range(layout.n_seeds):
             _initialize_seed(layout, interpreter, seed_index)
     else:
@@ -50,9 +50,9 @@ def start_interpreter(layout: RunLayout, events: Trace, store: Store) -> EventIn
 
 def _state_counts(layout: RunLayout) -> dict[str, int]:
     """Return the number of the algorithm's states per seed, by bank. A whole pipeline is one state in ``"stage"``."""
-    if layout.served:
+    if layout.holders.is_served:
         return {bank: layout.state_banks[bank] // layout.n_seeds for bank in ("worker", "server")}
-    return {layout.holder: layout.models}
+    return {layout.holders.kind: layout.holders.per_seed}
 
 
 def _device_of(layout: RunLayout, workspace: Workspace, place: Place) -> int:
@@ -67,11 +67,13 @@ def _initialize_seed(layout: RunLayout, workspace: Workspace, seed_index: int) -
     """Compute and store the initial states of one seed."""
     n_workers = layout.trace.n_workers
     # A model that several workers share starts from the first of them.
-    source_workers = range(0, n_workers, 1 if layout.served else n_workers // layout.models)
+    source_workers = range(
+        0, n_workers, 1 if layout.holders.is_served else n_workers // layout.holders.per_seed
+    )
     points = _initial_points(layout, workspace, seed_index, source_workers)
     seed_scalar = scalars([seed_index], np.int32)
     for bank, n_states in _state_counts(layout).items():
-        is_server = layout.served and bank == "server"
+        is_server = layout.holders.is_served and bank == "server"
         argument_lists = []
         for index in range(n_states):
             # A server starts from the first worker's parameters, and derives its key from that worker's.
@@ -159,10 +161,12 @@ def _put_given_states(layout: RunLayout, workspace: Workspace) -> None:
         )
         for bank, count in counts.items()
     }
-    if layout.served:
-        user_states = checked_states(layout.initial_states, stacked_shapes)
+    if layout.holders.is_served:
+        user_states = checked_states(layout.setup.states, stacked_shapes)
     else:
-        user_states = {layout.holder: checked_states(layout.initial_states, stacked_shapes[layout.holder])}
+        user_states = {
+            layout.holders.kind: checked_states(layout.setup.states, stacked_shapes[layout.holders.kind])
+        }
     for bank, count in counts.items():
         for index in range(count):
             place = (bank, index)
@@ -175,7 +179,7 @@ def _put_given_states(layout: RunLayout, workspace: Workspace) -> None:
 
 def stage_places(layout: RunLayout, model: int) -> dict[str, list[Place]]:
     """Return the places of the stages of one pipelined model, by bank."""
-    counts = {bank: size // layout.models for bank, size in layout.trace.banks}
+    counts = {bank: size // layout.holders.per_seed for bank, size in layout.trace.banks}
     return {bank: [(bank, model * count + k) for k in range(count)] for bank, count in counts.items()}
 
 

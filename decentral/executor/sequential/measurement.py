@@ -17,7 +17,7 @@ import numpy as np
 
 from decentral._internal import ranks
 from decentral._internal.pytrees import PyTree
-from decentral.executor.base import model_state_of
+from decentral.executor.base import has_several, model_state_of
 from decentral.executor.evaluation import distance_metrics, over_workers
 from decentral.executor.model_metrics import alignments, batch_metrics, log_of
 from decentral.executor.sequential.gathering import gather_numbers, stack
@@ -116,7 +116,9 @@ class Measurement:
         if not self._store.computes_on(flowed.mean.device):
             return {}
         targets = self._targets
-        optimum = _row(targets.optimum, seed_index) if self._layout.per_problem else targets.optimum
+        optimum = (
+            _row(targets.optimum, seed_index) if has_several(self._layout.setup.problems) else targets.optimum
+        )
         return distance_metrics(stored, flowed, optimum, _row(targets.weighted_optimum, seed_index))
 
     def _logs(self) -> list[View]:
@@ -128,7 +130,7 @@ class Measurement:
     def _losses(self, seed_index: int, mean: View) -> dict[str, Any]:
         """Compute one seed's metrics that need data, and release its average model."""
         layout = self._layout
-        if not layout.record.evaluate:
+        if not layout.setup.record.evaluate:
             self._store.release(mean.buffers)
             return {}
         state = (
@@ -171,11 +173,11 @@ class Measurement:
         selected = set(self._recorded[seed_index].tolist())
         results = []
         for index in reader.of_seed(seed_index, self._targets.members):
-            if index % layout.models not in selected:
+            if index % layout.holders.per_seed not in selected:
                 continue
             # All ranks must make the same reads, even of models that they do not evaluate.
             params = reader.parameters(index, self._elapsed[index])
-            has_own_state = layout.program.model_state is not None and layout.holder != "server"
+            has_own_state = layout.program.model_state is not None and layout.holders.kind != "server"
             own_state = reader.part(model_state_of, index) if has_own_state else None
             if self._store.is_local(params.device):
                 state = mean_state if own_state is None else self._tensors(own_state)

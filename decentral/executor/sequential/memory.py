@@ -131,7 +131,7 @@ def plan_memory(
 def guarded_store(layout: RunLayout, plan: MemoryPlan, devices: Sequence[Any]) -> Store:
     """Return an empty store that follows the plan, and that stops the run before it fills the host's memory."""
     store = Store(devices, plan.capacity_bytes)
-    banks = layout.state_banks.keys() | (layout.used & layout.element_bytes.keys())
+    banks = layout.state_banks.keys() | (layout.program.used_banks() & layout.element_bytes.keys())
     step_bytes = max(layout.element_bytes[bank] for bank in banks)
     working_bytes = plan.working_bytes if devices[0].platform == "cpu" else 0.0
     store.on_peak = _MemoryGuard(max(plan.state_bytes, NEGLIGIBLE_BYTES), step_bytes, working_bytes)
@@ -176,7 +176,7 @@ class _Planner:
         # COPIES allows for each array itself, a temporary and a checkpoint.
         fitting_bytes = (self._device_limit_bytes - self._gradient_bytes) / COPIES
         is_small = unshared_bytes < min(NEGLIGIBLE_BYTES, fitting_bytes)
-        if is_small or layout.holder == "stage":
+        if is_small or layout.holders.kind == "stage":
             # Without a figure for the memory of a gradient, allow for temporary copies of the states.
             working_bytes = self._gradient_bytes or (COPIES - 1) * unshared_bytes
             return MemoryPlan(unshared_bytes, working_bytes)

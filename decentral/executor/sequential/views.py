@@ -59,7 +59,7 @@ class StateReader:
     def count(self, bank: str | None = None) -> int:
         """Return the number of states."""
         layout = self.layout
-        return layout.models * layout.n_seeds if bank is None else layout.state_banks[bank]
+        return layout.holders.per_seed * layout.n_seeds if bank is None else layout.state_banks[bank]
 
     def of_seed(self, seed_index: int, members: np.ndarray | None, bank: str | None = None) -> list[int]:
         """Return the indices of one seed's states that are in the mask ``members``, or all if it is None."""
@@ -71,11 +71,11 @@ class StateReader:
         layout = self.layout
         if bank is not None:
             return [(bank, index)]
-        if layout.holder == "stage":
+        if layout.holders.kind == "stage":
             return [place for places in stage_places(layout, index).values() for place in places]
         # The first server of a seed holds the model.
-        stride = layout.trace.persistent["server"] if layout.holder == "server" else 1
-        return [(layout.holder, index * stride)]
+        stride = layout.trace.persistent["server"] if layout.holders.kind == "server" else 1
+        return [(layout.holders.kind, index * stride)]
 
     def part(self, select: Callable[[PyTree], PyTree], index: int, bank: str | None = None) -> View:
         """Return the part of a state that ``select`` picks. Each such function is traced once."""
@@ -111,7 +111,7 @@ class StateReader:
         program = layout.program
         places = self.places(index, bank)
         banks = [name for name, _ in places]
-        is_pipeline = bank is None and layout.holder == "stage"
+        is_pipeline = bank is None and layout.holders.kind == "stage"
 
         def compute(context, indices, elapsed, *states):
             seed_index, model = indices
@@ -126,7 +126,7 @@ class StateReader:
 
         index_shape, elapsed_shape, _ = interpreter.scalar_shapes()
         shapes = [[index_shape] * 2, elapsed_shape, *(layout.elements[name] for name in banks)]
-        routine = interpreter.routine((key, bank or layout.holder), compute, shapes)
+        routine = interpreter.routine((key, bank or layout.holders.kind), compute, shapes)
         # The states are ordered by seed, and all seeds have the same number of them.
         indices = divmod(index, self.count(bank) // layout.n_seeds)
         arguments = [interpreter.context, scalars(indices, np.int32), scalars([elapsed], layout.dtype)]

@@ -83,7 +83,9 @@ class Ending:
 
     def remedy(self, index: int) -> str:
         """Return advice against a divergence of the seed at a position."""
-        return remedy(self.setup.algorithms[index], self.setup.environments[index], self.run.holder)
+        return remedy(
+            self.setup.algorithms[index], self.setup.environments[index], self.run.layout.holders.kind
+        )
 
 
 def divergence(ending: Ending) -> Iterator[DivergenceWarning]:
@@ -133,7 +135,7 @@ def worse_than_initially(ending: Ending) -> Iterator[str]:
 def idle_server(ending: Ending) -> Iterator[str]:
     """Find uploads that arrived, but that buffers or regional servers kept from the global model."""
     names = error_metrics(ending.error_curves)
-    if not ending.run.served or not names or seeds_without_communication(ending.trace):
+    if not ending.run.layout.holders.is_served or not names or seeds_without_communication(ending.trace):
         return
     # An error that is constant but not zero shows that the global model was never updated.
     errors = ending.error_curves[names[0]]

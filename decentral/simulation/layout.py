@@ -1,0 +1,237 @@
+"""The description of a run for its executor, which allocates no state."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from decentral._internal.pytrees import PyTree
+from decentral.algorithm import Algorithm
+from decentral.algorithm.base import stagewise_gradient
+from decentral.errors import Conflict
+from decentral.executor.base import RunLayout, SentBytes, has_several
+from decentral.executor.choice import has_small_gradients
+from decentral.executor.devices import as_devices
+from decentral.executor.holders import Holders
+from decentral.executor.instructions import FromWorker, Pair
+from decentral.executor.memory import size_of
+from decentral.executor.program import ExecutionContext, Program, stack_algorithms
+from decentral.executor.start import Start, initial_model_states
+from decentral.executor.targets import Targets, targets_of
+from decentral.optimizer.schedules import run_unit
+from decentral.problem import stack_shards
+from decentral.problem.pipelining import check_same_stages
+from decentral.simulation.budgets import schedule_positions
+from decentral.simulation.feedback import feedback_keys
+from decentral.simulation.setup import Setup, check_workers
+from decentral.simulation.shapes import Shapes, bytes_at_cuts, pipeline_costs, slot_shapes
+from decentral.simulation.trace_checks import check_neighbors, checked_shapes
+from decentral.simulation.weights import (
+    exchange_weights,
+    relative_rates,
+)
+from decentral.simulation.worker_scales import worker_scales
+from decentral.trace.ops import SERVER, Op
+from decentral.trace.slots import persistent_banks
+from decentral.trace.trace import Trace
+
+
+def layout_of(setup: Setup) -> RunLayout:
+    """Check that a setup's algorithm fits its events, and derive the code, shapes and arrays of its run."""
+    trace: Trace = setup.events  # type: ignore[assignment]  # A stream has the same totals as a trace.
+    problem = setup.problems[0]
+    check_workers(setup.problems, trace)
+    # Hyperparameters that differ between the seeds get a leading seed axis.
+    algorithm, per_seed = stack_algorithms(setup.algorithms, np.dtype(problem.dtype))
+    program = _program(setup, trace, per_seed)
+    holders = Holders.of(program, trace)
+    shapes = checked_shapes(program, trace, setup.algorithms[0], holders)
+    start = Start(trace, setup.problems, program, holders, setup.initial)
+    context = _context(setup, start, algorithm)
+    elements = _elements(setup, shapes, context)
+    return RunLayout(
+        setup,
+        start,
+        context,
+        elements,
+        sent=_sent_bytes(setup, trace, shapes, elements),
+        targets=_targets(setup, trace, holders),
+        evaluator=problem.evaluator(setup.problems, gradient_norm=setup.record.gradient_norm),
+        positions=_positions(setup, program),
+    )
+
+
+def _program(setup: Setup, trace: Trace, per_seed: tuple[int, ...]) -> Program:
+    """Return the static configuration that determines the compiled code."""
+    problem = setup.problems[0]
+    # Event types that never occur need no code, and neither do markers, which change no state.
+    executed_ops = tuple(op.name for op in trace.ops if trace.counts[op.name] and not op.is_mark)
+    # This rule says how non-trainable state, such as BatchNorm statistics, is averaged.
+    state_rule = problem.state_rule(trace.persistent["server"], is_live=setup.is_live)
+    seed_problems = ()
+    uses_stages = trace.has_stages or stagewise_gradient(setup.algorithms[0]) is not None
+    if has_several(setup.problems) and setup.executor == "sequential" and uses_stages:
+        # The seeds share the code of the stages, but each reads the data of its own problem.
+        check_same_stages(setup.problems)
+        seed_problems = tuple(setup.problems)
+    state_banks = tuple(persistent_banks(trace))  # These hold the workers, servers and stages.
+    return Program(
+        problem,
+        trace.ops,
+        executed_ops,
+        per_seed,
+        trace.n_workers,
+        state_banks,
+        state_rule,
+        seed_problems,
+        setup.requirements.periods,
+        setup.requirements.gradients_per_batch,
+    )
+
+
+def _context(setup: Setup, start: Start, algorithm: Algorithm) -> ExecutionContext:
+    """Return the arrays that events read: hyperparameters, data, random keys and weights."""
+    problem = setup.problems[0]
+    trace = start.trace
+    neighbors = None
+    if setup.requirements.per_neighbor:
+        neighbors = np.concatenate([environment.neighbors for environment in setup.environments])
+        check_neighbors(trace, neighbors)
+    keys = start.keys_of([jax.random.key(seed_run.seed or 0) for seed_run in trace.seed_runs])
+    seed_of, worker_in_seed = np.divmod(np.arange(trace.total_workers), trace.n_workers)
+    n_shards = jax.tree.leaves(problem.shards)[0].shape[0]  # This is 1 if all workers share their data.
+    model_of = worker_in_seed // problem.workers_per_model  # A pipeline's stages share one model.
+    shard_of = np.minimum(model_of, n_shards - 1)
+    if has_several(setup.problems):
+        # The data shards of the seeds are concatenated.
+        shard_of += seed_of * n_shards
+
+    has_one_optimizer = start.holders.banks == ("server",)
+    # These factors weight workers by their share of the data, or correct for their unequal speeds.
+    scales = worker_scales(
+        start.program,
+        trace,
+        setup.problems,
+        setup.algorithms[0],
+        setup.environments,
+        has_one_optimizer=has_one_optimizer,
+    )
+    context = ExecutionContext(
+        algorithm=algorithm,
+        shards=_shards(setup, start.program),
+        shard_of=shard_of.astype(np.int32),
+        keys=keys,
+        gradient_scale=scales.gradients,
+        feedback_keys=feedback_keys(trace, setup.algorithms[0], keys),
+        exchange_weights=exchange_weights(setup.algorithms, setup.environments, np.dtype(problem.dtype)),
+        step_scale=scales.steps,
+        neighbors=neighbors,
+        model_state=initial_model_states(setup.problems),
+        position=None if run_unit(setup.algorithms[0]) is None else np.zeros((), problem.dtype),
+    )
+    return jax.device_put(context)
+
+
+def _shards(setup: Setup, program: Program) -> PyTree:
+    """Return the data on the device, or None if a model's batches are read by index."""
+    may_read = program.model_state is not None and setup.executor == "sequential"
+    if may_read and (program.readers or not has_small_gradients(setup.problems, as_devices(setup.devices))):
+        return None
+    return stack_shards(setup.problems) if has_several(setup.problems) else setup.problems[0].device_shards
+
+
+def _elements(setup: Setup, shapes: Shapes, context: ExecutionContext) -> dict[str, PyTree]:
+    """Return the shapes of one element of each bank."""
+    elements = slot_shapes(setup.problems[0], setup.algorithms[0], shapes)
+    # If the weight or the port depends on the partner, each message carries its sender's index.
+    message = FromWorker(shapes.message, jax.ShapeDtypeStruct((), jnp.int32))
+    if context.exchange_weights is not None or context.neighbors is not None:
+        elements["pair"] = Pair(message, message)
+    if context.neighbors is not None:
+        elements["message"] = message
+    return elements
+
+
+def _sent_bytes(setup: Setup, trace: Trace, shapes: Shapes, elements: dict[str, PyTree]) -> SentBytes:
+    """Return the sizes on the wire, which are those of the cluster's workload if it has one."""
+    environment = setup.environments[0]
+    cuts = setup.algorithms[0].cuts
+    cut_bytes = 0.0 if environment is None else environment.costs.cut_bytes
+    if environment is None and cuts is not None and not trace.has_stages:
+        cut_bytes = float(bytes_at_cuts(setup.problems[0], cuts).sum())
+    if environment is None or environment.cluster_or_default.workload is None:
+        message_bytes = size_of(shapes.model if shapes.message is None else shapes.message)
+        state_bytes = size_of(shapes.recovery)
+        # These buffers hold both the outgoing and the incoming message, of which only one is sent.
+        sent_bytes_by_bank = {"pair": size_of(shapes.message), "reply": size_of(shapes.reply)}
+    else:
+        costs = environment.costs
+        message_bytes = costs.message_bytes
+        state_bytes = costs.state_bytes
+        sent_bytes_by_bank = {
+            "pair": costs.message_bytes,
+            "message": costs.message_bytes,
+            "reply": costs.reply_bytes,
+        }
+    if trace.has_stages:
+        costs = (
+            environment.costs
+            if environment
+            else pipeline_costs(setup.problems[0], setup.algorithms[0], elements)
+        )
+        op_bytes = [costs.pipeline_bytes(op) for op in trace.ops]
+    else:
+        element_bytes = {bank: size_of(element) for bank, element in elements.items()}
+        op_bytes = [_wire_bytes(op, element_bytes | sent_bytes_by_bank) for op in trace.ops]
+    return SentBytes(message_bytes, state_bytes, cut_bytes, op_bytes)
+
+
+def _wire_bytes(op: Op, element_bytes: dict[str, int]) -> int:
+    """Return the bytes that one event of the type ``op`` sends to other nodes."""
+    total = 0
+    for message in op.sends:
+        if message.slot >= 0:
+            bank = op.operands[message.slot].bank
+        elif message.sender == SERVER:
+            bank = "reply"
+        else:
+            bank = "message"
+        total += element_bytes.get(bank, 0) * op.messages // len(op.sends)
+    return total
+
+
+def _targets(setup: Setup, trace: Trace, holders: Holders) -> Targets:
+    # This depends on the cluster and not on the realized rates, so that a seed's metrics do not depend on the other seeds.
+    cluster = None if setup.environments[0] is None else setup.environments[0].cluster
+    unequal_rates = (
+        relative_rates(trace, holders.per_seed) if cluster is not None and cluster.unequal else None
+    )
+    workers = setup.record.evaluated_workers(setup.problems[0])
+    return targets_of(
+        setup.problems, trace, has_several(setup.problems), holders.per_seed, workers, unequal_rates
+    )
+
+
+def _positions(setup: Setup, program: Program) -> Callable[[Trace], np.ndarray] | None:
+    """Return the function that places events on the learning-rate schedules, if these follow the run."""
+    unit = run_unit(setup.algorithms[0])
+    if unit is None:
+        return None
+    faults = setup.cluster.faults if setup.cluster else None
+    if unit == "updates" and faults and faults.outage and faults.on_return in ("reset", "copy"):
+        message = (
+            "The earlier run has not counted the updates of workers that lose their state in an outage. "
+            "State the added schedule in a unit such as 'gradients'."
+        )
+        raise Conflict("optimizer.schedule.unit", message)
+    return partial(
+        schedule_positions,
+        unit,
+        setup.problems,
+        program.gradients_per_batch,
+        setup.algorithms[0].events_per_update,
+    )
