@@ -405,6 +405,7 @@ _ELSEWHERE = {
     "^(n|(n_|num_)?workers)$": "The number of workers is topology.n in a spec, and a problem's n in Python",
     "^(sweep|grid)$": "A sweep is started with: decentral sweep SPEC --set KEY=V1,V2",
     "^time_to|^target_(loss|acc)": "A target is set by record.target, and each result has the method time_to_target",
+    "^alpha$": "A Dirichlet split of your own data is made by decentral.problem.partition",
     "push.?sum": "Push-sum is the algorithm SGP",
     "fed.?avg": "FedAvg is the algorithm LocalSGD",
     "mnist|cifar": "Images are loaded by the problem image_classifier, with data='mnist' or the like",

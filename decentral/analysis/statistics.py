@@ -13,14 +13,13 @@ from scipy.special import stdtrit
 from decentral.errors import Conflict, InvalidInput, check_choice
 
 
-def mean_interval(values: ArrayLike, level: float = 0.95) -> tuple[np.ndarray, np.ndarray]:
-    """Return the mean over seeds and the half-width of its confidence interval, based on Student's t distribution.
+def mean_interval(values: ArrayLike) -> tuple[np.ndarray, np.ndarray]:
+    """Return the mean over seeds and the half-width of its 95% confidence interval, based on Student's t distribution.
 
     The interval is mean ± half-width. No seed is omitted, so a NaN in any seed makes both results NaN.
 
     Args:
         values: The values, shape ``(seeds, ...)``.
-        level: The confidence level, between 0 and 1.
 
     Returns:
         Two arrays ``(mean, half_width)`` without the seed axis. With a single seed, the half-width is NaN.
@@ -43,7 +42,7 @@ def mean_interval(values: ArrayLike, level: float = 0.95) -> tuple[np.ndarray, n
         if seeds == 1:
             return mean, np.full_like(mean, np.nan)
         deviation = values.std(axis=0, ddof=1)
-    return mean, stdtrit(seeds - 1, (1 + level) / 2) * deviation / np.sqrt(seeds)
+    return mean, stdtrit(seeds - 1, 0.975) * deviation / np.sqrt(seeds)
 
 
 @dataclass(frozen=True)

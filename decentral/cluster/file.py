@@ -89,15 +89,13 @@ def cluster_names() -> dict[str, Path]:
     return packaged("topologies")
 
 
-def load_cluster(source: Source, *, default_workers: int | None = None, **settings: Any) -> Cluster:
+def load_cluster(source: Source, **settings: Any) -> Cluster:
     """Read a cluster file, and return a cluster for simulations. docs/clusters.md describes the format.
 
     :func:`decentral.simulate` also accepts the name or the path of the file directly.
 
     Args:
         source: A networkx graph, the name of a packaged cluster, the path of a graph or cluster file, or a dict of settings.
-        default_workers: The number of workers if the cluster has no key ``workers``. The default follows from
-            the size of the cluster.
         **settings: Keys that override those of the file, such as ``model="7b"`` or ``faults={"loss": 0.01}``.
 
     Raises:
@@ -112,7 +110,7 @@ def load_cluster(source: Source, *, default_workers: int | None = None, **settin
         0.32
     """
     spec = read_cluster(source, **settings)
-    return spec.cluster(spec.workers or default_workers)
+    return spec.cluster(spec.workers)
 
 
 def read_cluster(source: Source, **settings: Any) -> ClusterSpec:

@@ -48,20 +48,21 @@ class Piece(NamedTuple):
         return self.end_wave > self.first_wave or self.end_section > self.first_section
 
 
-@dataclass(frozen=True)
-class RunInputs(Protocol):
+class _Inputs(Protocol):
     """The part of a run's ``Setup`` that an executor reads."""
 
-    problems: tuple[Problem, ...]
-    record: Record
-    devices: Devices | int | None
-    states: PyTree
-    shapes: BatchShapes | None
-
     @property
-    def unit_s(self) -> float:
-        """The algorithm's unit of time."""
-        ...
+    def problems(self) -> Sequence[Problem]: ...
+    @property
+    def record(self) -> Record: ...
+    @property
+    def devices(self) -> Devices | int | None: ...
+    @property
+    def states(self) -> PyTree: ...
+    @property
+    def shapes(self) -> BatchShapes | None: ...
+    @property
+    def unit_s(self) -> float: ...
 
 
 class SentBytes(NamedTuple):
@@ -103,7 +104,7 @@ class RunLayout:
         positions: The function that gives ``ExecutionContext.position`` for each event of a trace, or None.
     """
 
-    setup: RunInputs
+    setup: _Inputs
     start: Start
     context: ExecutionContext
     elements: dict[str, PyTree]

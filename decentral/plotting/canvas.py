@@ -113,7 +113,6 @@ def curve(
     band: str | None = "range",
     *,
     geometric: bool = False,
-    shade: float = 0.15,
     **style: Any,
 ) -> None:
     """Draw the mean of a quantity over several random seeds as a line, with a band that shows the spread across seeds.
@@ -132,7 +131,6 @@ def curve(
             - None draws only the line.
 
         geometric: Whether the line is the geometric mean.
-        shade: The opacity of the band, from 0 to 1.
         style: Keyword arguments of matplotlib's ``plot``, such as ``color``, ``linestyle`` and ``label``.
     """
     x = np.atleast_2d(x).mean(0)
@@ -155,4 +153,4 @@ def curve(
         low, middle, high = np.quantile(values, (0.25, 0.5, 0.75), axis=0)
     (line,) = axes.plot(x, middle, **style)
     if band is not None:
-        axes.fill_between(x, low, high, color=line.get_color(), alpha=shade, linewidth=0)
+        axes.fill_between(x, low, high, color=line.get_color(), alpha=0.15, linewidth=0)

@@ -194,7 +194,6 @@ def gantt_figure(
     until_s: float | None = None,
     title: str = "",
     message_bytes: float | None = None,
-    model_bytes: float | None = None,
 ) -> ShownFigure:
     """Draw a Gantt chart of the beginning of a run, together with statistics of the whole run.
 
@@ -214,8 +213,6 @@ def gantt_figure(
         title: The title of the figure.
         message_bytes: The size in bytes of one message of the algorithm. If it is omitted, the traffic panel shows numbers of
             messages instead of bytes.
-        model_bytes: The size in bytes of the parameters and gradients that travel to and from a server. The default is
-            ``message_bytes``. See :func:`~decentral.analysis.traffic.bytes_per_link` for details.
 
     Returns:
         A matplotlib figure that is not registered with pyplot. :func:`~decentral.plotting.save_figure` writes it to a file.
@@ -259,7 +256,7 @@ def gantt_figure(
             notes.append("In the time shares, communication that overlaps computation counts as computation.")
         _draw_shares(figure.add_subplot(grid[0, 6:], sharey=chart_axes), utilization(trace), chart.workers)
         _draw_staleness(figure.add_subplot(grid[1, :4]), staleness(trace), changes_of(trace))
-        traffic = bytes_per_link(trace, message_bytes or 1, model_bytes)
+        traffic = bytes_per_link(trace, message_bytes or 1)
         _draw_links(figure.add_subplot(grid[1, 4:]), traffic, trace.names, in_bytes=bool(message_bytes))
         handles = [Patch(color=lane.color, label=lane.label) for lane in chart.lanes]
         if any((lane.bars.outcome == Outcome.LOST).any() for lane in chart.lanes):

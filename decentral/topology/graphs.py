@@ -120,24 +120,19 @@ def complete(n: int) -> nx.Graph:
 
 
 @_listed
-def exponential(n: int, doubled: bool = True) -> nx.Graph:
+def exponential(n: int) -> nx.Graph:
     """Return the undirected exponential graph, in which node i is adjacent to ``i ± 2**k`` modulo n for every ``2**k < n``.
+
+    Both offsets +n/2 and -n/2 produce the edge between i and ``i + n/2``. As in the code of the A2CiD2 paper, it counts twice
+    (``multiplicity = 2``). With one exchange per worker and unit time, ``chi_1 = log2(n) / 2``.
 
     Args:
         n: The number of nodes, which must be a power of two.
-        doubled: Whether the edge between i and ``i + n/2`` counts twice, because both offsets +n/2 and -n/2 produce it. With
-            True, this edge gets the attribute ``multiplicity = 2``, which doubles its rate of gossip exchanges. The code of the
-            A2CiD2 paper also counts it twice.
-
-            The choice affects ``chi_1``, the inverse of the Laplacian's smallest positive eigenvalue. At one exchange per worker
-            and unit time, True gives ``chi_1 = log2(n) / 2``, and False gives ``chi_1 = (log2(n) - 1/2) / 2``.
     """
     hops = _power_of_two(n, "exponential")
-    check_flag("topology.doubled", doubled)
     check_edge_count("exponential", n, n * hops - n // 2)
     graph = nx.circulant_graph(n, [1 << k for k in range(hops)])
-    if doubled:
-        nx.set_edge_attributes(graph, {(i, i + n // 2): 2 for i in range(n // 2)}, "multiplicity")
+    nx.set_edge_attributes(graph, {(i, i + n // 2): 2 for i in range(n // 2)}, "multiplicity")
     return graph
 
 

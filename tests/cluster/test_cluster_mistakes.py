@@ -88,7 +88,7 @@ def test_the_interconnect_of_the_devices_applies_between_workers_without_a_warni
     ],
 )
 def test_a_run_warns_of_keys_without_an_effect(cluster, key):
-    assert warns_of(load_cluster(cluster, default_workers=4), f"cluster.{key}")
+    assert warns_of(read_cluster(cluster).cluster(read_cluster(cluster).workers or 4), f"cluster.{key}")
 
 
 @pytest.mark.slow

@@ -263,8 +263,8 @@ def gossip(**keys) -> dict:
         ({"topology": {"kind": "ring", "n": True}}, raises_invalid("topology.n", got=True)),
         ({"topology": {"kind": "ring", "n": 4.0}}, raises_invalid("topology.n", got=4.0)),
         (
-            {"topology": {"kind": "exponential", "n": 4, "doubled": 1}},
-            raises_invalid("topology.doubled", got=1),
+            {"record": {"trace": 1}},
+            raises_invalid("record.trace", got=1),
         ),
         ({"topology": 3}, raises_invalid("topology", got=3)),
         ({"topology": {"kind": 3, "n": 4}}, raises_invalid("topology.kind", got=3)),

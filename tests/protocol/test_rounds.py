@@ -397,7 +397,6 @@ def test_every_timeline_of_rounds(cluster, pattern, mixing, way, seed):
     [
         ({"mixing": "metropolitan"}, raises_invalid("protocol.mixing", "'metropolis'", got="metropolitan")),
         ({"mixing": "metropolis", "k": 2}, raises_invalid("protocol.k")),
-        ({"mixing": "metropolis", "mixing_seed": 2}, raises_invalid("protocol.mixing_seed")),
         ({"local_steps": 0}, raises_invalid("protocol.local_steps", got=0)),
         ({"round_s": -1.0}, raises_invalid("protocol.round_s", got=-1.0)),
         ({"round_s": 1.0, "local_steps": 2}, raises_invalid("protocol.round_s", "local_steps", "overlap")),

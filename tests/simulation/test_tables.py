@@ -67,7 +67,7 @@ def test_constructors_build_what_the_spec_builds(name):
             continue  # The topology then places the workers, which tests/cluster/test_graphs.py checks.
         workers = tables["topology"].get("n")
         built = (
-            decentral.load_cluster(table, default_workers=workers) if is_file else construct(category, table)
+            decentral.cluster.read_cluster(table).cluster(workers) if is_file else construct(category, table)
         )
         assert built == getattr(spec.experiment(), category)
 

@@ -115,7 +115,6 @@ def test_closed_forms_of_ring_complete_star_and_path(n):
 def test_exponential_counts_the_opposite_neighbor_twice_by_default(n):
     log_n = math.log2(n)
     assert named("exponential", n=n).chi_1 == pytest.approx(log_n / 2, rel=1e-9)
-    assert named("exponential", n=n, doubled=False).chi_1 == pytest.approx((log_n - 0.5) / 2, rel=1e-9)
     rates = named("exponential", n=n).edge_rates
     half = named("exponential", n=n).edges @ [-1, 1] == n // 2
     assert np.ptp(rates[half]) == 0
@@ -554,7 +553,6 @@ def test_summary_survives_json():
         ("ring", {"degree": 3}, raises_invalid("topology.degree", got=3)),
         ("random_regular", {"degre": 3}, raises_invalid("topology.degre", "'degree'", got=3)),
         ("exponential", {"n": 12}, raises_invalid("topology.n", 8, 16, got=12)),
-        ("exponential", {"doubled": "no"}, raises_invalid("topology.doubled", got="no")),
         ("hypercube", {"n": 12}, raises_invalid("topology.n", got=12)),
         ("barbell", {"n": 7}, raises_invalid("topology.n", got=7)),
         ("grid", {"n": 13}, raises_invalid("topology.n", got=13)),

@@ -132,7 +132,6 @@ class Rounds(ClusterProtocol):
         budget: The expected fraction of the links that the schedule ``"matcha"`` uses per round.
         rounds: The number of rounds before a random schedule repeats.
         radius: The connection radius of the schedule ``"random_geometric"``.
-        mixing_seed: The seed of a random schedule.
 
     Raises:
         InvalidInput: An argument is out of range, two arguments cannot be combined, or an argument does not apply to the chosen
@@ -189,7 +188,6 @@ class Rounds(ClusterProtocol):
     budget: float | None = None
     rounds: int | None = None
     radius: float | None = None
-    mixing_seed: int | None = None
 
     def __post_init__(self) -> None:
         if self.local_steps is not None:
@@ -234,7 +232,7 @@ class Rounds(ClusterProtocol):
                     f"The schedule {self.mixing!r}" if isinstance(self.mixing, str) else "The mixing schedule"
                 )
                 raise Conflict(
-                    "protocol.mixing_seed" if name == "seed" else f"protocol.{name}",
+                    f"protocol.{name}",
                     f"{schedule} does not take this setting, which applies only to certain sequences of mixing matrices. "
                     "Remove it, or set protocol.mixing to a schedule that uses it.",
                     got=value,
@@ -260,7 +258,6 @@ class Rounds(ClusterProtocol):
             "budget": self.budget,
             "rounds": self.rounds,
             "radius": self.radius,
-            "seed": self.mixing_seed,
         }
         return {name: value for name, value in options.items() if value is not None}
 
