@@ -29,7 +29,7 @@ unexport PYTHONDONTWRITEBYTECODE
 test test-slow lint: PIP_FLAGS := --no-compile
 
 .DEFAULT_GOAL := help
-.PHONY: help install frameworks demo notebooks docs figures test test-slow snapshots mutation bench validate-cost lint format constraints hooks clean
+.PHONY: help install frameworks demo notebooks docs figures test test-slow snapshots mutation bench validate-cost lint dist format constraints hooks clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -91,9 +91,23 @@ lint: $(VENV)/.installed-lint ## check formatting, lint rules, spelling, types a
 	$(BIN)/ruff format --check $(CHECKED)
 	$(BIN)/ruff check $(CHECKED)
 	$(BIN)/codespell $(CHECKED) docs experiments topologies *.md
+	$(BIN)/python tools/readme_examples.py build/examples
 	$(BIN)/basedpyright --pythonpath $(BIN)/python
 	$(BIN)/lint-imports
 	$(BIN)/python tools/public_imports.py
+
+dist: | $(BIN)/python ## build the wheel and the source archive, and run the README's examples on the wheel outside the clone
+	$(BIN)/python -m pip install --quiet build twine
+	rm -rf dist
+	$(BIN)/python -m build
+	$(BIN)/twine check --strict dist/*
+	set -e; folder=$$(mktemp -d); trap 'rm -rf "$$folder"' EXIT; \
+	$(BIN)/python -m venv "$$folder/venv"; \
+	"$$folder/venv/bin/pip" install --quiet dist/*.whl; \
+	$(BIN)/python tools/readme_examples.py "$$folder"; \
+	cd "$$folder"; \
+	for example in readme_*.py; do venv/bin/python "$$example"; done; \
+	venv/bin/decentral run demo
 
 format: $(VENV)/.installed-lint ## format the code and apply safe fixes
 	$(BIN)/ruff format $(CHECKED)

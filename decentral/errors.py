@@ -66,6 +66,7 @@ _GUESSES = {
     "steps": ("local_steps", "stop"),
 }
 """The names that users may mean by a word that they have guessed, which its spelling would not reveal."""
+Choice = TypeVar("Choice", bound=str)
 Target = TypeVar("Target", bound=Callable)
 _CONTROLS = re.compile(r"[\0-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 
@@ -499,12 +500,12 @@ def check_number(
     return float(value)
 
 
-def check_choice(name: str, value: Any, allowed: Iterable[str]) -> str:
+def check_choice(name: str, value: Any, allowed: Iterable[Choice]) -> Choice:
     """Return a value that is one of ``allowed``, or reject it and propose the closest."""
     allowed = sorted(allowed)
     if not isinstance(value, str) or value not in allowed:
         raise InvalidInput(name, value, f"one of {', '.join(allowed)}", did_you_mean(str(value), allowed))
-    return value
+    return next(choice for choice in allowed if choice == value)
 
 
 def check_keys(

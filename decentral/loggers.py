@@ -24,6 +24,7 @@ import secrets
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
+from types import ModuleType
 from typing import Any, Self
 
 import numpy as np
@@ -425,13 +426,13 @@ def _series(evaluation: Evaluation, key: str) -> dict[str, float]:
     }
 
 
-def _as_path(name: str, value: Any) -> Path:
+def _as_path(name: str, value: str | os.PathLike) -> Path:
     if not isinstance(value, str | os.PathLike):
         raise InvalidInput(name, value, "a path")
     return Path(value)
 
 
-def _import(name: str) -> Any:
+def _import(name: str) -> ModuleType:
     try:
         return importlib.import_module(_PACKAGES[name])
     except ImportError as error:

@@ -24,7 +24,14 @@ from decentral._internal.pytrees import PyTree, of_worker
 from decentral.algorithm import Algorithm
 from decentral.algorithm.pipeline import StageAlgorithm
 from decentral.errors import Conflict, DecentralError, InvalidInput
-from decentral.executor.instructions import INSTRUCTIONS, Actor, FromWorker, Local, apply_message, communicate
+from decentral.executor.instructions import (
+    INSTRUCTIONS,
+    Actor,
+    ActorLocal,
+    FromWorker,
+    apply_message,
+    communicate,
+)
 from decentral.executor.program import stack_algorithms
 from decentral.problem import Problem, from_sample_loss
 from decentral.protocol import Environment, Poisson
@@ -304,7 +311,7 @@ def _functions(bench: _Bench) -> dict[str, Callable]:
         # Local gives the method the worker's index and gradient oracle, as in a simulation.
         actor = bench.actor(algorithm, state, elapsed=jnp.zeros((), bench.dtype), worker=worker, key=key)
         is_collective = bench.pattern in ("mix", "push_sum", "average")
-        return algorithm.message(state, Local(actor, actor.port_to(1), is_collective=is_collective), key)
+        return algorithm.message(state, ActorLocal(actor, actor.port_to(1), is_collective=is_collective), key)
 
     def receive(algorithm, sent, theirs, mine):
         if bench.environment.requirements.per_neighbor:

@@ -12,12 +12,13 @@ import jax.numpy as jnp
 import numpy as np
 from jax.core import ShapedArray
 from jax.extend.core import ClosedJaxpr, Jaxpr
+from jax.typing import DTypeLike
 
 from decentral._internal.pytrees import PyTree
 from decentral.errors import InvalidInput
 
 
-def host_device() -> Any:
+def host_device() -> jax.Device:
     """Return this process's CPU, or its first accelerator if ``JAX_PLATFORMS`` excludes the CPU."""
     try:
         return jax.local_devices(backend="cpu")[0]
@@ -25,7 +26,7 @@ def host_device() -> Any:
         return jax.local_devices()[0]
 
 
-def to_device(value: Any, dtype: Any = None) -> jax.Array:
+def to_device(value: Any, dtype: DTypeLike | None = None) -> jax.Array:
     """Copy a concrete array to the device. Unlike ``jnp.array``, this compiles no program for each new shape."""
     return jax.device_put(np.array(value, dtype))
 
@@ -74,7 +75,7 @@ def check_storable(name: str, value: Any, like: Any, advice: str) -> None:
             )
 
 
-def _is_castable(leaf: Any, dtype: Any) -> bool:
+def _is_castable(leaf: Any, dtype: np.dtype) -> bool:
     """Return whether an array may be converted to ``dtype``, which excludes floats to integers."""
     if leaf.dtype == dtype:
         return True
@@ -109,7 +110,7 @@ def element_of(bank: Any) -> Any:
     return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), bank)
 
 
-def as_inexact(tree: Any, dtype: Any) -> Any:
+def as_inexact(tree: Any, dtype: DTypeLike) -> Any:
     """Cast integer and boolean leaves to the float type ``dtype``, so that they can be averaged."""
     return jax.tree.map(
         lambda leaf: leaf if jnp.issubdtype(jnp.result_type(leaf), jnp.inexact) else jnp.asarray(leaf, dtype),
@@ -122,7 +123,7 @@ def precise_matmul(left: jax.Array | np.ndarray, right: jax.Array | np.ndarray) 
     return jnp.matmul(left, right, precision="highest")
 
 
-def default_device() -> Any:
+def default_device() -> jax.Device:
     """Return the device on which JAX creates arrays."""
     chosen = jax.config.jax_default_device  # pyright: ignore[reportAttributeAccessIssue]
     if chosen is None or isinstance(chosen, str):
@@ -142,7 +143,7 @@ def array_digest(tree: PyTree) -> str:
     return digest.hexdigest()
 
 
-def program_digest(program: Any) -> str:
+def program_digest(program: ClosedJaxpr) -> str:
     """Return a hash of a traced program and of its constants, including those of the jitted functions that it calls."""
     text = ADDRESS.sub("", str(program.jaxpr))
     return hashlib.sha256((text + array_digest(list(_constants(program)))).encode()).hexdigest()
@@ -156,7 +157,7 @@ def _constants(value: Any) -> Iterator[Any]:
                 yield from _constants(parameter)
 
 
-def share_of(weight: Any, total: Any) -> jax.Array:
+def share_of(weight: jax.Array, total: jax.Array) -> jax.Array:
     """Return ``weight / total``, or zero if both are zero."""
     return weight / jnp.where(total == 0, 1, total)
 

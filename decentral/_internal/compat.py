@@ -18,6 +18,7 @@ import platform
 import sys
 import zlib
 from collections.abc import Callable, Iterator
+from types import ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeVar
 
 from decentral.errors import Conflict
@@ -178,7 +179,7 @@ def stale_conversion() -> ArrayConversion | None:
 # -- numba -------------------------------------------------------------------------------------------------------------
 
 
-def known_options(**options: Any) -> dict[str, Any]:
+def known_options(**options: Any) -> dict[str, bool]:
     """Return the undocumented options of ``numba.njit`` that this version of numba accepts."""
     try:
         accepted = importlib.import_module("numba.core.cpu").CPUTargetOptions
@@ -193,7 +194,7 @@ WITHOUT_C_WRAPPER = {"no_cfunc_wrapper": True}
 """The option of ``numba.njit`` for code that is never passed as a function pointer."""
 
 
-def ignore_configuration_file(numba: Any) -> None:
+def ignore_configuration_file(numba: ModuleType) -> None:
     """Keep numba from reading a configuration in the working directory, unless it has renamed this setting."""
     numba.config._config_fname = ""
 
@@ -246,7 +247,7 @@ class _Compressed:
         return _decompressed, (self.compressed,)
 
 
-def _decompressed(compressed: bytes) -> Any:
+def _decompressed(compressed: bytes) -> tuple:
     return pickle.loads(zlib.decompress(compressed))
 
 
@@ -263,7 +264,7 @@ CONVERSION = "_to_copy"
 
 
 @_required("torch")
-def dispatch_mode_class() -> Any:
+def dispatch_mode_class() -> type:
     """Return ``TorchDispatchMode``, the base class of contexts that see every operator."""
     # These contexts would silently miss a renamed operator. Older versions of PyTorch have no grouped product.
     operators = importlib.import_module("torch").ops.aten
@@ -346,7 +347,7 @@ def has_gradient_hooks(tensor: Any) -> bool:
 
 
 @_required("torch")
-def call_hooks(layer: Any) -> list[Any]:
+def call_hooks(layer: Any) -> list[Callable]:
     """Return the hooks that run before or after a module's forward or backward pass."""
     tables = (
         layer._forward_pre_hooks,

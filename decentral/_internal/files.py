@@ -23,7 +23,7 @@ import zipfile
 from collections.abc import Callable, Container, Iterator, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import IO, Any, BinaryIO
 
 import numpy as np
 
@@ -173,7 +173,7 @@ class _Archive:
             return read_array(file, entry.file_size)
 
 
-def read_array(file: Any, size: int) -> np.ndarray:
+def read_array(file: IO[bytes], size: int) -> np.ndarray:
     """Read a ``.npy`` file of ``size`` bytes, checking its header before allocating memory."""
     read_header = _HEADERS.get(np.lib.format.read_magic(file))
     if read_header is None:

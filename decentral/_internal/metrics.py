@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from typing import Literal, get_args
 
 from decentral.errors import Conflict, InvalidInput, check_choice, suggest
 
-_BETTER = {
+Direction = Literal["above", "below"]
+DIRECTIONS = get_args(Direction)
+_BETTER: dict[Direction, str] = {
     "below": r"(.+_)?(loss|perplexity)|suboptimality|squared_gradient_norm|consensus_distance"
     r"|(mean_)?distance_to_(weighted_)?optimum|.+_to_target",
     "above": r"(.+_)?(accuracy|psnr)|alignment_\d+",
@@ -38,7 +41,7 @@ METRICS = {
 """The panel title and the axis label of each metric. Any other metric has its key as its title."""
 
 
-def better_direction(metric: str) -> str | None:
+def better_direction(metric: str) -> Direction | None:
     """Return whether ``"below"`` or ``"above"`` is better, or None if the name does not tell."""
     for direction, names in _BETTER.items():
         if re.fullmatch(f"({names}){_SUFFIX}", metric):
@@ -46,10 +49,10 @@ def better_direction(metric: str) -> str | None:
     return None
 
 
-def require_direction(metric: str, given: str | None = None, name: str = "direction") -> str:
+def require_direction(metric: str, given: str | None = None, name: str = "direction") -> Direction:
     """Return the direction that the user gave under the key ``name``, or else infer it."""
     if given is not None:
-        return check_choice(name, given, ("above", "below"))
+        return check_choice(name, given, DIRECTIONS)
     direction = better_direction(metric)
     if direction is None:
         raise Conflict(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import re
+from collections.abc import Callable
 from typing import Any, TypeVar, dataclass_transform
 
 import jax
@@ -31,24 +32,41 @@ def static(default: Any = dataclasses.MISSING, *, kw_only: Any = dataclasses.MIS
     return dataclasses.field(default=default, metadata={"static": True}, kw_only=kw_only)
 
 
+def converted(
+    *,
+    converter: Callable,
+    default: Any = dataclasses.MISSING,
+    default_factory: Any = dataclasses.MISSING,
+    kw_only: bool = False,
+    is_static: bool = True,
+) -> Any:
+    """Declare a field of an algorithm that holds ``converter(argument)``. Type checkers know this parameter's name."""
+    metadata = {"static": is_static, "converter": converter}
+    return dataclasses.field(
+        default=default, default_factory=default_factory, metadata=metadata, kw_only=kw_only
+    )  # type: ignore[call-overload]
+
+
 def _is_static(field: dataclasses.Field) -> bool:
     """Return whether a dataclass field stays a Python value instead of being traced by JAX."""
     if "static" in field.metadata:
         return field.metadata["static"]
+    if isinstance(field.default, str) or "Literal[" in str(field.type):
+        return True
     # Annotations may be unevaluated strings, so all of them are compared as text.
     text = field.type.__name__ if type(field.type) is type else str(field.type)
     names = set(re.findall(r"\w+", text)) - {"typing", "Optional", "Union", "None", "tuple", "Tuple"}
     return bool(names) and names <= {"int", "bool", "str"}
 
 
-@dataclass_transform(frozen_default=True, field_specifiers=(dataclasses.field, static))
+@dataclass_transform(frozen_default=True, field_specifiers=(dataclasses.field, static, converted))
 def pytree(cls: Class) -> Class:
     """Make a class a frozen dataclass and register it as a JAX pytree.
 
     Each field is either static or traced:
 
     - A static field stays a Python value, and changing it compiles the program again. Fields that are declared with
-      :func:`static` are static. So are fields annotated as ``int``, ``bool`` or ``str``, including optional ones and tuples.
+      :func:`static` are static. So are fields annotated as ``int``, ``bool``, ``str`` or ``Literal``, including optional ones and tuples.
     - All other fields are traced. They are the leaves of the pytree, and changing their values needs no new compilation.
 
     To have a field traced although it is annotated as ``int``, declare it with ``dataclasses.field(metadata={"static": False})``.
@@ -121,7 +139,7 @@ def with_own_arrays(tree: PyTree) -> PyTree:
     return jax.tree.map(lambda leaf: leaf.copy() if isinstance(leaf, np.ndarray) else leaf, tree)
 
 
-def of_worker(tree: PyTree, worker: Any) -> PyTree:
+def of_worker(tree: PyTree, worker: int | jax.Array) -> PyTree:
     """Replace each ``PerWorker`` in a pytree by one worker's value."""
     return jax.tree.map(
         lambda node: node.values[worker] if is_per_worker(node) else node, tree, is_leaf=is_per_worker

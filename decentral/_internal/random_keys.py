@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from enum import IntEnum
 from functools import partial
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -45,7 +44,7 @@ def worker_keys(roots: Sequence[jax.Array], n: int, workers_per_key: int = 1) ->
     return jax.lax.map(of_seed, jnp.stack(roots)).reshape(-1)  # This compiles faster than a second vmap.
 
 
-def micro_batch_key(key: jax.Array, index: Any) -> jax.Array:
+def micro_batch_key(key: jax.Array, index: jax.Array) -> jax.Array:
     """Derive a micro-batch's key from its gradient's. Micro-batch 0 uses ``key`` itself."""
     return jnp.where(index == 0, key, jax.random.fold_in(key, index))
 

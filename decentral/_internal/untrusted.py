@@ -11,7 +11,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from types import ModuleType
 
 from decentral._internal import compat
 from decentral.errors import Conflict
@@ -30,7 +30,7 @@ def ignore_local_configuration() -> None:
         _import_elsewhere(package)
 
 
-def import_numba() -> Any:
+def import_numba() -> ModuleType:
     """Return the module ``numba``, which then ignores its configuration file in any working directory."""
     _import_elsewhere("numba")
     return _import("numba")
@@ -45,7 +45,7 @@ def _import_elsewhere(package: str) -> None:
                 _import(package)
 
 
-def _import(package: str) -> Any:
+def _import(package: str) -> ModuleType:
     module = importlib.import_module(package)
     if package == "numba":
         compat.ignore_configuration_file(module)

@@ -3,21 +3,38 @@
 from __future__ import annotations
 
 import math
-from typing import Any, NamedTuple
+from typing import Literal, NamedTuple, get_args
 
+import jax
 import jax.numpy as jnp
 import optax
 
-from decentral._internal.pytrees import PyTree
-from decentral.algorithm.averaging import RESCALES, theory_learning_rate
-from decentral.algorithm.base import STEP_SIZES, WithOptimizer, fill, known, leafwise, nearer, pytree, static
+from decentral._internal.pytrees import PyTree, converted
+from decentral.algorithm.averaging import theory_learning_rate
+from decentral.algorithm.base import (
+    RESCALES,
+    STEP_SIZES,
+    Local,
+    Rescale,
+    StepSizes,
+    WithOptimizer,
+    fill,
+    known,
+    leafwise,
+    nearer,
+    pytree,
+    static,
+)
 from decentral.algorithm.compression import as_compressor, compress, decompress, is_coarse
+from decentral.algorithm.compressor import Compressor
 from decentral.errors import Conflict, check_choice
 from decentral.optimizer.base import as_optimizer
+from decentral.problem.base import Problem
 from decentral.protocol.base import Environment
 from decentral.protocol.delays import DelayedGossip
 
-ORDERS = ("sde", "released")
+Order = Literal["sde", "released"]
+ORDERS = get_args(Order)
 
 
 class A2CiD2State(NamedTuple):
@@ -35,7 +52,7 @@ class A2CiD2State(NamedTuple):
 
 
 @pytree
-class A2CiD2(WithOptimizer):
+class A2CiD2(WithOptimizer[A2CiD2State]):
     r"""A2CiD2, which accelerates asynchronous gossip SGD with a continuous momentum.
 
     Each worker i has two copies of its parameters, :math:`x_i` and :math:`\tilde x_i`, which both start at the initial model.
@@ -114,15 +131,14 @@ class A2CiD2(WithOptimizer):
     eta: float | None = None
     alpha: float = 0.5
     alpha_tilde: float | None = None
-    order: str = static(default="sde")
-    compressor: Any = static(default=None)
-    rescale: str = static(default="none")
-    step_sizes: str = static(default="cluster", kw_only=True)
+    order: Order = static(default="sde")
+    compressor: Compressor | None = converted(converter=as_compressor, default=None)
+    rescale: Rescale = static(default="none")
+    step_sizes: StepSizes = static(default="cluster", kw_only=True)
 
     def __post_init__(self) -> None:
         super().__post_init__()
         check_choice("algorithm.step_sizes", self.step_sizes, STEP_SIZES)
-        object.__setattr__(self, "compressor", as_compressor(self.compressor))
         check_choice("algorithm.rescale", self.rescale, RESCALES)
         check_choice("algorithm.order", self.order, ORDERS)
 
@@ -130,7 +146,7 @@ class A2CiD2(WithOptimizer):
     def reads_before_flow(self) -> bool:
         return self.order == "released"
 
-    def resolve(self, problem: Any, environment: Environment | None) -> A2CiD2:
+    def resolve(self, problem: Problem | None, environment: Environment | None) -> A2CiD2:
         """Return a copy of the algorithm in which unset hyperparameters have their default values.
 
         The momentum rate ``eta`` and the averaging step ``alpha_tilde`` are computed from the communication graph. The learning
@@ -169,26 +185,26 @@ class A2CiD2(WithOptimizer):
             alpha_tilde=0.5 * math.sqrt(chi_1 / chi_2) * delay_factor,
         )
 
-    def init(self, params, key) -> A2CiD2State:
+    def init(self, params: PyTree, key: jax.Array) -> A2CiD2State:
         return A2CiD2State(params, params, self.optimizer.transformation().init(params))
 
-    def flow(self, state, dt) -> A2CiD2State:
+    def flow(self, state: A2CiD2State, dt: jax.Array) -> A2CiD2State:
         x, x_tilde = nearer(state.x, state.x_tilde, jnp.exp(-2.0 * self.eta * dt))
         return state._replace(x=x, x_tilde=x_tilde)
 
-    def update(self, state, gradient, key) -> A2CiD2State:
+    def update(self, state: A2CiD2State, gradient: PyTree, key: jax.Array) -> A2CiD2State:
         step, optimizer = self.optimizer.transformation().update(gradient, state.optimizer, state.x)
         return A2CiD2State(
             optax.apply_updates(state.x, step), optax.apply_updates(state.x_tilde, step), optimizer
         )
 
-    def message(self, state, local, key):
+    def message(self, state: A2CiD2State, local: Local, key: jax.Array) -> tuple[PyTree, A2CiD2State]:
         return compress(self.compressor, state.x, key), state
 
-    def decode(self, message):
+    def decode(self, message: PyTree) -> PyTree:
         return decompress(message)
 
-    def receive(self, state, message, mine, weight) -> A2CiD2State:
+    def receive(self, state: A2CiD2State, message: PyTree, mine: PyTree, weight: jax.Array) -> A2CiD2State:
         mine = state.x if self.reads_before_flow else mine
 
         def leaf(x, x_tilde, ours, theirs):
@@ -198,5 +214,5 @@ class A2CiD2(WithOptimizer):
         x, x_tilde = leafwise(leaf, state.x, state.x_tilde, mine, message)
         return state._replace(x=x, x_tilde=x_tilde)
 
-    def conserved(self, state):
+    def conserved(self, state: A2CiD2State) -> PyTree:
         return () if self.reads_before_flow else (state.x, state.x_tilde)

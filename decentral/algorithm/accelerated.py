@@ -5,8 +5,9 @@ from __future__ import annotations
 import dataclasses
 from typing import Any, TypeVar
 
-from decentral.algorithm.base import Algorithm, fill, known, pytree
+from decentral.algorithm.base import Algorithm, StateT, fill, known, pytree
 from decentral.errors import Conflict, InvalidInput
+from decentral.problem.base import Problem
 from decentral.protocol.base import Environment
 
 Own = TypeVar("Own", bound="Accelerated")
@@ -16,7 +17,7 @@ TRACED = {"static": False}
 
 
 @pytree
-class Accelerated(Algorithm):
+class Accelerated(Algorithm[StateT]):
     """The base class of methods whose constants follow from the problem's strong convexity and smoothness, and from the graph.
 
     Args:
@@ -43,7 +44,7 @@ class Accelerated(Algorithm):
         inputs = ("mu", "L", "chi", "chi_1", "feedback", "cuts", "gradient_time")
         return [name for name in names if name not in inputs and getattr(self, name) is None]
 
-    def resolve(self: Own, problem: Any, environment: Environment | None) -> Own:
+    def resolve(self: Own, problem: Problem | None, environment: Environment | None) -> Own:
         """Return a copy in which every unset step size or constant has its theoretical value.
 
         The values follow from the strong convexity ``problem.mu``, the smoothness ``problem.L`` and the communication graph.
@@ -69,14 +70,14 @@ class Accelerated(Algorithm):
             )
         return self._filled(problem, environment)
 
-    def _problem_constant(self, problem: Any, name: str, kind: str) -> float:
+    def _problem_constant(self, problem: Problem | None, name: str, kind: str) -> float:
         """Return the algorithm's setting ``name``, or else the problem's constant of that name."""
         value = getattr(self, name)
         if value is None:
             value = getattr(problem, name, None)
         return known(name, value, f"Use a {kind} problem that provides {name}, or set algorithm.{name}.")
 
-    def _filled(self: Own, problem: Any, environment: Environment | None) -> Own:
+    def _filled(self: Own, problem: Problem | None, environment: Environment | None) -> Own:
         if not self._unset():
             return self
         mu = self._problem_constant(problem, "mu", "strongly convex")

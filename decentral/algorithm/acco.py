@@ -31,13 +31,13 @@ class ACCOState(NamedTuple):
     x: PyTree
     ahead: PyTree
     half: PyTree
-    count: jax.Array
+    count: jax.Array  # type: ignore[override]
     rounds: jax.Array
     optimizer: PyTree
 
 
 @pytree
-class ACCO(Overlapping):
+class ACCO(Overlapping[ACCOState]):
     r"""ACCO (accumulate while you communicate), which overlaps all-reduces with computation and compensates for the delay.
 
     Each batch is split into two halves, and each half has its own all-reduce. The gradients :math:`\tilde g_t` of the first half
@@ -103,12 +103,12 @@ class ACCO(Overlapping):
         """
         return 2
 
-    def init(self, params, key) -> ACCOState:
+    def init(self, params: PyTree, key: jax.Array) -> ACCOState:
         zeros = jax.tree.map(jnp.zeros_like, params)
         zero = jnp.zeros((), jnp.int32)
         return ACCOState(params, params, zeros, zero, zero, self.optimizer.transformation().init(params))
 
-    def reduce(self, state, gradient, count, key) -> ACCOState:
+    def reduce(self, state: ACCOState, gradient: PyTree, count: jax.Array, key: jax.Array) -> ACCOState:
         estimates = state.rounds % 2 == 0
         # An estimate starts a new batch, so the stored half gets the weight 0.
         mean, total = together(state.half, jnp.where(estimates, 0, state.count), gradient, count)
@@ -123,5 +123,5 @@ class ACCO(Overlapping):
             choose(discards, state.optimizer, optimizer),
         )
 
-    def query_point(self, state):
+    def query_point(self, state: ACCOState) -> PyTree:
         return state.ahead

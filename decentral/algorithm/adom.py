@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.accelerated import TRACED, Accelerated
-from decentral.algorithm.base import known, leafwise, pytree, static
+from decentral.algorithm.base import Local, known, leafwise, pytree, static
 from decentral.errors import check_integer
 from decentral.protocol.base import Environment, Requirements
 
@@ -47,7 +47,7 @@ class ADOMState(NamedTuple):
 
 
 @pytree
-class ADOM(Accelerated):
+class ADOM(Accelerated[ADOMState]):
     r"""ADOM+, an accelerated primal method for smooth, strongly convex problems on time-varying communication graphs.
 
     Each worker has parameters x, two dual variables y and z, and an error-feedback buffer m. For Nesterov acceleration, it also
@@ -135,7 +135,7 @@ class ADOM(Accelerated):
         low, high = environment.gossip_spectrum
         return max(1, math.ceil(high / low * math.log(2))) if self.multi_consensus else 1
 
-    def constants(self, mu: float, smooth: float, environment: Any) -> dict[str, Any]:
+    def constants(self, mu: float, smooth: float, environment: Environment) -> dict[str, float]:
         # The smallest positive and the largest eigenvalue of I - W.
         lambda_min, lambda_max = environment.gossip_spectrum
         mixings = self._steps(environment)
@@ -171,17 +171,17 @@ class ADOM(Accelerated):
             "zeta": 0.5,
         }
 
-    def init(self, params, key) -> ADOMState:
+    def init(self, params: PyTree, key: jax.Array) -> ADOMState:
         zero = jax.tree.map(jnp.zeros_like, params)
         pair = (zero, zero)
         step = jnp.zeros((), jnp.int32)
         y = jax.tree.map(lambda x: -self.nu * x, params)
         return ADOMState(params, y, zero, zero, params, y, zero, pair, pair, step)
 
-    def query_point(self, state):
+    def query_point(self, state: ADOMState) -> PyTree:
         return jax.tree.map(lambda x, x_f: self.tau_1 * x + (1 - self.tau_1) * x_f, state.x, state.x_f)
 
-    def update(self, state, gradient, key) -> ADOMState:
+    def update(self, state: ADOMState, gradient: PyTree, key: jax.Array) -> ADOMState:
         # The implicit equations for (x+, y+) have the matrix [[a, -eta], [theta, b]]. Use Cramer's rule.
         a = 1 + self.eta * self.alpha
         b = 1 + self.theta * self.beta
@@ -208,10 +208,10 @@ class ADOM(Accelerated):
         sent = tuple(sent)
         return state._replace(x=x, y=y, x_f=x_f, y_f=y_f, z_f=z_g, sent=sent, now=sent, step=0 * state.step)
 
-    def message(self, state, local, key):
+    def message(self, state: ADOMState, local: Local, key: jax.Array) -> tuple[PyTree, ADOMState]:
         return state.now, state
 
-    def receive(self, state, message, mine, weight) -> ADOMState:
+    def receive(self, state: ADOMState, message: PyTree, mine: PyTree, weight: jax.Array) -> ADOMState:
         share = weight * self.scale
         now = jax.tree.map(lambda s, mean, ours: s + share * (mean - ours), state.now, message, mine)
         is_last = state.step + 1 == self.mixings
@@ -228,8 +228,8 @@ class ADOM(Accelerated):
         z, m, z_f = leafwise(leaf, state.z, state.m, state.z_f, *state.sent, *now)
         return state._replace(z=z, m=m, z_f=z_f, now=now, step=state.step + 1)
 
-    def eval_params(self, state):
+    def eval_params(self, state: ADOMState) -> PyTree:
         return state.x
 
-    def conserved(self, state):
+    def conserved(self, state: ADOMState) -> PyTree:
         return state.now

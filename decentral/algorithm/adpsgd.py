@@ -5,14 +5,14 @@ from __future__ import annotations
 from decentral.algorithm.averaging import (
     Averaging,
 )
-from decentral.algorithm.base import pytree, static
+from decentral.algorithm.base import State, pytree, static
 from decentral.cluster import Cluster
 from decentral.protocol import Poisson
 from decentral.protocol.base import Environment, Protocol, Requirements
 
 
 @pytree
-class ADPSGD(Averaging):
+class ADPSGD(Averaging[State]):
     r"""AD-PSGD (asynchronous decentralized parallel SGD), in which a worker averages with each model that it receives.
 
     .. math:: x_i \leftarrow (x_i + x_j) / 2

@@ -8,6 +8,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import choose, pytree
 from decentral.algorithm.pseudo_gradients import (
     Buffered,
@@ -72,10 +73,17 @@ class AsyncLocalSGD(Buffered):
         super().__post_init__()
         check_number("algorithm.activation", self.activation, 0.0, 1.0, below=True)
 
-    def collect(self, server, message, key) -> ServerState:
+    def collect(self, server: ServerState, message: PyTree, key: jax.Array) -> ServerState:
         return self._delayed(server, message, self.outer_learning_rate, self.outer_momentum, self.buffer)
 
-    def _delayed(self, server: ServerState, message: Versioned, rate: Any, beta: Any, n: Any) -> ServerState:
+    def _delayed(
+        self,
+        server: ServerState,
+        message: Versioned,
+        rate: float | jax.Array,
+        beta: float | jax.Array,
+        n: Any,
+    ) -> ServerState:
         """Apply the delayed Nesterov update, whose momentum changes after every ``n`` messages."""
         c = self.activation
         # Versions count the server's steps, so their difference is the staleness of the message.

@@ -9,19 +9,31 @@ it starts from zero in every round, as on the stateless clients of FedAvg.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, ClassVar, NamedTuple
+from typing import ClassVar, Literal, NamedTuple, get_args
 
 import jax
 import jax.numpy as jnp
 
 from decentral._internal.pytrees import PyTree
-from decentral.algorithm.base import State, WithOptimizer, choose, known, pytree, static
+from decentral.algorithm.base import (
+    RESCALES,
+    Local,
+    OptimizedT,
+    Rescale,
+    State,
+    WithOptimizer,
+    choose,
+    known,
+    pytree,
+    static,
+)
 from decentral.errors import Needs, check_choice
 from decentral.optimizer.base import Optimizer, as_optimizer
 from decentral.optimizer.support import check_accumulators
+from decentral.problem.base import Problem
 
-ACCUMULATORS = ("local", "average", "reset")
-RESCALES = ("none", "realized_rate")
+Accumulators = Literal["local", "average", "reset"]
+ACCUMULATORS = get_args(Accumulators)
 
 
 class Sent(NamedTuple):
@@ -37,7 +49,7 @@ class Sent(NamedTuple):
 
 
 @pytree
-class LocalOptimizers(WithOptimizer):
+class LocalOptimizers(WithOptimizer[OptimizedT]):
     """The base class of algorithms in which every worker has its own optimizer, whose state is kept, averaged or reset.
 
     Args:
@@ -53,26 +65,28 @@ class LocalOptimizers(WithOptimizer):
         )
     }
     _accumulator_choices: ClassVar[tuple[str, ...]] = ACCUMULATORS
-    accumulators: str = static(default="local", kw_only=True)
+    accumulators: Accumulators = static(default="local", kw_only=True)
 
     def __post_init__(self) -> None:
         super().__post_init__()
         check_choice("algorithm.accumulators", self.accumulators, self._accumulator_choices)
 
-    def _check_optimizer_state(self, state: PyTree, problem: Any) -> None:
+    def _check_optimizer_state(self, state: PyTree, problem: Problem) -> None:
         check_accumulators(state, self.accumulators)
         super()._check_optimizer_state(state, problem)
 
-    def _sent_accumulators(self, state) -> list[jax.Array]:
+    def _sent_accumulators(self, state: OptimizedT) -> list[jax.Array]:
         return accumulators_of(state.optimizer) if self.accumulators == "average" else []
 
-    def _next_round(self, state, received: Sequence[jax.Array] = (), rate: Any = 1.0):
+    def _next_round(
+        self, state: OptimizedT, received: Sequence[jax.Array] = (), rate: float | jax.Array = 1.0
+    ) -> OptimizedT:
         """Keep or reset the optimizer's state, or move it toward ``received`` by ``rate``."""
         if self.accumulators == "reset":
             return state._replace(optimizer=self.optimizer.reset(state.x, state.optimizer))
         return state._replace(optimizer=mixed(state.optimizer, received, rate))
 
-    def _next_cycle(self, state, is_last_fragment: Any):
+    def _next_cycle(self, state: OptimizedT, is_last_fragment: jax.Array) -> OptimizedT:
         """Reset the optimizer, if so configured, once the model's last fragment is synchronized."""
         if self.accumulators == "local":
             return state
@@ -83,7 +97,7 @@ class LocalOptimizers(WithOptimizer):
 
 
 @pytree
-class Averaging(LocalOptimizers):
+class Averaging(LocalOptimizers[OptimizedT]):
     r"""The base class of algorithms whose workers take local steps and average their models with those that they receive.
 
     .. math:: x_i \leftarrow x_i + \alpha (x_j - x_i)
@@ -98,35 +112,33 @@ class Averaging(LocalOptimizers):
             of :math:`\sum_i r_i f_i`.
     """
 
-    rescale: str = static(default="none", kw_only=True)
+    rescale: Rescale = static(default="none", kw_only=True)
 
     def __post_init__(self) -> None:
         super().__post_init__()
         check_choice("algorithm.rescale", self.rescale, RESCALES)
 
-    @property
-    def alpha(self) -> float:
-        """The averaging step, which is the fraction of the distance to the received model that a worker moves."""
-        return 1.0
+    alpha = 1.0
+    """The averaging step, which is the fraction of the distance to the received model that a worker moves."""
 
-    def _bypasses_optimizer(self, problem: Any) -> bool:
+    def _bypasses_optimizer(self, problem: Problem) -> bool:
         is_alone = problem.n_workers == 1 and self.accumulators == "local"
         return self.accumulators != "average" and not is_alone
 
-    def message(self, state, local, key):
+    def message(self, state: OptimizedT, local: Local, key: jax.Array) -> tuple[PyTree, OptimizedT]:
         return Sent(state.x, self._sent_accumulators(state)), state
 
-    def receive(self, state, message, mine, weight):
+    def receive(self, state: OptimizedT, message: PyTree, mine: PyTree, weight: jax.Array) -> OptimizedT:
         # ``state.x`` may have changed since ``mine`` was sent. Using the difference of the two messages conserves the sum.
         rate = self.alpha * weight
         x = jax.tree.map(lambda x, theirs, ours: x + rate * (theirs - ours), state.x, message.x, mine.x)
-        return self._next_round(State(x, state.optimizer), message.accumulators, rate)
+        return self._next_round(State(x, state.optimizer), message.accumulators, rate)  # type: ignore[arg-type]
 
-    def conserved(self, state):
+    def conserved(self, state: OptimizedT) -> PyTree:
         return state.x, self._sent_accumulators(state)
 
 
-def theory_learning_rate(optimizer: Optimizer, problem: Any, chi: float | None) -> Optimizer:
+def theory_learning_rate(optimizer: Optimizer, problem: Problem | None, chi: float | None) -> Optimizer:
     """Fill in a missing learning rate with ``1 / (16 L (1 + chi))``, for a graph constant chi."""
     if not optimizer.needs_learning_rate:
         return optimizer
@@ -151,7 +163,7 @@ def accumulators_of(optimizer: PyTree) -> list[jax.Array]:
     return list(filter(_is_floating, jax.tree.leaves(optimizer)))
 
 
-def mixed(optimizer: PyTree, accumulators: Sequence[jax.Array], rate: Any) -> PyTree:
+def mixed(optimizer: PyTree, accumulators: Sequence[jax.Array], rate: float | jax.Array) -> PyTree:
     """Move the floating-point arrays of an optimizer's state toward ``accumulators``, if any."""
     leaves, structure = jax.tree.flatten(optimizer)
     received = iter(accumulators)
@@ -165,11 +177,11 @@ def mixed(optimizer: PyTree, accumulators: Sequence[jax.Array], rate: Any) -> Py
     return structure.unflatten(moved)
 
 
-def _is_floating(leaf: Any) -> bool:
+def _is_floating(leaf: jax.Array) -> bool:
     return jnp.issubdtype(jnp.result_type(leaf), jnp.floating)
 
 
-def _has_accumulators(optimizer: Any) -> bool:
+def _has_accumulators(optimizer: Optimizer) -> bool:
     optimizer = as_optimizer(optimizer)
     if optimizer.has_groups:
         return True  # Its state cannot be created without the model.

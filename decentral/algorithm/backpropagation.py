@@ -7,6 +7,7 @@ from typing import ClassVar, NamedTuple
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import pytree, static
 from decentral.algorithm.pipeline import StageAlgorithm, StageState, Stash
+from decentral.problem.stage_pass import StagePass
 from decentral.protocol.base import Environment, Requirements
 
 
@@ -61,19 +62,21 @@ class Backpropagation(StageAlgorithm):
     def requirements(self, environment: Environment) -> Requirements:
         return Requirements(patterns=("stages",), local_steps=self.accumulate, schedule=self.schedule)
 
-    def forward(self, stage, state: StageState, inputs) -> tuple[PyTree, Stash]:
+    def forward(self, stage: StagePass, state: StageState, inputs: PyTree) -> tuple[PyTree, Stash]:
         policy = self.stash_policy
         kept = inputs if policy.inputs == "kept" or not stage.is_reversible else None
         weights = None if policy.weights == "none" else state.x
         return stage.forward(state.x, inputs), Stash(kept, weights)
 
-    def forward_backward(self, stage, state: StageState, inputs) -> tuple[StageState, ActivationGradient]:
+    def forward_backward(
+        self, stage: StagePass, state: StageState, inputs: PyTree
+    ) -> tuple[StageState, ActivationGradient]:
         error = stage.error(stage.forward(state.x, inputs))
         gradient, input_gradient = stage.backward(state.x, inputs, error)
         return self.descend(stage, state, gradient), self._activation_gradient(stage, inputs, input_gradient)
 
     def backward(
-        self, stage, state: StageState, activation_gradient: ActivationGradient, stash: Stash
+        self, stage: StagePass, state: StageState, activation_gradient: ActivationGradient, stash: Stash
     ) -> tuple[StageState, ActivationGradient]:
         policy = self.stash_policy
         weights = state.x if policy.weights == "none" else stash.weights
@@ -84,7 +87,7 @@ class Backpropagation(StageAlgorithm):
         gradient, input_gradient = stage.backward(weights, inputs, activation_gradient.gradient)
         return self.descend(stage, state, gradient), self._activation_gradient(stage, inputs, input_gradient)
 
-    def _activation_gradient(self, stage, inputs, gradient) -> ActivationGradient:
+    def _activation_gradient(self, stage: StagePass, inputs: PyTree, gradient: PyTree) -> ActivationGradient:
         is_needed = self.stash_policy.inputs == "rebuilt" and stage.has_reversible_stages
         return ActivationGradient(inputs if is_needed else None, gradient)
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from numbers import Real
 from types import FunctionType
-from typing import Any, ClassVar, NamedTuple, Self, TypeVar, runtime_checkable
+from typing import Any, ClassVar, Generic, Literal, NamedTuple, Self, TypeVar, get_args, runtime_checkable
 from typing import Protocol as TypingProtocol
 
 import jax
@@ -18,23 +18,29 @@ from decentral._internal import lazy_names
 from decentral._internal.config.kinds import function_of, made, split_table
 from decentral._internal.lazy_names import Kinds
 from decentral._internal.pytrees import PerWorker as PerWorker
-from decentral._internal.pytrees import PyTree
+from decentral._internal.pytrees import PyTree, converted
 from decentral._internal.pytrees import pytree as pytree
 from decentral._internal.pytrees import static as static
-from decentral.algorithm.cuts import as_cuts
+from decentral.algorithm.cuts import Cuts, as_cuts
 from decentral.cluster import Cluster
 from decentral.errors import Conflict, InvalidInput, Needs, check_choice
 from decentral.optimizer.base import Optimizer, as_optimizer, given_optimizer, with_scaled_steps
 from decentral.optimizer.iterates import is_evaluated_elsewhere
 from decentral.optimizer.support import check_no_own_iterate
 from decentral.optimizer.torch_groups import is_from_torch
+from decentral.problem.base import Problem
 from decentral.protocol.base import Environment, Protocol, Requirements
 from decentral.protocol.defaults import PROTOCOLS, USUAL_PROTOCOLS
 from decentral.topology import named
 
+StateT = TypeVar("StateT")
+OptimizedT = TypeVar("OptimizedT", bound="Optimized")
 Own = TypeVar("Own", bound="Algorithm")
 
-STEP_SIZES = ("cluster", "paper")
+Rescale = Literal["none", "realized_rate"]
+RESCALES = get_args(Rescale)
+StepSizes = Literal["cluster", "paper"]
+STEP_SIZES = get_args(StepSizes)
 """The values of an algorithm's ``step_sizes``: adapted to the cluster's delays and speeds, or the paper's constants."""
 OPTIMIZERS = ("optimizer", "outer_optimizer")
 """The fields of an algorithm that hold optimizers."""
@@ -101,15 +107,51 @@ NAMED_METHODS: dict[str, dict[str, Any]] = {
 class Feedback(TypingProtocol):
     """The interface of an alternative to backpropagation. ``decentral.optical.feedback`` implements it."""
 
-    def oracle(self, problem: Any) -> Callable:
+    def oracle(self, problem: Problem) -> Callable:
         """Return the function that replaces a problem's gradient."""
         ...
 
-    def check(self, oracle: object, algorithm: str, problem: Any) -> None:
+    def check(self, oracle: object, algorithm: str, problem: Problem) -> None:
         """Raise ``InvalidInput`` unless the algorithm with this name and oracle can train the problem with this feedback."""
 
     def as_dict(self) -> dict[str, Any]:
         """Return the table that describes the feedback in a spec."""
+        ...
+
+
+class Local(TypingProtocol):
+    """The argument ``local`` of :meth:`decentral.Algorithm.message`, which describes the sender's situation.
+
+    Attributes:
+        worker: The index of the worker among the workers of its seed, an int32 scalar.
+    """
+
+    worker: jax.Array
+
+    @property
+    def port(self) -> jax.Array:
+        """The receiver's position in the sender's row of ``environment.neighbors``, an integer scalar.
+
+        Raises:
+            InvalidInput: The algorithm's requirements lack ``per_neighbor=True``.
+        """
+        ...
+
+    @property
+    def shared_key(self) -> jax.Array:
+        """A JAX random key that is the same for all workers of an average or a mixing step, and differs between steps and seeds.
+
+        Raises:
+            InvalidInput: The event involves only two workers, or the run is live.
+        """
+        ...
+
+    def gradient(self, params: PyTree) -> PyTree:
+        """Return a stochastic gradient of the worker's objective at ``params``, for use inside ``Algorithm.message``.
+
+        Only an algorithm with the pattern ``"dual_exchange"`` may call it, once per message. The mini-batch and the gradient
+        noise are independent of anything that ``Algorithm.message`` draws from its ``key``.
+        """
         ...
 
 
@@ -125,7 +167,7 @@ def expand_method(table: Mapping[str, Any]) -> dict[str, Any]:
     return expanded
 
 
-def method_name(value: Any) -> str | None:
+def method_name(value: Algorithm | Mapping | str | type[Algorithm]) -> str | None:
     """Return the key of ``NAMED_METHODS`` that a name or a table refers to, or None."""
     kind = value.get("kind") if isinstance(value, Mapping) else value
     return kind if isinstance(kind, str) and kind in NAMED_METHODS else None
@@ -168,7 +210,7 @@ def optimizers_of(algorithm: Algorithm) -> dict[str, Optimizer]:
     return {name: as_optimizer(settings[name], name) for name in OPTIMIZERS if settings.get(name) is not None}
 
 
-def as_algorithm(value: Any, name: str = "algorithm") -> Algorithm:
+def as_algorithm(value: Algorithm | Mapping | str | type[Algorithm], name: str = "algorithm") -> Algorithm:
     """Build an algorithm from its class, its name or a table. Errors refer to the key ``name``."""
     if isinstance(value, Algorithm):
         return value
@@ -196,13 +238,15 @@ def as_algorithm(value: Any, name: str = "algorithm") -> Algorithm:
 
 
 @pytree
-class Algorithm:
+class Algorithm(Generic[StateT]):
     """The base class of all algorithms, which defines what one worker computes and sends.
 
     To write an algorithm, define a subclass and decorate it with :func:`~decentral.pytree`. Its fields are the hyperparameters.
     Define the methods :meth:`init`, :meth:`update`, :meth:`message`, :meth:`receive` and :meth:`eval_params`. The other methods
     have defaults. An algorithm with a server of its own derives from :class:`~decentral.algorithm.ServerAlgorithm`, and one that
     trains a pipeline from :class:`~decentral.algorithm.StageAlgorithm`.
+
+    The class is generic in a worker's state, so a type checker verifies the methods of a subclass of ``Algorithm[MyState]``.
 
     The methods that take a worker's state must be pure functions, because JAX traces them. To give a hyperparameter a default
     that depends on the problem or the graph, leave it ``None`` and compute it in :meth:`resolve`. See :doc:`/write_an_algorithm`
@@ -242,10 +286,13 @@ class Algorithm:
 
     needs: ClassVar[Needs] = {}
     feedback: Any = static(default=None, kw_only=True)
-    cuts: Any = static(default=None, kw_only=True)
+    cuts: Cuts | None = converted(converter=as_cuts, default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         vars(self).update(with_objects(vars(self)))
+        for field in dataclasses.fields(self):
+            if "converter" in field.metadata:
+                vars(self)[field.name] = field.metadata["converter"](getattr(self, field.name))
 
     @property
     def reads_before_flow(self) -> bool:
@@ -290,22 +337,18 @@ class Algorithm:
         """
         return 1
 
-    @property
-    def rescale(self) -> str:
-        """The correction for unequal worker speeds, either ``"none"`` or ``"realized_rate"``.
+    rescale = "none"
+    """The correction for unequal worker speeds, either ``"none"`` or ``"realized_rate"``.
 
-        With ``"realized_rate"``, each worker's steps are divided by its relative speed, which is its gradient rate over the
-        mean rate of all workers. This removes the bias toward the data of fast workers.
-        """
-        return "none"
+    With ``"realized_rate"``, each worker's steps are divided by its relative speed, which is its gradient rate over the
+    mean rate of all workers. This removes the bias toward the data of fast workers.
+    """
 
-    @property
-    def step_sizes(self) -> str:
-        """The rule for the default step sizes, either ``"cluster"`` or ``"paper"``.
+    step_sizes = "cluster"
+    """The rule for the default step sizes, either ``"cluster"`` or ``"paper"``.
 
-        ``"cluster"`` adapts them to the simulated link delays and worker speeds. ``"paper"`` keeps the published constants.
-        """
-        return "cluster"
+    ``"cluster"`` adapts them to the simulated link delays and worker speeds. ``"paper"`` keeps the published constants.
+    """
 
     def requirements(self, environment: Environment) -> Requirements:
         """Return a description of the communication that the algorithm needs, such as pairwise exchanges or an all-reduce.
@@ -341,7 +384,7 @@ class Algorithm:
         pattern = check_choice("requirements.patterns", requirements.patterns[0], USUAL_PROTOCOLS)
         return made("protocol", USUAL_PROTOCOLS[pattern], PROTOCOLS, ())
 
-    def resolve(self, problem: Any, environment: Environment | None) -> Algorithm:
+    def resolve(self, problem: Problem | None, environment: Environment | None) -> Algorithm:
         """Return a copy of the algorithm in which every unset (``None``) hyperparameter has its default value.
 
         Args:
@@ -354,7 +397,7 @@ class Algorithm:
         """
         return self
 
-    def init(self, params, key) -> PyTree:
+    def init(self, params: PyTree, key: jax.Array) -> StateT:
         """Return the state of a worker that starts at ``params``.
 
         The state's structure, shapes and dtypes must stay the same for the whole run, or the run raises
@@ -366,7 +409,7 @@ class Algorithm:
         """
         raise self._lacks("init(params, key)")
 
-    def flow(self, state, dt):
+    def flow(self, state: StateT, dt: jax.Array) -> StateT:
         """Return a worker's state after it has evolved for a time ``dt`` without a gradient or a message.
 
         Algorithms with continuous-time dynamics, such as the momentum of A2CiD2, define this method. The default returns the
@@ -386,11 +429,11 @@ class Algorithm:
         """
         return state
 
-    def query_point(self, state):
+    def query_point(self, state: StateT) -> PyTree:
         """Return the parameters at which the worker computes its next gradient. The default is :meth:`eval_params`."""
         return self.eval_params(state)
 
-    def update(self, state, gradient, key):
+    def update(self, state: StateT, gradient: PyTree, key: jax.Array) -> StateT:
         """Return the worker's state after one local gradient step.
 
         Args:
@@ -401,7 +444,7 @@ class Algorithm:
         """
         raise self._lacks("update(state, gradient, key)")
 
-    def reduce(self, state, gradient, count, key):
+    def reduce(self, state: StateT, gradient: PyTree, count: jax.Array, key: jax.Array) -> StateT:
         """Apply the mean gradient of an all-reduce to the global model, and return the new state.
 
         This method is for algorithms that overlap communication with computation: the workers compute their next gradients while
@@ -416,7 +459,7 @@ class Algorithm:
         """
         return self.update(state, gradient, key)
 
-    def message(self, state, local, key) -> tuple[PyTree, PyTree]:
+    def message(self, state: StateT, local: Local, key: jax.Array) -> tuple[PyTree, StateT]:
         """Return the message that a worker sends, and its state after sending it.
 
         Args:
@@ -433,14 +476,14 @@ class Algorithm:
         """
         raise self._lacks("message(state, local, key)")
 
-    def decode(self, message):
+    def decode(self, message: PyTree) -> PyTree:
         """Convert a transmitted message to the form that :meth:`receive` takes, for example by decompressing it.
 
         Messages are decoded before they are averaged or mixed. The default returns the message unchanged.
         """
         return message
 
-    def receive(self, state, message, mine, weight):
+    def receive(self, state: StateT, message: PyTree, mine: PyTree, weight: jax.Array) -> StateT:
         """Return a worker's new state after it has received ``message``.
 
         With ``Requirements(per_neighbor=True)``, the last three arguments have a leading axis with one row per port.
@@ -459,11 +502,11 @@ class Algorithm:
         """
         raise self._lacks("receive(state, message, mine, weight)")
 
-    def eval_params(self, state):
+    def eval_params(self, state: StateT) -> PyTree:
         """Return the model parameters in ``state`` on which the loss and the other metrics are evaluated."""
         raise self._lacks("eval_params(state)")
 
-    def model_priority(self, state) -> Any:
+    def model_priority(self, state: StateT) -> Any:
         """Return a scalar for a worker's ``state``. The run's model averages the workers that are up and have the highest one.
 
         A random walk returns the number of steps that its copy has taken, and a method with attackers whether the worker is
@@ -471,7 +514,7 @@ class Algorithm:
         """
         return 0
 
-    def metrics(self, state) -> dict[str, Any]:
+    def metrics(self, state: StateT) -> dict[str, Any]:
         """Return custom metrics of one worker's ``state``, as a dict from names to scalars. The default is empty.
 
         For a metric called ``NAME``, a run records the mean over the workers as ``NAME`` and the maximum as ``NAME_worst``.
@@ -479,7 +522,7 @@ class Algorithm:
         """
         return {}
 
-    def recovery_state(self, state) -> PyTree:
+    def recovery_state(self, state: StateT) -> PyTree:
         """Return the parts of a state that a worker must download to copy that state after an outage.
 
         The result is any pytree, and only its size is used. The default is the whole state. Leave out parts that
@@ -490,7 +533,7 @@ class Algorithm:
         """
         return state
 
-    def conserved(self, state) -> PyTree:
+    def conserved(self, state: StateT) -> PyTree:
         """Return the parts of a worker's state that a pairwise exchange conserves.
 
         A part is conserved if its sum over the two workers is the same just before and just after the exchange. In gossip
@@ -506,6 +549,16 @@ class Algorithm:
         return NotImplementedError(f"{type(self).__name__} must define {function}")
 
 
+class Optimized(TypingProtocol):
+    """A named tuple that has at least the fields of :class:`State`."""
+
+    @property
+    def x(self) -> PyTree: ...
+    @property
+    def optimizer(self) -> PyTree: ...
+    def _replace(self, **fields: PyTree) -> Self: ...
+
+
 class State(NamedTuple):
     """The state of a worker that has only parameters and an optimizer.
 
@@ -519,7 +572,7 @@ class State(NamedTuple):
 
 
 @pytree
-class WithOptimizer(Algorithm):
+class WithOptimizer(Algorithm[OptimizedT]):
     """The base class of algorithms that apply gradients with an optimizer. Their states have the fields ``x`` and ``optimizer``.
 
     Args:
@@ -527,12 +580,12 @@ class WithOptimizer(Algorithm):
             transformation. Its learning rate must be given.
     """
 
-    optimizer: Any = dataclasses.field(default_factory=Optimizer)
+    optimizer: Optimizer = converted(converter=as_optimizer, is_static=False, default_factory=Optimizer)
 
-    def resolve(self, problem: Any, environment: Environment | None) -> Self:
+    def resolve(self, problem: Problem | None, environment: Environment | None) -> Self:
         return self._with_optimizer(given_optimizer(self.optimizer), problem)
 
-    def _with_optimizer(self, optimizer: Optimizer, problem: Any) -> Self:
+    def _with_optimizer(self, optimizer: Optimizer, problem: Problem | None) -> Self:
         """Return a copy with an optimizer, after checking that it suits the problem and this algorithm."""
         if problem is not None:
             optimizer = optimizer.matched_to(problem)
@@ -541,11 +594,11 @@ class WithOptimizer(Algorithm):
                 self._check_optimizer_state(state, problem)
         return dataclasses.replace(self, optimizer=optimizer)
 
-    def _bypasses_optimizer(self, problem: Any) -> bool:
+    def _bypasses_optimizer(self, problem: Problem) -> bool:
         """Return whether communication changes the parameters without a matching change of the optimizer's state."""
         return type(self).receive is not Algorithm.receive
 
-    def _check_optimizer_state(self, state: PyTree, problem: Any) -> None:
+    def _check_optimizer_state(self, state: PyTree, problem: Problem) -> None:
         if self._bypasses_optimizer(problem):
             remedy = (
                 "Use it with all-reduce SGD or ACCO, as DiLoCo's outer_optimizer, or with accumulators = 'average' in "
@@ -553,17 +606,17 @@ class WithOptimizer(Algorithm):
             )
             check_no_own_iterate(state, f"the communication of {type(self).__name__}", remedy)
 
-    def init(self, params, key) -> PyTree:
-        return State(params, self.optimizer.transformation().init(params))
+    def init(self, params: PyTree, key: jax.Array) -> OptimizedT:
+        return State(params, self.optimizer.transformation().init(params))  # type: ignore[return-value]
 
-    def update(self, state, gradient, key):
+    def update(self, state: OptimizedT, gradient: PyTree, key: jax.Array) -> OptimizedT:
         x, optimizer = self.optimizer.descend(state.x, gradient, state.optimizer)
         return state._replace(x=x, optimizer=optimizer)
 
-    def query_point(self, state):
+    def query_point(self, state: OptimizedT) -> PyTree:
         return state.x if is_evaluated_elsewhere(state) else self.eval_params(state)
 
-    def eval_params(self, state):
+    def eval_params(self, state: OptimizedT) -> PyTree:
         if is_evaluated_elsewhere(getattr(state, "optimizer", None)):  # A server may have no optimizer.
             return self.optimizer.eval_params(state.x, state.optimizer)
         return state.x
@@ -615,7 +668,7 @@ def fill(algorithm: Own, **constants: Any) -> Own:
     return dataclasses.replace(algorithm, **unset)  # type: ignore[type-var]
 
 
-def choose(condition: Any, chosen: PyTree, other: PyTree) -> PyTree:
+def choose(condition: jax.Array, chosen: PyTree, other: PyTree) -> PyTree:
     """Apply ``jnp.where`` to the leaves of two pytrees."""
     return jax.tree.map(lambda a, b: jnp.where(condition, a, b), chosen, other)
 

@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import Any, NamedTuple
+from typing import Literal, NamedTuple, Self, get_args
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import scipy.sparse as sp
 
-from decentral._internal.pytrees import PyTree
-from decentral.algorithm.base import WithOptimizer, known, pytree, static
+from decentral._internal.pytrees import PyTree, converted
+from decentral.algorithm.base import Algorithm, Local, WithOptimizer, known, pytree, static
 from decentral.algorithm.compression import as_compressor, compress, contraction, decompress
 from decentral.algorithm.compressor import Compressor
 from decentral.errors import InvalidInput, check_choice, check_flag
+from decentral.problem.base import Problem
 from decentral.protocol.base import Environment, Requirements
 from decentral.topology import Topology, spectra
 
-ORDERS = ("send_first", "mix_first")
+Order = Literal["send_first", "mix_first"]
+ORDERS = get_args(Order)
 
 
 class CHOCOState(NamedTuple):
@@ -38,7 +40,7 @@ class CHOCOState(NamedTuple):
 
 
 @pytree
-class CHOCO(WithOptimizer):
+class CHOCO(WithOptimizer[CHOCOState]):
     r"""CHOCO-SGD, which is decentralized SGD with compressed messages and error feedback.
 
     Besides its parameters :math:`x_i`, worker i has a *public copy* :math:`\hat x_i`, which is the approximation of :math:`x_i`
@@ -85,14 +87,13 @@ class CHOCO(WithOptimizer):
         are checked against recorded runs of https://github.com/epfml/ChocoSGD (commit 3cb976a).
     """
 
-    compressor: Any = static(default="top_k")
+    compressor: Compressor | None = converted(converter=as_compressor, default="top_k")
     gamma: float | None = None
-    order: str = static(default="send_first", kw_only=True)
+    order: Order = static(default="send_first", kw_only=True)
     warm_start: bool = static(default=True, kw_only=True)
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        object.__setattr__(self, "compressor", as_compressor(self.compressor))
         check_choice("algorithm.order", self.order, ORDERS)
         check_flag("algorithm.warm_start", self.warm_start)
 
@@ -104,7 +105,7 @@ class CHOCO(WithOptimizer):
         """
         return Requirements(patterns=("mix",), fixed_weights=True)
 
-    def resolve(self, problem: Any, environment: Environment | None) -> Any:
+    def resolve(self, problem: Problem | None, environment: Environment | None) -> Self:
         """Return a copy in which the consensus step size ``gamma`` has its theoretical value if it was unset.
 
         The value depends on the topology, the compressor and the shapes of the parameters.
@@ -117,34 +118,34 @@ class CHOCO(WithOptimizer):
         gamma = theory_gamma(self.compressor, problem, topology) if self.gamma is None else self.gamma
         return dataclasses.replace(super().resolve(problem, environment), gamma=gamma)
 
-    def init(self, params, key) -> PyTree:
+    def init(self, params: PyTree, key: jax.Array) -> CHOCOState:
         public = params if self.warm_start else jax.tree.map(jnp.zeros_like, params)
         return CHOCOState(params, public, public, self.optimizer.transformation().init(params))
 
-    def message(self, state, local, key):
+    def message(self, state: CHOCOState, local: Local, key: jax.Array) -> tuple[PyTree, CHOCOState]:
         state = self._consensus_step(state, "mix_first")
         payload = compress(self.compressor, jax.tree.map(jnp.subtract, state.x, state.x_hat), key)
         return payload, state._replace(x_hat=jax.tree.map(jnp.add, state.x_hat, decompress(payload)))
 
-    def _consensus_step(self, state, order: str):
+    def _consensus_step(self, state: CHOCOState, order: Order) -> CHOCOState:
         """Move the model toward its neighbors' models, if ``order`` is the configured order."""
         if order != self.order:
             return state
         x = jax.tree.map(lambda x, x_hat, s: x + self.gamma * (s - x_hat), state.x, state.x_hat, state.s)
         return state._replace(x=x)
 
-    def decode(self, message):
+    def decode(self, message: PyTree) -> PyTree:
         return decompress(message)
 
-    def receive(self, state, message, mine, weight):
+    def receive(self, state: CHOCOState, message: PyTree, mine: PyTree, weight: jax.Array) -> CHOCOState:
         # The message is the weighted sum of all differences.
         return self._consensus_step(state._replace(s=jax.tree.map(jnp.add, state.s, message)), "send_first")
 
-    def conserved(self, state):
+    def conserved(self, state: CHOCOState) -> PyTree:
         return state.x
 
 
-def for_unequal_starts(algorithm: Any) -> Any:
+def for_unequal_starts(algorithm: Algorithm) -> Algorithm:
     """Turn off the warm start of CHOCO-SGD, because no worker knows where its neighbors start."""
     if isinstance(algorithm, CHOCO):
         return dataclasses.replace(algorithm, warm_start=False)
@@ -164,7 +165,7 @@ def undirected(environment: Environment | None) -> Topology | None:
     )
 
 
-def theory_gamma(compressor: Compressor | None, problem: Any, topology: Topology | None) -> float:
+def theory_gamma(compressor: Compressor | None, problem: Problem | None, topology: Topology | None) -> float:
     """Return the theoretical consensus step size for Metropolis weights.
 
     The formula is that of Koloskova, Stich and Jaggi (2019), which :class:`CHOCO` states under ``gamma``.

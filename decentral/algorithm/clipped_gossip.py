@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import jax
 import jax.numpy as jnp
 import optax
 
-from decentral.algorithm.base import WithOptimizer, choose, pytree
+from decentral._internal.pytrees import PyTree
+from decentral.algorithm.base import Local, State, WithOptimizer, choose, pytree
 from decentral.errors import check_number, warn
+from decentral.problem.base import Problem
 from decentral.protocol.base import Environment, Requirements
 
 
 @pytree
-class ClippedGossip(WithOptimizer):
+class ClippedGossip(WithOptimizer[State]):
     r"""ClippedGossip, which tolerates Byzantine neighbors by clipping the difference to each of their models.
 
     With the mixing matrix W and the models h after the gradient step, a round computes
@@ -45,17 +45,17 @@ class ClippedGossip(WithOptimizer):
     def requirements(self, environment: Environment) -> Requirements:
         return Requirements(patterns=("mix", "exchange", "push"), per_neighbor=True)
 
-    def resolve(self, problem: Any, environment: Environment | None) -> ClippedGossip:
+    def resolve(self, problem: Problem | None, environment: Environment | None) -> ClippedGossip:
         if problem and problem.model_state == "average" and problem.model.initial_state():
             warn(
                 "ClippedGossip does not clip the model's running statistics. Set problem.model_state to 'local'."
             )
         return super().resolve(problem, environment)
 
-    def message(self, state, local, key):
+    def message(self, state: State, local: Local, key: jax.Array) -> tuple[PyTree, State]:
         return state.x, state
 
-    def receive(self, state, message, mine, weight):
+    def receive(self, state: State, message: PyTree, mine: PyTree, weight: jax.Array) -> State:
         def step(theirs, ours, weight):
             gap = optax.tree.sub(theirs, ours)
             norm = optax.tree.norm(gap)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import math
+from collections.abc import Mapping
 from typing import Any
 
 import jax
@@ -15,6 +16,7 @@ from decentral._internal.pytrees import PyTree
 from decentral.algorithm.compressor import Compressor, Encoded, Ordered
 from decentral.algorithm.quantizers import E3M0, BFloat16, Float16, Sign, StochasticInt4, StochasticInt8
 from decentral.algorithm.sparsifiers import BlockTopK, RandomK, TopK
+from decentral.problem.base import Problem
 from decentral.problem.layouts import Labels
 
 COMPRESSORS = Kinds(
@@ -34,7 +36,7 @@ COMPRESSORS = Kinds(
 """The class of every compressor by its ``kind`` in a spec."""
 
 
-def as_compressor(value: Any) -> Compressor | None:
+def as_compressor(value: Compressor | str | Mapping | None) -> Compressor | None:
     """Build a compressor from its name or a table. None means no compression."""
     return None if value is None else made("compressor", value, COMPRESSORS, Compressor)
 
@@ -47,7 +49,7 @@ def compressor_table(compressor: Compressor) -> dict[str, Any]:
     return {"kind": kind, **{name: value for name, value in settings.items() if value is not None}}
 
 
-def with_layouts(algorithm: Any, problem: Any) -> Any:
+def with_layouts(algorithm: Any, problem: Problem) -> Any:
     """Return a copy of an algorithm whose compressors know the layouts of the problem's model."""
     bound = copy.copy(algorithm)
     for name, value in vars(algorithm).items():

@@ -8,10 +8,10 @@ size of its arrays, and compressed messages can be batched and compiled like any
 from __future__ import annotations
 
 import dataclasses
-from typing import Any
 
 import jax
 import numpy as np
+from jax.typing import DTypeLike
 
 from decentral._internal.pytrees import PyTree, pytree, static
 from decentral.errors import (
@@ -106,7 +106,7 @@ class Encoded:
     sent: tuple[jax.Array, ...]
     compressor: Compressor = static()
     layout: Layout = static()
-    dtype: Any = static()
+    dtype: DTypeLike = static()
 
 
 @dataclasses.dataclass(frozen=True)

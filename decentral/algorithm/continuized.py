@@ -12,7 +12,7 @@ import numpy as np
 from decentral._internal.config.kinds import as_tuples
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.accelerated import Accelerated
-from decentral.algorithm.base import leafwise, nearer, pytree
+from decentral.algorithm.base import Local, leafwise, nearer, pytree
 from decentral.errors import InvalidInput
 from decentral.protocol.base import Environment, Requirements
 
@@ -39,7 +39,7 @@ class ContinuizedMessage(NamedTuple):
 
 
 @pytree
-class Continuized(Accelerated):
+class Continuized(Accelerated[ContinuizedState]):
     r"""The continuized dual method, which accelerates asynchronous pairwise exchanges of dual gradients on Poisson clocks.
 
     A dual gradient is a gradient of :math:`f_i^*`, the convex conjugate of worker i's objective. The problem must be able to
@@ -94,7 +94,7 @@ class Continuized(Accelerated):
     def requirements(self, environment: Environment) -> Requirements:
         return Requirements(exchanges_per_time_unit=2 / environment.topology.n, patterns=("dual_exchange",))
 
-    def constants(self, mu: float, smooth: float, environment: Any) -> dict[str, Any]:
+    def constants(self, mu: float, smooth: float, environment: Environment) -> dict[str, Any]:
         topology = environment.undirected
         shares = topology.effective_resistances() / (2 * topology.chi_2)
         gamma: Any = mu / 2
@@ -108,18 +108,18 @@ class Continuized(Accelerated):
             "gamma_tilde": math.sqrt(smooth * mu * environment.chi_1 / environment.chi_2) / 2,
         }
 
-    def init(self, params, key) -> ContinuizedState:
+    def init(self, params: PyTree, key: jax.Array) -> ContinuizedState:
         zero = jax.tree.map(jnp.zeros_like, params)
         return ContinuizedState(zero, zero, params)
 
-    def flow(self, state, dt) -> ContinuizedState:
+    def flow(self, state: ContinuizedState, dt: jax.Array) -> ContinuizedState:
         y, z = nearer(state.y, state.z, jnp.exp(-2 * self.eta * dt))
         return state._replace(y=y, z=z)
 
-    def query_point(self, state):
+    def query_point(self, state: ContinuizedState) -> PyTree:
         return state.y
 
-    def update(self, state, gradient, key) -> ContinuizedState:
+    def update(self, state: ContinuizedState, gradient: PyTree, key: jax.Array) -> ContinuizedState:
         """Store a dual gradient as the worker's current estimate of the solution.
 
         The dual variables y and z do not change, because this method updates them only in exchanges between two workers.
@@ -131,11 +131,15 @@ class Continuized(Accelerated):
         """
         return state._replace(primal=gradient)
 
-    def message(self, state, local, key):
+    def message(
+        self, state: ContinuizedState, local: Local, key: jax.Array
+    ) -> tuple[PyTree, ContinuizedState]:
         gradient = local.gradient(state.y)
         return ContinuizedMessage(gradient, local.worker), state._replace(primal=gradient)
 
-    def receive(self, state, message, mine, weight) -> ContinuizedState:
+    def receive(
+        self, state: ContinuizedState, message: PyTree, mine: PyTree, weight: jax.Array
+    ) -> ContinuizedState:
         gamma = self.gamma[mine.worker, message.worker] if jnp.ndim(self.gamma) else self.gamma
 
         def leaf(y, z, ours, theirs):
@@ -145,10 +149,10 @@ class Continuized(Accelerated):
         y, z = leafwise(leaf, state.y, state.z, mine.gradient, message.gradient)
         return state._replace(y=y, z=z)
 
-    def eval_params(self, state):
+    def eval_params(self, state: ContinuizedState) -> PyTree:
         return state.primal
 
-    def conserved(self, state):
+    def conserved(self, state: ContinuizedState) -> PyTree:
         return state.y, state.z
 
 

@@ -4,22 +4,23 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 
 import jax
 import jax.numpy as jnp
 
 from decentral._internal.pytrees import PyTree
-from decentral.algorithm.base import Algorithm, fill, known, pytree
+from decentral.algorithm.base import Algorithm, StateT, fill, known, pytree
 from decentral.errors import Conflict, InvalidInput, check_choice, check_number
 from decentral.optimizer.schedules import UNITS, as_schedule
+from decentral.problem.base import Problem
 from decentral.protocol.base import Environment
 
 Own = TypeVar("Own", bound="Corrected")
 
 
 @pytree
-class Corrected(Algorithm):
+class Corrected(Algorithm[StateT]):
     """The base class of methods with a constant step size, such as EXTRA and D², that correct D-PSGD on non-IID data.
 
     Args:
@@ -54,7 +55,7 @@ class Corrected(Algorithm):
             return tree
         return jax.tree.map(lambda leaf: jnp.asarray(self.schedule(0), leaf.dtype) * leaf, tree)
 
-    def resolve(self, problem: Any, environment: Environment | None) -> Any:
+    def resolve(self, problem: Problem | None, environment: Environment | None) -> Self:
         """Return the algorithm unchanged, after checking that its learning rate is set.
 
         Raises:
@@ -68,11 +69,11 @@ class Corrected(Algorithm):
             )
         return self
 
-    def eval_params(self, state):
-        return state.x
+    def eval_params(self, state: StateT) -> PyTree:
+        return state.x  # type: ignore[attr-defined]
 
 
-def with_rate(algorithm: Own, smooth: float | None, problem: Any, share: float) -> Own:
+def with_rate(algorithm: Own, smooth: float | None, problem: Problem | None, share: float) -> Own:
     """Return a copy of the algorithm with the learning rate ``share / L``, where L is ``smooth`` or the problem's."""
     if smooth is None:
         smooth = None if problem is None else problem.L

@@ -44,7 +44,7 @@ class Subspace(Fractional):
         check_integer("compressor.seed", self.seed, 0, SEEDS)
         object.__setattr__(self, "quantizer", _compressor("compressor.quantizer", self.quantizer))
 
-    def encode(self, leaf, key):
+    def encode(self, leaf: jax.Array, key: jax.Array):
         coordinates = precise_matmul(leaf, self._basis(leaf.shape[-1]).astype(leaf.dtype))
         return (coordinates,) if self.quantizer is None else self.quantizer.encode(coordinates, key)
 
@@ -130,8 +130,10 @@ class Cuts:
         }
 
 
-def as_cuts(value: Any) -> Cuts:
+def as_cuts(value: Cuts | Mapping | int | None) -> Cuts | None:
     """Build the cuts from their table."""
+    if value is None:
+        return None
     if isinstance(value, Cuts):
         return value
     if not isinstance(value, Mapping):
@@ -140,7 +142,7 @@ def as_cuts(value: Any) -> Cuts:
     return function_of("algorithm.cuts", {"cuts": Cuts}, "cuts", value)(**value)
 
 
-def _compressor(key: str, value: Any) -> Compressor | None:
+def _compressor(key: str, value: Compressor | Mapping | str | None) -> Compressor | None:
     if value is None or value == "none":
         return None
     compressor = made(f"algorithm.cuts.{key}", value, {**COMPRESSORS, "subspace": Subspace}, Compressor)
@@ -170,5 +172,5 @@ def _sent(compressor: Compressor | None, tree: PyTree, keys: PyTree, stream: int
     )
 
 
-def _is_float(leaf: Any) -> bool:
+def _is_float(leaf: jax.Array | np.ndarray | jax.ShapeDtypeStruct) -> bool:
     return jnp.issubdtype(leaf.dtype, jnp.inexact)

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 
 from decentral._internal.pytrees import PyTree
-from decentral.algorithm.base import pytree
+from decentral.algorithm.base import Local, pytree
 from decentral.algorithm.corrected import Corrected, with_rate
 from decentral.algorithm.extra import EXTRA
 from decentral.errors import Conflict
+from decentral.problem.base import Problem
 from decentral.protocol.base import Environment, Requirements
 
 
@@ -32,7 +33,7 @@ class D2State(NamedTuple):
 
 
 @pytree
-class D2(Corrected):
+class D2(Corrected[D2State]):
     r"""D², a variant of D-PSGD whose convergence does not depend on the heterogeneity of the workers' data.
 
     Let :math:`x^k` stack the workers' models in round k, and let :math:`\nabla F(x^k)` stack their stochastic gradients. With the
@@ -69,7 +70,7 @@ class D2(Corrected):
     def requirements(self, environment: Environment) -> Requirements:
         return Requirements(patterns=("mix",), mixing="laplacian", fixed_weights=True, exact_rounds=True)
 
-    def resolve(self, problem: Any, environment: Environment | None) -> D2:
+    def resolve(self, problem: Problem | None, environment: Environment | None) -> D2:
         """Return a copy of the algorithm in which an unset learning rate has the default value ``1 / L``.
 
         The method also checks that all eigenvalues of the mixing matrix are above -1/3, as D² requires.
@@ -94,10 +95,10 @@ class D2(Corrected):
             return super().resolve(problem, environment)
         return with_rate(self, self.L, problem, 1.0)
 
-    def init(self, params, key) -> D2State:
+    def init(self, params: PyTree, key: jax.Array) -> D2State:
         return D2State(params, params, jax.tree.map(jnp.zeros_like, params), params)
 
-    def update(self, state, gradient, key) -> D2State:
+    def update(self, state: D2State, gradient: PyTree, key: jax.Array) -> D2State:
         def step(x, before, new, old):
             return 2 * x - before - self.learning_rate * (new - old)
 
@@ -105,12 +106,12 @@ class D2(Corrected):
         half = jax.tree.map(step, state.x, state.previous, gradient, state.gradient)
         return state._replace(gradient=gradient, half=half)
 
-    def message(self, state, local, key):
+    def message(self, state: D2State, local: Local, key: jax.Array) -> tuple[PyTree, D2State]:
         return state.half, state
 
-    def receive(self, state, message, mine, weight) -> D2State:
+    def receive(self, state: D2State, message: PyTree, mine: PyTree, weight: jax.Array) -> D2State:
         x = jax.tree.map(lambda h, mean, ours: h + weight * (mean - ours), state.half, message, mine)
         return D2State(x, state.x, state.gradient, x)
 
-    def conserved(self, state):
+    def conserved(self, state: D2State) -> PyTree:
         return state.half

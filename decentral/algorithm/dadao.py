@@ -11,8 +11,19 @@ import jax.numpy as jnp
 
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.accelerated import Accelerated, check_order
-from decentral.algorithm.base import STEP_SIZES, PerWorker, fill, known, leafwise, pytree, static
+from decentral.algorithm.base import (
+    STEP_SIZES,
+    Local,
+    PerWorker,
+    StepSizes,
+    fill,
+    known,
+    leafwise,
+    pytree,
+    static,
+)
 from decentral.errors import Conflict, check_choice, check_flag, check_number, warn
+from decentral.problem.base import Problem
 from decentral.protocol.base import Environment, Requirements
 
 
@@ -37,7 +48,7 @@ class DADAOState(NamedTuple):
 
 
 @pytree
-class DADAO(Accelerated):
+class DADAO(Accelerated[DADAOState]):
     r"""DADAO, an asynchronous method that accelerates both gradients and communication, which run on independent Poisson clocks.
 
     The problem must be smooth and strongly convex. Each worker has parameters x and two dual variables y and z. Each of the three
@@ -136,7 +147,7 @@ class DADAO(Accelerated):
     delta_tilde: float | None = None
     time_unit: float | None = None
     gradient_time: Any = dataclasses.field(default=None, kw_only=True)
-    step_sizes: str = static(default="cluster", kw_only=True)
+    step_sizes: StepSizes = static(default="cluster", kw_only=True)
     warm_start: bool = static(default=True, kw_only=True)
 
     def __post_init__(self) -> None:
@@ -167,7 +178,7 @@ class DADAO(Accelerated):
             independent_clocks=self.step_sizes == "cluster",
         )
 
-    def resolve(self, problem: Any, environment: Environment | None) -> DADAO:
+    def resolve(self, problem: Problem | None, environment: Environment | None) -> DADAO:
         """Return a copy of the algorithm in which all unset hyperparameters have their default values.
 
         The step sizes follow from the problem's strong convexity ``mu`` and smoothness ``L``, and from ``chi_1``, the inverse of
@@ -209,7 +220,7 @@ class DADAO(Accelerated):
         unit = 1.0 if math.isclose(unit, 1.0) else unit
         return fill(self, time_unit=unit, gradient_time=gradient_time)._filled(problem, environment)
 
-    def constants(self, mu: float, smooth: float, environment: Any) -> dict[str, Any]:
+    def constants(self, mu: float, smooth: float, environment: Any) -> dict[str, float]:
         # The resolved algorithm stores mu and L without the factors, so resolving it again does not apply them twice.
         mu *= known("mu_factor", self.mu_factor, "Use 1.0 to leave the problem's constant unchanged.")
         smooth *= known("L_factor", self.L_factor, "Use 1.0 to leave the problem's constant unchanged.")
@@ -247,14 +258,14 @@ class DADAO(Accelerated):
             "delta_tilde": 1.0,
         }
 
-    def init(self, params, key) -> DADAOState:
+    def init(self, params: PyTree, key: jax.Array) -> DADAOState:
         zero = jax.tree.map(jnp.zeros_like, params)
         if not self.warm_start:
             return DADAOState(params, zero, zero, zero, zero, zero)
         y = jax.tree.map(lambda x: -self.nu * x, params)
         return DADAOState(params, params, y, y, zero, zero)
 
-    def flow(self, state, dt) -> DADAOState:
+    def flow(self, state: DADAOState, dt: jax.Array) -> DADAOState:
         # The pairs (x, x_tilde) and (z, z_tilde) keep their means, and their gaps decay exponentially. The
         # pair (y, y_tilde) is a damped oscillator of frequency omega, driven by z + nu x_tilde:
         # y'' + alpha y' + alpha theta y = -alpha theta (z + nu x_tilde).
@@ -304,7 +315,7 @@ class DADAO(Accelerated):
 
         return DADAOState(*leafwise(leaf, *state))
 
-    def update(self, state, gradient, key) -> DADAOState:
+    def update(self, state: DADAOState, gradient: PyTree, key: jax.Array) -> DADAOState:
         scale = 1 if self.gradient_time is None else self.gradient_time / self.time_unit
 
         def leaf(gradient, x, x_tilde, y_tilde):
@@ -318,10 +329,10 @@ class DADAO(Accelerated):
         x, x_tilde, y_tilde = leafwise(leaf, gradient, state.x, state.x_tilde, state.y_tilde)
         return state._replace(x=x, x_tilde=x_tilde, y_tilde=y_tilde)
 
-    def message(self, state, local, key):
+    def message(self, state: DADAOState, local: Local, key: jax.Array) -> tuple[PyTree, DADAOState]:
         return jax.tree.map(jnp.add, state.y, state.z), state
 
-    def receive(self, state, message, mine, weight) -> DADAOState:
+    def receive(self, state: DADAOState, message: PyTree, mine: PyTree, weight: jax.Array) -> DADAOState:
         def leaf(z, z_tilde, ours, theirs):
             gap = weight * (ours - theirs)
             return z - self.beta * gap, z_tilde - self.beta_tilde * gap
@@ -329,8 +340,8 @@ class DADAO(Accelerated):
         z, z_tilde = leafwise(leaf, state.z, state.z_tilde, mine, message)
         return state._replace(z=z, z_tilde=z_tilde)
 
-    def eval_params(self, state):
+    def eval_params(self, state: DADAOState) -> PyTree:
         return state.x
 
-    def conserved(self, state):
+    def conserved(self, state: DADAOState) -> PyTree:
         return state.z, state.z_tilde

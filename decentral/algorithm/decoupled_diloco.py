@@ -7,16 +7,16 @@ fragment with the server's reply.
 from __future__ import annotations
 
 import dataclasses
-from typing import NamedTuple
+from typing import Literal, NamedTuple, get_args
 
 import jax
 import jax.numpy as jnp
 import optax
 
 from decentral._internal.pytrees import PyTree
-from decentral.algorithm.base import choose, pytree, static
+from decentral.algorithm.base import Local, choose, pytree, static
 from decentral.algorithm.compression import compress
-from decentral.algorithm.fragments import Fragments, check_fragments, check_unpadded
+from decentral.algorithm.fragments import FragmentBy, Fragments, check_fragments, check_unpadded
 from decentral.algorithm.pseudo_gradients import (
     PseudoGradients,
 )
@@ -24,6 +24,8 @@ from decentral.cluster import Cluster
 from decentral.errors import check_choice
 from decentral.protocol import Federated
 from decentral.protocol.base import Environment, Protocol, Requirements
+
+Merge = Literal["radial", "mean"]
 
 
 class LearnerState(NamedTuple):
@@ -154,13 +156,13 @@ class DecoupledDiLoCo(PseudoGradients):
     """
 
     local_steps: int = static(default=24, kw_only=True)
-    merge: str = static(default="radial")
+    merge: Merge = static(default="radial")
     fragments: int = static(default=1, kw_only=True)
-    fragment_by: str = static(default="size", kw_only=True)
+    fragment_by: FragmentBy = static(default="size", kw_only=True)
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        check_choice("algorithm.merge", self.merge, ("radial", "mean"))
+        check_choice("algorithm.merge", self.merge, get_args(Merge))
         check_fragments(self.fragments, self.fragment_by, self.local_steps)
 
     def default_protocol(self, n_workers: int, cluster: Cluster | None = None) -> Protocol:
@@ -189,14 +191,14 @@ class DecoupledDiLoCo(PseudoGradients):
     def _layout(self, params: PyTree) -> Fragments:
         return Fragments(params, self.fragments, self.fragment_by)
 
-    def init(self, params, key) -> LearnerState:
+    def init(self, params: PyTree, key: jax.Array) -> LearnerState:  # type: ignore[override]
         if self.compressor is not None:
             check_unpadded(params, self.fragments, self.fragment_by)
         steps = jnp.zeros(self.fragments, jnp.int32)
         optimizer = self.optimizer.transformation().init(params)
         return LearnerState(params, self._layout(params).split(params), optimizer, steps, steps[0])
 
-    def message(self, state, local, key):
+    def message(self, state: LearnerState, local: Local, key: jax.Array) -> tuple[PyTree, LearnerState]:  # type: ignore[override]
         # The protocol may replace H / P, so the length of a cycle is taken from the steps since the last reply.
         is_overdue = state.steps.max() >= 2 * self.fragments * state.steps.min()
         index = jnp.where(is_overdue, state.steps.argmax().astype(jnp.int32), state.requested)
@@ -206,7 +208,7 @@ class DecoupledDiLoCo(PseudoGradients):
         header = state.steps[index] * self.fragments + index
         return (payload, header), state
 
-    def receive(self, state, message, mine, weight):
+    def receive(self, state: LearnerState, message: PyTree, mine: PyTree, weight: jax.Array) -> LearnerState:  # type: ignore[override]
         fragment, requested = message
         _, header = mine
         index = header % self.fragments
@@ -216,9 +218,9 @@ class DecoupledDiLoCo(PseudoGradients):
             steps=state.steps.at[index].set(0),
             requested=requested,
         )
-        return self._next_cycle(state, index == self.fragments - 1)
+        return self._next_cycle(state, index == self.fragments - 1)  # type: ignore[return-value]
 
-    def init_server(self, params, key) -> SyncerState:
+    def init_server(self, params: PyTree, key: jax.Array) -> SyncerState:  # type: ignore[override]
         zeros = optax.tree.zeros_like(self._layout(params).split(params))
         counts = jnp.zeros(self.fragments, jnp.int32)
         lengths = jax.tree.map(lambda leaf: jnp.zeros(self.fragments, leaf.dtype), params)
@@ -226,7 +228,7 @@ class DecoupledDiLoCo(PseudoGradients):
             params, zeros, FragmentSums(zeros, lengths, counts, counts), jnp.asarray(False), counts[0]
         )
 
-    def collect(self, server, message, key) -> SyncerState:
+    def collect(self, server: SyncerState, message: PyTree, key: jax.Array) -> SyncerState:
         layout = self._layout(server.x)
         change, header = message
         steps, index = jnp.divmod(header, self.fragments)
@@ -237,14 +239,14 @@ class DecoupledDiLoCo(PseudoGradients):
         buffer = jax.tree.map(lambda total, term: total.at[index].add(term), server.buffer, terms)
         return server._replace(buffer=buffer, is_due=jnp.asarray(True))
 
-    def respond(self, server, message) -> tuple[SyncerState, PyTree]:
+    def respond(self, server: SyncerState, message: PyTree) -> tuple[SyncerState, PyTree]:  # type: ignore[override]
         # The first reply of a quorum makes the outer step.
         server = choose(server.is_due, self._outer_step(server), server)
         _, header = message
         fragment = self._layout(server.x).split(server.x)[header % self.fragments]
         return server, (fragment, server.requested)
 
-    def without_pending(self, server):
+    def without_pending(self, server: SyncerState) -> SyncerState:
         return server._replace(is_due=jnp.asarray(False))
 
     def _outer_step(self, server: SyncerState) -> SyncerState:

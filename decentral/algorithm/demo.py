@@ -5,10 +5,13 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
+from decentral._internal.pytrees import PyTree, converted
 from decentral.algorithm.base import pytree, static
+from decentral.algorithm.compression import as_compressor
+from decentral.algorithm.diloco import DiLoCoState
 from decentral.algorithm.sparse_loco import SparseLoCo
 from decentral.algorithm.sparsifiers import BlockTopK
-from decentral.optimizer.base import Optimizer
+from decentral.optimizer.base import Optimizer, as_optimizer
 
 
 @pytree
@@ -48,15 +51,17 @@ class DeMo(SparseLoCo):
         checked against recorded runs of the authors' code, https://github.com/bloc97/DeMo (commit 0e48145).
     """
 
-    optimizer: Any = dataclasses.field(default_factory=lambda: Optimizer("sgd", learning_rate=1.0))
+    optimizer: Optimizer = converted(
+        converter=as_optimizer, is_static=False, default_factory=lambda: Optimizer("sgd", learning_rate=1.0)
+    )
     local_steps: int = static(default=1)
     outer_optimizer: Any = dataclasses.field(default_factory=lambda: Optimizer("sign_sgd"))
-    compressor: Any = static(default=BlockTopK(k=32, transform="dct"))
+    compressor: Any = converted(converter=as_compressor, default=BlockTopK(k=32, transform="dct"))
     error_feedback: float | None = 0.999
 
-    def query_point(self, state):
+    def query_point(self, state: DiLoCoState) -> PyTree:
         # Until the outer step, x differs from the global parameters by an unscaled gradient.
         return state.anchor
 
-    def eval_params(self, state):
+    def eval_params(self, state: DiLoCoState) -> PyTree:
         return self._outer.eval_params(state.anchor, state.outer)

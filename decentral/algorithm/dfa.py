@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from decentral._internal import lazy_names
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import pytree, static
 from decentral.algorithm.pipeline import StageAlgorithm, StageState, Stash
 from decentral.errors import Conflict, check_flag
+from decentral.problem.base import Problem
+from decentral.problem.stage_pass import StagePass
 from decentral.protocol.base import Environment, Requirements
 
 
@@ -72,7 +74,7 @@ class DFA(StageAlgorithm):
         """
         return Requirements(patterns=("feedback",), local_steps=self.accumulate)
 
-    def resolve(self, problem: Any, environment: Environment | None) -> DFA:
+    def resolve(self, problem: Problem | None, environment: Environment | None) -> DFA:
         if self.feedback.kind == "backprop":
             raise Conflict(
                 "algorithm.feedback",
@@ -82,15 +84,15 @@ class DFA(StageAlgorithm):
             )
         return super().resolve(problem, environment)
 
-    def forward(self, stage, state: StageState, inputs) -> tuple[PyTree, Stash]:
+    def forward(self, stage: StagePass, state: StageState, inputs: PyTree) -> tuple[PyTree, Stash]:
         weights = state.x if self.keep_weights else None
         return stage.forward(state.x, inputs), Stash(inputs, weights)
 
-    def forward_error(self, stage, state: StageState, inputs) -> tuple[PyTree, Stash]:
+    def forward_error(self, stage: StagePass, state: StageState, inputs: PyTree) -> tuple[PyTree, Stash]:
         scores, stash = self.forward(stage, state, inputs)
         return stage.error(scores), stash
 
-    def feedback_update(self, stage, state: StageState, error, stash: Stash) -> StageState:
+    def feedback_update(self, stage: StagePass, state: StageState, error: PyTree, stash: Stash) -> StageState:
         weights = state.x if stash.weights is None else stash.weights
         cotangent = stage.project(self.feedback, error)
         gradient, _ = stage.backward(weights, stash.inputs, cotangent, self.feedback.auxiliary_weight)

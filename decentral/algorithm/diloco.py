@@ -9,14 +9,16 @@ from typing import Any, ClassVar, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from decentral._internal.pytrees import PyTree
+from decentral._internal.pytrees import PyTree, converted
 from decentral.algorithm.averaging import Averaging
-from decentral.algorithm.base import fill, pytree, static
+from decentral.algorithm.base import Local, fill, pytree, static
 from decentral.algorithm.compression import as_compressor, compress, decompress
+from decentral.algorithm.compressor import Compressor
 from decentral.errors import Conflict, check_integer, check_number
 from decentral.optimizer.base import Optimizer, given_optimizer
 from decentral.optimizer.iterates import is_evaluated_elsewhere
 from decentral.optimizer.support import check_no_noise
+from decentral.problem.base import Problem
 from decentral.protocol.base import Environment, Requirements
 
 
@@ -39,7 +41,7 @@ class DiLoCoState(NamedTuple):
 
 
 @pytree
-class DiLoCo(Averaging):
+class DiLoCo(Averaging[DiLoCoState]):
     r"""DiLoCo, in which the workers take H local steps and then one common outer Nesterov step along their mean change.
 
     Let :math:`\theta` be the global parameters, and :math:`x_i` the parameters of worker i after H steps of its own (inner)
@@ -113,12 +115,11 @@ class DiLoCo(Averaging):
     outer_momentum: float | None = None
     local_steps: int = static(default=50)
     outer_optimizer: Any = None
-    compressor: Any = static(default=None)
+    compressor: Compressor | None = converted(converter=as_compressor, default=None)
     error_feedback: float | None = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        object.__setattr__(self, "compressor", as_compressor(self.compressor))
         if self.error_feedback is not None:
             check_number("algorithm.error_feedback", self.error_feedback, 0.0, 1.0)
         for name, largest in (("outer_learning_rate", math.inf), ("outer_momentum", 1.0)):
@@ -147,7 +148,7 @@ class DiLoCo(Averaging):
             gathered=self.compressor is not None and not self.compressor.reducible,
         )
 
-    def resolve(self, problem: Any, environment: Environment | None) -> DiLoCo:
+    def resolve(self, problem: Problem | None, environment: Environment | None) -> DiLoCo:
         resolved = super().resolve(problem, environment)
         if self.outer_optimizer is not None:
             outer = given_optimizer(self.outer_optimizer, "outer_optimizer")
@@ -157,7 +158,7 @@ class DiLoCo(Averaging):
             return dataclasses.replace(resolved, outer_optimizer=outer)
         return fill(resolved, **self.outer_defaults)
 
-    def _bypasses_optimizer(self, problem: Any) -> bool:
+    def _bypasses_optimizer(self, problem: Problem) -> bool:
         return True
 
     @property
@@ -168,13 +169,13 @@ class DiLoCo(Averaging):
             "sgd", learning_rate=self.outer_learning_rate, momentum=self.outer_momentum, nesterov=True
         )
 
-    def init(self, params, key) -> DiLoCoState:
+    def init(self, params: PyTree, key: jax.Array) -> DiLoCoState:
         outer = self._outer.transformation().init(params)
         inner = self.optimizer.transformation().init(params)
         unsent = () if self.error_feedback is None else jax.tree.map(jnp.zeros_like, params)
         return DiLoCoState(params, params, outer, inner, unsent)
 
-    def message(self, state, local, key):
+    def message(self, state: DiLoCoState, local: Local, key: jax.Array) -> tuple[PyTree, DiLoCoState]:
         sent, state = super().message(state, local, key)
         change = jax.tree.map(jnp.subtract, state.anchor, state.x)
         if self.error_feedback is not None:
@@ -184,23 +185,23 @@ class DiLoCo(Averaging):
             state = state._replace(unsent=jax.tree.map(jnp.subtract, change, decompress(payload)))
         return sent._replace(x=payload), state
 
-    def decode(self, message):
+    def decode(self, message: PyTree) -> PyTree:
         return decompress(message)
 
-    def receive(self, state, message, mine, weight) -> DiLoCoState:
+    def receive(self, state: DiLoCoState, message: PyTree, mine: PyTree, weight: jax.Array) -> DiLoCoState:
         anchor, outer = self._outer.descend(state.anchor, message.x, state.outer)
         return self._next_round(state._replace(x=anchor, anchor=anchor, outer=outer), message.accumulators)
 
-    def eval_params(self, state):
+    def eval_params(self, state: DiLoCoState) -> PyTree:
         if is_evaluated_elsewhere(state.outer):
             return self._outer.eval_params(state.anchor, state.outer)
         return state.x
 
-    def recovery_state(self, state):
+    def recovery_state(self, state: DiLoCoState) -> PyTree:
         # Between two rounds, x equals the global parameters.
         return state._replace(x=(), outer=() if self.outer_momentum == 0 else state.outer)
 
-    def conserved(self, state):
+    def conserved(self, state: DiLoCoState) -> PyTree:
         """Return an empty tuple, which declares that communication conserves no sum over the workers.
 
         DiLoCo's outer step changes the mean of the models, unlike plain averaging.

@@ -5,12 +5,12 @@ from __future__ import annotations
 from decentral.algorithm.averaging import (
     Averaging,
 )
-from decentral.algorithm.base import pytree
+from decentral.algorithm.base import State, pytree
 from decentral.protocol.base import Environment, Requirements
 
 
 @pytree
-class DPSGD(Averaging):
+class DPSGD(Averaging[State]):
     r"""D-PSGD, which is synchronous decentralized SGD with a mixing matrix W, also known as DGD or decentralized local SGD.
 
     .. math:: x_i \leftarrow \sum_j W_{ij}\, (x_j - \gamma \nabla F_j(x_j))

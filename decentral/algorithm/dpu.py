@@ -27,13 +27,13 @@ class DPUState(NamedTuple):
 
     x: PyTree
     mean: PyTree
-    count: jax.Array
+    count: jax.Array  # type: ignore[override]
     rounds: jax.Array
     optimizer: PyTree
 
 
 @pytree
-class DPU(Overlapping):
+class DPU(Overlapping[DPUState]):
     r"""DPU (delayed parameter update), which overlaps all-reduces with computation by applying gradients that are one step stale.
 
     .. math:: \theta_{t+1} = \mathrm{Opt}(\theta_t, \operatorname{mean}(g(\theta_{t-1})))
@@ -71,12 +71,12 @@ class DPU(Overlapping):
         check_flag("algorithm.released", self.released)
         check_flag("algorithm.first_twice", self.first_twice)
 
-    def init(self, params, key) -> DPUState:
+    def init(self, params: PyTree, key: jax.Array) -> DPUState:
         zero = jnp.zeros((), jnp.int32)
         mean = jax.tree.map(jnp.zeros_like, params) if self.released or self.first_twice else ()
         return DPUState(params, mean, zero, zero, self.optimizer.transformation().init(params))
 
-    def reduce(self, state, gradient, count, key) -> DPUState:
+    def reduce(self, state: DPUState, gradient: PyTree, count: jax.Array, key: jax.Array) -> DPUState:
         mean = gradient
         stored_mean = ()
         total = jnp.asarray(count, jnp.int32)

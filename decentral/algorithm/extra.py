@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any, ClassVar, NamedTuple
+from typing import ClassVar, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
 from decentral._internal.pytrees import PyTree
-from decentral.algorithm.base import leafwise, pytree
+from decentral.algorithm.base import Local, leafwise, pytree
 from decentral.algorithm.corrected import Corrected, with_rate
 from decentral.errors import InvalidInput, Needs
 from decentral.problem import Proximal
+from decentral.problem.base import Problem
 from decentral.protocol.base import Environment, Requirements
 
 
@@ -32,7 +33,7 @@ class EXTRAState(NamedTuple):
 
 
 @pytree
-class EXTRA(Corrected):
+class EXTRA(Corrected[EXTRAState]):
     r"""EXTRA, which is decentralized gradient descent with a correction that removes the bias caused by non-IID data.
 
     Let :math:`x^k` stack the workers' models in round k, and let :math:`\nabla F(x^k)` stack their gradients. With the mixing
@@ -74,7 +75,7 @@ class EXTRA(Corrected):
     def requirements(self, environment: Environment) -> Requirements:
         return Requirements(patterns=("mix",), fixed_weights=True, exact_rounds=True)
 
-    def resolve(self, problem: Any, environment: Environment | None) -> EXTRA:
+    def resolve(self, problem: Problem | None, environment: Environment | None) -> EXTRA:
         """Return a copy of the algorithm with the problem's proximal step and a learning rate.
 
         The default rate is computed from the smoothness constant and the mixing matrix.
@@ -92,17 +93,17 @@ class EXTRA(Corrected):
             resolved = with_rate(self, self.L, problem, (2 - environment.gossip_spectrum[1]) / 2)
         return replace(resolved, proximal=problem.proximal if problem and problem.l1 else None)
 
-    def init(self, params, key) -> EXTRAState:
+    def init(self, params: PyTree, key: jax.Array) -> EXTRAState:
         zero = jax.tree.map(jnp.zeros_like, params)
         return EXTRAState(params, zero, zero)
 
-    def update(self, state, gradient, key) -> EXTRAState:
+    def update(self, state: EXTRAState, gradient: PyTree, key: jax.Array) -> EXTRAState:
         return state._replace(gradient=gradient)
 
-    def message(self, state, local, key):
+    def message(self, state: EXTRAState, local: Local, key: jax.Array) -> tuple[PyTree, EXTRAState]:
         return state.x, state
 
-    def receive(self, state, message, mine, weight) -> EXTRAState:
+    def receive(self, state: EXTRAState, message: PyTree, mine: PyTree, weight: jax.Array) -> EXTRAState:
         def leaf(x, gradient, correction, ours, mean):
             gap = weight * (ours - mean)
             return x - gap - self.learning_rate * gradient - correction, correction + gap / 2
@@ -114,5 +115,5 @@ class EXTRA(Corrected):
             x = self.proximal(x, self._scheduled(self.learning_rate))
         return state._replace(x=x, correction=correction)
 
-    def conserved(self, state):
+    def conserved(self, state: EXTRAState) -> PyTree:
         return state.correction

@@ -6,6 +6,7 @@ import dataclasses
 
 import jax
 
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import choose, pytree, static
 from decentral.algorithm.pseudo_gradients import (
     Buffered,
@@ -74,7 +75,7 @@ class FedBuff(Buffered):
     def _default_buffer(self, n_workers: int) -> int:
         return min(10, n_workers)
 
-    def collect(self, server, message, key) -> ServerState:
+    def collect(self, server: ServerState, message: PyTree, key: jax.Array) -> ServerState:
         n = self.buffer
         change = self._discounted(message.value, server.version // n - message.version // n)
         mean = jax.tree.map(lambda total, g: total + g / n, server.buffer, change)

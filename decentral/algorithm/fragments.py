@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from itertools import pairwise
-from typing import Any
+from typing import Literal, get_args
 
 import jax
 import jax.numpy as jnp
@@ -13,11 +13,12 @@ from jax.flatten_util import ravel_pytree
 from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer
 
-FRAGMENT_BY = ("size", "tensors")
+FragmentBy = Literal["size", "tensors"]
+FRAGMENT_BY = get_args(FragmentBy)
 """The ways to divide a model into fragments (``fragment_by``): equal slices of the parameters, or groups of whole tensors."""
 
 
-def check_fragments(fragments: int, fragment_by: str, local_steps: int) -> None:
+def check_fragments(fragments: int, fragment_by: FragmentBy, local_steps: int) -> None:
     """Validate the settings of an algorithm that synchronizes one fragment at a time."""
     check_integer("algorithm.fragments", fragments)
     check_choice("algorithm.fragment_by", fragment_by, FRAGMENT_BY)
@@ -27,7 +28,7 @@ def check_fragments(fragments: int, fragment_by: str, local_steps: int) -> None:
         )
 
 
-def check_unpadded(params: PyTree, fragments: int, fragment_by: str) -> None:
+def check_unpadded(params: PyTree, fragments: int, fragment_by: FragmentBy) -> None:
     """Check that the fragments are equal, because a compressor would treat padding as data."""
     sizes = Fragments(params, fragments, fragment_by).sizes
     if (sizes != Fragments(params, fragments, "size").sizes).any():
@@ -80,6 +81,6 @@ class Fragments:
         _, unravel = ravel_pytree(self._like)
         return unravel(flat)
 
-    def replace(self, tree: PyTree, index: Any, fragment: jax.Array) -> PyTree:
+    def replace(self, tree: PyTree, index: jax.Array, fragment: jax.Array) -> PyTree:
         """Return the pytree with new values in the fragment ``index``, which may be traced."""
         return self.join(self.split(tree).at[index].set(fragment))

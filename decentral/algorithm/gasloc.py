@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import math
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.averaging import LocalOptimizers, Sent
-from decentral.algorithm.base import fill, pytree, static
+from decentral.algorithm.base import Local, fill, pytree, static
 from decentral.errors import check_integer, check_number
+from decentral.problem.base import Problem
 from decentral.protocol.base import Environment, Requirements
 
 
@@ -31,7 +32,7 @@ class GASLoCState(NamedTuple):
 
 
 @pytree
-class GASLoC(LocalOptimizers):
+class GASLoC(LocalOptimizers[GASLoCState]):
     r"""GASLoC, in which the workers alternate between H local steps and one outer step of accelerated gossip.
 
     Worker i starts round t with the parameters :math:`\theta_i^t`, and its local steps take it to :math:`x_i`. It scales this
@@ -86,7 +87,7 @@ class GASLoC(LocalOptimizers):
         """
         return Requirements(patterns=("mix",), local_steps=self.local_steps)
 
-    def resolve(self, problem: Any, environment: Environment | None) -> GASLoC:
+    def resolve(self, problem: Problem | None, environment: Environment | None) -> GASLoC:
         """Return a copy with the defaults of ``gossip_step`` and ``momentum``, computed from the mixing matrix.
 
         Args:
@@ -105,16 +106,16 @@ class GASLoC(LocalOptimizers):
         ratio = 0.0 if math.isclose(low, high) else (high - low) / (high + low)
         return fill(resolved, gossip_step=4 / (low + high) ** 2, momentum=min(ratio**2, 0.9))
 
-    def init(self, params, key) -> GASLoCState:
+    def init(self, params: PyTree, key: jax.Array) -> GASLoCState:
         return GASLoCState(params, params, params, self.optimizer.transformation().init(params))
 
-    def message(self, state, local, key):
+    def message(self, state: GASLoCState, local: Local, key: jax.Array) -> tuple[PyTree, GASLoCState]:
         def scaled_step(start, x):
             return start + self.outer_learning_rate * (x - start)
 
         return Sent(jax.tree.map(scaled_step, state.start, state.x), self._sent_accumulators(state)), state
 
-    def receive(self, state, message, mine, weight) -> GASLoCState:
+    def receive(self, state: GASLoCState, message: PyTree, mine: PyTree, weight: jax.Array) -> GASLoCState:
         def leaf(mean, ours, before):
             return ours + self.gossip_step * (mean - ours) + self.momentum * (ours - before)
 

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
-from typing import Any
+import jax
 
+from decentral._internal.pytrees import PyTree, converted
 from decentral.algorithm.averaging import (
     Averaging,
     theory_learning_rate,
 )
-from decentral.algorithm.base import STEP_SIZES, pytree, static
+from decentral.algorithm.base import STEP_SIZES, Local, State, StepSizes, pytree, static
 from decentral.algorithm.compression import as_compressor, compress, decompress
+from decentral.algorithm.compressor import Compressor
 from decentral.errors import Conflict, check_choice, check_number
 from decentral.optimizer.base import as_optimizer
+from decentral.problem.base import Problem
 from decentral.protocol.base import Environment
 
 
 @pytree
-class Gossip(Averaging):
+class Gossip(Averaging[State]):
     r"""Gossip SGD, which is asynchronous decentralized SGD with pairwise averaging (the baseline of the A2CiD2 paper).
 
     .. math::
@@ -61,13 +64,12 @@ class Gossip(Averaging):
     """
 
     alpha: float = 0.5
-    compressor: Any = static(default=None)
-    step_sizes: str = static(default="cluster", kw_only=True)
+    compressor: Compressor | None = converted(converter=as_compressor, default=None)
+    step_sizes: StepSizes = static(default="cluster", kw_only=True)
 
     def __post_init__(self) -> None:
         super().__post_init__()
         check_choice("algorithm.step_sizes", self.step_sizes, STEP_SIZES)
-        object.__setattr__(self, "compressor", as_compressor(self.compressor))
         if self.accumulators == "average":
             # A larger alpha could make the averaged second moments negative.
             check_number("algorithm.alpha", self.alpha, 0.0, 1.0, below=True)
@@ -79,7 +81,7 @@ class Gossip(Averaging):
                     self.compressor,
                 )
 
-    def resolve(self, problem: Any, environment: Environment | None) -> Gossip:
+    def resolve(self, problem: Problem | None, environment: Environment | None) -> Gossip:
         """Return a copy with the default learning rate ``1 / (16 L (1 + chi_1))`` if the learning rate is unset.
 
         L is the problem's smoothness constant, and chi_1 is the inverse of the graph's algebraic connectivity.
@@ -95,9 +97,9 @@ class Gossip(Averaging):
             optimizer = theory_learning_rate(optimizer, problem, None if graph is None else graph.chi_1)
         return self._with_optimizer(optimizer, problem)
 
-    def message(self, state, local, key):
+    def message(self, state: State, local: Local, key: jax.Array) -> tuple[PyTree, State]:
         sent, state = super().message(state, local, key)
         return sent._replace(x=compress(self.compressor, sent.x, key)), state
 
-    def decode(self, message):
+    def decode(self, message: PyTree) -> PyTree:
         return decompress(message)

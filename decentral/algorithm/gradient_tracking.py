@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 
 from decentral._internal.pytrees import PyTree
-from decentral.algorithm.base import WithOptimizer, pytree
+from decentral.algorithm.base import Local, WithOptimizer, pytree
 from decentral.errors import Conflict, check_integer, warn
 from decentral.optimizer import Optimizer
+from decentral.problem.base import Problem
 from decentral.protocol.base import Environment, Requirements
 
 
@@ -34,7 +35,7 @@ class GradientTrackingState(NamedTuple):
 
 
 @pytree
-class GradientTracking(WithOptimizer):
+class GradientTracking(WithOptimizer[GradientTrackingState]):
     r"""Gradient tracking, in which each worker descends along its own estimate y of the mean gradient over all workers.
 
     Let :math:`x^k` stack the workers' models in round k, and let :math:`\nabla F(x^k)` stack their gradients. With the mixing
@@ -86,7 +87,7 @@ class GradientTracking(WithOptimizer):
     def requirements(self, environment: Environment) -> Requirements:
         return Requirements(patterns=("mix", "push_sum"), local_steps=self.local_steps)
 
-    def resolve(self, problem: Any, environment: Environment | None) -> GradientTracking:
+    def resolve(self, problem: Problem | None, environment: Environment | None) -> GradientTracking:
         resolved = super().resolve(problem, environment)
         if environment is None:
             return resolved
@@ -110,14 +111,14 @@ class GradientTracking(WithOptimizer):
             )
         return replace(resolved, is_directed=True) if is_directed else resolved
 
-    def init(self, params, key) -> GradientTrackingState:
+    def init(self, params: PyTree, key: jax.Array) -> GradientTrackingState:
         zero = jax.tree.map(jnp.zeros_like, params)
         return GradientTrackingState(params, zero, zero, params, self.optimizer.transformation().init(params))
 
-    def query_point(self, state):
+    def query_point(self, state: GradientTrackingState) -> PyTree:
         return state.half
 
-    def update(self, state, gradient, key) -> GradientTrackingState:
+    def update(self, state: GradientTrackingState, gradient: PyTree, key: jax.Array) -> GradientTrackingState:
         # Coupled weight decay is a part of the gradient, and so must be tracked with it.
         without_decay, decay = self.optimizer.split_decay(state.half)
         gradient = jax.tree.map(jnp.add, gradient, decay)
@@ -125,22 +126,26 @@ class GradientTracking(WithOptimizer):
         half, optimizer = without_decay.descend(state.half, tracker, state.optimizer)
         return GradientTrackingState(state.x, tracker, gradient, half, optimizer)
 
-    def message(self, state, local, key):
+    def message(
+        self, state: GradientTrackingState, local: Local, key: jax.Array
+    ) -> tuple[PyTree, GradientTrackingState]:
         # The weighted sum of these ones is the sum of the receiver's row of the matrix.
         one = jnp.ones((), jax.tree.leaves(state.x)[0].dtype) if self.is_directed else None
         return (state.half, state.tracker, one), state
 
-    def receive(self, state, message, mine, weight) -> GradientTrackingState:
+    def receive(
+        self, state: GradientTrackingState, message: PyTree, mine: PyTree, weight: jax.Array
+    ) -> GradientTrackingState:
         x, tracker, row_sum = message
         if self.is_directed:
             x = jax.tree.map(lambda leaf: leaf / row_sum, x)
         return state._replace(x=x, tracker=tracker, half=x)
 
-    def conserved(self, state):
+    def conserved(self, state: GradientTrackingState) -> PyTree:
         return state.tracker if self.is_directed else (state.half, state.tracker)
 
 
-def _warn_of_untracked_decay(optimizer: Optimizer, problem: Any) -> None:
+def _warn_of_untracked_decay(optimizer: Optimizer, problem: Problem) -> None:
     """Warn of weight decay that stays in the optimizer, because the trackers of Push-Pull have unequal scales."""
     without_decay, _ = optimizer.split_decay(problem.initial(jax.random.key(0)))
     if without_decay.decays:

@@ -8,9 +8,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm.async_local_sgd import AsyncLocalSGD
-from decentral.algorithm.base import choose, pytree, static
+from decentral.algorithm.base import Local, choose, pytree, static
 from decentral.algorithm.pseudo_gradients import (
+    LocalState,
     ServerState,
 )
 from decentral.cluster import Cluster
@@ -107,12 +109,12 @@ class HALoS(AsyncLocalSGD):
         """
         return dataclasses.replace(super().requirements(environment), restarts=True, steps_rounding="up")
 
-    def message(self, state, local, key):
+    def message(self, state: LocalState, local: Local, key: jax.Array) -> tuple[PyTree, LocalState]:
         change, _ = super().message(state, local, key)
         of_region = jnp.asarray(isinstance(state, ServerState))
         return (change, of_region), state
 
-    def collect(self, server, message, key) -> ServerState:
+    def collect(self, server: ServerState, message: PyTree, key: jax.Array) -> ServerState:
         change, of_region = message
         as_global = self._delayed(
             server, change, self.global_learning_rate, self.global_momentum, self.global_buffer
@@ -120,7 +122,7 @@ class HALoS(AsyncLocalSGD):
         as_regional = super().collect(server, change, key)
         return choose(of_region, as_global, as_regional)
 
-    def receive(self, state, message, mine, weight):
+    def receive(self, state: LocalState, message: PyTree, mine: PyTree, weight: jax.Array) -> LocalState:
         share = self.merge if isinstance(state, ServerState) else 1.0
         x = jax.tree.map(lambda own, new: (1 - share) * own + share * new, state.x, message.value)
         return self._next_round(state._replace(x=x, start=message._replace(value=x)))

@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-from typing import Any
+import jax
 
+from decentral._internal.pytrees import PyTree, converted
 from decentral.algorithm.averaging import (
     Averaging,
 )
-from decentral.algorithm.base import State, pytree, static
+from decentral.algorithm.base import Local, State, pytree, static
 from decentral.algorithm.compression import as_compressor, compress, decompress
+from decentral.algorithm.compressor import Compressor
 from decentral.algorithm.quantizers import BFloat16, Float16
 from decentral.errors import Conflict, check_integer
 from decentral.protocol.base import Environment, Requirements
 
 
 @pytree
-class LocalSGD(Averaging):
+class LocalSGD(Averaging[State]):
     """Local SGD (FedAvg with all clients), in which all workers average their models after every H local steps.
 
     By default, all workers have the same weight in the average. If the problem has ``weights="samples"``, each worker is weighted
@@ -53,12 +55,11 @@ class LocalSGD(Averaging):
     """
 
     local_steps: int = static(default=8)
-    compressor: Any = static(default=None, kw_only=True)
+    compressor: Compressor | None = converted(converter=as_compressor, default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         super().__post_init__()
         check_integer("algorithm.local_steps", self.local_steps)
-        object.__setattr__(self, "compressor", as_compressor(self.compressor))
         if not isinstance(self.compressor, Float16 | BFloat16 | None):
             raise Conflict(
                 "algorithm.compressor",
@@ -75,13 +76,13 @@ class LocalSGD(Averaging):
         """
         return Requirements(patterns=("average",), local_steps=self.local_steps, on_return="copy")
 
-    def message(self, state, local, key):
+    def message(self, state: State, local: Local, key: jax.Array) -> tuple[PyTree, State]:
         sent, state = super().message(state, local, key)
         return sent._replace(x=compress(self.compressor, sent.x, key)), state
 
-    def decode(self, message):
+    def decode(self, message: PyTree) -> PyTree:
         return decompress(message)
 
-    def receive(self, state, message, mine, weight):
+    def receive(self, state: State, message: PyTree, mine: PyTree, weight: jax.Array) -> State:
         # Copying the mean, instead of adding a difference, leaves all workers with bitwise identical models.
         return self._next_round(State(message.x, state.optimizer), message.accumulators)

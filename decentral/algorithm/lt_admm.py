@@ -9,9 +9,10 @@ import jax
 import jax.numpy as jnp
 
 from decentral._internal.pytrees import PyTree
-from decentral.algorithm.base import choose, fill, neighbor_mask, pytree
+from decentral.algorithm.base import Local, choose, fill, neighbor_mask, pytree
 from decentral.algorithm.corrected import Corrected
 from decentral.errors import Conflict, check_integer, check_number
+from decentral.problem.base import Problem
 from decentral.protocol.base import Environment, Requirements
 
 
@@ -30,7 +31,7 @@ class LTADMMState(NamedTuple):
 
 
 @pytree
-class LTADMM(Corrected):
+class LTADMM(Corrected[LTADMMState]):
     r"""LT-ADMM (local training ADMM), which converges to the optimum on non-IID data despite local steps.
 
     Worker i has :math:`d_i` neighbors, and a variable :math:`z_{ij}` for each, which starts at the initial model. From
@@ -70,7 +71,7 @@ class LTADMM(Corrected):
     def requirements(self, environment: Environment) -> Requirements:
         return Requirements(patterns=("mix",), local_steps=self.local_steps, per_neighbor=True)
 
-    def resolve(self, problem: Any, environment: Environment | None) -> LTADMM:
+    def resolve(self, problem: Problem | None, environment: Environment | None) -> LTADMM:
         if environment and environment.schedule and not environment.schedule.symmetric:
             raise Conflict(
                 "protocol.mixing",
@@ -79,23 +80,23 @@ class LTADMM(Corrected):
         resolved = fill(super().resolve(problem, environment), penalty_step=self.learning_rate)
         return replace(resolved, is_neighbor=neighbor_mask(self, environment))
 
-    def init(self, params, key) -> LTADMMState:
+    def init(self, params: PyTree, key: jax.Array) -> LTADMMState:
         z = jax.tree.map(lambda x: jax.vmap(jnp.multiply, (0, None))(self.is_neighbor, x), params)
         return LTADMMState(params, params, z)
 
-    def query_point(self, state):
+    def query_point(self, state: LTADMMState) -> PyTree:
         return state.h
 
-    def update(self, state, gradient, key) -> LTADMMState:
+    def update(self, state: LTADMMState, gradient: PyTree, key: jax.Array) -> LTADMMState:
         def leaf(x, h, z, gradient):
             penalty = self.penalty * self.is_neighbor.sum() * x - z.sum(0)
             return h - self.learning_rate * gradient - self.penalty_step * penalty
 
         return state._replace(h=jax.tree.map(leaf, *state, self._scheduled(gradient)))
 
-    def message(self, state, local, key):
+    def message(self, state: LTADMMState, local: Local, key: jax.Array) -> tuple[PyTree, LTADMMState]:
         return jax.tree.map(lambda z, h: z[local.port] - 2 * self.penalty * h, state.z, state.h), state
 
-    def receive(self, state, message, mine, weight) -> LTADMMState:
+    def receive(self, state: LTADMMState, message: PyTree, mine: PyTree, weight: jax.Array) -> LTADMMState:
         relaxed = jax.tree.map(lambda z, theirs: z - self.relaxation * (z + theirs), state.z, message)
         return LTADMMState(state.h, state.h, jax.vmap(choose)(weight != 0, relaxed, state.z))

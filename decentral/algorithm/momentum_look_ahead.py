@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import jax
+
+from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import pytree
 from decentral.algorithm.pseudo_gradients import (
     PseudoGradients,
@@ -40,6 +43,6 @@ class MomentumLookAhead(PseudoGradients):
         (not checked against the paper).
     """
 
-    def collect(self, server, message, key) -> ServerState:
+    def collect(self, server: ServerState, message: PyTree, key: jax.Array) -> ServerState:
         stepped = self._nesterov(server, message.value, 1 - self.outer_momentum)
         return stepped._replace(version=server.version + 1)

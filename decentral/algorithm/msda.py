@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.accelerated import TRACED, Accelerated
-from decentral.algorithm.base import leafwise, pytree
+from decentral.algorithm.base import Local, leafwise, pytree
 from decentral.errors import check_integer
 from decentral.protocol.base import Environment, Requirements
 
@@ -39,7 +39,7 @@ class MSDAState(NamedTuple):
 
 
 @pytree
-class MSDA(Accelerated):
+class MSDA(Accelerated[MSDAState]):
     r"""MSDA (multi-step dual accelerated), which is Nesterov's method on the dual problem with Chebyshev-accelerated gossip.
 
     The method needs a fixed communication graph. The problem must provide gradients of :math:`f_i^*`, the convex conjugate of
@@ -103,7 +103,7 @@ class MSDA(Accelerated):
             exact_rounds=True,
         )
 
-    def constants(self, mu: float, smooth: float, environment: Any) -> dict[str, Any]:
+    def constants(self, mu: float, smooth: float, environment: Environment) -> dict[str, float]:
         low, high = environment.gossip_spectrum
         gamma = min(low / high, 1.0)
         steps = self.mixings or chebyshev_steps(gamma)
@@ -118,15 +118,15 @@ class MSDA(Accelerated):
             "momentum": (root - (1 - power)) / (root + (1 - power)),
         }
 
-    def init(self, params, key) -> MSDAState:
+    def init(self, params: PyTree, key: jax.Array) -> MSDAState:
         zero = jax.tree.map(jnp.zeros_like, params)
         one = jnp.ones((), jax.tree.leaves(params)[0].dtype)
         return MSDAState(zero, zero, params, zero, zero, one, jnp.zeros((), jnp.int32))
 
-    def query_point(self, state):
+    def query_point(self, state: MSDAState) -> PyTree:
         return state.x
 
-    def update(self, state, gradient, key) -> MSDAState:
+    def update(self, state: MSDAState, gradient: PyTree, key: jax.Array) -> MSDAState:
         # omega is a ratio of consecutive Chebyshev polynomials at c_2, and its recursion starts at 2.
         zero = jax.tree.map(jnp.zeros_like, gradient)
         return state._replace(
@@ -137,10 +137,10 @@ class MSDA(Accelerated):
             step=0 * state.step,
         )
 
-    def message(self, state, local, key):
+    def message(self, state: MSDAState, local: Local, key: jax.Array) -> tuple[PyTree, MSDAState]:
         return state.now, state
 
-    def receive(self, state, message, mine, weight) -> MSDAState:
+    def receive(self, state: MSDAState, message: PyTree, mine: PyTree, weight: jax.Array) -> MSDAState:
         # Each of the K mixing steps advances the Chebyshev recursion, whose last two iterates are `now` and
         # `before`, and whose coefficient is omega. It starts at `primal`, which is theta.
         is_first = state.step == 0
@@ -160,7 +160,7 @@ class MSDA(Accelerated):
         omega = jnp.where(is_first, state.omega, omega)
         return state._replace(x=x, y=y, now=now, before=state.now, omega=omega, step=state.step + 1)
 
-    def eval_params(self, state):
+    def eval_params(self, state: MSDAState) -> PyTree:
         return state.primal
 
 

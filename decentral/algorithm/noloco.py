@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.averaging import LocalOptimizers, Sent
-from decentral.algorithm.base import fill, leafwise, pytree, static
+from decentral.algorithm.base import Local, fill, leafwise, pytree, static
 from decentral.errors import check_integer, check_number
+from decentral.problem.base import Problem
 from decentral.protocol.base import Environment, Requirements
 
 
@@ -31,7 +32,7 @@ class NoLoCoState(NamedTuple):
 
 
 @pytree
-class NoLoCo(LocalOptimizers):
+class NoLoCo(LocalOptimizers[NoLoCoState]):
     r"""NoLoCo, in which each worker takes H local steps and then a Nesterov-like outer step with one random partner.
 
     Each worker has its current parameters x, slow weights :math:`\phi` that change only in outer steps, and an outer momentum
@@ -93,7 +94,7 @@ class NoLoCo(LocalOptimizers):
             local_steps=self.local_steps,
         )
 
-    def resolve(self, problem: Any, environment: Environment | None) -> NoLoCo:
+    def resolve(self, problem: Problem | None, environment: Environment | None) -> NoLoCo:
         """Return a copy of the algorithm in which an unset ``coupling`` takes the value of ``outer_learning_rate``.
 
         Args:
@@ -102,15 +103,15 @@ class NoLoCo(LocalOptimizers):
         """
         return fill(super().resolve(problem, environment), coupling=self.outer_learning_rate)
 
-    def init(self, params, key) -> NoLoCoState:
+    def init(self, params: PyTree, key: jax.Array) -> NoLoCoState:
         zeros = jax.tree.map(jnp.zeros_like, params)
         return NoLoCoState(params, params, zeros, self.optimizer.transformation().init(params))
 
-    def message(self, state, local, key):
+    def message(self, state: NoLoCoState, local: Local, key: jax.Array) -> tuple[PyTree, NoLoCoState]:
         change = jax.tree.map(jnp.subtract, state.x, state.anchor)
         return Sent((state.anchor, change), self._sent_accumulators(state)), state
 
-    def receive(self, state, message, mine, weight) -> NoLoCoState:
+    def receive(self, state: NoLoCoState, message: PyTree, mine: PyTree, weight: jax.Array) -> NoLoCoState:
         def leaf(x, anchor, momentum, their_anchor, their_change, my_anchor, my_change):
             change = (my_change + their_change) / 2
             disagreement = (my_anchor - their_anchor) / 2

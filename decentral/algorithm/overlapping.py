@@ -5,12 +5,13 @@ from __future__ import annotations
 import jax
 import jax.numpy as jnp
 
-from decentral.algorithm.base import WithOptimizer, pytree
+from decentral._internal.pytrees import PyTree
+from decentral.algorithm.base import OptimizedT, WithOptimizer, pytree
 from decentral.protocol.base import Environment, Requirements
 
 
 @pytree
-class Overlapping(WithOptimizer):
+class Overlapping(WithOptimizer[OptimizedT]):
     """The base class of algorithms that compute the next gradients while the previous ones are being all-reduced.
 
     A subclass defines ``reduce``, which applies the result of an all-reduce. All workers train one global model with one
@@ -24,8 +25,8 @@ class Overlapping(WithOptimizer):
         """
         return Requirements(patterns=("batches",), reductions_per_update=self.events_per_update)
 
-    def update(self, state, gradient, key):
-        return self.reduce(state, gradient, 1, key)
+    def update(self, state: OptimizedT, gradient: PyTree, key: jax.Array) -> OptimizedT:
+        return self.reduce(state, gradient, jnp.asarray(1), key)
 
 
 def together(mean, count, other_mean, other_count):

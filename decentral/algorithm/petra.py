@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 from decentral.algorithm.backpropagation import Backpropagation, StashPolicy
 from decentral.algorithm.base import pytree, static
 from decentral.errors import check_choice
 
-VARIANTS = {
+Variant = Literal["petra", "dsp", "delayed", "approximate_input", "stored_weights"]
+VARIANTS: dict[Variant, StashPolicy] = {
     "petra": StashPolicy("rebuilt", "none"),
     "dsp": StashPolicy("kept", "none"),
     "delayed": StashPolicy("kept", "both"),
@@ -57,7 +60,7 @@ class PETRA(Backpropagation):
         against the paper and the authors' code.
     """
 
-    variant: str = static(default="petra")
+    variant: Variant = static(default="petra")
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -12,9 +12,10 @@ import jax.numpy as jnp
 
 from decentral._internal.arrays import share_of
 from decentral._internal.pytrees import PyTree
-from decentral.algorithm.base import WithOptimizer, choose, pytree, static
+from decentral.algorithm.base import Local, WithOptimizer, choose, pytree, static
 from decentral.errors import check_integer, warn
 from decentral.optimizer.base import as_optimizer
+from decentral.problem.base import Problem
 from decentral.problem.stage_pass import StagePass, add_weighted
 from decentral.protocol.base import Environment
 
@@ -51,7 +52,7 @@ class Stash(NamedTuple):
 
 
 @pytree
-class StageAlgorithm(WithOptimizer):
+class StageAlgorithm(WithOptimizer[StageState]):
     """The base class of pipeline algorithms, in which each stage has a separate optimizer and updates after every k batches.
 
     A subclass defines how the gradients are computed. Its methods receive ``stage``, a :class:`StagePass` that runs the stage's
@@ -79,7 +80,7 @@ class StageAlgorithm(WithOptimizer):
     def events_per_update(self) -> int:
         return self.accumulate
 
-    def resolve(self: Own, problem: Any, environment: Environment | None) -> Own:
+    def resolve(self: Own, problem: Problem | None, environment: Environment | None) -> Own:
         resolved = super().resolve(problem, environment)
         if problem is None or problem.workers_per_model == 1:
             return resolved
@@ -97,7 +98,7 @@ class StageAlgorithm(WithOptimizer):
         """The limit on the norm of the whole model's gradient, if there is one."""
         return as_optimizer(self.optimizer).arguments.get("clip")
 
-    def _bypasses_optimizer(self, problem: Any) -> bool:
+    def _bypasses_optimizer(self, problem: Problem) -> bool:
         return problem.n_workers > problem.workers_per_model  # Several pipelines average their stages.
 
     def for_part(self: Own, select: Callable[[Any], Any]) -> Own:
@@ -106,7 +107,7 @@ class StageAlgorithm(WithOptimizer):
         object.__setattr__(algorithm, "optimizer", self.optimizer.for_part(select))
         return algorithm
 
-    def init(self, params, key) -> StageState:
+    def init(self, params: PyTree, key: jax.Array) -> StageState:
         """Return the initial state of the stage that has the parameters ``params``. The random ``key`` is not used."""
         leaves = jax.tree.leaves(params)
         if not leaves:  # The stage is frozen.
@@ -122,11 +123,11 @@ class StageAlgorithm(WithOptimizer):
     def _steps_at_once(self) -> bool:
         return self.accumulate == 1 and not self.steps_jointly
 
-    def eval_params(self, state):
+    def eval_params(self, state: StageState) -> PyTree:
         """Return the parameters of the stage whose state is ``state``."""
         return self.optimizer.eval_params(state.x, state.optimizer)
 
-    def forward(self, stage: StagePass, state, inputs) -> tuple[PyTree, PyTree]:
+    def forward(self, stage: StagePass, state: StageState, inputs: PyTree) -> tuple[PyTree, PyTree]:
         """Run the forward pass of one batch through a pipeline stage other than the last.
 
         Args:
@@ -139,7 +140,7 @@ class StageAlgorithm(WithOptimizer):
         """
         raise self._lacks("forward(stage, state, inputs)")
 
-    def forward_backward(self, stage: StagePass, state, inputs) -> tuple[PyTree, PyTree]:
+    def forward_backward(self, stage: StagePass, state: StageState, inputs: PyTree) -> tuple[PyTree, PyTree]:
         """Run the forward and backward passes of one batch at the last stage of a pipeline.
 
         Args:
@@ -152,7 +153,9 @@ class StageAlgorithm(WithOptimizer):
         """
         raise self._lacks("forward_backward(stage, state, inputs)")
 
-    def backward(self, stage: StagePass, state, activation_gradient, stash) -> tuple[PyTree, PyTree]:
+    def backward(
+        self, stage: StagePass, state: StageState, activation_gradient: PyTree, stash: PyTree
+    ) -> tuple[PyTree, PyTree]:
         """Run the backward pass of one batch through a pipeline stage other than the last.
 
         Args:
@@ -166,7 +169,7 @@ class StageAlgorithm(WithOptimizer):
         """
         raise self._lacks("backward(stage, state, activation_gradient, stash)")
 
-    def forward_error(self, stage: StagePass, state, inputs) -> tuple[PyTree, PyTree]:
+    def forward_error(self, stage: StagePass, state: StageState, inputs: PyTree) -> tuple[PyTree, PyTree]:
         """Run the forward pass of one batch at the last stage of a pipeline, and compute the output error.
 
         This method is for direct feedback alignment, in which every stage learns from the output error and there is no backward
@@ -183,7 +186,7 @@ class StageAlgorithm(WithOptimizer):
         """
         raise self._lacks("forward_error(stage, state, inputs)")
 
-    def feedback_update(self, stage: StagePass, state, error, stash) -> PyTree:
+    def feedback_update(self, stage: StagePass, state: StageState, error: PyTree, stash: PyTree) -> PyTree:
         """Return the new state of a pipeline stage after it has learned from one batch by direct feedback alignment.
 
         Args:
@@ -194,7 +197,7 @@ class StageAlgorithm(WithOptimizer):
         """
         raise self._lacks("feedback_update(stage, state, error, stash)")
 
-    def descend(self, stage: StagePass, state: StageState, gradient) -> StageState:
+    def descend(self, stage: StagePass, state: StageState, gradient: PyTree) -> StageState:
         """Apply the ``gradient`` of the batch that ``stage`` processes to ``state``, and return the new state.
 
         The stage collects ``self.accumulate`` gradients, and then takes one optimizer step with their weighted mean.
@@ -228,16 +231,16 @@ class StageAlgorithm(WithOptimizer):
         x, optimizer = self.optimizer.descend(state.x, mean_gradient, state.optimizer)
         return StageState(x, optimizer, *jax.tree.map(jnp.zeros_like, (state.total, state.weight)))
 
-    def message(self, state, local, key) -> tuple[PyTree, PyTree]:
+    def message(self, state: StageState, local: Local, key: jax.Array) -> tuple[PyTree, StageState]:
         """Return the parameters as the message to send, together with the unchanged state.
 
         If the replicas of a pipeline gossip, a stage averages its parameters with the same stage of another replica.
         """
         return state.x, state
 
-    def receive(self, state, message, mine, weight):
+    def receive(self, state: StageState, message: PyTree, mine: PyTree, weight: jax.Array) -> StageState:
         x = jax.tree.map(lambda a, theirs, ours: a + 0.5 * weight * (theirs - ours), state.x, message, mine)
         return state._replace(x=x)
 
-    def conserved(self, state):
+    def conserved(self, state: StageState) -> PyTree:
         return state.x

@@ -7,18 +7,21 @@ server.
 from __future__ import annotations
 
 import dataclasses
-from typing import Any, ClassVar, NamedTuple, Self
+from collections.abc import Sequence
+from typing import ClassVar, NamedTuple, Self
 
 import jax
 import jax.numpy as jnp
 import optax
 
-from decentral._internal.pytrees import PyTree
+from decentral._internal.pytrees import PyTree, converted
 from decentral.algorithm.averaging import LocalOptimizers
-from decentral.algorithm.base import fill, pytree, static
+from decentral.algorithm.base import Local, fill, pytree, static
 from decentral.algorithm.compression import as_compressor, compress, decompress
+from decentral.algorithm.compressor import Compressor
 from decentral.algorithm.server import QuorumAlgorithm
 from decentral.errors import check_integer, check_number
+from decentral.problem.base import Problem
 from decentral.protocol.base import Environment, Requirements
 
 _SENT = -1
@@ -77,7 +80,7 @@ class ServerState(NamedTuple):
 
 
 @pytree
-class PseudoGradients(LocalOptimizers, QuorumAlgorithm):
+class PseudoGradients(LocalOptimizers[LocalState], QuorumAlgorithm[LocalState]):
     r"""The base class of algorithms whose workers send the pseudo-gradient :math:`g = x^{start} - x` to a server.
 
     Subclasses define the outer step in ``collect``. When the reply arrives, a worker continues from the server's parameters
@@ -101,11 +104,10 @@ class PseudoGradients(LocalOptimizers, QuorumAlgorithm):
     outer_learning_rate: float = 0.7
     outer_momentum: float = 0.9
     local_steps: int = static(default=50, kw_only=True)
-    compressor: Any = static(default=None, kw_only=True)
+    compressor: Compressor | None = converted(converter=as_compressor, default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        object.__setattr__(self, "compressor", as_compressor(self.compressor))
         check_number("algorithm.outer_learning_rate", self.outer_learning_rate)
         check_number("algorithm.outer_momentum", self.outer_momentum, 0.0, 1.0, below=True)
         check_integer("algorithm.local_steps", self.local_steps)
@@ -114,14 +116,14 @@ class PseudoGradients(LocalOptimizers, QuorumAlgorithm):
         """Return the communication that the algorithm needs, which is a round trip to a server every ``local_steps`` steps."""
         return Requirements(patterns=("sync", "quorum"), local_steps=self.local_steps, on_return="copy")
 
-    def init(self, params, key) -> LocalState:
+    def init(self, params: PyTree, key: jax.Array) -> LocalState:
         zero = jnp.zeros((), jnp.int32)
         return LocalState(params, Versioned(params, zero), self.optimizer.transformation().init(params), zero)
 
-    def update(self, state, gradient, key):
+    def update(self, state: LocalState, gradient: PyTree, key: jax.Array) -> LocalState:
         return super().update(state, gradient, key)._replace(steps=state.steps + 1)
 
-    def message(self, state, local, key) -> tuple[PyTree, PyTree]:
+    def message(self, state: LocalState, local: Local, key: jax.Array) -> tuple[PyTree, LocalState]:
         change = jax.tree.map(jnp.subtract, state.start.value, state.x)
         message = Versioned(compress(self.compressor, change, key), state.start.version)
         if self.compressor is not None:
@@ -129,10 +131,10 @@ class PseudoGradients(LocalOptimizers, QuorumAlgorithm):
             state = state._replace(start=Versioned(state.x, jnp.full_like(message.version, _SENT)))
         return message, state
 
-    def decode(self, message):
+    def decode(self, message: PyTree) -> PyTree:
         return decompress(message)
 
-    def receive(self, state, message, mine, weight):
+    def receive(self, state: LocalState, message: PyTree, mine: PyTree, weight: jax.Array) -> LocalState:
         def moved(new, x, start, change):
             if self.compressor is not None:
                 # A sampled worker that dropped out has sent nothing, and keeps none of its local progress.
@@ -142,11 +144,13 @@ class PseudoGradients(LocalOptimizers, QuorumAlgorithm):
         x = jax.tree.map(moved, message.value, state.x, state.start.value, mine.value)
         return self._next_round(state._replace(x=x, start=message))
 
-    def _next_round(self, state, received=(), rate=1.0):
+    def _next_round(
+        self, state: LocalState, received: Sequence[jax.Array] = (), rate: jax.Array | float = 1.0
+    ) -> LocalState:
         # A regional server receives replies too, but it has no inner optimizer.
         return state if isinstance(state, ServerState) else super()._next_round(state, received, rate)
 
-    def init_server(self, params, key) -> ServerState:
+    def init_server(self, params: PyTree, key: jax.Array) -> ServerState:
         zero = jnp.zeros((), jnp.int32)
         return ServerState(
             params,
@@ -156,10 +160,10 @@ class PseudoGradients(LocalOptimizers, QuorumAlgorithm):
             optax.tree.zeros_like(params),
         )
 
-    def respond(self, server, message) -> tuple[PyTree, PyTree]:
+    def respond(self, server: ServerState, message: PyTree) -> tuple[ServerState, PyTree]:
         return server, Versioned(server.x, server.version)
 
-    def _nesterov(self, server: ServerState, change: PyTree, entering: Any = 1.0) -> ServerState:
+    def _nesterov(self, server: ServerState, change: PyTree, entering: float = 1.0) -> ServerState:
         """Take a Nesterov step, adding ``entering * change`` to the momentum, and empty the buffer."""
         rate = self.outer_learning_rate
         beta = self.outer_momentum
@@ -187,11 +191,12 @@ class Buffered(PseudoGradients):
         if self.buffer is not None:
             check_integer("algorithm.buffer", self.buffer)
 
-    def resolve(self, problem: Any, environment: Environment | None) -> Self:
+    def resolve(self, problem: Problem | None, environment: Environment | None) -> Self:
+        assert problem is not None
         return fill(super().resolve(problem, environment), buffer=self._default_buffer(problem.n_workers))
 
     def _default_buffer(self, n_workers: int) -> int:
         return n_workers
 
-    def _discounted(self, change: PyTree, age: Any) -> PyTree:
+    def _discounted(self, change: PyTree, age: jax.Array) -> PyTree:
         return jax.tree.map(lambda leaf: (1 + age).astype(leaf.dtype) ** -self.discount * leaf, change)

@@ -37,7 +37,7 @@ class Sign(_Quantizer):
     signs by the root mean square instead of the mean magnitude.
     """
 
-    def encode(self, leaf, key):
+    def encode(self, leaf: jax.Array, key: jax.Array):
         return jnp.packbits(leaf.ravel() >= 0), jnp.abs(leaf).mean()
 
     def decode(self, sent, shape):
@@ -65,7 +65,7 @@ class StochasticInt8(_Quantizer, Ordered):
     https://github.com/PrimeIntellect-ai/prime (``zeroband.collectives``).
     """
 
-    def encode(self, leaf, key):
+    def encode(self, leaf: jax.Array, key: jax.Array):
         return _rounded_at_random(leaf, LEVELS, key)
 
     def decode(self, sent, shape):
@@ -105,7 +105,7 @@ class StochasticInt4(_Quantizer, Ordered):
     (see ``Compressor.delta``) is therefore at least 1 - d / 196.
     """
 
-    def encode(self, leaf, key):
+    def encode(self, leaf: jax.Array, key: jax.Array):
         values, scale = _rounded_at_random(leaf, 7, key)
         return _pack_nibbles(values), scale
 
@@ -134,7 +134,7 @@ class E3M0(_Quantizer):
         format for pseudo-gradients. The scale and the rounding rule are our choices.
     """
 
-    def encode(self, leaf, key):
+    def encode(self, leaf: jax.Array, key: jax.Array):
         scale = jnp.abs(leaf).max()
         relative = jnp.abs(leaf) / jnp.where(scale > 0, scale, 1)
         level = sum((relative > float(edge)).astype(jnp.int8) for edge in (_E3M0[1:] + _E3M0[:-1]) / 2)
@@ -154,7 +154,7 @@ class E3M0(_Quantizer):
 class BFloat16(_Quantizer):
     """Rounding to bfloat16, which has the range of float32 and 8 significant bits. An entry takes 2 bytes."""
 
-    def encode(self, leaf, key):
+    def encode(self, leaf: jax.Array, key: jax.Array):
         # The bits travel as integers, because XLA may remove a conversion to 16 bits that is followed by one back.
         return (jax.lax.bitcast_convert_type(leaf.astype(jnp.bfloat16), jnp.uint16),)
 
@@ -174,7 +174,7 @@ class Float16(_Quantizer):
     the decoded result equals that of a plain cast.
     """
 
-    def encode(self, leaf, key):
+    def encode(self, leaf: jax.Array, key: jax.Array):
         leaf = leaf.astype(jnp.promote_types(leaf.dtype, jnp.float32))
         exponent = jnp.clip(jnp.frexp(jnp.abs(leaf).max())[1] - 15, -100, 113)
         scaled = (leaf * _power_of_two(-exponent)).astype(jnp.float16)

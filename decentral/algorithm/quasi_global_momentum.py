@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 
 from decentral._internal.pytrees import PyTree
-from decentral.algorithm.base import pytree
+from decentral.algorithm.base import Local, pytree
 from decentral.algorithm.corrected import Corrected
 from decentral.errors import check_flag, check_number
 from decentral.protocol.base import Environment, Requirements
@@ -31,7 +31,7 @@ class QuasiGlobalMomentumState(NamedTuple):
 
 
 @pytree
-class QuasiGlobalMomentum(Corrected):
+class QuasiGlobalMomentum(Corrected[QuasiGlobalMomentumState]):
     r"""D-PSGD with a momentum that averages the movement of the mixed model, which is less biased on non-IID data.
 
     With the mixing matrix W and the stochastic gradient :math:`g_i` at :math:`x_i`, a round computes
@@ -66,11 +66,13 @@ class QuasiGlobalMomentum(Corrected):
     def requirements(self, environment: Environment) -> Requirements:
         return Requirements(patterns=("mix",), exact_rounds=True)
 
-    def init(self, params, key) -> QuasiGlobalMomentumState:
+    def init(self, params: PyTree, key: jax.Array) -> QuasiGlobalMomentumState:
         factor = () if self.schedule is None else jnp.zeros((), jax.tree.leaves(params)[0].dtype)
         return QuasiGlobalMomentumState(params, params, jax.tree.map(jnp.zeros_like, params), factor)
 
-    def update(self, state, gradient, key) -> QuasiGlobalMomentumState:
+    def update(
+        self, state: QuasiGlobalMomentumState, gradient: PyTree, key: jax.Array
+    ) -> QuasiGlobalMomentumState:
         def leaf(x, momentum, gradient):
             direction = self.beta * momentum + gradient
             if self.nesterov:
@@ -80,10 +82,14 @@ class QuasiGlobalMomentum(Corrected):
         half = jax.tree.map(leaf, state.x, state.momentum, gradient)
         return state._replace(half=half, factor=() if self.schedule is None else self.schedule(0))
 
-    def message(self, state, local, key):
+    def message(
+        self, state: QuasiGlobalMomentumState, local: Local, key: jax.Array
+    ) -> tuple[PyTree, QuasiGlobalMomentumState]:
         return state.half, state
 
-    def receive(self, state, message, mine, weight) -> QuasiGlobalMomentumState:
+    def receive(
+        self, state: QuasiGlobalMomentumState, message: PyTree, mine: PyTree, weight: jax.Array
+    ) -> QuasiGlobalMomentumState:
         step_size = self.learning_rate
         if self.schedule is not None:  # A round without a step adds nothing to the momentum.
             step_size = jnp.where(state.factor > 0, state.factor * step_size, jnp.inf)
@@ -95,5 +101,5 @@ class QuasiGlobalMomentum(Corrected):
             x=message, half=message, momentum=jax.tree.map(leaf, state.momentum, state.x, message)
         )
 
-    def conserved(self, state):
+    def conserved(self, state: QuasiGlobalMomentumState) -> PyTree:
         return state.half

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple, get_args
 
 import jax
 import jax.numpy as jnp
 
 from decentral._internal.pytrees import PyTree
-from decentral.algorithm.base import WithOptimizer, choose, neighbor_mask, pytree
+from decentral.algorithm.base import Local, WithOptimizer, choose, neighbor_mask, pytree
 from decentral.cluster import Faults
 from decentral.errors import Conflict, check_choice, warn
+from decentral.problem.base import Problem
 from decentral.protocol.base import Environment, Requirements
+
+Normalization = Literal["counts", "initial"]
 
 
 class RelaySGDState(NamedTuple):
@@ -34,7 +37,7 @@ class RelaySGDState(NamedTuple):
 
 
 @pytree
-class RelaySGD(WithOptimizer):
+class RelaySGD(WithOptimizer[RelaySGDState]):
     r"""RelaySGD, in which every worker of a tree averages the models of all workers, each delayed by its distance.
 
     Let :math:`h_i` be the model of worker i after its gradient step, and :math:`m_{ij}` its latest message from the neighbor j.
@@ -57,18 +60,18 @@ class RelaySGD(WithOptimizer):
         checked against recorded runs of https://github.com/epfml/relaysgd (commit e1e332b). Double binary trees are not built.
     """
 
-    normalization: str = "counts"
+    normalization: Normalization = "counts"
     is_neighbor: Any = None
     n_workers: int = 1
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        check_choice("algorithm.normalization", self.normalization, ("counts", "initial"))
+        check_choice("algorithm.normalization", self.normalization, get_args(Normalization))
 
     def requirements(self, environment: Environment) -> Requirements:
         return Requirements(patterns=("mix",), per_neighbor=True)
 
-    def resolve(self, problem: Any, environment: Environment | None) -> RelaySGD:
+    def resolve(self, problem: Problem | None, environment: Environment | None) -> RelaySGD:
         is_neighbor = neighbor_mask(self, environment)
         n_workers = len(is_neighbor.values)
         if is_neighbor.values.sum() != 2 * (n_workers - 1):
@@ -86,20 +89,22 @@ class RelaySGD(WithOptimizer):
             )
         return replace(super().resolve(problem, environment), is_neighbor=is_neighbor, n_workers=n_workers)
 
-    def init(self, params, key) -> RelaySGDState:
+    def init(self, params: PyTree, key: jax.Array) -> RelaySGDState:
         ports = len(self.is_neighbor)
         sums = jax.tree.map(lambda x: jnp.zeros((ports, *x.shape), x.dtype), params)
         initial = params if self.normalization == "initial" else None
         optimizer = self.optimizer.transformation().init(params)
         return RelaySGDState(params, optimizer, sums, jnp.zeros(ports, jnp.int32), initial)
 
-    def message(self, state, local, key):
+    def message(self, state: RelaySGDState, local: Local, key: jax.Array) -> tuple[PyTree, RelaySGDState]:
         def relayed(own, rows):
             return own + rows.sum(0, dtype=rows.dtype) - rows[local.port]
 
         return jax.tree.map(relayed, (state.x, 1), (state.sums, state.counts)), state
 
-    def receive(self, state, message, mine, weight) -> RelaySGDState:
+    def receive(
+        self, state: RelaySGDState, message: PyTree, mine: PyTree, weight: jax.Array
+    ) -> RelaySGDState:
         sums, counts = jax.vmap(choose)(weight != 0, message, jax.tree.map(jnp.zeros_like, message))
         total = jax.tree.map(lambda x, rows: x + rows.sum(0), state.x, sums)
         count = 1 + counts.sum()

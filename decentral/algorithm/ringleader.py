@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 
 from decentral._internal.pytrees import PyTree
-from decentral.algorithm.base import WithOptimizer, choose, fill, pytree, static
+from decentral.algorithm.base import Local, WithOptimizer, choose, fill, pytree, static
 from decentral.algorithm.server import ServerAlgorithm
 from decentral.errors import Conflict
+from decentral.problem.base import Problem
 from decentral.protocol.base import Environment, Requirements
 
 
@@ -63,7 +64,7 @@ class LeaderState(NamedTuple):
 
 
 @pytree
-class Ringleader(WithOptimizer, ServerAlgorithm):
+class Ringleader(WithOptimizer[PulledState], ServerAlgorithm[PulledState]):  # type: ignore[type-var]
     r"""Ringleader ASGD, an asynchronous SGD whose server weights all workers equally regardless of their speeds.
 
     The server works in rounds. Let :math:`g_i^j` be the j-th of the :math:`b_i` gradients that worker i has sent in the current
@@ -106,7 +107,8 @@ class Ringleader(WithOptimizer, ServerAlgorithm):
         """
         return Requirements(patterns=("sync",), one_server=True)
 
-    def resolve(self, problem: Any, environment: Environment | None) -> Ringleader:
+    def resolve(self, problem: Problem | None, environment: Environment | None) -> Ringleader:
+        assert problem is not None
         if self.workers not in (None, problem.n_workers):
             raise Conflict(
                 "algorithm.workers",
@@ -116,30 +118,30 @@ class Ringleader(WithOptimizer, ServerAlgorithm):
             )
         return fill(super().resolve(problem, environment), workers=problem.n_workers)
 
-    def _bypasses_optimizer(self, problem: Any) -> bool:
+    def _bypasses_optimizer(self, problem: Problem) -> bool:
         return False  # Only the server has an optimizer.
 
-    def init(self, params, key) -> PulledState:
+    def init(self, params: PyTree, key: jax.Array) -> PulledState:
         return PulledState(params, jax.tree.map(jnp.zeros_like, params), jnp.zeros((), jnp.int32))
 
-    def update(self, state, gradient, key):
+    def update(self, state: PulledState, gradient: PyTree, key: jax.Array) -> PulledState:
         return PulledState(state.x, jax.tree.map(jnp.add, state.gradient, gradient), state.number + 1)
 
-    def message(self, state, local, key):
+    def message(self, state: PulledState, local: Local, key: jax.Array) -> tuple[PyTree, PulledState]:
         return (state.gradient, state.number, local.worker), self.init(state.x, key)
 
-    def receive(self, state, message, mine, weight):
+    def receive(self, state: PulledState, message: PyTree, mine: PyTree, weight: jax.Array) -> PulledState:
         x, stepped = message
         return state._replace(x=choose(stepped, x, state.x))
 
-    def init_server(self, params, key) -> LeaderState:
+    def init_server(self, params: PyTree, key: jax.Array) -> LeaderState:
         n = self.workers
         sums = jax.tree.map(lambda leaf: jnp.zeros((n, *leaf.shape), leaf.dtype), params)
         empty = GradientSums(sums, jnp.zeros(n, jnp.int32))
         optimizer = self.optimizer.transformation().init(params)
         return LeaderState(params, optimizer, empty, empty, jnp.zeros(n, bool))
 
-    def serve(self, server, message, key) -> tuple[LeaderState, PyTree]:
+    def serve(self, server: LeaderState, message: PyTree, key: jax.Array) -> tuple[LeaderState, PyTree]:
         gradient, n_gradients, worker = message
         # server.left marks the workers that still await their step of the second phase.
         is_gathering = ~server.left.any()  # In the first phase, no step is taken until the table is complete.

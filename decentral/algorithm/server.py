@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import jax
+
 from decentral._internal.pytrees import PyTree
-from decentral.algorithm.base import Algorithm, pytree
+from decentral.algorithm.base import Algorithm, StateT, pytree
 from decentral.protocol.base import Environment, Requirements
 
 
 @pytree
-class ServerAlgorithm(Algorithm):
+class ServerAlgorithm(Algorithm[StateT]):
     """The base class of algorithms with a server that replies to each worker's message.
 
     Define :meth:`serve` in addition to the methods of :class:`~decentral.Algorithm`. The default protocol is
@@ -21,7 +23,7 @@ class ServerAlgorithm(Algorithm):
     def requirements(self, environment: Environment) -> Requirements:
         return Requirements(patterns=("sync",))
 
-    def init_server(self, params, key) -> PyTree:
+    def init_server(self, params: PyTree, key: jax.Array) -> PyTree:
         """Return the initial state of the server, whose model starts at ``params``.
 
         The default calls ``init``, so the server has the same kind of state as a worker.
@@ -38,7 +40,7 @@ class ServerAlgorithm(Algorithm):
         """
         return self.init(params, key)
 
-    def serve(self, server, message, key) -> tuple[PyTree, PyTree]:
+    def serve(self, server: PyTree, message: PyTree, key: jax.Array) -> tuple[PyTree, PyTree]:
         """Apply a worker's message at the server, and compute the server's reply.
 
         Args:
@@ -55,7 +57,7 @@ class ServerAlgorithm(Algorithm):
 
 
 @pytree
-class QuorumAlgorithm(ServerAlgorithm):
+class QuorumAlgorithm(ServerAlgorithm[StateT]):
     """The base class of algorithms whose server can wait for several workers (a quorum) before it replies.
 
     Define :meth:`collect` and :meth:`respond`. A server that replies at once calls one after the other.
@@ -67,10 +69,10 @@ class QuorumAlgorithm(ServerAlgorithm):
     def requirements(self, environment: Environment) -> Requirements:
         return Requirements(patterns=("sync", "quorum"))
 
-    def serve(self, server, message, key) -> tuple[PyTree, PyTree]:
+    def serve(self, server: PyTree, message: PyTree, key: jax.Array) -> tuple[PyTree, PyTree]:
         return self.respond(self.collect(server, message, key), message)
 
-    def collect(self, server, message, key) -> PyTree:
+    def collect(self, server: PyTree, message: PyTree, key: jax.Array) -> PyTree:
         """Process one worker's message at the server without replying yet, and return the server's new state.
 
         Args:
@@ -80,7 +82,7 @@ class QuorumAlgorithm(ServerAlgorithm):
         """
         raise self._lacks("collect(server, message, key)")
 
-    def respond(self, server, message) -> tuple[PyTree, PyTree]:
+    def respond(self, server: PyTree, message: PyTree) -> tuple[PyTree, PyTree]:
         """Return the server's new state and its reply to one worker.
 
         It is called once for each worker of the quorum, after :meth:`collect` has processed all their messages.
@@ -94,7 +96,7 @@ class QuorumAlgorithm(ServerAlgorithm):
         """
         raise self._lacks("respond(server, message)")
 
-    def without_pending(self, server) -> PyTree:
+    def without_pending(self, server: PyTree) -> PyTree:
         """Return a state from which :meth:`respond` sends the current model to a worker that only downloads it.
 
         Override this method if :meth:`respond` would otherwise apply the messages of an incomplete quorum.

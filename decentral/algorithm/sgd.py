@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from decentral.algorithm.base import WithOptimizer, pytree
+from decentral.algorithm.base import State, WithOptimizer, pytree
 from decentral.protocol.base import Environment, Requirements
 
 
 @pytree
-class SGD(WithOptimizer):
+class SGD(WithOptimizer[State]):
     r"""SGD on a single global model, to which all workers send gradients by all-reduce or through a parameter server.
 
     .. math:: x \leftarrow x - \gamma \sum_i w_i \nabla F_i(x^{(i)})

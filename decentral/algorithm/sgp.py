@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
 
 from decentral._internal.pytrees import PyTree
-from decentral.algorithm.base import WithOptimizer, pytree
+from decentral.algorithm.base import Local, WithOptimizer, pytree
 from decentral.cluster import Cluster
 from decentral.errors import InvalidInput, check_number
+from decentral.problem.base import Problem
 from decentral.protocol import Rounds
 from decentral.protocol.base import Environment, Protocol, Requirements
 
@@ -35,7 +36,7 @@ class SGPState(NamedTuple):
 
 
 @pytree
-class SGP(WithOptimizer):
+class SGP(WithOptimizer[SGPState]):
     r"""SGP (stochastic gradient push), which is decentralized SGD on directed graphs with push-sum averaging.
 
     Push-sum reaches the exact mean without a doubly stochastic mixing matrix. Each worker has a vector x (the numerator) and a
@@ -97,7 +98,7 @@ class SGP(WithOptimizer):
         """
         return Requirements(patterns=("push", "push_sum", "mix"), returns_lost=True)
 
-    def resolve(self, problem: Any, environment: Environment | None) -> SGP:
+    def resolve(self, problem: Problem | None, environment: Environment | None) -> SGP:
         """Return a copy of the algorithm in which an unset ``share`` has its default value.
 
         In SGP, each worker holds a vector and a scalar weight, whose ratio is its model. ``share`` is the fraction of both that
@@ -114,11 +115,11 @@ class SGP(WithOptimizer):
             share = 1.0 if pattern in ("push_sum", "mix") else 0.5
         return dataclasses.replace(super().resolve(problem, environment), share=float(share))
 
-    def init(self, params, key) -> SGPState:
+    def init(self, params: PyTree, key: jax.Array) -> SGPState:
         one = jnp.ones((), jnp.result_type(*jax.tree.leaves(params)))
         return SGPState(params, one, self.optimizer.transformation().init(params))
 
-    def update(self, state, gradient, key) -> SGPState:
+    def update(self, state: SGPState, gradient: PyTree, key: jax.Array) -> SGPState:
         # Weight decay acts on the model, at which the gradient was computed, and not on its numerator.
         model = self.eval_params(state)
         step, optimizer = self.optimizer.transformation().update(gradient, state.optimizer, model)
@@ -126,17 +127,17 @@ class SGP(WithOptimizer):
         step = jax.tree.map(lambda leaf: size.astype(leaf.dtype) * leaf, step)
         return SGPState(optax.apply_updates(state.x, step), state.w, optimizer)
 
-    def message(self, state, local, key):
+    def message(self, state: SGPState, local: Local, key: jax.Array) -> tuple[PyTree, SGPState]:
         sent = jax.tree.map(lambda leaf: self.share * leaf, (state.x, state.w))
         x, w = jax.tree.map(jnp.subtract, (state.x, state.w), sent)
         return sent, state._replace(x=x, w=w)
 
-    def receive(self, state, message, mine, weight) -> SGPState:
+    def receive(self, state: SGPState, message: PyTree, mine: PyTree, weight: jax.Array) -> SGPState:
         x, w = jax.tree.map(lambda own, received: own + weight * received, (state.x, state.w), message)
         return state._replace(x=x, w=w)
 
-    def eval_params(self, state):
+    def eval_params(self, state: SGPState) -> PyTree:
         return jax.tree.map(lambda leaf: leaf / state.w.astype(leaf.dtype), state.x)
 
-    def conserved(self, state):
+    def conserved(self, state: SGPState) -> PyTree:
         return state.x, state.w

@@ -7,7 +7,9 @@ from typing import Any, ClassVar
 import jax
 import jax.numpy as jnp
 
+from decentral._internal.pytrees import PyTree, converted
 from decentral.algorithm.base import pytree, static
+from decentral.algorithm.compression import as_compressor
 from decentral.algorithm.compressor import Encoded
 from decentral.algorithm.diloco import DiLoCo, DiLoCoState
 from decentral.algorithm.sparsifiers import BlockTopK
@@ -55,7 +57,7 @@ class SparseLoCo(DiLoCo):
 
     outer_defaults: ClassVar = {"outer_learning_rate": 1.0, "outer_momentum": 0.0}
     local_steps: int = static(default=15)
-    compressor: Any = static(default=BlockTopK(1 / 32, bits=2))
+    compressor: Any = converted(converter=as_compressor, default=BlockTopK(1 / 32, bits=2))
     error_feedback: float | None = 0.95
 
     def __post_init__(self) -> None:
@@ -68,7 +70,7 @@ class SparseLoCo(DiLoCo):
                 "For other compressors, use the algorithm diloco.",
             )
 
-    def decode(self, message):
+    def decode(self, message: PyTree) -> PyTree:
         def blocks(leaf):
             if not isinstance(leaf, Encoded):  # An empty tensor.
                 return leaf
@@ -78,7 +80,7 @@ class SparseLoCo(DiLoCo):
             x=jax.tree.map(blocks, message.x, is_leaf=lambda node: isinstance(node, Encoded))
         )
 
-    def receive(self, state, message, mine, weight) -> DiLoCoState:
+    def receive(self, state: DiLoCoState, message: PyTree, mine: PyTree, weight: jax.Array) -> DiLoCoState:
         def over_senders(means, layout):
             if not means.size:
                 return means

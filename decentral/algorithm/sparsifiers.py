@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from typing import Any
+from typing import Literal, get_args
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import scipy  # loads its parts when they are first used
+from jax.typing import DTypeLike
 
 from decentral._internal.arrays import precise_matmul
 from decentral.algorithm.compressor import Fractional, Ordered
@@ -19,6 +20,8 @@ from decentral.errors import (
     check_flag,
     check_integer,
 )
+
+Transform = Literal["none", "dct"]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -45,7 +48,7 @@ class TopK(Fractional):
     def kept(self, size: int) -> int:
         return max(1, math.floor(self.fraction * size + 1e-9))
 
-    def encode(self, leaf, key):
+    def encode(self, leaf: jax.Array, key: jax.Array):
         flat = leaf.ravel()
         indices = jax.lax.top_k(jnp.abs(flat), self.kept(flat.size))[1].astype(jnp.int32)
         return flat[indices], indices if self.packed else _widened(indices)
@@ -71,7 +74,7 @@ class RandomK(Fractional):
         fraction: The share k/d of each leaf's entries that is sent, in (0, 1]. At least one entry is sent.
     """
 
-    def encode(self, leaf, key):
+    def encode(self, leaf: jax.Array, key: jax.Array):
         seed = jax.random.bits(key, dtype=jnp.uint32)
         return leaf.ravel()[self._indices(seed, leaf.size)], seed
 
@@ -115,7 +118,7 @@ class BlockTopK(Ordered):
 
     fraction: float | None = None
     side: int = 64
-    transform: str = "none"
+    transform: Transform = "none"
     bits: int | None = None
     k: int | None = None
     packed: bool = True
@@ -134,12 +137,12 @@ class BlockTopK(Ordered):
         else:
             check_integer("compressor.k", self.k, 1)
         check_integer("compressor.side", self.side, 1, 256)
-        check_choice("compressor.transform", self.transform, ("none", "dct"))
+        check_choice("compressor.transform", self.transform, get_args(Transform))
         check_flag("compressor.packed", self.packed)
         if self.bits is not None:
             check_integer("compressor.bits", self.bits, 1, 8)
 
-    def encode(self, leaf, key):
+    def encode(self, leaf: jax.Array, key: jax.Array):
         blocks = self._cut(leaf)
         indices = jax.lax.top_k(jnp.abs(blocks), self._kept(blocks.shape[1]))[1]
         values = jnp.take_along_axis(blocks, indices, axis=1)
@@ -239,7 +242,7 @@ def _as_matrix(shape: tuple[int, ...]) -> tuple[int, int]:
     return math.prod(shape[:-1]), shape[-1]
 
 
-def _cosines(size: int, dtype: Any) -> jax.Array:
+def _cosines(size: int, dtype: DTypeLike) -> jax.Array:
     """Return the orthonormal matrix of the discrete cosine transform, shape ``(size, size)``."""
     return jnp.asarray(scipy.fft.dct(np.eye(size), axis=0, norm="ortho"), dtype)
 

@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import optax
 
 from decentral._internal.pytrees import PyTree
-from decentral.algorithm.base import WithOptimizer, leafwise, pytree, static
+from decentral.algorithm.base import Local, WithOptimizer, leafwise, pytree, static
 from decentral.errors import check_number
 from decentral.protocol.base import Environment, Requirements
 
@@ -30,7 +30,7 @@ class SPARTAState(NamedTuple):
 
 
 @pytree
-class SPARTA(WithOptimizer):
+class SPARTA(WithOptimizer[SPARTAState]):
     """SPARTA (sparse parameter averaging), which all-reduces the same random entries of all models after every step.
 
     The workers draw the entries from a shared random key, so no indices are sent.
@@ -54,13 +54,13 @@ class SPARTA(WithOptimizer):
     def requirements(self, environment: Environment) -> Requirements:
         return Requirements(patterns=("average",))
 
-    def init(self, params, key) -> SPARTAState:
+    def init(self, params: PyTree, key: jax.Array) -> SPARTAState:
         indices = jax.tree.map(
             lambda x: jnp.arange(math.ceil(self.fraction * x.size), dtype=jnp.int32), params
         )
         return SPARTAState(params, self.optimizer.transformation().init(params), indices)
 
-    def message(self, state, local, key):
+    def message(self, state: SPARTAState, local: Local, key: jax.Array) -> tuple[PyTree, SPARTAState]:
         def leaf(x, indices, key):
             indices = jax.random.permutation(key, jnp.arange(x.size, dtype=indices.dtype))[: len(indices)]
             return x.ravel()[indices], indices
@@ -69,11 +69,11 @@ class SPARTA(WithOptimizer):
         values, indices = leafwise(leaf, state.x, state.indices, keys)
         return values, state._replace(indices=indices)
 
-    def receive(self, state, message, mine, weight) -> SPARTAState:
+    def receive(self, state: SPARTAState, message: PyTree, mine: PyTree, weight: jax.Array) -> SPARTAState:
         def leaf(x, indices, mean):
             return x.ravel().at[indices].set(mean).reshape(x.shape)
 
         return state._replace(x=jax.tree.map(leaf, state.x, state.indices, message))
 
-    def conserved(self, state):
+    def conserved(self, state: SPARTAState) -> PyTree:
         return state.x

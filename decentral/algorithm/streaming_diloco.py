@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import math
-from typing import Any, ClassVar, NamedTuple
+from typing import ClassVar, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
-from decentral._internal.pytrees import PyTree
+from decentral._internal.pytrees import PyTree, converted
 from decentral.algorithm.averaging import LocalOptimizers
-from decentral.algorithm.base import pytree, static
+from decentral.algorithm.base import Local, pytree, static
 from decentral.algorithm.compression import as_compressor, compress, decompress
-from decentral.algorithm.fragments import Fragments, check_fragments, check_unpadded
+from decentral.algorithm.compressor import Compressor
+from decentral.algorithm.fragments import FragmentBy, Fragments, check_fragments, check_unpadded
 from decentral.errors import InvalidInput, check_integer, check_number
 from decentral.protocol.base import Environment, Requirements
 
@@ -43,7 +44,7 @@ class StreamingState(NamedTuple):
 
 
 @pytree
-class StreamingDiLoCo(LocalOptimizers):
+class StreamingDiLoCo(LocalOptimizers[StreamingState]):
     r"""Streaming DiLoCo, which synchronizes one fragment of the model at a time while the workers continue to compute.
 
     The model is divided into P parts, called fragments. They are synchronized in turn, starting with fragment 0, so that each is
@@ -93,9 +94,9 @@ class StreamingDiLoCo(LocalOptimizers):
     local_steps: int = static(default=48)
     fragments: int = static(default=4)
     keep: float = 0.5
-    compressor: Any = static(default=None)
+    compressor: Compressor | None = converted(converter=as_compressor, default=None)
     delay: int = static(default=1)
-    fragment_by: str = static(default="size")
+    fragment_by: FragmentBy = static(default="size")
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -107,7 +108,6 @@ class StreamingDiLoCo(LocalOptimizers):
             allowed = f"at most local_steps = {self.local_steps}"
             advice = "Each model fragment is sent every local_steps steps, and its previous average must be applied by then."
             raise InvalidInput("algorithm.delay", self.delay, allowed, advice)
-        object.__setattr__(self, "compressor", as_compressor(self.compressor))
 
     @property
     def _round_steps(self) -> int:
@@ -133,7 +133,7 @@ class StreamingDiLoCo(LocalOptimizers):
     def _layout(self, params: PyTree) -> Fragments:
         return Fragments(params, self.fragments, self.fragment_by)
 
-    def init(self, params, key) -> StreamingState:
+    def init(self, params: PyTree, key: jax.Array) -> StreamingState:
         if self.compressor is not None:
             check_unpadded(params, self.fragments, self.fragment_by)
         anchor = self._layout(params).split(params)
@@ -142,7 +142,7 @@ class StreamingDiLoCo(LocalOptimizers):
         inner = self.optimizer.transformation().init(params)
         return StreamingState(params, anchor, jnp.zeros_like(anchor), in_flight, zero, zero, inner)
 
-    def recovery_state(self, state):
+    def recovery_state(self, state: StreamingState) -> PyTree:
         if self.fragments == 1 and self.keep == 0:  # Between two rounds, x then equals the global parameters.
             state = state._replace(x=())
         return state._replace(momentum=()) if self.outer_momentum == 0 else state
@@ -156,7 +156,7 @@ class StreamingDiLoCo(LocalOptimizers):
         """Return the ring buffer ``state.in_flight`` with this round's message stored in it."""
         return state.in_flight.at[state.round % len(state.in_flight)].set(self._pseudo_gradient(state))
 
-    def update(self, state, gradient, key):
+    def update(self, state: StreamingState, gradient: PyTree, key: jax.Array) -> StreamingState:
         state = super().update(state, gradient, key)._replace(steps=state.steps + 1)
         steps_after_sending = self.delay % self._round_steps
         if steps_after_sending:
@@ -168,17 +168,19 @@ class StreamingDiLoCo(LocalOptimizers):
         """Return the round whose all-reduce is due next. It is negative if none is due yet."""
         return state.round - self.delay // self._round_steps
 
-    def message(self, state, local, key):
+    def message(self, state: StreamingState, local: Local, key: jax.Array) -> tuple[PyTree, StreamingState]:
         if self.delay == 0:
             return compress(self.compressor, self._pseudo_gradient(state), key), state
         # The trace has one event per all-reduce, at its merge. The message is therefore the one that was stored earlier.
         change = state.in_flight[self._sent_in(state) % len(state.in_flight)]
         return compress(self.compressor, change, key), state
 
-    def decode(self, message):
+    def decode(self, message: PyTree) -> PyTree:
         return decompress(message)
 
-    def receive(self, state, message, mine, weight) -> StreamingState:
+    def receive(
+        self, state: StreamingState, message: PyTree, mine: PyTree, weight: jax.Array
+    ) -> StreamingState:
         layout = self._layout(state.x)
         # A round is H / P steps. The sending round is negative until the first all-reduce is due.
         sending_round = self._sent_in(state)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+import jax
+
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import pytree
 from decentral.algorithm.overlapping import Overlapping
@@ -24,7 +26,7 @@ class WPState(NamedTuple):
 
 
 @pytree
-class WP(Overlapping):
+class WP(Overlapping[WPState]):
     r"""WP (weight prediction), which overlaps all-reduces with gradients that are computed at predicted parameters.
 
     It is a variant of :class:`DPU` (delayed parameter update). Let Opt be one optimizer step, let g(q) be a worker's gradient at
@@ -60,13 +62,13 @@ class WP(Overlapping):
         """
         return 2
 
-    def init(self, params, key) -> WPState:
+    def init(self, params: PyTree, key: jax.Array) -> WPState:
         return WPState(params, params, self.optimizer.transformation().init(params))
 
-    def reduce(self, state, gradient, count, key) -> WPState:
+    def reduce(self, state: WPState, gradient: PyTree, count: jax.Array, key: jax.Array) -> WPState:
         x, optimizer = self.optimizer.descend(state.x, gradient, state.optimizer)
         ahead, _ = self.optimizer.descend(x, gradient, optimizer)
         return WPState(x, ahead, optimizer)
 
-    def query_point(self, state):
+    def query_point(self, state: WPState) -> PyTree:
         return state.ahead

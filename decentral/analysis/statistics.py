@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 from scipy.special import stdtrit
 
+from decentral._internal.metrics import DIRECTIONS, Direction
 from decentral.errors import Conflict, InvalidInput, check_choice
 
 
@@ -186,7 +187,7 @@ def axis_metric(axis: str) -> tuple[str, float]:
 
 
 def time_to_target(
-    x: ArrayLike, y: ArrayLike, target: float, direction: str = "below"
+    x: ArrayLike, y: ArrayLike, target: float, direction: Direction = "below"
 ) -> np.ndarray | np.float64:
     """Return the time, or any other cost ``x``, at which each seed's curve first reaches a target value.
 
@@ -222,7 +223,7 @@ def time_to_target(
         >>> time_to_target(time_s, loss, target=0.1).round(1).tolist()
         [15.0, inf]
     """
-    check_choice("direction", direction, ("below", "above"))
+    check_choice("direction", direction, DIRECTIONS)
     if not np.isfinite(target):
         raise InvalidInput("target", target, "a finite number")
     x, y = np.broadcast_arrays(np.asarray(x, np.float64), np.asarray(y, np.float64))

@@ -15,11 +15,13 @@ import shutil
 import textwrap
 from collections.abc import Mapping, Sequence
 from html import escape
-from typing import NamedTuple
+from typing import Literal, NamedTuple, get_args
 
 from decentral._internal.units import unit_for
 from decentral.errors import InvalidInput, printable, suggest
 
+TableFormat = Literal["text", "latex", "markdown", "html", "csv", "json"]
+FORMATS = get_args(TableFormat)
 Value = str | float | None | Mapping[str, float | None]
 """The content of a cell: text, a number, ``None`` if it is unknown, or ``{"mean": ..., "half_width": ...}``.
 
@@ -130,7 +132,7 @@ def _exponent(value: float, digits: int) -> int:
 
 def comparison_table(
     summaries: Mapping[str, Mapping[str, Value]],
-    format: str = "text",
+    format: TableFormat = "text",
     *,
     first: str = "algorithm",
     columns: Mapping[str, Column] | None = None,
@@ -407,4 +409,3 @@ def _json(columns: Sequence[str], rows: Sequence[Row]) -> str:
 
 _PRINTED_FORMATS = {"text": _text, "latex": _latex, "markdown": _markdown, "html": _html}
 _RAW_FORMATS = {"csv": _csv, "json": _json}
-FORMATS = (*_PRINTED_FORMATS, *_RAW_FORMATS)

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING
 
 from decentral._internal import compat
 from decentral.errors import InvalidInput
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
 
 Commands = compat.Subparsers
 
@@ -58,7 +62,7 @@ def add_launcher(parser: argparse.ArgumentParser, default: str | None, help: str
     parser.add_argument("--launcher", metavar="LAUNCHER", default=default, help=help)
 
 
-def save_requested_figure(option: str, target: str, figure: Any) -> str:
+def save_requested_figure(option: str, target: str, figure: Figure) -> str:
     """Save a figure and return its path. An error names the command-line ``option``."""
     from decentral.plotting.style import save_figure
 

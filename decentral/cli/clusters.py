@@ -8,7 +8,7 @@ import json
 import math
 import os
 import sys
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from decentral.cli.arguments import (
     Commands,
@@ -18,6 +18,9 @@ from decentral.cli.arguments import (
     save_requested_figure,
 )
 from decentral.errors import Conflict, InvalidInput, quoted, suggest
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
 
 
 def add_commands(commands: Commands) -> None:
@@ -325,7 +328,7 @@ def _print_crossover(options: argparse.Namespace) -> None:
         _save_plot(options, crossover_figure(section.values["points"]))
 
 
-def _save_plot(options: argparse.Namespace, figure: Any) -> None:
+def _save_plot(options: argparse.Namespace, figure: Figure) -> None:
     path = save_requested_figure("--plot", options.plot, figure)
     print(path, file=sys.stderr if options.json or options.format != "text" else sys.stdout)
 

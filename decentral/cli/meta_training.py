@@ -14,7 +14,7 @@ def add_commands(commands: Commands) -> None:
         commands,
         "meta-train",
         meta_train,
-        "meta-train a learned optimizer and write a folder with its meta-parameters",
+        "meta-train a learned optimizer and write a folder with its meta-parameters (experimental)",
     )
     add_spec(parser, "meta_trainings")
     add_overrides(parser, "pes.outer_steps=100 seed=1")

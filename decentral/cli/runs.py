@@ -32,7 +32,7 @@ def _add_live(commands: Commands) -> None:
         commands,
         "live",
         live,
-        "run a spec with one real process per worker and write a run folder",
+        "run a spec with one real process per worker and write a run folder (experimental)",
         "Run a spec with one real process per worker. The times in the spec are wall-clock times. With a [cluster] table, "
         "compute and network delays are emulated with sleeps. Without one, the run is as fast as the machines.",
     )

@@ -83,7 +83,7 @@ def training_faults() -> dict[str, str | None]:
     return faults
 
 
-def _trained_loss(build: Callable[[Samples], ModelProblem], device: Any) -> float:
+def _trained_loss(build: Callable[[Samples], ModelProblem], device: jax.Device) -> float:
     inputs = np.random.default_rng(0).standard_normal((256, FEATURES), np.float32)
     labels = inputs[:, :CLASSES].argmax(1)
     gossip = Gossip({"kind": "sgd", "learning_rate": 0.3})

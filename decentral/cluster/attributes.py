@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 from numbers import Real
 from typing import Any
@@ -311,7 +311,7 @@ class GraphAttributes:
                 yield f"The node attribute {key!r} in {self._origin} has no effect. Convert it to {own_key!r}."
 
 
-def with_own_speeds(given: Any, own: list[float | None]) -> list[float]:
+def with_own_speeds(given: Sequence[float] | float, own: list[float | None]) -> list[float]:
     """Return each worker's own speed, or else that of ``cluster.speeds``, with which it must agree if that is a list."""
     general = np.resize(given, len(own)).tolist()
     speeds = [speed or default for speed, default in zip(own, general, strict=True)]

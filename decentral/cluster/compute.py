@@ -95,7 +95,9 @@ class ComputeModel:
         names = [field.name for field in fields(self) if field.name.endswith("_s")]  # type: ignore[arg-type]
         return replace(self, **{name: getattr(self, name) / self.mean_s * mean_s for name in names})  # type: ignore[type-var]
 
-    def draw(self, seed: int, workers, first, draws, n: int) -> np.ndarray:
+    def draw(
+        self, seed: int, workers: np.ndarray | int, first: np.ndarray | int, draws: np.ndarray | int, n: int
+    ) -> np.ndarray:
         """Return the compute times of consecutive gradients of one or more workers, assuming a relative worker speed of 1.
 
         Each worker's gradients are numbered from 0. The result covers ``draws`` of them, starting with the number ``first``.
@@ -129,7 +131,9 @@ class IndependentTimes(ComputeModel):
         """
         raise NotImplementedError
 
-    def draw(self, seed: int, workers, first, draws, n: int) -> np.ndarray:
+    def draw(
+        self, seed: int, workers: np.ndarray | int, first: np.ndarray | int, draws: np.ndarray | int, n: int
+    ) -> np.ndarray:
         """Return independent random compute times, in seconds, for consecutive gradients of the given workers.
 
         :meth:`ComputeModel.draw` describes the arguments and the shape of the result.
@@ -367,7 +371,9 @@ class Markov(ComputeModel):
         """Each worker's number of steps and whether it is slow, by (seed, number of workers)."""
         return {}
 
-    def draw(self, seed: int, workers, first, draws, n: int) -> np.ndarray:
+    def draw(
+        self, seed: int, workers: np.ndarray | int, first: np.ndarray | int, draws: np.ndarray | int, n: int
+    ) -> np.ndarray:
         """Return the compute times of consecutive gradients of one or more workers.
 
         Each worker switches at random between a fast and a slow state. A gradient takes ``fast_s`` seconds in the fast state, and
@@ -482,7 +488,9 @@ class RecordedTimes(ComputeModel):
         """Return a model that replays the same times, scaled to another mean."""
         return RecordedTimes(values=(self.log * (mean_s / self.mean_s)).tolist())
 
-    def draw(self, seed: int, workers, first, draws, n: int) -> np.ndarray:
+    def draw(
+        self, seed: int, workers: np.ndarray | int, first: np.ndarray | int, draws: np.ndarray | int, n: int
+    ) -> np.ndarray:
         """Return the compute times of consecutive gradients of one or more workers, read from the log of recorded times.
 
         Args:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import ClassVar, Literal, get_args
 
 import numpy as np
 
@@ -17,7 +17,8 @@ from decentral.cluster.limits import LONGEST_NS, check_draws, to_ns
 from decentral.cluster.random_streams import Purpose, uniforms
 from decentral.errors import InvalidInput, Needs, check_choice, check_integer, check_number, checks_keywords
 
-ON_RETURN = ("keep", "reset", "copy")
+OnReturn = Literal["keep", "reset", "copy"]
+ON_RETURN = get_args(OnReturn)
 
 
 def _crashes(seed: int, worker: int, up_s: float, down_s: float, horizon_ns: int) -> np.ndarray:
@@ -129,7 +130,7 @@ class Faults:
     down_s: float = 0.0
     down: tuple[tuple[int, float, float], ...] = ()
     partitions: tuple[tuple[float, float, int], ...] = ()
-    on_return: str | None = None
+    on_return: OnReturn | None = None
 
     def __post_init__(self) -> None:
         for name in ("loss", "burst_start", "burst_end", "burst_loss"):

@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable, Iterable
 from dataclasses import KW_ONLY, dataclass, fields, replace
 from functools import cached_property
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Literal, get_args
 
 import numpy as np
 
@@ -29,7 +29,9 @@ from decentral.errors import (
 )
 from decentral.topology.nodes import require_connected
 
-JITTERS = ("none", "exponential", "log_normal")
+Duplex = Literal["full", "half"]
+Jitter = Literal["none", "exponential", "log_normal"]
+JITTERS = get_args(Jitter)
 """The distributions of the factor on a message's transmission time."""
 
 
@@ -113,8 +115,8 @@ class LinkModel:
     }
     _: KW_ONLY
     latency_sigma: float = 0.0
-    duplex: str = "full"
-    jitter: str = "none"
+    duplex: Duplex = "full"
+    jitter: Jitter = "none"
     jitter_sigma: float = 0.3
     tcp_window_bytes: float = math.inf
     tcp_streams: int = 1
@@ -126,7 +128,7 @@ class LinkModel:
     def __post_init__(self) -> None:
         for name in ("latency_sigma", "jitter_sigma"):
             check_number(f"cluster.links.{name}", getattr(self, name), 0, WIDEST_SIGMA)
-        check_choice("cluster.links.duplex", self.duplex, ("full", "half"))
+        check_choice("cluster.links.duplex", self.duplex, get_args(Duplex))
         check_choice("cluster.links.jitter", self.jitter, JITTERS)
         if self.tcp_window_bytes != math.inf:
             check_number("cluster.links.tcp_window_bytes", self.tcp_window_bytes, 1)

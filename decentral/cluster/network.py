@@ -16,10 +16,11 @@ from decentral.cluster.cluster import Cluster
 from decentral.cluster.file import described_by, merged_settings
 from decentral.cluster.graph_files import as_graph, is_graph
 from decentral.cluster.inheritance import MergedSettings, embedded, is_known_name, on_network
-from decentral.cluster.links import LINKS
+from decentral.cluster.links import LINKS, LinkModel
 from decentral.cluster.spec import ClusterSpec
 from decentral.errors import Conflict, warn
 from decentral.topology import DIRECTED, TOPOLOGIES, DirectedTopology, Topology
+from decentral.topology.rates import RateRule
 
 _RESOLVED_FIELDS = ("hardware", "workload", "prices", "warnings")
 """The fields of a cluster whose values a description cannot hold."""
@@ -31,7 +32,7 @@ def network_topology(
     n: int | None = None,
     name: Any = None,
     rate: float | None = None,
-    rates: str | None = None,
+    rates: RateRule | None = None,
 ) -> Topology | DirectedTopology:
     """Join the workers as their network does, which is a graph, a graph file, a cluster file or the run's cluster.
 
@@ -99,7 +100,9 @@ def is_network(topology: Any) -> bool:
     return isinstance(table, Mapping) and table.get("kind") == "network"
 
 
-def topology_of_table(table: Mapping[str, Any], cluster: Any) -> Topology | DirectedTopology:
+def topology_of_table(
+    table: Mapping[str, Any], cluster: Cluster | nx.Graph | Mapping | str | None
+) -> Topology | DirectedTopology:
     """Build the topology of a table of the kind "network"."""
     arguments = {key: value for key, value in table.items() if key != "kind"}
     return function_of("topology", {"network": network_topology}, "network", arguments)(cluster, **arguments)
@@ -120,12 +123,12 @@ def with_embedded_graphs(tables: Mapping[str, Any]) -> dict[str, Any]:
     return tables
 
 
-def description_of(cluster: Any, network: Any = None) -> ClusterSpec:
+def description_of(cluster: Cluster | nx.Graph | Mapping | str | None, network: Any = None) -> ClusterSpec:
     """Return the one description of a cluster and of the network that is its topology."""
     return described_by(on_network(_settings_of(cluster), network))
 
 
-def workers_of_network(cluster: Any) -> int | None:
+def workers_of_network(cluster: Cluster | nx.Graph | Mapping | str | None) -> int | None:
     """Return the number of workers of a cluster that has sites, and otherwise None."""
     if cluster is None:
         return None
@@ -133,7 +136,10 @@ def workers_of_network(cluster: Any) -> int | None:
     return description.worker_counts()[0] if description.sites else None
 
 
-def as_cluster(cluster: Any, workers: Topology | DirectedTopology | int | None = None) -> Cluster | None:
+def as_cluster(
+    cluster: Any,
+    workers: Topology | DirectedTopology | int | None = None,
+) -> Cluster | None:
     """Return the cluster of a topology, with its workers placed by name, or that of a number of workers."""
     if workers is None or isinstance(workers, int):
         is_resolved = cluster is None or isinstance(cluster, Cluster)
@@ -177,7 +183,7 @@ def _is_described(cluster: Cluster) -> bool:
     return cluster.links == original.links and cluster.speeds == original.speeds
 
 
-def _settings_of(cluster: Any) -> MergedSettings:
+def _settings_of(cluster: Cluster | nx.Graph | Mapping | str | None) -> MergedSettings:
     if not isinstance(cluster, Cluster):
         return merged_settings({} if cluster is None else cluster)
     if _is_described(cluster):
@@ -198,7 +204,7 @@ def _settings_of(cluster: Any) -> MergedSettings:
     return merged_settings(tables)
 
 
-def _changed_fields(instance: Any, original: Any) -> dict[str, Any]:
+def _changed_fields(instance: Cluster | LinkModel, original: Any) -> dict[str, Any]:
     """Return the fields of a dataclass that differ from those of another instance, or from the defaults of its class."""
     values = {
         field.name: getattr(instance, field.name)

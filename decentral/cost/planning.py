@@ -17,6 +17,7 @@ from decentral.cost.methods import Methods, Source, on_devices, spec_tables, tok
 from decentral.cost.pricing import Price
 from decentral.cost.report import (
     FORMATS,
+    CostFormat,
     CostReport,
     Section,
     as_csv,
@@ -298,7 +299,7 @@ class Plan:
             "notes": [" ".join(self._verdict()), *self.report.general_notes()],
         }
 
-    def table(self, format: str = "text", *, why: bool = False) -> str:
+    def table(self, format: CostFormat = "text", *, why: bool = False) -> str:
         """Return the table, the verdict and the notes. The arguments are those of :meth:`CostReport.table`."""
         if check_choice("format", format, FORMATS) == "csv":
             data = self.data()

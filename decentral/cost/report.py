@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple, get_args
 
 from decentral._internal.units import format_number
 from decentral.algorithm.accelerated import Accelerated
@@ -25,7 +25,8 @@ from decentral.workload.step.memory import MARGINAL
 from decentral.workload.step.search import TooLarge
 from decentral.workload.step.worker import worker_step
 
-FORMATS = ("text", "latex", "markdown", "csv")
+CostFormat = Literal["text", "latex", "markdown", "csv"]
+FORMATS = get_args(CostFormat)
 MORE_NOTES = "For the layouts, the assumptions and the sources, add --why (in Python, call table(why=True))."
 _LEGEND = (
     "A worker is a group of GPUs, and the method runs between workers. If each worker updates its own model, "
@@ -60,7 +61,7 @@ class Section(NamedTuple):
     notes: Sequence[str] = ()
 
 
-def formatted(sections: Sequence[Section], notes: Sequence[str], format: str = "text") -> str:
+def formatted(sections: Sequence[Section], notes: Sequence[str], format: CostFormat = "text") -> str:
     """Return tables with their titles, followed by notes. In LaTeX, the sentences are comments."""
     comment = "% " if format == "latex" else ""
 
@@ -213,7 +214,7 @@ class CostReport:
             "algorithms": algorithms,
         }
 
-    def table(self, format: str = "text", more: Sequence[Section] = (), *, why: bool = False) -> str:
+    def table(self, format: CostFormat = "text", more: Sequence[Section] = (), *, why: bool = False) -> str:
         """Return the table of throughputs, the verdict, and the notes that could change the choice of a method.
 
         Args:

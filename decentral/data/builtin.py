@@ -16,7 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal, get_args
 
 import numpy as np
 
@@ -28,7 +28,8 @@ from decentral.data.partitions import partition
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number
 from decentral.problem.checks import random_generator, scikit_datasets, scikit_table
 
-SCALINGS = ("standard", "range")
+PixelScaling = Literal["standard", "range"]
+SCALINGS = get_args(PixelScaling)
 """The ways to scale pixels: ``"standard"`` gives mean 0 and standard deviation 1, and ``"range"`` gives values from 0 to 1."""
 
 
@@ -126,7 +127,7 @@ def split(total: int, validation_fraction: float, seed: int) -> tuple[np.ndarray
     return order[n_test:], order[:n_test]
 
 
-def digits(*, validation_fraction: float = 0.2, scaling: str = "standard", seed: int = 0) -> DataSet:
+def digits(*, validation_fraction: float = 0.2, scaling: PixelScaling = "standard", seed: int = 0) -> DataSet:
     """Load scikit-learn's 1,797 handwritten digits of shape ``(8, 8, 1)`` (Alpaydin and Kaynak 1998, UCI, CC BY 4.0)."""
     table = scikit_table("digits.csv.gz")
     dataset = DataSet.of(table[:, :-1].reshape(-1, 8, 8, 1), table[:, -1], 10, validation_fraction, seed)
@@ -186,14 +187,14 @@ def teacher(*, validation_fraction: float = 0.2, seed: int = 0) -> DataSet:
     return DataSet.of(points, (np.tanh(points @ first) @ second).argmax(1), 8, validation_fraction, seed)
 
 
-def image_files(name: str, /, *, path: str | None = None, scaling: str = "standard") -> DataSet:
+def image_files(name: str, /, *, path: str | None = None, scaling: PixelScaling = "standard") -> DataSet:
     """Load one of ``IMAGE_SETS`` in float32, with its test set as the validation set."""
     training, test = read_images(name, path)
     dataset = DataSet(*training, *test, IMAGE_SETS[name].classes)
     return _scaled(dataset.mapped(lambda x: x.astype(np.float32)), scaling, largest=255)
 
 
-def _scaled(pixels: DataSet, scaling: str, largest: int) -> DataSet:
+def _scaled(pixels: DataSet, scaling: PixelScaling, largest: int) -> DataSet:
     check_choice("problem.scaling", scaling, SCALINGS)
     return pixels.mapped(lambda x: x / largest) if scaling == "range" else pixels.standardized()
 
@@ -277,7 +278,7 @@ def labeled(
     *,
     data: str = "digits",
     path: str | None = None,
-    scaling: str | None = None,
+    scaling: PixelScaling | None = None,
     validation_fraction: float | None = None,
     seed: int = 0,
 ) -> DataSet:

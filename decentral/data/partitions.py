@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from typing import Literal, get_args
+
 import numpy as np
 
 from decentral.errors import Conflict, check_choice, check_integer, check_number, warn
 from decentral.problem.checks import check_workers
 
-PARTITIONS = ("iid", "label", "dirichlet")
+PartitionKind = Literal["iid", "label", "dirichlet"]
+PARTITIONS = get_args(PartitionKind)
 DRAWS = 5_000
 """The maximum number of attempts to draw Dirichlet proportions that give every worker enough samples (about one second)."""
 

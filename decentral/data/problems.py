@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from functools import partial
+from typing import Literal, get_args
 
 import numpy as np
 
 from decentral._internal import files
 from decentral.data import builtin as sets
-from decentral.data.partitions import PARTITIONS
+from decentral.data.partitions import PARTITIONS, PartitionKind
 from decentral.errors import Conflict, check_choice, checks_keywords
+from decentral.problem.base import Initial, Weighting
 from decentral.problem.checks import scikit_table
 from decentral.problem.finite_sum import FiniteSum
 from decentral.problem.linear import (
@@ -19,21 +21,24 @@ from decentral.problem.linear import (
     with_intercept,
 )
 
+TableLoss = Literal["softmax", "least_squares"]
+LibsvmLoss = Literal["logistic", "least_squares"]
+
 
 @checks_keywords
 def breast_cancer(
     n: int,
     *,
-    partition: str = "iid",
+    partition: PartitionKind = "iid",
     alpha: float = 1.0,
-    weights: str = "workers",
+    weights: Weighting = "workers",
     validation_fraction: float = 0.2,
     l2: float = 0.01,
     l1: float = 0.0,
     batch_size: int | None = None,
     seed: int = 0,
     dtype: str | None = None,
-    initial: str | np.ndarray = "zeros",
+    initial: Initial | np.ndarray = "zeros",
 ) -> FiniteSum:
     """Create an L2-regularized logistic regression problem on the Wisconsin breast cancer data set.
 
@@ -86,16 +91,16 @@ def breast_cancer(
 def digits(
     n: int,
     *,
-    partition: str = "iid",
+    partition: PartitionKind = "iid",
     alpha: float = 1.0,
-    weights: str = "workers",
+    weights: Weighting = "workers",
     validation_fraction: float = 0.2,
     l2: float = 1e-3,
     l1: float = 0.0,
     batch_size: int | None = None,
     seed: int = 0,
     dtype: str | None = None,
-    initial: str | np.ndarray = "zeros",
+    initial: Initial | np.ndarray = "zeros",
 ) -> FiniteSum:
     """Create a softmax regression problem on 1,797 handwritten digits of 8 x 8 pixels.
 
@@ -153,10 +158,10 @@ def libsvm(
     n: int,
     *,
     path: str,
-    loss: str = "logistic",
-    partition: str = "iid",
+    loss: LibsvmLoss = "logistic",
+    partition: PartitionKind = "iid",
     alpha: float = 1.0,
-    weights: str = "workers",
+    weights: Weighting = "workers",
     l2: float = 0.0,
     l1: float = 0.0,
     batch_size: int | None = None,
@@ -191,7 +196,7 @@ def libsvm(
     References:
         Chang, Lin: LIBSVM, ACM TIST 2011. The data sets are at https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/.
     """
-    check_choice("problem.loss", loss, ("logistic", "least_squares"))
+    check_choice("problem.loss", loss, get_args(LibsvmLoss))
     features, labels = sets.read_libsvm(path)
     options = {"l1": l1, "batch_size": batch_size, "weights": weights, "dtype": dtype, "name": "libsvm"}
     build = least_squares_from_arrays
@@ -214,8 +219,8 @@ def csv(
     *,
     path: str,
     label: str | None = None,
-    loss: str = "softmax",
-    partition: str = "iid",
+    loss: TableLoss = "softmax",
+    partition: PartitionKind = "iid",
     alpha: float = 1.0,
     validation_fraction: float | None = None,
     l2: float | None = None,
@@ -247,7 +252,7 @@ def csv(
     Raises:
         InvalidInput: The file cannot be read, a value is missing, or the labels do not suit the loss.
     """
-    if check_choice("problem.loss", loss, ("softmax", "least_squares")) == "softmax":
+    if check_choice("problem.loss", loss, get_args(TableLoss)) == "softmax":
         held_out = 0.2 if validation_fraction is None else validation_fraction
         data = sets.csv(path=path, label=label, validation_fraction=held_out, seed=seed).mapped(
             with_intercept

@@ -84,7 +84,7 @@ class Shard:
 
 
 @partial(jax.jit, compiler_options=QUICK_COMPILATION)
-def _permuted(seed: Any, positions: Any, size: Any) -> jax.Array:
+def _permuted(seed: jax.Array, positions: jax.Array, size: jax.Array) -> jax.Array:
     return shuffled(jax.random.key(seed), positions, size)
 
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
+from jax.typing import DTypeLike
 
 from decentral._internal import files
 from decentral.data.datasets import PREFETCHED_BYTES, Dataset
@@ -58,7 +59,12 @@ class Tokens(Dataset):
     """
 
     def __init__(
-        self, source: Any, sequence_length: int, dtype: Any = None, *, vocabulary_size: int | None = None
+        self,
+        source: Any,
+        sequence_length: int,
+        dtype: DTypeLike | None = None,
+        *,
+        vocabulary_size: int | None = None,
     ) -> None:
         self.tokens_per_sample = self.sequence_length = check_integer("sequence_length", sequence_length)
         if vocabulary_size is not None:
@@ -160,14 +166,14 @@ class _TokenFile:
             return np.asarray(np.memmap(self.path, self.dtype, "r", self.offset, (self.count,)))[positions]
 
 
-def _check_dtype(dtype: Any) -> np.dtype:
+def _check_dtype(dtype: DTypeLike) -> np.dtype:
     with contextlib.suppress(TypeError):
         if np.dtype(dtype).name in DTYPES:
             return np.dtype(dtype)
     raise InvalidInput("dtype", dtype, f"one of {', '.join(DTYPES)}")
 
 
-def _check_sequence(tokens: Any, what: str) -> Any:
+def _check_sequence(tokens: Any, what: str) -> np.ndarray:
     if tokens.ndim != 1 or tokens.dtype.kind not in "iu":
         description = f"{what} holds {tokens.dtype} with the shape {tokens.shape}"
         raise Conflict(

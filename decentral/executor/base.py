@@ -315,7 +315,7 @@ def _by_seed(tree: PyTree, n_seeds: int) -> Any:
     return jax.tree.map(lambda leaf: leaf.reshape(n_seeds, len(leaf) // n_seeds, *leaf.shape[1:]), tree)
 
 
-def stored_array(arrays: Mapping[str, np.ndarray], name: str, dtype: Any) -> np.ndarray:
+def stored_array(arrays: Mapping[str, np.ndarray], name: str, dtype: np.dtype) -> np.ndarray:
     """Return an array of a checkpoint, or raise :class:`InvalidInput` if it is missing or has another dtype."""
     value = arrays.get(name)
     if value is not None and value.dtype == np.dtype(f"V{dtype.itemsize}"):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Literal, get_args
 
 import jax
 
@@ -18,7 +19,8 @@ EXECUTOR_CLASSES = Kinds(
     batched="decentral.executor.batched.executor:BatchedExecutor",
     sequential="decentral.executor.sequential.executor:SequentialExecutor",
 )
-EXECUTORS = ("auto", *EXECUTOR_CLASSES)
+ExecutorName = Literal["auto", "batched", "sequential"]
+EXECUTORS = get_args(ExecutorName)
 LARGE_PARAMETERS = 2**18
 """The number of parameters at or above which a model counts as large, so that the sequential executor is preferred.
 

@@ -73,7 +73,7 @@ DEVICES = {"blocks": Devices}
 """The classes that distribute a run over JAX devices, by the value of ``devices.kind`` in a spec."""
 
 
-def as_devices(value: Any) -> Devices | None:
+def as_devices(value: Devices | Mapping | int | None) -> Devices | None:
     """Convert a number of devices, or a table of the arguments of :class:`Devices`."""
     if value is None or isinstance(value, Devices):
         return value
@@ -86,14 +86,14 @@ def as_devices(value: Any) -> Devices | None:
     return Devices(int(value))
 
 
-def devices_of_run(devices: Devices | None) -> list[Any]:
+def devices_of_run(devices: Devices | None) -> list[jax.Device]:
     """Return the JAX devices of a run. Without a choice, these are one per rank, or else JAX's default device."""
     if devices is not None:
         return devices.chosen()
     return ranks.devices() if ranks.count() > 1 else [default_device()]
 
 
-def free_device_bytes(chosen: Sequence[Any], devices: Devices | None) -> float:
+def free_device_bytes(chosen: Sequence[jax.Device], devices: Devices | None) -> float:
     """Return the free bytes of the fullest device, up to the user's limit. A CPU reports no limit."""
     reports = [device.memory_stats() or {} for device in chosen]
     free = min(report.get("bytes_limit", math.inf) - report.get("bytes_in_use", 0) for report in reports)

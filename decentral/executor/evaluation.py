@@ -17,6 +17,7 @@ import jax.numpy as jnp
 
 from decentral._internal.cache import cached_per_call
 from decentral._internal.pytrees import PyTree
+from decentral.algorithm.base import Algorithm
 from decentral.errors import InvalidInput
 from decentral.executor.program import ExecutionContext, Program
 from decentral.executor.targets import Targets
@@ -77,7 +78,7 @@ def distance_metrics(
     return metrics
 
 
-def model_view(algorithm: Any, state: PyTree, elapsed: jax.Array) -> tuple[Any, Any, dict[str, Any]]:
+def model_view(algorithm: Algorithm, state: PyTree, elapsed: jax.Array) -> tuple[Any, Any, dict[str, Any]]:
     """Return a state's stored and flowed parameters and its algorithm's metrics."""
     flowed = algorithm.eval_params(algorithm.flow(state, elapsed))
     metrics = algorithm.metrics(state)
@@ -148,7 +149,12 @@ def state_recorder(program: Program, holder: str, state_bank: str | None, per_pr
 
 
 def flowed_params(
-    program: Program, context: ExecutionContext, states: PyTree, elapsed: Any, seed_indices: Any, models: Any
+    program: Program,
+    context: ExecutionContext,
+    states: PyTree,
+    elapsed: jax.Array,
+    seed_indices: jax.Array,
+    models: jax.Array,
 ) -> PyTree:
     """Return the parameters of stacked states after a flow of ``elapsed``. ``models`` numbers the states within their seeds."""
 

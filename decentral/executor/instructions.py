@@ -66,12 +66,12 @@ class Actor(NamedTuple):
 
     state: PyTree
     elapsed: jax.Array
-    count: jax.Array
+    count: jax.Array  # type: ignore[override]
     algorithm: Any
     oracle: Callable
     key: jax.Array
     start: PyTree = None
-    number: Any = 0
+    number: int | jax.Array = 0
     stage: Any = None
     weight_to: Callable | None = None
     neighbors: Any = None
@@ -87,7 +87,7 @@ class Actor(NamedTuple):
         """Return the state from which a gradient or a message is computed."""
         return self.state if self.algorithm.reads_before_flow else self.flowed()
 
-    def port_to(self, neighbor: Any) -> jax.Array | None:
+    def port_to(self, neighbor: int | jax.Array | None) -> jax.Array | None:
         """Return the port of a neighbor, or None if messages are not per neighbor."""
         return None if self.neighbors is None else jnp.argmax(self.neighbors == neighbor)
 
@@ -99,7 +99,7 @@ class Actor(NamedTuple):
         """Return the worker's key for one purpose in this event."""
         return jax.random.fold_in(self.stream(purpose), self.count)
 
-    def forked(self, purpose: Draw, index: Any = 0) -> Actor:
+    def forked(self, purpose: Draw, index: int | jax.Array = 0) -> Actor:
         """Return a copy with independent random numbers.
 
         Each event type counts its events from 0, so two types on one worker could otherwise draw the same numbers.
@@ -138,7 +138,7 @@ class Inbox(NamedTuple):
         """Return an inbox in which nothing has arrived, so that it has the worker's own messages."""
         return cls(mine, jnp.zeros(len(actor.neighbors), actor.elapsed.dtype))
 
-    def at(self, index: Any, message: PyTree, weight: Any) -> Inbox:
+    def at(self, index: Any, message: PyTree, weight: float | jax.Array) -> Inbox:
         """Return a copy with a message and its weight at an index. An index out of range is ignored."""
         return jax.tree.map(
             lambda rows, row: rows.at[index].set(row, mode="drop"),
@@ -147,12 +147,8 @@ class Inbox(NamedTuple):
         )
 
 
-class Local:
-    """The argument ``local`` of :meth:`decentral.Algorithm.message`, which describes the sender's situation.
-
-    Attributes:
-        worker: The index of the worker among the workers of its seed, an int32 scalar.
-    """
+class ActorLocal:
+    """The implementation of :class:`decentral.algorithm.Local`."""
 
     def __init__(self, actor: Actor, port: Any = None, *, is_collective: bool = False) -> None:
         self._actor = actor
@@ -162,11 +158,6 @@ class Local:
 
     @property
     def port(self) -> jax.Array:
-        """The receiver's position in the sender's row of ``environment.neighbors``, an integer scalar.
-
-        Raises:
-            InvalidInput: The algorithm's requirements lack ``per_neighbor=True``.
-        """
         if self._port is None:
             raise Conflict(
                 "algorithm",
@@ -176,11 +167,6 @@ class Local:
 
     @property
     def shared_key(self) -> jax.Array:
-        """A JAX random key that is the same for all workers of an average or a mixing step, and differs between steps and seeds.
-
-        Raises:
-            InvalidInput: The event involves only two workers, or the run is live.
-        """
         actor = self._actor
         if not self._is_collective:
             message = "local.shared_key exists only in a simulated 'average' or 'mix'. Otherwise, send a key in the message."
@@ -190,11 +176,6 @@ class Local:
         return actor.draw(Draw.SHARED)
 
     def gradient(self, params):
-        """Return a stochastic gradient of the worker's objective at ``params``, for use inside ``Algorithm.message``.
-
-        Only an algorithm with the pattern ``"dual_exchange"`` may call it, once per message. The mini-batch and the gradient
-        noise are independent of anything that ``Algorithm.message`` draws from its ``key``.
-        """
         return self._actor.oracle(params, self._actor.stream(Draw.MESSAGE_GRADIENT), self._actor.count)
 
 
@@ -208,18 +189,20 @@ def gradient(worker: Actor) -> tuple[PyTree]:
     return (algorithm.update(state, grad, worker.draw(Draw.UPDATE)),)
 
 
-def send_message(actor: Actor, port: Any = None, *, is_collective: bool = False) -> tuple[PyTree, PyTree]:
+def send_message(
+    actor: Actor, port: jax.Array | None = None, *, is_collective: bool = False
+) -> tuple[PyTree, PyTree]:
     """Return the message that a worker sends now, and its state after the flow and the sending."""
     algorithm = actor.algorithm
     state = actor.readable()
-    local = Local(actor, port, is_collective=is_collective)
+    local = ActorLocal(actor, port, is_collective=is_collective)
     message, state = algorithm.message(state, local, actor.draw(Draw.MESSAGE))
     if algorithm.reads_before_flow:
         state = algorithm.flow(state, actor.elapsed)
     return message, state
 
 
-def offer_message(actor: Actor, partner: Any = None) -> tuple[PyTree, PyTree]:
+def offer_message(actor: Actor, partner: int | jax.Array | None = None) -> tuple[PyTree, PyTree]:
     """Return one worker's message in a pairwise exchange, and its state after sending."""
     message, state = send_message(actor, actor.port_to(partner))
     if actor.weight_to is None and actor.neighbors is None:
@@ -320,7 +303,7 @@ def receive(worker: Actor, message) -> tuple[PyTree, None]:
     state = worker.flowed()
     unsent = worker.forked(Draw.UNSENT_MESSAGE)
     port = None if worker.neighbors is None else worker.port_to(message.sender)
-    mine, _ = algorithm.message(state, Local(unsent, port), unsent.draw(Draw.MESSAGE))
+    mine, _ = algorithm.message(state, ActorLocal(unsent, port), unsent.draw(Draw.MESSAGE))
     if port is not None:
         mine = FromWorker(mine, worker.number)
     return apply_message(worker, state, message, mine), None

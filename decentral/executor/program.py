@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import jax
 import numpy as np
+from jax.typing import DTypeLike
 
 from decentral._internal.arrays import as_stored, to_device
 from decentral._internal.pytrees import PyTree, of_worker
@@ -19,7 +20,7 @@ from decentral.errors import Conflict
 from decentral.executor.edge_weights import EdgeWeights
 from decentral.executor.instructions import INSTRUCTIONS, STAGE_INSTRUCTIONS, Actor
 from decentral.optimizer.schedules import at_position
-from decentral.problem.base import take
+from decentral.problem.base import Problem, take
 from decentral.problem.model_state import StateRule, scaled
 from decentral.problem.stage_pass import StagePass, for_problem, read_batches
 from decentral.trace.ops import Op
@@ -52,16 +53,16 @@ class ExecutionContext(NamedTuple):
 
     algorithm: Any
     shards: PyTree
-    shard_of: Any
+    shard_of: jax.Array
     keys: jax.Array
     gradient_scale: jax.Array | None = None
     start: PyTree = None
     feedback_keys: jax.Array | None = None
     exchange_weights: EdgeWeights | None = None
     step_scale: jax.Array | None = None
-    neighbors: Any = None
+    neighbors: jax.Array | np.ndarray | None = None
     model_state: PyTree = None
-    position: Any = None
+    position: jax.Array | None = None
     gradient: Callable | None = None
 
 
@@ -88,14 +89,14 @@ class Program:
         gradients_per_batch: The number of consecutive gradients that use the same mini-batch.
     """
 
-    problem: Any
+    problem: Problem
     ops: tuple[Op, ...]
     occurs: tuple[str, ...]
     per_seed: tuple[int, ...]
     n_workers: int
     persistent: tuple[str, ...] = ("worker", "server")
     model_state: StateRule | None = None
-    readers: tuple[Any, ...] = ()
+    readers: tuple[Problem, ...] = ()
     periods: tuple[int, ...] = ()
     gradients_per_batch: int = 1
 
@@ -244,13 +245,13 @@ def stack_algorithms(algorithms: Sequence[Algorithm], dtype) -> tuple[Algorithm,
     return jax.tree.unflatten(structure, jax.device_put(leaves)), per_seed
 
 
-def as_hyperparameter(value: Any, dtype: Any) -> np.ndarray:
+def as_hyperparameter(value: Any, dtype: DTypeLike) -> np.ndarray:
     """Convert a leaf of an algorithm to the run's dtype, unless it is an array of indices or a mask."""
     array = np.asarray(value)
     return array if array.ndim and array.dtype.kind in "biu" else array.astype(dtype)
 
 
-def of_first_worker(algorithm: Any, dtype: Any) -> Any:
+def of_first_worker(algorithm: Any, dtype: DTypeLike) -> Any:
     """Return an algorithm with which shapes can be traced outside of a run. Its arrays have the dtypes of a run."""
     converted = jax.tree.map(
         lambda leaf: to_device(as_hyperparameter(leaf, dtype)) if isinstance(leaf, np.ndarray) else leaf,

@@ -15,6 +15,7 @@ from decentral._internal.arrays import check_storable, unwrap_keys, wrap_keys
 from decentral._internal.cache import cached_per_call
 from decentral._internal.pytrees import PyTree
 from decentral._internal.random_keys import Draw, worker_keys
+from decentral.algorithm.base import Algorithm
 from decentral.errors import Conflict, InvalidInput
 from decentral.executor.holders import Holders
 from decentral.executor.program import ExecutionContext, Program
@@ -139,7 +140,7 @@ def starts_differ(problems: Sequence[Problem], initial: PyTree) -> bool:
     return given_ranks != [leaf.ndim for leaf in jax.tree.leaves(shapes)]
 
 
-def initial_state(algorithm: Any, name: str, params: PyTree, key: jax.Array) -> PyTree:
+def initial_state(algorithm: Algorithm, name: str, params: PyTree, key: jax.Array) -> PyTree:
     """Return the initial state of one worker or server, given its parameters and its random key.
 
     ``name`` is the method of the algorithm that creates the state, ``"init"`` for a worker or ``"init_server"`` for a server.
@@ -148,7 +149,7 @@ def initial_state(algorithm: Any, name: str, params: PyTree, key: jax.Array) -> 
     return own_noise(state, jax.random.fold_in(key, int(Draw.OPTIMIZER_NOISE)))
 
 
-def server_key(key: jax.Array, number: Any) -> jax.Array:
+def server_key(key: jax.Array, number: jax.Array | np.ndarray) -> jax.Array:
     """Derive a server's initial key from that of the first worker."""
     return jax.random.fold_in(jax.random.fold_in(key, int(Draw.INITIAL_SERVER_STATE)), number)
 

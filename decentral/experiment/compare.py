@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import json
+import os
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -18,6 +19,7 @@ from decentral.algorithm import ALGORITHMS, Algorithm, Optimizer
 from decentral.algorithm.base import as_algorithm, method_name, optimizers_of, settings_of
 from decentral.cluster import Cluster
 from decentral.errors import Conflict, InvalidInput, checks_keywords, collected_warnings
+from decentral.executor.choice import ExecutorName
 from decentral.executor.devices import Devices
 from decentral.experiment.experiment import Experiment
 from decentral.experiment.run import Destination, run_experiment
@@ -32,15 +34,18 @@ from decentral.results.comparison import Comparison, with_settings
 from decentral.results.record import Record
 from decentral.results.result import Callback
 from decentral.simulation.driver import as_callbacks
-from decentral.simulation.inputs import Method
+from decentral.simulation.inputs import GraphConstants, Method
 from decentral.simulation.tables import (
     protocol_for,
 )
 from decentral.topology import Topology
+from decentral.topology.directed import DirectedTopology
 
 if TYPE_CHECKING:
     import networkx as nx
 
+Entry = Algorithm | Mapping | str | tuple[Algorithm | Mapping | str, Protocol | Mapping | str]
+"""An algorithm, or one with its own protocol."""
 _OPTIMIZER_SETTINGS = ("learning_rate", "weight_decay", "momentum", "b1", "b2", "clip")
 """The keys that refer to the optimizer, unless the algorithm has a setting of that name."""
 _SEARCH_OPTIONS = [field.name for field in dataclasses.fields(Tune) if field.name != "algorithm"]
@@ -49,23 +54,30 @@ _SEARCH_OPTIONS = [field.name for field in dataclasses.fields(Tune) if field.nam
 @checks_keywords
 @public_call()
 def compare(
-    problem: Problem | Mapping[str, Any],
-    topology: nx.Graph | str | Topology | Mapping[str, Any] | Sequence[Any],
-    algorithms: Sequence[Any] | Mapping[str, Any],
+    problem: Problem | str | Mapping[str, Any],
+    topology: nx.Graph
+    | str
+    | Topology
+    | DirectedTopology
+    | os.PathLike
+    | np.ndarray
+    | Mapping[str, Any]
+    | Sequence[Any],
+    algorithms: Sequence[Entry] | Mapping[str, Entry],
     protocol: Protocol | Mapping[str, Any] | str | None = None,
     *,
-    cluster: Cluster | Mapping[str, Any] | str | None = None,
+    cluster: Cluster | nx.Graph | Mapping | str | None = None,
     stop: AnyStop | Mapping[str, Any] | float,
     tune: Mapping[str, Any] | None = None,
     record: Record | Mapping[str, Any] | None = None,
     initial: Any = None,
     seeds: int | Sequence[int] = 1,
-    constants: str = "assumed",
+    constants: GraphConstants = "assumed",
     out: str | Path | None = None,
     overwrite: bool = False,
     resume: bool = False,
     devices: Devices | Mapping[str, Any] | int | None = None,
-    executor: str = "auto",
+    executor: ExecutorName = "auto",
     progress: bool | None = None,
     callback: Callback | Sequence[Callback] = (),
 ) -> Comparison:
@@ -273,7 +285,7 @@ def _with_protocol(entry: Any) -> Sequence[Any]:
     return entry if is_pair else (entry, None)
 
 
-def _as_tune(tune: Any, methods: Mapping[str, Sequence[Method]]) -> Tune:
+def _as_tune(tune: Mapping, methods: Mapping[str, Sequence[Method]]) -> Tune:
     """Convert the argument ``tune`` to a search in which each algorithm has its own lists.
 
     ``tune`` mixes options of the search with lists of values to try. The key of a list is ``SETTING`` for all

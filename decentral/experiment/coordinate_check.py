@@ -131,14 +131,14 @@ def _gradient_of(problem: Any) -> Callable:
 
     Prefetcher.invalidate_all()
 
-    def gradient(params: PyTree, key: jax.Array, step: Any) -> PyTree:
+    def gradient(params: PyTree, key: jax.Array, step: int) -> PyTree:
         point = ModelTensors(params, problem.model.initial_state(), None, None)
         return problem.compute_gradient(point, 0, key, step, jax.local_devices()[0]).tensors
 
     return gradient
 
 
-def _spread(before: Any, after: Any) -> float:
+def _spread(before: jax.Array, after: Any) -> float:
     """Return the standard deviation of a change, or NaN if the shape changed, as it can in a routed expert."""
     if np.shape(before) != np.shape(after):
         return math.nan

@@ -25,7 +25,7 @@ from decentral.simulation.events import with_events
 from decentral.simulation.fingerprint import problem_hash, tree_hash
 from decentral.simulation.layout import layout_of
 from decentral.simulation.setup import Setup
-from decentral.trace.ops import REDUCE, RESET
+from decentral.trace.ops import REDUCE, RESET, Op
 
 
 def call_hash(
@@ -176,7 +176,7 @@ def _program_hash(setup: Setup) -> str:
     return program_digest(traced)
 
 
-def _group_event(op: Any, actor: instructions.Actor, count: jax.Array) -> Any:
+def _group_event(op: Op, actor: instructions.Actor, count: jax.Array) -> Any:
     """Return one worker's part of an all-reduce or a mixing step, in which its own message stands for the others."""
     if op == REDUCE:
         return instructions.reduce(

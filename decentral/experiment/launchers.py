@@ -26,6 +26,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from concurrent.futures.process import BrokenProcessPool
 from pathlib import Path
+from types import ModuleType
 from typing import Any, NamedTuple, Protocol
 from urllib.parse import parse_qsl
 
@@ -366,7 +367,7 @@ def remove_job_files(folder: Path) -> None:
         folder.rmdir()
 
 
-def _installed(package: str, what: str) -> Any:
+def _installed(package: str, what: str) -> ModuleType:
     try:
         return importlib.import_module(package)
     except ImportError:

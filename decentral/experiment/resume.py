@@ -246,7 +246,7 @@ def _extend_in_memory(
         )
 
 
-def _folder_of(run: Any) -> Path:
+def _folder_of(run: Result | Comparison | str | os.PathLike) -> Path:
     if isinstance(run, Result) and run.place:
         folder = run.place.run.path
     else:

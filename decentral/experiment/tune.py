@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from decentral._internal.config.grid import Point, points
 from decentral._internal.config.overrides import addressed, flat, named_algorithm
-from decentral._internal.metrics import DECIDING, require_direction, require_recorded
+from decentral._internal.metrics import DECIDING, DIRECTIONS, Direction, require_direction, require_recorded
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ class Tune:
     seeds: int = 3
     metric: str | None = None
     target: float | None = None
-    direction: str | None = None
+    direction: Direction | None = None
     trials: int | None = None
     problem: dict | None = None
 
@@ -62,7 +62,7 @@ class Tune:
         if self.target is not None and not math.isfinite(self.target):
             raise InvalidInput("tune.target", self.target, "a finite number")
         if self.direction is not None:
-            check_choice("tune.direction", self.direction, ("above", "below"))
+            check_choice("tune.direction", self.direction, DIRECTIONS)
         if not isinstance(self.algorithm, Mapping) or not self.algorithm:
             advice = (
                 "Add a list to the [tune] table, e.g. algorithm.optimizer.learning_rate = [0.05, 0.1, 0.2]."
@@ -153,7 +153,7 @@ def _is_ordered(values: Sequence[Any]) -> bool:
     return list(values) in (sorted(values), sorted(values, reverse=True))
 
 
-def deciding(tune: Tune, record: Record, recorded: Iterable[str]) -> tuple[str, str]:
+def deciding(tune: Tune, record: Record, recorded: Iterable[str]) -> tuple[str, Direction]:
     """Return the metric that ranks the trials, and its better side, "below" or "above"."""
     recorded = tuple(recorded)
     direction = tune.direction

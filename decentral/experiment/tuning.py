@@ -25,6 +25,7 @@ import numpy as np
 from decentral._internal import ranks
 from decentral._internal.config.grid import Point, on_edge, points
 from decentral._internal.config.overrides import changed, flat
+from decentral._internal.metrics import Direction
 from decentral.analysis.statistics import missing_and_mean, time_to_target
 from decentral.errors import Conflict, GridEdgeWarning, InvalidInput, RunFailed, collected_warnings
 from decentral.executor.batched.executor import BatchedExecutor
@@ -362,7 +363,7 @@ def _title(name: str, point: Mapping[str, Any]) -> str:
     return f"{name} ({', '.join(f'{key} = {value}' for key, value in point.items())})"
 
 
-def _measure(outcome: RunOutcome, metric: str, target: float | None, side: str) -> dict[str, Any]:
+def _measure(outcome: RunOutcome, metric: str, target: float | None, side: Direction) -> dict[str, Any]:
     """Return a trial's final metric and time to target per seed, and its mean ``score``.
 
     A missing value, as after divergence, is None, and so is a mean that would include it.

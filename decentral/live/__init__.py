@@ -1,4 +1,4 @@
-"""Live runs, in which real processes compute, exchange messages and log what they did.
+"""Live runs, in which real processes compute, exchange messages and log what they did (experimental).
 
 :func:`live` takes the arguments of :func:`decentral.simulate`, and :func:`verify` checks its result against a replay.
 """

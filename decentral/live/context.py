@@ -14,7 +14,7 @@ from decentral.cluster.transport import Link
 from decentral.errors import ProtocolError
 from decentral.live.job import Tensors
 from decentral.live.kernels import APPLY_MEAN, parts_of
-from decentral.protocol.context import Context, Message, Slot, plain_copy
+from decentral.protocol.context import Context, Message, Slot, Tag, plain_copy
 from decentral.trace.ops import EVALUATE, OFFER, PULL, SEND, STEP, Op
 
 _CONTAINERS: dict[str, Callable] = {"tuple": tuple, "list": list, "set": set, "dict": dict}
@@ -76,7 +76,14 @@ class LiveContext(Context):
         return self._process.new_slot()
 
     def execute(
-        self, op: Op, a: Any, b: Any = -1, c: Any = -1, d: Any = -1, e: Any = -1, took_ns: int = 0
+        self,
+        op: Op,
+        a: Slot | None,
+        b: Slot | None = -1,
+        c: Slot | None = -1,
+        d: Slot | None = -1,
+        e: Slot | None = -1,
+        took_ns: int = 0,
     ) -> None:
         if op.name not in self._recorded_ops and op.name not in self._unrecorded_ops:
             raise ProtocolError(
@@ -193,12 +200,12 @@ class LiveContext(Context):
 
     # -- messages ----------------------------------------------------------------------------------------------------
 
-    def send(self, to: int, tag: Any = None, *, model: bool = True) -> None:
+    def send(self, to: int, tag: Tag = None, *, model: bool = True) -> None:
         # A message to a process that is known to be dead would stay in flight forever.
         if self.link(to).target in self._process.peers:
             super().send(to, tag, model=model)
 
-    def push(self, link: Link, slot: Slot, tag: Any) -> Message:
+    def push(self, link: Link, slot: Slot, tag: Tag) -> Message:
         self._execute(SEND, (self.rank, slot), to=link.target)
         return self.transmit(link, slot, tag)
 
@@ -213,7 +220,7 @@ class LiveContext(Context):
         self,
         link: Link,
         slot: Slot | None,
-        tag: Any,
+        tag: Tag,
         *,
         empty: bool = False,
         on_departure: Callable[[Message], None] | None = None,

@@ -42,7 +42,7 @@ def at_start(
     start = Simulation(replay_setup(trace, problem, algorithm, environment=environment, executor=executor))
     context = start.layout.context
     if is_external and stagewise_gradient(algorithm) is None:
-        context = context._replace(gradient=start.layout.program.problem.portable_oracle())
+        context = context._replace(gradient=start.layout.program.problem.portable_oracle())  # type: ignore[attr-defined]
     return (
         export(start.layout.program, context, start.layout.elements),
         states_of(start),

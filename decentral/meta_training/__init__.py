@@ -1,4 +1,4 @@
-"""Meta-training of learned optimizers with persistent evolution strategies."""
+"""Meta-training of learned optimizers with persistent evolution strategies (experimental)."""
 
 import lazy_loader
 

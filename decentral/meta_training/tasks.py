@@ -125,7 +125,7 @@ class TraceTask:
 
     name: str = static()
     unroll: Unroll = static()
-    chunks: Chunk = None  # type: ignore[assignment]
+    chunks: Chunk | None = None  # type: ignore[assignment]
 
     @property
     def max_steps(self) -> int:

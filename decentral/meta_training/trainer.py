@@ -462,7 +462,7 @@ def _perturbation(key: jax.Array, step: jax.Array, meta: PyTree, std: float) -> 
     return unravel(std * jax.random.normal(jax.random.fold_in(key, 2 * step + 1), flat.shape, flat.dtype))
 
 
-def _blank(lead: tuple[int, ...], leaf: Any) -> jax.Array:
+def _blank(lead: tuple[int, ...], leaf: jax.Array | np.ndarray | jax.ShapeDtypeStruct) -> jax.Array:
     """Return a placeholder of shape ``(*lead, *leaf.shape)`` with the dtype of ``leaf``."""
     if is_key(leaf):
         return jnp.broadcast_to(jax.random.key(0), (*lead, *leaf.shape))

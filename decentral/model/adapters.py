@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import importlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from types import ModuleType
 from typing import Any
 
 import jax
+from jax.typing import DTypeLike
 
 from decentral._internal.pytrees import PyTree
 from decentral.errors import InvalidInput, MissingExtra
@@ -18,7 +20,7 @@ _FRAMEWORKS = ("torch", "flax", "equinox")
 """The packages that have an adapter. Each has an extra of the same name."""
 
 
-def _adapter(framework: str, caller: str, part: str = "adapter") -> Any:
+def _adapter(framework: str, caller: str, part: str = "adapter") -> ModuleType:
     try:
         importlib.import_module(framework)
     except ModuleNotFoundError as error:
@@ -34,10 +36,10 @@ def from_loss(
     state: PyTree = None,
     frozen: PyTree = None,
     evaluate: Callable | None = None,
-    dtype: Any = None,
-    compute_dtype: Any = None,
+    dtype: DTypeLike | None = None,
+    compute_dtype: DTypeLike | None = None,
     mup_base: PyTree | Callable[[jax.Array], PyTree] = None,
-    stages: Any = None,
+    stages: Sequence | None = None,
     output_loss: Callable | None = None,
     **options: Any,
 ) -> ModelProblem:
@@ -108,10 +110,10 @@ def from_torch(
     data: Any,
     loss: Callable | None = None,
     evaluate: Callable | None = None,
-    compute_dtype: Any = None,
+    compute_dtype: DTypeLike | None = None,
     *,
     state_buffers: Any = None,
-    stages: Any = None,
+    stages: Sequence | None = None,
     mup_base: Any = None,
     **options: Any,
 ) -> ModelProblem:
@@ -174,11 +176,11 @@ def from_flax(
     data: Any,
     loss: Callable | None = None,
     evaluate: Callable | None = None,
-    compute_dtype: Any = None,
+    compute_dtype: DTypeLike | None = None,
     *,
     variables: Any = None,
     frozen: Any = None,
-    stages: Any = None,
+    stages: Sequence | None = None,
     mup_base: Any = None,
     **options: Any,
 ) -> ModelProblem:
@@ -239,11 +241,11 @@ def from_equinox(
     data: Any,
     loss: Callable | None = None,
     evaluate: Callable | None = None,
-    compute_dtype: Any = None,
+    compute_dtype: DTypeLike | None = None,
     *,
     state: Any = None,
     frozen: Any = None,
-    stages: Any = None,
+    stages: Sequence | None = None,
     mup_base: Any = None,
     **options: Any,
 ) -> ModelProblem:

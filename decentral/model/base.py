@@ -9,6 +9,7 @@ from typing import Any, ClassVar
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.typing import DTypeLike
 
 from decentral._internal.jaxpr.packing import Packed
 from decentral._internal.pytrees import PyTree
@@ -70,7 +71,7 @@ class Model(abc.ABC):
 
     @abc.abstractmethod
     def gradient(
-        self, params: PyTree, state: PyTree, batches: Sequence[PyTree], key: jax.Array, device: Any
+        self, params: PyTree, state: PyTree, batches: Sequence[PyTree], key: jax.Array, device: jax.Device
     ) -> tuple[Any, PyTree, PyTree]:
         """Run the model in training mode on one or more micro-batches, and return the mean loss, its gradient and the new state.
 
@@ -93,7 +94,7 @@ class Model(abc.ABC):
         state: Packed,
         batches: Sequence[PyTree],
         key: jax.Array,
-        device: Any,
+        device: jax.Device,
         meanwhile: Callable[[], None] | None = None,
     ) -> tuple[Any, Packed, Packed]:
         """Compute :meth:`gradient` for tensors in flat buffers, which is how the sequential executor stores them.
@@ -116,7 +117,7 @@ class Model(abc.ABC):
         return loss, params.with_tensors(gradient), state.with_tensors(new_state)
 
     @abc.abstractmethod
-    def evaluate(self, params: PyTree, state: PyTree, batch: PyTree, device: Any) -> Mapping[str, Any]:
+    def evaluate(self, params: PyTree, state: PyTree, batch: PyTree, device: jax.Device) -> Mapping[str, Any]:
         """Return ``"loss"`` and any other metrics in evaluation mode, each as a ``WeightedMean`` over the batch.
 
         Args:
@@ -147,7 +148,7 @@ class Model(abc.ABC):
         return
 
     @abc.abstractmethod
-    def working_bytes(self, batches: Sequence[PyTree], device: Any) -> float:
+    def working_bytes(self, batches: Sequence[PyTree], device: jax.Device) -> float:
         """Estimate the memory in bytes that one call of :meth:`gradient` allocates.
 
         The estimate includes the returned gradient, but not the arguments of the call.
@@ -157,7 +158,7 @@ class Model(abc.ABC):
             device: The JAX device on which the gradient would be computed.
         """
 
-    def free_bytes(self, device: Any) -> float | None:
+    def free_bytes(self, device: jax.Device) -> float | None:
         """Return the bytes that a framework with its own allocator can still allocate on the accelerator ``device``.
 
         The result is None if :meth:`working_bytes` come from JAX's memory pool or from the host.
@@ -238,13 +239,13 @@ class Model(abc.ABC):
 def scaled(params: PyTree, factors: PyTree) -> PyTree:
     """Multiply each tensor by its factor, keeping its dtype."""
 
-    def product(tensor: jax.Array, factor: Any) -> jax.Array:
+    def product(tensor: jax.Array, factor: float) -> jax.Array:
         return tensor if np.all(factor == 1) else tensor * np.asarray(factor, tensor.dtype)
 
     return jax.tree.map(product, params, factors)
 
 
-def check_compute_dtype(value: Any) -> np.dtype | None:
+def check_compute_dtype(value: DTypeLike | None) -> np.dtype | None:
     """Validate the precision of the passes. None stands for the parameters' dtype."""
     if value is None:
         return None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import fnmatch
 import inspect
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -72,7 +72,9 @@ def check_logits(logits: Any, labels: Any) -> None:
         )
 
 
-def classification_metrics(logits: Any, labels: Any) -> dict[str, WeightedMean]:
+def classification_metrics(
+    logits: jax.Array | np.ndarray, labels: jax.Array | np.ndarray
+) -> dict[str, WeightedMean]:
     """Return the standard metrics of a JAX classifier or language model, for use in an evaluation function.
 
     Args:
@@ -124,7 +126,7 @@ def with_leaves(tree: PyTree, values: Mapping[str, Any], is_leaf: Callable | Non
     return jax.tree.structure(tree, is_leaf).unflatten(leaves)
 
 
-def matching(option: str, patterns: Any, names: Iterable[str]) -> set[str]:
+def matching(option: str, patterns: str | Sequence[str] | None, names: Iterable[str]) -> set[str]:
     """Return the names that shell-style patterns or a predicate select. Errors blame ``option``."""
     names = list(names)
     if inspect.isroutine(patterns):
@@ -147,7 +149,11 @@ def matching(option: str, patterns: Any, names: Iterable[str]) -> set[str]:
 
 
 def named_model(
-    run: Callable, params: Mapping[str, Any], state: Mapping[str, Any], frozen: Any, **options: Any
+    run: Callable,
+    params: Mapping[str, jax.Array],
+    state: Mapping[str, jax.Array],
+    frozen: str | Sequence[str] | None,
+    **options: Any,
 ) -> JaxModel:
     """Create a model from named arrays, of which the patterns ``frozen`` are not trained.
 
@@ -216,7 +222,9 @@ def loaded(saved: Any, arrays: Mapping[str, Any]) -> dict[str, jax.Array]:
     }
 
 
-def check_function(name: str, function: Any, *arguments: str, optional: tuple[str, ...] = ()) -> None:
+def check_function(
+    name: str, function: Callable | None, *arguments: str, optional: tuple[str, ...] = ()
+) -> None:
     """Check that a user's function, if given, takes ``arguments`` and at most ``optional``."""
     if function is None:
         return

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import equinox as eqx
@@ -15,7 +16,13 @@ from decentral.model.named_stages import with_stages
 
 
 def make_model(
-    model: Any, loss: Any, evaluate: Any, state: Any, frozen: Any, stages: Any = None, **options: Any
+    model: Any,
+    loss: Callable | None,
+    evaluate: Any,
+    state: Any,
+    frozen: Any,
+    stages: Sequence | None = None,
+    **options: Any,
 ) -> JaxModel:
     """Wrap an Equinox model and its loss in a ``JaxModel``. :func:`~decentral.problem.from_equinox` describes the arguments."""
     _check_model(model, state)
@@ -119,7 +126,7 @@ def _is_index(node: Any) -> bool:
     return isinstance(node, eqx.nn.StateIndex)
 
 
-def _parameters(model: eqx.Module) -> dict[str, Any]:
+def _parameters(model: eqx.Module) -> dict[str, jax.Array]:
     """Return the parameters of an Equinox model, which are its floating-point arrays, by dotted name.
 
     Arrays inside an ``eqx.nn.StateIndex`` are left out, because they are the initial state of a stateful layer.

@@ -16,10 +16,10 @@ from decentral.model.named_stages import Layers
 class Reversible(eqx.nn.StatefulLayer):
     """The Equinox form of :func:`decentral.problem.Reversible`. Like other Equinox layers, it takes one sample."""
 
-    block: Any
+    block: Callable
     axis: int = eqx.field(static=True)
 
-    def __init__(self, block: Any, axis: int | None = None) -> None:
+    def __init__(self, block: Callable, axis: int | None = None) -> None:
         self.block = block
         default_axis = 0 if _instances(block, eqx.nn.Conv) else -1
         self.axis = default_axis if axis is None else axis
@@ -28,15 +28,15 @@ class Reversible(eqx.nn.StatefulLayer):
         """Return whether the block has layers with state, such as BatchNorm."""
         return bool(_instances(self.block, eqx.nn.StateIndex))
 
-    def __call__(self, x: Any, state: Any = None, *, key: Any = None) -> Any:
+    def __call__(self, x: jax.Array, state: Any = None, *, key: jax.Array | None = None) -> Any:
         """Map the halves ``(a, b)`` of the input to ``(b + block(a), a)``. Given a state, also return the new state."""
         return self._coupled(x, state, key, inverse=False)
 
-    def inverse(self, y: Any, state: Any = None, *, key: Any = None) -> Any:
+    def inverse(self, y: jax.Array, state: Any = None, *, key: jax.Array | None = None) -> Any:
         """Reconstruct the input from the output. Given a state, also return the new state."""
         return self._coupled(y, state, key, inverse=True)
 
-    def _coupled(self, x: Any, state: Any, key: Any, *, inverse: bool) -> Any:
+    def _coupled(self, x: jax.Array, state: Any, key: jax.Array | None, *, inverse: bool) -> Any:
         def branch(half):
             nonlocal state
             change, state = _call(self.block, half, state, key)
@@ -86,7 +86,7 @@ def model_layers(model: eqx.Module, stages: Any, assemble: Callable) -> Layers |
     return Layers(layers, apply, has_parameters)
 
 
-def _call(layer: Callable, x: Any, state: Any, key: Any) -> tuple[Any, Any]:
+def _call(layer: Callable, x: jax.Array, state: Any, key: jax.Array | None) -> tuple[Any, Any]:
     """Apply a layer to one sample, with the state and the key if it takes them, and return the output and the state."""
     keywords = conventions.accepted(layer, key=key)
     if state is not None and "state" in conventions.argument_names(layer):

@@ -177,7 +177,13 @@ class BatchEvaluator:
         self._compiled_batches = other._compiled_batches
 
     def metrics(
-        self, params: PyTree, state: PyTree, splits: Sequence[str], device: Any, *, is_stacked: bool = False
+        self,
+        params: PyTree,
+        state: PyTree,
+        splits: Sequence[str],
+        device: jax.Device,
+        *,
+        is_stacked: bool = False,
     ) -> dict[str, Any]:
         """Return the metrics of one model, or of the models along the first axis, as NumPy values."""
         if self.is_compiled:
@@ -194,7 +200,13 @@ class BatchEvaluator:
         return self.batchwise_metrics(params, state, splits, device)
 
     def batchwise_metrics(
-        self, params: PyTree, state: PyTree, splits: Sequence[str], device: Any, *, is_shared: bool = False
+        self,
+        params: PyTree,
+        state: PyTree,
+        splits: Sequence[str],
+        device: jax.Device,
+        *,
+        is_shared: bool = False,
     ) -> dict[str, Any]:
         """Return the metrics of one model, by computing those of each batch and then combining them.
 
@@ -217,7 +229,7 @@ class BatchEvaluator:
         means = self._compiled_means(params, state, *self._inputs(splits, None), is_stacked=is_stacked)
         return self._reported(means, jnp.exp)
 
-    def squared_gradient_norm(self, params: PyTree, state: PyTree, device: Any) -> float:
+    def squared_gradient_norm(self, params: PyTree, state: PyTree, device: jax.Device) -> float:
         """Return the squared norm of the gradient of the evaluation loss on all training samples."""
         return float(self._compiled_norm(params, state, *self._inputs([ALL_TRAINING], device)))
 
@@ -250,7 +262,7 @@ class BatchEvaluator:
         return np.array([source.weight for source in self.sources[split]], self.model.dtype)
 
     def _stacked_means(
-        self, params: PyTree, state: PyTree, split: str, device: Any, share: _Share
+        self, params: PyTree, state: PyTree, split: str, device: jax.Device, share: _Share
     ) -> dict[str, jax.Array]:
         """Evaluate a split whose samples are on the device."""
         splits, frozen = self._inputs([split], device)
@@ -261,7 +273,7 @@ class BatchEvaluator:
         return _combined_quickly(columns, data.source_of, data.weights)
 
     def _streamed_means(
-        self, params: PyTree, state: PyTree, split: str, device: Any, share: _Share
+        self, params: PyTree, state: PyTree, split: str, device: jax.Device, share: _Share
     ) -> dict[str, jax.Array]:
         """Return the mean of each metric over a split, while holding only two batches in memory."""
         params, state = jax.device_put((params, state), device)
@@ -287,7 +299,7 @@ class BatchEvaluator:
             columns[name] = jax.tree.map(lambda *values: np.array(values, self.model.dtype), *means)
         return _combined_quickly(columns, np.array(source_of_batch, np.int32), self._weights(split))
 
-    def _inputs(self, splits: Sequence[str], device: Any) -> tuple[dict[str, _Split], PyTree]:
+    def _inputs(self, splits: Sequence[str], device: jax.Device) -> tuple[dict[str, _Split], PyTree]:
         """Return the samples of the splits and the model's frozen parameters on a device."""
         assert isinstance(self.model, JaxModel)
         with jax.core.eval_context():
@@ -355,10 +367,10 @@ def _share_of_batches(
     """Return the stacked metrics of each stack's batches, with zeros for the batches of other ranks."""
 
     def stack_metrics(stack: PyTree) -> dict[str, WeightedMean]:
-        def batch_metrics(index: Any) -> dict[str, WeightedMean]:
+        def batch_metrics(index: jax.Array) -> dict[str, WeightedMean]:
             return _batch_means(model, params, state, frozen, jax.tree.map(lambda leaf: leaf[index], stack))
 
-        def fill(index: Any, columns: PyTree) -> PyTree:
+        def fill(index: jax.Array, columns: PyTree) -> PyTree:
             return jax.tree.map(
                 lambda column, value: column.at[index].set(value), columns, batch_metrics(index)
             )

@@ -8,7 +8,7 @@ state. Stages pass their own ``output`` to ``run``, to compute a single layer.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -25,7 +25,13 @@ _EVALUATION_FLAGS = ("deterministic", "use_running_average")
 
 
 def make_model(
-    module: Any, loss: Any, evaluate: Any, variables: Any, frozen: Any, stages: Any = None, **options: Any
+    module: Any,
+    loss: Callable | None,
+    evaluate: Any,
+    variables: Any,
+    frozen: Any,
+    stages: Sequence | None = None,
+    **options: Any,
 ) -> JaxModel:
     """Wrap a Flax module and its loss in a ``JaxModel``. :func:`~decentral.problem.from_flax` describes the arguments."""
     for name, function in (("loss", loss), ("evaluate", evaluate)):

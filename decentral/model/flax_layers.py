@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
+import jax
 import jax.numpy as jnp
 from flax import linen, nnx
 
@@ -20,15 +21,15 @@ from decentral.model.named_stages import Layers
 class NnxReversible(nnx.Module):
     """The NNX form of :func:`decentral.problem.Reversible`."""
 
-    def __init__(self, block: Any, axis: int = -1) -> None:
+    def __init__(self, block: Callable, axis: int = -1) -> None:
         self.block = block
         self.axis = axis
 
-    def __call__(self, x: Any) -> Any:
+    def __call__(self, x: jax.Array) -> jax.Array:
         """Map the halves ``(a, b)`` of the input to ``(b + block(a), a)``."""
         return layer_lists.coupled(self.block, x, self.axis, jnp.concatenate)
 
-    def inverse(self, y: Any) -> Any:
+    def inverse(self, y: jax.Array) -> jax.Array:
         """Reconstruct the input from the output."""
         return layer_lists.coupled(self.block, y, self.axis, jnp.concatenate, inverse=True)
 
@@ -36,19 +37,19 @@ class NnxReversible(nnx.Module):
 class LinenReversible(linen.Module):
     """The Linen form of :func:`decentral.problem.Reversible`."""
 
-    block: Any
+    block: Callable
     axis: int = -1
 
-    def __call__(self, x: Any, train: bool | None = None) -> Any:
+    def __call__(self, x: jax.Array, train: bool | None = None) -> jax.Array:
         """Map the halves ``(a, b)`` of the input to ``(b + block(a), a)``. The block receives ``train`` if it takes a mode."""
         return layer_lists.coupled(_in_mode(self.block, train), x, self.axis, jnp.concatenate)
 
-    def inverse(self, y: Any, train: bool | None = None) -> Any:
+    def inverse(self, y: jax.Array, train: bool | None = None) -> jax.Array:
         """Reconstruct the input from the output."""
         return layer_lists.coupled(_in_mode(self.block, train), y, self.axis, jnp.concatenate, inverse=True)
 
 
-def Reversible(block: Any, axis: int | None = None) -> Any:
+def Reversible(block: Callable, axis: int | None = None) -> Any:
     """Wrap an NNX or Linen module as :func:`~decentral.problem.Reversible` describes."""
     wrapper = LinenReversible if isinstance(block, linen.Module) else NnxReversible
     return wrapper(block, -1 if axis is None else axis)

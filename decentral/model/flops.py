@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from jax.extend.core import Var, jaxprs_in_params
+from jax.extend.core import Jaxpr, Var, jaxprs_in_params
 from jax.interpreters.partial_eval import dce_jaxpr
 
 from decentral.workload.models import Product
@@ -63,7 +63,7 @@ class Operations:
             self.products.append(product._replace(rows=rows * product.rows, calls=calls * product.calls))
 
 
-def gradient_operations(jaxpr: Any, is_data: Sequence[bool]) -> Operations:
+def gradient_operations(jaxpr: Jaxpr, is_data: Sequence[bool]) -> Operations:
     """Count the operations of a traced function that returns a loss and then its gradient.
 
     ``is_data`` tells for each input whether it holds samples rather than weights.
@@ -75,7 +75,7 @@ def gradient_operations(jaxpr: Any, is_data: Sequence[bool]) -> Operations:
     return replace(forward, flops=both.flops, unknown=both.unknown)
 
 
-def count_operations(jaxpr: Any, is_data: Sequence[bool] = ()) -> Operations:
+def count_operations(jaxpr: Jaxpr, is_data: Sequence[bool] = ()) -> Operations:
     """Count the FLOPs, the matrix products and the activations of a traced JAX program.
 
     ``is_data`` has one flag for each of the program's last inputs, which tells whether it holds samples.

@@ -11,7 +11,9 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.extend.core import ClosedJaxpr
 from jax.sharding import make_single_device_sharding
+from jax.typing import DTypeLike
 
 from decentral._internal.arrays import (
     array_digest,
@@ -62,8 +64,8 @@ class JaxModel(Model):
         state: PyTree = None,
         frozen: PyTree = None,
         evaluate: Callable | None = None,
-        dtype: Any = None,
-        compute_dtype: Any = None,
+        dtype: DTypeLike | None = None,
+        compute_dtype: DTypeLike | None = None,
         architecture: str | None = None,
         independent_samples: bool = False,
         evaluates_objective: bool = False,
@@ -89,7 +91,10 @@ class JaxModel(Model):
         self._jit_methods()
 
     def _set_params_and_dtypes(
-        self, params: PyTree | Callable[[jax.Array], PyTree], dtype: Any, compute_dtype: Any
+        self,
+        params: PyTree | Callable[[jax.Array], PyTree],
+        dtype: DTypeLike | None,
+        compute_dtype: DTypeLike | None,
     ) -> None:
         """Store the initial parameters or the function that draws them, and infer the unset dtypes."""
         # An Equinox model is callable too, but only a plain function is a single leaf.
@@ -306,7 +311,7 @@ class JaxModel(Model):
             name: self._as_result(mean) for name, mean in losses.weighted_metrics(metrics, weight).items()
         }
 
-    def _executable(self, function: Any, arguments: tuple, device: Any) -> Any:
+    def _executable(self, function: Any, arguments: tuple, device: jax.Device) -> jax.stages.Compiled:
         """Compile a jitted function for ``device``, once for both memory estimates and calls."""
         shapes = shapes_like((*arguments, self.frozen), make_single_device_sharding(device))
         leaves, structure = jax.tree.flatten(shapes)
@@ -315,7 +320,7 @@ class JaxModel(Model):
             self._compiled[key] = function.lower(*shapes).compile()
         return self._compiled[key]
 
-    def _run(self, function: Any, params: PyTree, state: PyTree, rest: tuple, device: Any) -> Any:
+    def _run(self, function: Any, params: PyTree, state: PyTree, rest: tuple, device: jax.Device) -> Any:
         # The parameters and the state always have the same shapes, and describing them at every call would be slow.
         leaves, structure = jax.tree.flatten(rest)
         key = function, device, structure, tuple((leaf.shape, leaf.dtype) for leaf in leaves)
@@ -323,14 +328,14 @@ class JaxModel(Model):
             self._compiled[key] = self._executable(function, (params, state, *rest), device)
         return self._compiled[key](params, state, *rest, self.frozen_on(device))
 
-    def frozen_on(self, device: Any) -> PyTree:
+    def frozen_on(self, device: jax.Device) -> PyTree:
         """Return the frozen parameters on a JAX device, to which they are copied only once."""
         if device not in self._frozen_on:
             self._frozen_on[device] = jax.device_put(self.frozen, device)
         return self._frozen_on[device]
 
     def gradient(  # noqa: D102
-        self, params: PyTree, state: PyTree, batches: Sequence[PyTree], key: jax.Array, device: Any
+        self, params: PyTree, state: PyTree, batches: Sequence[PyTree], key: jax.Array, device: jax.Device
     ) -> tuple[Any, PyTree, PyTree]:
         inputs = (self._stacked(batches), jax.device_put(key, device))
         return self._run(self._jitted_gradient, params, state, inputs, device)
@@ -341,14 +346,14 @@ class JaxModel(Model):
         state: Packed,
         batches: Sequence[PyTree],
         key: jax.Array,
-        device: Any,
+        device: jax.Device,
         meanwhile: Callable[[], None] | None = None,
     ) -> tuple[Any, Packed, Packed]:
         # Moving a typed key to a device takes longer than the whole call.
         inputs = (self._stacked(batches), np.asarray(_key_data(key)))
         return self._run(self._jitted_packed, params, state, inputs, device)
 
-    def evaluate(self, params: PyTree, state: PyTree, batch: PyTree, device: Any) -> Mapping[str, Any]:  # noqa: D102
+    def evaluate(self, params: PyTree, state: PyTree, batch: PyTree, device: jax.Device) -> Mapping[str, Any]:  # noqa: D102
         return self._run(self.traced_metrics, params, state, (self.as_input(batch),), device)
 
     def as_input(self, batch: PyTree) -> PyTree:
@@ -378,7 +383,7 @@ class JaxModel(Model):
             (jax.eval_shape(self.initial_params, key), self._state, self._stacked(batches), key)
         )
 
-    def _gradient_jaxpr(self, batch: PyTree) -> Any:
+    def _gradient_jaxpr(self, batch: PyTree) -> ClosedJaxpr:
         return self._jitted_gradient.trace(*self._abstract_arguments([batch]), shapes_like(self.frozen)).jaxpr
 
     def check(self, batch: PyTree) -> None:  # noqa: D102
@@ -432,7 +437,7 @@ class JaxModel(Model):
         else:
             self._params = scaled(self._params, factors)
 
-    def working_bytes(self, batches: Sequence[PyTree], device: Any) -> float:  # noqa: D102
+    def working_bytes(self, batches: Sequence[PyTree], device: jax.Device) -> float:  # noqa: D102
         params, state, stacked, key = self._abstract_arguments(batches)
         key_data = jax.eval_shape(_key_data, key)
         arguments = (Packed.of(params, params), Packed.of(state, params), stacked, key_data)
@@ -475,7 +480,7 @@ def _widest_dtype(params: PyTree) -> np.dtype:
     return max(dtypes, key=lambda dtype: dtype.itemsize)
 
 
-def _program_digest(programs: Sequence[Any], values: PyTree) -> str:
+def _program_digest(programs: Sequence[ClosedJaxpr], values: PyTree) -> str:
     text = "".join(map(program_digest, programs)) + array_digest(values)
     return hashlib.sha256(text.encode()).hexdigest()
 
@@ -516,12 +521,12 @@ def _check_signature(name: str, function: Any, arguments: tuple[str, ...], froze
         ) from None
 
 
-def _as_array(leaf: Any) -> Any:
+def _as_array(leaf: Any) -> jax.Array | np.ndarray:
     """Convert one leaf of the user's pytree to an array that the user cannot modify later."""
     return leaf if isinstance(leaf, jax.Array) else np.array(leaf)
 
 
-def _cast(tree: PyTree, dtype: Any) -> PyTree:
+def _cast(tree: PyTree, dtype: DTypeLike) -> PyTree:
     """Return a pytree with all leaves converted to JAX arrays, and the floating-point ones cast to ``dtype``."""
     return jax.tree.map(
         lambda leaf: jnp.asarray(leaf, dtype if jnp.issubdtype(leaf.dtype, jnp.floating) else None), tree

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 from jax.extend import core
+from jax.extend.core import JaxprEqn, Literal, Var
 
 from decentral._internal.pytrees import PyTree
 from decentral.model.flops import scan_carries
@@ -67,7 +68,7 @@ class _Interpreter:
         values = dict(zip(jaxpr.invars, arguments, strict=True))
         values.update(zip(jaxpr.constvars, map(_Value, getattr(program, "consts", ())), strict=True))
 
-        def read(variable: Any) -> _Value:
+        def read(variable: Var | Literal) -> _Value:
             return _Value(variable.val) if isinstance(variable, core.Literal) else values[variable]
 
         for equation in jaxpr.eqns:
@@ -75,7 +76,7 @@ class _Interpreter:
             values.update(zip(equation.outvars, results, strict=True))
         return list(map(read, jaxpr.outvars))
 
-    def _apply(self, equation: Any, operands: list[_Value]) -> list[_Value]:
+    def _apply(self, equation: JaxprEqn, operands: list[_Value]) -> list[_Value]:
         """Evaluate one equation, and record it unless it only rearranges a parameter."""
         name = equation.primitive.name
         settings = equation.params
@@ -104,7 +105,7 @@ class _Interpreter:
         self._track_scaling(name, arrays, results)
         return list(map(_Value, results))
 
-    def _track_attention(self, equation: Any, arrays: list, results: list, uses: list[Use]) -> None:
+    def _track_attention(self, equation: JaxprEqn, arrays: list, results: list, uses: list[Use]) -> None:
         """Record an attention when a softmax follows a batched product of two activations."""
         name = equation.primitive.name
         if name == "dot_general":
@@ -132,7 +133,7 @@ class _Interpreter:
             self.observation.add_scaling(arrays[0], results[0].size)
 
 
-def _evaluate(equation: Any, arrays: list) -> list:
+def _evaluate(equation: JaxprEqn, arrays: list) -> list:
     with equation.ctx.manager:
         results = equation.primitive.bind(*arrays, **equation.primitive.get_bind_params(equation.params))
     return results if equation.primitive.multiple_results else [results]
@@ -142,7 +143,7 @@ def _first_slice(value: _Value) -> _Value:
     return _Value(value.array[0], value.view and dataclasses.replace(value.view, axes=value.view.axes[1:]))
 
 
-def _rearranged(equation: Any, operands: list[_Value]) -> _View | None:
+def _rearranged(equation: JaxprEqn, operands: list[_Value]) -> _View | None:
     """Return the view that an operation produces if it only rearranges, casts or rescales a parameter."""
     name = equation.primitive.name
     tensors = [operand for operand in operands if jnp.ndim(operand.array)]
@@ -156,7 +157,7 @@ def _rearranged(equation: Any, operands: list[_Value]) -> _View | None:
     return view if name in (*_KEEP_AXES, "mul", "div") else None
 
 
-def _use(equation: Any, position: int, view: _View, output: Any) -> Use:
+def _use(equation: JaxprEqn, position: int, view: _View, output: Any) -> Use:
     """Describe what an operation does with the parameter that is its operand number ``position``.
 
     The use is a ``"product"``, an embedding ``"lookup"`` or ``"other"``. Its layout tells which stored axes

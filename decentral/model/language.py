@@ -17,6 +17,7 @@ from decentral.model.training import ModelProblem
 from decentral.model.zoo.adapter import shared_model
 from decentral.model.zoo.layers import Linear
 from decentral.model.zoo.transformer import BYTE_VALUES, CausalTransformer
+from decentral.problem.roles import Parametrization
 
 _TOKEN_SUFFIXES = (".bin", ".npy")
 
@@ -37,7 +38,7 @@ def language_model(
     dropout: float = 0.0,
     tie_embeddings: bool = False,
     reversible: bool = False,
-    parametrization: str = "standard",
+    parametrization: Parametrization = "standard",
     compute_dtype: str | None = None,
     batch_size: int = 8,
     accumulate: int = 1,

@@ -90,7 +90,7 @@ class _Conversion:
                 kind = "output" if use is layers[-1] and role.output_growth == 1 else "hidden"
                 self.roles[use.leaf] = dataclasses.replace(role, kind=kind)
 
-    def factors(self, roles: list[Role]) -> list[Any]:
+    def factors(self, roles: list[Role]) -> list[float]:
         """Return the factor on the initial value of each tensor."""
         return [
             correction * role.folded_scale(tensor.shape)
@@ -302,7 +302,7 @@ def _role(layout: Layout, base_shape: tuple[int, ...], is_multiplied: bool) -> R
     return Role(kind, layout.fan_in, layout.fan_out, base.fan_in, base.fan_out)
 
 
-def _initial_factor(role: Role, tensor: Any, base_tensor: Any) -> float:
+def _initial_factor(role: Role, tensor: jax.Array | np.ndarray, base_tensor: jax.Array | np.ndarray) -> float:
     """Return the factor that makes a weight's initial size depend on the width as µP prescribes."""
     growth = role.output_growth if role.kind == "input" else role.input_growth
     if role.kind == "vector" or growth == 1:
@@ -321,7 +321,7 @@ def _scores(attention: Attention) -> np.ndarray:
     return np.where(scores > _MASKED, scores, 0.0)
 
 
-def _rms(values: Any) -> float:
+def _rms(values: jax.Array | np.ndarray) -> float:
     return float(np.sqrt(np.mean(np.square(np.asarray(values)))))
 
 

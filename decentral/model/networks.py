@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import math
+from typing import Literal
 
-from decentral.data.builtin import labeled, markov
+from decentral.data.builtin import PixelScaling, labeled, markov
+from decentral.data.partitions import PartitionKind
 from decentral.errors import check_integer, checks_keywords
 from decentral.model.packaged import TrainingOptions, network_problem
 from decentral.model.training import ModelProblem
 from decentral.model.zoo.layers import Linear
 from decentral.model.zoo.mlp import MLP
 from decentral.model.zoo.transformer import MOST_LAYERS, CausalTransformer, Experts
+from decentral.problem.base import Weighting
+from decentral.problem.roles import Parametrization
+from decentral.problem.sampling import Sampling
 
 
 @checks_keywords
@@ -19,7 +24,7 @@ def mlp(
     *,
     data: str = "digits",
     path: str | None = None,
-    scaling: str | None = None,
+    scaling: PixelScaling | None = None,
     validation_fraction: float | None = None,
     hidden: tuple[int, ...] = (32,),
     activation: str = "relu",
@@ -27,12 +32,12 @@ def mlp(
     reversible: bool = False,
     initialization: str = "pytorch",
     precision: str = "float32",
-    parametrization: str = "standard",
-    partition: str = "iid",
+    parametrization: Parametrization = "standard",
+    partition: PartitionKind | Literal["shared"] = "iid",
     alpha: float = 1.0,
-    weights: str = "workers",
+    weights: Weighting = "workers",
     batch_size: int | None = None,
-    sampling: str = "replacement",
+    sampling: Sampling = "replacement",
     initial: str = "common",
     seed: int = 0,
     dtype: str = "float32",
@@ -127,12 +132,12 @@ def transformer(
     reversible: bool = False,
     initialization: str = "pytorch",
     precision: str = "float32",
-    parametrization: str = "standard",
-    partition: str = "iid",
+    parametrization: Parametrization = "standard",
+    partition: PartitionKind | Literal["shared"] = "iid",
     alpha: float = 1.0,
-    weights: str = "workers",
+    weights: Weighting = "workers",
     batch_size: int | None = None,
-    sampling: str = "replacement",
+    sampling: Sampling = "replacement",
     initial: str = "common",
     seed: int = 0,
     dtype: str = "float32",
@@ -250,11 +255,11 @@ def moe(
     reversible: bool = False,
     initialization: str = "pytorch",
     precision: str = "float32",
-    partition: str = "iid",
+    partition: PartitionKind | Literal["shared"] = "iid",
     alpha: float = 1.0,
-    weights: str = "workers",
+    weights: Weighting = "workers",
     batch_size: int | None = None,
-    sampling: str = "replacement",
+    sampling: Sampling = "replacement",
     initial: str = "common",
     seed: int = 0,
     dtype: str = "float32",

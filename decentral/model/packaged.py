@@ -12,6 +12,8 @@ from decentral.errors import check_choice, check_integer
 from decentral.model.training import ModelProblem
 from decentral.model.zoo.adapter import shared_model
 from decentral.model.zoo.network import Network
+from decentral.problem.base import Weighting
+from decentral.problem.sampling import Sampling
 
 EVAL_BATCH_SIZE = 256
 """The number of samples that are evaluated at once. Their activations fit in the cache of a CPU."""
@@ -24,9 +26,9 @@ class TrainingOptions:
     n: int
     partition: str
     alpha: float
-    weights: str
+    weights: Weighting
     batch_size: int | None
-    sampling: str
+    sampling: Sampling
     initial: str
     seed: int
     dtype: str

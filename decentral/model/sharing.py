@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Sequence
 
 import jax
 
@@ -11,7 +11,7 @@ from decentral.model.base import Model
 from decentral.model.conventions import matching, named_leaves
 
 
-def local_state(model: Model, patterns: Any) -> tuple[int, ...]:
+def local_state(model: Model, patterns: str | Sequence[str] | None) -> tuple[int, ...]:
     """Return the indices of the leaves of the model's state that are never sent to other workers.
 
     ``patterns`` is the argument ``local`` of a ``ModelProblem``.

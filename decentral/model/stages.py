@@ -16,11 +16,13 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.typing import DTypeLike
 
 from decentral._internal.arrays import unwrap_keys
 from decentral._internal.jaxpr.kernel import shapes_like
 from decentral._internal.pytrees import PyTree
 from decentral._internal.random_keys import stage_key
+from decentral.algorithm.cuts import Cuts
 from decentral.errors import Conflict, InvalidInput, warn
 from decentral.model.flops import Operations
 from decentral.trace.ops import StageShape
@@ -36,7 +38,7 @@ class StageOutput(NamedTuple):
     """
 
     output: PyTree
-    auxiliary_loss: Any = 0.0
+    auxiliary_loss: float | jax.Array = 0.0
     state: PyTree = None
 
 
@@ -176,7 +178,7 @@ class _Group(AbstractStage):
 class _Cut(AbstractStage):
     """A stage whose output, and the gradient that comes back for it, pass through the compressors of ``cuts``."""
 
-    def __init__(self, stage: AbstractStage, cuts: Any) -> None:
+    def __init__(self, stage: AbstractStage, cuts: Cuts) -> None:
         self._stage = stage
         self._cuts = cuts
         self.name = stage.name
@@ -498,14 +500,16 @@ class Stages:
         _, starts = best[len(self)]
         return self.grouped(starts)
 
-    def with_cuts(self, cuts: Any) -> Stages:
+    def with_cuts(self, cuts: Cuts) -> Stages:
         """Return the model in the balanced stages of a :class:`~decentral.algorithm.Cuts`, with its compressors between them."""
         balanced = self.balanced(cuts.stages)
         *earlier, last = balanced.stages
         return dataclasses.replace(balanced, stages=[*(_Cut(stage, cuts) for stage in earlier), last])
 
 
-def check_same_loss(of_stages: Any, of_model: Any, compute_dtype: Any, advice: str) -> None:
+def check_same_loss(
+    of_stages: jax.Array, of_model: float | jax.Array, compute_dtype: DTypeLike, advice: str
+) -> None:
     """Raise :class:`~decentral.InvalidInput` unless the stages' loss equals the model's up to rounding in ``compute_dtype``."""
     tolerance = max(1e-5, 2 * float(jnp.finfo(compute_dtype).eps))
     if not math.isclose(float(of_stages), float(of_model), rel_tol=tolerance, abs_tol=1e-7):
@@ -565,7 +569,7 @@ def warn_of_stale_state(initial: PyTree, of_stages: PyTree, of_model: PyTree) ->
         )
 
 
-def feedback_widths(output: PyTree, scores: Any) -> list[int]:
+def feedback_widths(output: PyTree, scores: jax.Array | np.ndarray | jax.ShapeDtypeStruct) -> list[int]:
     """Return the number of values per error vector in each array of a stage's output, or 0 for arrays such as masks."""
     rows = scores.shape[:-1] or scores.shape
     return [
@@ -589,7 +593,7 @@ def key_shape() -> jax.ShapeDtypeStruct:
     return jax.eval_shape(jax.random.key, 0)
 
 
-def is_float(leaf: Any) -> bool:
+def is_float(leaf: jax.Array | np.ndarray | jax.ShapeDtypeStruct) -> bool:
     """Return whether an array has a gradient, unlike integer positions and boolean masks."""
     return jnp.issubdtype(leaf.dtype, jnp.inexact)
 

@@ -57,7 +57,7 @@ class AggregatorState(NamedTuple):
     model_state: PyTree
     collected: list
     change: list
-    count: Any
+    count: jax.Array  # type: ignore[assignment]
     synchronized: list
 
 

@@ -16,6 +16,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import torch
+from jax.typing import DTypeLike
 
 from decentral._internal import compat
 from decentral._internal.arrays import array_digest, default_device, to_device
@@ -86,7 +87,7 @@ class TorchModel(Model):
         module: Any,
         loss: Callable | None,
         evaluate: Callable | None,
-        compute_dtype: Any,
+        compute_dtype: DTypeLike,
         state_buffers: Any,
     ) -> None:
         conventions.check_function("loss", loss, "module", "batch")
@@ -123,7 +124,7 @@ class TorchModel(Model):
         self._evaluation_operators = ""  # A hash of the operators that an evaluation runs.
         self._has_weighted_loss = False
 
-    def _set_dtypes(self, module: Any, compute_dtype: Any) -> None:
+    def _set_dtypes(self, module: torch.nn.Module, compute_dtype: DTypeLike) -> None:
         """Choose the precision in which parameters are stored, and that of the computation."""
         dtypes = {parameter.dtype for parameter in module.parameters()}
         self.dtype = check_dtype("float64" if torch.float64 in dtypes else "float32")
@@ -178,7 +179,7 @@ class TorchModel(Model):
     # -- training and evaluation ---------------------------------------------------------------------------------------
 
     def gradient(  # noqa: D102
-        self, params: PyTree, state: PyTree, batches: Sequence[PyTree], key: jax.Array, device: Any
+        self, params: PyTree, state: PyTree, batches: Sequence[PyTree], key: jax.Array, device: jax.Device
     ) -> tuple[Any, PyTree, PyTree]:
         loss, gradient, new_state = self.packed_gradient(
             Packed.of(params), Packed.of(state), batches, key, device
@@ -191,7 +192,7 @@ class TorchModel(Model):
         state: Packed,
         batches: Sequence[PyTree],
         key: jax.Array,
-        device: Any,
+        device: jax.Device,
         meanwhile: Callable[[], None] | None = None,
     ) -> tuple[Any, Packed, Packed]:
         with self._bound(params, state, device, int(seed_of(key)), training=True) as target:
@@ -202,7 +203,7 @@ class TorchModel(Model):
             new_state = self._new_state(state.packing, device)
         return self.dtype.type(float(loss)), gradient, new_state
 
-    def _gradients(self, packing: Packing, device: Any) -> Packed:
+    def _gradients(self, packing: Packing, device: jax.Device) -> Packed:
         """Move the gradients of a backward pass from the parameters into JAX arrays.
 
         ``packing`` tells which tensors are concatenated into each buffer. The parameters with and without a
@@ -227,7 +228,7 @@ class TorchModel(Model):
             self.unused_parameters = self.unused_parameters.union(unused)
         return Packed(buffers, packing)
 
-    def _new_state(self, packing: Packing, device: Any) -> Packed:
+    def _new_state(self, packing: Packing, device: jax.Device) -> Packed:
         """Return copies of the module's current buffers as a worker's non-trainable state."""
         arrays = []
         for tensor in joined(packing, lambda name: self._checked_buffer(name, self._buffer(name))):
@@ -264,7 +265,7 @@ class TorchModel(Model):
                 parameter.grad.mul_(expected_weight / total_weight)
         return float(mean_loss) * expected_weight / total_weight
 
-    def evaluate(self, params: PyTree, state: PyTree, batch: PyTree, device: Any) -> Mapping[str, Any]:  # noqa: D102
+    def evaluate(self, params: PyTree, state: PyTree, batch: PyTree, device: jax.Device) -> Mapping[str, Any]:  # noqa: D102
         with self._bound(params, state or {}, device, 0, training=False) as target:
             return self._metrics(self._tensors(batch, target), target)
 
@@ -274,7 +275,7 @@ class TorchModel(Model):
     def _autocast(self, device: torch.device) -> Any:
         return torch.autocast(device.type, torch.bfloat16, enabled=self.compute_dtype == jnp.bfloat16)
 
-    def _objective(self, batch: PyTree) -> Any:
+    def _objective(self, batch: PyTree) -> torch.Tensor:
         with torch_losses.skipping(self._backbone):
             return self._loss(self._module, batch) if self._loss else default_output(self._module, batch)[0]
 
@@ -321,7 +322,7 @@ class TorchModel(Model):
         self,
         params: Packed | Mapping[str, Any],
         state: Packed | Mapping[str, Any] | None,
-        device: Any,
+        device: jax.Device,
         seed: int,
         *,
         training: bool,
@@ -402,7 +403,7 @@ class TorchModel(Model):
         layer, attribute = self._buffer_owners[name][0]
         return not compat.is_persistent(layer, attribute)
 
-    def _checked_buffer(self, name: str, buffer: Any) -> torch.Tensor:
+    def _checked_buffer(self, name: str, buffer: torch.Tensor) -> torch.Tensor:
         """Return the new value of a buffer, after checking that it has kept its shape."""
         shape = self._buffers[name].shape
         if buffer is None or buffer.shape != shape:
@@ -419,7 +420,7 @@ class TorchModel(Model):
             return self._float
         return torch.int32 if buffer.dtype == torch.int64 else buffer.dtype
 
-    def _stored(self, name: str, buffer: Any) -> np.ndarray:
+    def _stored(self, name: str, buffer: torch.Tensor) -> np.ndarray:
         """Convert a buffer to an array of a worker's non-trainable state."""
         if _exceeds_int32(self._checked_buffer(name, buffer)):
             raise _overflow(name)
@@ -609,7 +610,7 @@ class TorchModel(Model):
         bytes_per_sample = larger_bytes - small_bytes
         return float(np.max(small_bytes + bytes_per_sample * further_samples))
 
-    def working_bytes(self, batches: Sequence[PyTree], device: Any) -> float:  # noqa: D102
+    def working_bytes(self, batches: Sequence[PyTree], device: jax.Device) -> float:  # noqa: D102
         gradient = sum(array.nbytes for array in self._params.values())
         buffers = Packing.of(self._params, self._params).segments
         joined_size = max((segments[-1].stop for segments in buffers if len(segments) > 1), default=0)
@@ -620,7 +621,7 @@ class TorchModel(Model):
             return max(while_packing, gradient + activations)
         return max(while_packing, self._extrapolated(batches[0], lambda probe: probe.memory))
 
-    def free_bytes(self, device: Any) -> float | None:  # noqa: D102
+    def free_bytes(self, device: jax.Device) -> float | None:  # noqa: D102
         if device.platform == "cpu":
             return None
         self._constants(torch_devices.torch_device(device))  # The frozen weights take their memory first.
@@ -656,7 +657,7 @@ def _overflow(name: str) -> Conflict:
     )
 
 
-def load_into(module: Any, params: Any, state: Any) -> Any:
+def load_into(module: torch.nn.Module, params: Any, state: Any) -> torch.nn.Module:
     """Copy trained parameters and buffers (``state``) into a PyTorch module in place, and return the module."""
     parameters = {compat.uncompiled_name(name): tensor for name, tensor in module.named_parameters()}
     buffers = {compat.uncompiled_name(name): tensor for name, tensor in module.named_buffers()}

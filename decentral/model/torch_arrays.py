@@ -30,14 +30,14 @@ def dense_gradient(parameter: torch.Tensor) -> torch.Tensor:
     return torch.zeros_like(parameter) if gradient is None else gradient.to_dense()
 
 
-def to_torch(array: Any) -> torch.Tensor:
+def to_torch(array: jax.Array | np.ndarray | torch.Tensor) -> torch.Tensor:
     """Return a tensor that shares the memory of a JAX array. DLPack orders its use after the array's computation."""
     if isinstance(array, torch.Tensor):
         return array
     return torch.from_dlpack(array if isinstance(array, jax.Array) else jnp.asarray(array))
 
 
-def to_jax(tensor: torch.Tensor, device: Any) -> jax.Array:
+def to_jax(tensor: torch.Tensor, device: jax.Device) -> jax.Array:
     """Convert a PyTorch tensor to a JAX array that shares its memory, copying only if it is non-contiguous or misaligned."""
     flat = tensor.detach().contiguous().view(-1)
     flat = flat.clone() if flat.data_ptr() % _XLA_ALIGNMENT else flat
@@ -47,7 +47,7 @@ def to_jax(tensor: torch.Tensor, device: Any) -> jax.Array:
 def tensors_by_name(arrays: Packed | Mapping[str, Any], *, copy: bool = False) -> dict[str, torch.Tensor]:
     """Convert a dictionary of arrays, which may be packed, to views of its buffers or of copies of them."""
 
-    def imported(array: Any) -> torch.Tensor:
+    def imported(array: jax.Array | torch.Tensor) -> torch.Tensor:
         return to_torch(array).clone() if copy else to_torch(array)
 
     if not isinstance(arrays, Packed):

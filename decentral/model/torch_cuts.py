@@ -232,7 +232,9 @@ class _Reads(compat.dispatch_mode_class()):
         addresses = map(torch_profile.address, filter(torch.is_tensor, jax.tree.leaves(values)))
         return {self._name_at[address] for address in addresses if address and address in self._name_at}
 
-    def __torch_dispatch__(self, func: Any, types: Any, args: tuple = (), kwargs: Any = None) -> Any:
+    def __torch_dispatch__(
+        self, func: Any, types: Sequence[type], args: tuple = (), kwargs: dict | None = None
+    ) -> Any:
         if any(map(torch.is_tensor, jax.tree.leaves(args))):  # The creation of a form is not a computation.
             self.names.setdefault(self.segment, set()).update(self._names_of((args, kwargs)))
         return func(*args, **(kwargs or {}))

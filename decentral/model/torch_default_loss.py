@@ -15,7 +15,7 @@ from decentral.model.losses import IGNORED_LABEL, WeightedMean
 from decentral.model.torch_modules import is_hugging_face
 
 
-def default_output(module: Any, batch: Any) -> tuple[Any, Any, Any]:
+def default_output(module: torch.nn.Module, batch: Any) -> tuple[Any, Any, Any]:
     """Return ``(loss, logits, labels)``, with the module's own loss or else the cross-entropy.
 
     ``logits`` is None unless there is one vector of them per label.
@@ -64,7 +64,7 @@ def default_output(module: Any, batch: Any) -> tuple[Any, Any, Any]:
         raise Conflict("loss", f"{message} PyTorch reported: {error}") from error
 
 
-def default_metrics(module: Any, batch: Any) -> dict[str, Any]:
+def default_metrics(module: torch.nn.Module, batch: Any) -> dict[str, Any]:
     """Return the default loss, and the accuracy if the module returns logits."""
     loss, logits, labels = default_output(module, batch)
     if logits is None:

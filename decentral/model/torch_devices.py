@@ -6,7 +6,6 @@ import contextlib
 import os
 from collections.abc import Iterator
 from functools import cache
-from typing import Any
 
 import jax
 import jax.core
@@ -21,7 +20,7 @@ from decentral.errors import Conflict, InvalidInput, warn
 os.environ.setdefault(gpus.PREALLOCATE, "false")
 
 
-def torch_device(device: Any) -> torch.device:
+def torch_device(device: jax.Device) -> torch.device:
     """Return the PyTorch device that shares its memory with a JAX device."""
     if device.platform == "cpu":
         return torch.device("cpu")
@@ -46,7 +45,7 @@ def check_placement(module: torch.nn.Module) -> None:
     )
 
 
-def warn_of_preallocation(device: Any) -> None:
+def warn_of_preallocation(device: jax.Device) -> None:
     """Warn if JAX has reserved most of a GPU, unless the user has asked for that."""
     is_chosen = os.environ.get(gpus.PREALLOCATE, "false").lower() not in ("false", "0")
     report = device.memory_stats() or {}
@@ -59,7 +58,7 @@ def warn_of_preallocation(device: Any) -> None:
         )
 
 
-def unreserved_bytes(device: Any) -> float:
+def unreserved_bytes(device: jax.Device) -> float:
     """Return the memory of a GPU that is still available to PyTorch, or to the growth of JAX's pool."""
     target = torch_device(device)
     with torch.cuda.device(target):
@@ -71,7 +70,7 @@ def unreserved_bytes(device: Any) -> float:
 
 
 @contextlib.contextmanager
-def borrowed(device: Any) -> Iterator[torch.device]:
+def borrowed(device: jax.Device) -> Iterator[torch.device]:
     """Let PyTorch compute on a JAX device, after JAX's earlier work and before its later work.
 
     Each framework reuses memory as soon as its own CUDA stream no longer needs it. Their streams must therefore
@@ -93,5 +92,5 @@ def borrowed(device: Any) -> Iterator[torch.device]:
 
 
 @cache
-def _zero_on(device: Any) -> jax.Array:
+def _zero_on(device: jax.Device) -> jax.Array:
     return jax.device_put(np.zeros(1, np.float32), device)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import torch
 from torch import nn
 
@@ -20,11 +18,11 @@ class Reversible(nn.Module):
         default_axis = 1 if has_channels else -1
         self.axis = default_axis if axis is None else axis
 
-    def forward(self, x: Any) -> Any:
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
         """Map the halves ``(a, b)`` of the input to ``(b + block(a), a)``."""
         return coupled(self._branch, x, self.axis, torch.cat)
 
-    def inverse(self, y: Any) -> Any:
+    def inverse(self, y: torch.Tensor) -> torch.Tensor:
         """Reconstruct the input from the output."""
         return coupled(self._branch, y, self.axis, torch.cat, inverse=True)
 

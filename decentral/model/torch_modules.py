@@ -15,7 +15,7 @@ from decentral.model import conventions
 _PARALLEL_WRAPPERS = {"DataParallel", "DistributedDataParallel", "FullyShardedDataParallel", "FSDPModule"}
 
 
-def check_module(module: Any) -> None:
+def check_module(module: torch.nn.Module) -> None:
     """Check that a module is unwrapped and has ordinary dense, trainable parameters."""
     if not isinstance(module, torch.nn.Module):
         raise InvalidInput("module", type(module).__name__, "a torch.nn.Module")
@@ -117,7 +117,7 @@ def _check_hooks(module: torch.nn.Module) -> None:
                 raise Conflict("module", message)
 
 
-def private_copy(module: Any) -> Any:
+def private_copy(module: torch.nn.Module) -> torch.nn.Module:
     """Return a deep copy in training mode, without ``torch.compile`` or a key-value cache."""
     # Tensors that belong to an autograd graph, such as the weight under weight_norm, cannot be deep-copied.
     # The memo makes deepcopy use detached clones in their place.
@@ -150,12 +150,12 @@ def private_copy(module: Any) -> Any:
     return copied
 
 
-def is_hugging_face(module: Any) -> bool:
+def is_hugging_face(module: torch.nn.Module) -> bool:
     """Return whether a module is a model of the package ``transformers``."""
     return any(base.__name__ == "PreTrainedModel" for base in type(module).__mro__)
 
 
-def backbone_of(module: Any) -> Any:
+def backbone_of(module: torch.nn.Module) -> torch.nn.Module | None:
     """Return the part of a stock Hugging Face model that precedes its head and receives no labels, or None."""
     for layer in filter(is_hugging_face, module.modules()):
         is_stock = type(layer).__module__.startswith("transformers.models.")
@@ -168,7 +168,7 @@ def backbone_of(module: Any) -> Any:
     return None
 
 
-def counters_of(module: Any) -> dict[str, int]:
+def counters_of(module: torch.nn.Module) -> dict[str, int]:
     """Return the Python integers among the attributes of all layers, by dotted name."""
     return {
         f"{prefix}.{name}".lstrip("."): value

@@ -7,7 +7,7 @@ among the operator's arguments.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -24,7 +24,7 @@ _INPUTS_FIRST = {"Embedding", "EmbeddingBag", "Conv1D", "LayerNorm", "RMSNorm"}
 """The layers whose weights are in standard form. ``Conv1D`` is the linear layer of Hugging Face's GPT-2."""
 
 
-def conventional_layout(module: Any, name: str, shape: tuple[int, ...]) -> Layout:
+def conventional_layout(module: torch.nn.Module, name: str, shape: tuple[int, ...]) -> Layout:
     """Return the layout that the type of a parameter's layer implies, for parameters whose use does not reveal it."""
     path, _, attribute = name.rpartition("parametrizations." if "parametrizations." in name else ".")
     layer = module.get_submodule(path.rstrip("."))
@@ -43,7 +43,7 @@ def _channels_first(shape: tuple[int, ...], is_transposed: bool) -> Layout:
 
 
 def observe(
-    forward: Callable[[], Any], parameters: Mapping[str, Any], conventional: Mapping[str, Layout]
+    forward: Callable[[], Any], parameters: Mapping[str, torch.Tensor], conventional: Mapping[str, Layout]
 ) -> Observation:
     """Call ``forward``, and record its uses of the named parameters."""
     observer = _Observer(jax.tree.leaves(parameters), jax.tree.leaves(conventional))
@@ -71,7 +71,9 @@ class _Observer(compat.dispatch_mode_class()):
         self._candidate: Attention | None = None
         """The last product if both its operands were activations, until a softmax confirms that it is attention."""
 
-    def __torch_dispatch__(self, func: Any, types: Any, args: tuple = (), kwargs: Any = None) -> Any:
+    def __torch_dispatch__(
+        self, func: Any, types: Sequence[type], args: tuple = (), kwargs: dict | None = None
+    ) -> Any:
         """Run one operator, and record what it does. A cast of a parameter counts as that parameter."""
         result = func(*args, **(kwargs or {}))
         # An in-place operator, such as mul_, counts as its ordinary form.

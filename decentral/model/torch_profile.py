@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 import weakref
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import jax
@@ -87,7 +87,9 @@ class Profile(compat.dispatch_mode_class()):
         """Count the memory of a parameter's gradient. PyTorch calls this when it is complete."""
         self._gradient_bytes += parameter.nbytes
 
-    def __torch_dispatch__(self, func: Any, types: Any, args: tuple = (), kwargs: Any = None) -> Any:
+    def __torch_dispatch__(
+        self, func: Any, types: Sequence[type], args: tuple = (), kwargs: dict | None = None
+    ) -> Any:
         """Run one operator, and record its writes, its FLOPs, its memory and its hash."""
         kwargs = kwargs or {}
         self._record_writes(func, args, kwargs)

@@ -27,6 +27,7 @@ from decentral._internal.random_keys import stage_key
 from decentral.errors import Conflict, InvalidInput
 from decentral.model import layer_lists
 from decentral.model.flops import Operations
+from decentral.model.losses import WeightedMean
 from decentral.model.stages import (
     AbstractStage,
     OutputError,
@@ -54,7 +55,7 @@ _ONE_PATH = (
 class StagedTorchModel(TorchModel):
     """A PyTorch model that can be divided into stages. :func:`~decentral.problem.from_torch` describes the arguments."""
 
-    def __init__(self, module: Any, *arguments: Any, stages: Any = None) -> None:
+    def __init__(self, module: torch.nn.Module, *arguments: Any, stages: Any = None) -> None:
         super().__init__(module, *arguments)
         self.declares_stages = stages is not None
         copies = dict(self._module.named_modules())
@@ -140,7 +141,7 @@ class StagedTorchModel(TorchModel):
         def visit(point: int, value: PyTree) -> PyTree:
             return _as_tensors(received(_as_arrays(value))) if point in cut_points else value
 
-        def evaluate(params: PyTree, state: PyTree, batch: PyTree, device: Any) -> Mapping[str, Any]:
+        def evaluate(params: PyTree, state: PyTree, batch: PyTree, device: jax.Device) -> Mapping[str, Any]:
             with self._bound(params, state or {}, device, 0, training=False) as target:
                 return metrics.run(self._tensors(batch, target), target, 0, visit)
 
@@ -195,7 +196,7 @@ class StagedTorchModel(TorchModel):
 
     @contextlib.contextmanager
     def holding(
-        self, params: Mapping[str, Any], state: Mapping[str, Any], batch: PyTree = None
+        self, params: Mapping[str, jax.Array], state: Mapping[str, jax.Array], batch: PyTree = None
     ) -> Iterator[torch.device]:
         """Load some of the module's arrays for a computation in training mode, and yield its device.
 
@@ -209,15 +210,15 @@ class StagedTorchModel(TorchModel):
                 self._trainable[name].data = unknown.expand(self._params[name].shape)
             yield device
 
-    def gradients(self, params: Mapping[str, Any]) -> dict[str, jax.Array]:
+    def gradients(self, params: Mapping[str, jax.Array]) -> dict[str, jax.Array]:
         """Return the gradients that a backward pass has left in the loaded parameters."""
         return self._gradients(Packing.of(params), default_device()).unpack()
 
-    def new_state(self, state: Mapping[str, Any]) -> dict[str, jax.Array]:
+    def new_state(self, state: Mapping[str, jax.Array]) -> dict[str, jax.Array]:
         """Return the current values of the loaded buffers."""
         return self._new_state(Packing.of(state), default_device()).unpack()
 
-    def _loss_of_arrays(self, batch: PyTree, device: torch.device) -> Any:
+    def _loss_of_arrays(self, batch: PyTree, device: torch.device) -> WeightedMean:
         return self._training_loss(self._tensors(jax.tree.map(np.asarray, batch), device), device)
 
     def _error(self, loss: CutLoss, output: jax.Array, batch: PyTree) -> tuple:
@@ -257,7 +258,7 @@ class _TorchStage(AbstractStage):
         self._reversible_block = reversible_block
         self.is_reversible = reversible_block is not None
 
-    def _travels(self, leaf: Any) -> bool:
+    def _travels(self, leaf: jax.Array | np.ndarray | jax.ShapeDtypeStruct) -> bool:
         return self._loss.takes_integers and not is_float(leaf)
 
     def _shapes_at(self, point: int) -> PyTree:
@@ -281,7 +282,12 @@ class _TorchStage(AbstractStage):
         return _as_tensors(x[0]) if self._start else None
 
     def _output(
-        self, value: PyTree, batch: PyTree, seed: Any, device: torch.device, on_start: Callable = lambda: None
+        self,
+        value: PyTree,
+        batch: PyTree,
+        seed: jax.Array | int,
+        device: torch.device,
+        on_start: Callable = lambda: None,
     ) -> PyTree:
         """Run the forward pass from ``value`` at the stage's start, and return the value at its end."""
         # The block gets clones, because PyTorch forbids in-place operations on autograd's leaves.
@@ -370,7 +376,7 @@ class _TorchStage(AbstractStage):
         return profile.operations
 
 
-def _blocks_of(module: Any, stages: Any) -> list[Any]:
+def _blocks_of(module: torch.nn.Module, stages: Any) -> list[torch.nn.Module]:
     """Return the submodules that the argument ``stages`` names, or else the members of the list with the most parameters."""
     if stages is None:
         lists = [
@@ -385,7 +391,7 @@ def _blocks_of(module: Any, stages: Any) -> list[Any]:
     return [part for layer in layers for part in _reversible_parts(layer)]
 
 
-def _reversible_parts(layer: Any) -> list[Any]:
+def _reversible_parts(layer: Any) -> list[torch.nn.Module]:
     """Return the members of a ``Sequential`` of reversible layers, which would hide their inverses, or else the layer."""
     is_chain = type(layer) is torch.nn.Sequential and all(map(layer_lists.is_reversible, layer))
     return list(layer) if is_chain else [layer]
@@ -397,7 +403,7 @@ def _reversible_parts(layer: Any) -> list[Any]:
 def _as_tensors(arrays: PyTree) -> PyTree:
     """Copy JAX arrays to tensors, which layers may overwrite. Indices become int64."""
 
-    def converted(array: Any) -> torch.Tensor:
+    def converted(array: jax.Array | np.ndarray) -> torch.Tensor:
         tensor = to_torch(array)
         return tensor.long() if tensor.dtype == torch.int32 else tensor.clone()
 

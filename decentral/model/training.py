@@ -13,7 +13,7 @@ import hashlib
 import math
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import cached_property, partial
-from typing import Any
+from typing import Any, Literal, get_args
 
 import jax
 import jax.core
@@ -25,6 +25,7 @@ from decentral._internal.jaxpr.external import external_call
 from decentral._internal.jaxpr.packing import Packed
 from decentral._internal.pytrees import PyTree
 from decentral._internal.random_keys import Draw, worker_keys
+from decentral.algorithm.cuts import Cuts
 from decentral.data.batch_sizes import SizeClass, size_classes
 from decentral.data.batches import BatchReader, model_key
 from decentral.data.datasets import Dataset, as_dataset
@@ -57,14 +58,15 @@ from decentral.model.mup_inference import convert_to_mup
 from decentral.model.sharing import local_state
 from decentral.model.stages import Stages
 from decentral.model.state import ModelStateRule
-from decentral.problem.base import PROBED_SAMPLES, WEIGHTS, Problem, forget, take
+from decentral.problem.base import PROBED_SAMPLES, WEIGHTS, Problem, Weighting, forget, take
 from decentral.problem.model_state import MODEL_ORACLE, ModelTensors
 from decentral.problem.pipelining import pipeline_lengths, pipeline_stages, required_stages
 from decentral.problem.roles import check_roles
-from decentral.problem.sampling import SAMPLINGS
+from decentral.problem.sampling import SAMPLINGS, Sampling
 from decentral.problem.stacked import stack_padded
 
-MODEL_STATES = ("average", "local")
+ModelStateSharing = Literal["average", "local"]
+MODEL_STATES = get_args(ModelStateSharing)
 TRAINING_EVAL_SAMPLES = 1024
 """The default number of training samples on which the metric ``loss`` is estimated."""
 DEVICE_DATA_BYTES = 2**26
@@ -166,10 +168,10 @@ class ModelProblem(Problem):
         batch_size: int | str | None = None,
         accumulate: int = 1,
         validation: Any = None,
-        model_state: str = "average",
-        local: Any = None,
-        sampling: str = "shuffle",
-        weights: str = "workers",
+        model_state: ModelStateSharing = "average",
+        local: str | Sequence[str] | None = None,
+        sampling: Sampling = "shuffle",
+        weights: Weighting = "workers",
         collate: Callable | None = None,
         eval_batch_size: int | None = None,
         eval_samples: int | None = None,
@@ -291,7 +293,7 @@ class ModelProblem(Problem):
                 self.model.outline(self._example_batch).uses, self.model.conventional_layouts()
             )
 
-    def layer_outputs(self, params: PyTree) -> Mapping[str, Any]:  # noqa: D102
+    def layer_outputs(self, params: PyTree) -> Mapping[str, jax.Array]:  # noqa: D102
         shard = self.data[0]
         if self.validation is not None:
             shard = Shard(self.validation, range(len(self.validation)))
@@ -374,7 +376,7 @@ class ModelProblem(Problem):
             stages = dataclasses.replace(stages, transposed=self._transposed).without_parameter_free()
             return stages if self.cuts is None else stages.with_cuts(self.cuts)
 
-    def with_cuts(self, cuts: Any) -> ModelProblem:
+    def with_cuts(self, cuts: Cuts | None) -> ModelProblem:
         """Return the problem whose stages are those of an algorithm's ``cuts``. A run calls this method itself.
 
         Raises:
@@ -535,7 +537,7 @@ class ModelProblem(Problem):
         """A quick estimate of ``gradient_flops`` that reads only one micro-batch."""
         return self.accumulate * self.model.operations(self._example_batch).flops
 
-    def working_bytes(self, device: Any) -> float:
+    def working_bytes(self, device: jax.Device) -> float:
         """Estimate the memory in bytes that the computation of one gradient needs on a JAX device."""
         return self.model.working_bytes([self._example_batch] * self.accumulate, device)
 
@@ -590,7 +592,7 @@ class ModelProblem(Problem):
         return hashlib.sha256(repr(parts).encode()).hexdigest()
 
     @cached_property
-    def computation_digest(self) -> str:
+    def computation_digest(self) -> str:  # type: ignore[override]
         """A hash of how gradients and metrics are computed, which decides whether problems can share one compiled program.
 
         The hash covers the traced code of the model, its frozen parameters and the batch settings. Unlike ``digest``, it does not
@@ -678,7 +680,12 @@ class ModelProblem(Problem):
         return [size_class.fill for size_class in self.typical_batches] == [1.0]
 
     def compute_gradient(
-        self, point: ModelTensors, worker: int, stream: jax.Array, step: Any, device: Any
+        self,
+        point: ModelTensors,
+        worker: int,
+        stream: jax.Array,
+        step: int | jax.Array | np.ndarray,
+        device: jax.Device,
     ) -> ModelTensors:
         """Read a worker's next mini-batch from its data set, and compute the gradient on it.
 
@@ -708,7 +715,7 @@ class ModelProblem(Problem):
         return ModelTensors(gradient, state, loss, np.ones((), self.dtype))
 
     @cached_property
-    def untraceable_reason(self) -> str:
+    def untraceable_reason(self) -> str:  # type: ignore[override]
         """The reason why this problem's gradients cannot be computed inside a compiled JAX program, or ``""`` if they can.
 
         For example, the model may be written in PyTorch, or the data may be too large to be copied to the device.
@@ -745,7 +752,7 @@ class ModelProblem(Problem):
         return {"count": np.array([len(shard) for shard in self._distinct_shards], np.int32)}
 
     @cached_property
-    def device_shards(self) -> PyTree:
+    def device_shards(self) -> PyTree:  # type: ignore[override]
         """A copy of all training data as JAX arrays, for runs in which the gradients are computed inside a compiled program.
 
         The copy is a dict with two entries:
@@ -892,7 +899,7 @@ class ModelProblem(Problem):
 
     # -- evaluation ----------------------------------------------------------------------------------------------------
 
-    def evaluate_model(self, params: PyTree, state: PyTree, device: Any) -> dict[str, float]:
+    def evaluate_model(self, params: PyTree, state: PyTree, device: jax.Device) -> dict[str, float]:
         """Evaluate a model with the given parameters, and return its metrics.
 
         The evaluation uses the validation set if there is one, and training samples if ``evaluate_training`` is True.

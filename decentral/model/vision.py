@@ -24,7 +24,7 @@ from decentral.errors import (
     checks_keywords,
     warn,
 )
-from decentral.model.training import ModelProblem
+from decentral.model.training import ModelProblem, ModelStateSharing
 from decentral.model.zoo.adapter import shared_model
 from decentral.model.zoo.convnet import MOST_CLASSES, ConvNet
 from decentral.model.zoo.layers import Linear
@@ -32,6 +32,7 @@ from decentral.model.zoo.mlp import MLP
 from decentral.model.zoo.network import Network
 from decentral.model.zoo.preprocessing import Preprocessed
 from decentral.model.zoo.resnet import ResNet
+from decentral.problem.base import Weighting
 from decentral.problem.checks import random_generator, scikit_table
 
 ARRAY_NAMES = (("images", "labels"), ("x", "y"), ("x_train", "y_train"))
@@ -75,13 +76,13 @@ def image_classifier(
     downsample: int = 1,
     crop: int = 0,
     flip: bool = False,
-    model_state: str = "average",
+    model_state: ModelStateSharing = "average",
     compute_dtype: str | None = None,
     batch_size: int = 16,
     accumulate: int = 1,
     partition: Any = "iid",
     alpha: float = 1.0,
-    weights: str = "workers",
+    weights: Weighting = "workers",
     eval_samples: int = 2048,
     seed: int = 0,
     dtype: str = "float32",

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Literal, get_args
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.typing import ArrayLike
 
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer
+
+ThresholdSpacing = Literal["linear", "quantile"]
 
 
 @dataclass(frozen=True)
@@ -22,7 +26,7 @@ class Thermometer:
         thresholds: Nondecreasing thresholds, of shape ``(levels - 1,)`` if all features share them, or ``(levels - 1, n)``.
     """
 
-    thresholds: Any
+    thresholds: Sequence[float] | jax.Array | np.ndarray
 
     def __post_init__(self) -> None:
         values = np.asarray(self.thresholds, float)
@@ -31,7 +35,7 @@ class Thermometer:
             raise InvalidInput("encoder.thresholds", self.thresholds, allowed)
 
     @classmethod
-    def fit(cls, x: Any, levels: int = 4, spacing: str = "linear") -> Thermometer:
+    def fit(cls, x: ArrayLike, levels: int = 4, spacing: ThresholdSpacing = "linear") -> Thermometer:
         """Return a thermometer code whose ``levels - 1`` thresholds are fitted to data.
 
         Args:
@@ -42,12 +46,12 @@ class Thermometer:
                 two levels, these are the medians.
         """
         check_integer("encoder.levels", levels, 2)
-        check_choice("encoder.spacing", spacing, ("linear", "quantile"))
+        check_choice("encoder.spacing", spacing, get_args(ThresholdSpacing))
         if spacing == "linear":
             return cls(np.linspace(np.min(x), np.max(x), levels + 1)[1:-1])
         return cls(np.quantile(x, np.arange(1, levels) / levels, axis=0))
 
-    def encode(self, x: Any) -> jax.Array:
+    def encode(self, x: ArrayLike) -> jax.Array:
         """Return the thermometer code of ``x``, with one bit for each feature and threshold.
 
         A bit is True if the feature exceeds the threshold. For ``x`` of shape ``(..., n)`` and k thresholds per feature, the

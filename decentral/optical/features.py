@@ -15,6 +15,7 @@ from typing import Any
 
 import jax
 import numpy as np
+import numpy.typing as npt
 from scipy.spatial.distance import pdist
 from sklearn.base import BaseEstimator, ClassNamePrefixFeaturesOutMixin, TransformerMixin
 from sklearn.kernel_approximation import RBFSampler
@@ -133,7 +134,7 @@ class OpticalRandomFeatures(_Features):
         levels: int = 5,
         camera: Camera | None = None,
         device_id: int = 0,
-        random_state: Any = 0,
+        random_state: int | np.random.RandomState | None = 0,
         hardware: str = "LightOn OPU Gen-2",
     ) -> None:
         self.n_components = n_components
@@ -144,7 +145,7 @@ class OpticalRandomFeatures(_Features):
         self.random_state = random_state
         self.hardware = hardware
 
-    def fit(self, X: Any, y: Any = None) -> OpticalRandomFeatures:
+    def fit(self, X: Any, y: npt.ArrayLike | None = None) -> OpticalRandomFeatures:
         """Fit the thresholds of the encoder and the exposure of the camera. The random matrix does not depend on the data.
 
         Args:
@@ -239,14 +240,19 @@ class FourierFeatures(_Features):
     """
 
     def __init__(
-        self, n_components: int = 1024, *, encoder: Any = None, levels: int = 5, random_state: Any = 0
+        self,
+        n_components: int = 1024,
+        *,
+        encoder: Any = None,
+        levels: int = 5,
+        random_state: int | np.random.RandomState | None = 0,
     ) -> None:
         self.n_components = n_components
         self.encoder = encoder
         self.levels = levels
         self.random_state = random_state
 
-    def fit(self, X: Any, y: Any = None) -> FourierFeatures:
+    def fit(self, X: Any, y: npt.ArrayLike | None = None) -> FourierFeatures:
         """Fit the input encoder, if there is one, and the length scale of the Gaussian kernel to the training samples.
 
         Args:

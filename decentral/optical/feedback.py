@@ -23,7 +23,7 @@ import itertools
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Literal, get_args
 
 import jax
 import jax.numpy as jnp
@@ -45,11 +45,15 @@ from decentral.problem.stage_pass import add_weighted, read_batches, scan_batche
 from decentral.protocol.service import Service
 from decentral.workload.step.optical import RandomProjection
 
+UnitSharing = Literal["shared", "private"]
+ErrorCode = Literal["full", "top_k", "ternary"]
 __all__ = ["FEEDBACKS", "Feedback"]
 
 
-KINDS = ("dfa", "shallow", "backprop", "intensity")
-MATRICES = ("gaussian", "shared_slice", "uniform", "optical", "shared_optical")
+FeedbackKind = Literal["dfa", "shallow", "backprop", "intensity"]
+KINDS = get_args(FeedbackKind)
+FeedbackMatrix = Literal["gaussian", "shared_slice", "uniform", "optical", "shared_optical"]
+MATRICES = get_args(FeedbackMatrix)
 REGION = 2**16
 """The number of OPU camera pixels that are reserved for each layer."""
 PRECISION = 6
@@ -111,10 +115,10 @@ class Feedback:
         the widest layer.
     """
 
-    kind: str = "dfa"
-    matrix: str = "gaussian"
-    units: str = "shared"
-    error: str = "full"
+    kind: FeedbackKind = "dfa"
+    matrix: FeedbackMatrix = "gaussian"
+    units: UnitSharing = "shared"
+    error: ErrorCode = "full"
     k: int | None = None
     threshold: float | None = None
     snr: float | None = None
@@ -122,8 +126,8 @@ class Feedback:
     def __post_init__(self) -> None:
         check_choice("feedback.kind", self.kind, KINDS)
         check_choice("feedback.matrix", self.matrix, MATRICES)
-        check_choice("feedback.units", self.units, ("shared", "private"))
-        check_choice("feedback.error", self.error, ("full", "top_k", "ternary"))
+        check_choice("feedback.units", self.units, get_args(UnitSharing))
+        check_choice("feedback.error", self.error, get_args(ErrorCode))
         for name, required_error in (("k", "top_k"), ("threshold", "ternary")):
             value = getattr(self, name)
             if value is not None and self.error != required_error:

@@ -12,11 +12,12 @@ import math
 from dataclasses import dataclass
 from functools import lru_cache
 from statistics import NormalDist
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.typing import ArrayLike, DTypeLike
 
 from decentral.errors import Conflict, InvalidInput, check_integer, check_number
 
@@ -178,7 +179,7 @@ class Newma:
         """
         return newma_parameters(self.window)
 
-    def init(self, features: int, dtype: Any = jnp.float32) -> DetectorState:
+    def init(self, features: int, dtype: DTypeLike = jnp.float32) -> DetectorState:
         """Return the initial state of the change detector, to be passed to :meth:`step`.
 
         The detector's running means are set later, from the first sample that it receives.
@@ -231,7 +232,7 @@ class Newma:
         flag = (statistic > threshold) & (count > self.warmup)
         return DetectorState(memory, moments, count), Reading(statistic, threshold, flag)
 
-    def run(self, features: Any) -> Reading:
+    def run(self, features: ArrayLike) -> Reading:
         """Run the detector on one or several complete streams.
 
         Args:

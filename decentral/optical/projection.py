@@ -10,16 +10,18 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from typing import Any, Self
+from typing import Any, Literal, Self, get_args
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.typing import ArrayLike
 from scipy.linalg import hadamard
 
 from decentral._internal.pytrees import PyTree, pytree, static
 from decentral.errors import SEEDS, Conflict, InvalidInput, check_choice, check_integer
 
+Entries = Literal["normal", "uniform"]
 TILE = 2**20
 """The number of matrix entries that are generated at a time."""
 RADIX = 16
@@ -30,7 +32,7 @@ _ROTATIONS = ((13, 15, 26, 6), (17, 29, 16, 24))
 # -- the generator -----------------------------------------------------------------------------------------------------
 
 
-def words_of(key: Any) -> jax.Array:
+def words_of(key: int | jax.Array) -> jax.Array:
     """Convert a seed or a JAX key to a raw key, which is a uint32 array of shape ``(2,)``."""
     if isinstance(key, jax.Array):
         return jax.random.key_data(key)[..., :2] if jnp.issubdtype(key.dtype, jax.dtypes.prng_key) else key
@@ -132,7 +134,7 @@ def product(x: jax.Array, rows: jax.Array) -> jax.Array:
 # -- projections -------------------------------------------------------------------------------------------------------
 
 
-def vectors(name: str, x: Any, size: int) -> jax.Array:
+def vectors(name: str, x: ArrayLike, size: int) -> jax.Array:
     """Return ``x`` in a precision of at least float32, or raise ``InvalidInput`` unless it has the shape ``(..., size)``."""
     x = jnp.asarray(x)
     if x.ndim == 0 or x.shape[-1] != size:
@@ -180,7 +182,7 @@ class Projection:
         """
         raise NotImplementedError
 
-    def apply(self, x: Any, key: jax.Array | None = None) -> jax.Array:
+    def apply(self, x: ArrayLike, key: jax.Array | None = None) -> jax.Array:
         """Multiply vectors by the random projection matrix.
 
         Args:
@@ -192,7 +194,7 @@ class Projection:
         """
         return self._project(vectors("x", x, self.inputs)) / math.sqrt(self.outputs)
 
-    def adjoint(self, y: Any) -> jax.Array:
+    def adjoint(self, y: ArrayLike) -> jax.Array:
         """Multiply vectors by the transpose of the projection matrix.
 
         Args:
@@ -229,7 +231,7 @@ class Tiled(Projection):
     row's index alone. The matrix consists of the rows with the indices ``first`` to ``first + outputs - 1``.
     """
 
-    first: Any
+    first: int | jax.Array
 
     @property
     def contraction(self) -> float:
@@ -291,12 +293,12 @@ class Dense(Tiled):
         entries: The distribution of the entries, ``"normal"`` or ``"uniform"``.
     """
 
-    first: Any = 0
-    entries: str = static(default="normal")
+    first: int | jax.Array = 0
+    entries: Entries = static(default="normal")
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        check_choice("projection.entries", self.entries, ("normal", "uniform"))
+        check_choice("projection.entries", self.entries, get_args(Entries))
 
     def _rows(self, indices: jax.Array) -> jax.Array:
         if self.entries == "normal":

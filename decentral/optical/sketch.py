@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from typing import Any
+from typing import Any, Literal, get_args
 
 import jax
 import jax.numpy as jnp
@@ -23,9 +23,11 @@ from decentral.optical.catalog import PROJECTIONS
 from decentral.optical.projection import Projection, counters, fold, signs, threefry, words_of
 from decentral.optical.unit import NotCalibrated, OpticalUnit
 
-SKETCHES = ("gaussian", "hadamard", "count_sketch", "optical")
+SketchProjector = Literal["gaussian", "hadamard", "count_sketch", "optical"]
+SKETCHES = get_args(SketchProjector)
 """The random projections that :class:`Sketch` supports, which are those with a known contraction factor."""
-REFRESH = ("none", "round", "signs", "region")
+Refresh = Literal["none", "round", "signs", "region"]
+REFRESH = get_args(Refresh)
 """The values of :class:`Sketch`'s ``refresh``, which selects the part of the projection that is redrawn for every message."""
 
 
@@ -75,8 +77,8 @@ class Sketch(Fractional):
         NotCalibrated: The projector is "optical", but ``calibrated`` is False.
     """
 
-    projector: str = "gaussian"
-    refresh: str = "round"
+    projector: SketchProjector = "gaussian"
+    refresh: Refresh = "round"
     seed: int = 0
     rows: int | None = None
     calibrated: bool = False

@@ -17,6 +17,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.core import Tracer
+from jax.typing import ArrayLike
 
 from decentral._internal.pytrees import pytree, static
 from decentral.cluster import device, optical_unit
@@ -89,9 +90,9 @@ class OpticalUnit(Tiled):
         (5000,)
     """
 
-    device_id: Any = 0
-    first: Any = 0
-    exposure: Any = None
+    device_id: int | jax.Array = 0
+    first: int | jax.Array = 0
+    exposure: float | jax.Array | None = None
     known: Any = None
     camera: Camera = static(default=Camera())
     hardware: str = static(default="LightOn OPU Gen-2")
@@ -148,7 +149,7 @@ class OpticalUnit(Tiled):
         """
         return jax.lax.complex(*self._parts())
 
-    def field(self, x: Any) -> jax.Array:
+    def field(self, x: ArrayLike) -> jax.Array:
         """Return the complex optical field ``H x``, where H is the device's random matrix, with shape ``(..., outputs)``.
 
         A real camera cannot observe the field, but only its squared magnitude. H is generated a few rows at a time, so the whole
@@ -162,7 +163,7 @@ class OpticalUnit(Tiled):
         """
         return jax.lax.complex(*_field(self, self._mirrors(x)))
 
-    def _mirrors(self, x: Any) -> jax.Array:
+    def _mirrors(self, x: ArrayLike) -> jax.Array:
         """Check that ``x`` contains only zeros and ones, and return it as float32."""
         advice = (
             "An optical processing unit takes binary inputs. Convert real values to bits with "
@@ -180,7 +181,7 @@ class OpticalUnit(Tiled):
         return vectors("x", jnp.asarray(x) != 0, self.inputs)
 
     @property
-    def mean(self) -> Any:
+    def mean(self) -> float | jax.Array:
         """The mean light intensity per pixel to which the camera's exposure is adjusted.
 
         A binary input with k ones produces the mean intensity k, so the value is the number of ones in a typical input. It equals
@@ -189,7 +190,7 @@ class OpticalUnit(Tiled):
         """
         return self.inputs / 2 if self.exposure is None else self.exposure
 
-    def intensity(self, x: Any, key: jax.Array | None = None) -> jax.Array:
+    def intensity(self, x: ArrayLike, key: jax.Array | None = None) -> jax.Array:
         """Return the light intensities ``|H x|^2`` that the camera records, where H is the device's random complex matrix.
 
         Averaged over H, the intensity of a pixel is the number of set bits in x.
@@ -206,7 +207,7 @@ class OpticalUnit(Tiled):
         """
         return _camera_image(self, self._mirrors(x), key)
 
-    def linear(self, x: Any, key: jax.Array | None = None) -> jax.Array:
+    def linear(self, x: ArrayLike, key: jax.Array | None = None) -> jax.Array:
         """Return a linear random projection of binary vectors, measured with two camera frames per vector.
 
         The camera measures only intensities, which are quadratic in x. A linear output is recovered by interference with a
@@ -257,7 +258,7 @@ class OpticalUnit(Tiled):
 
     # -- as a projection -----------------------------------------------------------------------------------------------
 
-    def apply(self, x: Any, key: jax.Array | None = None) -> jax.Array:
+    def apply(self, x: ArrayLike, key: jax.Array | None = None) -> jax.Array:
         """Return a linear random projection of real vectors, computed on the simulated optical device.
 
         The device takes only binary inputs. Each vector is therefore rounded to ``precision`` bits, relative to its entry of
@@ -284,7 +285,7 @@ class OpticalUnit(Tiled):
         y = code.decode(self.linear(code.encode(x / largest), key))
         return (math.sqrt(2 / self.outputs) * largest * y).astype(x.dtype)
 
-    def adjoint(self, y: Any) -> jax.Array:
+    def adjoint(self, y: ArrayLike) -> jax.Array:
         """Multiply vectors by the transpose of the linear projection that :meth:`apply` computes.
 
         The optical device cannot compute this product. It is computed digitally instead, so the device's complex matrix H must

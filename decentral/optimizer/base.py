@@ -8,6 +8,7 @@ import inspect
 from collections.abc import Callable, Mapping
 from numbers import Real
 from typing import TYPE_CHECKING, Any
+from typing import Protocol as TypingProtocol
 
 import jax
 import jax.numpy as jnp
@@ -603,7 +604,25 @@ def _is_schedule(function: Callable) -> bool:
         return False
 
 
-def as_optimizer(value: Any, name: str = "optimizer") -> Optimizer:
+class TorchOptimizer(TypingProtocol):
+    """An optimizer of ``torch.optim``, for annotations that must not import PyTorch."""
+
+    param_groups: list
+
+
+OptimizerLike = (
+    Optimizer
+    | float
+    | str
+    | Mapping
+    | optax.GradientTransformation
+    | optax.MultiSteps
+    | TorchOptimizer
+    | Callable
+)
+
+
+def as_optimizer(value: OptimizerLike, name: str = "optimizer") -> Optimizer:
     """Convert an optax or PyTorch optimizer, a name, a learning rate or a dict.
 
     ``name`` is the name of the setting in error messages.
@@ -642,7 +661,7 @@ def as_optimizer(value: Any, name: str = "optimizer") -> Optimizer:
         raise error.renamed(key) from None
 
 
-def given_optimizer(value: Any, name: str = "optimizer") -> Optimizer:
+def given_optimizer(value: OptimizerLike, name: str = "optimizer") -> Optimizer:
     """Like :func:`as_optimizer`, for algorithms that have no default learning rate."""
     optimizer = as_optimizer(value, name)
     if optimizer.needs_learning_rate:

@@ -9,6 +9,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import optax
+from jax.tree_util import PyTreeDef
 
 from decentral._internal.pytrees import PyTree
 from decentral.optimizer.binding import contents
@@ -23,7 +24,7 @@ class FixedTree:
     """A function that returns a given mask. Unlike the mask itself, it is hashable, and JAX does not trace it."""
 
     leaves: tuple
-    structure: Any
+    structure: PyTreeDef
 
     def __call__(self, params: PyTree) -> PyTree:
         """Return the mask."""

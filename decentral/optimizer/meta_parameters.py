@@ -70,10 +70,10 @@ class MetaParameters:
         InvalidInput: An array has the wrong shape, or a NumPy array contains NaN or infinity.
     """
 
-    layers: tuple[tuple[Any, Any], ...]
-    momentum_decays: Any
-    rms_decays: Any
-    adafactor_decays: Any
+    layers: tuple[tuple[jax.Array, jax.Array], ...]
+    momentum_decays: jax.Array
+    rms_decays: jax.Array
+    adafactor_decays: jax.Array
     name: str = static("")
     parametrization: str | None = static(None)
 

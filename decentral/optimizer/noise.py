@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import jax
 import jax.numpy as jnp
 import optax
@@ -13,7 +11,7 @@ from decentral._internal.pytrees import PyTree
 
 
 def noisy_sgd(
-    learning_rate: Any, eta: float = 0.01, gamma: float = 0.55, key: int = 0
+    learning_rate: float | jax.Array, eta: float = 0.01, gamma: float = 0.55, key: int = 0
 ) -> optax.GradientTransformation:
     """Return ``optax.noisy_sgd``, whose key has no default."""
     return optax.noisy_sgd(learning_rate, eta, gamma, key)

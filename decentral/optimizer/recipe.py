@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from numbers import Real
-from typing import Any
+from typing import Any, Self
 
 import jax
 
@@ -43,7 +43,7 @@ class Recipe:
         return children, (self.kind, tuple(traced), tuple(fixed.items()), self.binding)
 
     @classmethod
-    def tree_unflatten(cls, fixed: tuple, children: Iterable) -> Any:
+    def tree_unflatten(cls, fixed: tuple, children: Iterable) -> Self:
         """Rebuild an optimizer or schedule from its flattened form, without validation because JAX may trace the values."""
         recipe = object.__new__(cls)
         recipe.kind, names, rest, recipe.binding = fixed

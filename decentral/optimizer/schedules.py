@@ -7,17 +7,19 @@ import inspect
 import itertools
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, Literal, get_args
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 
 from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput, check_choice, check_number, suggest
 from decentral.optimizer.recipe import Recipe, check_hyperparameter
 
-UNITS = ("updates", "gradients", "samples", "epochs", "tokens", "seconds", "budget")
+ScheduleUnit = Literal["updates", "gradients", "samples", "epochs", "tokens", "seconds", "budget"]
+UNITS = get_args(ScheduleUnit)
 """The units in which a schedule may be stated."""
 _LENGTHS = ("steps", "warmup_steps", "decay_steps")
 _ADDED = "is_added"
@@ -163,7 +165,7 @@ class LearningRateSchedule(Recipe):
 
     static_arguments = _LENGTHS
 
-    def __init__(self, kind: str | optax.Schedule, unit: str = "updates", **arguments: Any) -> None:
+    def __init__(self, kind: str | optax.Schedule, unit: ScheduleUnit = "updates", **arguments: Any) -> None:
         if callable(kind) and unit == "updates" and not arguments:
             self.kind = kind
             self.arguments = {}
@@ -225,7 +227,7 @@ class LearningRateSchedule(Recipe):
     def as_dict(self) -> dict[str, Any]:  # noqa: D102
         return {name: value for name, value in super().as_dict().items() if name != _ADDED}
 
-    def __call__(self, count: Any) -> Any:
+    def __call__(self, count: int | jax.Array | np.ndarray) -> Any:
         """Return the factor that multiplies the learning rate after ``count`` units. JAX may trace the count."""
         arguments = dict(self.arguments)
         arguments.pop("unit", None)
@@ -237,7 +239,7 @@ class LearningRateSchedule(Recipe):
         return SCHEDULES[self.kind](**arguments)(position)
 
 
-def _check_length(key: str, value: Any, unit: str, *, may_be_zero: bool = False) -> None:
+def _check_length(key: str, value: Any, unit: ScheduleUnit, *, may_be_zero: bool = False) -> None:
     if unit == "updates" and type(value) is not int:
         raise InvalidInput(
             key, value, "an integer number of updates", "For another unit, set the schedule's unit."
@@ -245,7 +247,7 @@ def _check_length(key: str, value: Any, unit: str, *, may_be_zero: bool = False)
     check_number(key, value, high=1.0 if unit == "budget" else math.inf, above=not may_be_zero)
 
 
-def _milestones(key: str, value: Any, unit: str) -> tuple[float, ...]:
+def _milestones(key: str, value: Sequence[int], unit: ScheduleUnit) -> tuple[float, ...]:
     allowed = "a strictly increasing list of positive numbers"
     if isinstance(value, str) or not isinstance(value, Sequence):
         raise InvalidInput(key, value, allowed)
@@ -288,7 +290,7 @@ def run_unit(algorithm: PyTree) -> str | None:
     return units[0] if units else None
 
 
-def at_position(tree: PyTree, position: Any) -> PyTree:
+def at_position(tree: PyTree, position: float | jax.Array) -> PyTree:
     """Return a copy of an algorithm or an optimizer whose schedules of the run are at ``position``."""
 
     def positioned(node: Any) -> Any:
@@ -301,12 +303,12 @@ def at_position(tree: PyTree, position: Any) -> PyTree:
     return jax.tree.map(positioned, tree, is_leaf=_is_schedule)
 
 
-def times(factor: Any, schedule: optax.Schedule | None) -> Any:
+def times(factor: float | jax.Array, schedule: optax.Schedule | None) -> Any:
     """Multiply a schedule by a factor, or return the factor if there is no schedule."""
     return factor if schedule is None else lambda count: factor * schedule(count)
 
 
-def as_schedule(value: Any) -> LearningRateSchedule:
+def as_schedule(value: LearningRateSchedule | Mapping | str | Callable) -> LearningRateSchedule:
     """Convert a dictionary of arguments to a schedule."""
     if isinstance(value, LearningRateSchedule):
         return value

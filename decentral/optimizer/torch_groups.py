@@ -13,6 +13,7 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
+import jax
 import optax
 
 from decentral._internal import compat
@@ -130,7 +131,9 @@ class TorchGroups:
             name: coefficients.get(name, 0.0) * leaf for name, leaf in params.items()
         }
 
-    def transformation(self, learning_rate: Any, schedule: Any = None) -> optax.GradientTransformation:
+    def transformation(
+        self, learning_rate: float | jax.Array, schedule: Any = None
+    ) -> optax.GradientTransformation:
         """Return the optimizer for a dictionary of named parameters, with a new value for :attr:`learning_rate`."""
         if any(member.name is None for member in self.members):
             raise Conflict(

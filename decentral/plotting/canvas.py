@@ -6,7 +6,7 @@ import contextlib
 import math
 import textwrap
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -110,7 +110,7 @@ def curve(
     axes: Axes,
     x: ArrayLike,
     values: ArrayLike,
-    band: str | None = "range",
+    band: Literal["range", "interval", "bars", "quartiles"] | None = "range",
     *,
     geometric: bool = False,
     **style: Any,

@@ -134,7 +134,9 @@ def draw_networks(row: Sequence[Axes], panels: Sequence[tuple[str, nx.DiGraph, d
     return ""
 
 
-def drawn_graph(source: object, cluster: object = None, *, with_load: bool = True) -> nx.DiGraph:
+def drawn_graph(
+    source: object, cluster: Cluster | nx.Graph | Mapping | str | None = None, *, with_load: bool = True
+) -> nx.DiGraph:
     """Return the placed graph for :func:`draw_graph`, in which the workers are the nodes 0 to n - 1."""
     if cluster is not None and isinstance(source, Result | Cluster):
         raise Conflict("cluster", "A result or a cluster needs no second cluster. Remove this argument.")
@@ -273,7 +275,7 @@ def _traffic(result: Result) -> tuple[np.ndarray, ...] | None:
     load = result.link_load()
     if not load:
         return None
-    if not result.session or result.trace is None:
+    if not result.session or result.trace is None or result.protocol is None:
         # A folder does not store the places of regional servers.
         has_regions = len(load["nic_utilization"]) > result.info["workers"] + 1
         return None if has_regions else (load["source"], load["target"], load["bytes_per_s"])

@@ -113,7 +113,7 @@ def _label_values(axes: Axes, values: Sequence[Any]) -> dict[Any, float]:
     return {value: value for value in values}
 
 
-def _best_scores(entry: Mapping[str, Any], key: str, *, timed: bool) -> dict[Any, float]:
+def _best_scores(entry: Mapping[str, Any], key: str, *, timed: bool) -> dict[float, float]:
     """Return the best score at each tried value of a hyperparameter, with numeric values sorted."""
     better = max if entry["direction"] == "above" and not timed else min
     curve: dict[Any, float] = {}
@@ -130,6 +130,6 @@ def _axis_value(value: Any) -> Any:
     return value if type(value) in (int, float) else str(value)
 
 
-def _spans_decades(values: Sequence[Any]) -> bool:
+def _spans_decades(values: Sequence[float]) -> bool:
     is_numeric = all(isinstance(value, int | float) for value in values)
     return bool(values) and is_numeric and min(values) > 0 and max(values) > 5 * min(values)

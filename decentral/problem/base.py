@@ -8,7 +8,7 @@ import importlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import cached_property
-from typing import Any
+from typing import Any, Literal, get_args
 
 import jax
 import jax.numpy as jnp
@@ -23,8 +23,10 @@ from decentral.problem.evaluation import Evaluator, ObjectiveEvaluator
 from decentral.problem.model_state import StateRule
 from decentral.problem.stacked import pad
 
-INITIAL = ("zeros", "common", "per_worker")
-WEIGHTS = ("workers", "samples")
+Initial = Literal["zeros", "common", "per_worker"]
+INITIAL = get_args(Initial)
+Weighting = Literal["workers", "samples"]
+WEIGHTS = get_args(Weighting)
 """The ways to weight the objective: all workers equally, or all samples equally (each worker by its number of samples)."""
 PROBLEMS = Kinds.of(
     "decentral.problem",
@@ -143,7 +145,7 @@ class Problem(abc.ABC):
     tokens_per_sample: int | None = None
     model: Any = None
     model_state: str | None = None
-    weights: str = "workers"
+    weights: Weighting = "workers"
     l1: float = 0.0
     evaluated_workers: int = 16
     event_checks: tuple[Callable, ...] = ()
@@ -209,7 +211,7 @@ class Problem(abc.ABC):
         """Check that what the problem has cached is still valid, and forget what it observed in earlier runs."""
         return
 
-    def working_bytes(self, device: Any) -> float:
+    def working_bytes(self, device: jax.Device) -> float:
         """Return the memory in bytes that gradients need on a JAX device outside the simulator's compiled code."""
         return 0.0
 
@@ -469,7 +471,7 @@ class Problem(abc.ABC):
         """
         return None
 
-    def mean(self, values: Any, shards: PyTree) -> Any:
+    def mean(self, values: jax.Array | np.ndarray, shards: PyTree) -> Any:
         """Average one value per worker, using the weights that the workers have in the global objective.
 
         Args:

@@ -6,16 +6,17 @@ import importlib.util
 import zlib
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from types import ModuleType
 
 import jax
 import numpy as np
+from jax.typing import DTypeLike
 
 from decentral._internal.host_memory import available_bytes
 from decentral.errors import Conflict, InvalidInput, MissingExtra, check_integer
 
 
-def check_dtype(dtype: Any) -> np.dtype:
+def check_dtype(dtype: DTypeLike | None) -> np.dtype:
     """Validate a float32 or float64 dtype. None selects the widest that JAX has enabled."""
     if dtype is None:
         return np.dtype(jax.dtypes.canonicalize_dtype(np.float64))
@@ -64,7 +65,7 @@ def scikit_table(name: str) -> np.ndarray:
     return np.loadtxt(path, delimiter=",", skiprows=0 if name.endswith(".gz") else 1)
 
 
-def scikit_datasets() -> Any:
+def scikit_datasets() -> ModuleType:
     """Import and return the module ``sklearn.datasets``, or raise ``MissingExtra`` if scikit-learn is not installed."""
     try:
         from sklearn import datasets

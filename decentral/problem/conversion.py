@@ -174,6 +174,6 @@ def with_common_dtypes(workers: Sequence[PyTree]) -> list[PyTree]:
     return converted
 
 
-def is_float(array: Any) -> bool:
+def is_float(array: jax.Array | np.ndarray) -> bool:
     """Return whether an array holds floating-point numbers."""
     return jnp.issubdtype(array.dtype, jnp.floating)

@@ -16,6 +16,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+from jax.typing import DTypeLike
 
 from decentral._internal.cache import cached_per_call
 from decentral._internal.metrics import better_direction
@@ -36,7 +37,7 @@ class Models(NamedTuple):
 
     mean: PyTree
     workers: PyTree
-    is_up: Any = None
+    is_up: jax.Array | np.ndarray | None = None
     mean_state: PyTree = None
     worker_states: PyTree = None
 
@@ -57,7 +58,7 @@ class Evaluator(abc.ABC):
 
     @abc.abstractmethod
     def of_model(
-        self, seed: int, params: PyTree, state: PyTree, device: Any, *, is_worker: bool
+        self, seed: int, params: PyTree, state: PyTree, device: jax.Device, *, is_worker: bool
     ) -> dict[str, Any]:
         """Return the metrics of a worker's model, or of the average model, which all ranks must pass together."""
 
@@ -87,7 +88,7 @@ class ObjectiveEvaluator(Evaluator):
         return evaluate(problem.device_shards, problem.validation, params, optimal_value).as_dict()
 
 
-def over_seeds(items: Sequence[PyTree], per_seed: bool, dtype: Any = None) -> PyTree:
+def over_seeds(items: Sequence[PyTree], per_seed: bool, dtype: DTypeLike | None = None) -> PyTree:
     """Stack one pytree per seed on the device, or take the first unless ``per_seed``. Any None gives None."""
     if any(item is None for item in items):
         return None
@@ -101,7 +102,7 @@ def _objective_metrics(
     shards: PyTree,
     validation: PyTree,
     params: PyTree,
-    optimal_value: Any = None,
+    optimal_value: jax.Array | None = None,
 ) -> dict[str, jax.Array]:
     """Return the loss and the scores of one model."""
 
@@ -187,7 +188,7 @@ def packed(metrics: dict[str, jax.Array], dtype) -> Metrics:
 
 
 def with_worker_metrics(
-    of_mean: dict[str, Any], of_workers: dict[str, Any], is_up: Any = None
+    of_mean: dict[str, Any], of_workers: dict[str, Any], is_up: jax.Array | np.ndarray | None = None
 ) -> dict[str, Any]:
     """Add ``NAME_workers`` and ``NAME_worst``, over the workers that are up, to the mean's metrics."""
     metrics = {}
@@ -202,14 +203,14 @@ def with_worker_metrics(
     return metrics
 
 
-def worst(name: str, values: Any, mask: Any) -> Any:
+def worst(name: str, values: jax.Array | np.ndarray, mask: jax.Array | np.ndarray | None) -> Any:
     """Return the minimum over the workers if the metric's name says that higher is better, and otherwise the maximum."""
     if better_direction(name) == "above":
         return -_largest(-values, mask)
     return _largest(values, mask)
 
 
-def _largest(values: Any, mask: Any) -> Any:
+def _largest(values: jax.Array | np.ndarray, mask: jax.Array | np.ndarray | None) -> Any:
     """Return the maximum along the last axis, over the entries in ``mask`` unless it is None."""
     return values.max(-1) if mask is None else values.max(-1, where=mask, initial=-np.inf)
 

@@ -13,6 +13,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+from jax.typing import DTypeLike
 
 from decentral._internal.cache import within_call
 from decentral._internal.pytrees import PyTree
@@ -24,12 +25,12 @@ from decentral.errors import (
     check_number,
     checks_keywords,
 )
-from decentral.problem.base import PROBED_SAMPLES, WEIGHTS, Problem, forget, fresh_traces, take
+from decentral.problem.base import PROBED_SAMPLES, WEIGHTS, Problem, Weighting, forget, fresh_traces, take
 from decentral.problem.checks import check_dtype
 from decentral.problem.conversion import as_columns
 from decentral.problem.optimum import LARGEST, Minimizer, Minimum
 from decentral.problem.roles import check_roles
-from decentral.problem.sampling import SAMPLINGS, batch_indices
+from decentral.problem.sampling import SAMPLINGS, Sampling, batch_indices
 from decentral.problem.stacked import check_samples, stacked_shards
 
 SampleValue = Callable[[PyTree, PyTree], jax.Array]
@@ -73,14 +74,14 @@ class FiniteSum(Problem):
     start: Callable[[jax.Array], PyTree]
     initial_per_worker: bool = False
     batch_size: int | None = None
-    weights: str = "workers"
+    weights: Weighting = "workers"
     validation: PyTree | None = None
-    sampling: str = "replacement"
+    sampling: Sampling = "replacement"
     sharing: int | None = None
     sample_scores: NamedValues | None = None
     roles: PyTree | None = None
     activations: NamedValues | None = None
-    constants: Callable[[], tuple[Any, Any]] = lambda: (None, None)
+    constants: Callable[[], tuple[float | None, float | None]] = lambda: (None, None)
     convex: bool = False
     dual: Callable[[PyTree, PyTree], PyTree] | None = None
     l1: float = 0.0
@@ -364,8 +365,8 @@ def from_sample_loss(
     data: PyTree,
     *,
     batch_size: int | None = None,
-    weights: str = "workers",
-    sampling: str = "replacement",
+    weights: Weighting = "workers",
+    sampling: Sampling = "replacement",
     sharing: int | None = None,
     validation: PyTree | None = None,
     accuracy: SampleValue | None = None,
@@ -376,7 +377,7 @@ def from_sample_loss(
     mu: float | None = None,
     L: float | None = None,
     dual: Callable[[PyTree, PyTree], PyTree] | None = None,
-    dtype: Any = None,
+    dtype: DTypeLike | None = None,
     initial_per_worker: bool = False,
     name: str = "custom",
 ) -> FiniteSum:
@@ -492,7 +493,7 @@ def from_sample_loss(
     return problem
 
 
-def _checked_parameter_dtype(params: PyTree, dtype: Any, *, is_function: bool) -> np.dtype:
+def _checked_parameter_dtype(params: PyTree, dtype: DTypeLike | None, *, is_function: bool) -> np.dtype:
     """Validate the initial parameters, and return the dtype in which they are stored."""
     if is_function:
         leaves = jax.tree.leaves(jax.eval_shape(params, jax.random.key(0)))
@@ -532,7 +533,12 @@ def named_scores(accuracy: Callable | None, scores: Callable | None = None) -> C
 
 
 def data_fields(
-    data: PyTree, validation: PyTree, dtype: np.dtype, batch_size: int | None, weights: str, sampling: str
+    data: PyTree,
+    validation: PyTree,
+    dtype: np.dtype,
+    batch_size: int | None,
+    weights: Weighting,
+    sampling: Sampling,
 ) -> dict[str, Any]:
     """Validate a problem's data arguments, and return them as fields of ``FiniteSum``."""
     shards = stacked_shards(data, dtype)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import jax
 import numpy as np
+from jax.tree_util import PyTreeDef
 
 from decentral._internal.pytrees import PyTree
 
@@ -52,11 +52,11 @@ class Layout:
         """The shape of the standard form. Axes that run over layers or experts come first."""
         return tuple(map(self._size, self._groups))
 
-    def standardize(self, tensor: Any) -> Any:
+    def standardize(self, tensor: jax.Array | np.ndarray) -> jax.Array | np.ndarray:
         """Convert a stored tensor to its standard form."""
         return tensor.transpose(self._order).reshape(self.standard_shape)
 
-    def restore(self, tensor: Any) -> Any:
+    def restore(self, tensor: jax.Array | np.ndarray) -> jax.Array | np.ndarray:
         """Convert a tensor in standard form to the form in which the model stores it."""
         shape = [self.shape[axis] for axis in self._order]
         return tensor.reshape(shape).transpose(np.argsort(self._order).tolist())
@@ -82,7 +82,7 @@ class Labels:
     """A hashable pytree with one label, such as a :class:`Layout`, for each parameter tensor."""
 
     leaves: tuple
-    structure: Any
+    structure: PyTreeDef
 
     @classmethod
     def of(cls, tree: PyTree) -> Labels | None:

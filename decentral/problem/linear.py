@@ -10,11 +10,13 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+import numpy.typing as npt
+from jax.typing import DTypeLike
 
 from decentral._internal.arrays import precise_matmul
 from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput, check_number, checks_keywords
-from decentral.problem.base import starting_point
+from decentral.problem.base import Weighting, starting_point
 from decentral.problem.checks import check_dtype
 from decentral.problem.conversion import as_array, leading_shape
 from decentral.problem.finite_sum import FiniteSum, data_fields, named_scores, present
@@ -198,9 +200,9 @@ def linear_model(
     columns: int | None = None,
     l1: float = 0.0,
     batch_size: int | None = None,
-    weights: str = "workers",
+    weights: Weighting = "workers",
     validation: Any = None,
-    dtype: Any = None,
+    dtype: DTypeLike | None = None,
     initial: str | np.ndarray = "zeros",
 ) -> FiniteSum:
     """Create the finite-sum problem of a linear model.
@@ -214,7 +216,7 @@ def linear_model(
     dtype = check_dtype(dtype)
     has_classes = columns is not None
 
-    def as_samples(inputs: Any, outputs: Any) -> dict[str, np.ndarray]:
+    def as_samples(inputs: npt.ArrayLike, outputs: npt.ArrayLike) -> dict[str, np.ndarray]:
         inputs = as_array("features", inputs)
         outputs = as_array("targets", outputs)
         return {

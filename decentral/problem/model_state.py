@@ -12,6 +12,8 @@ from typing import Any, NamedTuple, Protocol
 
 import jax
 import jax.numpy as jnp
+import numpy as np
+from jax.typing import DTypeLike
 
 from decentral._internal.arrays import unwrap_keys, wrap_keys
 from decentral._internal.pytrees import PyTree
@@ -59,7 +61,7 @@ class ModelTensors(NamedTuple):
     start: PyTree = None
 
     @classmethod
-    def at(cls, params: PyTree, model_state: PyTree, dtype: Any) -> ModelTensors:
+    def at(cls, params: PyTree, model_state: PyTree, dtype: DTypeLike) -> ModelTensors:
         """Bundle parameters and a non-trainable model state into the input of a gradient computation."""
         return cls(params, model_state, jnp.zeros((), dtype), jnp.ones((), dtype))
 
@@ -70,9 +72,9 @@ class BatchLog(NamedTuple):
     The flag ``is_set`` shows whether these two values have been recorded yet.
     """
 
-    loss: Any
-    gradient_norm: Any
-    is_set: Any
+    loss: jax.Array
+    gradient_norm: jax.Array
+    is_set: jax.Array
 
 
 class TrainingState(NamedTuple):
@@ -114,7 +116,7 @@ class StateSum(NamedTuple):
 
     payload: PyTree
     model_state: list
-    weight: Any
+    weight: jax.Array
 
 
 def within(value: jax.Array, *bounds: jax.Array) -> jax.Array:
@@ -228,7 +230,7 @@ def with_current_model_state(point: PyTree, state: PyTree) -> PyTree:
     return point._replace(model_state=state.model_state, start=None)
 
 
-def as_summand(message: PyTree, dtype: Any) -> PyTree:
+def as_summand(message: PyTree, dtype: DTypeLike) -> PyTree:
     """Attach a unit weight to a message with statistics, so that their sum can be normalized."""
     if not isinstance(message, StateMessage):
         return message
@@ -242,11 +244,11 @@ def scaled(gradient: PyTree, factor: jax.Array) -> PyTree:
     return jax.tree.map(lambda leaf: leaf * factor.astype(leaf.dtype), gradient)
 
 
-def is_counter(leaf: Any) -> bool:
+def is_counter(leaf: jax.Array) -> bool:
     """Return whether an array holds integers or flags."""
     return jnp.issubdtype(leaf.dtype, jnp.integer) or leaf.dtype == bool
 
 
-def is_floating(leaf: Any) -> bool:
+def is_floating(leaf: jax.Array | np.ndarray | jax.ShapeDtypeStruct) -> bool:
     """Return whether an array holds floating-point numbers."""
     return jnp.issubdtype(leaf.dtype, jnp.floating)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -133,7 +133,7 @@ def _newton(mean: Callable, x: np.ndarray) -> np.ndarray:
 
     no_minimum = np.empty(0)
 
-    def evaluate(x: np.ndarray, order: int = 2) -> tuple[Any, ...]:
+    def evaluate(x: np.ndarray, order: int = 2) -> tuple[float, *tuple[np.ndarray, ...]]:
         value, *derivatives = mean(x, order=order)
         return float(value), *map(np.asarray, derivatives)
 

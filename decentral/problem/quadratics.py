@@ -6,11 +6,12 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any
+from typing import Literal, get_args
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.typing import DTypeLike
 
 from decentral._internal.arrays import precise_matmul, to_device
 from decentral._internal.pytrees import PyTree
@@ -22,8 +23,10 @@ from decentral.errors import (
     check_number,
     checks_keywords,
 )
-from decentral.problem.base import Problem, starting_point, take
+from decentral.problem.base import Initial, Problem, starting_point, take
 from decentral.problem.checks import check_dtype, check_memory, random_generator
+
+Structure = Literal["dense", "diagonal", "scalar"]
 
 
 @dataclass(frozen=True, eq=False)
@@ -61,8 +64,8 @@ class Quadratic(Problem):
         *,
         noise: float | np.ndarray = 0.0,
         noise_table: np.ndarray | None = None,
-        dtype: Any = None,
-        initial: str | np.ndarray = "zeros",
+        dtype: DTypeLike | None = None,
+        initial: Initial | np.ndarray = "zeros",
         name: str = "quadratic",
     ) -> Quadratic:
         """Create a problem in which worker ``i`` has the objective ``1/2 (x - c_i)^T A_i (x - c_i)``, from given arrays.
@@ -175,15 +178,15 @@ class Quadratic(Problem):
         return np.linalg.eigvalsh(matrices) if matrices.ndim == 3 else matrices
 
     @cached_property
-    def mu(self) -> float:
+    def mu(self) -> float:  # type: ignore[override]
         return float(self._eigenvalues.min())
 
     @cached_property
-    def L(self) -> float:
+    def L(self) -> float:  # type: ignore[override]
         return float(self._eigenvalues.max())
 
     @cached_property
-    def optimum(self) -> np.ndarray | None:
+    def optimum(self) -> np.ndarray | None:  # type: ignore[override]
         return self.weighted_optimum(np.ones(self.n_workers))
 
     def weighted_optimum(self, rates: np.ndarray) -> np.ndarray | None:
@@ -274,10 +277,10 @@ def quadratic(
     condition_number: float = 10.0,
     heterogeneity: float = 1.0,
     noise: float = 0.0,
-    structure: str = "dense",
+    structure: Structure = "dense",
     seed: int = 0,
     dtype: str | None = None,
-    initial: str | np.ndarray = "zeros",
+    initial: Initial | np.ndarray = "zeros",
 ) -> Quadratic:
     """Create a random quadratic problem with a given condition number, heterogeneity and gradient noise.
 
@@ -324,7 +327,7 @@ def quadratic(
     kappa = check_number("problem.condition_number", condition_number, low=1.0)
     spread = check_number("problem.heterogeneity", heterogeneity)
     check_number("problem.noise", noise)
-    check_choice("problem.structure", structure, ("dense", "diagonal", "scalar"))
+    check_choice("problem.structure", structure, get_args(Structure))
     shape = {"dense": (n, d, d), "diagonal": (n, d), "scalar": (n,)}[structure]
     # The arrays exist twice: in float64 while they are generated, and in the dtype of the run.
     n_bytes = (math.prod(shape) + n * d) * (8.0 + value_bytes)

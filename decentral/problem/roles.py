@@ -7,15 +7,17 @@ of a narrow model therefore transfer to a wide one.
 from __future__ import annotations
 
 import dataclasses
-from typing import Any
+from typing import Any, Literal, get_args
 
 import jax
 import numpy as np
 
 from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, check_choice, check_integer, check_number
+from decentral.problem.base import Problem
 
-PARAMETRIZATIONS = ("standard", "mup")
+Parametrization = Literal["standard", "mup"]
+PARAMETRIZATIONS = get_args(Parametrization)
 """The ways to initialize a model and scale its updates: the standard one, or the maximal update parametrization (µP)."""
 IN_PROPORTION = ("sgd",)
 """The optimizers whose updates are proportional to the gradients."""
@@ -138,7 +140,7 @@ def check_roles(roles: PyTree, params: PyTree) -> PyTree:
     return roles
 
 
-def roles_of(problem: Any) -> PyTree:
+def roles_of(problem: Problem) -> PyTree:
     """Return the roles of a problem's tensors, or raise ``InvalidInput`` if its model is not in µP."""
     if problem.roles is None:
         raise Conflict(

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Literal, get_args
+
 import jax
 import jax.numpy as jnp
 
-SAMPLINGS = ("replacement", "shuffle")
+Sampling = Literal["replacement", "shuffle"]
+SAMPLINGS = get_args(Sampling)
 ROUNDS = 32
 """The number of rounds of the swap-or-not shuffle. Each round halves the remaining dependence on the original order."""
 

@@ -67,7 +67,9 @@ def scan_batches(
     return carry, _stack(outputs)
 
 
-def read_batches(problems: Sequence[Any], shards: PyTree, row: Any, stream: jax.Array, step: Any) -> PyTree:
+def read_batches(
+    problems: Sequence[Any], shards: PyTree, row: int | jax.Array, stream: jax.Array, step: jax.Array
+) -> PyTree:
     """Return the stacked micro-batches of one gradient. Data that are not on the device are read by an external call.
 
     ``row`` counts the shards of all ``problems``, of which there is one for all seeds or one per seed.

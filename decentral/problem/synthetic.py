@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from decentral.errors import check_integer, checks_keywords
+from decentral.problem.base import Initial
 from decentral.problem.checks import check_dtype, check_memory, random_generator, scikit_datasets
 from decentral.problem.finite_sum import FiniteSum
 from decentral.problem.linear import least_squares_from_arrays, logistic_from_arrays
@@ -20,7 +21,7 @@ def least_squares(
     batch_size: int | None = None,
     seed: int = 0,
     dtype: str | None = None,
-    initial: str | np.ndarray = "per_worker",
+    initial: Initial | np.ndarray = "per_worker",
 ) -> FiniteSum:
     """Create a synthetic least-squares problem in which each worker has an independent regression task.
 
@@ -79,7 +80,7 @@ def logistic(
     batch_size: int | None = None,
     seed: int = 0,
     dtype: str | None = None,
-    initial: str | np.ndarray = "per_worker",
+    initial: Initial | np.ndarray = "per_worker",
 ) -> FiniteSum:
     """Create a synthetic L2-regularized logistic regression problem in which each worker has an independent task.
 

@@ -24,6 +24,8 @@ from decentral.protocol.base import Environment
 from decentral.topology import neighbors
 from decentral.trace.ops import DROP, RECEIVE, SEND, SEND_TO, Op
 
+Tag = bool | int | float | str | np.generic | tuple | list | set | dict | None
+"""The plain data that a message or a timer can carry."""
 Slot = int | str
 """The name of a buffer slot, which holds a gradient or a message in flight. It is an integer, or a string in a live run."""
 COORDINATOR = -1
@@ -198,7 +200,7 @@ class Context(ABC):
         interrupts the gradient, a new one starts when the worker recovers.
         """
 
-    def send(self, to: int, tag: Any = None, *, model: bool = True) -> None:
+    def send(self, to: int, tag: Tag = None, *, model: bool = True) -> None:
         """Send the algorithm's message, computed from the worker's current state, to a neighbor.
 
         The message queues behind earlier ones on its link, and shares the network interfaces (NICs) with messages on other links.
@@ -282,7 +284,7 @@ class Context(ABC):
             )
         message._state = "closed"
 
-    def set_timer(self, delay_s: float, tag: Any = None) -> Timer:
+    def set_timer(self, delay_s: float, tag: Tag = None) -> Timer:
         """Set a timer that calls :meth:`Node.on_timer <decentral.Node.on_timer>` with ``tag`` after ``delay_s`` seconds.
 
         A timer that expires during an outage fires when the worker recovers.
@@ -366,7 +368,7 @@ class Context(ABC):
         stream = self.shared.seed, int(purpose), self.rank, self.rank
         return itertools.chain.from_iterable(map(partial(four_uniforms, *stream), itertools.count()))
 
-    def push(self, link: Link, slot: Slot, tag: Any) -> Message:
+    def push(self, link: Link, slot: Slot, tag: Tag) -> Message:
         """Compute the algorithm's message from this worker's current state, and transmit it over a link.
 
         This is the low-level form of :meth:`send`. Unlike that method, it does not check whether this worker is down or a network
@@ -400,7 +402,14 @@ class Context(ABC):
 
     @abstractmethod
     def execute(
-        self, op: Op, a: Any, b: Any = -1, c: Any = -1, d: Any = -1, e: Any = -1, took_ns: int = 0
+        self,
+        op: Op,
+        a: Slot | None,
+        b: Slot | None = -1,
+        c: Slot | None = -1,
+        d: Slot | None = -1,
+        e: Slot | None = -1,
+        took_ns: int = 0,
     ) -> None:
         """Execute an event at the current time, and record it in the run's trace.
 
@@ -438,7 +447,7 @@ class Context(ABC):
         self,
         link: Link,
         slot: Slot | None,
-        tag: Any,
+        tag: Tag,
         *,
         empty: bool = False,
         on_departure: Callable[[Message], None] | None = None,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import ClassVar
+from typing import ClassVar, Literal, get_args
 
 import numpy as np
 
@@ -54,9 +54,12 @@ from decentral.trace.ops import (
     Op,
 )
 
-STEPS = ("equal", "speed")
-ROUNDINGS = ("down", "up")
-GRACES = ("wait", "lookahead")
+Steps = Literal["equal", "speed"]
+STEPS = get_args(Steps)
+StepsRounding = Literal["down", "up"]
+ROUNDINGS = get_args(StepsRounding)
+Grace = Literal["wait", "lookahead"]
+GRACES = get_args(Grace)
 _OPS = (
     GRADIENT_START,
     GRADIENT_COMMIT,
@@ -191,15 +194,15 @@ class Federated(NodeProtocol):
     }
     pattern: ClassVar = "sync"
     local_steps: int | None = None
-    steps: str = "equal"
+    steps: Steps = "equal"
     overlap: bool = False
     regions: int = 1
     region_steps: int | None = None
     quorum: int = 1
     grace_s: float = 0.0
     concurrency: int | None = None
-    grace: str = "wait"
-    steps_rounding: str | None = None
+    grace: Grace = "wait"
+    steps_rounding: StepsRounding | None = None
 
     def __post_init__(self) -> None:
         for name in ("local_steps", "regions", "region_steps", "quorum", "concurrency"):

@@ -6,7 +6,7 @@ import itertools
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import ClassVar, Literal, get_args
 
 import numpy as np
 
@@ -18,7 +18,8 @@ from decentral.protocol.node import Node, NodeProtocol, accumulated
 from decentral.protocol.service import gradient_rate
 from decentral.topology import DirectedTopology, Topology
 
-PEERS = ("random", "cyclic")
+PeerChoice = Literal["random", "cyclic"]
+PEERS = get_args(PeerChoice)
 
 
 class MailboxWorker(Node):
@@ -96,7 +97,7 @@ class Mailbox(NodeProtocol):
     gossips_asynchronously: ClassVar = True
     Worker: ClassVar = MailboxWorker
     messages_per_gradient: float = 1.0
-    peer: str = "random"
+    peer: PeerChoice = "random"
     reply: bool | None = None
 
     def __post_init__(self) -> None:

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import ClassVar
+from typing import ClassVar, Literal, get_args
 
 import networkx as nx
 import numpy as np
@@ -39,7 +39,8 @@ from decentral.topology import DirectedTopology, Topology
 from decentral.topology.schedules import edge_matchings
 from decentral.trace.ops import Op, feedback_ops, pipeline_ops, synchronization_ops
 
-SCHEDULES = ("petra", "pipedream", "gpipe", "1f1b", "backprop", "dfa")
+PipelineSchedule = Literal["petra", "pipedream", "gpipe", "1f1b", "backprop", "dfa"]
+SCHEDULES = get_args(PipelineSchedule)
 MAX_BATCHES = 1_000_000_000
 """The largest number of batches that a setting of ``Pipeline`` may have."""
 _SCHEDULES_OF_SETTINGS = {
@@ -153,7 +154,7 @@ class Pipeline(NodeProtocol):
     """
 
     runs_live: ClassVar = False
-    schedule: str | None = None
+    schedule: PipelineSchedule | None = None
     window: int | None = None
     micro_batches: int | None = None
     forward: float = 1.0

@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Literal, get_args
 
 from decentral.cluster import Cluster, Purpose
 from decentral.errors import (
@@ -29,9 +29,12 @@ from decentral.protocol.simulator import Simulator
 from decentral.topology import DirectedTopology, Topology
 from decentral.trace.ops import CANCEL, DROP, EXCHANGE, EXCHANGE_COMMIT, EXCHANGE_START, RECEIVE, SEND, Op
 
-COUNTS = ("poisson", "fixed")
-PAIRINGS = ("fair", "greedy", "released")
-MESSAGES = {
+ExchangeCount = Literal["poisson", "fixed"]
+COUNTS = get_args(ExchangeCount)
+Pairing = Literal["fair", "greedy", "released"]
+PAIRINGS = get_args(Pairing)
+Messages = Literal["paired", "atomic", "stale"]
+MESSAGES: dict[Messages, tuple] = {
     "paired": (EXCHANGE_START, EXCHANGE_COMMIT, CANCEL),
     "atomic": (EXCHANGE,),
     "stale": (SEND, RECEIVE, DROP),
@@ -250,10 +253,10 @@ class Rendezvous(NodeProtocol):
 
     gossips_asynchronously: ClassVar = True
     exchanges_per_gradient: float | None = 1.0
-    count: str = "poisson"
-    messages: str = "paired"
+    count: ExchangeCount = "poisson"
+    messages: Messages = "paired"
     wait: bool = False
-    pairing: str = "fair"
+    pairing: Pairing = "fair"
 
     def __post_init__(self) -> None:
         if self.exchanges_per_gradient is not None:

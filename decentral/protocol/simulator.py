@@ -37,7 +37,7 @@ from decentral.cluster.transport import Link
 from decentral.errors import ProtocolError
 from decentral.protocol.base import Environment
 from decentral.protocol.cluster_protocol import horizon_of
-from decentral.protocol.context import Context, Message, ProtocolRules, SharedContext, Slot, Timer
+from decentral.protocol.context import Context, Message, ProtocolRules, SharedContext, Slot, Tag, Timer
 from decentral.protocol.optical_queue import optical_queues
 from decentral.protocol.recovery import StateDownloads
 from decentral.trace.groups import Groups
@@ -462,7 +462,14 @@ class SimulatedContext(Context):
         return next(self._simulator.slots[bank])
 
     def execute(
-        self, op: Op, a: Any, b: Any = -1, c: Any = -1, d: Any = -1, e: Any = -1, took_ns: int = 0
+        self,
+        op: Op,
+        a: Slot | None,
+        b: Slot | None = -1,
+        c: Slot | None = -1,
+        d: Slot | None = -1,
+        e: Slot | None = -1,
+        took_ns: int = 0,
     ) -> None:
         try:
             code = self._codes[op.name]
@@ -512,7 +519,7 @@ class SimulatedContext(Context):
         self,
         link: Link,
         slot: Slot | None,
-        tag: Any,
+        tag: Tag,
         *,
         empty: bool = False,
         on_departure: Callable[[Message], None] | None = None,

@@ -1,4 +1,4 @@
-"""The ranks of a job: the processes that ``torchrun``, ``srun`` or ``mpirun`` started to compute one simulation together.
+"""The ranks of a job: the processes that ``torchrun``, ``srun`` or ``mpirun`` started to compute one simulation together (experimental).
 
 Every function also works in a single process, which is rank 0 of 1. Importing this package does not import JAX.
 

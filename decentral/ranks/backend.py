@@ -9,13 +9,13 @@ import os
 import sys
 import threading
 from collections.abc import Iterator
-from typing import Any
 
 from decentral._internal import addresses, compat
 from decentral._internal.launch import (
     INDEPENDENT,
     Launch,
 )
+from decentral._internal.ranks import Connection
 from decentral.errors import Conflict
 from decentral.ranks import watchdog
 
@@ -77,7 +77,7 @@ def _surviving_deaths() -> Iterator[None]:
         yield
 
 
-def start_watchdog(connection: Any) -> None:
+def start_watchdog(connection: Connection) -> None:
     """Start the watchdog, given the state of ``jax.distributed``."""
     import jax
 

@@ -18,6 +18,7 @@ import numpy as np
 from decentral._internal import files, lazy_names
 from decentral._internal.config.overrides import SHORT
 from decentral.analysis.html import element
+from decentral.analysis.tables import TableFormat
 from decentral.errors import Conflict, InvalidInput, missing_attribute, quoted, suggest, warn
 from decentral.results import folder as folders
 from decentral.results.common_target import with_shared_targets
@@ -154,7 +155,7 @@ class Comparison:
         self,
         columns: Sequence[str] | str | None = None,
         names: Mapping[str, str] | None = None,
-        format: str = "text",
+        format: TableFormat = "text",
         *,
         hours: bool = False,
     ) -> str:

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
+from typing import Literal, get_args
 
 import numpy as np
 
 from decentral._internal.config.kinds import as_tuples
-from decentral._internal.metrics import require_direction, require_recorded
+from decentral._internal.metrics import DIRECTIONS, Direction, require_direction, require_recorded
 from decentral.cluster.limits import MOST_EVENTS
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, checks_keywords, suggest
 from decentral.problem import Problem
 from decentral.trace.stream import Marks, Stream
 from decentral.trace.trace import Trace
 
-SPACINGS = ("linear", "log")
+Final = Literal["checkpoint", "model", "none"]
+Spacing = Literal["linear", "log"]
+SPACINGS = get_args(Spacing)
 DEFAULT_COUNT = 100
 COSTLY_COUNT = 20
 """The default number of evaluations of a problem that ``has_costly_evaluation``."""
@@ -75,7 +78,7 @@ class Record:
     """
 
     count: int | None = None
-    spacing: str = "linear"
+    spacing: Spacing = "linear"
     times_s: tuple[float, ...] | None = None
     events: tuple[int, ...] | None = None
     evaluate: bool = True
@@ -83,10 +86,10 @@ class Record:
     trace: bool = True
     target: float | None = None
     target_metric: str | None = None
-    target_direction: str | None = None
+    target_direction: Direction | None = None
     gradient_norm: bool = False
     workers: int | None = None
-    final: str | None = None
+    final: Final | None = None
 
     def __post_init__(self) -> None:
         if self.count is not None:
@@ -94,7 +97,7 @@ class Record:
         if self.workers is not None:
             check_integer("record.workers", self.workers, 0)
         if self.final is not None:
-            check_choice("record.final", self.final, ("checkpoint", "model", "none"))
+            check_choice("record.final", self.final, get_args(Final))
         if self.spacing not in SPACINGS:
             raise InvalidInput(
                 "record.spacing",
@@ -103,7 +106,7 @@ class Record:
                 suggest(str(self.spacing), SPACINGS),
             )
         if self.target_direction is not None:
-            check_choice("record.target_direction", self.target_direction, ("above", "below"))
+            check_choice("record.target_direction", self.target_direction, DIRECTIONS)
         if self.gradient_norm and not self.evaluate:
             message = "The gradient norm is computed together with the loss, but record.evaluate is false. Set it to true."
             raise Conflict("record.gradient_norm", message, True)

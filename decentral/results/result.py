@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from decentral._internal import files, lazy_names
-from decentral._internal.metrics import require_direction, require_recorded
+from decentral._internal.metrics import Direction, require_direction, require_recorded
 from decentral.analysis.html import element, facts, folded
 from decentral.analysis.statistics import axis_metric, final_metrics, mean_interval, time_to_target
 from decentral.analysis.tables import comparison_table, format_value
@@ -32,6 +32,8 @@ if TYPE_CHECKING:
     from pandas import DataFrame
 
     from decentral.analysis.optical_units import OpticalUnitUsage
+    from decentral.problem.base import Problem
+    from decentral.protocol.base import Environment, Protocol
     from decentral.trace.trace import Trace
 
 
@@ -294,7 +296,7 @@ class Result:
         ).setup.algorithms
 
     @property
-    def problems(self) -> tuple[Any, ...]:
+    def problems(self) -> tuple[Problem, ...]:
         """The optimization problem (objective and data) of each seed, in the order of :attr:`seeds`."""
         problems = self._session("the problem and its data").setup.problems
         if not problems:
@@ -302,7 +304,7 @@ class Result:
         return problems
 
     @property
-    def environments(self) -> tuple[Any, ...]:
+    def environments(self) -> tuple[Environment, ...]:
         """The :class:`~decentral.Environment` of each seed, which describes the graph, the rates and the cluster of its run.
 
         Pass these environments to :func:`decentral.replay` to replay the events with the same step sizes and exchange weights.
@@ -310,7 +312,7 @@ class Result:
         return self._session("the Environment objects").setup.environments
 
     @property
-    def protocol(self) -> Any:
+    def protocol(self) -> Protocol | None:
         """The protocol that decided when the workers computed and communicated, or None if existing events were replayed."""
         return self._session("the protocol object").setup.protocol
 
@@ -580,7 +582,7 @@ class Result:
         return mean_interval(self.metrics[require_recorded("metric", metric, self.metrics)])
 
     def time_to_target(
-        self, metric: str, target: float, *, axis: str = "seconds", direction: str | None = None
+        self, metric: str, target: float, *, axis: str = "seconds", direction: Direction | None = None
     ) -> np.ndarray:
         """Return how long each seed takes to reach a target value of a metric, in simulated time or another measure of cost.
 

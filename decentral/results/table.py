@@ -29,6 +29,7 @@ from decentral.analysis.statistics import AXES, final_metrics, paired, time_to_t
 from decentral.analysis.tables import (
     COLUMNS,
     Column,
+    TableFormat,
     column_of,
     comparison_table,
     format_value,
@@ -127,7 +128,7 @@ def table(
     results: Sequence[Result],
     columns: Sequence[str] | None = None,
     names: Mapping[str, str] | None = None,
-    format: str = "text",
+    format: TableFormat = "text",
     *,
     hours: bool = False,
 ) -> str:
@@ -209,7 +210,7 @@ def _check_request(
         raise InvalidInput("names", ", ".join(unknown), "algorithms or columns of this table", advice)
 
 
-def _format_notes(notes: Sequence[str], format: str) -> str:
+def _format_notes(notes: Sequence[str], format: TableFormat) -> str:
     if format == "html":
         return "".join(f"<p>{escape(note)}</p>\n" for note in notes)
     mark = "% " if format == "latex" else ""

@@ -5,9 +5,9 @@ from __future__ import annotations
 import contextlib
 import os
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -16,6 +16,10 @@ from decentral.errors import Conflict, RunWarning, described, warn, warning_kind
 from decentral.results import folder as folders
 from decentral.results.checkpoint import write_checkpoint
 from decentral.results.provenance import provenance
+
+if TYPE_CHECKING:
+    from decentral.trace.trace import Trace
+
 
 NOT_RUNNABLE = "# These results were saved from Python. This file describes them, but it cannot be run.\n"
 """The first line of the ``spec.toml`` of a run whose inputs were Python objects."""
@@ -182,7 +186,7 @@ class RunWriter:
         folders.write_bytes(self.claim("spec.toml"), text)
 
     @ranks.first_only
-    def write_trace(self, name: str, trace: Any) -> None:
+    def write_trace(self, name: str, trace: Trace) -> None:
         """Write the events of a run to ``trace_NAME.npz`` in the run folder, where ``NAME`` is ``name``."""
         trace.save(self.claim(f"trace_{name}.npz"))
 
@@ -243,7 +247,7 @@ def event_entries(
     seeds: Sequence[int],
     trace_names: Mapping[str, str],
     hashes: Mapping[str, Sequence[str]],
-    labels: Sequence[Any] = (),
+    labels: Sequence[Hashable] = (),
 ) -> dict[str, Any]:
     """Return the manifest's entries for each algorithm's trace and each trace's hashes.
 

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
+
+import numpy as np
 
 from decentral._internal.cache import public_call
 from decentral._internal.pytrees import with_own_arrays
@@ -12,6 +15,7 @@ from decentral.algorithm import Algorithm
 from decentral.algorithm.base import as_algorithm, method_name
 from decentral.cluster import Cluster
 from decentral.errors import InvalidInput, checks_keywords, collected_warnings
+from decentral.executor.choice import ExecutorName
 from decentral.executor.devices import Devices
 from decentral.problem import Problem
 from decentral.protocol import AnyStop, Environment, Protocol
@@ -25,10 +29,11 @@ from decentral.simulation.diagnostics.findings import findings_of, named
 from decentral.simulation.driver import run_all, run_interruptibly
 from decentral.simulation.events import with_events
 from decentral.simulation.extension import continue_from, extended, with_added_schedules
-from decentral.simulation.inputs import setup_of
+from decentral.simulation.inputs import GraphConstants, setup_of
 from decentral.simulation.setup import Setup, replay_setup
 from decentral.simulation.simulation import Simulation
 from decentral.topology import Topology
+from decentral.topology.directed import DirectedTopology
 from decentral.trace.trace import Trace
 
 if TYPE_CHECKING:
@@ -38,9 +43,16 @@ if TYPE_CHECKING:
 @checks_keywords
 @public_call()
 def simulate(
-    problem: Problem | Mapping[str, Any] | Sequence[Problem],
-    topology: nx.Graph | str | Topology | Mapping[str, Any] | Sequence[Topology],
-    algorithm: Algorithm | Mapping[str, Any],
+    problem: Problem | str | Mapping[str, Any] | Sequence[Problem],
+    topology: nx.Graph
+    | str
+    | Topology
+    | DirectedTopology
+    | os.PathLike
+    | np.ndarray
+    | Mapping[str, Any]
+    | Sequence[Topology],
+    algorithm: Algorithm | str | Mapping[str, Any],
     protocol: Protocol | Mapping[str, Any] | str | None = None,
     *,
     cluster: Cluster | nx.Graph | str | Mapping[str, Any] | None = None,
@@ -48,10 +60,10 @@ def simulate(
     record: Record | Mapping[str, Any] | None = None,
     initial: Any = None,
     seeds: int | Sequence[int] = 1,
-    constants: str = "assumed",
+    constants: GraphConstants = "assumed",
     name: str | None = None,
     devices: Devices | Mapping[str, Any] | int | None = None,
-    executor: str = "auto",
+    executor: ExecutorName = "auto",
     progress: bool | None = None,
     callback: Callback | Sequence[Callback] = (),
     resume_from: Result | None = None,
@@ -185,7 +197,7 @@ def replay(
     record: Record | Mapping[str, Any] | None = None,
     initial: Any = None,
     states: Any = None,
-    executor: str = "auto",
+    executor: ExecutorName = "auto",
     name: str | None = None,
     devices: Devices | Mapping[str, Any] | int | None = None,
     progress: bool | None = None,

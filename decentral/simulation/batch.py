@@ -51,7 +51,7 @@ def kind_of(setup: Setup) -> tuple:
     return trace.ops, trace.banks, timing, sizes, missing_weights, patterns, jax.tree.structure(algorithms[0])
 
 
-def group_by_kind(kinds: Mapping[Key, Any]) -> list[list[Key]]:
+def group_by_kind(kinds: Mapping[Key, Sequence]) -> list[list[Key]]:
     """Group the keys of a mapping by equal values, preserving their order."""
     groups: list[tuple[Any, list[Key]]] = []  # Tree structures are compared instead of hashed.
     for key, kind in kinds.items():

@@ -6,8 +6,9 @@ import dataclasses
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Self
+from typing import Any, Literal, Self, get_args
 
+import networkx as nx
 import numpy as np
 
 from decentral._internal import lazy_names
@@ -55,7 +56,8 @@ from decentral.simulation.tables import (
 )
 from decentral.topology import DirectedTopology, Topology
 
-CONSTANTS = ("assumed", "realized")
+GraphConstants = Literal["assumed", "realized"]
+CONSTANTS = get_args(GraphConstants)
 
 
 @dataclass(frozen=True)
@@ -125,7 +127,7 @@ class Inputs:
     methods: tuple[Method, ...] = ()
     seeds: Sequence[int]
     cluster: Cluster | None
-    given_cluster: Any
+    given_cluster: Cluster | nx.Graph | Mapping | str | None
     stop: AnyStop
     record: Record
     devices: Devices | None
@@ -136,13 +138,13 @@ class Inputs:
     @classmethod
     def of(
         cls,
-        problem: Any,
+        problem: Problem | Mapping | str | Sequence[Problem],
         topology: Any,
         *,
         stop: Any,
-        cluster: Any = None,
-        record: Any = None,
-        devices: Any = None,
+        cluster: Cluster | nx.Graph | Mapping | str | None = None,
+        record: Record | Mapping | None = None,
+        devices: Devices | Mapping | int | None = None,
         seeds: int | Sequence[int] = 1,
         initial: PyTree = None,
         cache: Cache | None = None,
@@ -227,7 +229,11 @@ def _one_or_per_seed(name: str, value: Any, n_seeds: int) -> tuple:
 
 
 def _topology(
-    cache: Cache, given: Any, seed: int, n_workers: int | None, cluster: Any
+    cache: Cache,
+    given: Any,
+    seed: int,
+    n_workers: int | None,
+    cluster: Cluster | nx.Graph | Mapping | str | None,
 ) -> tuple[Any, list[UserWarning]]:
     own_seed = seed if takes_seed(given, ALL_TOPOLOGIES) else None
     key = "topology", id(given), own_seed, id(cluster) if is_network(given) else None
@@ -235,7 +241,7 @@ def _topology(
 
 
 def _cluster(
-    cache: Cache, given: Any, workers: Topology | DirectedTopology | int
+    cache: Cache, given: Cluster | nx.Graph | Mapping | str | None, workers: Topology | DirectedTopology | int
 ) -> tuple[Any, list[UserWarning]]:
     if not isinstance(workers, int) and workers.network is None and not workers.labels:
         workers = workers.n  # All such graphs share one cluster.
@@ -257,10 +263,10 @@ def check_seeds(seeds: int | Sequence[int]) -> Sequence[int]:
 
 
 def setup_of(
-    problem: Any,
+    problem: Problem | Mapping | str | Sequence[Problem],
     topology: Any,
     algorithm: Any,
-    protocol: Any = None,
+    protocol: Protocol | Mapping | str | None = None,
     *,
     name: str | None = None,
     constants: str = "assumed",

@@ -123,7 +123,7 @@ def _context(setup: Setup, start: Start, algorithm: Algorithm) -> ExecutionConte
     context = ExecutionContext(
         algorithm=algorithm,
         shards=_shards(setup, start.program),
-        shard_of=shard_of.astype(np.int32),
+        shard_of=jax.device_put(shard_of.astype(np.int32)),
         keys=keys,
         gradient_scale=scales.gradients,
         feedback_keys=feedback_keys(trace, setup.algorithms[0], keys),
@@ -131,7 +131,9 @@ def _context(setup: Setup, start: Start, algorithm: Algorithm) -> ExecutionConte
         step_scale=scales.steps,
         neighbors=neighbors,
         model_state=initial_model_states(setup.problems),
-        position=None if run_unit(setup.algorithms[0]) is None else np.zeros((), problem.dtype),
+        position=None
+        if run_unit(setup.algorithms[0]) is None
+        else jax.device_put(np.zeros((), problem.dtype)),
     )
     return jax.device_put(context)
 

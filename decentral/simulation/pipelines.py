@@ -14,7 +14,7 @@ from decentral.trace.stream import Stream
 from decentral.trace.trace import Trace
 
 
-def _longest_pipeline(problem: Any, topology: Topology) -> int | None:
+def _longest_pipeline(problem: Problem, topology: Topology) -> int | None:
     """Return the most stages for which the graph links the consecutive workers of every pipeline."""
     linked_to_previous = {second for first, second in topology.edges.tolist() if second == first + 1}
     # Each of the other workers must start a pipeline, so its index must be a multiple of the length.
@@ -75,7 +75,7 @@ def arranged_for(
     return problem.pipelined(stages, distinct=as_optimizer(algorithm.optimizer).has_groups)
 
 
-def arranged_for_trace(algorithm: Algorithm, problem: Any, trace: Trace | Stream) -> Any:
+def arranged_for_trace(algorithm: Algorithm, problem: Problem, trace: Trace | Stream) -> Problem:
     """Return the problem in the form that the algorithm trains, with the number of stages that the trace has."""
     if trace.has_stages != isinstance(algorithm, StageAlgorithm):
         name = type(algorithm).__name__

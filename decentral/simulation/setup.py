@@ -22,6 +22,7 @@ from decentral.executor.devices import Devices, as_devices
 from decentral.executor.start import starts_differ
 from decentral.problem import Problem
 from decentral.protocol import Environment, Requirements
+from decentral.protocol.stop import AnyStop
 from decentral.results.record import Record
 from decentral.simulation.environment import with_common_ports
 from decentral.simulation.hyperparameters import resolve_all
@@ -90,7 +91,7 @@ class Setup:
     protocol: Any = None
     cluster: Cluster | None = None
     stop: Any = None
-    given_stop: Any = None
+    given_stop: AnyStop | None = None
     constants: str = "assumed"
     may_stream: bool = False
     size: Size | None = None

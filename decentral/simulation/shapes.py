@@ -21,7 +21,7 @@ from decentral.algorithm.cuts import Cuts
 from decentral.algorithm.server import ServerAlgorithm
 from decentral.errors import Conflict, InvalidInput
 from decentral.executor import instructions
-from decentral.executor.instructions import FREE_GRADIENT, Actor, Local, Pair
+from decentral.executor.instructions import FREE_GRADIENT, Actor, ActorLocal, Pair
 from decentral.executor.memory import size_of
 from decentral.executor.program import of_first_worker
 from decentral.problem import Problem
@@ -153,7 +153,7 @@ def _first_message(problem: Problem, algorithm: Any, state: PyTree, key: jax.Arr
         return problem.oracle(algorithm.oracle)(params, shards, jnp.zeros((), jnp.int32), key, count)
 
     actor = Actor(state, jnp.zeros((), problem.dtype), jnp.zeros((), jnp.uint32), algorithm, oracle, key)
-    return algorithm.message(state, Local(actor, jnp.int32(0), is_collective=True), key)[0]
+    return algorithm.message(state, ActorLocal(actor, jnp.int32(0), is_collective=True), key)[0]
 
 
 def message_shares(
@@ -175,7 +175,7 @@ def _first_reply(algorithm: Any, server: PyTree, message: PyTree, key: jax.Array
     return algorithm.serve(server, algorithm.decode(message), key)[1]
 
 
-def wire_bytes(shapes: Shapes, size: Callable[[Any], float]) -> dict[str, Any]:
+def wire_bytes(shapes: Shapes, size: Callable[[Any], float]) -> dict[str, float]:
     """Return the fields of ``StepCosts`` for sent bytes, as measured by ``size(shapes)``."""
     message = shapes.model if shapes.message is None else shapes.message
     return {
@@ -243,7 +243,7 @@ def slot_shapes(problem: Problem, algorithm: Algorithm, shapes: Shapes) -> dict[
     return elements
 
 
-def _pipeline_elements(problem: Any, algorithm: Any, state: PyTree) -> dict[str, Any]:
+def _pipeline_elements(problem: Problem, algorithm: Any, state: PyTree) -> dict[str, Any]:
     """Trace one batch through a pipeline, and return an example of each kind of state and buffer.
 
     A *stage token* is an activation, a *cotoken* its gradient, and a *stash* what a forward pass saves for the

@@ -66,13 +66,13 @@ def _with_settings(protocol: Any, settings: Table, algorithm: Algorithm) -> Prot
     return dataclasses.replace(protocol, **{key: as_tuples(value) for key, value in settings.items()})
 
 
-def as_record(value: Any) -> Record:
+def as_record(value: Record | Mapping | None) -> Record:
     """Convert a table of recording options. None gives the defaults."""
     return made("record", {} if value is None else value, RECORDS, Record, "uniform")
 
 
 def as_topology(
-    value: Any, seed: int, n: int | None = None, cluster: Any = None
+    value: Any, seed: int, n: int | None = None, cluster: Cluster | nx.Graph | Mapping | str | None = None
 ) -> Topology | DirectedTopology:
     """Convert a graph, its file, its name or a table. ``seed``, ``n`` and the cluster's network apply unless it has its own."""
     if isinstance(value, Topology | DirectedTopology):
@@ -110,14 +110,14 @@ def _from_matrix(graph: Any) -> Topology | DirectedTopology:
     return Topology.from_graph(graph)
 
 
-def workers_of(problem: Any) -> int | None:
+def workers_of(problem: Problem | Mapping | str) -> int | None:
     """Return the number of workers of a problem or of its table, or None if it does not state one."""
     if isinstance(problem, Mapping):
         return problem.get("n")
     return problem.n_workers if isinstance(problem, Problem) else None
 
 
-def as_problem(value: Any, seed: int, n: int) -> Problem:
+def as_problem(value: Problem | Mapping | str, seed: int, n: int) -> Problem:
     """Convert a problem's table. ``seed`` and ``n`` apply unless it has its own."""
     if isinstance(value, Problem):
         value.refresh()

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Hashable
+from collections.abc import Hashable, Mapping
 from functools import cached_property
 from typing import Any
 
@@ -36,7 +36,7 @@ from decentral.topology.nodes import (
     require_connected,
     require_neighbors,
 )
-from decentral.topology.rates import RATES, edge_shares
+from decentral.topology.rates import RATES, RateRule, edge_shares
 
 MAX_ARRAY_EDGES = 100_000_000
 
@@ -83,7 +83,7 @@ class Topology(Workers):
     edges: np.ndarray
     edge_rates: np.ndarray
     labels: tuple[Hashable, ...] = ()
-    network: Any = None
+    network: nx.Graph | Mapping | str | None = None
     rates_are_optimal: bool = False
 
     def __post_init__(self) -> None:
@@ -117,7 +117,7 @@ class Topology(Workers):
         name: str | None = None,
         rate: float | None = None,
         *,
-        rates: str | None = None,
+        rates: RateRule | None = None,
     ) -> Topology:
         """Create a topology from an undirected networkx graph.
 
@@ -472,7 +472,7 @@ def named(
     *,
     n: int,
     rate: float | None = None,
-    rates: str = "uniform",
+    rates: RateRule = "uniform",
     **arguments: object,
 ) -> Topology:
     """Create a topology from the name of a graph family, such as ``"ring"``, ``"torus"`` or ``"erdos_renyi"``.

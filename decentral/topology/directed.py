@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Hashable
+from collections.abc import Hashable, Mapping
 from typing import Any
 
 import networkx as nx
@@ -40,7 +40,7 @@ class DirectedTopology(Workers):
     n: int
     arcs: np.ndarray
     labels: tuple[Hashable, ...] = ()
-    network: Any = None
+    network: nx.Graph | Mapping | str | None = None
 
     def __post_init__(self) -> None:
         self._check_and_freeze("arcs")

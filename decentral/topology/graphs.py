@@ -11,7 +11,7 @@ import itertools
 import math
 from collections.abc import Callable
 from functools import partial, wraps
-from typing import Any, Concatenate, ParamSpec
+from typing import Concatenate, ParamSpec
 
 import networkx as nx
 import numpy as np
@@ -40,7 +40,7 @@ def check_edge_count(
 
 
 def _listed(
-    build: Callable[Concatenate[int, P], nx.Graph], kinds: dict[str, Any] = TOPOLOGIES
+    build: Callable[Concatenate[int, P], nx.Graph], kinds: dict[str, Callable] = TOPOLOGIES
 ) -> Callable[Concatenate[int, P], nx.Graph]:
     """Register a graph family in ``kinds``, check its ``n`` and ``seed``, and name its graphs."""
     name = build.__name__

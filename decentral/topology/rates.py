@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import math
 from functools import lru_cache
-from typing import NamedTuple
+from typing import Literal, NamedTuple, get_args
 
 import numpy as np
 import scipy.sparse as sp
@@ -29,7 +29,8 @@ import scipy.sparse as sp
 from decentral.errors import Conflict, check_choice, warn
 from decentral.topology.spectra import is_edge_transitive, nearly_disconnected
 
-RATES = ("uniform", "degree", "optimal")
+RateRule = Literal["uniform", "degree", "optimal"]
+RATES = get_args(RateRule)
 """The names of the ways to distribute the total exchange rate over the edges of a graph."""
 MAX_OPTIMAL_N = 512
 MAX_OPTIMAL_EDGES = 20_000

@@ -20,6 +20,7 @@ from functools import cached_property
 from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 
 from decentral._internal import files
 from decentral.errors import Conflict, InvalidInput, InvalidInputs, check_integer, check_number, suggest
@@ -167,9 +168,9 @@ class Trace:
     @classmethod
     def from_arrays(
         cls,
-        time_s,
-        op,
-        operands,
+        time_s: npt.ArrayLike,
+        op: npt.ArrayLike,
+        operands: npt.ArrayLike,
         *,
         n_workers: int,
         ops: Sequence[str | Op] = ("gradient", "exchange"),

@@ -209,6 +209,7 @@ def on_devices(
 def _with_cuts(job: Job, algorithm: Algorithm, problem: Problem | None, cluster: Cluster) -> Job:
     """Fix the fields of the layout that follow from an algorithm's cuts."""
     cuts = algorithm.cuts
+    assert cuts is not None
     if problem is not None:
         activations = problem.stages.boundaries
     elif isinstance(job.model, Transformer):
@@ -488,5 +489,5 @@ def _with_stage_sizes(costs: StepCosts, algorithm: Algorithm, job: Job, batch: f
             (round(forward_fraction * size), round(backward_fraction * size)) for size in dense_bytes
         ),
         error_bytes=error_bytes,
-        message_bytes=round(model.trainable_parameters * bits / 8 / len(stages)),
+        message_bytes=round(float(model.trainable_parameters) * bits / 8 / len(stages)),
     )

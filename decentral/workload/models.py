@@ -26,6 +26,9 @@ RESNETS = {
 }
 """The block type and the blocks per group of each ResNet depth (He et al., https://arxiv.org/abs/1512.03385, table 1)."""
 
+Quantity = float | np.ndarray
+"""A number, or an array of them that describes many workloads at once."""
+
 
 class Product(NamedTuple):
     """A product of a ``(rows, inputs)`` and an ``(inputs, outputs)`` matrix that is computed ``calls`` times in sequence."""
@@ -107,21 +110,21 @@ class MatrixProduct(NamedTuple):
     """
 
     name: str
-    inputs: Any
-    outputs: Any
+    inputs: Quantity
+    outputs: Quantity
     split: str
-    tokens: Any = 1
-    experts: Any = 1
-    merged: Any = 1
+    tokens: Quantity = 1
+    experts: Quantity = 1
+    merged: Quantity = 1
     is_frozen: bool = False
 
     @property
-    def parameters(self) -> Any:
+    def parameters(self) -> Quantity:
         """The number of weights of this linear layer, summed over all experts."""
         return self.inputs * self.outputs * self.experts
 
     @property
-    def flops(self) -> Any:
+    def flops(self) -> Quantity:
         """The forward FLOPs of this linear layer for one token."""
         return 2.0 * self.inputs * self.outputs * self.tokens
 
@@ -147,15 +150,15 @@ class MoE:
             ``Layout.dispatcher`` is "deepep" or "hybridep", which send a token once to each node.
     """
 
-    experts: Any
-    top_k: Any
-    ffn: Any
-    shared_ffn: Any = 0
-    capacity_factor: Any = 0
-    dense_layers: Any = 0
-    skew: Any = 0
-    imbalance: Any = 1
-    node_limit: Any = None
+    experts: Quantity
+    top_k: Quantity
+    ffn: Quantity
+    shared_ffn: Quantity = 0
+    capacity_factor: Quantity = 0
+    dense_layers: Quantity = 0
+    skew: Quantity = 0
+    imbalance: Quantity = 1
+    node_limit: Quantity | None = None
 
 
 @dataclass(frozen=True)
@@ -173,11 +176,11 @@ class LatentAttention:
         value_dim: The value dimension per head.
     """
 
-    query_rank: Any
-    kv_rank: Any
-    nope_dim: Any = 128
-    rope_dim: Any = 64
-    value_dim: Any = 128
+    query_rank: Quantity
+    kv_rank: Quantity
+    nope_dim: Quantity = 128
+    rope_dim: Quantity = 64
+    value_dim: Quantity = 128
 
 
 @dataclass(frozen=True)
@@ -218,14 +221,14 @@ class Transformer:
         8030261248
     """
 
-    layers: Any
-    hidden: Any
-    heads: Any
-    ffn: Any
-    vocab: Any
-    sequence: Any
-    kv_heads: Any = None
-    head_dim: Any = None
+    layers: Quantity
+    hidden: Quantity
+    heads: Quantity
+    ffn: Quantity
+    vocab: Quantity
+    sequence: Quantity
+    kv_heads: Quantity | None = None
+    head_dim: Quantity | None = None
     gated: Any = False
     tied: Any = False
     learned_positions: bool = False
@@ -233,26 +236,26 @@ class Transformer:
     flash: bool = True
     moe: MoE | None = None
     latent: LatentAttention | None = None
-    window: Any = None
-    windowed: Any = 1.0
-    positions: Any = None
-    vector_parameters: Any = None
-    lora_rank: Any = None
+    window: Quantity | None = None
+    windowed: Quantity = 1.0
+    positions: Quantity | None = None
+    vector_parameters: Quantity | None = None
+    lora_rank: Quantity | None = None
 
     @property
-    def kv(self) -> Any:
+    def kv(self) -> Quantity:
         """The number of key-value heads."""
         return self.heads if self.kv_heads is None else self.kv_heads
 
     @property
-    def query_dim(self) -> Any:
+    def query_dim(self) -> Quantity:
         """The dimension of one head's queries and keys."""
         if self.latent:
             return self.latent.nope_dim + self.latent.rope_dim
         return self.hidden / np.asarray(self.heads) if self.head_dim is None else self.head_dim
 
     @property
-    def value_dim(self) -> Any:
+    def value_dim(self) -> Quantity:
         """The dimension of one head's values."""
         return self.latent.value_dim if self.latent else self.query_dim
 
@@ -282,7 +285,9 @@ class Transformer:
             output,
         ]
 
-    def _ffn(self, name: str, width: Any, tokens: Any = 1, experts: Any = 1) -> list[MatrixProduct]:
+    def _ffn(
+        self, name: str, width: Quantity, tokens: Quantity = 1, experts: Quantity = 1
+    ) -> list[MatrixProduct]:
         branches = 1 + np.asarray(self.gated, int)
         return [
             MatrixProduct(f"{name} up", self.hidden, branches * width, "outputs", tokens, experts, branches),
@@ -336,18 +341,18 @@ class Transformer:
     # -- parameters -------------------------------------------------------------------------------------------------------
 
     @property
-    def position_parameters(self) -> Any:
+    def position_parameters(self) -> Quantity:
         """The number of parameters in learned position embeddings."""
         positions = self.sequence if self.positions is None else self.positions
         return np.asarray(positions, float) * self.hidden * self.learned_positions
 
     @property
-    def embedding_parameters(self) -> Any:
+    def embedding_parameters(self) -> Quantity:
         """The number of parameters in the input embedding, including learned position embeddings."""
         return np.asarray(self.vocab, float) * self.hidden + self.position_parameters
 
     @property
-    def expert_parameters(self) -> Any:
+    def expert_parameters(self) -> Quantity:
         """The number of parameters in the routed experts of all layers."""
         if self.moe is None:
             return np.zeros(())
@@ -357,7 +362,7 @@ class Transformer:
         )
 
     @property
-    def layer_parameters(self) -> Any:
+    def layer_parameters(self) -> Quantity:
         """The number of parameters in all layers and the final norm, without embeddings."""
         total = sum(
             np.asarray(count, float) * sum(linear.parameters for linear in linears)
@@ -367,13 +372,13 @@ class Transformer:
         return total + np.asarray(self.layers, float) * vectors + self.hidden
 
     @property
-    def parameters(self) -> Any:
+    def parameters(self) -> Quantity:
         """The number of parameters of the whole model."""
         untied = np.where(self.tied, 0.0, np.asarray(self.vocab, float) * self.hidden)
         return self.layer_parameters + self.embedding_parameters + untied
 
     @property
-    def trainable_parameters(self) -> Any:
+    def trainable_parameters(self) -> Quantity:
         """The number of parameters that have gradients and optimizer state, and that workers exchange."""
         if self.lora_rank is None:
             return self.parameters
@@ -385,7 +390,7 @@ class Transformer:
         )
 
     @property
-    def active_parameters(self) -> Any:
+    def active_parameters(self) -> Quantity:
         """The number of parameters that are used to process one token, including the input embedding.
 
         In a mixture of experts, this excludes the experts to which the token is not sent.
@@ -398,14 +403,14 @@ class Transformer:
     # -- FLOPs ------------------------------------------------------------------------------------------------------------
 
     @property
-    def linear_flops(self) -> Any:
+    def linear_flops(self) -> Quantity:
         """The FLOPs per token that the linear layers of all transformer blocks need in the forward pass."""
         return sum(
             np.asarray(count, float) * sum(linear.flops for linear in linears)
             for count, linears in self.kinds()
         )
 
-    def core_flops(self, *, full: bool) -> Any:
+    def core_flops(self, *, full: bool) -> Quantity:
         """Return the FLOPs per token of attention in the forward pass, summed over all layers.
 
         Only the attention scores and the weighted sums of values are counted, not the linear projections.
@@ -423,24 +428,24 @@ class Transformer:
         return 2.0 * self.layers * attended * self.heads * (self.query_dim + self.value_dim)
 
     @property
-    def forward_flops(self) -> Any:
+    def forward_flops(self) -> Quantity:
         """The FLOPs per token that the forward pass requires. Masked attention scores are not counted."""
         return self.linear_flops + self.core_flops(full=False) + self.logits.flops
 
     @property
-    def frozen_flops(self) -> Any:
+    def frozen_flops(self) -> Quantity:
         """The FLOPs per token that the backward pass saves because frozen weights need no gradient."""
         if self.lora_rank is None:
             return 0.0
         return self.linear_flops + self.logits.flops - 2 * self.trainable_parameters
 
     @property
-    def gradient_flops(self) -> Any:
+    def gradient_flops(self) -> Quantity:
         """The FLOPs that the forward and the backward pass require for one sequence."""
         return (3 * self.forward_flops - self.frozen_flops) * self.sequence
 
     @property
-    def tokens_per_sample(self) -> Any:
+    def tokens_per_sample(self) -> Quantity:
         """The sequence length."""
         return self.sequence
 
@@ -461,10 +466,12 @@ class Transformer:
         for repeats, linears in self.kinds():
             flops = sum(linear.flops for linear in linears) + self.core_flops(full=False) / self.layers
             parameters = sum(linear.parameters for linear in linears)
-            blocks += [StageWorkload(flops, parameters, 2.0 * self.sequence * self.hidden)] * int(repeats)
+            blocks += [
+                StageWorkload(float(flops), float(parameters), float(2 * self.sequence * self.hidden))
+            ] * int(repeats)
         blocks[0] = blocks[0]._replace(parameters=blocks[0].parameters + self.embedding_parameters)
         remaining = self.parameters - sum(block.parameters for block in blocks[:-1])
-        blocks[-1] = StageWorkload(blocks[-1].share + self.logits.flops, remaining, 0.0)
+        blocks[-1] = StageWorkload(blocks[-1].share + float(self.logits.flops), float(remaining), 0.0)
         return _split(blocks, count)
 
 
@@ -475,31 +482,31 @@ class _Network:
     forward_flops: Any
     forward_bytes: Any
     layers: Any
-    backward_flops: Any = None
-    saved_bytes: Any = None
-    frozen_parameters: Any = 0
-    attention_flops: Any = 0.0
-    tokens_per_sample: Any = None
+    backward_flops: Quantity | None = None
+    saved_bytes: Quantity | None = None
+    frozen_parameters: Quantity = 0
+    attention_flops: Quantity = 0.0
+    tokens_per_sample: Quantity | None = None
 
     @property
-    def active_parameters(self) -> Any:
+    def active_parameters(self) -> Quantity:
         """The number of parameters that are used to process one sample, which is assumed to be all of them."""
         return self.parameters
 
     @property
-    def trainable_parameters(self) -> Any:
+    def trainable_parameters(self) -> Quantity:
         """The number of parameters that have gradients and optimizer state, and that workers exchange."""
         return self.parameters - self.frozen_parameters
 
     @property
-    def gradient_flops(self) -> Any:
+    def gradient_flops(self) -> Quantity:
         """The FLOPs that the forward and the backward pass require for one sample."""
         if self.backward_flops is None:
             return 3 * self.forward_flops
         return self.forward_flops + self.backward_flops
 
     @property
-    def activation_bytes(self) -> Any:
+    def activation_bytes(self) -> Quantity:
         """The bytes per sample that are stored for the backward pass."""
         # By default, each activation crosses memory three times in the forward pass, and is stored once.
         return self.forward_bytes / 3 if self.saved_bytes is None else self.saved_bytes
@@ -630,15 +637,15 @@ class Measured(_Network):
         layers: The parts into which a pipeline can split the model, if they are known.
     """
 
-    parameters: Any
-    forward_flops: Any
-    forward_bytes: Any = 0.0
+    parameters: Quantity
+    forward_flops: Quantity
+    forward_bytes: Quantity = 0.0
     name: str = "measured"
-    backward_flops: Any = None
-    saved_bytes: Any = None
-    frozen_parameters: Any = 0
-    attention_flops: Any = 0.0
-    tokens_per_sample: Any = None
+    backward_flops: Quantity | None = None
+    saved_bytes: Quantity | None = None
+    frozen_parameters: Quantity = 0
+    attention_flops: Quantity = 0.0
+    tokens_per_sample: Quantity | None = None
     products: tuple[Product, ...] = ()
     projection: ProjectionSize | None = None
     layers: tuple[StageWorkload, ...] = ()

@@ -10,6 +10,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import Jaxpr
 
 from decentral.errors import InvalidInput, warn
 from decentral.executor.memory import parameters_of
@@ -210,7 +211,7 @@ def _as_transformer(problem: Problem, measured: Measured) -> Transformer | None:
         arguments = translate_config(problem.model.config).table
     except InvalidInput:
         return None
-    arguments["sequence"] = round(measured.tokens_per_sample)
+    arguments["sequence"] = round(float(measured.tokens_per_sample))
     for key, part_class in (("moe", MoE), ("latent", LatentAttention)):
         if key in arguments:
             arguments[key] = part_class(**arguments[key])
@@ -230,10 +231,10 @@ def _agrees(model: Transformer, measured: Measured) -> bool:
     margin = CONFIG_TOLERANCE * model.gradient_flops
     has_same_flops = -margin <= measured.gradient_flops - model.gradient_flops <= masked_flops + margin
     has_same_size = math.isclose(model.parameters, measured.parameters, rel_tol=CONFIG_TOLERANCE)
-    return has_same_flops and has_same_size
+    return bool(has_same_flops and has_same_size)
 
 
-def _traced(problem: Problem, oracle: Callable) -> tuple[Any, list[bool]]:
+def _traced(problem: Problem, oracle: Callable) -> tuple[Jaxpr, list[bool]]:
     """Return the jaxpr of a problem's gradient function, and for each of its inputs whether it holds data."""
     params = jax.eval_shape(problem.initial, jax.random.key(0))
     data = (problem.shards, jnp.int32(0), jax.random.key(0), jnp.uint32(0))

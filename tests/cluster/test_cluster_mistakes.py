@@ -5,6 +5,7 @@ import pytest
 import decentral
 from decentral import load_cluster
 from decentral._internal.config.overrides import overridden
+from decentral.cluster import read_cluster
 from decentral.cost import price
 from tests.helpers.devices import step_on
 from tests.helpers.errors import mentions, raises_invalid

@@ -277,7 +277,7 @@ def gossip(**keys) -> dict:
         ({"algorithm": 3}, raises_invalid("algorithm", "[[algorithm]]", *ALGORITHMS)),
         ({"algorithm": [3]}, raises_invalid("algorithm.0", got=3)),
         (gossip(name=3), raises_invalid("algorithm.0.name", got=3)),
-        (gossip(optimizer="adam"), raises_invalid("algorithm.gossip.optimizer", got="adam")),
+        (gossip(optimizer=True), raises_invalid("algorithm.gossip.optimizer", got=True)),
         (gossip(optimizer={"kind": 3}), raises_invalid("algorithm.gossip.optimizer.kind", got=3)),
         (
             gossip(optimizer={"learning_rate": True}),

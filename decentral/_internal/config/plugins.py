@@ -7,7 +7,7 @@ import importlib.machinery
 import importlib.util
 import inspect
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +23,7 @@ _imported: dict[str, str] = {}
 """The folder from which each module was imported by :func:`import_module`, by module name."""
 
 
-def remember(category: str, kind: str, plugin: Any) -> None:
+def remember(category: str, kind: str, plugin: Callable | type) -> None:
     """Record a plug-in and its source code."""
     _registered[category, kind] = plugin
     try:  # Read the source now, because the file may change while this process still runs the old code.
@@ -95,7 +95,7 @@ def modules() -> list[tuple[str, str]]:
     return [(name, folder) for name, folder in (homes | _imported).items() if folder and name != "__main__"]
 
 
-def named_in(tables: Any) -> list[Any]:
+def named_in(tables: Mapping) -> list[Any]:
     """Return the plug-ins that a spec names, including those in its tuning grids."""
     return [_registered[name] for name in _names(tables, None) if name in _registered]
 
@@ -127,22 +127,22 @@ def _category_under(category: str | None, key: str) -> str | None:
     return next((named for named in NAMED if key == named or key.endswith(f"_{named}")), None)
 
 
-def needed(tables: Any) -> list[str]:
+def needed(tables: Mapping) -> list[str]:
     """Return the modules that define a spec's plug-ins."""
     return list(dict.fromkeys(plugin.__module__ for plugin in named_in(tables)))
 
 
-def flags(tables: Any) -> str:
+def flags(tables: Mapping) -> str:
     """Return the options that import a spec's plug-ins, each with a leading space."""
     return "".join(f" --import {quoted(name)}" for name in needed(tables))
 
 
-def code_of(tables: Any) -> list[str]:
+def code_of(tables: Mapping) -> list[str]:
     """Return the source code that a spec's plug-ins had when they were registered."""
     return list(dict.fromkeys(_code[plugin] for plugin in named_in(tables)))
 
 
-def require_imported(listed: Any) -> None:
+def require_imported(listed: Sequence[str]) -> None:
     """Check that a spec's modules are imported already, since reading it executes no code."""
     names: Iterable[Any] = listed if isinstance(listed, list | tuple) else [listed]
     if not all(isinstance(name, str) for name in names):

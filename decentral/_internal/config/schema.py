@@ -77,6 +77,8 @@ def table_type(
 def _readable(hint: Any, number: Any) -> Any:
     """Reduce an annotation to what TOML can express: ``str | np.ndarray`` becomes ``str``."""
     parts = typing.get_args(hint) if typing.get_origin(hint) in (typing.Union, UnionType) else (hint,)
+    # The constructor checks a choice, and its message proposes the closest one.
+    parts = [str if typing.get_origin(part) is typing.Literal else part for part in parts]
     replacements = {int: Int32, float: number or float}
     simple = [
         replacements.get(part, part)

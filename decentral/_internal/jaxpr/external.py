@@ -16,8 +16,9 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 from jax.core import ShapedArray
-from jax.extend.core import Jaxpr, JaxprEqn, Primitive, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Primitive, Var
 from jax.interpreters import ad, batching, mlir
+from jax.tree_util import PyTreeDef
 
 from decentral._internal.debugging import is_jit_disabled
 from decentral._internal.pytrees import PyTree
@@ -51,7 +52,7 @@ class Callee:
     """The function of an external call, with the structure of its arguments and the shapes of its flattened result."""
 
     function: Callable
-    argument_structure: Any
+    argument_structure: PyTreeDef
     result_shapes: Sequence[ShapedArray]
 
     def __call__(self, leaves: Sequence[Any]) -> list[jax.Array]:
@@ -134,7 +135,7 @@ def cut_at_calls(jaxpr: Jaxpr) -> tuple[Jaxpr, list[Cut]]:
     # For each part, the new input variable that stands for each value that it carries.
     carried: list[dict[Var, Var]] = [{} for _ in calls]
 
-    def with_carried_inputs(part: int, atoms: Iterable[Any]) -> list[Any]:
+    def with_carried_inputs(part: int, atoms: Iterable[Var | Literal]) -> list[Var | Literal]:
         """Replace the variables that an earlier part computes with the inputs that carry them."""
         replaced = []
         for atom in atoms:
@@ -192,7 +193,7 @@ def _parts(equations: Sequence[JaxprEqn], calls: Sequence[JaxprEqn]) -> dict[Var
 
 
 def needed_equations(
-    equations: Sequence[JaxprEqn], outputs: Iterable[Any], *, keep_effects: bool
+    equations: Sequence[JaxprEqn], outputs: Iterable[Var | Literal], *, keep_effects: bool
 ) -> list[JaxprEqn]:
     """Return the equations on which the outputs depend, and optionally those that side effects need."""
     needed = set(_variables(outputs))
@@ -205,18 +206,18 @@ def needed_equations(
 
 
 def rewired(
-    jaxpr: Jaxpr, inputs: Sequence[Var], equations: Sequence[JaxprEqn], outputs: Sequence[Any]
+    jaxpr: Jaxpr, inputs: Sequence[Var], equations: Sequence[JaxprEqn], outputs: Sequence[Var | Literal]
 ) -> Jaxpr:
     """Return a program with the constants of ``jaxpr`` and the given inputs, equations and outputs."""
     debug_info = jaxpr.debug_info.with_unknown_names()
     return jaxpr.replace(invars=inputs, eqns=equations, outvars=outputs, debug_info=debug_info)
 
 
-def _variables(atoms: Iterable[Any]) -> list[Var]:
+def _variables(atoms: Iterable[Var | Literal]) -> list[Var]:
     return [atom for atom in atoms if isinstance(atom, Var)]
 
 
-def _extend(items: list, added: Iterable[Any]) -> range:
+def _extend(items: list, added: Iterable[Var | Literal]) -> range:
     """Append to a list, and return the indices of the new items."""
     first = len(items)
     items.extend(added)

@@ -24,7 +24,7 @@ QUICK_COMPILATION: dict[str, Any] = {"xla_backend_optimization_level": 0}
 _TINY_SIZE = 64
 
 
-def shapes_like(tree: Any, sharding: Any = None) -> Any:
+def shapes_like(tree: Any, sharding: jax.sharding.Sharding | None = None) -> Any:
     """Return a pytree with a ``jax.ShapeDtypeStruct`` in place of every array."""
     return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=sharding), tree)
 
@@ -44,12 +44,12 @@ class Call(NamedTuple):
     outputs: tuple[int, ...]
     inputs: tuple[int, ...]
     donated: int
-    function: Any
+    function: Callable
     has_effects: bool
     output_shapes: list[jax.ShapeDtypeStruct]
     output_bytes: list[int]
-    executables: dict[Any, Any]
-    temporary_bytes: dict[Any, int]
+    executables: dict[jax.Device, jax.stages.Compiled]
+    temporary_bytes: dict[jax.Device, int]
 
 
 class Kernel:
@@ -186,7 +186,7 @@ class Kernel:
             temporary_bytes={},
         )
 
-    def executable(self, call: Call, device: Any) -> Any:
+    def executable(self, call: Call, device: jax.Device) -> jax.stages.Compiled:
         """Compile ``call``, which computes some outputs of the traced function, for one device. The result is cached."""
         if device not in call.executables:
             sharding = make_single_device_sharding(device)

@@ -19,6 +19,7 @@ from jax import lax
 from jax.core import ShapedArray
 from jax.extend.core import Primitive
 from jax.interpreters import mlir
+from jax.tree_util import PyTreeDef
 
 from decentral._internal.arrays import is_key
 from decentral._internal.pytrees import PyTree
@@ -53,9 +54,9 @@ class Packing:
         dtypes: The dtype of each buffer.
     """
 
-    structure: Any
+    structure: PyTreeDef
     segments: tuple[tuple[Segment, ...], ...]
-    dtypes: tuple[Any, ...]
+    dtypes: tuple[np.dtype, ...]
 
     @classmethod
     def of(cls, tree: PyTree, params: PyTree = None) -> Packing:
@@ -167,7 +168,7 @@ def _first_equal(packing: Packing) -> Packing:
     return packing
 
 
-def _part_lengths(node: Any, params: Any) -> Iterator[int]:
+def _part_lengths(node: PyTreeDef, params: PyTreeDef) -> Iterator[int]:
     """Yield the number of leaves in each part of a tree structure that is packed separately."""
     if node.num_leaves <= 1 or node == params:
         yield node.num_leaves
@@ -180,7 +181,7 @@ def _part_lengths(node: Any, params: Any) -> Iterator[int]:
         yield node.num_leaves
 
 
-def _has_fields(node: Any, params: Any) -> bool:
+def _has_fields(node: PyTreeDef, params: PyTreeDef) -> bool:
     kind = node.node_data()[0]
     # A model may itself be a dataclass. It then also appears with masked or compressed tensors.
     if kind is not tuple and params.num_nodes > 1 and kind is params.node_data()[0]:
@@ -188,7 +189,7 @@ def _has_fields(node: Any, params: Any) -> bool:
     return issubclass(kind, tuple) or dataclasses.is_dataclass(kind)
 
 
-def _contains(node: Any, params: Any) -> bool:
+def _contains(node: PyTreeDef, params: PyTreeDef) -> bool:
     if node.num_nodes <= params.num_nodes:
         return node == params
     return any(_contains(child, params) for child in node.children())

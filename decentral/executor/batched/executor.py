@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from functools import partial
 from operator import itemgetter
 from typing import Any
@@ -42,7 +42,7 @@ from decentral.executor.devices import fetched
 from decentral.executor.evaluation import flowed_params, held, state_recorder
 from decentral.executor.memory import check_banks
 from decentral.executor.model_metrics import alignments, batch_metrics, log_of
-from decentral.executor.program import Program
+from decentral.executor.program import ExecutionContext, Program
 from decentral.executor.start import checked_states
 from decentral.executor.targets import Targets
 from decentral.problem.evaluation import stacked_metrics
@@ -278,7 +278,7 @@ class BatchedExecutor(Executor):
         return self.plan.final_write_s if record is None else self.plan.last_write_s[record]
 
     def traced_metrics(
-        self, banks: Banks, elapsed: Any, context: Any, targets: Targets
+        self, banks: Banks, elapsed: jax.Array, context: ExecutionContext, targets: Targets
     ) -> dict[str, jax.Array]:
         """Return the metrics that JAX can differentiate, with one value per seed."""
         of_states, models = self._recorder(banks, elapsed, context, targets)
@@ -374,7 +374,7 @@ class BatchedExecutor(Executor):
         )
 
     @property
-    def rounding(self) -> Any:  # noqa: D102
+    def rounding(self) -> Hashable:  # noqa: D102
         return self.plan.widths, self.program.occurs
 
     def info(self) -> dict[str, Any]:  # noqa: D102

@@ -251,7 +251,7 @@ class _Columns(NamedTuple):
 
     operands: np.ndarray
     elapsed: np.ndarray
-    count: np.ndarray
+    count: np.ndarray  # type: ignore[override]
 
 
 @kernel
@@ -688,7 +688,7 @@ class _EventClocks(NamedTuple):
     """The elapsed times and the counts of :class:`BatchPlan`, with all times in seconds."""
 
     elapsed_s: np.ndarray
-    count: np.ndarray
+    count: np.ndarray  # type: ignore[override]
     group_elapsed_s: np.ndarray
     last_write_s: np.ndarray
 

@@ -103,7 +103,9 @@ class _Fetcher:
         self._segments: tuple[Segment, ...] = ()
         self._tensors: list[np.ndarray] = []
 
-    def tensor(self, value: Any, segments: tuple[Segment, ...], position: int) -> np.ndarray:
+    def tensor(
+        self, value: jax.Array | np.ndarray, segments: tuple[Segment, ...], position: int
+    ) -> np.ndarray:
         if value is not self._value or segments is not self._segments:
             array = unwrap_keys(value)
             if isinstance(array, jax.Array):
@@ -153,7 +155,11 @@ class _Loader:
         return home
 
     def _new_buffer(
-        self, tensors: tuple[int, ...], segments: tuple[Segment, ...], shape: Any, owner: int | None
+        self,
+        tensors: tuple[int, ...],
+        segments: tuple[Segment, ...],
+        shape: jax.ShapeDtypeStruct,
+        owner: int | None,
     ) -> Buffer:
         """Join the tensors with the given numbers in a buffer for the device ``owner``, or for every rank if None."""
         store = self._store
@@ -173,7 +179,7 @@ class _Loader:
             store.values([buffer], owner)
         return buffer
 
-    def _tensor(self, number: int, shape: Any) -> Any:
+    def _tensor(self, number: int, shape: jax.ShapeDtypeStruct) -> np.ndarray:
         stored = jax.eval_shape(unwrap_keys, shape) if is_key(shape) else shape
         value = stored_array(self._arrays, f"state_{number}", stored.dtype)
         if value.shape != stored.shape:

@@ -31,7 +31,7 @@ class GroupEvent(NamedTuple):
 
     seed_index: int
     elapsed: np.ndarray
-    count: int
+    count: int  # type: ignore[override]
     slot: int
     sender: list[int]
     receiver: list[int]

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
+from jax.typing import DTypeLike
 
 from decentral._internal.arrays import as_stored
 from decentral.executor import instructions
@@ -129,7 +130,7 @@ class TwoSidedEvent:
             self._workspace.store.release(value.buffers)
 
 
-def _scalar(value: int, dtype: Any) -> _Value:
+def _scalar(value: int, dtype: DTypeLike) -> _Value:
     (buffer,) = scalars([value], dtype)
     return _Value([buffer], shapes=buffer.value)
 

@@ -141,7 +141,7 @@ class SequentialExecutor(Executor):
         load_checkpoint(self.layout, self.interpreter, arrays)
 
     @property
-    def rounding(self) -> Any:  # noqa: D102
+    def rounding(self) -> str:  # noqa: D102
         return self.name
 
     def info(self) -> dict[str, Any]:  # noqa: D102

@@ -10,7 +10,6 @@ import itertools
 from collections.abc import Sequence
 from functools import partial
 from operator import itemgetter
-from typing import Any
 
 import jax
 import numpy as np
@@ -25,6 +24,7 @@ from decentral.executor.sequential.store import START, Element, Place, Store
 from decentral.executor.sequential.workspace import Workspace, scalars
 from decentral.executor.start import checked_states, initial_state, server_key
 from decentral.problem import Problem
+from decentral.problem.model_state import ModelTensors
 from decentral.problem.stage_pass import stage_banks
 from decentral.trace.ops import RESET
 from decentral.trace.trace import Trace
@@ -184,8 +184,13 @@ def stage_places(layout: RunLayout, model: int) -> dict[str, list[Place]]:
 
 
 def _model_gradient(
-    problems: Sequence[Problem], point: PyTree, shard: int, stream: Any, step: Any, device: Any
-) -> Any:
+    problems: Sequence[Problem],
+    point: PyTree,
+    shard: int,
+    stream: jax.Array,
+    step: np.ndarray,
+    device: jax.Device,
+) -> ModelTensors:
     """Compute a model's mini-batch gradient on a shard, which is counted over all seeds."""
     seed_index, worker = divmod(shard, len(problems[0].shards["count"]))
     return problems[seed_index].compute_gradient(point, worker, stream, step, device)  # type: ignore[attr-defined]

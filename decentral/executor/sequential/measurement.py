@@ -212,5 +212,5 @@ def _row(tree: PyTree, index: int | slice) -> PyTree:
     return jax.tree.map(lambda leaf: np.asarray(leaf)[index], tree)
 
 
-def _as_json(metrics: Mapping[str, Any]) -> dict[str, Any]:
+def _as_json(metrics: Mapping[str, Any]) -> dict[str, float]:
     return {name: np.asarray(value, np.float64).tolist() for name, value in metrics.items()}

@@ -11,8 +11,8 @@ import socket
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
 
+import jax
 import numpy as np
 
 from decentral._internal import ranks
@@ -98,7 +98,7 @@ class MemoryPlan:
 
 
 def plan_memory(
-    layout: RunLayout, trace: Trace, slots: Mapping[str, int], devices: Sequence[Any]
+    layout: RunLayout, trace: Trace, slots: Mapping[str, int], devices: Sequence[jax.Device]
 ) -> MemoryPlan:
     """Predict this rank's memory. If any rank has too little, all of them raise an error."""
     plan = _Planner(layout, trace, slots, devices).plan()
@@ -128,7 +128,7 @@ def plan_memory(
     return plan
 
 
-def guarded_store(layout: RunLayout, plan: MemoryPlan, devices: Sequence[Any]) -> Store:
+def guarded_store(layout: RunLayout, plan: MemoryPlan, devices: Sequence[jax.Device]) -> Store:
     """Return an empty store that follows the plan, and that stops the run before it fills the host's memory."""
     store = Store(devices, plan.capacity_bytes)
     banks = layout.state_banks.keys() | (layout.program.used_banks() & layout.element_bytes.keys())
@@ -146,7 +146,7 @@ class _Planner:
     """
 
     def __init__(
-        self, layout: RunLayout, trace: Trace, slots: Mapping[str, int], devices: Sequence[Any]
+        self, layout: RunLayout, trace: Trace, slots: Mapping[str, int], devices: Sequence[jax.Device]
     ) -> None:
         self._layout = layout
         self._trace = trace

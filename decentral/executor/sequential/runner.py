@@ -393,7 +393,7 @@ class Runner:
                     result.block_until_ready()
 
 
-def _computing_on(device: Any) -> contextlib.AbstractContextManager:
+def _computing_on(device: jax.Device) -> contextlib.AbstractContextManager:
     """Make a device JAX's default, unless it already is, because the setting makes JAX compile its functions again."""
     default = jax.config.jax_default_device or jax.local_devices()[0]  # pyright: ignore[reportAttributeAccessIssue]
     return contextlib.nullcontext() if device == default else jax.default_device(device)

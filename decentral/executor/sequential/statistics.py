@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from functools import lru_cache
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -146,7 +145,7 @@ def _has_local_floats(buffer: Buffer) -> bool:
 
 
 @jax.jit
-def _device_magnitudes(arrays: list[Any]) -> jax.Array:
+def _device_magnitudes(arrays: list[jax.Array]) -> jax.Array:
     return jnp.stack([jnp.where(jnp.isnan(array), jnp.inf, jnp.abs(array)).max() for array in arrays])
 
 

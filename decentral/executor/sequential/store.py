@@ -121,7 +121,7 @@ class Store:
     """
 
     def __init__(
-        self, devices: Sequence[Any], capacity_bytes: float = math.inf, *, is_dry: bool = False
+        self, devices: Sequence[jax.Device], capacity_bytes: float = math.inf, *, is_dry: bool = False
     ) -> None:
         self.devices = list(devices)
         self.capacity_bytes = capacity_bytes

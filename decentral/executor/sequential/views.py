@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable, Hashable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -12,6 +12,7 @@ import numpy as np
 
 from decentral._internal.jaxpr.packing import Packing
 from decentral._internal.pytrees import PyTree
+from decentral.algorithm.base import Algorithm
 from decentral.executor.base import RunLayout
 from decentral.executor.evaluation import model_view
 from decentral.executor.sequential.initial import stage_places
@@ -140,7 +141,7 @@ class StateReader:
         ]
 
 
-def _model_view(algorithm: Any, state: PyTree, elapsed: jax.Array) -> tuple[PyTree, PyTree, PyTree]:
+def _model_view(algorithm: Algorithm, state: PyTree, elapsed: jax.Array) -> tuple[PyTree, PyTree, PyTree]:
     stored, flowed, metrics = model_view(algorithm, state, elapsed)
     is_constant = _is_same(stored, flowed) or _is_same(state, algorithm.flow(state, elapsed))
     return None if is_constant else stored, flowed, metrics

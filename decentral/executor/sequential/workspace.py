@@ -7,12 +7,13 @@ run's hyperparameters, data and random keys.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
 import jax
 import numpy as np
+from jax.typing import DTypeLike
 
 from decentral._internal.arrays import host_device
 from decentral._internal.cache import cached_per_call
@@ -39,7 +40,7 @@ _STEP_COUNT_ARGUMENT = 2
 
 
 @cached_per_call
-def _routines(program: Program, signature: Any) -> dict[Any, Routine]:
+def _routines(program: Program, signature: Hashable) -> dict[Any, Routine]:
     """Return the cache of routines that runs with the same program and shapes share."""
     return {}
 
@@ -93,7 +94,7 @@ class Workspace:
 
     def routine(
         self,
-        key: Any,
+        key: Hashable,
         function: Callable,
         arguments: Sequence[Any],
         consumed: Mapping[int, int | None] | None = None,
@@ -114,8 +115,8 @@ class Workspace:
         return self._routines[key]
 
     def _external_gradient(
-        self, point: ModelTensors, shards: PyTree, shard: Any, stream: Any, count: Any
-    ) -> Any:
+        self, point: ModelTensors, shards: PyTree, shard: jax.Array, stream: jax.Array, count: jax.Array
+    ) -> ModelTensors:
         """Stand for the gradient oracle of a model, which takes and returns whole buffers."""
         packed = point._replace(
             tensors=Packed.of(point.tensors, self.parameter_shapes),
@@ -161,7 +162,7 @@ class Workspace:
 
     def actor_routine(
         self,
-        key: Any,
+        key: Hashable,
         function: Callable,
         bank: str,
         others: Sequence[Any] = (),
@@ -247,7 +248,7 @@ class Workspace:
         return self._shards_and_keys[cut, worker]
 
 
-def scalars(values: Iterable[Any], dtype: Any) -> Element:
+def scalars(values: Iterable[Any], dtype: DTypeLike) -> Element:
     """Wrap scalar values in buffers, so that they can be passed to a traced function like the stored arrays.
 
     They stay in host memory, and do not count toward the memory that the executor tracks.

@@ -7,7 +7,6 @@ import dataclasses
 import functools
 import weakref
 from collections.abc import Callable, Hashable, Mapping
-from typing import Any
 
 import jax
 import numpy as np
@@ -69,7 +68,7 @@ class NetworkModel(JaxModel):
         evaluated._evaluate = evaluate
         return evaluated
 
-    def named_activations(self, params: PyTree, batch: PyTree) -> Mapping[str, Any]:  # noqa: D102
+    def named_activations(self, params: PyTree, batch: PyTree) -> Mapping[str, jax.Array]:  # noqa: D102
         params, inputs = self._in_compute_dtype((params, batch[0]))
         intermediates = self.network.apply(params, self.initial_state(), inputs).intermediates
         return intermediates or super().named_activations(params, batch)

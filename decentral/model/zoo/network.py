@@ -5,7 +5,6 @@ from __future__ import annotations
 import abc
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -199,7 +198,7 @@ def draw_blocks(key: jax.Array, initializers: Sequence[Initializer]) -> list[PyT
     return [params[index] for index in range(len(initializers))]
 
 
-def check_sizes(name: str, sizes: Any) -> tuple[int, ...]:
+def check_sizes(name: str, sizes: Sequence[int]) -> tuple[int, ...]:
     """Validate a list of layer sizes, and return it as a tuple."""
     if not isinstance(sizes, tuple | list):
         raise InvalidInput(name, sizes, "a list of positive integers")

@@ -19,10 +19,11 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.typing import DTypeLike
 
 from decentral.errors import check_choice
 
@@ -74,7 +75,7 @@ def mxfp8(values: jax.Array, axis: int) -> jax.Array:
     return jax.lax.slice_in_dim(padded_result, 0, size, axis=axis).astype(values.dtype)
 
 
-def fp8_tensor(values: jax.Array, axis: int, dtype: Any = jnp.float8_e4m3fn) -> jax.Array:
+def fp8_tensor(values: jax.Array, axis: int, dtype: DTypeLike = jnp.float8_e4m3fn) -> jax.Array:
     """Quantize each matrix to float8 with a single float32 scale, and dequantize it again.
 
     The scale maps the largest absolute value of the matrix to the largest float8 value. It comes from the current matrix
@@ -94,7 +95,7 @@ def bfloat16(values: jax.Array, axis: int) -> jax.Array:
     return jax.lax.reduce_precision(values.astype(jnp.float32), 8, 7).astype(values.dtype)
 
 
-def _cast(values: jax.Array, dtype: Any) -> jax.Array:
+def _cast(values: jax.Array, dtype: DTypeLike) -> jax.Array:
     """Round an array to the float8 type ``dtype`` (to nearest, with ties to even), and return it as float32.
 
     The values are first clamped to the range of ``dtype``. The float8 type e4m3 has no infinity, so it would otherwise turn an

@@ -73,6 +73,6 @@ def _metric(name: str, values: np.ndarray) -> dict[str, Any]:
     return {"title": title, "log": log, "floor": 0.99 * least, "percent": "accuracy" in name}
 
 
-def _dash(line: Any) -> str | None:
+def _dash(line: str | tuple) -> str | None:
     """Convert a matplotlib line style into an SVG dash array, or None for a solid line."""
     return None if isinstance(line, str) else " ".join(f"{2 * part:g}" for part in line[1])

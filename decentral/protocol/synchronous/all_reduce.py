@@ -6,7 +6,7 @@ import dataclasses
 import heapq
 from collections.abc import Generator, Iterator
 from dataclasses import dataclass
-from typing import ClassVar, NamedTuple
+from typing import ClassVar, Literal, NamedTuple, get_args
 
 import numpy as np
 
@@ -32,6 +32,7 @@ from decentral.protocol.synchronous.collectives import (
     GLOBAL_MODEL_NEEDS,
     JITTER_NEEDS,
     Collective,
+    CollectiveKind,
     check_times,
 )
 from decentral.protocol.synchronous.compute_times import count_started
@@ -39,7 +40,8 @@ from decentral.topology import DirectedTopology, Topology
 from decentral.trace.ops import FETCH, STEP, WORK
 from decentral.trace.trace import Trace
 
-BATCHES = ("equal", "speed")
+Batches = Literal["equal", "speed"]
+BATCHES = get_args(Batches)
 
 
 def shares(speeds: np.ndarray, total: int) -> np.ndarray:
@@ -147,9 +149,9 @@ class AllReduce(ClusterProtocol):
     shards_state: ClassVar = True
     first: int | None = None
     overlap: float | None = None
-    batches: str = "equal"
+    batches: Batches = "equal"
     per_round: int | None = None
-    collective: str = "auto"
+    collective: CollectiveKind = "auto"
     accumulate: int = 1
     no_sync: bool = True
     collective_s: float | None = None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import NamedTuple
+from typing import Literal, NamedTuple, get_args
 
 import numpy as np
 
@@ -15,7 +15,8 @@ from decentral.cluster.transport import LinkTable, finish_times_ns
 from decentral.errors import Needs, check_number
 from decentral.protocol.base import Environment
 
-COLLECTIVES = ("auto", "ring", "ring_by_rank", "tree")
+CollectiveKind = Literal["auto", "ring", "ring_by_rank", "tree"]
+COLLECTIVES = get_args(CollectiveKind)
 _FASTEST_TCP_BYTES_PER_S = 12.5e9
 """Networks that are faster than 100 Gb/s per node are assumed to use RDMA."""
 _CACHED_RANKS = 2**18

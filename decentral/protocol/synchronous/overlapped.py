@@ -19,6 +19,7 @@ from decentral.protocol.synchronous.collectives import (
     GLOBAL_MODEL_NEEDS,
     JITTER_NEEDS,
     Collective,
+    CollectiveKind,
     check_times,
 )
 from decentral.protocol.synchronous.compute_times import StartedGradients
@@ -94,7 +95,7 @@ class Overlapped(ClusterProtocol):
     waits: ClassVar = True
     group: int = 1
     warm_up: int = 0
-    collective: str = "auto"
+    collective: CollectiveKind = "auto"
     collective_s: float | None = None
     optimizer_s: float = 0.0
 

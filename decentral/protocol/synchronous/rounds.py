@@ -33,7 +33,7 @@ from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.protocol.overlap import message_s
 from decentral.protocol.service import gradient_rate
-from decentral.protocol.synchronous.collectives import COLLECTIVES, JITTER_NEEDS, Collective
+from decentral.protocol.synchronous.collectives import COLLECTIVES, JITTER_NEEDS, Collective, CollectiveKind
 from decentral.protocol.synchronous.drifting_rounds import DriftingRoundsRun
 from decentral.protocol.synchronous.mixing import MixingSteps
 from decentral.protocol.synchronous.rounds_run import RoundOptions, RoundsRun
@@ -181,7 +181,7 @@ class Rounds(ClusterProtocol):
     round_s: float | None = None
     participants: int | None = None
     overlap: bool = False
-    collective: str = "auto"
+    collective: CollectiveKind = "auto"
     barrier: bool = False
     directed: bool | None = None
     k: int | None = None

@@ -13,7 +13,7 @@ from decentral.protocol.base import Environment
 from decentral.protocol.cluster_protocol import PIECE_EVENTS
 from decentral.protocol.horizon import RoundIncomplete
 from decentral.protocol.synchronous.base import SynchronousRun, barrier
-from decentral.protocol.synchronous.collectives import Collective, CollectiveQueue
+from decentral.protocol.synchronous.collectives import Collective, CollectiveKind, CollectiveQueue
 from decentral.protocol.synchronous.mixing import MixingSteps, mask_of, shuffled
 from decentral.protocol.synchronous.outages import NEVER
 from decentral.protocol.synchronous.round_log import COMPUTE, CRASH, RECOVERY
@@ -43,7 +43,7 @@ class RoundOptions(NamedTuple):
     round_s: float | None
     participants: int | None
     overlap: bool
-    collective: str
+    collective: CollectiveKind
     barrier: bool
 
 

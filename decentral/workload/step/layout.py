@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Literal, get_args
 
 import numpy as np
 
-SHARDINGS = ("none", "zero_1", "zero_2", "zero_3")
-RECOMPUTES = ("none", "attention", "selective", "full")
+Sharding = Literal["none", "zero_1", "zero_2", "zero_3"]
+SHARDINGS = get_args(Sharding)
+Recompute = Literal["none", "attention", "selective", "full"]
+RECOMPUTES = get_args(Recompute)
 PAYLOAD_BYTES = {"fp8": 1.0, "mxfp8": 1 + 1 / 32, "nvfp4": 1 / 2 + 1 / 16}
 """The bytes per value of each low-precision format, including its scales.
 
@@ -17,9 +19,11 @@ FP8 has one scale per tensor, MXFP8 one per 32 values, and NVFP4 one per 16 valu
 FLOAT32 = ("fp32", "tf32")
 """The formats in which all values take 4 bytes. "tf32" rounds the operands of matrix products, to use tensor cores."""
 PRECISIONS = ("bf16", "fp16", *FLOAT32, *PAYLOAD_BYTES)
-DISPATCHERS = ("alltoall", "deepep", "hybridep")
+Dispatcher = Literal["alltoall", "deepep", "hybridep"]
+DISPATCHERS = get_args(Dispatcher)
 """The methods that send tokens to experts. "alltoall" sends one copy per expert, and the others send one copy per node."""
-CUDA_GRAPHS = ("none", "partial", "full")
+CudaGraph = Literal["none", "partial", "full"]
+CUDA_GRAPHS = get_args(CudaGraph)
 
 
 @dataclass(frozen=True)
@@ -90,25 +94,25 @@ class Layout:
     micro_batch: Any = 1
     virtual: Any = 1
     schedule: str = "1f1b"
-    sharding: str = "none"
-    recompute: str = "none"
-    recompute_share: Any = 1.0
+    sharding: Sharding = "none"
+    recompute: Recompute = "none"
+    recompute_share: float = 1.0
     sequence_parallel: bool = False
     async_tensor: bool = False
     overlap: bool = True
     fused: bool = True
     precision: str = "bf16"
-    dispatcher: str = "alltoall"
+    dispatcher: Dispatcher = "alltoall"
     exchange_overlap: bool = False
-    cuda_graph: str = "none"
-    gradient_bytes: Any = 2
+    cuda_graph: CudaGraph = "none"
+    gradient_bytes: float = 2
     defer_reduction: bool = False
-    logit_bytes: Any = None
+    logit_bytes: float | None = None
     loss_parallel: bool = True
     offload_activations: bool = False
     offload_state: bool = False
-    forward_fraction: Any = 1.0
-    backward_fraction: Any = 1.0
+    forward_fraction: float = 1.0
+    backward_fraction: float = 1.0
 
     @property
     def devices(self) -> Any:

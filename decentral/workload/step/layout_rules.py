@@ -122,7 +122,7 @@ def _degree_rules(layout: Layout, devices: Numeric) -> Iterator[Rule]:
 
 
 def _other_model_rules(model: Workload, layout: Layout) -> Iterator[Rule]:
-    parts = max(1, len(model.layers))
+    parts = max(1, len(model.layers))  # type: ignore[arg-type]
     yield Rule(
         f"parallelism: pp {_shown(layout.pp)} must not exceed the {parts} known parts of the model",
         np.asarray(layout.pp) <= parts,

@@ -12,7 +12,7 @@ The cost functions broadcast over arrays of sizes and batches. An infeasible pro
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import NamedTuple
+from typing import Literal, NamedTuple, get_args
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -25,6 +25,7 @@ from decentral.workload.step.energy import power_w
 from decentral.workload.step.kernels import Constants, product
 from decentral.workload.step.machine import MEMORY_FRACTION, Machine
 
+Measure = Literal["seconds", "joules"]
 __all__ = [
     "MEASURED_HOST",
     "NO_HOST",
@@ -42,7 +43,8 @@ __all__ = [
 
 NUMBER_BYTES = 2
 """The bytes per value in the GPU baselines, which use bf16 or fp16."""
-MATRICES = ("stored", "generated", "sharded")
+MatrixStorage = Literal["stored", "generated", "sharded"]
+MATRICES = get_args(MatrixStorage)
 """The ways in which a GPU can obtain the random matrix: store it, regenerate it for every product, or shard it over GPUs."""
 GENERATED_PER_S = 1e11
 """The assumed number of random values that a GPU generates per second.
@@ -197,7 +199,7 @@ class ProjectionHardware:
     overlap: bool = True
     exposure_s: Numeric = 0.0
     host: OpticalHost = NO_HOST
-    matrix: str = "stored"
+    matrix: MatrixStorage = "stored"
     watts: Numeric = None
     link_bytes_per_s: Numeric = np.inf
 
@@ -581,7 +583,7 @@ class Crossover(NamedTuple):
 
 
 def crossover(
-    task: RandomProjection, hardware: ProjectionHardware, against: str = "dense", measure: str = "seconds"
+    task: RandomProjection, hardware: ProjectionHardware, against: str = "dense", measure: Measure = "seconds"
 ) -> Crossover:
     """Find the sizes at which an optical processing unit (OPU) beats a GPU at a random projection, in time or in energy.
 
@@ -609,7 +611,7 @@ def crossover(
         InvalidInput: ``against`` or ``measure`` has an unknown value.
     """
     check_choice("against", against, PROJECTORS[1:])
-    check_choice("measure", measure, ("seconds", "joules"))
+    check_choice("measure", measure, get_args(Measure))
     unit = hardware.unit
     pixels_per_output = hardware.unit.mode(task.mode).pixels_per_output
     largest = min(unit.max_inputs, unit.max_outputs // pixels_per_output)

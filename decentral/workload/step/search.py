@@ -143,7 +143,7 @@ def _candidates(
         yield replace(layouts, sharding=sharding, recompute=recompute, offload_state=offload_state)
 
 
-def _grid(model: Workload, machine: Machine, batch: int, fixed: Mapping[str, Any]) -> dict[str, Any]:
+def _grid(model: Workload, machine: Machine, batch: int, fixed: Mapping[str, Any]) -> dict[str, np.ndarray]:
     """Return an array for each numeric field of a layout, with one element per way of using all devices."""
     candidate_degrees: dict[str, list[int]] = {name: [1] for name in ("tp", "pp", "cp", "ep", "virtual")}
     if isinstance(model, Transformer):
@@ -153,7 +153,7 @@ def _grid(model: Workload, machine: Machine, batch: int, fixed: Mapping[str, Any
         candidate_degrees["pp"] = [pp for pp in range(1, layers + 3) if machine.devices % pp == 0]
         # Context parallelism is tried only for long sequences.
         candidate_degrees["cp"] = _powers_of_two(64 if model.sequence >= LONG else 1)
-        candidate_degrees["ep"] = _powers_of_two(model.moe.experts if model.moe else 1)
+        candidate_degrees["ep"] = _powers_of_two(float(model.moe.experts) if model.moe else 1)
         candidate_degrees["virtual"] = _powers_of_two(8)
     choices = [_choices(fixed, name, values) for name, values in candidate_degrees.items()]
     combinations = []
@@ -176,7 +176,7 @@ def _powers_of_two(most: float) -> list[int]:
     return [2**exponent for exponent in range(int(most).bit_length())]
 
 
-def _take(layouts: Layout, index: Any) -> Layout:
+def _take(layouts: Layout, index: np.intp | np.ndarray) -> Layout:
     return replace(layouts, **{name: getattr(layouts, name)[index] for name in _DEGREES})
 
 

@@ -65,7 +65,7 @@ def largest_stage(model: Workload, layout: Layout) -> StageWorkload:
     return (
         StageWorkload(*np.max(model.stages(pp), axis=0))
         if pp > 1
-        else StageWorkload(1.0, model.parameters, 0.0)
+        else StageWorkload(1.0, model.parameters, 0.0)  # type: ignore[arg-type]
     )
 
 

@@ -63,7 +63,7 @@ class WorkerStep:
     @property
     def sequence(self) -> float | None:
         """The tokens per sample, or None if the model has no tokens."""
-        return self.estimate.model.tokens_per_sample
+        return self.estimate.model.tokens_per_sample  # type: ignore[return-value]
 
     @property
     def tokens(self) -> float:
