@@ -78,7 +78,7 @@ def entry(module: types.ModuleType, name: str, thing: object) -> Entry:
         documented, text = constant(module, name)
     if not text:
         logger.warning("%s is public and has no docstring", dotted, type="api", subtype="undocumented")
-    return Entry(dotted, directive, documented, (text or "").strip().split("\n")[0], thing)
+    return Entry(dotted, directive, documented, summary_of(text), thing)
 
 
 def constant(module: types.ModuleType, name: str) -> tuple[str, str | None]:
@@ -232,6 +232,11 @@ def imports() -> Mapping[str, str]:
 
 
 # -- docstrings --------------------------------------------------------------------------------------------------------
+
+
+def summary_of(docstring: str | None) -> str:
+    """Return the first paragraph on one line."""
+    return " ".join((docstring or "").strip().partition("\n\n")[0].split())
 
 
 def arguments_of(build: object) -> dict[str, str]:

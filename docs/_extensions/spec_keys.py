@@ -11,7 +11,7 @@ import textwrap
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from reference import arguments_of, documented, escape_bars
+from reference import arguments_of, documented, escape_bars, summary_of
 from sphinx.application import Sphinx
 from sphinx.util.logging import getLogger
 
@@ -150,7 +150,7 @@ def table(kind: str | None, build: object, keys: list[str], titled: bool, otherw
         page = documented().get(id(build))
         name = f"``{kind}``"
         text += f".. rubric:: {name}\n\n"
-        line = page.line if page else (inspect.getdoc(build) or "").split("\n")[0]
+        line = page.line if page else summary_of(inspect.getdoc(build))
         text += escape_bars(re.sub(r"^(?:Return|Create) (\w)", lambda verb: verb[1].upper(), line))
         text += (f" (:py:obj:`{page.name}`)" if page else "") + "\n\n"
     if not keys:

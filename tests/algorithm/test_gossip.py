@@ -18,6 +18,7 @@ from decentral import (
     Algorithm,
     Environment,
     Gossip,
+    LocalSGD,
     Optimizer,
     Poisson,
     Record,
@@ -247,7 +248,7 @@ class HalvesItsStep(Plain):
         (NameAmongTheNumbers(), "pytree", r"\.mode = 'fast'.*static"),
         (NoPytree(), "pytree", "decentral.pytree"),
         (HalvesItsStep(), "resolve", "resolv"),
-        (Gossip(optimizer=[0.1]), "resolve", "InvalidInput: optimizer"),
+        (LocalSGD(), "resolve", "optimizer.learning_rate"),
     ],
     ids=lambda value: type(value).__name__ if isinstance(value, Algorithm) else None,
 )
