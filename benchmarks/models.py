@@ -488,9 +488,8 @@ def main() -> int:
             for name, unit in zip(
                 [*LIMITS, "loss"], ("{:.4f} s", "{:.0f} MiB", "{:.0f} MiB", "{:.1f} s", "{:.3f}"), strict=True
             ):
-                line = (
-                    f"{f'{model} × {WORKERS[model]}, {framework}':30}{name:20}{unit.format(ours[name]):>12}"
-                )
+                title = f"{model} × {WORKERS[model]}, {framework}"
+                line = f"{title:30}{name:20}{unit.format(ours[name]):>12}"
                 line += f"{'none' if theirs[name] is None else unit.format(theirs[name]):>12}"
                 if name in LIMITS and theirs[name] is not None:
                     ratio = ours[name] / theirs[name]

@@ -63,19 +63,27 @@ def place_nodes(graph: nx.DiGraph) -> None:
     }
     if not positions:
         workers = [node for node, role in graph.nodes(data="role") if role is None]
-        if nx.is_path(plain, workers + workers[:1]) or not nx.is_connected(plain):
+        if len(workers) < 3 or nx.is_path(plain, workers + workers[:1]) or not nx.is_connected(plain):
             positions = nx.circular_layout(nx.empty_graph(workers))
         else:
-            # From its default start on a circle, this layout leaves grids twisted.
-            jitter = np.random.default_rng(0).normal(scale=0.01, size=(len(plain), 2))
-            start = np.array([*nx.spectral_layout(plain).values()]) + jitter
-            positions = nx.kamada_kawai_layout(plain, pos=dict(zip(plain, start, strict=True)))
+            positions = nx.kamada_kawai_layout(plain, pos=_untwisted_start(plain))
+            positions = {node: np.round(pos, 2) for node, pos in positions.items()}
     if len(positions) < len(graph):
         # The springs expect coordinates of about 1.
         positions = nx.rescale_layout_dict(positions)
         distance = 0.6 / math.sqrt(len(graph))
         positions = nx.spring_layout(plain, distance, positions, fixed=positions, iterations=200, seed=0)
     nx.set_node_attributes(graph, positions, "pos")
+
+
+def _untwisted_start(graph: nx.Graph) -> dict:
+    """Place nodes by their hops to three distant ones. A layout that starts on a circle leaves grids twisted."""
+    hops = nx.floyd_warshall_numpy(graph)
+    to_left = hops[hops[0].argmax()]
+    to_right = hops[to_left.argmax()]
+    to_top = hops[(np.minimum(to_left, to_right) + hops.mean(0)).argmax()]
+    jitter = np.random.default_rng(0).normal(scale=0.1, size=(len(graph), 2))
+    return dict(zip(graph, np.c_[(to_left - to_right) / 2, to_top] + jitter, strict=True))
 
 
 def draw_graph(axes: Axes, graph: nx.DiGraph, arcs: Shading | None, nodes: Shading | None = None) -> None:
@@ -99,6 +107,7 @@ def draw_graph(axes: Axes, graph: nx.DiGraph, arcs: Shading | None, nodes: Shadi
             edgecolors=INK,
             linewidths=0.5,
             zorder=3,
+            clip_on=False,
             label="" if is_shaded else group,
         )
     shows_speeds = len(set(speeds.values())) > 1 and len(speeds) <= MOST_NUMBERS
