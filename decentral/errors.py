@@ -403,10 +403,9 @@ _ELSEWHERE = {
     "(message|packet)_?loss|drop_|crash|fail|faults": "Faults are set by cluster.faults.loss, crash_every_s, or down = [[worker, from_s, to_s]]",
     "straggl": "Stragglers are set by cluster.slow_workers and cluster.slow_factor",
     "gpu": "The GPU is set by cluster.hardware.device (see: decentral list hardware)",
-    "^(n|(n_|num_)?workers)$": "The number of workers is topology.n in a spec, and a problem's n in Python",
+    "^(n|(n_|num_)?workers)$": "The number of workers is topology.n in a spec, and a problem's argument n in Python",
     "^(sweep|grid)$": "A sweep is started with: decentral sweep SPEC --set KEY=V1,V2",
     "^time_to|^target_(loss|acc)": "A target is set by record.target, and each result has the method time_to_target",
-    "^alpha$": "A Dirichlet split of your own data is made by decentral.problem.partition",
     "push.?sum": "Push-sum is the algorithm SGP",
     "fed.?avg": "FedAvg is the algorithm LocalSGD",
     "mnist|cifar": "Images are loaded by the problem image_classifier, with data='mnist' or the like",
@@ -419,6 +418,8 @@ def suggest(word: str, allowed: Iterable[str]) -> str:
     """Return advice that proposes the closest allowed name and then lists them all."""
     names = sorted(allowed)
     advice = f"{did_you_mean(word, names)} The choices are {', '.join(names)}.".lstrip()
+    if word == "alpha" and "partition" in names:
+        advice += " A Dirichlet split of your own data is made by decentral.problem.partition."
     if word == "compressor" and "cuts" in names:
         advice += (
             " Compressed all-reduce is DiLoCo(1.0, local_steps=1, outer_optimizer=..., compressor=..., "

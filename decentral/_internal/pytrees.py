@@ -51,10 +51,9 @@ def _is_static(field: dataclasses.Field) -> bool:
     """Return whether a dataclass field stays a Python value instead of being traced by JAX."""
     if "static" in field.metadata:
         return field.metadata["static"]
-    if isinstance(field.default, str) or "Literal[" in str(field.type):
-        return True
     # Annotations may be unevaluated strings, so all of them are compared as text.
     text = field.type.__name__ if type(field.type) is type else str(field.type)
+    text = re.sub(r"Literal\[.*?\]", "str", text)
     names = set(re.findall(r"\w+", text)) - {"typing", "Optional", "Union", "None", "tuple", "Tuple"}
     return bool(names) and names <= {"int", "bool", "str"}
 

@@ -60,8 +60,10 @@ class A2CiD2(WithOptimizer[A2CiD2State]):
 
     .. math::
 
-        dx_i &= \eta (\tilde x_i - x_i)\, dt - \gamma\, dG_i - \alpha \sum_j (x_i - x_j)\, dM_{ij} \\
-        d\tilde x_i &= \eta (x_i - \tilde x_i)\, dt - \gamma\, dG_i - \tilde\alpha \sum_j (x_i - x_j)\, dM_{ij}
+        dx_i &= \eta (\tilde x_i - x_i)\, dt - \gamma\, dG_i
+        - \alpha \sum_j (x_i - x_j)\, dM_{ij} \\
+        d\tilde x_i &= \eta (x_i - \tilde x_i)\, dt - \gamma\, dG_i
+        - \tilde\alpha \sum_j (x_i - x_j)\, dM_{ij}
 
     The three terms of each equation are:
 

@@ -290,9 +290,11 @@ class Algorithm(Generic[StateT]):
 
     def __post_init__(self) -> None:
         vars(self).update(with_objects(vars(self)))
-        for field in dataclasses.fields(self):
-            if "converter" in field.metadata:
-                vars(self)[field.name] = field.metadata["converter"](getattr(self, field.name))
+        # A subclass may declare a field again, without its converter.
+        for base in filter(dataclasses.is_dataclass, type(self).__mro__):
+            for field in dataclasses.fields(base):
+                if "converter" in field.metadata:
+                    vars(self)[field.name] = field.metadata["converter"](getattr(self, field.name))
 
     @property
     def reads_before_flow(self) -> bool:

@@ -130,7 +130,7 @@ class Cuts:
         }
 
 
-def as_cuts(value: Cuts | Mapping | int | None) -> Cuts | None:
+def as_cuts(value: Cuts | Mapping | None) -> Cuts | None:
     """Build the cuts from their table."""
     if value is None:
         return None

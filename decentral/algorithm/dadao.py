@@ -99,7 +99,8 @@ class DADAO(Accelerated[DADAOState]):
         chi_1: The inverse :math:`\chi_1` of the algebraic connectivity of the graph, weighted by its exchange rates. By default
             it is computed from the graph.
         mu_factor, L_factor: Factors that multiply ``mu`` and ``L``, for studying the effect of misspecified constants.
-        eta, alpha, alpha_tilde, theta, beta, beta_tilde, gamma, gamma_tilde, delta, delta_tilde, nu: The constants of the
+        nu: The constant :math:`\nu` of the equations above.
+        eta, alpha, alpha_tilde, theta, beta, beta_tilde, gamma, gamma_tilde, delta, delta_tilde: The constants of the
             equations above. With :math:`s = \sqrt{\nu / L}`, the defaults are :math:`\eta = \tilde\alpha = s/8`,
             :math:`\alpha = \delta = s/4`, :math:`\theta = 1/(2s)`, :math:`\beta = 1/2`, :math:`\tilde\beta = 2 \chi_1 / s`,
             :math:`\tilde\delta = 1`, :math:`\gamma = 1/(4L)` and :math:`\tilde\gamma = 1/(4 \sqrt{L \nu})`.

@@ -8,7 +8,7 @@ from typing import Any, Literal, NamedTuple, get_args
 import jax
 import jax.numpy as jnp
 
-from decentral._internal.pytrees import PyTree
+from decentral._internal.pytrees import PyTree, static
 from decentral.algorithm.base import Local, WithOptimizer, choose, neighbor_mask, pytree
 from decentral.cluster import Faults
 from decentral.errors import Conflict, check_choice, warn
@@ -60,7 +60,7 @@ class RelaySGD(WithOptimizer[RelaySGDState]):
         checked against recorded runs of https://github.com/epfml/relaysgd (commit e1e332b). Double binary trees are not built.
     """
 
-    normalization: Normalization = "counts"
+    normalization: Normalization = static(default="counts")
     is_neighbor: Any = None
     n_workers: int = 1
 

@@ -41,6 +41,7 @@ _EXAMPLES = {
     "run": "Start from a spec, and change its keys:\n"
     "  decentral run quickstart --set topology.n=4 algorithm=gossip stop=10",
     "sweep": "For example: decentral sweep quickstart --set topology.n=8,16 algorithm.lr=0.1,0.3",
+    "report": "For a table, run: decentral compare DIR --format latex",
     "topology": "For example: decentral topology ring --n 16 --plot ring.png",
     "cost": "Start from a graph file or a cluster (see: decentral list networks):\n"
     "  decentral cost jean_zay_a100 --model 7b --devices 64 \\\n"

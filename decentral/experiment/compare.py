@@ -44,7 +44,8 @@ from decentral.topology.directed import DirectedTopology
 if TYPE_CHECKING:
     import networkx as nx
 
-Entry = Algorithm | Mapping | str | tuple[Algorithm | Mapping | str, Protocol | Mapping | str]
+_Algorithm = Algorithm | type[Algorithm] | Mapping | str
+Entry = _Algorithm | tuple[_Algorithm, Protocol | Mapping | str | None]
 """An algorithm, or one with its own protocol."""
 _OPTIMIZER_SETTINGS = ("learning_rate", "weight_decay", "momentum", "b1", "b2", "clip")
 """The keys that refer to the optimizer, unless the algorithm has a setting of that name."""

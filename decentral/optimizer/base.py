@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from numbers import Real
 from typing import TYPE_CHECKING, Any
 from typing import Protocol as TypingProtocol
@@ -618,6 +618,7 @@ OptimizerLike = (
     | optax.GradientTransformation
     | optax.MultiSteps
     | TorchOptimizer
+    | Sequence[TorchOptimizer]
     | Callable
 )
 

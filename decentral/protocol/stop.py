@@ -182,7 +182,7 @@ def as_stop(value: object) -> AnyStop:
     """Convert simulated seconds or the ``[stop]`` table of a spec to a stopping condition."""
     if isinstance(value, Real):
         return StopAtTime(value)  # type: ignore[arg-type]
-    if isinstance(value, Mapping):
+    if isinstance(value, Mapping) and "kind" in value:
         return made("stop", value, STOPS, AnyStop)
     if not isinstance(value, AnyStop):
         classes = ", ".join(f"decentral.{cls.__name__}" for cls in STOPS.values())

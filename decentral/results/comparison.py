@@ -19,7 +19,7 @@ from decentral._internal import files, lazy_names
 from decentral._internal.config.overrides import SHORT
 from decentral.analysis.html import element
 from decentral.analysis.tables import TableFormat
-from decentral.errors import Conflict, InvalidInput, missing_attribute, quoted, suggest, warn
+from decentral.errors import Conflict, InvalidInput, checks_keywords, missing_attribute, quoted, suggest, warn
 from decentral.results import folder as folders
 from decentral.results.common_target import with_shared_targets
 from decentral.results.result import Result, RunFolder, details_html, with_tokens
@@ -192,6 +192,7 @@ class Comparison:
         with files.blaming(where, "summary", advice=folders.DAMAGED):
             return table(with_shared_targets(list(self)), columns, names, format, hours=hours)
 
+    @checks_keywords
     def plot(
         self,
         metric: str | None = None,

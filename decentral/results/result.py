@@ -20,7 +20,7 @@ from decentral._internal.metrics import Direction, require_direction, require_re
 from decentral.analysis.html import element, facts, folded
 from decentral.analysis.statistics import axis_metric, final_metrics, mean_interval, time_to_target
 from decentral.analysis.tables import comparison_table, format_value
-from decentral.errors import InvalidInput, MissingExtra, NotHeld, missing_attribute
+from decentral.errors import InvalidInput, MissingExtra, NotHeld, checks_keywords, missing_attribute
 from decentral.results import folder as folders
 from decentral.results.checkpoint import read_checkpoint
 from decentral.results.model import FinalModels
@@ -662,6 +662,7 @@ class Result:
         }
         return pandas.DataFrame(columns)
 
+    @checks_keywords
     def plot(
         self,
         metric: str | None = None,

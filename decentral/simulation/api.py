@@ -52,7 +52,7 @@ def simulate(
     | np.ndarray
     | Mapping[str, Any]
     | Sequence[Topology],
-    algorithm: Algorithm | str | Mapping[str, Any],
+    algorithm: Algorithm | type[Algorithm] | str | Mapping[str, Any],
     protocol: Protocol | Mapping[str, Any] | str | None = None,
     *,
     cluster: Cluster | nx.Graph | str | Mapping[str, Any] | None = None,

@@ -567,3 +567,11 @@ def test_released_order_takes_gradient_and_message_before_it_flows():
     x[1], xt[1] = (value - rate * grad for value in mixed(1, 0.25))
     np.testing.assert_allclose(final.x[:, 0], x, rtol=1e-14)
     np.testing.assert_allclose(final.x_tilde[:, 0], xt, rtol=1e-14)
+
+
+def test_a_subclass_can_declare_a_converted_field_again():
+    @decentral.pytree
+    class Quantized(Gossip):
+        compressor: object = decentral.static(default="int8")
+
+    assert Quantized().compressor == Gossip(compressor="int8").compressor

@@ -49,6 +49,15 @@ README = [block for block in blocks("README.md") if block.language == "python"]
 README_COMPARISON, README_COST = (block.text for block in blocks("README.md") if block.language == "text")
 
 
+@pytest.fixture
+def folder_of_page(page, tmp_path, monkeypatch):
+    """Work in an empty folder, except for the graph that the README's first example writes."""
+    monkeypatch.chdir(tmp_path)
+    if page == "README.md":
+        exec(README[0].text.partition("problem =")[0], {})
+
+
+@pytest.mark.usefixtures("folder_of_page")
 @pytest.mark.slow
 @pytest.mark.parametrize("page", PAGES)
 def test_commands_and_specs_are_valid(page):
@@ -147,16 +156,13 @@ def own_registries():
         registry.update(entries)
 
 
-@pytest.mark.usefixtures("own_registries")
+@pytest.mark.usefixtures("own_registries", "folder_of_page")
 @pytest.mark.slow
 @pytest.mark.parametrize("page", list(pages_with_code()))
-def test_page_runs(page, tmp_path, monkeypatch, capsys):
+def test_page_runs(page, monkeypatch, capsys):
     """A page's Python blocks and commands run in order, and their results are as the page describes."""
     skip_if_it_imports_an_absent_framework("\n".join(block.text for block in blocks(page)))
-    monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("COLUMNS", "80")
-    if page == "README.md":  # Its commands read the graph that its first example writes.
-        exec(README[0].text.partition("problem =")[0], {})
     assert run_page(page, python=page != "README.md") > 0  # test_readme_code_runs covers its Python.
     output = capsys.readouterr()
     if check := AFTER.get(page):
