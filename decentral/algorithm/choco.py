@@ -70,7 +70,7 @@ class CHOCO(WithOptimizer[CHOCOState]):
         compressor: The compressor of the differences, as a name in ``decentral.algorithm.COMPRESSORS`` or a dict such as
             ``{"kind": "top_k", "fraction": 0.1}``. With ``None``, they are sent uncompressed.
         gamma: The consensus step size :math:`\gamma`. The default is
-            :math:`\gamma = \rho^2 \delta / (16 \rho + \rho^2 + 4 \beta^2 + 2 \rho \beta^2 - 8 \rho \delta)`. Here W has
+            :math:`\rho^2 \delta` divided by :math:`16 \rho + \rho^2 + 4 \beta^2 + 2 \rho \beta^2 - 8 \rho \delta`. Here W has
             Metropolis weights, :math:`\rho` is its spectral gap, and :math:`\beta = \|I - W\|_2`. :math:`\delta` is the
             compressor's worst-case contraction factor. This default is hundreds of times smaller than the best value, so tune it.
         order: The order of the two lines of the update. With ``"send_first"``, a worker sends and then takes the consensus step.

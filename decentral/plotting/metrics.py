@@ -421,7 +421,7 @@ def _log_floor(metric: str, values: np.ndarray, curves: Sequence[_Curve], log: b
         return None
     for curve in curves:
         lower = lower_end(curve.mean, curve.half_width, is_log=True)
-        least = np.nanmin(lower[curve.mean >= least], initial=least)
+        least = np.nanmin(lower[(curve.mean >= least) & (lower > 0)], initial=least)
     return least * (least / values.max()) ** 0.05
 
 

@@ -64,8 +64,8 @@ def test_labels_protocols_and_tuned_values_survive_a_run_folder(tmp_path):
 def test_a_method_that_fails_to_learn_does_not_set_the_target():
     comparison = compare(PROBLEM, "ring", [Gossip(0.3), Gossip(1e-6)], stop=20.0)
     alone = decentral.simulate(PROBLEM, "ring", Gossip(0.3), stop=20.0)
-    assert comparison["gossip"].info["to_target"] == alone.info["to_target"]
-    assert comparison["gossip (2)"].info["to_target"]["time_s"]["reached"] == 0
+    assert comparison[0].info["to_target"] == alone.info["to_target"]
+    assert comparison[1].info["to_target"]["time_s"]["reached"] == 0
 
 
 @pytest.mark.slow

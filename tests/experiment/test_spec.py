@@ -70,6 +70,8 @@ def test_every_topology_protocol_and_stop_is_reachable():
 def test_every_problem_is_reachable(kind, tmp_path):
     (tmp_path / "samples.svm").write_text("1 1:2\n-1 1:3\n" * 2)
     needs = {"quadratic": {"d": 2}, "libsvm": {"path": str(tmp_path / "samples.svm")}}
+    (tmp_path / "samples.csv").write_text("x,y\n" + "2,a\n3,b\n" * 4)
+    needs["csv"] = {"path": str(tmp_path / "samples.csv")}
     spec = load_spec(tables(problem={"kind": kind} | needs.get(kind, {})))
     problem = spec.problem_of(0)
     assert (problem.n_workers, problem.dtype) == (4, spec.dtype)

@@ -328,7 +328,7 @@ def test_workers_have_the_matrix_of_their_unit(layered):
         )
         trace = Mailbox().timeline(environment, StopAtTime(1.5), 7)
         return jax.random.key_data(
-            Simulation(replay_setup(trace, layered, algorithm)).context.feedback_keys
+            Simulation(replay_setup(trace, layered, algorithm)).layout.context.feedback_keys
         ).tolist()
 
     one, none = keys({"device": GEN_3}), keys(())

@@ -119,7 +119,8 @@ def test_a_run_of_the_users_problem_reports_its_performance(cluster):
     result = decentral.simulate(own, "ring", decentral.SGD(SGD), cluster=cluster, stop=StopAtGradients(8))
     assert result.performance.samples_per_s == pytest.approx(8 * 4 / result.metrics["time_s"][0, -1])
     assert 0 < result.performance.mfu < 0.5
-    assert mentions(table([result]), "samples/s", "MFU", "memory")
+    assert mentions(table([result]), "samples/s", "MFU", "evidence")
+    assert mentions(table([result], ["memory_bytes", "layout"]), "memory", result.performance.layout)
 
 
 @pytest.mark.slow
