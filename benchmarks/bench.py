@@ -1,11 +1,14 @@
-"""Measure the simulator's speed against hand-written baselines, and print the results and their ratios as one table.
+"""Measure the simulator's speed against hand-written baselines, and print the results and their
+ratios as one table.
 
-    python benchmarks/bench.py [--quick] [--only NAME] [--json FILE] [--cores N] [--baseline CHECKOUT]
+    python benchmarks/bench.py [--quick] [--only NAME] [--json FILE] [--cores N]
+    [--baseline CHECKOUT]
 
-The two sides of a ratio are timed alternately, and the best time of each is used. Seeds are fixed, and the script checks the
-event counts and that both sides reach the same final state. By default the process is pinned to one core, so that both sides
-have the same hardware even on a busy machine. ``--cores 0`` disables the pinning. The exit status is 1 if a check fails or,
-without ``--quick``, if a required ratio is missed.
+The two sides of a ratio are timed alternately, and the best time of each is used. Seeds are fixed,
+and the script checks the event counts and that both sides reach the same final state. By default
+the process is pinned to one core, so that both sides have the same hardware even on a busy machine.
+``--cores 0`` disables the pinning. The exit status is 1 if a check fails or, without ``--quick``,
+if a required ratio is missed.
 """
 
 from __future__ import annotations
@@ -54,10 +57,16 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--json", metavar="FILE", help="also write the table to this JSON file")
     parser.add_argument("--cores", type=int, default=1, help="number of cores to use, or 0 for all")
     parser.add_argument(
-        "--only", metavar="NAME", choices=MEASUREMENTS, help="run only one of: " + ", ".join(MEASUREMENTS)
+        "--only",
+        metavar="NAME",
+        choices=MEASUREMENTS,
+        help="run only one of: " + ", ".join(MEASUREMENTS),
     )
     parser.add_argument(
-        "--baseline", type=Path, metavar="CHECKOUT", help="also time whole commands against another checkout"
+        "--baseline",
+        type=Path,
+        metavar="CHECKOUT",
+        help="also time whole commands against another checkout",
     )
     return parser.parse_args()
 
@@ -110,7 +119,9 @@ def main() -> int:
     print(f"\n{time.perf_counter() - start_s:.0f} s; {verdict}")
     if options.json:
         with open(options.json, "w", encoding="utf-8") as file:
-            json.dump({"about": about, "lines": [asdict(line) for line in table.lines]}, file, indent=1)
+            json.dump(
+                {"about": about, "lines": [asdict(line) for line in table.lines]}, file, indent=1
+            )
     return 1 if table.missed and not options.quick else 0
 
 

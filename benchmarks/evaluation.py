@@ -1,4 +1,5 @@
-"""Compare the CPU time of an MLP that is given through ``from_loss`` with that of the built-in ``mlp``.
+"""Compare the CPU time of an MLP that is given through ``from_loss`` with that of the
+built-in ``mlp``.
 
 Each measurement needs a new process, because the first run includes compilation::
 
@@ -54,7 +55,9 @@ def from_loss(**options: bool) -> decentral.Problem:
 
 
 def main() -> None:
-    """Print the CPU time of the first run, including the construction of the problem, and of a later run."""
+    """Print the CPU time of the first run, including the construction of the problem,
+    and of a later run.
+    """
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("problem", choices=["built-in", "from_loss"])
     parser.add_argument("--workers", type=int, default=0, help="the number of workers to evaluate")
@@ -65,7 +68,9 @@ def main() -> None:
         "--evaluate-training", action="store_true", help="evaluate the workers on training data too"
     )
     arguments = parser.parse_args()
-    options = {name: True for name in ("exact_loss", "evaluate_training") if getattr(arguments, name)}
+    options = {
+        name: True for name in ("exact_loss", "evaluate_training") if getattr(arguments, name)
+    }
     jax.config.update("jax_enable_compilation_cache", False)
     ring = decentral.topology.named("ring", n=WORKERS)
     algorithm = decentral.Gossip({"kind": "sgd", "learning_rate": 0.05})
@@ -74,13 +79,18 @@ def main() -> None:
 
     times_s = [time.process_time()]
     is_built_in = arguments.problem == "built-in"
-    problem = decentral.problem.mlp(WORKERS, batch_size=BATCH_SIZE) if is_built_in else from_loss(**options)
+    problem = (
+        decentral.problem.mlp(WORKERS, batch_size=BATCH_SIZE)
+        if is_built_in
+        else from_loss(**options)
+    )
     for _ in range(4):
         simulate(problem, ring, algorithm, stop=300.0, record=record)
         times_s.append(time.process_time())
     first_s, *later_s = np.diff(times_s)
     print(
-        f"{arguments.problem}: first run {first_s:.2f} s, later runs {np.median(later_s):.3f} s of CPU time"
+        f"{arguments.problem}: first run {first_s:.2f} s, later runs "
+        f"{np.median(later_s):.3f} s of CPU time"
     )
 
 

@@ -2,9 +2,10 @@
 
     python benchmarks/gpu.py [--smoke] [--only NAME] [--n N ...] [--write] [--profile DIR]
 
-The script prints a Markdown table with the hardware and the date. ``--write`` stores it in docs/gpu.json under the name of the
-platform, and writes all stored tables to the end of docs/gpu.md. ``--profile`` saves a trace for Perfetto. Select the
-device with JAX_PLATFORMS=cpu or JAX_PLATFORMS=cuda.
+The script prints a Markdown table with the hardware and the date. ``--write`` stores it in
+docs/gpu.json under the name of the platform, and writes all stored tables to the end of
+docs/gpu.md. ``--profile`` saves a trace for Perfetto. Select the device with JAX_PLATFORMS=cpu
+or JAX_PLATFORMS=cuda.
 """
 
 from __future__ import annotations
@@ -37,7 +38,9 @@ ROUNDS = 2
 
 
 def logistic(n: int, smoke: bool) -> tuple:
-    """Return a workload with small states and gradients: A2CiD2 on logistic regression with d = 50 and 100 samples per worker."""
+    """Return a workload with small states and gradients: A2CiD2 on logistic regression with d =
+    50 and 100 samples per worker.
+    """
     import decentral
     from decentral.problem import logistic_from_arrays
 
@@ -50,7 +53,9 @@ def logistic(n: int, smoke: bool) -> tuple:
 
 
 def mlp(n: int, smoke: bool) -> tuple:
-    """Return a workload with many small matrix products: A2CiD2 with momentum on a 64-32-10 MLP with batch size 8."""
+    """Return a workload with many small matrix products: A2CiD2 with momentum on a 64-32-10 MLP
+    with batch size 8.
+    """
     import decentral
 
     problem = decentral.problem.mlp(n, partition="shared", batch_size=8, sampling="shuffle")
@@ -70,16 +75,24 @@ def gossip(n: int, smoke: bool) -> tuple:
     return problem, algorithm, decentral.Poisson(gradients_per_s=0.0), 2.0 * exchanges / n
 
 
-WORKLOADS: dict[str, Callable[[int, bool], tuple]] = {"logistic": logistic, "mlp": mlp, "gossip": gossip}
+WORKLOADS: dict[str, Callable[[int, bool], tuple]] = {
+    "logistic": logistic,
+    "mlp": mlp,
+    "gossip": gossip,
+}
 
 
 def needed_bytes(name: str, n: int, smoke: bool) -> float:
-    """Return the bytes that the gossip workload needs for its state, an initial copy, and its targets on host and device."""
+    """Return the bytes that the gossip workload needs for its state, an initial copy, and its
+    targets on host and device.
+    """
     return 4.0 * n * PARAMETERS * 4 if name == "gossip" and not smoke else 0.0
 
 
 def free_bytes() -> float:
-    """Return the free memory of the device in bytes, or that of the host if the device has no memory of its own."""
+    """Return the free memory of the device in bytes, or that of the host if the device has no
+    memory of its own.
+    """
     import jax
 
     stats = jax.devices()[0].memory_stats()
@@ -90,7 +103,9 @@ def free_bytes() -> float:
 
 
 def measure(name: str, n: int, *, smoke: bool, profile: str | None = None) -> dict[str, Any]:
-    """Measure one workload and return its line of the table, or the memory that it would need if it does not fit."""
+    """Measure one workload and return its line of the table, or the memory that it would need if
+    it does not fit.
+    """
     import jax
 
     import decentral
@@ -109,7 +124,9 @@ def measure(name: str, n: int, *, smoke: bool, profile: str | None = None) -> di
     record = decentral.Record(events=(0, len(trace)), evaluate=False)
 
     def simulation():
-        return Simulation(replay_setup(trace, problem, algorithm, environment=environment, record=record))
+        return Simulation(
+            replay_setup(trace, problem, algorithm, environment=environment, record=record)
+        )
 
     best: dict[str, float] = {}
     rounds = 1 if smoke else ROUNDS
@@ -127,7 +144,9 @@ def measure(name: str, n: int, *, smoke: bool, profile: str | None = None) -> di
         best["run_s"] = min(best.get("run_s", np.inf), result.wall_s["run"])
         distance = result.metrics["consensus_distance"][0]
         del run
-    if not np.isfinite(distance).all() or (name == "gossip" and not distance[1] < 0.9 * distance[0]):
+    if not np.isfinite(distance).all() or (
+        name == "gossip" and not distance[1] < 0.9 * distance[0]
+    ):
         raise SystemExit(
             f"{name}, n={n}: the consensus distance {distance} is not finite or did not decrease."
         )
@@ -146,8 +165,14 @@ def measure(name: str, n: int, *, smoke: bool, profile: str | None = None) -> di
 
 
 def _moved_bytes(run) -> float:
-    """Return the bytes of worker state that the events read and write, plus the bytes of data that they read."""
-    size, data, total = run.layout.element_bytes, max(problem.gradient_bytes for problem in run.problems), 0.0
+    """Return the bytes of worker state that the events read and write, plus the bytes of
+    data that they read.
+    """
+    size, data, total = (
+        run.layout.element_bytes,
+        max(problem.gradient_bytes for problem in run.problems),
+        0.0,
+    )
     for op in run.trace.ops:
         each = sum(size.get(o.bank, 0) * (o.reads + o.writes) for o in op.operands)
         total += run.trace.counts[op.name] * (each + (data if op.name == "gradient" else 0))
@@ -157,8 +182,8 @@ def _moved_bytes(run) -> float:
 def _memory(compiled, run) -> dict[str, float]:
     """Return the size of the state arrays and of the compiled executor's temporary memory, in MiB.
 
-    The executor updates the state in place. A temporary as large as the state means that XLA copies it for every batch of
-    events.
+    The executor updates the state in place. A temporary as large as the state means that XLA copies
+    it for every batch of events.
     """
     import jax
 
@@ -228,7 +253,11 @@ def table(lines: list[dict[str, Any]]) -> str:
     rows = ["| " + " | ".join(HEADS) + " |", "|---|" + "---:|" * (len(HEADS) - 1)]
     for line in lines:
         if "needs_gib" in line:
-            cells = [line["workload"], f"{line['n']:,}", f"does not fit: {line['needs_gib']:,.0f} GiB"]
+            cells = [
+                line["workload"],
+                f"{line['n']:,}",
+                f"does not fit: {line['needs_gib']:,.0f} GiB",
+            ]
             cells += [""] * (len(HEADS) - len(cells))
         else:
             cells = [form.format(line[key]) for key, form in COLUMNS]
@@ -246,10 +275,13 @@ def page(kept: dict[str, dict[str, Any]]) -> str:
     for name, measurement in kept.items():
         about = measurement["about"]
         parts.append(
-            f"### {name.upper()}: {about['device']}\n\n"
-            f"Measured on {about['date']} with {about['cores']} cores, an initial load average of {about['load']:.1f}, "
-            f"jax {about['jax']}, decentral {about['decentral']} and Python {about['python']}. "
-            f"Each line shows the fastest of {ROUNDS} runs.\n\n" + table(measurement["lines"])
+            (
+                f"### {name.upper()}: {about['device']}\n\n"
+                f"Measured on {about['date']} with {about['cores']} cores, an initial load average "
+                f"of {about['load']:.1f}, jax {about['jax']}, decentral {about['decentral']} and "
+                f"Python {about['python']}. Each line shows the fastest of {ROUNDS} runs.\n\n"
+            )
+            + table(measurement["lines"])
         )
     return "\n".join(parts)
 
@@ -281,7 +313,10 @@ def main() -> int:
         data = docs / "gpu.json"
         kept = json.loads(data.read_text()) if data.exists() else {}
         kept[about["platform"]] = {"about": about, "lines": lines}
-        for path, text in ((data, json.dumps(kept, indent=1) + "\n"), (docs / "gpu.md", page(kept))):
+        for path, text in (
+            (data, json.dumps(kept, indent=1) + "\n"),
+            (docs / "gpu.md", page(kept)),
+        ):
             with tempfile.NamedTemporaryFile("w", dir=docs, delete=False) as file:
                 file.write(text)
             os.chmod(file.name, 0o644)

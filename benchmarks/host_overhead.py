@@ -1,11 +1,15 @@
-"""Host time per gradient for a model with GPT-2's 148 tensors. On a GPU, the host often sets the pace.
+"""Host time per gradient for a model with GPT-2's 148 tensors.
+
+On a GPU, the host often sets the pace.
 
     python benchmarks/host_overhead.py          both frameworks, about 3 minutes
-    python benchmarks/host_overhead.py jax      148 tensors against the same parameters in one flat array
+    python benchmarks/host_overhead.py jax
+        148 tensors against the same parameters in one flat array
     python benchmarks/host_overhead.py torch    Hugging Face's GPT-2 against a plain PyTorch loop
 
-The width is negligible, so that the arithmetic takes almost no time. The time per gradient is the difference
-in the process's CPU time between a long and a short run. The exit code is 1 if a ratio exceeds its limit.
+The width is negligible, so that the arithmetic takes almost no time. The time per gradient is the
+difference in the process's CPU time between a long and a short run. The exit code is 1 if a ratio
+exceeds its limit.
 """
 
 from __future__ import annotations
@@ -58,7 +62,10 @@ def cpu_time_s(run: Run, gradients: int) -> float:
 
 
 def times_per_gradient_s(runs: list[Run], gradients: int, repeats: int) -> list[float]:
-    """Return the median time of each run. The runs take turns, so that a changing load affects all alike."""
+    """Return the median time of each run.
+
+    The runs take turns, so that a changing load affects all alike.
+    """
     for run in runs:
         run(SHORT_RUN_GRADIENTS)
     samples: list[list[float]] = [[] for _ in runs]
@@ -73,7 +80,8 @@ def times_per_gradient_s(runs: list[Run], gradients: int, repeats: int) -> list[
 def report(name: str, time_s: float, baseline_s: float, limit: float) -> bool:
     ratio = time_s / baseline_s
     print(
-        f"{name}: {time_s * 1e3:.2f} ms / {baseline_s * 1e3:.2f} ms = {ratio:.2f} (at most {limit})",
+        f"{name}: {time_s * 1e3:.2f} ms / {baseline_s * 1e3:.2f} ms = {ratio:.2f} "
+        f"(at most {limit})",
         flush=True,
     )
     return ratio <= limit
@@ -101,7 +109,9 @@ def measure_jax(repeats: int) -> list[bool]:
     for method in METHODS:
         runs: list[Run] = [partial(simulate, problem, method) for problem in problems]
         tensors_s, flat_s = times_per_gradient_s(runs, 1600, repeats)
-        verdicts.append(report(f"JAX, {method}, 148 tensors / one array", tensors_s, flat_s, JAX_LIMIT))
+        verdicts.append(
+            report(f"JAX, {method}, 148 tensors / one array", tensors_s, flat_s, JAX_LIMIT)
+        )
     return verdicts
 
 
@@ -139,7 +149,9 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("framework", nargs="?", choices=measurements)
-    parser.add_argument("--repeats", type=int, default=3, help="number of measurements of each time")
+    parser.add_argument(
+        "--repeats", type=int, default=3, help="number of measurements of each time"
+    )
     options = parser.parse_args()
     warnings.simplefilter("ignore")
     verdicts = []

@@ -1,12 +1,14 @@
 """Measure large runs: streamed events and the constants of large graphs.
 
-    python benchmarks/large.py stream 1e5 1e7        peak memory against the number of events, with Poisson clocks
-    python benchmarks/large.py rendezvous 1e5 1e7    peak memory with the rendezvous protocol on a cluster
+    python benchmarks/large.py stream 1e5 1e7
+        peak memory against the number of events, with Poisson clocks
+    python benchmarks/large.py rendezvous 1e5 1e7
+        peak memory with the rendezvous protocol on a cluster
     python benchmarks/large.py rounds 1e5 1e7        peak memory with D-PSGD's rounds on a cluster
     python benchmarks/large.py constants ring grid   seconds to compute chi_1 and chi_2 [--n 100000]
 
-Each measurement runs in a separate process, so that it has its own peak memory. The values in docs/many_runs.md come from this
-script.
+Each measurement runs in a separate process, so that it has its own peak memory. The values in
+docs/many_runs.md come from this script.
 """
 
 from __future__ import annotations
@@ -23,18 +25,25 @@ DEGREE = {"random_regular": {"degree": 4}}
 
 
 def peak_mib() -> float:
-    """Return the peak resident memory of this process in MiB (Linux only). ``ru_maxrss`` would include the parent's."""
+    """Return the peak resident memory of this process in MiB (Linux only).
+
+    ``ru_maxrss`` would include the parent's.
+    """
     lines = Path("/proc/self/status").read_text().splitlines()
     return int(next(line for line in lines if line.startswith("VmHWM")).split()[1]) / 1024
 
 
 def stream(events: str, n: int) -> dict:
-    """Measure gossip SGD with Poisson clocks on a ring of 64 workers with d = 5, without storing the trace."""
+    """Measure gossip SGD with Poisson clocks on a ring of 64 workers with d = 5, without
+    storing the trace.
+    """
     return _streamed(float(events) / WORKERS / 1.5)
 
 
 def rendezvous(events: str, n: int) -> dict:
-    """Measure gossip SGD with the rendezvous protocol, log-normal gradient times, and a latency of a fifth of their mean."""
+    """Measure gossip SGD with the rendezvous protocol, log-normal gradient times, and a latency
+    of a fifth of their mean.
+    """
     from decentral.cluster import Cluster, Links
     from decentral.cluster.compute import LogNormal
     from decentral.protocol import Rendezvous
@@ -44,7 +53,9 @@ def rendezvous(events: str, n: int) -> dict:
 
 
 def rounds(events: str, n: int) -> dict:
-    """Measure D-PSGD on the cluster of :func:`rendezvous`, where each round waits for its slowest gradient."""
+    """Measure D-PSGD on the cluster of :func:`rendezvous`, where each round waits for its
+    slowest gradient.
+    """
     import decentral
     from decentral.cluster import Cluster, Links
     from decentral.cluster.compute import LogNormal
@@ -70,7 +81,11 @@ def _streamed(time_s: float, algorithm=None, **arguments) -> dict:
     )
     wall_s = {stage: round(seconds, 1) for stage, seconds in result.wall_s.items()}
     seconds = round(time.perf_counter() - began, 1)
-    return {"events": result.info["events"], "peak_mib": round(peak_mib()), "seconds": seconds} | wall_s
+    return {
+        "events": result.info["events"],
+        "peak_mib": round(peak_mib()),
+        "seconds": seconds,
+    } | wall_s
 
 
 def constants(kind: str, n: int) -> dict:
@@ -85,7 +100,11 @@ def constants(kind: str, n: int) -> dict:
         took[name] = getattr(graph, name)
         took[f"{name}_s"] = time.perf_counter() - began
     numbers = {name: float(f"{value:.3g}") for name, value in took.items()}
-    return {"graph": kind, "n": n, "edges": len(graph.edges)} | numbers | {"peak_mib": round(peak_mib())}
+    return (
+        {"graph": kind, "n": n, "edges": len(graph.edges)}
+        | numbers
+        | {"peak_mib": round(peak_mib())}
+    )
 
 
 MEASURED = {

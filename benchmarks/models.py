@@ -1,15 +1,20 @@
-"""Time, memory and compilation of model training, as ratios to hand-written JAX and PyTorch loops on the same events.
+"""Time, memory and compilation of model training, as ratios to hand-written JAX and PyTorch loops
+on the same events.
 
-    python benchmarks/models.py                      both models in both frameworks, about 8 minutes on 2 cores
+    python benchmarks/models.py
+        both models in both frameworks, about 8 minutes on 2 cores
     python benchmarks/models.py --model cnn --framework jax
-    python benchmarks/models.py --device gpu         the same on one GPU; needs the CUDA builds of JAX and PyTorch
-    python benchmarks/models.py --distilgpt2         the peak memory of DiLoCo on 8 workers, beside its estimate
+    python benchmarks/models.py --device gpu
+        the same on one GPU; needs the CUDA builds of JAX and PyTorch
+    python benchmarks/models.py --distilgpt2
+        the peak memory of DiLoCo on 8 workers, beside its estimate
 
-The workloads are a CNN with BatchNorm on 16 workers that gossip, and a 19 M-parameter transformer on 8 workers with DiLoCo and
-AdamW. Each implementation runs twice in a process of its own, without a compilation cache. The second run gives the time per
-gradient, including the setup and two evaluations, and the memory that a run adds once everything is imported and compiled. The
-first run gives the peak memory of the whole process, and the time that JAX spent on compilation.
-Times are CPU seconds on a CPU, which other processes disturb less than wall time, and wall seconds on a GPU.
+The workloads are a CNN with BatchNorm on 16 workers that gossip, and a 19 M-parameter transformer
+on 8 workers with DiLoCo and AdamW. Each implementation runs twice in a process of its own, without
+a compilation cache. The second run gives the time per gradient, including the setup and two
+evaluations, and the memory that a run adds once everything is imported and compiled. The first run
+gives the peak memory of the whole process, and the time that JAX spent on compilation. Times are
+CPU seconds on a CPU, which other processes disturb less than wall time, and wall seconds on a GPU.
 """
 
 from __future__ import annotations
@@ -31,7 +36,12 @@ import numpy as np
 WORKERS, HORIZON_S = {"cnn": 16, "transformer": 8}, {"cnn": 12.0, "transformer": 4.0}
 BATCH, LOCAL_STEPS = {"cnn": 32, "transformer": 4}, 4
 CHANNELS, WIDTH, LAYERS, HEADS, LENGTH, VOCABULARY = (3, 32, 64, 128), 512, 6, 8, 64, 256
-LIMITS = {"time per gradient": 1.15, "peak memory": 1.25, "memory of the run": 1.25, "compilation": 1.5}
+LIMITS = {
+    "time per gradient": 1.15,
+    "peak memory": 1.25,
+    "memory of the run": 1.25,
+    "compilation": 1.5,
+}
 
 
 def dataset(model: str, samples: int) -> tuple[np.ndarray, np.ndarray]:
@@ -42,11 +52,14 @@ def dataset(model: str, samples: int) -> tuple[np.ndarray, np.ndarray]:
     return tokens[:, :-1], tokens[:, 1:]
 
 
-# -- the models ------------------------------------------------------------------------------------------------------------
+# -- the models ------------------------------------------------------------------------------------
 
 
 def jax_model(model: str):
-    """Return the initial parameters, the initial state and ``loss(params, state, batch, key)``. Evaluation has no key."""
+    """Return the initial parameters, the initial state and ``loss(params, state, batch, key)``.
+
+    Evaluation has no key.
+    """
     import jax
     import jax.numpy as jnp
     import optax
@@ -54,7 +67,9 @@ def jax_model(model: str):
     rng = np.random.default_rng(0)
 
     def matrix(*shape):
-        return jnp.asarray(rng.standard_normal(shape, np.float32) / np.float32(np.prod(shape[:-1]) ** 0.5))
+        return jnp.asarray(
+            rng.standard_normal(shape, np.float32) / np.float32(np.prod(shape[:-1]) ** 0.5)
+        )
 
     def norm(width):
         return {"scale": jnp.ones(width), "bias": jnp.zeros(width)}
@@ -70,7 +85,9 @@ def jax_model(model: str):
             )
             mean, variance = running if key is None else (x.mean((0, 1, 2)), x.var((0, 1, 2)))
             new.append((0.9 * running[0] + 0.1 * mean, 0.9 * running[1] + 0.1 * variance))
-            x = jax.nn.relu((x - mean) * jax.lax.rsqrt(variance + 1e-5) * layer["scale"] + layer["bias"])
+            x = jax.nn.relu(
+                (x - mean) * jax.lax.rsqrt(variance + 1e-5) * layer["scale"] + layer["bias"]
+            )
         logits = dropout(x.reshape(len(x), -1), key) @ params["head"]
         return optax.softmax_cross_entropy_with_integer_labels(logits, labels).mean(), new
 
@@ -80,9 +97,13 @@ def jax_model(model: str):
 
         x = dropout(params["tokens"][batch[0]] + params["positions"], key)
         for block in params["blocks"]:
-            heads = (normalized(x, block["first"]) @ block["qkv"]).reshape(*x.shape[:2], 3 * HEADS, -1)
+            heads = (normalized(x, block["first"]) @ block["qkv"]).reshape(
+                *x.shape[:2], 3 * HEADS, -1
+            )
             x += (
-                jax.nn.dot_product_attention(*jnp.split(heads, 3, 2), is_causal=True).reshape(x.shape)
+                jax.nn.dot_product_attention(*jnp.split(heads, 3, 2), is_causal=True).reshape(
+                    x.shape
+                )
                 @ block["out"]
             )
             x += jax.nn.gelu(normalized(x, block["second"]) @ block["up"]) @ block["down"]
@@ -104,7 +125,11 @@ def jax_model(model: str):
         }
         for _ in range(LAYERS)
     ]
-    ends = {"tokens": matrix(VOCABULARY, WIDTH), "positions": matrix(LENGTH, WIDTH), "last": norm(WIDTH)}
+    ends = {
+        "tokens": matrix(VOCABULARY, WIDTH),
+        "positions": matrix(LENGTH, WIDTH),
+        "last": norm(WIDTH),
+    }
     return ends | {"blocks": blocks}, None, transformer
 
 
@@ -161,7 +186,7 @@ def torch_model(model: str):
     ), loss
 
 
-# -- the implementations, each of which returns a function that runs once and gives the validation loss --------------------
+# -- the implementations, each of which returns a function that runs once and gives the validation l
 
 
 def setting(model: str) -> dict:
@@ -174,7 +199,9 @@ def setting(model: str) -> dict:
             decentral.Cluster(links=decentral.Links(latency_s=0.1), speed_sigma=0.2),
         )
     else:
-        algorithm = decentral.DiLoCo({"kind": "adamw", "learning_rate": 3e-4}, local_steps=LOCAL_STEPS)
+        algorithm = decentral.DiLoCo(
+            {"kind": "adamw", "learning_rate": 3e-4}, local_steps=LOCAL_STEPS
+        )
         protocol, cluster = decentral.Rounds(), None
     return {
         "topology": decentral.topology.named("ring", n=WORKERS[model]),
@@ -209,7 +236,12 @@ def with_decentral(framework: str, model: str, train, validation, events, device
     else:
         params, state, loss = jax_model(model)
         problem = decentral.Problem.from_loss(
-            loss, params, train, state=state, evaluate=lambda *arguments: loss(*arguments, None)[0], **options
+            loss,
+            params,
+            train,
+            state=state,
+            evaluate=lambda *arguments: loss(*arguments, None)[0],
+            **options,
         )
     return lambda: decentral.simulate(problem, **setting(model)).metrics["validation_loss"][0, -1]
 
@@ -259,9 +291,19 @@ def by_hand_in_jax(model: str, train, validation, events, device: str):
         return total
 
     def run():
-        params, moments = [tree_map(jnp.copy, first) for _ in range(n)], [inner.init(first) for _ in range(n)]
-        states, steps, grads, gaps = [tree_map(jnp.copy, first_state) for _ in range(n)], [0] * n, {}, {}
-        anchor, momentum = (None, None) if model == "cnn" else (tree_map(jnp.copy, first), outer.init(first))
+        params, moments = (
+            [tree_map(jnp.copy, first) for _ in range(n)],
+            [inner.init(first) for _ in range(n)],
+        )
+        states, steps, grads, gaps = (
+            [tree_map(jnp.copy, first_state) for _ in range(n)],
+            [0] * n,
+            {},
+            {},
+        )
+        anchor, momentum = (
+            (None, None) if model == "cnn" else (tree_map(jnp.copy, first), outer.init(first))
+        )
         float(evaluate(first, first_state, validation))
         for name, a, b, *slots in events:
             if name == "gradient_start" and model == "cnn":
@@ -269,7 +311,10 @@ def by_hand_in_jax(model: str, train, validation, events, device: str):
                     params[a], states[a], sample(train, model, a, steps[a]), steps[a] * n + a
                 )
             elif name == "gradient_commit" and model == "cnn":
-                (params[a], moments[a]), steps[a] = commit(params[a], moments[a], grads.pop(b)), steps[a] + 1
+                (params[a], moments[a]), steps[a] = (
+                    commit(params[a], moments[a], grads.pop(b)),
+                    steps[a] + 1,
+                )
             elif name in ("gradient", "gradient_commit"):
                 batch, steps[a] = sample(train, model, a, steps[a]), steps[a] + 1
                 params[a], moments[a], states[a] = local_step(
@@ -296,7 +341,11 @@ def by_hand_in_torch(model: str, train, validation, events, device: str):
 
     import torch
 
-    (first, loss), n, where = torch_model(model), WORKERS[model], "cuda" if device == "gpu" else "cpu"
+    (first, loss), n, where = (
+        torch_model(model),
+        WORKERS[model],
+        "cuda" if device == "gpu" else "cpu",
+    )
     first.to(where)
 
     def tensors(batch):
@@ -339,7 +388,8 @@ def by_hand_in_torch(model: str, train, validation, events, device: str):
                 gaps[slots[0]], gaps[slots[1]] = (difference, 0.5), (difference, -0.5)
             elif name == "exchange_commit":
                 difference, share = gaps.pop(b)
-                # The gradient in progress has been computed, so autograd needs none of these values any more.
+                # The gradient in progress has been computed, so autograd needs none of these
+                # values any more.
                 torch._foreach_add_(arrays(modules[a]), difference, alpha=share)
             elif name == "average":
                 for value, mean in zip(anchor.parameters(), mean_of(modules), strict=True):
@@ -354,11 +404,13 @@ def by_hand_in_torch(model: str, train, validation, events, device: str):
     return run
 
 
-# -- measuring -------------------------------------------------------------------------------------------------------------
+# -- measuring -------------------------------------------------------------------------------------
 
 
 def resident_mib(field: str) -> float:
-    """Return ``VmHWM``, the peak, or ``VmRSS``, the current resident memory of this process (Linux)."""
+    """Return ``VmHWM``, the peak, or ``VmRSS``, the current resident memory of this
+    process (Linux).
+    """
     lines = Path("/proc/self/status").read_text().splitlines()
     return int(next(line for line in lines if line.startswith(field)).split()[1]) / 1024
 
@@ -370,7 +422,9 @@ def gpu_peak_mib() -> float:
 
 
 def timed_compilation(clock) -> list[float]:
-    """Return a list whose item accumulates the time that JAX spends on tracing, lowering and compiling."""
+    """Return a list whose item accumulates the time that JAX spends on tracing,
+    lowering and compiling.
+    """
     import jax.monitoring
 
     total, spans = [0.0], []
@@ -390,11 +444,18 @@ def timed_compilation(clock) -> list[float]:
 
 
 def measure(implementation: str, framework: str, model: str, device: str) -> dict:
-    events, clock = json.load(sys.stdin), time.process_time if device == "cpu" else time.perf_counter
-    compiling = timed_compilation(clock) if implementation == "decentral" or framework == "jax" else [None]
+    events, clock = (
+        json.load(sys.stdin),
+        time.process_time if device == "cpu" else time.perf_counter,
+    )
+    compiling = (
+        timed_compilation(clock) if implementation == "decentral" or framework == "jax" else [None]
+    )
     by_hand = by_hand_in_jax if framework == "jax" else by_hand_in_torch
     build = partial(with_decentral, framework) if implementation == "decentral" else by_hand
-    run = build(model, dataset(model, 64 * WORKERS[model]), dataset(model, BATCH[model]), events, device)
+    run = build(
+        model, dataset(model, 64 * WORKERS[model]), dataset(model, BATCH[model]), events, device
+    )
     loss = run()
     peak_mib, compile_s = resident_mib("VmHWM") if device == "cpu" else gpu_peak_mib(), compiling[0]
     gc.collect()
@@ -432,8 +493,13 @@ def distilgpt2() -> None:
         record={"count": 2},
     )
     peak_gb = resident_mib("VmHWM") * 2**20 / 1e9
-    print(f"{result.info['counts']['average']} outer steps; loss {result.metrics['loss'][0].round(2)}")
-    print(f"The process peaked at {peak_gb:.1f} GB, of which the run added {peak_gb - before_gb:.1f} GB.")
+    print(
+        f"{result.info['counts']['average']} outer steps; loss {result.metrics['loss'][0].round(2)}"
+    )
+    print(
+        f"The process peaked at {peak_gb:.1f} GB, of which the run added "
+        f"{peak_gb - before_gb:.1f} GB."
+    )
     print(f"The estimate for the run was {result.info['estimated_peak_bytes'] / 1e9:.1f} GB.")
 
 
@@ -451,7 +517,11 @@ def main() -> int:
         distilgpt2()
         return 0
     if options.child:
-        print(json.dumps(measure(options.child, options.framework[0], options.model[0], options.device)))
+        print(
+            json.dumps(
+                measure(options.child, options.framework[0], options.model[0], options.device)
+            )
+        )
         return 0
     # JAX would otherwise reserve most of the GPU, which it has to share with PyTorch.
     environment = os.environ | {
@@ -480,13 +550,18 @@ def main() -> int:
             ours, theirs = (
                 json.loads(
                     subprocess.check_output(
-                        [*command, "--child", implementation], input=events, text=True, env=environment
+                        [*command, "--child", implementation],
+                        input=events,
+                        text=True,
+                        env=environment,
                     )
                 )
                 for implementation in ("decentral", "hand")
             )
             for name, unit in zip(
-                [*LIMITS, "loss"], ("{:.4f} s", "{:.0f} MiB", "{:.0f} MiB", "{:.1f} s", "{:.3f}"), strict=True
+                [*LIMITS, "loss"],
+                ("{:.4f} s", "{:.0f} MiB", "{:.0f} MiB", "{:.1f} s", "{:.3f}"),
+                strict=True,
             ):
                 title = f"{model} × {WORKERS[model]}, {framework}"
                 line = f"{title:30}{name:20}{unit.format(ours[name]):>12}"

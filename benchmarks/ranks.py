@@ -1,12 +1,16 @@
-"""The memory and the speed of one simulation on several ranks, measured on the CPUs of one Linux machine.
+"""The memory and the speed of one simulation on several ranks, measured on the CPUs of
+one Linux machine.
 
-    python benchmarks/ranks.py scaling       memory and speed-up of 2 ranks with one core each, about 3 minutes
-    python benchmarks/ranks.py efficiency    8 ranks and 64 workers whose gradients are sleeps, about 3 minutes
+    python benchmarks/ranks.py scaling
+        memory and speed-up of 2 ranks with one core each, about 3 minutes
+    python benchmarks/ranks.py efficiency
+        8 ranks and 64 workers whose gradients are sleeps, about 3 minutes
 
-``scaling`` trains the 19 M-parameter transformer of ``models.py`` on 8 workers. The parallel efficiency is the total
-time of the sleeps, divided by the number of ranks and by the wall time. Every job runs twice, and the second call of
-``simulate`` is measured as a whole, with its setup, two evaluations and the final models. The times are wall
-times, so the machine must be otherwise idle. The exit status is 1 if a target is missed.
+``scaling`` trains the 19 M-parameter transformer of ``models.py`` on 8 workers. The parallel
+efficiency is the total time of the sleeps, divided by the number of ranks and by the wall time.
+Every job runs twice, and the second call of ``simulate`` is measured as a whole, with its setup,
+two evaluations and the final models. The times are wall times, so the machine must be otherwise
+idle. The exit status is 1 if a target is missed.
 """
 
 from __future__ import annotations
@@ -67,7 +71,9 @@ def measure(run: Callable) -> Measurement:
 def cluster_with_delays():
     import decentral
 
-    return decentral.Cluster(speed_sigma=0.2, links=decentral.Links(latency_s=0.1, latency_sigma=0.5))
+    return decentral.Cluster(
+        speed_sigma=0.2, links=decentral.Links(latency_s=0.1, latency_sigma=0.5)
+    )
 
 
 def train_transformer(options: argparse.Namespace) -> Measurement:
@@ -89,7 +95,9 @@ def train_transformer(options: argparse.Namespace) -> Measurement:
     setting = models.setting("transformer")
     if options.method == "a2cid2":
         setting.update(
-            algorithm=decentral.A2CiD2(ADAMW), protocol=decentral.Poisson(), cluster=cluster_with_delays()
+            algorithm=decentral.A2CiD2(ADAMW),
+            protocol=decentral.Poisson(),
+            cluster=cluster_with_delays(),
         )
     decentral.simulate(problem, **setting)
     return measure(lambda: decentral.simulate(problem, **setting))
@@ -114,7 +122,13 @@ def train_with_sleeps(options: argparse.Namespace) -> Measurement:
         stop = decentral.StopAtGradients(SLEEPING_WORKERS * steps)
         record = decentral.Record(count=1)
         return decentral.simulate(
-            problem, ring, algorithm, protocol, cluster=cluster_with_delays(), stop=stop, record=record
+            problem,
+            ring,
+            algorithm,
+            protocol,
+            cluster=cluster_with_delays(),
+            stop=stop,
+            record=record,
         )
 
     run(steps=11)
@@ -161,7 +175,9 @@ def run_job(count: int, method: str, *, is_pinned: bool) -> list[Measurement]:
             pinning = ["taskset", "--cpu-list", str(cores[rank])] if is_pinned else []
             command = [*pinning, sys.executable, *sys.argv, "--method", method, "--is-rank"]
             variables = os.environ | shared | {"RANK": str(rank), "LOCAL_RANK": str(rank)}
-            processes.append(subprocess.Popen(command, env=variables, stdout=subprocess.PIPE, text=True))
+            processes.append(
+                subprocess.Popen(command, env=variables, stdout=subprocess.PIPE, text=True)
+            )
         outputs = [process.communicate()[0] for process in processes]
     finally:
         for process in processes:
@@ -171,8 +187,9 @@ def run_job(count: int, method: str, *, is_pinned: bool) -> list[Measurement]:
     measurements = [Measurement(**entry) for entry in json.loads(outputs[0].splitlines()[-1])]
     for rank, own in enumerate(measurements):
         print(
-            f"  rank {rank} of {count}: {own.wall_s:.1f} s (events {own.stages_s['run']:.1f} s, records "
-            f"{own.stages_s['record']:.1f} s), CPU {own.cpu_s:.1f} s, {own.added_mib:.0f} MiB added"
+            f"  rank {rank} of {count}: {own.wall_s:.1f} s (events {own.stages_s['run']:.1f} s, "
+            f"records {own.stages_s['record']:.1f} s), CPU {own.cpu_s:.1f} s, "
+            f"{own.added_mib:.0f} MiB added"
         )
     return measurements
 
@@ -182,7 +199,10 @@ def scaling(method: str) -> bool:
     pair = run_job(2, method, is_pinned=True)
     memory_ratio = max(own.added_mib for own in pair) / alone.added_mib
     speedup = alone.wall_s / max(own.wall_s for own in pair)
-    print(f"{method}: memory per rank {memory_ratio:.2f} of one process (target: at most {MAX_MEMORY_RATIO})")
+    print(
+        f"{method}: memory per rank {memory_ratio:.2f} of one process (target: at "
+        f"most {MAX_MEMORY_RATIO})"
+    )
     print(f"{method}: speed-up {speedup:.2f} (target: at least {MIN_SPEEDUP})")
     return memory_ratio <= MAX_MEMORY_RATIO and speedup >= MIN_SPEEDUP
 
@@ -206,8 +226,12 @@ def main() -> None:
     parser.add_argument(
         "--method", choices=MIN_EFFICIENCY, help="default: diloco for scaling, both for efficiency"
     )
-    parser.add_argument("--sleep-s", type=float, default=0.2, help="seconds per gradient, for efficiency")
-    parser.add_argument("--steps", type=int, default=30, help="gradients per worker, for efficiency")
+    parser.add_argument(
+        "--sleep-s", type=float, default=0.2, help="seconds per gradient, for efficiency"
+    )
+    parser.add_argument(
+        "--steps", type=int, default=30, help="gradients per worker, for efficiency"
+    )
     parser.add_argument("--is-rank", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.is_rank:
@@ -216,7 +240,9 @@ def main() -> None:
     if options.part == "scaling":
         passed = [scaling(options.method or "diloco")]
     else:
-        passed = [efficiency(method) for method in MIN_EFFICIENCY if options.method in (None, method)]
+        passed = [
+            efficiency(method) for method in MIN_EFFICIENCY if options.method in (None, method)
+        ]
     sys.exit(0 if all(passed) else 1)
 
 

@@ -1,9 +1,11 @@
-"""Measure the time saved by batching the small runs of a sweep, and the time to read a finished sweep.
+"""Measure the time saved by batching the small runs of a sweep, and the time to read
+a finished sweep.
 
     python benchmarks/sweeps.py [--quick]
 
-The exit status is 1 if the batched runs take more than 60 % of the CPU time of the same runs one by one, or if reading 1,000
-finished runs takes more than 2 s. With ``--quick``, these limits are not enforced.
+The exit status is 1 if the batched runs take more than 60 % of the CPU time of the same runs one by
+one, or if reading 1,000 finished runs takes more than 2 s. With ``--quick``, these limits
+are not enforced.
 """
 
 from __future__ import annotations
@@ -36,7 +38,9 @@ SHARE, READ_S = 0.6, 2.0
 
 
 def merging(runs: int, folder: Path) -> float:
-    """Return the CPU time of a sweep as a fraction of the CPU time of the same runs executed one by one."""
+    """Return the CPU time of a sweep as a fraction of the CPU time of the same runs
+    executed one by one.
+    """
     import decentral
 
     rates = [0.001 * (k + 1) for k in range(runs)]
@@ -52,13 +56,17 @@ def merging(runs: int, folder: Path) -> float:
 
 
 def reading(runs: int, folder: Path) -> float:
-    """Return the wall seconds needed to load the status of a sweep's runs and to find the best one."""
+    """Return the wall seconds needed to load the status of a sweep's runs and to
+    find the best one.
+    """
     from decentral import Sweep
 
     made = folder / "together"
     record = json.loads((made / "sweep.json").read_text())
     first = made / "runs" / record["runs"][0]["id"]
-    record["runs"] = [{"id": f"{k:012x}", "set": {RATE: 1e-4 * (k + 1)}, "group": k} for k in range(runs)]
+    record["runs"] = [
+        {"id": f"{k:012x}", "set": {RATE: 1e-4 * (k + 1)}, "group": k} for k in range(runs)
+    ]
     for run in record["runs"]:
         (made / "runs" / run["id"]).mkdir()
         for name in ("manifest.json", "summary.json"):
@@ -77,7 +85,8 @@ def main() -> int:
     import jax
 
     print(
-        f"{platform.machine()}, {os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}, jax {jax.__version__}"
+        f"{platform.machine()}, {os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}, "
+        f"jax {jax.__version__}"
     )
     with tempfile.TemporaryDirectory() as folder:
         share = merging(2 if quick else 16, Path(folder))

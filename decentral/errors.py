@@ -43,11 +43,13 @@ LARGEST = 1e30
 Products of a few values within these bounds neither overflow nor underflow in float64.
 """
 Needs = Mapping[str, tuple[str, Callable[[Any, Any], Any]]]
-"""The type of the class attribute ``needs``, which lists the settings that have an effect only under some condition.
+"""The type of the class attribute ``needs``, which lists the settings that have an effect only
+under some condition.
 
-It maps the name of a setting to a pair. The first item is the reason that the warning gives if the setting has no effect. The
-second is a predicate ``needed(self, environment)`` that is true if the setting is used. A protocol can also list the cluster
-settings that it ignores, under their dotted keys.
+It maps the name of a setting to a pair. The first item is the reason that the warning gives if the
+setting has no effect. The second is a predicate ``needed(self, environment)`` that is true if the
+setting is used. A protocol can also list the cluster settings that it ignores, under
+their dotted keys.
 """
 LONGEST_SHOWN = 500
 """The maximum number of characters of a value that an error message quotes."""
@@ -65,10 +67,14 @@ _GUESSES = {
     "rounds": ("stop",),
     "steps": ("local_steps", "stop"),
 }
-"""The names that users may mean by a word that they have guessed, which its spelling would not reveal."""
+"""The names that users may mean by a word that they have guessed, which its spelling
+would not reveal.
+"""
 Choice = TypeVar("Choice", bound=str)
 Target = TypeVar("Target", bound=Callable)
-_CONTROLS = re.compile(r"[\0-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+_CONTROLS = re.compile(
+    r"[\0-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]"
+)
 
 
 def quoted(argument: object) -> str:
@@ -79,7 +85,8 @@ def quoted(argument: object) -> str:
 def printable(text: str, kept: str = "\n\t") -> str:
     """Escape control characters other than ``kept``, so that text cannot control a terminal."""
     return _CONTROLS.sub(
-        lambda match: match[0] if match[0] in kept else match[0].encode("unicode_escape").decode(), text
+        lambda match: match[0] if match[0] in kept else match[0].encode("unicode_escape").decode(),
+        text,
     )
 
 
@@ -90,7 +97,8 @@ class DecentralError(Exception):
         super().__init__(*(printable(str(message)) for message in messages))
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # The default calls the class with the message, but the constructors of subclasses take other arguments.
+        # The default calls the class with the message, but the constructors of subclasses take
+        # other arguments.
         return _restore_error, (type(self), self.args), self.__getstate__()
 
     def __getstate__(self) -> dict[str, Any]:
@@ -105,7 +113,8 @@ def _restore_error(cls: type[DecentralError], args: tuple[Any, ...]) -> Decentra
 class InvalidInput(DecentralError, ValueError):
     """The error for an invalid argument, spec key or file. The command line exits with status 2.
 
-    Inputs are checked before anything is run or written. The message has the form ``name: got X; allowed: Y. Advice.``
+    Inputs are checked before anything is run or written. The message has the
+    form ``name: got X; allowed: Y. Advice.``
 
     Args:
         name: The argument or dotted key that is rejected, such as ``"topology.n"``.
@@ -129,14 +138,16 @@ class InvalidInput(DecentralError, ValueError):
         self.got = got
         self.allowed = allowed
         self.advice = advice
-        super().__init__(f"{name}: got {shown(got)}; allowed: {allowed}." + (f" {advice}" if advice else ""))
+        super().__init__(
+            f"{name}: got {shown(got)}; allowed: {allowed}." + (f" {advice}" if advice else "")
+        )
 
     def renamed(self, name: str) -> InvalidInput:
         """Return a copy of this error that reports the invalid setting under another name.
 
         Args:
-            name: The new name, with which the message starts. For example, a Python argument can be renamed to its dotted key in
-                a spec (experiment file).
+            name: The new name, with which the message starts. For example, a Python argument can be
+                renamed to its dotted key in a spec (experiment file).
         """
         error = copy.copy(self)
         if str(self).startswith(f"{self.name}: "):
@@ -148,16 +159,18 @@ class InvalidInput(DecentralError, ValueError):
         state = super().__getstate__()
         try:
             pickle.dumps(state.get("got"))
-        except (pickle.PicklingError, TypeError, AttributeError):  # The rejected value can be anything.
+        except (pickle.PicklingError, TypeError, AttributeError):
+            # The rejected value can be anything.
             state["got"] = shown(self.got)
         return state
 
 
 class Conflict(InvalidInput):
-    """The error for a setting that is missing, or that conflicts with another setting or with the state of a file.
+    """The error for a setting that is missing, or that conflicts with another setting or with the
+    state of a file.
 
-    It is an :class:`InvalidInput` whose message is written in full sentences instead of the form "got X; allowed: Y". The command
-    line exits with status 2.
+    It is an :class:`InvalidInput` whose message is written in full sentences instead of the form
+    "got X; allowed: Y". The command line exits with status 2.
 
     Args:
         name: The argument or dotted key that is rejected. The message starts with it.
@@ -166,7 +179,12 @@ class Conflict(InvalidInput):
 
     Example:
         >>> from decentral.errors import Conflict
-        >>> print(Conflict("protocol.local_steps", "EXTRA needs one local step per round, but it is 3. Set it to 1."))
+        >>> print(
+        ...     Conflict(
+        ...         "protocol.local_steps",
+        ...         "EXTRA needs one local step per round, but it is 3. Set it to 1.",
+        ...     )
+        ... )
         protocol.local_steps: EXTRA needs one local step per round, but it is 3. Set it to 1.
     """
 
@@ -179,7 +197,9 @@ class Conflict(InvalidInput):
 
 
 def shown(value: object) -> str:
-    """Return the ``repr`` of a value for an error message, truncated to ``LONGEST_SHOWN`` characters."""
+    """Return the ``repr`` of a value for an error message, truncated to
+    ``LONGEST_SHOWN`` characters.
+    """
     try:
         text = repr(value)
     except ValueError:  # Python does not convert integers of more than 4,300 digits to strings.
@@ -193,7 +213,12 @@ def described(error: BaseException) -> str:
         return str(error)
     frames = traceback.extract_tb(error.__traceback__)
     message = f"{type(error).__name__}: {error}"
-    library_paths = str(Path(__file__).parent), str(Path(traceback.__file__).parent), "site-packages", "<"
+    library_paths = (
+        str(Path(__file__).parent),
+        str(Path(traceback.__file__).parent),
+        "site-packages",
+        "<",
+    )
     if not frames or any(part in frames[-1].filename for part in library_paths):
         return message
     return f"{message} ({frames[-1].filename}, line {frames[-1].lineno})"
@@ -203,12 +228,14 @@ _KEY_OF_PROBLEM = re.compile(r"(?:(?:algorithm .+?|seed \d+): |.*?: (?=[^:]*: go
 
 
 class InvalidInputs(InvalidInput):
-    """The error that reports several problems at once, all found in one input such as a spec (experiment file).
+    """The error that reports several problems at once, all found in one input such as a spec
+    (experiment file).
 
     Args:
         where: The file, spec or table that was read. It is stored as the attribute ``name``.
-        problems: One message per problem. Each starts with the dotted key of the invalid setting, as in ``"topology.n: ..."``. A
-            prefix such as ``"algorithm gossip: "`` may come before the key.
+        problems: One message per problem. Each starts with the dotted key of the invalid setting,
+            as in ``"topology.n: ..."``. A prefix such as ``"algorithm gossip: "`` may
+            come before the key.
     """
 
     def __init__(self, where: str, problems: Iterable[str]) -> None:
@@ -226,14 +253,17 @@ class InvalidInputs(InvalidInput):
     def names(self) -> tuple[str, ...]:
         """The dotted key of each invalid setting that this error reports, such as ``"topology.n"``.
 
-        The tuple has one name for each error message in the attribute ``problems``. If a message is not about a single setting,
-        the name of the input (such as the file) takes the place of a key.
+        The tuple has one name for each error message in the attribute ``problems``. If a message is
+        not about a single setting, the name of the input (such as the file) takes
+        the place of a key.
         """
         keys = (_KEY_OF_PROBLEM.match(problem) for problem in self.problems)
         return tuple(key[1] if key else self.name for key in keys)
 
 
-def attempt(build: Callable[[], Any], problems: list[str], called: Callable[[str], str] = str) -> Any:
+def attempt(
+    build: Callable[[], Any], problems: list[str], called: Callable[[str], str] = str
+) -> Any:
     """Return ``build()``, or append its errors to ``problems`` and return None.
 
     ``called`` maps the name in an error to the one that the user knows, such as a dotted key.
@@ -255,7 +285,8 @@ class MissingExtra(InvalidInput):
     Args:
         what: The feature that needs the package.
         package: The name of the package on PyPI. It is also stored as the attribute ``name``.
-        extra: The name of the optional dependency group that installs the package, as in ``pip install 'decentral[extra]'``.
+        extra: The name of the optional dependency group that installs the package, as
+            in ``pip install 'decentral[extra]'``.
     """
 
     def __init__(self, what: str, package: str, extra: str) -> None:
@@ -264,14 +295,16 @@ class MissingExtra(InvalidInput):
         self.extra = extra
         DecentralError.__init__(
             self,
-            f"{what} needs the package {package}, which is not installed. Run: pip install 'decentral[{extra}]'",
+            f"{what} needs the package {package}, which is not installed. Run: pip "
+            f"install 'decentral[{extra}]'",
         )
 
 
 class NotHeld(DecentralError, AttributeError):
     """The error for accessing a part of a run's result that is not available.
 
-    For example, some parts exist only in the Python session that performed the run. A result that is loaded from disk lacks them.
+    For example, some parts exist only in the Python session that performed the run. A result that
+    is loaded from disk lacks them.
     """
 
 
@@ -293,51 +326,64 @@ class RunFailed(DecentralError, RuntimeError):
 class ProtocolError(RunFailed):
     """The error for a bug in a communication protocol that is detected during a run.
 
-    It is raised if an event handler of a node (a worker or a server) raises an exception, or if the protocol uses the simulator
-    incorrectly, for example by scheduling an event in the past. For a failed handler, the message names the node and the time.
+    It is raised if an event handler of a node (a worker or a server) raises an exception, or if the
+    protocol uses the simulator incorrectly, for example by scheduling an event in the past. For a
+    failed handler, the message names the node and the time.
     """
 
 
 class Interrupted(KeyboardInterrupt):
-    """The exception for a run that was stopped by Ctrl-C or SIGTERM. The command line exits with status 130 or 143.
+    """The exception for a run that was stopped by Ctrl-C or SIGTERM.
 
-    Completed work is kept, and the message explains how to continue. This class is not an ``Exception``, so that a loop which
-    catches failed runs does not swallow Ctrl-C.
+    The command line exits with status 130 or 143.
+
+    Completed work is kept, and the message explains how to continue. This class is not an
+    ``Exception``, so that a loop which catches failed runs does not swallow Ctrl-C.
 
     Attributes:
-        result: The :class:`~decentral.Result` so far if ``simulate`` or ``replay`` was interrupted, and otherwise None.
+        result: The :class:`~decentral.Result` so far if ``simulate`` or ``replay`` was interrupted,
+            and otherwise None.
     """
 
     result: Any = None
 
 
 class StopRun(Exception):
-    """The exception that a callback raises to end a run at the current evaluation. The run then returns its result so far."""
+    """The exception that a callback raises to end a run at the current evaluation.
+
+    The run then returns its result so far.
+    """
 
 
 class RunWarning(UserWarning):
     """A warning that a run's results may be poor or misleading, or that the run is needlessly slow.
 
-    For example, the run diverged, the workers communicated much less than assumed, the communication links were overloaded, or
-    evaluating the metrics took most of the time.
+    For example, the run diverged, the workers communicated much less than assumed, the
+    communication links were overloaded, or evaluating the metrics took most of the time.
 
     If it concerns a run, the message is also kept in :attr:`decentral.Result.warnings`.
     """
 
 
 class DivergenceWarning(RunWarning):
-    """A warning that the optimization error of a run grew by orders of magnitude, although it stayed finite."""
+    """A warning that the optimization error of a run grew by orders of magnitude, although
+    it stayed finite.
+    """
 
 
 class RestartWarning(RunWarning):
-    """A warning that a finished run, which is being extended to a later stop, cannot continue from its final state.
+    """A warning that a finished run, which is being extended to a later stop, cannot continue from
+    its final state.
 
-    The longer run is computed from the beginning instead. This takes more time, but the result is correct.
+    The longer run is computed from the beginning instead. This takes more time, but the
+    result is correct.
     """
 
 
 class GridEdgeWarning(RunWarning):
-    """A warning that the best value of a tuned hyperparameter is the smallest or the largest that was tried."""
+    """A warning that the best value of a tuned hyperparameter is the smallest or the
+    largest that was tried.
+    """
 
 
 WARNING_KINDS: dict[str, type[UserWarning]] = {
@@ -345,17 +391,22 @@ WARNING_KINDS: dict[str, type[UserWarning]] = {
     "grid_edge": GridEdgeWarning,
     "run": RunWarning,
 }
-"""The names under which a manifest stores the classes of warnings. Subclasses come before their bases."""
+"""The names under which a manifest stores the classes of warnings.
+
+Subclasses come before their bases.
+"""
 
 
 _collected: ContextVar[list[UserWarning] | None] = ContextVar("collected_warnings", default=None)
 
 
 def warn(finding: str | UserWarning) -> None:
-    """Issue a warning that points to the user's line of code. It is the only function of the package that issues warnings.
+    """Issue a warning that points to the user's line of code.
 
-    Call it in your own algorithm, protocol or problem instead of ``warnings.warn``. While a run is being set up, the message
-    then also reaches :attr:`decentral.Result.warnings`.
+    It is the only function of the package that issues warnings.
+
+    Call it in your own algorithm, protocol or problem instead of ``warnings.warn``. While a run is
+    being set up, the message then also reaches :attr:`decentral.Result.warnings`.
 
     Args:
         finding: The warning, or the message of a :class:`RunWarning`.
@@ -367,7 +418,10 @@ def warn(finding: str | UserWarning) -> None:
         return
     level = 1
     frame = inspect.currentframe()
-    while frame and frame.f_globals.get("__name__", "").partition(".")[0] in ("decentral", "contextlib"):
+    while frame and frame.f_globals.get("__name__", "").partition(".")[0] in (
+        "decentral",
+        "contextlib",
+    ):
         frame = frame.f_back
         level += 1
     warnings.warn(warning, stacklevel=level)
@@ -375,7 +429,10 @@ def warn(finding: str | UserWarning) -> None:
 
 @contextlib.contextmanager
 def collected_warnings() -> Iterator[list[UserWarning]]:
-    """Hold back the warnings of :func:`warn` in a list. If the block fails, issue them, since they may explain the error."""
+    """Hold back the warnings of :func:`warn` in a list.
+
+    If the block fails, issue them, since they may explain the error.
+    """
     collected: list[UserWarning] = []
     unexplained = collected
     token = _collected.set(collected)
@@ -390,7 +447,9 @@ def collected_warnings() -> Iterator[list[UserWarning]]:
 
 def warning_kind(category: type[Warning]) -> str:
     """Return the name under which a manifest stores a class of warnings."""
-    return next((kind for kind, known in WARNING_KINDS.items() if issubclass(category, known)), "other")
+    return next(
+        (kind for kind, known in WARNING_KINDS.items() if issubclass(category, known)), "other"
+    )
 
 
 def without_numbers(message: str) -> str:
@@ -399,17 +458,29 @@ def without_numbers(message: str) -> str:
 
 
 _ELSEWHERE = {
-    "latency|bandwidth": "Links are described by cluster.links.latency_s and cluster.links.bandwidth_bytes_per_s",
-    "(message|packet)_?loss|drop_|crash|fail|faults": "Faults are set by cluster.faults.loss, crash_every_s, or down = [[worker, from_s, to_s]]",
+    "latency|bandwidth": (
+        "Links are described by cluster.links.latency_s and cluster.links.bandwidth_bytes_per_s"
+    ),
+    "(message|packet)_?loss|drop_|crash|fail|faults": (
+        "Faults are set by cluster.faults.loss, crash_every_s, or down = [[worker, from_s, to_s]]"
+    ),
     "straggl": "Stragglers are set by cluster.slow_workers and cluster.slow_factor",
     "gpu": "The GPU is set by cluster.hardware.device (see: decentral list hardware)",
-    "^(n|(n_|num_)?workers)$": "The number of workers is topology.n in a spec, and a problem's argument n in Python",
+    "^(n|(n_|num_)?workers)$": (
+        "The number of workers is topology.n in a spec, and a problem's argument n in Python"
+    ),
     "^(sweep|grid)$": "A sweep is started with: decentral sweep SPEC --set KEY=V1,V2",
-    "^time_to|^target_(loss|acc)": "A target is set by record.target, and each result has the method time_to_target",
+    "^time_to|^target_(loss|acc)": (
+        "A target is set by record.target, and each result has the method time_to_target"
+    ),
     "push.?sum": "Push-sum is the algorithm SGP",
     "fed.?avg": "FedAvg is the algorithm LocalSGD",
-    "mnist|cifar": "Images are loaded by the problem image_classifier, with data='mnist' or the like",
-    "^(plot|draw)": "Results have the method plot, and decentral.plotting.network_figure draws graphs",
+    "mnist|cifar": (
+        "Images are loaded by the problem image_classifier, with data='mnist' or the like"
+    ),
+    "^(plot|draw)": (
+        "Results have the method plot, and decentral.plotting.network_figure draws graphs"
+    ),
 }
 """The place of each feature that users look for under another name or in another table."""
 
@@ -422,14 +493,17 @@ def suggest(word: str, allowed: Iterable[str]) -> str:
         advice += " A Dirichlet split of your own data is made by decentral.problem.partition."
     if word == "compressor" and "cuts" in names:
         advice += (
-            " Compressed all-reduce is DiLoCo(1.0, local_steps=1, outer_optimizer=..., compressor=..., "
-            "error_feedback=1.0), compressed gossip is CHOCO, and cuts compresses activations."
+            " Compressed all-reduce is DiLoCo(1.0, local_steps=1, outer_optimizer=..., "
+            "compressor=..., error_feedback=1.0), compressed gossip is CHOCO, and cuts "
+            "compresses activations."
         )
     return advice
 
 
 def did_you_mean(word: str, names: Iterable[str]) -> str:
-    """Return a question that proposes the name closest to a misspelled word, or ``""`` if no name is close."""
+    """Return a question that proposes the name closest to a misspelled word, or ``""`` if
+    no name is close.
+    """
     names = list(names)
     meant = [name for name in _GUESSES.get(word, ()) if name in names]
     near = meant or difflib.get_close_matches(re.sub(r"_lr$", "_learning_rate", word), names, n=1)
@@ -446,7 +520,9 @@ def missing_attribute(owner: object, name: str) -> NoReturn:
     names = [attribute for attribute in dir(owner) if not attribute.startswith("_")]
     if name in names:  # A property has raised its own AttributeError, which this raises again.
         object.__getattribute__(owner, name)
-    raise AttributeError(f"{type(owner).__name__} has no attribute {name!r}. {suggest(name, names)}")
+    raise AttributeError(
+        f"{type(owner).__name__} has no attribute {name!r}. {suggest(name, names)}"
+    )
 
 
 def check_magnitude(name: str, value: Any) -> None:
@@ -464,7 +540,8 @@ def check_integer(name: str, value: Any, minimum: int = 1, maximum: int = 2**31 
     is_integer = issubclass(type(value), numbers.Integral) and not isinstance(value, bool)
     if not is_integer or not minimum <= value <= maximum:
         is_too_large = is_integer and value > maximum
-        if maximum in (2**31 - 1, SEEDS) and not is_too_large:  # A technical limit would only distract.
+        if maximum in (2**31 - 1, SEEDS) and not is_too_large:
+            # A technical limit would only distract.
             raise InvalidInput(name, value, f"an integer of at least {minimum}")
         raise InvalidInput(name, value, f"an integer from {minimum} to {maximum}")
     return int(value)
@@ -490,9 +567,16 @@ def check_number(
     ``above`` and ``below`` exclude the lower and the upper bound.
     """
     is_finite = (
-        issubclass(type(value), numbers.Real) and not isinstance(value, bool) and -math.inf < value < math.inf
+        issubclass(type(value), numbers.Real)
+        and not isinstance(value, bool)
+        and -math.inf < value < math.inf
     )
-    if not is_finite or not low <= value <= high or (above and value == low) or (below and value == high):
+    if (
+        not is_finite
+        or not low <= value <= high
+        or (above and value == low)
+        or (below and value == high)
+    ):
         bound = f"above {low:g}" if above else f"at least {low:g}"
         if high != math.inf:
             bound += f" and below {high:g}" if below else f" and at most {high:g}"
@@ -505,7 +589,9 @@ def check_choice(name: str, value: Any, allowed: Iterable[Choice]) -> Choice:
     """Return a value that is one of ``allowed``, or reject it and propose the closest."""
     allowed = sorted(allowed)
     if not isinstance(value, str) or value not in allowed:
-        raise InvalidInput(name, value, f"one of {', '.join(allowed)}", did_you_mean(str(value), allowed))
+        raise InvalidInput(
+            name, value, f"one of {', '.join(allowed)}", did_you_mean(str(value), allowed)
+        )
     return next(choice for choice in allowed if choice == value)
 
 
@@ -520,16 +606,21 @@ def check_keys(
 ) -> None:
     """Check that a table has all required keys and no unknown ones.
 
-    For messages, ``of`` names the function that takes the keys, and ``also`` has further names to propose.
+    For messages, ``of`` names the function that takes the keys, and ``also`` has further
+    names to propose.
     """
     for key, value in table.items():
         if key not in keys:
-            unknown = f"{of} has no argument {key}" if of else f"The table {category} has no key {key}"
+            unknown = (
+                f"{of} has no argument {key}" if of else f"The table {category} has no key {key}"
+            )
             message = f"{unknown} (set to {shown(value)}). {suggest(str(key), [*keys, *also])}"
             raise Conflict(f"{category}.{key}", message, got=value)
     for key in keys:
         if key not in table and key not in optional:
-            raise Conflict(f"{category}.{key}", f"This key is missing, but {of or category} requires it.")
+            raise Conflict(
+                f"{category}.{key}", f"This key is missing, but {of or category} requires it."
+            )
 
 
 def checks_keywords(target: Target) -> Target:

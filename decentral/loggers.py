@@ -1,15 +1,18 @@
-"""Callbacks that log metrics to a CSV file, to TensorBoard or to Weights & Biases while a run is in progress.
+"""Callbacks that log metrics to a CSV file, to TensorBoard or to Weights & Biases while a
+run is in progress.
 
-Pass a logger as ``callback=`` to :func:`decentral.simulate` or :func:`decentral.run`, or its name in ``log=`` to
-:func:`decentral.run`. A logger writes nothing before its
-first evaluation and flushes after every evaluation.
+Pass a logger as ``callback=`` to :func:`decentral.simulate` or :func:`decentral.run`, or its name
+in ``log=`` to :func:`decentral.run`. A logger writes nothing before its first evaluation and
+flushes after every evaluation.
 
 Example:
     >>> import decentral
     >>> from decentral.loggers import CSVLogger
     >>> quadratic = decentral.problem.quadratic(n=4, d=2)
     >>> with CSVLogger("metrics.csv") as logger:
-    ...     result = decentral.simulate(quadratic, {"kind": "ring", "n": 4}, decentral.Gossip(), stop=5.0, callback=logger)
+    ...     result = decentral.simulate(
+    ...         quadratic, {"kind": "ring", "n": 4}, decentral.Gossip(), stop=5.0, callback=logger
+    ...     )
 """
 
 from __future__ import annotations
@@ -44,7 +47,10 @@ _OWN_FILES = {
     "tensorboard": "tensorboard/*/events.out.tfevents.*.decentral",
     "wandb": f"wandb/*run-????????_??????-{_WANDB_ID_PREFIX}????????????????/*",
 }
-"""The names that each logger claims in a run folder. The user's own loggers may write beside them."""
+"""The names that each logger claims in a run folder.
+
+The user's own loggers may write beside them.
+"""
 
 _KEY_COLUMNS: tuple[str, ...] = ("run", "algorithm", "seed", "record")
 
@@ -52,8 +58,8 @@ _KEY_COLUMNS: tuple[str, ...] = ("run", "algorithm", "seed", "record")
 class Logger(abc.ABC):
     """The base class of loggers, which are callbacks that write the metrics of a run.
 
-    A logger is also a context manager. It is closed at the end of the ``with`` block. In a job of several ranks, a logger only
-    logs on rank 0, whereas other callbacks are called on every rank.
+    A logger is also a context manager. It is closed at the end of the ``with`` block. In a job of
+    several ranks, a logger only logs on rank 0, whereas other callbacks are called on every rank.
     """
 
     def __init_subclass__(cls, **keywords: Any) -> None:
@@ -76,19 +82,20 @@ class Logger(abc.ABC):
 
 
 class CSVLogger(Logger):
-    """A logger that appends the metrics of a run to a CSV file, with one row per algorithm, seed and evaluation point.
+    """A logger that appends the metrics of a run to a CSV file, with one row per algorithm, seed
+    and evaluation point.
 
     The file has these columns:
 
     * ``run`` numbers the runs of one algorithm in the file, starting from 1.
     * ``algorithm`` and ``seed`` identify the algorithm and the seed.
     * ``record`` is the index of the evaluation point.
-    * The other columns are the keys of :attr:`Result.metrics <decentral.Result.metrics>`, including the simulated time
-      ``time_s``. A cell is empty if the algorithm does not record that metric.
+    * The other columns are the keys of :attr:`Result.metrics <decentral.Result.metrics>`, including
+      the simulated time ``time_s``. A cell is empty if the algorithm does not record that metric.
 
-    The rows of an existing file are kept. Rows that a resumed run repeats are not written twice. If an algorithm's values or
-    seeds differ from those already in the file, the logger warns and starts a new run number. Only one logger at a time may use a
-    file.
+    The rows of an existing file are kept. Rows that a resumed run repeats are not written twice. If
+    an algorithm's values or seeds differ from those already in the file, the logger warns and
+    starts a new run number. Only one logger at a time may use a file.
 
     Args:
         path: The file. Its folder is created if necessary.
@@ -105,25 +112,32 @@ class CSVLogger(Logger):
         self._received: dict[str, list[Evaluation]] = {}
 
     def __call__(self, evaluation: Evaluation) -> None:
-        """Append one row per seed for an evaluation point, unless the CSV file already has these rows."""
+        """Append one row per seed for an evaluation point, unless the CSV file
+        already has these rows.
+        """
         if not self._columns:
             self._open()
         name = evaluation.name
-        # The evaluations since the algorithm started are kept in case they turn out to be a new run.
+        # The evaluations since the algorithm started are kept in case they turn out
+        # to be a new run.
         received = self._received.setdefault(name, [])
-        if received and evaluation.record <= received[-1].record:  # The algorithm has started again.
+        if received and evaluation.record <= received[-1].record:
+            # The algorithm has started again.
             received.clear()
         received.append(evaluation)
-        # This is the algorithm's latest run in the file. Its `add` returns only the rows that are new.
+        # This is the algorithm's latest run in the file. Its `add` returns only the
+        # rows that are new.
         logged_run = self._latest.setdefault(name, _LoggedRun(number=1))
         to_log = [evaluation]
         if logged_run.contradicts(evaluation):
-            # Two runs often agree at first, so the evaluations that were taken for repetitions belong to the new one too.
+            # Two runs often agree at first, so the evaluations that were taken for repetitions
+            # belong to the new one too.
             logged_run = _LoggedRun(logged_run.number + 1)
             to_log = received
             self._latest[name] = logged_run
             warn(
-                f"{self.path} already holds another run of {name!r}. The new rows have run = {logged_run.number}."
+                f"{self.path} already holds another run of {name!r}. The new rows have run "
+                f"= {logged_run.number}."
             )
         self._append([row for unlogged in to_log for row in logged_run.add(unlogged)])
 
@@ -132,7 +146,9 @@ class CSVLogger(Logger):
         if not self.path.exists():
             return list(_KEY_COLUMNS), []
         allowed = "a new file, or one that CSVLogger wrote"
-        advice = "This file exists, but it cannot be read as a log of CSVLogger. Choose another file."
+        advice = (
+            "This file exists, but it cannot be read as a log of CSVLogger. Choose another file."
+        )
         text = files.read_text(self.path, "path", allowed, advice)
         with files.blaming(self.path, "path", allowed, advice):
             complete_lines = text[: text.rfind("\n") + 1]
@@ -142,7 +158,9 @@ class CSVLogger(Logger):
             rows = list(reader)
             has_key_columns = tuple(columns[: len(_KEY_COLUMNS)]) == _KEY_COLUMNS
             # DictReader stores the surplus cells of a row under the key None.
-            if not has_key_columns or not all(row["run"].isdecimal() and None not in row for row in rows):
+            if not has_key_columns or not all(
+                row["run"].isdecimal() and None not in row for row in rows
+            ):
                 raise InvalidInput("path", str(self.path), allowed, advice)
         return columns, rows
 
@@ -187,12 +205,20 @@ class _LoggedRun:
     def contradicts(self, evaluation: Evaluation) -> bool:
         if self._seeds and self._seeds != set(map(str, evaluation.seeds)):
             return True
-        hashes = (((row["seed"], row["record"]), _metrics_hash(row)) for row in self._rows(evaluation))
+        hashes = (
+            ((row["seed"], row["record"]), _metrics_hash(row)) for row in self._rows(evaluation)
+        )
         return any(self._hashes.get(key, value) != value for key, value in hashes)
 
     def add(self, evaluation: Evaluation) -> list[dict[str, str]]:
-        """Return the CSV rows of ``evaluation`` that have not been logged yet, and mark them as logged."""
-        rows = [row for row in self._rows(evaluation) if (row["seed"], row["record"]) not in self._hashes]
+        """Return the CSV rows of ``evaluation`` that have not been logged yet, and
+        mark them as logged.
+        """
+        rows = [
+            row
+            for row in self._rows(evaluation)
+            if (row["seed"], row["record"]) not in self._hashes
+        ]
         for row in rows:
             self.remember(row)
         return rows
@@ -200,12 +226,16 @@ class _LoggedRun:
     def _rows(self, evaluation: Evaluation) -> Iterator[dict[str, str]]:
         for index, seed in enumerate(evaluation.seeds):
             keys = map(str, (self.number, evaluation.name, seed, evaluation.record))
-            metrics = {key: repr(float(values[index])) for key, values in evaluation.metrics.items()}
+            metrics = {
+                key: repr(float(values[index])) for key, values in evaluation.metrics.items()
+            }
             yield dict(zip(_KEY_COLUMNS, keys, strict=True)) | metrics
 
 
 def _metrics_hash(row: Mapping[str, str]) -> int:
-    return hash(frozenset((key, value) for key, value in row.items() if value and key not in _KEY_COLUMNS))
+    return hash(
+        frozenset((key, value) for key, value in row.items() if value and key not in _KEY_COLUMNS)
+    )
 
 
 def _csv_lines(columns: Sequence[str], rows: Iterable[Mapping[str, str]]) -> bytes:
@@ -219,12 +249,14 @@ class TensorBoardLogger(Logger):
 
     It requires ``pip install 'decentral[tensorboard]'``.
 
-    Each metric is logged under its name, such as ``loss``, as the mean over the seeds. With several seeds, tags such as
-    ``loss/seed_3`` also give the value of each seed. TensorBoard's horizontal axis "Step" counts the evaluations of the metrics,
-    and its axis "Relative" shows the *simulated* time.
+    Each metric is logged under its name, such as ``loss``, as the mean over the seeds. With several
+    seeds, tags such as ``loss/seed_3`` also give the value of each seed. TensorBoard's horizontal
+    axis "Step" counts the evaluations of the metrics, and its axis "Relative" shows the
+    *simulated* time.
 
-    Use a separate directory for each run that you want to keep. If an algorithm is restarted or resumed in the same directory,
-    TensorBoard hides the old points from the first newly logged step on.
+    Use a separate directory for each run that you want to keep. If an algorithm is restarted or
+    resumed in the same directory, TensorBoard hides the old points from the first
+    newly logged step on.
 
     Args:
         directory: The directory to pass to ``tensorboard --logdir``.
@@ -241,7 +273,8 @@ class TensorBoardLogger(Logger):
 
     def __call__(self, evaluation: Evaluation) -> None:
         """Write the metrics of one evaluation point as TensorBoard scalars."""
-        # SummaryWriter hands events to a thread, and its flush does not wait for them. RecordWriter is synchronous.
+        # SummaryWriter hands events to a thread, and its flush does not wait for them.
+        # RecordWriter is synchronous.
         from tensorboardX.proto.event_pb2 import Event, SessionLog
         from tensorboardX.proto.summary_pb2 import Summary
         from tensorboardX.record_writer import RecordWriter
@@ -260,12 +293,17 @@ class TensorBoardLogger(Logger):
             # TensorBoard reads the files of a directory in alphabetical order.
             seconds, nanoseconds = divmod(time.time_ns(), 10**9)
             file = (
-                folder.absolute() / f"events.out.tfevents.{seconds}.{nanoseconds:09d}.{os.getpid()}.decentral"
+                folder.absolute()
+                / f"events.out.tfevents.{seconds}.{nanoseconds:09d}.{os.getpid()}.decentral"
             )
             self._writers[name] = RecordWriter(str(file))
             events += [
                 Event(wall_time=times_s[""], file_version="brain.Event:2"),
-                Event(wall_time=times_s[""], step=step, session_log=SessionLog(status=SessionLog.START)),
+                Event(
+                    wall_time=times_s[""],
+                    step=step,
+                    session_log=SessionLog(status=SessionLog.START),
+                ),
             ]
         metrics = {key: _series(evaluation, key) for key in evaluation.metrics}
         for suffix, time_s in times_s.items():
@@ -286,21 +324,26 @@ class TensorBoardLogger(Logger):
 
 
 class WandbLogger(Logger):
-    """A logger that sends metrics to a run of Weights & Biases. It requires ``pip install 'decentral[wandb]'``.
+    """A logger that sends metrics to a run of Weights & Biases.
 
-    Each metric is logged under the key ``algorithm/metric``, such as ``gossip/loss``, as the mean over the seeds. With several
-    seeds, keys such as ``gossip/loss/seed_3`` also give the value of each seed. The horizontal axis of all keys is ``time_s``,
-    the mean simulated time of the evaluation point. A resumed run may repeat some evaluation points. Weights & Biases cannot
+    It requires ``pip install 'decentral[wandb]'``.
+
+    Each metric is logged under the key ``algorithm/metric``, such as ``gossip/loss``, as the mean
+    over the seeds. With several seeds, keys such as ``gossip/loss/seed_3`` also give the value of
+    each seed. The horizontal axis of all keys is ``time_s``, the mean simulated time of the
+    evaluation point. A resumed run may repeat some evaluation points. Weights & Biases cannot
     remove points, so these appear twice, with the same time and values.
 
     Args:
-        run: A run that ``wandb.init`` returned, which the logger leaves open. By default the logger starts its own run at the
-            first evaluation point, and finishes it in :meth:`close`.
-        **init_arguments: Arguments of ``wandb.init`` for the logger's own run, such as ``project`` or ``mode="offline"``.
+        run: A run that ``wandb.init`` returned, which the logger leaves open. By default the logger
+            starts its own run at the first evaluation point, and finishes it in :meth:`close`.
+        **init_arguments: Arguments of ``wandb.init`` for the logger's own run, such as ``project``
+            or ``mode="offline"``.
 
     Raises:
         MissingExtra: wandb is not installed.
-        InvalidInput: ``run`` is not a Weights & Biases run, or it is given together with ``init_arguments``.
+        InvalidInput: ``run`` is not a Weights & Biases run, or it is given together
+            with ``init_arguments``.
     """
 
     def __init__(self, run: Any = None, **init_arguments: Any) -> None:
@@ -348,23 +391,25 @@ class WandbLogger(Logger):
 
 
 def from_name(name: str, folder: str | os.PathLike) -> Logger:
-    """Create a logger by name that writes into the output folder of a run, as ``decentral.run(..., log=[name])`` does.
+    """Create a logger by name that writes into the output folder of a run, as
+    ``decentral.run(..., log=[name])`` does.
 
     These names are available:
 
     * ``"csv"`` writes the file ``folder/metrics.csv``.
     * ``"tensorboard"`` writes to ``folder/tensorboard/``.
-    * ``"wandb"`` logs to Weights & Biases, and keeps its local files in ``folder/wandb/``. If an earlier Weights & Biases run is
-      stored there, the logger continues it. Configure it with environment variables such as ``WANDB_PROJECT`` and ``WANDB_MODE``.
+    * ``"wandb"`` logs to Weights & Biases, and keeps its local files in ``folder/wandb/``. If an
+      earlier Weights & Biases run is stored there, the logger continues it. Configure it with
+      environment variables such as ``WANDB_PROJECT`` and ``WANDB_MODE``.
 
     Args:
         name: The type of logger, from the list above.
         folder: The folder in which the run's results are stored.
 
     Raises:
-        InvalidInput: The name is unknown, the output path is a symbolic link, or the output file was written by another program.
-            The error is also raised if ``wandb/settings`` in ``folder`` or in the working directory sets more than the mode and
-            the project.
+        InvalidInput: The name is unknown, the output path is a symbolic link, or the output file
+            was written by another program. The error is also raised if ``wandb/settings`` in
+            ``folder`` or in the working directory sets more than the mode and the project.
         MissingExtra: The logger's package is not installed.
     """
     folder = _as_path("folder", folder)
@@ -376,15 +421,19 @@ def from_name(name: str, folder: str | os.PathLike) -> Logger:
     untrusted.check_wandb_settings(Path())
     untrusted.check_wandb_settings(folder)
     untrusted.check_wandb_links(folder)
-    # To save the code, wandb runs git diff, which executes the programs that the folder's .git/config names.
+    # To save the code, wandb runs git diff, which executes the programs that the folder's
+    # .git/config names.
     settings = {"disable_git": True, "save_code": False}
-    # If the folder already has wandb runs of ours, the latest one is continued. Its file is named run-ID.wandb.
+    # If the folder already has wandb runs of ours, the latest one is continued. Its file is
+    # named run-ID.wandb.
     earlier_run_files = sorted(path.glob(f"*run-*/run-{_WANDB_ID_PREFIX}*.wandb"))
     if earlier_run_files:
         resume_options = {"id": earlier_run_files[-1].stem.removeprefix("run-"), "resume": "allow"}
     else:
         resume_options = {"id": _WANDB_ID_PREFIX + secrets.token_hex(8)}
-    return WandbLogger(dir=str(folder), name=folder.resolve().name, settings=settings, **resume_options)
+    return WandbLogger(
+        dir=str(folder), name=folder.resolve().name, settings=settings, **resume_options
+    )
 
 
 def check_names(log: str | Sequence[str] | None) -> list[str]:

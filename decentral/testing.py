@@ -1,9 +1,10 @@
-"""Conformance checks that verify that an algorithm has the properties on which the simulator and the theory rely.
+"""Conformance checks that verify that an algorithm has the properties on which the simulator and
+the theory rely.
 
-The checks call each method on sample arguments, whose names ``NEEDS`` lists by method. Among them, ``mine``
-is a worker's message, ``sent`` is its state after sending, and ``theirs`` is the message or reply that it
-receives. A batch has ``STATES`` samples. The *bench* holds the algorithm, the problem and the precision under
-test.
+The checks call each method on sample arguments, whose names ``NEEDS`` lists by method. Among them,
+``mine`` is a worker's message, ``sent`` is its state after sending, and ``theirs`` is the message
+or reply that it receives. A batch has ``STATES`` samples. The *bench* holds the algorithm, the
+problem and the precision under test.
 """
 
 from __future__ import annotations
@@ -41,13 +42,18 @@ from decentral.topology import Topology, named
 __all__ = ["AlgorithmCheckFailed", "check_algorithm"]
 
 TOLERANCE = {"float32": 1e-5, "float64": 1e-12}
-"""The largest rounding error allowed for each precision, relative to the largest magnitude in the compared arrays."""
+"""The largest rounding error allowed for each precision, relative to the largest magnitude in
+the compared arrays.
+"""
 
 ATOMIC = ("exchange", "dual_exchange")
 """The communication patterns that are checked with the exchange rates of the Poisson protocol."""
 
 STATES = 4
-"""The number of sample states on which each function is checked. It is even, so that they can be paired for exchanges."""
+"""The number of sample states on which each function is checked.
+
+It is even, so that they can be paired for exchanges.
+"""
 
 
 class AlgorithmCheckFailed(DecentralError, AssertionError):
@@ -71,50 +77,60 @@ def check_algorithm(
     seed: int = 0,
     pattern: str | None = None,
 ) -> None:
-    """Check that an algorithm implements the ``Algorithm`` interface correctly, and raise an error if it does not.
+    """Check that an algorithm implements the ``Algorithm`` interface correctly, and raise an
+    error if it does not.
 
     Use this function to test your own algorithm. It takes a few seconds, and runs these checks:
 
-    * ``resolve``: The algorithm can fill in its unset step sizes for the given problem and graph. Doing so a second time changes
-      nothing.
-    * ``pytree``: The class is decorated with :func:`decentral.pytree`, and its leaves are numeric. Changing their values
-      does not change the pytree structure, so it causes no recompilation.
+    * ``resolve``: The algorithm can fill in its unset step sizes for the given problem and graph.
+      Doing so a second time changes nothing.
+    * ``pytree``: The class is decorated with :func:`decentral.pytree`, and its leaves are numeric.
+      Changing their values does not change the pytree structure, so it causes no recompilation.
     * ``traced``: JAX can trace every method, with the hyperparameters traced too.
     * ``shapes``: The algorithm's methods return arrays of consistent shapes and dtypes:
 
-      - ``flow``, ``update``, ``message`` and ``receive`` preserve the structure, shapes and dtypes of a worker's state.
-      - ``eval_params`` and ``query_point`` return values with the structure, shapes and dtypes of the parameters.
+      - ``flow``, ``update``, ``message`` and ``receive`` preserve the structure, shapes and dtypes
+        of a worker's state.
+      - ``eval_params`` and ``query_point`` return values with the structure, shapes and dtypes
+        of the parameters.
       - All messages have the same shapes, and no array has a higher precision than the parameters.
-      - If the workers synchronize with a server, the same holds for the server's method ``serve``, its state and its replies.
+      - If the workers synchronize with a server, the same holds for the server's method ``serve``,
+        its state and its replies.
 
-    * ``vmap``: Every method gives the same result when it is compiled and batched over workers as it does for each worker alone.
-    * ``flow``: The method ``flow(s, dt)``, which advances a state s by the time dt, satisfies ``flow(s, 0) = s`` and
-      ``flow(flow(s, a), b) = flow(s, a + b)``.
-    * ``conserved``: The method ``Algorithm.conserved`` returns a quantity whose sum over the workers must not be changed by
-      communication. This is checked for a pairwise exchange, an average or a doubly stochastic mixing step.
-    * ``shared``: An entry of a message that is summed stands for the same parameter at every worker, so a random mask must come
-      from ``local.shared_key``, or be undone by ``decode``.
-    * ``pure``: The same arguments give bitwise identical results, and the arguments are not modified.
+    * ``vmap``: Every method gives the same result when it is compiled and batched over workers as
+      it does for each worker alone.
+    * ``flow``: The method ``flow(s, dt)``, which advances a state s by the time dt, satisfies
+      ``flow(s, 0) = s`` and ``flow(flow(s, a), b) = flow(s, a + b)``.
+    * ``conserved``: The method ``Algorithm.conserved`` returns a quantity whose sum over the
+      workers must not be changed by communication. This is checked for a pairwise exchange, an
+      average or a doubly stochastic mixing step.
+    * ``shared``: An entry of a message that is summed stands for the same parameter at every
+      worker, so a random mask must come from ``local.shared_key``, or be undone by ``decode``.
+    * ``pure``: The same arguments give bitwise identical results, and the arguments
+      are not modified.
 
-    All checks except ``resolve`` and ``pytree`` run once per floating-point precision. Their failures are reported with the
-    precision, as in ``traced (float32)``.
+    All checks except ``resolve`` and ``pytree`` run once per floating-point precision. Their
+    failures are reported with the precision, as in ``traced (float32)``.
 
-    If the algorithm keeps a single global model, its workers send no messages, so ``message`` and ``receive`` are not checked.
+    If the algorithm keeps a single global model, its workers send no messages, so ``message`` and
+    ``receive`` are not checked.
 
     Args:
         algorithm: The instance to check. Unset step sizes are filled in first.
-        problem: The problem on which the algorithm is checked, in that problem's precision. The default is a strongly convex
-            problem whose parameters are a dict of a matrix and a vector. This default problem is used in both float32 and
-            float64.
+        problem: The problem on which the algorithm is checked, in that problem's precision. The
+            default is a strongly convex problem whose parameters are a dict of a matrix and a
+            vector. This default problem is used in both float32 and float64.
         topology: The graph, which must have as many workers as the problem. The default is a ring.
         seed: The seed of the sample states and of the random keys.
-        pattern: The communication pattern to check, such as ``"exchange"`` or ``"mix"``. It must be one of the patterns that the
-            algorithm's ``requirements`` method returns. The default is the first of them.
+        pattern: The communication pattern to check, such as ``"exchange"`` or ``"mix"``. It must be
+            one of the patterns that the algorithm's ``requirements`` method returns. The default is
+            the first of them.
 
     Raises:
-        AlgorithmCheckFailed: At least one check failed. This ``AssertionError`` lists the failures and their magnitudes.
-        InvalidInput: ``algorithm`` is not an algorithm or is a pipeline algorithm, or the problem and the topology have different
-            numbers of workers.
+        AlgorithmCheckFailed: At least one check failed. This ``AssertionError`` lists the failures
+            and their magnitudes.
+        InvalidInput: ``algorithm`` is not an algorithm or is a pipeline algorithm, or the problem
+            and the topology have different numbers of workers.
 
     Example:
         >>> import decentral
@@ -136,7 +152,8 @@ def check_algorithm(
             "algorithm",
             algorithm,
             "an instance of a subclass of decentral.Algorithm",
-            "If you passed the class itself, pass an instance instead, such as Gossip() instead of Gossip.",
+            "If you passed the class itself, pass an instance instead, such as Gossip() "
+            "instead of Gossip.",
         )
     if isinstance(algorithm, StageAlgorithm):
         raise InvalidInput(
@@ -150,10 +167,12 @@ def check_algorithm(
     if problem is not None and topology.n != problem.n_workers:
         raise Conflict(
             "topology.n",
-            f"The topology has {topology.n} workers, but the problem has {problem.n_workers}. Use the same number for both.",
+            f"The topology has {topology.n} workers, but the problem has {problem.n_workers}. Use "
+            "the same number for both.",
             topology.n,
         )
-    # Without x64, JAX would silently convert an accidental float64 constant to float32. The float64 checks need x64 too.
+    # Without x64, JAX would silently convert an accidental float64 constant to float32. The float64
+    # checks need x64 too.
     with within_call(), jax.enable_x64(True):
         if problem is None:
             problems = [_small_problem(topology.n, dtype, seed) for dtype in TOLERANCE]
@@ -165,12 +184,18 @@ def check_algorithm(
 
 
 def _failures(
-    algorithm: Algorithm, problems: list[Problem], topology: Topology, seed: int, pattern: str | None
+    algorithm: Algorithm,
+    problems: list[Problem],
+    topology: Topology,
+    seed: int,
+    pattern: str | None,
 ) -> dict[str, str]:
     """Run all checks on each problem, and describe those that fail."""
     failures: dict[str, str] = {}
     for problem in problems:
-        resolution = _attempt(failures, "resolve", partial(_resolve, algorithm, problem, topology, pattern))
+        resolution = _attempt(
+            failures, "resolve", partial(_resolve, algorithm, problem, topology, pattern)
+        )
         if resolution is None:
             break
         resolved, environment, checked_pattern = resolution
@@ -211,28 +236,33 @@ def _run_checks(bench: _Bench, failures: dict[str, str]) -> None:
     shapes = attempt("traced", _trace, functions)
     if shapes is None or not attempt("shapes", _check_shapes, *shapes):
         return  # The remaining checks would fail for the same reason.
-    attempt("traced", lambda bench: shapes_of(bench.problem, bench.algorithm))  # This rejects free gradients.
+    # This rejects free gradients.
+    attempt("traced", lambda bench: shapes_of(bench.problem, bench.algorithm))
     vmapped_functions = _batched(functions)
     samples = attempt("vmap", _samples, vmapped_functions)
     if samples is None:
         return
     attempt("flow", _check_flow, vmapped_functions, samples)
     attempt("conserved", _check_conserved, samples)
-    if bench.pattern in ("mix", "push_sum", "average") and not bench.environment.requirements.per_neighbor:
+    if (
+        bench.pattern in ("mix", "push_sum", "average")
+        and not bench.environment.requirements.per_neighbor
+    ):
         attempt("shared", _check_shared, functions, samples)
     unbatched_results = attempt("pure", _check_pure, functions, samples)
     if unbatched_results is not None:
         attempt("vmap", _check_vmap, vmapped_functions, samples, unbatched_results)
 
 
-# -- Test setup --------------------------------------------------------------------------------------------------------
+# -- Test setup ------------------------------------------------------------------------------------
 
 
 @dataclasses.dataclass(frozen=True)
 class _Bench:
     """The inputs that all checks share.
 
-    ``algorithm`` is resolved. ``array_algorithm`` is the first worker's copy, whose hyperparameters are arrays.
+    ``algorithm`` is resolved. ``array_algorithm`` is the first worker's copy, whose
+    hyperparameters are arrays.
     """
 
     algorithm: Algorithm
@@ -245,7 +275,12 @@ class _Bench:
 
     @classmethod
     def of(
-        cls, algorithm: Algorithm, environment: Environment, problem: Problem, seed: int, pattern: str
+        cls,
+        algorithm: Algorithm,
+        environment: Environment,
+        problem: Problem,
+        seed: int,
+        pattern: str,
     ) -> _Bench:
         dtype = np.dtype(problem.dtype).name
         array_algorithm, _ = stack_algorithms([of_worker(algorithm, 0)], dtype)
@@ -273,7 +308,9 @@ class _Bench:
 
     def actor(self, algorithm, state, elapsed, worker, key) -> Actor:
         def oracle(params, key, count):
-            return self.problem.oracle(algorithm.oracle)(params, self.problem.shards, worker, key, count)
+            return self.problem.oracle(algorithm.oracle)(
+                params, self.problem.shards, worker, key, count
+            )
 
         actor = Actor(state, elapsed, jnp.uint32(0), algorithm, oracle, key, None, worker)
         if self.environment.requirements.per_neighbor:
@@ -309,14 +346,20 @@ def _functions(bench: _Bench) -> dict[str, Callable]:
 
     def message(algorithm, state, worker, key):
         # Local gives the method the worker's index and gradient oracle, as in a simulation.
-        actor = bench.actor(algorithm, state, elapsed=jnp.zeros((), bench.dtype), worker=worker, key=key)
+        actor = bench.actor(
+            algorithm, state, elapsed=jnp.zeros((), bench.dtype), worker=worker, key=key
+        )
         is_collective = bench.pattern in ("mix", "push_sum", "average")
-        return algorithm.message(state, ActorLocal(actor, actor.port_to(1), is_collective=is_collective), key)
+        return algorithm.message(
+            state, ActorLocal(actor, actor.port_to(1), is_collective=is_collective), key
+        )
 
     def receive(algorithm, sent, theirs, mine):
         if bench.environment.requirements.per_neighbor:
             actor = bench.actor(algorithm, sent, jnp.zeros((), bench.dtype), worker=0, key=None)
-            return apply_message(actor, sent, FromWorker(theirs, actor.neighbors[0]), FromWorker(mine, 0))
+            return apply_message(
+                actor, sent, FromWorker(theirs, actor.neighbors[0]), FromWorker(mine, 0)
+            )
         # A server's reply arrives as it is, whereas a worker's message may be compressed.
         theirs = theirs if bench.has_server else algorithm.decode(theirs)
         weight = 1.0
@@ -334,7 +377,9 @@ def _functions(bench: _Bench) -> dict[str, Callable]:
         functions["serve"] = lambda algorithm, server, mine, key: algorithm.serve(
             server, algorithm.decode(mine), key
         )
-        functions["eval_params of a server"] = lambda algorithm, server: algorithm.eval_params(server)
+        functions["eval_params of a server"] = lambda algorithm, server: algorithm.eval_params(
+            server
+        )
     if bench.sends:
         functions |= {"message": message, "receive": receive}
     return functions
@@ -352,26 +397,33 @@ NEEDS = {
     "serve": ("server", "mine", "key"),
     "eval_params of a server": ("server",),
 }
-"""The names of the sample arguments of each checked method. ``sent`` is the state that ``message`` returned."""
+"""The names of the sample arguments of each checked method.
+
+``sent`` is the state that ``message`` returned.
+"""
 
 
 def _batched(functions: dict[str, Callable]) -> dict[str, Callable]:
     """Compile each function, batched over all its arguments but the algorithm."""
-    return {name: jax.jit(jax.vmap(functions[name], (None, *(0 for _ in NEEDS[name])))) for name in functions}
+    return {
+        name: jax.jit(jax.vmap(functions[name], (None, *(0 for _ in NEEDS[name]))))
+        for name in functions
+    }
 
 
 def _samples(bench: _Bench, batched: dict[str, Callable]) -> dict[str, PyTree]:
     """Run two rounds from random parameters, and return a batch of each argument in ``NEEDS``.
 
-    ``batched`` holds the vmapped methods. The rounds move the states away from their initial values, whose
-    zeros could hide errors.
+    ``batched`` holds the vmapped methods. The rounds move the states away from their initial
+    values, whose zeros could hide errors.
     """
     rng = np.random.default_rng(bench.seed)
     template = jax.eval_shape(bench.problem.initial, jax.random.key(0))
 
     def random_params():
         return jax.tree.map(
-            lambda leaf: jnp.asarray(rng.standard_normal((STATES, *leaf.shape)), leaf.dtype), template
+            lambda leaf: jnp.asarray(rng.standard_normal((STATES, *leaf.shape)), leaf.dtype),
+            template,
         )
 
     samples = {
@@ -406,12 +458,15 @@ def _samples(bench: _Bench, batched: dict[str, Callable]) -> dict[str, PyTree]:
         send()  # The returned messages must belong to the final states.
     if not np.isfinite(_float_values(samples)).all():
         raise _Failed(
-            "The state or a message contains NaN or infinity after two updates and two exchanges from N(0, I) parameters."
+            "The state or a message contains NaN or infinity after two updates and two exchanges "
+            "from N(0, I) parameters."
         )
     return samples
 
 
-def _call(function: str, functions: dict[str, Callable], bench: _Bench, samples: dict, index: int) -> PyTree:
+def _call(
+    function: str, functions: dict[str, Callable], bench: _Bench, samples: dict, index: int
+) -> PyTree:
     """Call a method eagerly on one sample, and check that it leaves its arguments unchanged."""
     arguments = tuple(_row(samples[name], index) for name in NEEDS[function])
     leaves = jax.tree.leaves(arguments)
@@ -422,23 +477,25 @@ def _call(function: str, functions: dict[str, Callable], bench: _Bench, samples:
     return value
 
 
-# -- the checks --------------------------------------------------------------------------------------------------------
+# -- the checks ------------------------------------------------------------------------------------
 
 
 def _resolve(
     algorithm: Algorithm, problem: Problem, topology: Topology, pattern: str | None
 ) -> tuple[Algorithm, Environment, str]:
-    """Check ``resolve``, and return the resolved algorithm, its environment and the pattern to check.
+    """Check ``resolve``, and return the resolved algorithm, its environment and the
+    pattern to check.
 
-    ``Algorithm.resolve`` fills in the unset hyperparameters. A pattern is a way to communicate, such as
-    ``"exchange"``, and defaults to the first one that the algorithm supports.
+    ``Algorithm.resolve`` fills in the unset hyperparameters. A pattern is a way to communicate,
+    such as ``"exchange"``, and defaults to the first one that the algorithm supports.
     """
     requirements = algorithm.requirements(Environment(topology))
     requirements.check_effects()
     pattern = requirements.patterns[0] if pattern is None else pattern
     if pattern not in requirements.patterns:
         raise _Failed(
-            f"The pattern {pattern!r} is not among those in the algorithm's requirements, {requirements.patterns}."
+            f"The pattern {pattern!r} is not among those in the algorithm's "
+            f"requirements, {requirements.patterns}."
         )
     requirements = dataclasses.replace(requirements, patterns=(pattern,))
     if pattern in ATOMIC:
@@ -449,12 +506,14 @@ def _resolve(
     resolved = algorithm.resolve(problem, environment)
     if type(resolved) is not type(algorithm):
         raise _Failed(
-            f"resolve must return an instance of {type(algorithm).__name__}, but it returns {resolved!r}."
+            f"resolve must return an instance of {type(algorithm).__name__}, but it "
+            f"returns {resolved!r}."
         )
     resolved_twice = resolved.resolve(problem, environment)
     if not _same_values(resolved_twice, resolved):
         raise _Failed(
-            f"resolve must leave a resolved algorithm unchanged, but a second call changes {resolved} to {resolved_twice}."
+            "resolve must leave a resolved algorithm unchanged, but a second call changes "
+            f"{resolved} to {resolved_twice}."
         )
     check_hyperparameter_shapes(resolved, topology.n)
     return resolved, environment, pattern
@@ -465,7 +524,9 @@ def _check_pytree(algorithm: Algorithm) -> None:
     leaves, structure = jax.tree.flatten(algorithm)
     # JAX treats an object of an unregistered class as a single leaf.
     if any(leaf is algorithm for leaf in leaves):
-        raise _Failed("The class is not registered as a JAX pytree. Decorate it with @decentral.pytree.")
+        raise _Failed(
+            "The class is not registered as a JAX pytree. Decorate it with @decentral.pytree."
+        )
     for path, leaf in jax.tree_util.tree_flatten_with_path(algorithm)[0]:
         if isinstance(leaf, bool) or np.asarray(leaf).dtype.kind not in "biuf":
             raise _Failed(
@@ -474,11 +535,16 @@ def _check_pytree(algorithm: Algorithm) -> None:
             )
     rebuilt = jax.tree.unflatten(structure, leaves)
     if type(rebuilt) is not type(algorithm) or not _same_values(rebuilt, algorithm):
-        raise _Failed(f"Flattening and unflattening the algorithm gives {rebuilt} instead of {algorithm}.")
-    perturbed_structure = jax.tree.structure(jax.tree.unflatten(structure, [leaf * 0.9 for leaf in leaves]))
+        raise _Failed(
+            f"Flattening and unflattening the algorithm gives {rebuilt} instead of {algorithm}."
+        )
+    perturbed_structure = jax.tree.structure(
+        jax.tree.unflatten(structure, [leaf * 0.9 for leaf in leaves])
+    )
     if perturbed_structure != structure or hash(perturbed_structure) != hash(structure):
         raise _Failed(
-            "The pytree structure depends on the hyperparameter values, so every new value would cause a recompilation."
+            "The pytree structure depends on the hyperparameter values, so every new value would "
+            "cause a recompilation."
         )
 
 
@@ -490,8 +556,13 @@ def _same_values(algorithm: Algorithm, other: Algorithm) -> bool:
     )
 
 
-def _trace(bench: _Bench, functions: dict[str, Callable]) -> tuple[dict[str, PyTree], dict[str, PyTree]]:
-    """Trace every method. Return the shapes of the inputs by argument, and of the outputs by method."""
+def _trace(
+    bench: _Bench, functions: dict[str, Callable]
+) -> tuple[dict[str, PyTree], dict[str, PyTree]]:
+    """Trace every method.
+
+    Return the shapes of the inputs by argument, and of the outputs by method.
+    """
     key = jax.eval_shape(lambda: jax.random.key(0))
     params = jax.eval_shape(bench.problem.initial, key)
     scalar = jax.ShapeDtypeStruct((), bench.dtype)
@@ -501,7 +572,8 @@ def _trace(bench: _Bench, functions: dict[str, Callable]) -> tuple[dict[str, PyT
 
     def trace(name):
         try:
-            # JAX caches the traced shapes of each function object, so a new lambda is needed to trace it again.
+            # JAX caches the traced shapes of each function object, so a new lambda is needed
+            # to trace it again.
             return jax.eval_shape(
                 lambda *arguments: functions[name](*arguments),
                 bench.array_algorithm,
@@ -526,17 +598,27 @@ def _trace(bench: _Bench, functions: dict[str, Callable]) -> tuple[dict[str, PyT
         if not isinstance(outputs["serve"], tuple) or len(outputs["serve"]) != 2:
             raise _Failed("serve must return a pair (server, reply).")
         new_server_state, inputs["theirs"] = outputs["serve"]
-        differences = _differences("serve (returned server state)", new_server_state, inputs["server"])
+        differences = _differences(
+            "serve (returned server state)", new_server_state, inputs["server"]
+        )
         if differences:
             raise _Failed("; ".join(differences))
     return inputs, outputs | {name: trace(name) for name in functions if name not in outputs}
 
 
 def _check_shapes(bench: _Bench, inputs: dict[str, PyTree], outputs: dict[str, PyTree]) -> bool:
-    """Check the shapes and dtypes that :func:`_trace` found. Return True, or raise with all faults."""
+    """Check the shapes and dtypes that :func:`_trace` found.
+
+    Return True, or raise with all faults.
+    """
     faults = []
     # States and messages must not have a higher precision than the problem.
-    argument_made_by = {"init": "state", "message": "mine", "init_server": "server", "serve": "theirs"}
+    argument_made_by = {
+        "init": "state",
+        "message": "mine",
+        "init_server": "server",
+        "serve": "theirs",
+    }
     for method, argument in argument_made_by.items():
         faults += _excess_precision(method, inputs.get(argument), bench.dtype)
     # Methods that return a state must preserve its structure, shapes and dtypes.
@@ -562,7 +644,9 @@ def _excess_precision(method: str, result: PyTree, dtype: str) -> list[str]:
     faults = []
     for path, leaf in jax.tree.leaves_with_path(result):
         # A Python number such as 0.0 takes the dtype of whatever it is combined with.
-        is_typed_float = jnp.issubdtype(leaf.dtype, jnp.floating) and not getattr(leaf, "weak_type", False)
+        is_typed_float = jnp.issubdtype(leaf.dtype, jnp.floating) and not getattr(
+            leaf, "weak_type", False
+        )
         if is_typed_float and leaf.dtype.itemsize > np.dtype(dtype).itemsize:
             where = jax.tree_util.keystr(path) or "the result"
             faults.append(f"{method}: {where} is {leaf.dtype}, but the parameters are {dtype}")
@@ -580,7 +664,8 @@ def _check_flow(bench: _Bench, batched: dict[str, Callable], samples: dict) -> N
         _check_tolerance(
             gap,
             bench,
-            f"flow is not a semigroup, because flow(flow(s, {a}), {b}) differs from flow(s, {a + b})",
+            f"flow is not a semigroup, because flow(flow(s, {a}), {b}) differs from "
+            f"flow(s, {a + b})",
         )
 
 
@@ -593,11 +678,15 @@ def _check_conserved(bench: _Bench, samples: dict) -> None:
     what = {"mix": "a mixing matrix", "average": "a mean"}.get(bench.pattern, "an exchange")
     for before, after in jax.jit(partial(_conserved_sums, bench))(bench.array_algorithm, columns):
         gap = _gap(after, before, max(_largest(samples["state"]), _largest(before)))
-        _check_tolerance(gap, bench, f"{what} changes the sum of the values that `conserved` returns")
+        _check_tolerance(
+            gap, bench, f"{what} changes the sum of the values that `conserved` returns"
+        )
 
 
 def _check_shared(bench: _Bench, functions: dict[str, Callable], samples: dict) -> None:
-    """Check that the entries of a compact message respond to the same parameters, whatever the worker and its key."""
+    """Check that the entries of a compact message respond to the same parameters, whatever the
+    worker and its key.
+    """
     algorithm = bench.array_algorithm
     params = _row(samples["params"], 0)
 
@@ -609,26 +698,33 @@ def _check_shared(bench: _Bench, functions: dict[str, Callable], samples: dict) 
 
         return jax.jvp(sent, (params,), (_row(samples["params"], 1),))[1]
 
-    # Entries in the shape of a parameter stand for that parameter, even if they are rounded at random.
+    # Entries in the shape of a parameter stand for that parameter, even if they are
+    # rounded at random.
     dense_shapes = {(), *(leaf.shape for leaf in jax.tree.leaves(params))}
     for leaf in jax.tree.leaves(jax.vmap(response)(samples["worker"], samples["key"])):
         if leaf.shape[1:] in dense_shapes or not jnp.issubdtype(leaf.dtype, jnp.floating):
             continue
         if np.any((leaf != 0) & (leaf[0] != 0) & ~np.isclose(leaf, leaf[0], rtol=1e-3)):
             raise _Failed(
-                "The workers' messages are summed, but an entry stands for different parameters at different workers. Draw "
-                "a common mask from local.shared_key, or send the indices and expand the message in decode."
+                "The workers' messages are summed, but an entry stands for different parameters at "
+                "different workers. Draw a common mask from local.shared_key, or send the indices "
+                "and expand the message in decode."
             )
 
 
-def _conserved_sums(bench: _Bench, algorithm: Algorithm, columns: tuple) -> list[tuple[PyTree, PyTree]]:
+def _conserved_sums(
+    bench: _Bench, algorithm: Algorithm, columns: tuple
+) -> list[tuple[PyTree, PyTree]]:
     """Communicate once, and return each group's sum of ``conserved`` before and after.
 
-    ``columns`` holds the workers' states, elapsed times, indices and keys, each with a leading worker axis.
+    ``columns`` holds the workers' states, elapsed times, indices and keys, each with a
+    leading worker axis.
     """
 
     def total(states):
-        return jax.tree.map(lambda *leaves: sum(leaves), *(algorithm.conserved(state) for state in states))
+        return jax.tree.map(
+            lambda *leaves: sum(leaves), *(algorithm.conserved(state) for state in states)
+        )
 
     actors = [bench.actor(algorithm, *_row(columns, worker)) for worker in range(STATES)]
     flowed = [algorithm.flow(actor.state, actor.elapsed) for actor in actors]
@@ -646,11 +742,14 @@ def _mixed_states(bench: _Bench, algorithm: Algorithm, columns: tuple) -> list[P
 
     def combine(messages):
         return jax.tree.map(
-            lambda leaf: jnp.tensordot(weights.astype(leaf.dtype), leaf, 1, precision="highest"), messages
+            lambda leaf: jnp.tensordot(weights.astype(leaf.dtype), leaf, 1, precision="highest"),
+            messages,
         )
 
     def map_workers(function, *arguments):
-        return jax.vmap(lambda row, *rest: function(bench.actor(algorithm, *row), *rest))(columns, *arguments)
+        return jax.vmap(lambda row, *rest: function(bench.actor(algorithm, *row), *rest))(
+            columns, *arguments
+        )
 
     states = communicate(map_workers, combine, jnp.ones(STATES, bool))
     return [_row(states, worker) for worker in range(STATES)]
@@ -661,11 +760,19 @@ def _row(tree: PyTree, index: int) -> PyTree:
 
 
 def _stochastic() -> np.ndarray:
-    """Return a doubly stochastic mixing matrix for testing, which is deliberately neither symmetric nor uniform."""
-    return 0.5 * np.eye(STATES) + 0.3 * np.roll(np.eye(STATES), 1, 0) + 0.2 * np.roll(np.eye(STATES), -1, 0)
+    """Return a doubly stochastic mixing matrix for testing, which is deliberately neither
+    symmetric nor uniform.
+    """
+    return (
+        0.5 * np.eye(STATES)
+        + 0.3 * np.roll(np.eye(STATES), 1, 0)
+        + 0.2 * np.roll(np.eye(STATES), -1, 0)
+    )
 
 
-def _check_pure(bench: _Bench, functions: dict[str, Callable], samples: dict) -> dict[str, list[PyTree]]:
+def _check_pure(
+    bench: _Bench, functions: dict[str, Callable], samples: dict
+) -> dict[str, list[PyTree]]:
     """Check that repeated calls give identical results, and return each method's results."""
     results_by_method = {}
     for name in functions:
@@ -675,13 +782,15 @@ def _check_pure(bench: _Bench, functions: dict[str, Callable], samples: dict) ->
             shape_differences = _differences(name, repeated, result)
             if shape_differences:
                 raise _Failed(
-                    f"A second call with the same arguments returns different shapes. {shape_differences[0]}"
+                    "A second call with the same arguments returns different "
+                    f"shapes. {shape_differences[0]}"
                 )
             relative_difference = _gap(repeated, result)
             if relative_difference > 0:
                 raise _Failed(
-                    f"{name} returns different values for the same arguments (relative difference {relative_difference:.1e}). "
-                    "Check it for hidden state, and for randomness that does not come from its key."
+                    f"{name} returns different values for the same arguments (relative difference "
+                    f"{relative_difference:.1e}). Check it for hidden state, and for randomness "
+                    "that does not come from its key."
                 )
         results_by_method[name] = first_results
     return results_by_method
@@ -700,7 +809,7 @@ def _check_vmap(
         )
 
 
-# -- comparing ---------------------------------------------------------------------------------------------------------
+# -- comparing -------------------------------------------------------------------------------------
 
 
 def _check_tolerance(gap: float, bench: _Bench, what: str) -> None:
@@ -709,12 +818,19 @@ def _check_tolerance(gap: float, bench: _Bench, what: str) -> None:
 
 
 def _differences(name: str, got: PyTree, expected: PyTree) -> list[str]:
-    """Return a description of each difference in structure, shape or dtype between two pytrees of arrays."""
+    """Return a description of each difference in structure, shape or dtype between two
+    pytrees of arrays.
+    """
     if jax.tree.structure(got) != jax.tree.structure(expected):
         return [
-            f"{name}: structure is {jax.tree.structure(got)}, but should be {jax.tree.structure(expected)}"
+            (
+                f"{name}: structure is {jax.tree.structure(got)}, but should "
+                f"be {jax.tree.structure(expected)}"
+            )
         ]
-    pairs = zip(jax.tree_util.tree_flatten_with_path(got)[0], jax.tree.leaves(expected), strict=True)
+    pairs = zip(
+        jax.tree_util.tree_flatten_with_path(got)[0], jax.tree.leaves(expected), strict=True
+    )
     return [
         f"{name}: {jax.tree_util.keystr(path) or 'the result'} is {a.dtype}{list(a.shape)}, "
         f"but should be {b.dtype}{list(b.shape)}"
@@ -744,10 +860,11 @@ def _largest(tree: PyTree) -> float:
 
 
 def _gap(got: PyTree, expected: PyTree, scale: float | None = None) -> float:
-    """Return the largest absolute difference between the entries of two pytrees, divided by ``scale``.
+    """Return the largest absolute difference between the entries of two pytrees,
+    divided by ``scale``.
 
-    By default, ``scale`` is the largest magnitude in either pytree. The result is infinite if the pytrees differ in an integer
-    entry, or in an entry that is NaN or infinite.
+    By default, ``scale`` is the largest magnitude in either pytree. The result is infinite if the
+    pytrees differ in an integer entry, or in an entry that is NaN or infinite.
     """
     values = _float_values(got)
     reference = _float_values(expected)

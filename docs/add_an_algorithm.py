@@ -1,10 +1,13 @@
-"""A template for a new algorithm, here asynchronous gossip with heavy-ball momentum. Copy it, edit it and run it::
+"""A template for a new algorithm, here asynchronous gossip with heavy-ball momentum.
+
+Copy it, edit it and run it::
 
     python docs/add_an_algorithm.py
 
-An algorithm is a frozen dataclass of hyperparameters with a few pure functions of one worker's state. Methods that you do not
-define keep their defaults: ``flow`` leaves the state unchanged between events, ``query_point`` computes gradients at
-``eval_params``, and ``resolve`` fills in no step sizes. See docs/write_an_algorithm.md for a guide.
+An algorithm is a frozen dataclass of hyperparameters with a few pure functions of one worker's
+state. Methods that you do not define keep their defaults: ``flow`` leaves the state unchanged
+between events, ``query_point`` computes gradients at ``eval_params``, and ``resolve`` fills in no
+step sizes. See docs/write_an_algorithm.md for a guide.
 """
 
 from typing import NamedTuple
@@ -45,7 +48,8 @@ class HeavyBallGossip(decentral.Algorithm):
 
 
 def main() -> None:
-    check_algorithm(HeavyBallGossip())  # Raises an error if the algorithm fails a conformance check.
+    # Raises an error if the algorithm fails a conformance check.
+    check_algorithm(HeavyBallGossip())
     ring = topology.named("ring", n=16)
     quadratic = problem.quadratic(n=16, d=5, dtype="float32")
     result = decentral.simulate(quadratic, ring, HeavyBallGossip(), stop=200.0, seeds=3)

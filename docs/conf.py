@@ -29,7 +29,7 @@ language = "en"
 nitpicky = True  # A cross-reference without a target causes a warning.
 templates_path = ["_templates"]
 
-# -- pages -------------------------------------------------------------------------------------------------------------
+# -- pages -----------------------------------------------------------------------------------------
 myst_enable_extensions = ["attrs_inline", "colon_fence", "deflist", "dollarmath"]
 myst_heading_anchors = 3
 nb_execution_mode = "off"
@@ -38,7 +38,7 @@ nb_ipywidgets_js = {}  # The scripts that draw widgets would be fetched from the
 bibtex_bibfiles = ["references.bib"]
 bibtex_default_style = "plain"
 
-# -- API ---------------------------------------------------------------------------------------------------------------
+# -- API -------------------------------------------------------------------------------------------
 autosummary_generate = ["api.rst"]
 autodoc_default_options = {"members": True, "member-order": "bysource", "show-inheritance": False}
 autodoc_inherit_docstrings = False  # The methods of algorithms are described once, in Algorithm.
@@ -52,7 +52,7 @@ napoleon_use_rtype = False
 maximum_signature_line_length = 100
 add_module_names = False
 
-# -- HTML, which works without a network -------------------------------------------------------------------------------
+# -- HTML, which works without a network -----------------------------------------------------------
 html_theme = "furo"
 html_title = f"decentral {version}"
 html_static_path = ["_static"]
@@ -61,6 +61,7 @@ html_copy_source = False
 html_show_sourcelink = False
 html_theme_options = {"navigation_with_keys": True, "sidebar_hide_name": False}
 mathjax_path = (
-    "mathjax/tex-svg.js"  # MathJax 3.2.2 as one file that needs no fonts. Its license is in the same folder.
+    # MathJax 3.2.2 as one file that needs no fonts. Its license is in the same folder.
+    "mathjax/tex-svg.js"
 )
 mathjax3_config = {"options": {"enableMenu": False}}  # The menu would download further components.

@@ -13,9 +13,10 @@
 # %% [markdown]
 # # Measure the cost of stragglers
 #
-# A few slow workers (stragglers) can delay a whole cluster, and the delay depends on the training method. In this tutorial, four
-# methods train the same model on the same cluster with stragglers. You will see the idle time in Gantt charts, compare
-# convergence per second and per gradient, and measure the time to a target loss as the stragglers get slower.
+# A few slow workers (stragglers) can delay a whole cluster, and the delay depends on the training
+# method. In this tutorial, four methods train the same model on the same cluster with stragglers.
+# You will see the idle time in Gantt charts, compare convergence per second and per gradient, and
+# measure the time to a target loss as the stragglers get slower.
 
 # %%
 import os
@@ -35,9 +36,10 @@ plt.rcParams.update(plotting.STYLE)
 # %% [markdown]
 # ## The cluster
 #
-# The compute time of a gradient is log-normal with a mean of 0.1 s. Links have a latency of 5 ms, and each worker's NIC
-# transmits 1 MB/s. One eighth of the workers are slower by a factor that we will vary. The graph is exponential, so each worker
-# is linked to the workers at distances 1, 2, 4, 8, ... on a ring.
+# The compute time of a gradient is log-normal with a mean of 0.1 s. Links have a latency of 5 ms,
+# and each worker's NIC transmits 1 MB/s. One eighth of the workers are slower by a factor that we
+# will vary. The graph is exponential, so each worker is linked to the workers at distances 1, 2, 4,
+# 8, ... on a ring.
 
 
 # %%
@@ -56,17 +58,18 @@ digits = problem.digits(n=workers, partition="iid", batch_size=8, dtype="float32
 # %% [markdown]
 # ## Four methods
 #
-# * **All-reduce** is synchronous SGD. Every worker computes a gradient, and their mean updates a single global model. Each step
-#   waits for the slowest worker.
-# * **Backup workers** is synchronous SGD that takes a step as soon as seven eighths of the workers have finished. The work of
-#   the remaining workers is discarded.
-# * **Parameter server** is asynchronous SGD. Each worker sends its gradient as soon as it is ready, and the server discards
-#   gradients that are too stale (Ringmaster ASGD).
-# * **Gossip** is asynchronous and has no server. Pairs of available neighbors average their models while they keep computing.
+# * **All-reduce** is synchronous SGD. Every worker computes a gradient, and their mean updates a
+#   single global model. Each step waits for the slowest worker.
+# * **Backup workers** is synchronous SGD that takes a step as soon as seven eighths of the workers
+#   have finished. The work of the remaining workers is discarded.
+# * **Parameter server** is asynchronous SGD. Each worker sends its gradient as soon as it is ready,
+#   and the server discards gradients that are too stale (Ringmaster ASGD).
+# * **Gossip** is asynchronous and has no server. Pairs of available neighbors average their models
+#   while they keep computing.
 #
-# The learning rates differ, because a mean of many gradients allows larger steps than a single gradient of eight images. They
-# were chosen by hand on a grid with factors of two. `decentral` can also tune them with the same budget for each method (see the
-# documentation of `[tune]`).
+# The learning rates differ, because a mean of many gradients allows larger steps than a single
+# gradient of eight images. They were chosen by hand on a grid with factors of two. `decentral` can
+# also tune them with the same budget for each method (see the documentation of `[tune]`).
 
 
 # %%
@@ -76,9 +79,15 @@ def sgd(learning_rate):
 
 methods = {
     "all-reduce": (sgd(4.0), decentral.AllReduce(collective="tree")),
-    "backup workers": (sgd(4.0), decentral.AllReduce(first=workers - workers // 8, collective="tree")),
+    "backup workers": (
+        sgd(4.0),
+        decentral.AllReduce(first=workers - workers // 8, collective="tree"),
+    ),
     "parameter server": (sgd(0.16), decentral.Server(max_delay=2 * workers)),
-    "gossip": (decentral.Gossip(optimizer={"kind": "sgd", "learning_rate": 2.0}), decentral.Rendezvous()),
+    "gossip": (
+        decentral.Gossip(optimizer={"kind": "sgd", "learning_rate": 2.0}),
+        decentral.Rendezvous(),
+    ),
 }
 
 
@@ -86,7 +95,8 @@ def compare(slow_factor):
     return decentral.Comparison(
         [
             decentral.simulate(
-                digits, graph, algorithm, protocol, cluster=cluster(slow_factor), stop=seconds, seeds=seeds,
+                digits, graph, algorithm, protocol,
+                cluster=cluster(slow_factor), stop=seconds, seeds=seeds,
                 record=decentral.Record(count=60), name=name, progress=True,
             )
             for name, (algorithm, protocol) in methods.items()
@@ -94,7 +104,8 @@ def compare(slow_factor):
     )  # fmt: skip
 
 
-# The simulator warns that the backup workers and the server discard all gradients of some stragglers. The data are IID.
+# The simulator warns that the backup workers and the server discard all gradients of some
+# stragglers. The data are IID.
 warnings.filterwarnings("ignore", "(backup workers|parameter server): no gradient")
 results = {factor: compare(factor) for factor in factors}
 results[4.0]
@@ -102,15 +113,18 @@ results[4.0]
 # %% [markdown]
 # ## Idle time
 #
-# This Gantt chart shows the first two seconds of all-reduce, with stragglers that are four times slower. A worker computes during
-# the blue intervals and is idle during the white ones.
+# This Gantt chart shows the first two seconds of all-reduce, with stragglers that are four times
+# slower. A worker computes during the blue intervals and is idle during the white ones.
 
 # %%
-plotting.gantt_figure(results[4.0]["all-reduce"].trace, until_s=min(seconds, 2.0), title="all-reduce")
+plotting.gantt_figure(
+    results[4.0]["all-reduce"].trace, until_s=min(seconds, 2.0), title="all-reduce"
+)
 
 # %% [markdown]
-# With gossip on the same cluster, no worker is idle. The price is staleness, which is shown below the chart. If an exchange with
-# a neighbor changes the parameters while a gradient is being computed, that gradient is stale when it is applied.
+# With gossip on the same cluster, no worker is idle. The price is staleness, which is shown below
+# the chart. If an exchange with a neighbor changes the parameters while a gradient is being
+# computed, that gradient is stale when it is applied.
 
 # %%
 plotting.gantt_figure(results[4.0]["gossip"].trace, until_s=min(seconds, 2.0), title="gossip")
@@ -118,9 +132,10 @@ plotting.gantt_figure(results[4.0]["gossip"].trace, until_s=min(seconds, 2.0), t
 # %% [markdown]
 # ## Convergence per second and per gradient
 #
-# The next two figures show the same runs against simulated time and against the total number of gradients. Per gradient, the
-# synchronous methods do well, because they average fresh gradients. Gossip needs the most gradients, because its workers' models
-# differ from each other. Per second, all-reduce is the slowest method, because it computes the fewest gradients.
+# The next two figures show the same runs against simulated time and against the total number of
+# gradients. Per gradient, the synchronous methods do well, because they average fresh gradients.
+# Gossip needs the most gradients, because its workers' models differ from each other. Per second,
+# all-reduce is the slowest method, because it computes the fewest gradients.
 
 # %%
 results[4.0].plot("suboptimality", title="Convergence per second")
@@ -131,8 +146,8 @@ results[4.0].plot("suboptimality", against="gradients", title="Convergence per g
 # %% [markdown]
 # ## Time to a target as the stragglers get slower
 #
-# This figure shows the simulated time that each method needs to reach a suboptimality of 0.15. A point is missing if one of the
-# seeds did not reach the target before the run ended.
+# This figure shows the simulated time that each method needs to reach a suboptimality of 0.15. A
+# point is missing if one of the seeds did not reach the target before the run ended.
 
 # %%
 figure, axes = plt.subplots(figsize=(6.2, 3.8), layout="constrained")
@@ -147,7 +162,9 @@ for name, reached in times.items():
     axes.errorbar(factors, mean, half_width, marker="o", capsize=3, label=name, **styles[name])
 axes.set_xticks(factors, [f"{factor:g}" for factor in factors])
 axes.set(
-    ylim=(0, None), xlabel="slowdown factor of the stragglers", ylabel=f"time to suboptimality {target} (s)"
+    ylim=(0, None),
+    xlabel="slowdown factor of the stragglers",
+    ylabel=f"time to suboptimality {target} (s)",
 )
 axes.set_title("The cost of stragglers")
 axes.legend()
@@ -164,10 +181,12 @@ for name, reached in times.items():
 # ## Summary
 #
 # * **All-reduce suffers the full slowdown**, because each step takes as long as the slowest worker.
-# * **Backup workers are the cheapest remedy** if you know the number of stragglers and can do without their data. Here the data
-#   are IID. With non-IID data, the model would never see the stragglers' images. To try this, change `partition="iid"` to
-#   `"label"`.
-# * **Asynchronous methods are hardly affected**, because no worker waits. They pay with stale gradients, even without stragglers.
+# * **Backup workers are the cheapest remedy** if you know the number of stragglers and can do
+#   without their data. Here the data are IID. With non-IID data, the model would never see the
+#   stragglers' images. To try this, change `partition="iid"` to `"label"`.
+# * **Asynchronous methods are hardly affected**, because no worker waits. They pay with stale
+#   gradients, even without stragglers.
 #
-# No method is best on all clusters. `docs/paper_figures.md` shows which method is fastest under which conditions. The next
-# tutorial [estimates the cost of training on a real cluster](04_price_it_on_a_cluster.ipynb).
+# No method is best on all clusters. `docs/paper_figures.md` shows which method is fastest under
+# which conditions. The next tutorial [estimates the cost of training on a
+# real cluster](04_price_it_on_a_cluster.ipynb).

@@ -13,8 +13,9 @@
 # %% [markdown]
 # # A gallery of topologies
 #
-# The communication graph determines how fast the workers reach consensus. This notebook shows the built-in graph families,
-# introduces two constants that measure their connectivity, checks the constants against simulations, and ends with real networks.
+# The communication graph determines how fast the workers reach consensus. This notebook shows the
+# built-in graph families, introduces two constants that measure their connectivity, checks the
+# constants against simulations, and ends with real networks.
 
 # %%
 import os
@@ -40,12 +41,14 @@ plotting.network_figure(graphs, columns=6)
 # %% [markdown]
 # ## The graph constants χ₁ and χ₂
 #
-# * **χ₁** is the inverse of the smallest positive eigenvalue of the Laplacian. Gossip needs a time of about χ₁, measured in
-#   exchanges per worker, to shrink the slowest mode of disagreement by a factor of e.
-# * **χ₂** is half the largest effective resistance of an edge. Accelerated methods (A2CiD2, DADAO) need a time of about √(χ₁χ₂),
-#   which is shorter because χ₂ ≤ χ₁.
+# * **χ₁** is the inverse of the smallest positive eigenvalue of the Laplacian. Gossip needs a time
+#   of about χ₁, measured in exchanges per worker, to shrink the slowest mode of disagreement
+#   by a factor of e.
+# * **χ₂** is half the largest effective resistance of an edge. Accelerated methods (A2CiD2, DADAO)
+#   need a time of about √(χ₁χ₂), which is shorter because χ₂ ≤ χ₁.
 #
-# All graphs below have the same communication budget, which is one exchange per worker and second on average.
+# All graphs below have the same communication budget, which is one exchange per worker and
+# second on average.
 
 # %%
 print(f"{'':18s}{'edges':>6s}{'degree':>8s}{'χ₁':>8s}{'χ₂':>7s}{'√χ₁χ₂':>8s}")
@@ -59,15 +62,19 @@ for name, graph in sorted(graphs.items(), key=lambda entry: entry[1].chi_1):
 # %% [markdown]
 # ## Check the constants against simulations
 #
-# Every worker starts from different parameters, and the learning rate is zero, so the workers only average. We measure how fast
-# the consensus distance decays under gossip and under A2CiD2, using the same sequence of exchanges for both.
+# Every worker starts from different parameters, and the learning rate is zero, so the workers only
+# average. We measure how fast the consensus distance decays under gossip and under A2CiD2, using
+# the same sequence of exchanges for both.
 
 # %%
 seconds, seeds = (8.0, 2) if smoke else (150.0, 4)
 shown = ("path", "ring", "star", "torus", "exponential", "complete")
 frozen = {"kind": "sgd", "learning_rate": 0.0}
 quadratic = problem.quadratic(n=n, d=32, dtype="float32", initial="per_worker")
-algorithms = {"gossip": decentral.Gossip(optimizer=frozen), "a2cid2": decentral.A2CiD2(optimizer=frozen)}
+algorithms = {
+    "gossip": decentral.Gossip(optimizer=frozen),
+    "a2cid2": decentral.A2CiD2(optimizer=frozen),
+}
 comparisons = {
     name: decentral.Comparison(
         [
@@ -108,7 +115,13 @@ axes.plot(chi_1, rates["gossip"], "o", color="#3f90da", label="gossip vs. χ₁"
 axes.plot(both, rates["a2cid2"], "s", color="#bd1f01", label="A2CiD2 vs. √(χ₁χ₂)")
 line = np.geomspace(0.5, chi_1.max() * 1.2, 2)
 axes.fill_between(
-    line, line, 2 * line, color="#94a4a2", alpha=0.25, linewidth=0, label="1 to 2 times the constant"
+    line,
+    line,
+    2 * line,
+    color="#94a4a2",
+    alpha=0.25,
+    linewidth=0,
+    label="1 to 2 times the constant",
 )
 for method, constants in (("gossip", chi_1), ("a2cid2", both)):
     for name, x, y in zip(shown, constants, rates[method], strict=True):
@@ -125,17 +138,19 @@ axes.legend(fontsize=8)
 plt.show()
 
 # %% [markdown]
-# The consensus distance is a squared distance. For gossip, theory predicts that its long-run decay time is between χ₁ and 2χ₁,
-# which is the shaded band. The lower limit holds because the expected deviation from consensus decays in a time of 2χ₁, and thus
-# its square in χ₁. The upper limit holds because each exchange removes half of the squared difference between its two workers.
-# The measured points are in or near the band. They are averages over a few seeds and a finite time.
+# The consensus distance is a squared distance. For gossip, theory predicts that its long-run decay
+# time is between χ₁ and 2χ₁, which is the shaded band. The lower limit holds because the expected
+# deviation from consensus decays in a time of 2χ₁, and thus its square in χ₁. The upper limit holds
+# because each exchange removes half of the squared difference between its two workers. The measured
+# points are in or near the band. They are averages over a few seeds and a finite time.
 #
 # The momentum of A2CiD2 helps on a path or a ring, but brings no gain on a well-connected graph.
 #
 # ## Optimize the edge rates
 #
-# All communication between the two halves of a barbell passes through its bridge. `rates="optimal"` redistributes the same number
-# of exchanges over the edges so that √(χ₁χ₂) is minimal. In the drawing, thicker edges have more exchanges.
+# All communication between the two halves of a barbell passes through its bridge. `rates="optimal"`
+# redistributes the same number of exchanges over the edges so that √(χ₁χ₂) is minimal. In the
+# drawing, thicker edges have more exchanges.
 
 # %%
 bells = {
@@ -148,9 +163,9 @@ plotting.network_figure(bells)
 # %% [markdown]
 # ## Real networks
 #
-# The packaged networks have latencies and bandwidths, with a source for every value. In a spec, `topology = "wan_five"`
-# selects both the graph and the links. `pip install 'decentral[networks]'` adds about 200 more networks,
-# such as `topohub:topozoo/Geant2012`.
+# The packaged networks have latencies and bandwidths, with a source for every value. In a spec,
+# `topology = "wan_five"` selects both the graph and the links. `pip install 'decentral[networks]'`
+# adds about 200 more networks, such as `topohub:topozoo/Geant2012`.
 
 # %%
 real = {name: decentral.cluster.read_cluster(name) for name in decentral.cluster.cluster_names()}
@@ -159,4 +174,5 @@ for name, spec in real.items():
 plotting.network_figure({name: name for name in real})
 
 # %% [markdown]
-# To use your own graph, pass any connected networkx graph to `decentral.simulate` or `decentral.compare`.
+# To use your own graph, pass any connected networkx graph to `decentral.simulate`
+# or `decentral.compare`.

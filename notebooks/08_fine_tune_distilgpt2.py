@@ -13,10 +13,12 @@
 # %% [markdown]
 # # Fine-tune distilgpt2
 #
-# This notebook fine-tunes a pretrained language model with 82 million parameters on workers that are connected by slow links. It
-# compares DiLoCo with all-reduce, and loads the trained weights back into the Hugging Face model.
+# This notebook fine-tunes a pretrained language model with 82 million parameters on workers that
+# are connected by slow links. It compares DiLoCo with all-reduce, and loads the trained weights
+# back into the Hugging Face model.
 #
-# It needs `pip install 'decentral[huggingface]'`, a download of 350 MB and several GB of memory. It takes minutes on a CPU.
+# It needs `pip install 'decentral[huggingface]'`, a download of 350 MB and several GB of memory. It
+# takes minutes on a CPU.
 
 # %%
 import os
@@ -36,8 +38,9 @@ workers, length, batch_size, local_steps, rounds = (2, 32, 2, 2, 1) if smoke els
 # %% [markdown]
 # ## The model and the text
 #
-# The text is the Python language reference, which comes with every Python installation. The last tenth is the validation set.
-# For a corpus that is already tokenized in nanoGPT's format, write `Tokens("train.bin", length)` instead.
+# The text is the Python language reference, which comes with every Python installation. The last
+# tenth is the validation set. For a corpus that is already tokenized in nanoGPT's format, write
+# `Tokens("train.bin", length)` instead.
 
 # %%
 transformers.logging.set_verbosity_error()
@@ -65,8 +68,9 @@ print(complete("In Python, a class is"))
 # %% [markdown]
 # ## The problem
 #
-# We freeze the token embedding, which is tied to the output layer and holds almost half of the parameters. Frozen parameters are
-# stored once and are never sent. The default loss is the cross-entropy of the next token.
+# We freeze the token embedding, which is tied to the output layer and holds almost half of the
+# parameters. Frozen parameters are stored once and are never sent. The default loss is the
+# cross-entropy of the next token.
 
 # %%
 model.get_input_embeddings().requires_grad_(False)
@@ -83,13 +87,15 @@ problem
 # %% [markdown]
 # ## Two methods on a slow network
 #
-# In the simulated cluster, a gradient takes half a second and every worker has a connection of 1 Gbit/s. All-reduce averages the
-# gradients at every step, whereas DiLoCo communicates once per `local_steps` steps. Both process the same tokens. The learning
-# rates are not tuned, so this is an illustration and not a benchmark.
+# In the simulated cluster, a gradient takes half a second and every worker has a connection of 1
+# Gbit/s. All-reduce averages the gradients at every step, whereas DiLoCo communicates once per
+# `local_steps` steps. Both process the same tokens. The learning rates are not tuned, so this is an
+# illustration and not a benchmark.
 
 # %%
 cluster = decentral.Cluster(
-    compute=decentral.cluster.Constant(0.5), links=decentral.Links(latency_s=0.02, nic_bytes_per_s=125e6)
+    compute=decentral.cluster.Constant(0.5),
+    links=decentral.Links(latency_s=0.02, nic_bytes_per_s=125e6),
 )
 adamw = {"kind": "adamw", "learning_rate": 1e-4}
 
@@ -114,20 +120,25 @@ decentral.Comparison([all_reduce, diloco]).plot("validation_loss")
 
 # %%
 for result in (all_reduce, diloco):
-    perplexity, seconds = result.metrics["validation_perplexity"][0], result.metrics["time_s"][0, -1]
+    perplexity, seconds = (
+        result.metrics["validation_perplexity"][0],
+        result.metrics["time_s"][0, -1],
+    )
     print(
-        f"{result.name}: perplexity from {perplexity[0]:.1f} to {perplexity[-1]:.1f} in {seconds:.1f} simulated seconds"
+        f"{result.name}: perplexity from {perplexity[0]:.1f} to {perplexity[-1]:.1f} in "
+        f"{seconds:.1f} simulated seconds"
     )
 
 # %% [markdown]
 # ## Use the trained model
 #
-# The runs have not changed `model`. `load_into` copies the average of the workers' weights into it. Afterward,
-# `model.save_pretrained(folder)` saves it as usual.
+# The runs have not changed `model`. `load_into` copies the average of the workers' weights into it.
+# Afterward, `model.save_pretrained(folder)` saves it as usual.
 
 # %%
 diloco.load_into(model)
 print(complete("In Python, a class is"))
 
 # %% [markdown]
-# [Use a PyTorch model](../docs/pytorch.md) explains custom losses, BatchNorm, bfloat16 and the limits of the adapter.
+# [Use a PyTorch model](../docs/pytorch.md) explains custom losses, BatchNorm, bfloat16 and the
+# limits of the adapter.

@@ -13,8 +13,9 @@
 # %% [markdown]
 # # One model, six methods
 #
-# This notebook trains one PyTorch transformer on real text under all-reduce, A2CiD2, ACCO, PETRA, µLO and optical direct feedback
-# alignment (DFA). All methods run on the same simulated cluster, which also gives their tokens/s, MFU and memory.
+# This notebook trains one PyTorch transformer on real text under all-reduce, A2CiD2, ACCO, PETRA,
+# µLO and optical direct feedback alignment (DFA). All methods run on the same simulated cluster,
+# which also gives their tokens/s, MFU and memory.
 #
 # It needs `pip install 'decentral[torch]'`, and takes a few minutes on a CPU.
 
@@ -32,8 +33,8 @@ from decentral.problem import Tokens
 # %% [markdown]
 # ## The model
 #
-# This is ordinary PyTorch. The entries of a `Sequential` are the stages that PETRA and DFA need. The heads have a fixed size, so
-# the scale of the attention does not depend on the width.
+# This is ordinary PyTorch. The entries of a `Sequential` are the stages that PETRA and DFA need.
+# The heads have a fixed size, so the scale of the attention does not depend on the width.
 
 # %%
 BYTES = 256
@@ -76,8 +77,9 @@ def transformer(width):
 # %% [markdown]
 # ## The problem
 #
-# The text is the Python language reference, without its repeated paragraphs. `mup_base` is a narrower copy of the model, from
-# which decentral infers the µP role of each parameter. µLO needs these roles.
+# The text is the Python language reference, without its repeated paragraphs. `mup_base` is a
+# narrower copy of the model, from which decentral infers the µP role of each parameter. µLO
+# needs these roles.
 
 # %%
 paragraphs = dict.fromkeys("\n\n".join(topics.values()).split("\n\n"))
@@ -91,9 +93,9 @@ problem = decentral.Problem.from_torch(
 # %% [markdown]
 # ## Six methods on one cluster
 #
-# The cluster has four H100 GPUs that share an optical processing unit (OPU). Under PETRA, each GPU holds one stage. Under the
-# other methods, each holds the whole model. All methods process the same number of tokens. The learning rate is not tuned, so
-# this is an illustration and not a benchmark.
+# The cluster has four H100 GPUs that share an optical processing unit (OPU). Under PETRA, each GPU
+# holds one stage. Under the other methods, each holds the whole model. All methods process the same
+# number of tokens. The learning rate is not tuned, so this is an illustration and not a benchmark.
 
 # %%
 adam = {"kind": "adam", "learning_rate": 3e-3}
@@ -106,7 +108,9 @@ methods = {
     "optical DFA": {"kind": "optical_dfa", "optimizer": adam},
 }
 stop = decentral.StopAtTokens(8_000 if "DECENTRAL_SMOKE" in os.environ else 200_000)
-comparison = decentral.compare(problem, "ring", methods, cluster="opu_rack", stop=stop, record={"count": 10})
+comparison = decentral.compare(
+    problem, "ring", methods, cluster="opu_rack", stop=stop, record={"count": 10}
+)
 figure = comparison.plot("validation_loss", against="seconds", log=False)
 figure.axes[0].set_xscale("log", nonpositive="mask")
 figure.axes[0].autoscale()
@@ -116,8 +120,9 @@ figure
 print(comparison.table(["validation_loss", "time_s", "tokens_per_s", "mfu", "memory_bytes"]))
 
 # %% [markdown]
-# This model is far too small for an H100: launching its kernels takes most of a step, so the MFU is below 0.1%, and nearly all
-# the memory is the runtime's own. Optical DFA is a thousand times slower than the others, because the OPU projects one token's
-# error at a time. With these settings it also learns little more than the frequencies of the bytes.
-# [Optical computing](../docs/optical.md) compares OPUs with GPUs, and [the cost notebook](04_price_it_on_a_cluster.ipynb)
+# This model is far too small for an H100: launching its kernels takes most of a step, so the MFU is
+# below 0.1%, and nearly all the memory is the runtime's own. Optical DFA is a thousand times slower
+# than the others, because the OPU projects one token's error at a time. With these settings it also
+# learns little more than the frequencies of the bytes. [Optical computing](../docs/optical.md)
+# compares OPUs with GPUs, and [the cost notebook](04_price_it_on_a_cluster.ipynb)
 # prices large models.

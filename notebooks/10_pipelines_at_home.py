@@ -13,12 +13,13 @@
 # %% [markdown]
 # # Train with pipelines on home connections
 #
-# Sixteen volunteers have one RTX 4090 each, behind a line of 100 Mb/s. They form four *workers*, each of which is a pipeline of
-# four stages that holds one copy of a model with a billion parameters. DiLoCo or A2CiD2 runs between the workers. How do the
-# throughput and the loss change if the activations between the stages are compressed?
+# Sixteen volunteers have one RTX 4090 each, behind a line of 100 Mb/s. They form four *workers*,
+# each of which is a pipeline of four stages that holds one copy of a model with a billion
+# parameters. DiLoCo or A2CiD2 runs between the workers. How do the throughput and the loss change
+# if the activations between the stages are compressed?
 #
-# The setting `cuts` of an algorithm answers both questions. It decides the arithmetic, the seconds and the bytes. The
-# training runs take about ten CPU minutes.
+# The setting `cuts` of an algorithm answers both questions. It decides the arithmetic, the seconds
+# and the bytes. The training runs take about ten CPU minutes.
 
 # %%
 import os
@@ -68,7 +69,8 @@ def methods_with(compressor):
 # %% [markdown]
 # ## The throughput of the large model
 #
-# `cost.price` needs no training. The activations share each line with the exchanges between the workers.
+# `cost.price` needs no training. The activations share each line with the exchanges
+# between the workers.
 
 # %%
 tokens_per_s = {"diloco": [], "a2cid2": []}
@@ -77,15 +79,17 @@ for label, compressor in compressors.items():
         price = cost.price(method, homes, topology="complete")
         tokens_per_s[name].append(price.performance.tokens_per_s)
         print(
-            f"{label:20}{name:8}{price.performance.tokens_per_s:8,.0f} tokens/s{price.performance.mfu:7.1%} MFU"
-            f"{price.sent_bytes / 1e6:7,.0f} MB and {price.exchanges:.2f} exchanges per step"
+            f"{label:20}{name:8}{price.performance.tokens_per_s:8,.0f} "
+            f"tokens/s{price.performance.mfu:7.1%} MFU{price.sent_bytes / 1e6:7,.0f} MB and "
+            f"{price.exchanges:.2f} exchanges per step"
         )
 
 # %% [markdown]
 # ## The loss of a small model
 #
-# A transformer of width 64 predicts the next byte of Python's reference manual. It runs on the same cluster, so A2CiD2 makes as
-# many exchanges per step as it would with the large model. Every run has the same number of gradients.
+# A transformer of width 64 predicts the next byte of Python's reference manual. It runs on the same
+# cluster, so A2CiD2 makes as many exchanges per step as it would with the large model. Every run
+# has the same number of gradients.
 
 # %%
 problem = decentral.problem.language_model(4)
@@ -123,8 +127,10 @@ left.legend()
 plt.show()
 
 # %% [markdown]
-# Without compression, the activations fill the lines, so each halving of their size nearly doubles the throughput. DiLoCo
-# gains less and less, because it also waits for its dense outer all-reduce. A2CiD2 never waits, and exchanges less often instead.
+# Without compression, the activations fill the lines, so each halving of their size nearly doubles
+# the throughput. DiLoCo gains less and less, because it also waits for its dense outer all-reduce.
+# A2CiD2 never waits, and exchanges less often instead.
 #
-# In this run, `int8` costs almost no loss, and each stronger compressor costs more. That is one seed of a small model without
-# tuning, so it shows how to ask the question rather than how a large model behaves.
+# In this run, `int8` costs almost no loss, and each stronger compressor costs more. That is one
+# seed of a small model without tuning, so it shows how to ask the question rather than how a
+# large model behaves.

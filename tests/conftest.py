@@ -1,4 +1,7 @@
-"""Settings every test runs under. The environment is set here, before anything imports NumPy, JAX or matplotlib."""
+"""Settings every test runs under.
+
+The environment is set here, before anything imports NumPy, JAX or matplotlib.
+"""
 
 from __future__ import annotations
 
@@ -18,10 +21,14 @@ for _name in ("OMP", "OPENBLAS", "MKL", "NUMEXPR", "NUMBA"):
 os.environ.setdefault("JAX_PLATFORMS", "cpu")
 os.environ.setdefault("MPLBACKEND", "Agg")
 
-# The Makefile asks for quick compilation, and XLA's older code generator in one thread is quicker still. XLA aborts on
-# a flag that it does not know, hence the check of the version.
-if "optimization_level=0" in os.environ.get("XLA_FLAGS", "") and version("jaxlib").startswith("0.10."):
-    os.environ["XLA_FLAGS"] += " --xla_cpu_use_fusion_emitters=false --xla_cpu_parallel_codegen_split_count=1"
+# The Makefile asks for quick compilation, and XLA's older code generator in one thread is quicker
+# still. XLA aborts on a flag that it does not know, hence the check of the version.
+if "optimization_level=0" in os.environ.get("XLA_FLAGS", "") and version("jaxlib").startswith(
+    "0.10."
+):
+    os.environ["XLA_FLAGS"] += (
+        " --xla_cpu_use_fusion_emitters=false --xla_cpu_parallel_codegen_split_count=1"
+    )
 
 # Tracing creates many long-lived objects, which frequent collections would scan again and again.
 gc.set_threshold(100_000)
@@ -58,7 +65,10 @@ WITHOUT_SHARED_PROGRAMS = (
 
 # A test's verdict must not depend on chance or on the load of the machine.
 hypothesis.settings.register_profile(
-    "reproducible", derandomize=True, deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+    "reproducible",
+    derandomize=True,
+    deadline=None,
+    suppress_health_check=[hypothesis.HealthCheck.too_slow],
 )
 hypothesis.settings.load_profile("reproducible")
 
@@ -73,12 +83,17 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--all-cases",
         action="store_true",
-        help="run every case of the tests that are marked with a sample, as is done before a release",
+        help=(
+            "run every case of the tests that are marked with a sample, as is done before a release"
+        ),
     )
     parser.addoption(
         "--recorded-dir",
         type=Path,
-        help="folder of recordings to replay instead of those in tests/data/recorded or tests/data/methods",
+        help=(
+            "folder of recordings to replay instead of those in tests/data/recorded "
+            "or tests/data/methods"
+        ),
     )
 
 
@@ -90,13 +105,16 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_pycollect_makeitem():
-    """Reject a sample that is empty or names an unknown case, because it would omit tests unnoticed."""
+    """Reject a sample that is empty or names an unknown case, because it would omit
+    tests unnoticed.
+    """
     cases = yield
     if isinstance(cases, list) and cases and (sample := cases[0].get_closest_marker("sample")):
         unknown = set(sample.args) - {case.callspec.id for case in cases}
         if unknown or not sample.args:
             pytest.fail(
-                f"The sample of {cases[0].originalname} is empty or has unknown cases: {sorted(unknown)}",
+                f"The sample of {cases[0].originalname} is empty or has unknown "
+                f"cases: {sorted(unknown)}",
                 False,
             )
     return cases
@@ -121,7 +139,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def pytest_runtest_makereport(item: pytest.Item):
     """Fail a quick test that lacks a package, and in CI any test that is skipped."""
     report = yield
-    if report.skipped and "could not import" in str(report.longrepr) and not item.get_closest_marker("slow"):
+    if (
+        report.skipped
+        and "could not import" in str(report.longrepr)
+        and not item.get_closest_marker("slow")
+    ):
         report.outcome = "failed"
         report.longrepr = "This test needs an optional package. Mark it as slow."
     _forbid_skipping_in_ci(report)
@@ -130,7 +152,9 @@ def pytest_runtest_makereport(item: pytest.Item):
 
 @pytest.hookimpl(wrapper=True)
 def pytest_make_collect_report(collector: pytest.Collector):
-    """Fail a module that is skipped in CI, except in the quick tests, which run without the optional packages."""
+    """Fail a module that is skipped in CI, except in the quick tests, which run without the
+    optional packages.
+    """
     report = yield
     if collector.config.getoption("markexpr") != "not slow":
         _forbid_skipping_in_ci(report)
@@ -151,7 +175,8 @@ def pytest_collection_finish() -> None:
 
 
 def pytest_sessionfinish() -> None:
-    # pytest and Python collect garbage several times before the process ends. Once is enough to find unclosed files.
+    # pytest and Python collect garbage several times before the process ends. Once is enough to
+    # find unclosed files.
     gc.collect()
     gc.freeze()
 
@@ -184,7 +209,9 @@ def _shared_programs(request: pytest.FixtureRequest) -> Iterator[None]:
 
 @pytest.fixture
 def _listens_to_ctrl_c() -> Iterator[None]:
-    """Restore the default SIGINT handler, because a shell starts background jobs with SIGINT ignored."""
+    """Restore the default SIGINT handler, because a shell starts background jobs
+    with SIGINT ignored.
+    """
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
     signal.signal(signal.SIGINT, before)
@@ -198,7 +225,10 @@ def recorded_dir(request: pytest.FixtureRequest) -> Path:
 
 @pytest.fixture
 def golden_output(request: pytest.FixtureRequest, file_regression: Any) -> Callable[[Any], None]:
-    """A function that compares a nested value with this test's snapshot. `make snapshots` updates the snapshots."""
+    """A function that compares a nested value with this test's snapshot.
+
+    `make snapshots` updates the snapshots.
+    """
     path = outputs.snapshot_path(request.node)
 
     def compare(value: Any) -> None:

@@ -1,6 +1,8 @@
-"""Write docs/compatibility.md by trying every algorithm with every protocol and fault: ``python -m tools.compatibility``.
+"""Write docs/compatibility.md by trying every algorithm with every protocol and
+fault: ``python -m tools.compatibility``.
 
-Every accepted combination is trained, which takes about fifteen minutes. The table of models needs ``make frameworks``.
+Every accepted combination is trained, which takes about fifteen minutes. The table of models
+needs ``make frameworks``.
 """
 
 from __future__ import annotations
@@ -54,7 +56,9 @@ SETTINGS: dict[str, tuple[dict[str, Any], ...]] = {
     "Federated": ({},),
     "Pipeline": ({},),
 }
-"""The arguments with which each protocol is tried, in this order, unless it is the algorithm's default."""
+"""The arguments with which each protocol is tried, in this order, unless it is the
+algorithm's default.
+"""
 
 CONDITIONS = {
     "no cluster": None,
@@ -78,7 +82,7 @@ which replays a given trace, is not listed.
 
 An algorithm runs under its default protocol unless you name another one. The settings are those for {WORKERS} workers.
 
-"""
+"""  # noqa: E501
 MODELS = f"""
 ## Models
 
@@ -87,7 +91,7 @@ initial one**, for a classifier with two layers on {model_compatibility.WORKERS}
 simulated seconds. The last four rows have the same data and initial parameters. PETRA and DFA are pipelines, µLO and optical DFA
 use all-reduce, the optical sketch compresses the messages of CHOCO, and the live run is D-PSGD on real processes.
 
-"""
+"""  # noqa: E501
 FAULTS = f"""
 ## Convergence
 
@@ -108,13 +112,15 @@ The clusters have link latencies, and these {{class}}`~decentral.Faults`:
   own state, the initial state, or a copy of a neighbor's state.
 * A **partition** temporarily splits the network into two halves.
 
-"""
+"""  # noqa: E501
 
 
 def algorithms() -> list[str]:
     """Return the class names of the listed algorithms, in alphabetical order."""
     found = ALGORITHMS.values()
-    return sorted((cls.__name__ for cls in found if cls.__module__.startswith("decentral.")), key=str.lower)
+    return sorted(
+        (cls.__name__ for cls in found if cls.__module__.startswith("decentral.")), key=str.lower
+    )
 
 
 @functools.cache
@@ -137,7 +143,9 @@ def task(is_pipeline: bool) -> tuple[Any, Any]:
 
 
 def algorithm_of(name: str) -> decentral.Algorithm:
-    """Return an algorithm with its default settings, and with the step sizes that have no default."""
+    """Return an algorithm with its default settings, and with the step sizes that
+    have no default.
+    """
     cls = getattr(decentral, name)
     step_sizes = dict(STEP_SIZES.get(name, {}))
     if "optimizer" in cls.__dataclass_fields__ and name not in OWN_OPTIMIZER:
@@ -174,7 +182,9 @@ def is_accepted(algorithm: str, protocol: Protocol, condition: str = "no cluster
 
 
 def protocols_of(algorithm: str) -> Iterator[Protocol]:
-    """Yield the default protocol of an algorithm, and then one accepted protocol of every other class."""
+    """Yield the default protocol of an algorithm, and then one accepted protocol of
+    every other class.
+    """
     default = algorithm_of(algorithm).default_protocol(WORKERS)
     yield default
     for name, candidates in SETTINGS.items():
@@ -206,12 +216,17 @@ def trained_mark(algorithm: str, protocol: Protocol, condition: str) -> str:
 def trained_losses(model: str) -> list[str]:
     """Train one kind of model under every method, and return its cells of the table."""
     classifier = model_compatibility.MODELS[model]()
-    results = [model_compatibility.train(classifier, method) for method in model_compatibility.METHODS]
+    results = [
+        model_compatibility.train(classifier, method) for method in model_compatibility.METHODS
+    ]
     return [f"{model_compatibility.remaining_loss(result):.2f}" for result in results]
 
 
 def table(header: list[str], rows: list[list[str]], labels: int) -> str:
-    """Return a Markdown table whose first ``labels`` columns are left-aligned. The other columns are centered."""
+    """Return a Markdown table whose first ``labels`` columns are left-aligned.
+
+    The other columns are centered.
+    """
     rule = ["---"] * labels + [":-:"] * (len(header) - labels)
     return "".join(f"| {' | '.join(row)} |\n" for row in (header, rule, *rows))
 
@@ -220,13 +235,17 @@ def page(
     mark: Callable[[str, Protocol, str], str] = trained_mark,
     losses: Callable[[str], list[str]] = trained_losses,
 ) -> str:
-    """Return the text of the page, with the cells that ``mark(algorithm, protocol, condition)`` and ``losses(model)`` give."""
+    """Return the text of the page, with the cells that ``mark(algorithm, protocol, condition)``
+    and ``losses(model)`` give.
+    """
     model_rows = [[model, *losses(model)] for model in model_compatibility.MODELS]
     users: dict[str, list[str]] = {}
     rows = []
     for algorithm in algorithms():
         protocols = list(protocols_of(algorithm))
-        users.setdefault(describe_protocol(protocols[0]), []).append(f"{{class}}`~decentral.{algorithm}`")
+        users.setdefault(describe_protocol(protocols[0]), []).append(
+            f"{{class}}`~decentral.{algorithm}`"
+        )
         for protocol in protocols:
             cells = [mark(algorithm, protocol, condition) for condition in CONDITIONS]
             rows.append([f"`{algorithm}`", f"`{describe_protocol(protocol)}`", *cells])

@@ -1,9 +1,10 @@
 """The golden results depend on every numeric parameter of every registered algorithm.
 
-This checks the tests and not the package, so ``make mutation`` runs it, with ``pytest tools/golden_sensitivity.py``.
+This checks the tests and not the package, so ``make mutation`` runs it,
+with ``pytest tools/golden_sensitivity.py``.
 
-Parameters are found by introspection. If a test here fails for a new parameter, give that parameter a value at which it
-matters in ``golden.ALGORITHMS``, or add a cell to ``golden.VARIANTS``.
+Parameters are found by introspection. If a test here fails for a new parameter, give that parameter
+a value at which it matters in ``golden.ALGORITHMS``, or add a cell to ``golden.VARIANTS``.
 """
 
 import contextlib
@@ -74,7 +75,9 @@ def cells_of(kind: str) -> list[str]:
 
 
 def paths_of(kind: str) -> list[Path]:
-    """Return the fields declared as numbers, whether or not a cell sets them, and all other numbers that cells set."""
+    """Return the fields declared as numbers, whether or not a cell sets them, and all other
+    numbers that cells set.
+    """
     fields = dataclasses.fields(ALGORITHMS[kind])
     declared = {(field.name,) for field in fields if re.search(r"\b(int|float)\b", str(field.type))}
     return sorted(declared.union(*map(values_in, cells_of(kind))))
@@ -93,7 +96,9 @@ def matters(cell: str, path: Path) -> bool:
     value = values_in(cell).get(path)
     if value is None:
         return False
-    for other in (value + 1, 2 * value, value - 1) if isinstance(value, int) else (0.9 * value, 0.4 * value):
+    for other in (
+        (value + 1, 2 * value, value - 1) if isinstance(value, int) else (0.9 * value, 0.4 * value)
+    ):
         with contextlib.suppress(InvalidInput):
             changes = overrides(golden.algorithm_of(cell), path, other)
             if not golden.same(unchanged(cell), golden.plain(cell, golden.SEEDS[:1], **changes)):
@@ -102,7 +107,9 @@ def matters(cell: str, path: Path) -> bool:
 
 
 def is_neutral(value: Any) -> bool:
-    """Return whether a value hides faults, such as ``a`` in place of ``1 - a`` or a missing factor."""
+    """Return whether a value hides faults, such as ``a`` in place of ``1 - a`` or
+    a missing factor.
+    """
     return value is None or bool(np.isin(value, (0, 0.5, 1)).all())
 
 

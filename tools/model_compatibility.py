@@ -1,4 +1,6 @@
-"""One small classifier, written for every kind of model, and the methods that the compatibility page trains it with."""
+"""One small classifier, written for every kind of model, and the methods that the compatibility
+page trains it with.
+"""
 
 from __future__ import annotations
 
@@ -39,11 +41,16 @@ METHODS: dict[str, dict[str, Any]] = {
     "optical sketch": {"kind": "choco", "optimizer": ADAM, "compressor": OPTICAL_SKETCH},
     "live": {"kind": "dpsgd", "optimizer": ADAM},
 }
-"""The algorithm of each column. The live run is synchronous, so that its result does not depend on real time."""
+"""The algorithm of each column.
+
+The live run is synchronous, so that its result does not depend on real time.
+"""
 
 
 def initial_layers(width: int) -> list[dict[str, np.ndarray]]:
-    """Return the initial parameters of the two dense layers, with weights of shape ``(inputs, outputs)``."""
+    """Return the initial parameters of the two dense layers, with weights of
+    shape ``(inputs, outputs)``.
+    """
     generator = np.random.default_rng(0)
     layers = []
     for inputs, outputs in itertools.pairwise((FEATURES, width, CLASSES)):
@@ -67,7 +74,12 @@ def data_options() -> dict[str, Any]:
 def built_in() -> Problem:
     """Return the built-in multilayer perceptron, which has its own data and initialization."""
     return decentral.problem.mlp(
-        WORKERS, data="digits", hidden=(WIDTH,), batch_size=32, parametrization="mup", dtype="float32"
+        WORKERS,
+        data="digits",
+        hidden=(WIDTH,),
+        batch_size=32,
+        parametrization="mup",
+        dtype="float32",
     )
 
 
@@ -116,7 +128,9 @@ def in_flax() -> Problem:
 
     def dense(params):
         weight = params["weight"]
-        return nnx.Linear(*weight.shape, kernel_init=nnx.initializers.constant(weight), rngs=nnx.Rngs(0))
+        return nnx.Linear(
+            *weight.shape, kernel_init=nnx.initializers.constant(weight), rngs=nnx.Rngs(0)
+        )
 
     def network(width):
         hidden, output = map(dense, initial_layers(width))

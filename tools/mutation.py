@@ -1,12 +1,13 @@
 """Plant random faults in the package, and report which of them the tests catch (``make mutation``).
 
-A fault replaces one operator. It is planted in a copy of the checkout, where the tests that execute its line then run,
-cheapest first and slow ones included, until one fails or the CPU time is used up. A failure counts only if that test,
-run alone, fails with the fault and passes without it.
+A fault replaces one operator. It is planted in a copy of the checkout, where the tests that execute
+its line then run, cheapest first and slow ones included, until one fails or the CPU time is used
+up. A failure counts only if that test, run alone, fails with the fault and passes without it.
 
-The first call runs the whole suite under coverage.py to learn which tests execute which lines. Later calls record only the
-test files that have changed. A line in a shared fixture or a cached function is credited only to the first test that needs it,
-so some survivors are false. Delete ``build/mutation`` after large changes of the package.
+The first call runs the whole suite under coverage.py to learn which tests execute which lines.
+Later calls record only the test files that have changed. A line in a shared fixture or a cached
+function is credited only to the first test that needs it, so some survivors are false. Delete
+``build/mutation`` after large changes of the package.
 """
 
 from __future__ import annotations
@@ -63,7 +64,8 @@ REPLACEMENTS = {
 _NUMBA_DECORATORS = re.compile(r"\b(njit|kernel|subroutine)\b")
 _COLLECTION = ""  # The context of the lines that run before any test.
 _PHASES = 3  # pytest reports the setup, the call and the teardown of a test.
-_FIRST_BATCH = 30  # Most faults fail one of the first tests, so collecting all test files would be wasted.
+# Most faults fail one of the first tests, so collecting all test files would be wasted.
+_FIRST_BATCH = 30
 _LARGEST_MEMORY_BYTES = 8 * 2**30
 _COVERAGE_SETTINGS = """\
 [run]
@@ -86,7 +88,8 @@ class Fault:
         column: The offset of the operator in that line, in bytes.
         old: The operator.
         new: Its replacement.
-        is_traceable: Whether coverage.py can credit the line to tests. It cannot if the line runs on import or in numba.
+        is_traceable: Whether coverage.py can credit the line to tests. It cannot if the line runs
+            on import or in numba.
     """
 
     path: str
@@ -100,7 +103,9 @@ class Fault:
         """Return the source of the module with this fault."""
         lines = source.splitlines(keepends=True)
         text = lines[self.line - 1]
-        lines[self.line - 1] = text[: self.column] + self.new.encode() + text[self.column + len(self.old) :]
+        lines[self.line - 1] = (
+            text[: self.column] + self.new.encode() + text[self.column + len(self.old) :]
+        )
         return b"".join(lines)
 
     def __str__(self) -> str:
@@ -122,7 +127,10 @@ def possible_faults(path: str, source: bytes) -> Iterator[list[Fault]]:
                 if old in REPLACEMENTS:
                     column = start + between.index(old)
                     is_traceable = line in traceable_lines
-                    yield [Fault(path, line, column, old, new, is_traceable) for new in REPLACEMENTS[old]]
+                    yield [
+                        Fault(path, line, column, old, new, is_traceable)
+                        for new in REPLACEMENTS[old]
+                    ]
 
 
 def _operand_pairs(node: ast.AST) -> list[tuple[ast.expr, ast.expr]]:
@@ -150,12 +158,18 @@ def _traceable_lines(module: ast.Module) -> set[int]:
     return lines
 
 
-def draw_faults(root: Path, seed: int, count: int, only: str, excluded: Sequence[str]) -> list[Fault]:
-    """Draw operators uniformly and without replacement from the selected modules, and one fault for each."""
+def draw_faults(
+    root: Path, seed: int, count: int, only: str, excluded: Sequence[str]
+) -> list[Fault]:
+    """Draw operators uniformly and without replacement from the selected modules, and
+    one fault for each.
+    """
     operators = []
     for module in sorted(root.glob("decentral/**/*.py")):
         path = module.relative_to(root).as_posix()
-        if fnmatch.fnmatch(path, only) and not any(fnmatch.fnmatch(path, pattern) for pattern in excluded):
+        if fnmatch.fnmatch(path, only) and not any(
+            fnmatch.fnmatch(path, pattern) for pattern in excluded
+        ):
             operators.extend(possible_faults(path, module.read_bytes()))
     generator = random.Random(seed)
     drawn = generator.sample(operators, min(count, len(operators)))
@@ -163,7 +177,9 @@ def draw_faults(root: Path, seed: int, count: int, only: str, excluded: Sequence
 
 
 class Recording:
-    """One run of some test files under coverage.py, in a folder with a copy of the code that ran."""
+    """One run of some test files under coverage.py, in a folder with a copy of
+    the code that ran.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -185,7 +201,9 @@ class Recording:
         return (self.folder / test_file).read_bytes() == (TREE / test_file).read_bytes()
 
     def covering_tests(self, fault: Fault) -> set[str]:
-        """Return the passing tests that execute a fault's line, or its module if the line cannot be traced or is new."""
+        """Return the passing tests that execute a fault's line, or its module if the line cannot
+        be traced or is new.
+        """
         line = self._recorded_line(fault)
         tests_by_line = self._tests_by_line(fault.path)
         runs_only_on_import = tests_by_line.get(line) == {_COLLECTION}
@@ -219,7 +237,11 @@ def _importers(path: str) -> list[str]:
     package, _, name = path.removesuffix(".py").replace("/", ".").rpartition(".")
     statement = re.compile(rf"from {package}(\.{name} import| import .*\b{name}\b)")
     modules = TREE.glob("decentral/**/*.py")
-    return [module.relative_to(TREE).as_posix() for module in modules if statement.search(module.read_text())]
+    return [
+        module.relative_to(TREE).as_posix()
+        for module in modules
+        if statement.search(module.read_text())
+    ]
 
 
 def _read_reports(path: Path) -> list[tuple[str, str, float]]:
@@ -242,25 +264,40 @@ def start_pytest(arguments: Sequence[str], folder: Path, **variables: str) -> ps
     reports.write_text("")
     variables["MUTATION_REPORTS"] = str(reports)
     variables["PYTHONPATH"] = str(TREE)
-    variables["XDG_CACHE_HOME"] = str(WORK / "cache")  # Faulty code must not write to the user's cache.
+    # Faulty code must not write to the user's cache.
+    variables["XDG_CACHE_HOME"] = str(WORK / "cache")
     command = [sys.executable, "-m", "pytest", "-p", "tools.mutation_plugin", "-m", "", *arguments]
     with (folder / "pytest.log").open("w") as log:
         return psutil.Popen(command, cwd=TREE, env=os.environ | variables, stdout=log, stderr=log)
 
 
 def update_recordings() -> dict[str, Recording]:
-    """Record the test files that are new or have changed, and return the recording of each test file."""
-    recordings = [Recording(marker.parent) for marker in sorted(WORK.glob("recording-*/test_files.json"))]
-    test_files = sorted(path.relative_to(TREE).as_posix() for path in TREE.glob("tests/**/test_*.py"))
-    missing = [name for name in test_files if not any(recording.has_run(name) for recording in recordings)]
+    """Record the test files that are new or have changed, and return the recording
+    of each test file.
+    """
+    recordings = [
+        Recording(marker.parent) for marker in sorted(WORK.glob("recording-*/test_files.json"))
+    ]
+    test_files = sorted(
+        path.relative_to(TREE).as_posix() for path in TREE.glob("tests/**/test_*.py")
+    )
+    missing = [
+        name for name in test_files if not any(recording.has_run(name) for recording in recordings)
+    ]
     if missing:
         recordings.append(_record(missing, WORK / f"recording-{len(recordings):03}"))
-    return {name: recording for recording in recordings for name in test_files if recording.has_run(name)}
+    return {
+        name: recording
+        for recording in recordings
+        for name in test_files
+        if recording.has_run(name)
+    }
 
 
 def _record(test_files: list[str], folder: Path) -> Recording:
     print(
-        f"Recording the coverage of {len(test_files)} test files. The log is {folder / 'pytest.log'}.",
+        f"Recording the coverage of {len(test_files)} test files. The log "
+        f"is {folder / 'pytest.log'}.",
         flush=True,
     )
     shutil.rmtree(folder, ignore_errors=True)  # An interrupted recording.
@@ -329,7 +366,9 @@ def is_confirmed(fault: Fault, test: str, limit_cpu_s: float) -> bool:
 
 
 def _wait_within_limits(process: psutil.Popen, limit_cpu_s: float) -> float:
-    """Return the CPU time of a process and its descendants, or infinity after stopping them at a limit."""
+    """Return the CPU time of a process and its descendants, or infinity after stopping
+    them at a limit.
+    """
     deadline_s = time.monotonic() + 3 * limit_cpu_s  # A deadlock uses no CPU time.
     cpu_s: dict[psutil.Process, float] = {}
     try:
@@ -367,13 +406,20 @@ def planted(fault: Fault) -> Iterator[None]:
 
 
 def _forget(module: Path) -> None:
-    """Delete a module's bytecode, which Python reuses within the same second, and the results that decentral has cached."""
-    for stale in [*module.parent.glob(f"__pycache__/{module.stem}.*"), *WORK.glob("cache/**/result-*.npz")]:
+    """Delete a module's bytecode, which Python reuses within the same second, and the results
+    that decentral has cached.
+    """
+    for stale in [
+        *module.parent.glob(f"__pycache__/{module.stem}.*"),
+        *WORK.glob("cache/**/result-*.npz"),
+    ]:
         stale.unlink()
 
 
 def judge(fault: Fault, tests: list[str], limit_cpu_s: float) -> tuple[str, str]:
-    """Return the verdict on a fault, which is "caught", "survived" or "unexecuted", and the reason."""
+    """Return the verdict on a fault, which is "caught", "survived" or
+    "unexecuted", and the reason.
+    """
     if not tests:
         return "unexecuted", "no test executes this line"
     used_cpu_s = 0.0
@@ -389,7 +435,10 @@ def judge(fault: Fault, tests: list[str], limit_cpu_s: float) -> tuple[str, str]
             # The failure had another cause.
             batches.insert(0, batch[batch.index(trial.failed) + 1 :])
         if used_cpu_s >= limit_cpu_s:
-            return "survived", f"{len(tests)} covering tests, stopped at the limit of time or memory"
+            return (
+                "survived",
+                f"{len(tests)} covering tests, stopped at the limit of time or memory",
+            )
     return "survived", f"all {len(tests)} covering tests pass"
 
 
@@ -400,8 +449,12 @@ def main() -> None:
     )
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--count", type=int, default=40, help="the number of faults")
-    parser.add_argument("--cpu-s", type=float, default=180.0, help="the CPU time of the tests for one fault")
-    parser.add_argument("--only", default="*", help="a pattern of modules, such as 'decentral/cost/*'")
+    parser.add_argument(
+        "--cpu-s", type=float, default=180.0, help="the CPU time of the tests for one fault"
+    )
+    parser.add_argument(
+        "--only", default="*", help="a pattern of modules, such as 'decentral/cost/*'"
+    )
     parser.add_argument("--exclude", nargs="*", default=[], help="patterns of modules to leave out")
     options = parser.parse_args()
 
@@ -416,7 +469,9 @@ def main() -> None:
         print(f"{number:3} {verdict:10} {fault}: {reason}", flush=True)
         if verdict != "caught":
             missed.append((verdict, fault))
-    print(f"\nSeed {options.seed}: {len(faults) - len(missed)} of {len(faults)} faults were caught.")
+    print(
+        f"\nSeed {options.seed}: {len(faults) - len(missed)} of {len(faults)} faults were caught."
+    )
     for verdict, fault in missed:
         text = (TREE / fault.path).read_text().splitlines()[fault.line - 1]
         print(f"{verdict:10} {fault}\n    {text.strip()}")

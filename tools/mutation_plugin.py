@@ -18,7 +18,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Keep only the selected tests, in the order of the selection."""
     if _SELECTION:
         by_id = {item.nodeid: item for item in items}
-        items[:] = [by_id[test] for test in json.loads(Path(_SELECTION).read_text()) if test in by_id]
+        items[:] = [
+            by_id[test] for test in json.loads(Path(_SELECTION).read_text()) if test in by_id
+        ]
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -1,6 +1,8 @@
-"""Check that some figure modules use only public names of the package: ``python tools/public_imports.py``.
+"""Check that some figure modules use only public names of the
+package: ``python tools/public_imports.py``.
 
-These modules show that the public API suffices to add an algorithm, a problem or a whole application.
+These modules show that the public API suffices to add an algorithm, a problem or a
+whole application.
 """
 
 import ast
@@ -21,7 +23,9 @@ CHECKED = (
 
 
 def names_used(code: str) -> set[str]:
-    """Return the full dotted names of everything that some code imports from the package or reaches through those imports."""
+    """Return the full dotted names of everything that some code imports from the package or
+    reaches through those imports.
+    """
     tree, imported = ast.parse(code), {"decentral": "decentral"}
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
@@ -31,7 +35,8 @@ def names_used(code: str) -> set[str]:
     names = set(imported.values())
     for statement in tree.body:
         nodes = list(ast.walk(statement))
-        arguments = {node.arg for node in nodes if isinstance(node, ast.arg)}  # They shadow imported names.
+        # They shadow imported names.
+        arguments = {node.arg for node in nodes if isinstance(node, ast.arg)}
         for node in nodes:
             if isinstance(node, ast.Attribute):
                 first, _, rest = ast.unparse(node).partition(".")
@@ -41,7 +46,9 @@ def names_used(code: str) -> set[str]:
 
 
 def is_public(name: str) -> bool:
-    """Return whether a dotted name is a module with ``__all__``, a name in that list, or an attribute of such a name."""
+    """Return whether a dotted name is a module with ``__all__``, a name in that list, or an
+    attribute of such a name.
+    """
     thing = decentral
     for part in name.split(".")[1:]:
         if not inspect.ismodule(thing):
@@ -57,7 +64,8 @@ def is_public(name: str) -> bool:
 
 
 def private_uses(code: str) -> list[str]:
-    """Return the names of the package that some code uses although they are not public, and the private attributes it uses.
+    """Return the names of the package that some code uses although they are not public, and the
+    private attributes it uses.
 
     Code may use the private attributes of ``self`` that it defines itself.
     """

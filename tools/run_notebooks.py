@@ -19,5 +19,7 @@ for path in sys.argv[1:]:
     ).execute()
     for cell in notebook.cells:
         if cell.cell_type == "code":
-            cell.outputs = [output for output in cell.outputs if not WAITS.fullmatch(output.get("text", ""))]
+            cell.outputs = [
+                output for output in cell.outputs if not WAITS.fullmatch(output.get("text", ""))
+            ]
     nbformat.write(notebook, path)

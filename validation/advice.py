@@ -1,8 +1,10 @@
-"""Run gossip, A2CiD2 and DADAO on 30 drawn clusters, follow each piece of advice, and print whether it helped.
+"""Run gossip, A2CiD2 and DADAO on 30 drawn clusters, follow each piece of advice, and print
+whether it helped.
 
 python validation/advice.py
 
-A run is healthy if it ends with less than half of its initial error, the workers' squared distance to the optimum.
+A run is healthy if it ends with less than half of its initial error, the workers' squared
+distance to the optimum.
 """
 
 import dataclasses
@@ -57,7 +59,9 @@ class Run:
             "smaller step size": {"learning_rate": self.learning_rate / 4},
             'constants="realized"': {"constants": "realized"},
             "faster links": {"cluster": dataclasses.replace(self.cluster, links=links)},
-            "cluster.faults": {"cluster": dataclasses.replace(self.cluster, faults=decentral.Faults())},
+            "cluster.faults": {
+                "cluster": dataclasses.replace(self.cluster, faults=decentral.Faults())
+            },
         }
 
 

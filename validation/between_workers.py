@@ -1,11 +1,13 @@
 """Published measurements of communication between workers, predicted by the simulator.
 
-Each row becomes an algorithm, a protocol and a cluster, which :func:`decentral.cost.price` simulates. Rows of TCP throughput
-use the simulator's link model directly. The rows are those of ``published.json`` and ``measured_rows.json``.
+Each row becomes an algorithm, a protocol and a cluster, which :func:`decentral.cost.price`
+simulates. Rows of TCP throughput use the simulator's link model directly. The rows are those of
+``published.json`` and ``measured_rows.json``.
 
-Only communication is predicted. The compute time is an input, which comes from the row, from other rows of its source
-(``SMALL_MODEL_S``, ``BAGUA_ASYNC_IMAGES_PER_S``) or, for ResNet-50, from the cost model. The only fitted constants are
-those of :class:`WideArea`. Rows with ``"verified": false`` are never fitted to, and are scored in a regime of their own.
+Only communication is predicted. The compute time is an input, which comes from the row, from other
+rows of its source (``SMALL_MODEL_S``, ``BAGUA_ASYNC_IMAGES_PER_S``) or, for ResNet-50, from the
+cost model. The only fitted constants are those of :class:`WideArea`. Rows with
+``"verified": false`` are never fitted to, and are scored in a regime of their own.
 """
 
 from __future__ import annotations
@@ -40,12 +42,17 @@ BACKWARD_SHARE = 2 / 3
 SOCKET_BYTES_PER_S = 25 * GBIT
 """The highest rate at which NCCL sends from one node over TCP.
 
-Zhang et al. (https://arxiv.org/abs/2006.10103) found no gain above it, according to a secondary source.
+Zhang et al. (https://arxiv.org/abs/2006.10103) found no gain above it, according to a
+secondary source.
 """
 PCIE_BYTES_PER_S = 0.8 * 16e9
-"""The achieved rate of PCIe 3.0 x16, over which a DGX-1 copies a message to its host and back (derived)."""
+"""The achieved rate of PCIe 3.0 x16, over which a DGX-1 copies a message to its host
+and back (derived).
+"""
 VM_GBPS = {"aws": 5.0, "gc": 7.0, "azure": 16.0}
-"""Each cloud provider's limit on the egress of one virtual machine, in Gb/s. Other providers are assumed to have Google's.
+"""Each cloud provider's limit on the egress of one virtual machine, in Gb/s.
+
+Other providers are assumed to have Google's.
 
 The values are from Skyplane, NSDI 2023 (not checked against the paper).
 """
@@ -53,14 +60,21 @@ MATCHMAKING_S = 5.0
 """The least time that Hivemind waits for a group to form, according to the notes of its rows."""
 IMAGENET_IMAGES = 1_281_167
 BAGUA_BATCH, BAGUA_ASYNC_IMAGES_PER_S = 32, 28_950 / 128
-"""The batch of one device in BAGUA's benchmark (not checked against the paper), and its images/s when it never waits.
+"""The batch of one device in BAGUA's benchmark (not checked against the paper), and its images/s
+when it never waits.
 
 The throughput is the mean of BAGUA's two Async rows.
 """
-SMALL_MODEL_S = {"A100": (0.0415, 0.0, 1.94e-5), "A40": (0.0, 0.029, 27e-6), "T4": (0.0, 0.055, 160e-6)}
-"""The minimum, the fixed and the per-token seconds of a step of Wang et al.'s Transformer-base, by device.
+SMALL_MODEL_S = {
+    "A100": (0.0415, 0.0, 1.94e-5),
+    "A40": (0.0, 0.029, 27e-6),
+    "T4": (0.0, 0.055, 160e-6),
+}
+"""The minimum, the fixed and the per-token seconds of a step of Wang et al.'s
+Transformer-base, by device.
 
-They are derived from the paper's one-peer bars, because a roofline does not predict eager kernels on matrices of width 512.
+They are derived from the paper's one-peer bars, because a roofline does not predict eager kernels
+on matrices of width 512.
 """
 
 
@@ -68,10 +82,12 @@ class WideArea(NamedTuple):
     """The fitted properties of wide-area networks. The defaults are the priors of the fit.
 
     Attributes:
-        cloud_window_bytes: The TCP window between cloud machines. The prior is half of Linux's largest default receive buffer.
-        public_window_share: The window over the public Internet as a share of that, because losses keep it from opening.
-        host_s_per_byte: Host seconds for each byte that a worker sends, in libraries that average on the CPU (Hivemind,
-            torchft with gloo). The prior is an order of magnitude.
+        cloud_window_bytes: The TCP window between cloud machines. The prior is half of Linux's
+            largest default receive buffer.
+        public_window_share: The window over the public Internet as a share of that, because losses
+            keep it from opening.
+        host_s_per_byte: Host seconds for each byte that a worker sends, in libraries that average
+            on the CPU (Hivemind, torchft with gloo). The prior is an order of magnitude.
     """
 
     cloud_window_bytes: float = 3 * 2**20
@@ -94,7 +110,8 @@ class Simulated(Measurement):
 
     Attributes:
         simulate: Returns the prediction for given wide-area constants.
-        method: The kind of algorithm that was measured, or None for a measurement of the network alone.
+        method: The kind of algorithm that was measured, or None for a measurement of
+            the network alone.
         wide_area: The constants to predict with. None selects those that are fitted to all sources.
     """
 
@@ -104,18 +121,25 @@ class Simulated(Measurement):
     wide_area: WideArea | None = None
 
     def predict(self, constants: object = None) -> float:
-        """Return the simulated value of the published quantity. The constants of a worker's own step have no effect."""
+        """Return the simulated value of the published quantity.
+
+        The constants of a worker's own step have no effect.
+        """
         return self.simulate(self.wide_area or fit_wide_area())
 
 
 @cache
 def measured_rows() -> tuple[dict[str, Any], ...]:
     """Return the rows of ``measured_rows.json``."""
-    return tuple(json.loads(Path(__file__).with_name("measured_rows.json").read_text("utf-8"))["rows"])
+    return tuple(
+        json.loads(Path(__file__).with_name("measured_rows.json").read_text("utf-8"))["rows"]
+    )
 
 
 def read_row(row: Row) -> list[Measurement] | str:
-    """Return the measurements of a row of ``published.json`` or ``measured_rows.json``, or a description of what it lacks."""
+    """Return the measurements of a row of ``published.json`` or ``measured_rows.json``, or a
+    description of what it lacks.
+    """
     return read(row, _READERS)
 
 
@@ -123,8 +147,8 @@ def read_row(row: Row) -> list[Measurement] | str:
 def fit_wide_area(without: str | None = None) -> WideArea:
     """Fit the wide-area constants to the verified rows of ``measured_rows.json``.
 
-    Every source has the same weight, and the constants are pulled toward their priors. The windows are fitted to TCP
-    throughput, and then the host cost to training rounds.
+    Every source has the same weight, and the constants are pulled toward their priors. The windows
+    are fitted to TCP throughput, and then the host cost to training rounds.
 
     Args:
         without: The beginning of the name of a source that is left out.
@@ -148,7 +172,12 @@ def fit_wide_area(without: str | None = None) -> WideArea:
         for cost in (0.0, windows.host_s_per_byte)
     )
     coefficient = (prior_s - free_s) / windows.host_s_per_byte
-    return _fit(windows, ("host_s_per_byte",), rounds, lambda new: free_s + coefficient * new.host_s_per_byte)
+    return _fit(
+        windows,
+        ("host_s_per_byte",),
+        rounds,
+        lambda new: free_s + coefficient * new.host_s_per_byte,
+    )
 
 
 def _fit(
@@ -157,7 +186,9 @@ def _fit(
     cases: Sequence[Simulated],
     predict: Callable[[WideArea], np.ndarray],
 ) -> WideArea:
-    """Return ``prior`` with the named constants fitted, by the same loss as the constants of a worker's step."""
+    """Return ``prior`` with the named constants fitted, by the same loss as the constants of
+    a worker's step.
+    """
     sources = [case.source for case in cases]
     weights = np.array([sources.count(source) ** -0.5 for source in sources])
     published = np.array([case.published for case in cases])
@@ -186,11 +217,21 @@ def _case(
 ) -> list[Simulated]:
     regime = "unverified" if row.get("verified") is False else regime
     name, source = row["id"], row["source"]["paper"]
-    return [Simulated(name, source, regime, quantity, float(published), simulate=simulate, method=method)]
+    return [
+        Simulated(
+            name, source, regime, quantity, float(published), simulate=simulate, method=method
+        )
+    ]
 
 
 def _step_s(
-    method: str, links: LinkModel, compute_s: float, n: int, parameters: float, bits: int, **algorithm: Any
+    method: str,
+    links: LinkModel,
+    compute_s: float,
+    n: int,
+    parameters: float,
+    bits: int,
+    **algorithm: Any,
 ) -> float:
     """Return the simulated seconds of one step of an entry of ``METHODS``."""
     return _cached_step_s(method, links, compute_s, n, parameters, bits, tuple(algorithm.items()))
@@ -198,7 +239,13 @@ def _step_s(
 
 @cache
 def _cached_step_s(
-    method: str, links: LinkModel, compute_s: float, n: int, parameters: float, bits: int, options: tuple
+    method: str,
+    links: LinkModel,
+    compute_s: float,
+    n: int,
+    parameters: float,
+    bits: int,
+    options: tuple,
 ) -> float:
     kind, protocol, graph = METHODS[method]
     cluster, algorithm = Cluster(Constant(compute_s), links), {"kind": kind, **dict(options)}
@@ -231,7 +278,10 @@ METHODS: dict[str, tuple[str, dict[str, Any] | None, Any]] = {
     "all to all": ("dpsgd", {"kind": "rounds"}, "complete"),
     "adpsgd": ("adpsgd", {"kind": "rendezvous"}, None),
 }
-"""The kind of algorithm, the protocol and the graph of each simulated method. None selects the default of ``price``."""
+"""The kind of algorithm, the protocol and the graph of each simulated method.
+
+None selects the default of ``price``.
+"""
 
 
 def _nic_bytes_per_s(hardware: Row) -> float:
@@ -239,14 +289,18 @@ def _nic_bytes_per_s(hardware: Row) -> float:
     if hardware.get("inter_Gbps_per_node") is None:
         raise MissingField("the bandwidth between nodes")
     rate = hardware["inter_Gbps_per_node"] * GBIT
-    return WIRE_FRACTION * (min(rate, SOCKET_BYTES_PER_S) if "TCP" in str(hardware.get("network")) else rate)
+    return WIRE_FRACTION * (
+        min(rate, SOCKET_BYTES_PER_S) if "TCP" in str(hardware.get("network")) else rate
+    )
 
 
-# -- low communication and wide area --------------------------------------------------------------------------------------
+# -- low communication and wide area ---------------------------------------------------------------
 
 
 def _local_steps(row: Row) -> list[Simulated]:
-    """Read a row of local SGD, DiLoCo or Hivemind, with the reader that suits its measured quantity."""
+    """Read a row of local SGD, DiLoCo or Hivemind, with the reader that suits its
+    measured quantity.
+    """
     measured = row["measured"]
     if "hivemind" in str(row["parallelism"].get("algorithm")).lower():
         return _hivemind(row)
@@ -257,15 +311,24 @@ def _local_steps(row: Row) -> list[Simulated]:
 
 def _share_of_compute(row: Row) -> list[Simulated]:
     """Read a row of training with NCCL over shaped links. All methods send float32."""
-    method = {"ddp": "ddp", "localsgd": "local_sgd", "diloco": "diloco"}[row["parallelism"]["algorithm"]]
+    method = {"ddp": "ddp", "localsgd": "local_sgd", "diloco": "diloco"}[
+        row["parallelism"]["algorithm"]
+    ]
     local_steps, compute_s = (
         row["batch"].get("local_steps_H") or 1,
         row["measured"]["compute_ms_per_step"] / 1e3,
     )
-    links, options = Links(nic_bytes_per_s=_nic_bytes_per_s(row["hardware"])), {"local_steps": local_steps}
+    links, options = (
+        Links(nic_bytes_per_s=_nic_bytes_per_s(row["hardware"])),
+        {"local_steps": local_steps},
+    )
     size = row["hardware"]["count"], row["model"]["params"], 32
     # This source recorded 180 steps, which contain a single exchange if H = 128.
-    counted = 180 // local_steps * local_steps / 180 if "diloco-measured" in row["source"]["paper"] else 1.0
+    counted = (
+        180 // local_steps * local_steps / 180
+        if "diloco-measured" in row["source"]["paper"]
+        else 1.0
+    )
 
     def simulate(_: WideArea) -> float:
         step_s = _step_s(method, links, compute_s, *size, **({} if method == "ddp" else options))
@@ -276,7 +339,9 @@ def _share_of_compute(row: Row) -> list[Simulated]:
 
 
 def _wide_area_links(row: Row, constants: WideArea, **host: float) -> Links:
-    """Return links that all have the row's largest round-trip time, because the slowest link ends a round."""
+    """Return links that all have the row's largest round-trip time, because the slowest
+    link ends a round.
+    """
     hardware = row["hardware"]
     stated = re.search(r"([\d.]+) ?ms", str(hardware.get("network")))
     rtt_ms = hardware.get("largest_rtt_ms") or (stated and float(stated[1]))
@@ -311,18 +376,29 @@ def _torchft(row: Row) -> list[Simulated]:
         links = _wide_area_links(row, constants, host_s_per_byte=constants.host_s_per_byte)
         return local_steps * _step_s("diloco", links, compute_s, *size, local_steps=local_steps)
 
-    return _case(row, "wide area", "seconds of a round", row["measured"]["round_s"], simulate, "diloco")
+    return _case(
+        row, "wide area", "seconds of a round", row["measured"]["round_s"], simulate, "diloco"
+    )
 
 
 def _hivemind(row: Row) -> list[Simulated]:
-    """Read a row of Hivemind, in whose all-reduce every peer sends 1/n of the model to every other peer and gets it back."""
+    """Read a row of Hivemind, in whose all-reduce every peer sends 1/n of the model to every
+    other peer and gets it back.
+    """
     n, compute_s = row["hardware"]["count"], row["measured"].get("compute_s") or 1.0
     size = n, 2 * row["model"]["params"] / n, _message_bits(row)
 
     def simulate(constants: WideArea) -> float:
-        # The host costs of concurrent messages overlap in the simulator, but one host processes all n - 1 in turn.
-        host = {"host_s_per_byte": (n - 1) * constants.host_s_per_byte, "host_s_per_message": MATCHMAKING_S}
-        return _step_s("all to all", _wide_area_links(row, constants, **host), compute_s, *size) - compute_s
+        # The host costs of concurrent messages overlap in the simulator, but one host processes
+        # all n - 1 in turn.
+        host = {
+            "host_s_per_byte": (n - 1) * constants.host_s_per_byte,
+            "host_s_per_message": MATCHMAKING_S,
+        }
+        return (
+            _step_s("all to all", _wide_area_links(row, constants, **host), compute_s, *size)
+            - compute_s
+        )
 
     published = row["measured"]["communication_s"]
     return _case(row, "wide area", "seconds of communication", published, simulate, "hivemind")
@@ -353,12 +429,14 @@ def _tcp(row: Row) -> list[Simulated]:
             tcp_window_bytes=constants.window_bytes(network),
             tcp_streams=network.get("streams") or 1,
         )
-        return 1e9 / float(LinkTable.between(links, np.array([0]), np.array([1]), GBIT, 0).transmission_ns[0])
+        return 1e9 / float(
+            LinkTable.between(links, np.array([0]), np.array([1]), GBIT, 0).transmission_ns[0]
+        )
 
     return _case(row, "wide area", "Gb/s", row["measured"]["Gbps"], simulate, None)
 
 
-# -- gossip ---------------------------------------------------------------------------------------------------------------
+# -- gossip ----------------------------------------------------------------------------------------
 
 
 def _gossip(row: Row) -> list[Simulated]:
@@ -381,16 +459,19 @@ def _known_method(row: Row, methods: Mapping[str, Any]) -> Any:
 
 
 _BAGUA = {
-    **dict.fromkeys(("DDP", "Horovod", "AllReduce", "BytePS"), ("data parallel over TCP", "ddp", "ddp", 32)),
+    **dict.fromkeys(
+        ("DDP", "Horovod", "AllReduce", "BytePS"), ("data parallel over TCP", "ddp", "ddp", 32)
+    ),
     **dict.fromkeys(("ByteGrad", "QAdam"), ("data parallel over TCP", "ddp", "ddp", 8)),
     "Decentralized": ("gossip", "overlapped all-reduce", "ddp", 32),
     "LowPrecDecentralized": ("gossip", "ring", "dpsgd", 8),
 }
 """The regime, the simulated method, the kind of algorithm and the bits of each of BAGUA's bars.
 
-By default, "Decentralized" averages the weights of all workers, starting with the forward pass, and "LowPrecDecentralized"
-exchanges with two neighbors after the optimizer's step (BaguaSys/bagua@0374fba, algorithms/decentralized.py). That the figure
-used the defaults is inferred. BytePS's servers move as many bytes as an all-reduce.
+By default, "Decentralized" averages the weights of all workers, starting with the forward pass, and
+"LowPrecDecentralized" exchanges with two neighbors after the optimizer's step
+(BaguaSys/bagua@0374fba, algorithms/decentralized.py). That the figure used the defaults is
+inferred. BytePS's servers move as many bytes as an all-reduce.
 """
 
 
@@ -421,20 +502,31 @@ _IMAGENET = {
     "AD-PSGD": ("adpsgd", "adpsgd"),
     "AR-SGD": ("blocking all-reduce", "ddp"),
 }
-"""The simulated method and the kind of algorithm of Assran et al.'s runs. Their job script runs SGP with ``--overlap False``."""
+"""The simulated method and the kind of algorithm of Assran et al.'s runs.
+
+Their job script runs SGP with ``--overlap False``.
+"""
 
 
 def _imagenet(row: Row, message_s: float | None = None) -> list[Simulated]:
-    """Read a row of Assran et al. Each node is one worker, whose messages pass through the memory of its host.
+    """Read a row of Assran et al. Each node is one worker, whose messages pass through the
+    memory of its host.
 
-    ``message_s`` is the calibrated time of one message with their transport, which all-reduces by recursive doubling.
+    ``message_s`` is the calibrated time of one message with their transport, which all-reduces by
+    recursive doubling.
     """
-    hardware, device, (method, kind) = row["hardware"], device_of(row), _known_method(row, _IMAGENET)
+    hardware, device, (method, kind) = (
+        row["hardware"],
+        device_of(row),
+        _known_method(row, _IMAGENET),
+    )
     batch, epochs = row["batch"]["global_samples"], row["batch"].get("epochs") or 90
     machine, peak = of_device(device, 1, 1, math.inf, precision="fp16"), device.peaks["fp32"]
     machine = replace(machine, peak_flops=peak, ceiling_flops=CEILING_FRACTION * peak)
     local = batch // hardware["count"]
-    compute_s = float(step(ResNet(50), Layout(global_batch=local, micro_batch=local), machine).total_s)
+    compute_s = float(
+        step(ResNet(50), Layout(global_batch=local, micro_batch=local), machine).total_s
+    )
     links = Links(nic_bytes_per_s=_nic_bytes_per_s(hardware), host_s_per_byte=2 / PCIE_BYTES_PER_S)
     size = hardware["count"] // hardware["gpus_per_node"], row["model"]["params"], 32
 
@@ -453,12 +545,16 @@ def _imagenet(row: Row, message_s: float | None = None) -> list[Simulated]:
 
 
 def transport_section(rows: Iterable[Row]) -> list[str]:
-    """Return the report's section on the runs of Assran et al., with and without a calibration of their transport."""
+    """Return the report's section on the runs of Assran et al., with and without a calibration
+    of their transport.
+    """
     groups = defaultdict(list)
     for row in rows:
         if "Assran" in row["source"]["paper"]:
             groups[
-                row["parallelism"]["algorithm"] if row.get("verified") is False else "SGP, the verified row"
+                row["parallelism"]["algorithm"]
+                if row.get("verified") is False
+                else "SGP, the verified row"
             ].append(row)
     all_reduces = groups["AR-SGD"]
     doublings = [math.log2(row["hardware"]["count"]) for row in all_reduces]
@@ -476,17 +572,33 @@ def transport_section(rows: Iterable[Row]) -> list[str]:
     return [
         "## The transport of Assran et al.",
         "",
-        "Most of the error on these runs comes from their transport. Their first commit (33c362c) uses the `tcp`",
-        "backend of PyTorch 0.5, which sends through host memory and all-reduces by recursive doubling. Each doubling of the",
-        f"nodes then adds one message. Their steps grow by {message_s:.2f} s per doubling, so a message",
-        f"moved at {gbit_per_s:.1f} of 10 Gb/s. The last column uses that rate. It is a calibration after the fact, from",
-        "the unverified rows of AR-SGD, so all other means on this page keep the uncalibrated rows.",
+        (
+            "Most of the error on these runs comes from their transport. Their first commit "
+            "(33c362c) uses the `tcp`"
+        ),
+        (
+            "backend of PyTorch 0.5, which sends through host memory and all-reduces by recursive "
+            "doubling. Each doubling of the"
+        ),
+        (
+            f"nodes then adds one message. Their steps grow by {message_s:.2f} s per "
+            "doubling, so a message"
+        ),
+        (
+            f"moved at {gbit_per_s:.1f} of 10 Gb/s. The last column uses that rate. It is a "
+            "calibration after the fact, from"
+        ),
+        (
+            "the unverified rows of AR-SGD, so all other means on this page keep the "
+            "uncalibrated rows."
+        ),
         "Their AD-PSGD also waits for a process that averages on the CPU, which is not modeled.",
         "",
         "| method | rows | mean error, % | calibrated, % |",
         "|---|---:|---:|---:|",
         *(
-            f"| {name} | {len(group)} | {mean_error(group, None):.1f} | {mean_error(group, message_s):.1f} |"
+            f"| {name} | {len(group)} | {mean_error(group, None):.1f} | "
+            f"{mean_error(group, message_s):.1f} |"
             for name, group in groups.items()
         ),
         "",
@@ -501,18 +613,26 @@ _TRANSFORMER = {
 }
 """The simulated method and the kind of algorithm of Wang et al.'s bars.
 
-Their SGP is assumed to overlap, because a blocking exchange would take longer on the wire than the bars allow.
+Their SGP is assumed to overlap, because a blocking exchange would take longer on the wire
+than the bars allow.
 """
 
 
 def _transformer(row: Row) -> list[Simulated]:
     """Read a row of Wang et al. Each device is a worker, and those of a node share its NIC."""
-    hardware, device, (method, kind) = row["hardware"], device_of(row), _known_method(row, _TRANSFORMER)
+    hardware, device, (method, kind) = (
+        row["hardware"],
+        device_of(row),
+        _known_method(row, _TRANSFORMER),
+    )
     n, node_size = hardware["count"], hardware["gpus_per_node"]
-    times = next((times for name, times in SMALL_MODEL_S.items() if device.name.startswith(name)), None)
+    times = next(
+        (times for name, times in SMALL_MODEL_S.items() if device.name.startswith(name)), None
+    )
     if times is None:
         raise MissingField(
-            f"the compute time of the small model, which is known only on {', '.join(SMALL_MODEL_S)}"
+            "the compute time of the small model, which is known only "
+            f"on {', '.join(SMALL_MODEL_S)}"
         )
     compute_s = max(times[0], times[1] + times[2] * row["batch"]["global_tokens"] / n)
     machine = of_device(
@@ -525,8 +645,9 @@ def _transformer(row: Row) -> list[Simulated]:
     )
     steps = 1
     if kind == "alternating_ring":
-        # Every second step, the devices of two nodes all-reduce while they keep computing. The all-reduce within a node in
-        # the other steps does not use the NIC (WangZesen/Decent-DP, topo.py).
+        # Every second step, the devices of two nodes all-reduce while they keep computing. The
+        # all-reduce within a node in the other steps does not use the NIC
+        # (WangZesen/Decent-DP, topo.py).
         n, steps = min(n, 2 * node_size), 2
     size = n, row["model"]["params"], 32
 
@@ -534,12 +655,20 @@ def _transformer(row: Row) -> list[Simulated]:
         return _step_s(method, links, steps * compute_s, *size) / steps
 
     return _case(
-        row, "gossip", "seconds of an iteration", row["measured"]["iteration_ms"] / 1e3, simulate, kind
+        row,
+        "gossip",
+        "seconds of an iteration",
+        row["measured"]["iteration_ms"] / 1e3,
+        simulate,
+        kind,
     )
 
 
 def _pipeline(row: Row) -> list[Simulated]:
-    """Read the step of one flushed pipeline. If its time on a fast network is known, that sets the devices' efficiency."""
+    """Read the step of one flushed pipeline.
+
+    If its time on a fast network is known, that sets the devices' efficiency.
+    """
     shape = {key: row["model"][key] for key in ("layers", "hidden", "heads", "ffn", "vocab")}
     parallelism = row["parallelism"]
     layout = {
@@ -573,9 +702,9 @@ def _pipeline(row: Row) -> list[Simulated]:
         if unshaped is None:
             return step_s(row["hardware"])
         efficiency = 0.04
-        for _ in range(
-            4
-        ):  # The step is nearly inversely proportional to the efficiency, so this converges quickly.
+        for _ in range(4):
+            # The step is nearly inversely proportional to the efficiency, so this
+            # converges quickly.
             efficiency *= step_s(unshaped, efficiency=efficiency) / unshaped["step_s"]
         return step_s(row["hardware"], efficiency=efficiency)
 

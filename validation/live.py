@@ -1,6 +1,8 @@
-"""Compare the simulator with real processes, and write the table of docs/live.md and the figure docs/images/live.png.
+"""Compare the simulator with real processes, and write the table of docs/live.md and the
+figure docs/images/live.png.
 
-This takes five minutes and needs an otherwise idle machine. `python validation/live.py wire` measures message times instead.
+This takes five minutes and needs an otherwise idle machine. `python validation/live.py wire`
+measures message times instead.
 """
 
 import contextlib
@@ -30,7 +32,9 @@ ROOT = Path(__file__).parents[1]
 N, SECONDS = 8, 25.0
 SGD = {"kind": "sgd", "learning_rate": 0.1}
 PLAIN = d.Cluster(Gamma(0.1, 9.0), d.Links(latency_s=0.02))
-ONE_SLOW = tuple(tuple(0.2 if {i, j} == {0, 1} else 0.02 * (i != j) for j in range(N)) for i in range(N))
+ONE_SLOW = tuple(
+    tuple(0.2 if {i, j} == {0, 1} else 0.02 * (i != j) for j in range(N)) for i in range(N)
+)
 STRAGGLERS = dataclasses.replace(PLAIN, slow_workers=2, slow_factor=3.0)
 SETTINGS = {
     "A2CiD2": (d.A2CiD2(SGD), d.Rendezvous(), PLAIN),
@@ -59,22 +63,34 @@ RUNS = ("real processes", "simulated, calibrated", "simulated, not calibrated")
 
 
 def quantities(result):
-    """Return the values of ``QUANTITIES`` for a result. An exchange counts as one message for each of its two workers."""
+    """Return the values of ``QUANTITIES`` for a result.
+
+    An exchange counts as one message for each of its two workers.
+    """
     rates, times = result.trace.realized_rates(), summary_of(result.trace)
-    return np.array([rates["gradient"], rates["message"], 100 * times["idle_mean"], times["staleness_mean"]])
+    return np.array(
+        [rates["gradient"], rates["message"], 100 * times["idle_mean"], times["staleness_mean"]]
+    )
 
 
 def runs(launcher, algorithm, protocol, cluster):
-    """Return a live run, a simulation calibrated on its measured times, and a simulation of the specified cluster, if any."""
+    """Return a live run, a simulation calibrated on its measured times, and a simulation of the
+    specified cluster, if any.
+    """
     data = d.problem.digits(n=N, partition="label", batch_size=8, dtype="float32")
-    what, how = (data, d.topology.named("ring", n=N), algorithm, protocol), {"record": d.Record(count=50)}
+    what, how = (
+        (data, d.topology.named("ring", n=N), algorithm, protocol),
+        {"record": d.Record(count=50)},
+    )
     how["stop"] = SECONDS if cluster else SECONDS / 5
     real = live(*what, cluster, processes=Processes(launcher), **how)
     print(found := verify(real, launcher=launcher))
     assert found
     with tempfile.TemporaryDirectory() as folder:
         write_cluster(real.trace, f"{folder}/mine.toml")
-        measured = load_cluster(f"{folder}/mine.toml", **({"faults": cluster.faults} if cluster else {}))
+        measured = load_cluster(
+            f"{folder}/mine.toml", **({"faults": cluster.faults} if cluster else {})
+        )
     return [real, *(d.simulate(*what, cluster=one, **how) for one in (measured, cluster) if one)]
 
 
@@ -89,13 +105,20 @@ def table(found):
 
 def draw(found):
     colors = {"real processes": SKY, "simulator, not calibrated": INK}
-    note = f"{N} workers, digits sorted by label, one seed. Emulated delays: 0.1 s per gradient, 20 ms per message."
-    with canvas("The same spec in the simulator and on real processes", rows=2, columns=3, note=note) as (
+    note = (
+        f"{N} workers, digits sorted by label, one seed. Emulated delays: 0.1 s per gradient, "
+        "20 ms per message."
+    )
+    with canvas(
+        "The same spec in the simulator and on real processes", rows=2, columns=3, note=note
+    ) as (
         figure,
         grid,
     ):
         for axes, (name, results) in zip(np.ravel(grid), found.items(), strict=False):
-            for result, (label, color), width in zip(results[::2], colors.items(), (3.5, 1.2), strict=True):
+            for result, (label, color), width in zip(
+                results[::2], colors.items(), (3.5, 1.2), strict=True
+            ):
                 axes.plot(
                     result.metrics["time_s"][0],
                     result.metrics["loss"][0],
@@ -113,9 +136,14 @@ def compare():
         found = {name: runs(launcher, *setting) for name, setting in SETTINGS.items()}
     for name, (real, calibrated, *_) in found.items():
         with np.errstate(all="ignore"):
-            print(f"{name:24} off by (%)", np.round(100 * (quantities(calibrated) / quantities(real) - 1), 1))
+            print(
+                f"{name:24} off by (%)",
+                np.round(100 * (quantities(calibrated) / quantities(real) - 1), 1),
+            )
     page = ROOT / "docs/live.md"
-    page.write_text(re.sub(r"\| setting \| run \|.*\n(\|.*\n)*", table(found) + "\n", page.read_text()))
+    page.write_text(
+        re.sub(r"\| setting \| run \|.*\n(\|.*\n)*", table(found) + "\n", page.read_text())
+    )
     draw(found)
 
 

@@ -1,7 +1,7 @@
 """Check that a live run on a Dask cluster survives a killed process, a lost host and a cut link.
 
-Usage: `python validation/live_hosts.py FAULT [PROTOCOL]`. The hosts are Linux network namespaces on a bridge,
-so this needs root and iproute2. A run takes two minutes.
+Usage: `python validation/live_hosts.py FAULT [PROTOCOL]`. The hosts are Linux network namespaces on
+a bridge, so this needs root and iproute2. A run takes two minutes.
 """
 
 import argparse
@@ -73,7 +73,9 @@ def start_dask(host: str, arguments: str) -> None:
 
 @contextlib.contextmanager
 def dask_cluster() -> Iterator[str]:
-    """Create one host per worker and a head node with the scheduler, and yield the name of the head node."""
+    """Create one host per worker and a head node with the scheduler, and yield the name
+    of the head node.
+    """
     head = f"decentral-{os.getpid()}"
     hosts = [f"{head}-{number}" for number in range(1, N_WORKERS + 1)]
     with contextlib.ExitStack() as cleanup:
@@ -95,8 +97,12 @@ def dask_cluster() -> Iterator[str]:
 
 
 def locate(worker: int, folder: Path) -> tuple[psutil.Process, str, str]:
-    """Wait until a worker is running, and return its process and the name and number of its host."""
-    while not (logs := [log for log in folder.rglob(f"{worker}_*.jsonl") if log.stat().st_size > 3000]):
+    """Wait until a worker is running, and return its process and the name and
+    number of its host.
+    """
+    while not (
+        logs := [log for log in folder.rglob(f"{worker}_*.jsonl") if log.stat().st_size > 3000]
+    ):
         time.sleep(0.2)
     for process in psutil.Process(os.getppid()).children(recursive=True):
         if any(file.path == str(logs[0]) for file in process.open_files()):
@@ -154,4 +160,8 @@ if __name__ == "__main__":
         run(options.fault, options.protocol)
     else:
         with dask_cluster() as head:
-            sys.exit(subprocess.call(["ip", "netns", "exec", head, sys.executable, *sys.argv, "--on-head"]))
+            sys.exit(
+                subprocess.call(
+                    ["ip", "netns", "exec", head, sys.executable, *sys.argv, "--on-head"]
+                )
+            )

@@ -1,8 +1,10 @@
-"""Show why a low ternary threshold slows optical DFA more than digital DFA: `python -m validation.optical_row_sums`.
+"""Show why a low ternary threshold slows optical DFA more than digital
+DFA: `python -m validation.optical_row_sums`.
 
-The script repeats `optical/dfa_threshold` at the threshold of 0.1, and replaces only the row sums of the feedback
-matrices. With their own row sums, the optical matrices reach 51% and the Gaussian ones 73%. The last case is a control
-that scales the Gaussian row sums to the size of an OPU's, which costs only 3 points. The script needs Fashion-MNIST.
+The script repeats `optical/dfa_threshold` at the threshold of 0.1, and replaces only the row sums
+of the feedback matrices. With their own row sums, the optical matrices reach 51% and the Gaussian
+ones 73%. The last case is a control that scales the Gaussian row sums to the size of an OPU's,
+which costs only 3 points. The script needs Fashion-MNIST.
 """
 
 import argparse
@@ -19,7 +21,9 @@ from decentral.optical.feedback import Feedback
 
 @dataclasses.dataclass(frozen=True)
 class ReplacedRowSums(Feedback):
-    """Feedback whose matrices have the row sums of the kind of matrix ``donor``, multiplied by ``gain``."""
+    """Feedback whose matrices have the row sums of the kind of matrix ``donor``,
+    multiplied by ``gain``.
+    """
 
     donor: str = "gaussian"
     gain: float = 1.0
@@ -44,11 +48,17 @@ def main() -> None:
         ("gaussian", "optical", 1.0),
         ("gaussian", "gaussian", math.sqrt(2)),
     ):
-        feedback = ReplacedRowSums(matrix=matrix, error="ternary", threshold=0.1, donor=donor, gain=gain)
+        feedback = ReplacedRowSums(
+            matrix=matrix, error="ternary", threshold=0.1, donor=donor, gain=gain
+        )
         algorithm = decentral.SGD(optimizer=optax.adam(4e-4), feedback=feedback)
-        result = decentral.simulate(algorithm=algorithm, record={"count": 1}, seeds=seeds, **setting)
+        result = decentral.simulate(
+            algorithm=algorithm, record={"count": 1}, seeds=seeds, **setting
+        )
         accuracy = 100 * result.metrics["validation_accuracy"][:, -1]
-        print(f"{matrix} matrices with {gain:.2f} times the {donor} row sums: {accuracy.mean():.1f}%")
+        print(
+            f"{matrix} matrices with {gain:.2f} times the {donor} row sums: {accuracy.mean():.1f}%"
+        )
         print(f"  by seed: {accuracy.round(1)}")
 
 

@@ -1,6 +1,7 @@
 """Score ``decentral plan`` on the published comparisons of ``published_pairs.toml``.
 
-``make validate-cost`` writes the table to docs/validation.md, and ``python validation/plans.py`` prints it.
+``make validate-cost`` writes the table to docs/validation.md, and
+``python validation/plans.py`` prints it.
 """
 
 from __future__ import annotations
@@ -18,7 +19,10 @@ from decentral.cost.planning import Forecast
 from decentral.workload.config import COUNTS, amount
 
 FACTOR_SOURCES = ("DiLoCo's scaling laws", "the same", "ACCO")
-"""The beginnings of the names of the cases whose paper also supplied a factor. ACCO's paper supplied the factor 1."""
+"""The beginnings of the names of the cases whose paper also supplied a factor.
+
+ACCO's paper supplied the factor 1.
+"""
 
 
 class Outcome(NamedTuple):
@@ -38,7 +42,10 @@ class Outcome(NamedTuple):
 
 
 def cluster_of(case: dict[str, Any]) -> dict[str, Any]:
-    """Return the table ``[cluster]`` of a case. As in the papers, each node is a worker unless there is only one."""
+    """Return the table ``[cluster]`` of a case.
+
+    As in the papers, each node is a worker unless there is only one.
+    """
     network = case["cluster"]
     nodes = network["devices"] // network["node"]
     links = {
@@ -61,12 +68,17 @@ def cluster_of(case: dict[str, Any]) -> dict[str, Any]:
 
 
 def spec_of(entry: str, cluster: dict[str, Any]) -> dict[str, Any]:
-    """Return the spec of an entry such as ``"diloco:30:plain"``, which gives local steps, graph and compression."""
+    """Return the spec of an entry such as ``"diloco:30:plain"``, which gives local steps, graph
+    and compression.
+    """
     kind, *options = entry.split(":")
     algorithm: dict[str, Any] = {"kind": kind}
     spec = {"cluster": cluster, "algorithm": [algorithm]}
-    if kind == "dpsgd":  # The papers average with one neighbor per step, while the gradient is computed.
-        return spec | {"protocol": {"kind": "rounds", "mixing": "one_peer_exponential", "overlap": True}}
+    if kind == "dpsgd":
+        # The papers average with one neighbor per step, while the gradient is computed.
+        return spec | {
+            "protocol": {"kind": "rounds", "mixing": "one_peer_exponential", "overlap": True}
+        }
     for option in options:
         if option.isdecimal() and option != "1":
             algorithm["local_steps"] = int(option)
@@ -80,7 +92,9 @@ def spec_of(entry: str, cluster: dict[str, Any]) -> dict[str, Any]:
 def outcomes() -> list[Outcome]:
     """Plan both methods of every pair."""
     results = []
-    for case in tomllib.loads(Path(__file__).with_name("published_pairs.toml").read_text("utf-8"))["case"]:
+    for case in tomllib.loads(Path(__file__).with_name("published_pairs.toml").read_text("utf-8"))[
+        "case"
+    ]:
         for faster, slower, _ in case["pairs"]:
             with warnings.catch_warnings(action="ignore"):  # One table of links serves all cases.
                 plans = [cost.plan(spec_of(entry, cluster_of(case))) for entry in (faster, slower)]
@@ -112,12 +126,13 @@ def section() -> str:
     counts = Counter(outcome.verdict for outcome in results)
     return (
         "\n## Plans\n\n"
-        f"Of {len(results)} published pairs, `decentral plan` orders {counts['correct']} correctly "
-        f"and {counts['wrong']} wrongly. It leaves the others undecided, because\ntheir ranges overlap or a factor is "
-        "unknown. A † marks the pairs whose paper also supplied a factor, which are no independent test.\n"
-        "In ACCO's fine-tuning, the published baseline all-reduces after every micro-batch, whereas ours does so once per step "
-        "and hides it.\n\n" + comparison_table(rows, "markdown", first="case")
-    )
+        f"Of {len(results)} published pairs, `decentral plan` orders {counts['correct']} "
+        f"correctly and {counts['wrong']} wrongly. It leaves the others undecided, because\n"
+        "their ranges overlap or a factor is unknown. A † marks the pairs whose paper also "
+        "supplied a factor, which are no independent test.\n"
+        "In ACCO's fine-tuning, the published baseline all-reduces after every micro-batch, "
+        "whereas ours does so once per step and hides it.\n\n"
+    ) + comparison_table(rows, "markdown", first="case")
 
 
 if __name__ == "__main__":

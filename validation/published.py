@@ -1,18 +1,21 @@
 """The reading of published measurements, and the rules that fill in what a source does not state.
 
-1. If the network is not stated, each device has one NIC of its generation (``NIC_BITS_PER_S``). Jean-Zay's Omni-Path reaches
-   135 of its 400 Gb/s per node.
-2. Attention stores its scores, and collectives do not overlap, in sources of 2022 or before, in those of BigScience, and on V100.
-3. Elementwise kernels are fused in Megatron-LM and its derivatives (NeMo, MegaScale, MLPerf), and if a source mentions
-   compilation. Otherwise they run eagerly.
-4. An unstated batch is one micro-batch per replica. An unstated micro-batch is one sequence in a pipeline, and otherwise the
-   whole batch of a replica.
-5. An unstated pipeline schedule is 1F1B until 2022. Later, it is interleaved with one layer per virtual stage (at most 8 virtual
-   stages), if the number of micro-batches allows it.
-6. Recomputation of every second layer counts as half of the layers, that of some operations as torchtitan's selective policy,
-   and "selective" in Megatron's sense as recomputation of the attention scores.
-7. Tensor-parallel collectives overlap with matrix products in NeMo, Megatron-Bridge, MLPerf and MegaScale. Nothing overlaps in
-   MegaScale's Megatron-LM baseline, because table 3 of that paper adds all three overlaps to it.
+1. If the network is not stated, each device has one NIC of its generation (``NIC_BITS_PER_S``).
+   Jean-Zay's Omni-Path reaches 135 of its 400 Gb/s per node.
+2. Attention stores its scores, and collectives do not overlap, in sources of 2022 or before, in
+   those of BigScience, and on V100.
+3. Elementwise kernels are fused in Megatron-LM and its derivatives (NeMo, MegaScale, MLPerf), and
+   if a source mentions compilation. Otherwise they run eagerly.
+4. An unstated batch is one micro-batch per replica. An unstated micro-batch is one sequence in a
+   pipeline, and otherwise the whole batch of a replica.
+5. An unstated pipeline schedule is 1F1B until 2022. Later, it is interleaved with one layer per
+   virtual stage (at most 8 virtual stages), if the number of micro-batches allows it.
+6. Recomputation of every second layer counts as half of the layers, that of some operations as
+   torchtitan's selective policy, and "selective" in Megatron's sense as recomputation of the
+   attention scores.
+7. Tensor-parallel collectives overlap with matrix products in NeMo, Megatron-Bridge, MLPerf and
+   MegaScale. Nothing overlaps in MegaScale's Megatron-LM baseline, because table 3 of that paper
+   adds all three overlaps to it.
 8. FSDP shards over all replicas unless the source names a group (HSDP).
 
 The rules for memory figures are in ``published_memory.py``.
@@ -46,9 +49,14 @@ from decentral.workload.step.moe import all_to_all_bytes
 FIT_SCALE = 0.08
 """The log error beyond which a row pulls less on a fit (soft L1 loss)."""
 NIC_BITS_PER_S = {"V100": 100e9, "A100": 200e9, "A40": 25e9, "L40S": 100e9, "TPU": 100e9}
-"""The assumed NIC rate per device if a source states none, by the prefix of the device's name. Other devices get 400 Gb/s."""
+"""The assumed NIC rate per device if a source states none, by the prefix of the device's name.
+
+Other devices get 400 Gb/s.
+"""
 HIDDEN_TENSOR = ("NeMo", "Megatron-Bridge", "MLPerf", "MegaScale", "async")
-"""The keywords that identify sources whose tensor-parallel collectives overlap with matrix products."""
+"""The keywords that identify sources whose tensor-parallel collectives overlap with
+matrix products.
+"""
 FUSED = (
     "Megatron",
     "NeMo",
@@ -73,7 +81,10 @@ REGIMES = {
     "data parallel over TCP": "the samples per second of BAGUA's all-reduces and parameter server",
     "wide area": "TCP throughput between sites, and the rounds of Hivemind and torchft",
     "slow pipelines": "the step of a flushed pipeline whose stages are joined by slow links",
-    "unverified": "communication between workers (second-hand or not checked against the paper, and never fitted)",
+    "unverified": (
+        "communication between workers (second-hand or not checked against the paper, "
+        "and never fitted)"
+    ),
     "all-reduce": "the bandwidth of an all-reduce",
     "all-to-all": "the bandwidth of the all-to-all between experts",
 }
@@ -125,19 +136,22 @@ class Measurement:
 
 @cache
 def measurements() -> tuple[dict[str, Any], ...]:
-    """The rows of ``published.json``, followed by those of ``published_memory.json``, which report only memory."""
+    """The rows of ``published.json``, followed by those of ``published_memory.json``, which
+    report only memory.
+    """
     files = (Path(__file__).with_name(name) for name in ("published.json", "published_memory.json"))
     return tuple(row for file in files for row in json.loads(file.read_text("utf-8"))["rows"])
 
 
 def read(
-    row: Mapping[str, Any], readers: Mapping[str, Callable[..., Sequence[Measurement]]] | None = None
+    row: Mapping[str, Any],
+    readers: Mapping[str, Callable[..., Sequence[Measurement]]] | None = None,
 ) -> list[Measurement] | str:
     """Return the measurements of a published row, or a description of what the row lacks.
 
     Args:
-        row: A row with the keys ``id``, ``regime``, ``source``, ``model``, ``hardware``, ``batch``, ``parallelism``,
-            ``precision``, ``measured`` and ``mfu_definition``.
+        row: A row with the keys ``id``, ``regime``, ``source``, ``model``, ``hardware``, ``batch``,
+            ``parallelism``, ``precision``, ``measured`` and ``mfu_definition``.
         readers: The readers of further regimes, see ``between_workers.py``.
     """
     try:
@@ -145,7 +159,9 @@ def read(
         row = _known_keys({**row, **{table: row.get(table) or {} for table in tables}})
         kind = {**_READERS, **(readers or {})}.get(str(row.get("regime")), _training)
         found = list(kind({"id": "?", **row, "source": {"paper": "?", **row["source"]}}))
-        wrong = [one.name for one in found if not (_positive(one.published) and _positive(one.predict()))]
+        wrong = [
+            one.name for one in found if not (_positive(one.published) and _positive(one.predict()))
+        ]
         return found if not wrong else f"positive, finite values in {wrong[0]}"
     except MissingField as missing:
         return str(missing)
@@ -163,23 +179,28 @@ def read(
 
 KEYS = {
     "model": (
-        "name arch layers hidden heads kv_heads head_dim v_head_dim ffn glu seq vocab tied_embeddings sliding_window mtp_layers "
-        "moe mla params params_estimated active_params"
+        "name arch layers hidden heads kv_heads head_dim v_head_dim ffn glu seq vocab "
+        "tied_embeddings sliding_window mtp_layers moe mla params params_estimated active_params"
     ),
-    "moe": "experts top_k expert_ffn shared_experts shared_ffn dense_layers node_limit capacity_factor",
+    "moe": (
+        "experts top_k expert_ffn shared_experts shared_ffn dense_layers node_limit capacity_factor"
+    ),
     "mla": "q_lora_rank kv_lora_rank qk_nope_head_dim qk_rope_head_dim v_head_dim",
     "hardware": (
-        "gpu count count_range gpus_per_node inter_Gbps_per_node intra_GBps_unidir ici_GBps_link_oneway network cluster "
-        "peak_bf16_tflops peak_note memory_note usd_per_hour_cluster sites largest_rtt_ms peers mean_contributing_peers"
+        "gpu count count_range gpus_per_node inter_Gbps_per_node intra_GBps_unidir "
+        "ici_GBps_link_oneway network cluster peak_bf16_tflops peak_note memory_note "
+        "usd_per_hour_cluster sites largest_rtt_ms peers mean_contributing_peers"
     ),
     "batch": (
-        "global_seqs global_tokens global_samples micro grad_accum seqs_per_dp local_batch local_batch_per_dp_rank local_steps_H "
-        "inner_steps tokens_per_gpu tokens_per_device tokens_per_batch seqs_per_node_inner_step tokens_per_node_inner_step "
-        "epochs accumulation seqs_per_peer"
+        "global_seqs global_tokens global_samples micro grad_accum seqs_per_dp local_batch "
+        "local_batch_per_dp_rank local_steps_H inner_steps tokens_per_gpu tokens_per_device "
+        "tokens_per_batch seqs_per_node_inner_step tokens_per_node_inner_step epochs "
+        "accumulation seqs_per_peer"
     ),
     "parallelism": (
-        "tp pp vp dp cp ep etp zero zero1_size hsdp_shard sequence_parallel recompute schedule overlap a2a_overlap dispatcher "
-        "cuda_graph routing algorithm collective topology outer strategy library streams activation_bits"
+        "tp pp vp dp cp ep etp zero zero1_size hsdp_shard sequence_parallel recompute schedule "
+        "overlap a2a_overlap dispatcher cuda_graph routing algorithm collective topology outer "
+        "strategy library streams activation_bits"
     ),
 }
 """The allowed keys of each table of a row, separated by spaces."""
@@ -188,13 +209,20 @@ ALIASES = {"topk": "top_k", "shared": "shared_experts", "nvlink_domain": "gpus_p
 
 
 def _known_keys(row: Mapping[str, Any], table: str = "") -> dict[str, Any]:
-    """Return a row with aliases replaced by standard keys. An unknown key raises ``MissingField``, so that it is not ignored."""
+    """Return a row with aliases replaced by standard keys.
+
+    An unknown key raises ``MissingField``, so that it is not ignored.
+    """
     known, found = KEYS.get(table, "").split(), {}
     for name, value in row.items():
         key = ALIASES.get(name, name)
         if known and key not in known:
-            raise MissingField(f"valid keys: {table}.{name} is unknown. {suggest(name, known)}".strip())
-        found[key] = _known_keys(value, key) if key in KEYS and isinstance(value, Mapping) else value
+            raise MissingField(
+                f"valid keys: {table}.{name} is unknown. {suggest(name, known)}".strip()
+            )
+        found[key] = (
+            _known_keys(value, key) if key in KEYS and isinstance(value, Mapping) else value
+        )
     return found
 
 
@@ -203,15 +231,20 @@ def _positive(value: float) -> bool:
 
 
 class MissingField(Exception):
-    """The error for a row that lacks information. Its message is a noun phrase that names what is missing."""
+    """The error for a row that lacks information.
+
+    Its message is a noun phrase that names what is missing.
+    """
 
 
-# -- training -------------------------------------------------------------------------------------------------------------
+# -- training --------------------------------------------------------------------------------------
 
 
 def device_of(row: Mapping[str, Any]) -> Device:
     name = str(row["hardware"].get("gpu") or "")
-    cleaned = re.sub(r"^\d+ ?x ?|nvidia|tesla", "", name.lower().replace("tpuv", "tpu v")).strip(" -")
+    cleaned = re.sub(r"^\d+ ?x ?|nvidia|tesla", "", name.lower().replace("tpuv", "tpu v")).strip(
+        " -"
+    )
     for known in DEVICES:
         if cleaned == known.lower():
             return DEVICES[known]
@@ -265,7 +298,10 @@ def _precision(row: Mapping[str, Any]) -> str:
 
 
 def _dtype(device: Device, precision: str = "bf16") -> str:
-    """Return the precision, with bf16 replaced by fp16 on devices that lack bf16. Other devices have the same peak in both."""
+    """Return the precision, with bf16 replaced by fp16 on devices that lack bf16.
+
+    Other devices have the same peak in both.
+    """
     return "fp16" if precision == "bf16" and "bf16" not in device.peaks else precision
 
 
@@ -274,7 +310,9 @@ def _cluster(row: Mapping[str, Any], device: Device, precision: str, count: floa
     node_size = hardware.get("gpus_per_node") or (count if "TPU" in device.name else 8)
     bits = hardware.get("inter_Gbps_per_node")
     if bits is None:
-        each = next((bits for start, bits in NIC_BITS_PER_S.items() if device.name.startswith(start)), 400e9)
+        each = next(
+            (bits for start, bits in NIC_BITS_PER_S.items() if device.name.startswith(start)), 400e9
+        )
         rate = node_size * each / 8
     else:
         rate = bits * 1e9 / 8
@@ -339,7 +377,10 @@ def _transformer(row: Mapping[str, Any], old: bool) -> Transformer:
 
 
 def _training(row: Mapping[str, Any]) -> list[Measurement]:
-    """Return the throughput and the memory figures of a training run. It needs only one of the two."""
+    """Return the throughput and the memory figures of a training run.
+
+    It needs only one of the two.
+    """
     figures = published_memory.figures(row)
     try:
         found = _throughput(row)
@@ -350,8 +391,13 @@ def _training(row: Mapping[str, Any]) -> list[Measurement]:
     if figures:
         model, layout = _configuration(row)
         layout, optimizer_bytes = published_memory.implementation(row, model, layout)
-        # The memory that a run needs does not depend on the device, so rows of unknown devices can be scored too.
-        cluster = found[0].cluster if found else of_device(DEVICES["H100-SXM5-80GB"], layout.devices, 1, 1.0)
+        # The memory that a run needs does not depend on the device, so rows of unknown devices
+        # can be scored too.
+        cluster = (
+            found[0].cluster
+            if found
+            else of_device(DEVICES["H100-SXM5-80GB"], layout.devices, 1, 1.0)
+        )
         found += [
             Measurement(
                 f"{row['id']}-{kind}",
@@ -372,7 +418,9 @@ def _training(row: Mapping[str, Any]) -> list[Measurement]:
 def _configuration(row: Mapping[str, Any]) -> tuple[Transformer, Layout]:
     hardware, batch, laid = row["hardware"], row["batch"], row["parallelism"]
     source, precision = row["source"]["paper"], _precision(row)
-    stated = " ".join(str(part) for part in (source, row["id"], row.get("notes"), row["source"].get("file")))
+    stated = " ".join(
+        str(part) for part in (source, row["id"], row.get("notes"), row["source"].get("file"))
+    )
     year = re.search(r"\b(20[12]\d)\b", source)
     old = (
         (year is not None and int(year[1]) <= 2022)
@@ -389,7 +437,9 @@ def _configuration(row: Mapping[str, Any]) -> tuple[Transformer, Layout]:
         raise MissingField("the parallel layout")
     dp = count / (tp * pp * cp)
     if dp < 1 or dp % 1:
-        raise MissingField(f"a consistent layout instead of tp {tp} x pp {pp} x cp {cp} on {count} devices")
+        raise MissingField(
+            f"a consistent layout instead of tp {tp} x pp {pp} x cp {cp} on {count} devices"
+        )
     sharding = _sharding(row)
     sequences = batch.get("global_seqs") or (batch.get("seqs_per_dp") or 0) * dp
     if not sequences and batch.get("global_tokens"):
@@ -405,7 +455,9 @@ def _configuration(row: Mapping[str, Any]) -> tuple[Transformer, Layout]:
     virtual = int(virtual or 1)
     recompute, share = _recompute(row)
     dispatcher = (
-        str(laid.get("dispatcher") or "alltoall").replace("own", "deepep").replace("none", "alltoall")
+        str(laid.get("dispatcher") or "alltoall")
+        .replace("own", "deepep")
+        .replace("none", "alltoall")
     )
     group = laid.get("hsdp_shard")
     baseline = "MegaScale" in source and str(row.get("notes")).startswith("Megatron-LM")
@@ -465,7 +517,10 @@ def _sharding(row: Mapping[str, Any]) -> str:
 
 
 def _recompute(row: Mapping[str, Any]) -> tuple[str, float]:
-    """Return a row's ``(recompute, recompute_share)``. The recomputation of single cheap modules is ignored."""
+    """Return a row's ``(recompute, recompute_share)``.
+
+    The recomputation of single cheap modules is ignored.
+    """
     stated = str(row["parallelism"].get("recompute") or "none").lower()
     if stated in ("full", "yes", "true"):
         return "full", 1.0
@@ -482,8 +537,12 @@ def _recompute(row: Mapping[str, Any]) -> tuple[str, float]:
     return ("attention" if "selective" in stated else "none"), 1.0
 
 
-def _tokens_per_s(row: Mapping[str, Any], model: Transformer, layout: Layout, cluster: Machine) -> float:
-    """Return a row's throughput in tokens/s, converting a published step time, FLOP/s or MFU if necessary."""
+def _tokens_per_s(
+    row: Mapping[str, Any], model: Transformer, layout: Layout, cluster: Machine
+) -> float:
+    """Return a row's throughput in tokens/s, converting a published step time, FLOP/s or
+    MFU if necessary.
+    """
     measured = row["measured"]
     if measured.get("tokens_per_s"):
         return float(measured["tokens_per_s"])
@@ -493,7 +552,9 @@ def _tokens_per_s(row: Mapping[str, Any], model: Transformer, layout: Layout, cl
         if measured.get(key):
             return float(layout.global_batch * model.sequence / measured[key])
     convention, embedding = convention_of(row)
-    flops = flops_per_token(model, convention, embedding=embedding, recomputed=layout.recompute == "full")
+    flops = flops_per_token(
+        model, convention, embedding=embedding, recomputed=layout.recompute == "full"
+    )
     if measured.get("tflops_per_gpu"):
         return float(measured["tflops_per_gpu"] * 1e12 * cluster.devices / flops)
     share = measured.get("mfu_pct") or measured.get("hfu_pct")
@@ -503,10 +564,15 @@ def _tokens_per_s(row: Mapping[str, Any], model: Transformer, layout: Layout, cl
 
 
 def convention_of(row: Mapping[str, Any]) -> tuple[str, bool]:
-    """Return the FLOP convention of a row and whether it counts the input embedding, inferred from the source's description."""
+    """Return the FLOP convention of a row and whether it counts the input embedding, inferred
+    from the source's description.
+    """
     stated = str(row.get("mfu_definition") or "").lower()
     again = (
-        "with" in stated and "recompu" in stated and "no recompu" not in stated and "without" not in stated
+        "with" in stated
+        and "recompu" in stated
+        and "no recompu" not in stated
+        and "without" not in stated
     )
     if "96" in stated or "hfu-like" in stated or ("megatron" in stated and again):
         return "M96", True
@@ -516,12 +582,14 @@ def convention_of(row: Mapping[str, Any]) -> tuple[str, bool]:
         return "8N", True
     if "causal" in stated and "non-causal" not in stated and "not halved" not in stated:
         return "6N+causal", False
-    if any(name in str(row["source"]["paper"]) for name in ("Llama 3", "Megatron-Bridge", "AutoModel")):
+    if any(
+        name in str(row["source"]["paper"]) for name in ("Llama 3", "Megatron-Bridge", "AutoModel")
+    ):
         return "6N+causal", False
     return "6N+full", True
 
 
-# -- collectives --------------------------------------------------------------------------------------------------------------
+# -- collectives -----------------------------------------------------------------------------------
 
 
 def _all_reduces(row: Mapping[str, Any]) -> list[Measurement]:
@@ -579,10 +647,12 @@ def _all_to_alls(row: Mapping[str, Any]) -> list[Measurement]:
 
 
 def _dispatch_bandwidth(one: Measurement) -> Any:
-    """Return the predicted all-to-all bandwidth in GB/s, with bytes counted as in DeepEP's benchmark.
+    """Return the predicted all-to-all bandwidth in GB/s, with bytes counted as in
+    DeepEP's benchmark.
 
-    A token counts once for each of up to 4 nodes, including its own, or once per rank if there is one node. This rule is not
-    checked against the source, but without it the published 58 GB/s would exceed the NIC's 50 GB/s.
+    A token counts once for each of up to 4 nodes, including its own, or once per rank if there is
+    one node. This rule is not checked against the source, but without it the published 58 GB/s
+    would exceed the NIC's 50 GB/s.
     """
     assert one.extra is not None
     n, per_node = one.extra["n"], one.extra["per_node"]

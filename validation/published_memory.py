@@ -1,17 +1,24 @@
 """The reading of published peak memory, and the rules for what a source does not state.
 
-A row reports memory in ``measured``, under a key such as ``peak_mem_GiB``, ``peak_mem_GB`` or ``max_allocated_mem_MiB``.
+A row reports memory in ``measured``, under a key such as ``peak_mem_GiB``, ``peak_mem_GB``
+or ``max_allocated_mem_MiB``.
 
-1. A figure is allocated memory if its key contains "alloc" or "active", the memory of the whole device if it contains "device"
-   or "smi", and otherwise reserved memory, unless the source is listed in ``LOGGED``.
-2. Without ZeRO-2 or FSDP, training in bf16 accumulates gradients in float32, except in NVIDIA's performance recipes. Training in
-   fp16 keeps a float32 copy of the gradients with the optimizer state instead.
-3. torchtitan compiled the layers but not the loss until spring 2025. llm-foundry fuses the loss, also in eager runs.
-4. KempnerForge keeps parameters, Adam's moments and logits in bf16, accumulates gradients without synchronizing them, uses
-   sequence parallelism, and gathers the logits (``kempnerforge/distributed`` and ``kempnerforge/training/grad.py``).
-5. Sources that use flash attention or TPUs also use sequence parallelism, unless they state otherwise.
-6. The recomputation of single modules counts as "selective". If a row mentions recomputation that it does not
-   quantify, all layers count as recomputed. If it mentions offloading, all saved activations count as offloaded.
+1. A figure is allocated memory if its key contains "alloc" or "active", the memory of the whole
+   device if it contains "device" or "smi", and otherwise reserved memory, unless the source is
+   listed in ``LOGGED``.
+2. Without ZeRO-2 or FSDP, training in bf16 accumulates gradients in float32, except in NVIDIA's
+   performance recipes. Training in fp16 keeps a float32 copy of the gradients with the
+   optimizer state instead.
+3. torchtitan compiled the layers but not the loss until spring 2025. llm-foundry fuses the loss,
+   also in eager runs.
+4. KempnerForge keeps parameters, Adam's moments and logits in bf16, accumulates gradients without
+   synchronizing them, uses sequence parallelism, and gathers the logits
+   (``kempnerforge/distributed`` and ``kempnerforge/training/grad.py``).
+5. Sources that use flash attention or TPUs also use sequence parallelism, unless they
+   state otherwise.
+6. The recomputation of single modules counts as "selective". If a row mentions recomputation that
+   it does not quantify, all layers count as recomputed. If it mentions offloading, all saved
+   activations count as offloaded.
 
 Rules 5 and 6 apply only to memory; the step time is read as in ``published.py``.
 """
@@ -35,7 +42,9 @@ if TYPE_CHECKING:
 
 UNITS = {"gb": 1e9, "gib": 2.0**30, "mb": 1e6, "mib": 2.0**20, "bytes": 1.0}
 LOGGED = {"KempnerForge": "allocated", "BigScience": "device"}
-"""The kind of memory that these sources log as "GB": ``max_memory_allocated() / 1024**3``, or the GiB of ``nvidia-smi``."""
+"""The kind of memory that these sources log as "GB": ``max_memory_allocated() / 1024**3``, or
+the GiB of ``nvidia-smi``.
+"""
 RECIPES = ("NeMo", "Megatron-Bridge", "MLPerf")
 EAGER_LOSS = re.compile(r"torchtitan.*(2024|performance\.md|0\.0\.2)")
 
@@ -50,14 +59,19 @@ def figures(row: Mapping[str, Any]) -> dict[str, float]:
             continue
         patterns = {"allocated": "alloc|active", "reserved": "reserved", "device": "device|smi"}
         kind = next(
-            (kind for kind, pattern in patterns.items() if re.search(pattern, name)), logged or "reserved"
+            (kind for kind, pattern in patterns.items() if re.search(pattern, name)),
+            logged or "reserved",
         )
         found[kind] = float(value) * UNITS["gib" if logged and unit == "gb" else unit]
     return found
 
 
-def implementation(row: Mapping[str, Any], model: Transformer, layout: Layout) -> tuple[Layout, float]:
-    """Return the layout with the settings that affect only memory, and the optimizer's bytes per parameter."""
+def implementation(
+    row: Mapping[str, Any], model: Transformer, layout: Layout
+) -> tuple[Layout, float]:
+    """Return the layout with the settings that affect only memory, and the optimizer's
+    bytes per parameter.
+    """
     source, optimizer_bytes = str((row.get("source") or {}).get("paper")), OPTIMIZER_BYTES
     notes = str(row.get("notes"))
     stated = row.get("parallelism") or {}
@@ -91,16 +105,24 @@ def implementation(row: Mapping[str, Any], model: Transformer, layout: Layout) -
     return layout, optimizer_bytes
 
 
-def estimate_memory(one: Measurement, optimizer_bytes: float, constants: Constants = CONSTANTS) -> Memory:
+def estimate_memory(
+    one: Measurement, optimizer_bytes: float, constants: Constants = CONSTANTS
+) -> Memory:
     """Return the memory estimate of a measurement's run."""
     assert one.model is not None
     assert one.layout is not None
-    return memory(one.model, one.layout, one.cluster, MethodCosts(optimizer_bytes=optimizer_bytes), constants)
+    return memory(
+        one.model, one.layout, one.cluster, MethodCosts(optimizer_bytes=optimizer_bytes), constants
+    )
 
 
 def predict(one: Measurement, constants: Constants) -> float:
     """Return the predicted bytes of the kind of memory that was measured."""
     assert one.extra is not None
     used = estimate_memory(one, one.extra["optimizer_bytes"], constants)
-    kinds = {"allocated": used.allocated_bytes, "reserved": used.reserved_bytes, "device": used.total_bytes}
+    kinds = {
+        "allocated": used.allocated_bytes,
+        "reserved": used.reserved_bytes,
+        "device": used.total_bytes,
+    }
     return float(kinds[one.quantity])

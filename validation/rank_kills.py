@@ -1,10 +1,11 @@
-"""Kill a random rank at a random moment, and check that the job ends and that its run resumes correctly.
+"""Kill a random rank at a random moment, and check that the job ends and that its run
+resumes correctly.
 
-Usage: `python -m validation.rank_kills [--kills 20] [--seed 0]`. No launcher ends the surviving ranks, so most
-kills take as long as the timeout of the heartbeats.
+Usage: `python -m validation.rank_kills [--kills 20] [--seed 0]`. No launcher ends the surviving
+ranks, so most kills take as long as the timeout of the heartbeats.
 
-Each method's run is killed and resumed repeatedly, and must then equal an uninterrupted run bit for bit. After
-every kill, a copy of the folder is also finished in a single process.
+Each method's run is killed and resumed repeatedly, and must then equal an uninterrupted run bit for
+bit. After every kill, a copy of the folder is also finished in a single process.
 """
 
 import argparse
@@ -52,7 +53,11 @@ def train(method: str, folder: Path) -> decentral.Result:
         "stop": {"kind": "time", "time_s": 100.0},
         "record": {"count": RECORDS},
         "algorithm": [
-            {"kind": method, "optimizer": {"kind": "adamw", "learning_rate": 0.01}, **METHODS[method]}
+            {
+                "kind": method,
+                "optimizer": {"kind": "adamw", "learning_rate": 0.01},
+                **METHODS[method],
+            }
         ],
     }
     return decentral.run(spec, out=folder, executor="sequential", **options)[0]
@@ -98,14 +103,23 @@ def kill_once(method: str, folder: Path, record: int, rng: random.Random) -> str
         killed_s = time.monotonic()
         statuses = [process.returncode for process in job.wait(LONGEST_END_S)]
         assert all(statuses), job.report()
-    moment = "during a checkpoint" if uncommitted_files(folder, method) - leftovers else "between checkpoints"
-    return f"rank {victim} of {count} {moment}, statuses {statuses} after {time.monotonic() - killed_s:.0f} s"
+    moment = (
+        "during a checkpoint"
+        if uncommitted_files(folder, method) - leftovers
+        else "between checkpoints"
+    )
+    return (
+        f"rank {victim} of {count} {moment}, statuses {statuses} after "
+        f"{time.monotonic() - killed_s:.0f} s"
+    )
 
 
 def difference(result: decentral.Result, expected: decentral.Result) -> float:
     """Return the largest difference between the models and the losses of two runs."""
     values = [jax.tree.leaves((run.model(), run.metrics["loss"])) for run in (result, expected)]
-    return float(np.max([np.abs(first - second).max() for first, second in zip(*values, strict=True)]))
+    return float(
+        np.max([np.abs(first - second).max() for first, second in zip(*values, strict=True)])
+    )
 
 
 def check_method(method: str, kills: int, root: Path, rng: random.Random) -> None:
@@ -115,8 +129,13 @@ def check_method(method: str, kills: int, root: Path, rng: random.Random) -> Non
     expected = decentral.load(root / "whole")[0]
     for record in sorted(rng.sample(range(RECORDS // 2), kills)):
         outcome = kill_once(method, folder, record, rng)
-        error = difference(train(method, shutil.copytree(folder, root / f"copy_{record}")), expected)
-        print(f"{method}, record {record}: {outcome}. One process finishes within {error:.1e}.", flush=True)
+        error = difference(
+            train(method, shutil.copytree(folder, root / f"copy_{record}")), expected
+        )
+        print(
+            f"{method}, record {record}: {outcome}. One process finishes within {error:.1e}.",
+            flush=True,
+        )
         assert error <= TOLERANCES[method]
     run_ranks(2, rank_arguments(method, folder))
     assert difference(decentral.load(folder)[0], expected) == 0.0

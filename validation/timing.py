@@ -51,17 +51,19 @@ class Scenario:
     Attributes:
         name: A label, which does not influence the prediction.
         program: The real program, a key of ``PROGRAM_COLORS``.
-        options: The program's options. ``barrier`` ends each step with a global barrier, and ``receive_early`` posts the
-            receives before the gradient.
+        options: The program's options. ``barrier`` ends each step with a global barrier, and
+            ``receive_early`` posts the receives before the gradient.
         n: The number of workers.
         steps: The number of steps per worker.
         message_bytes: The size of the model.
         topology: The name of the graph.
         algorithm: The name of the algorithm's class.
         protocol: The protocol's table, as in a spec.
-        links: The table ``cluster.links``, with the rates and latencies that iperf3 and ping measured.
+        links: The table ``cluster.links``, with the rates and latencies that iperf3
+            and ping measured.
         compute_s: The seconds per gradient, with one column per worker. The rows repeat.
-        measured_s_per_step: For each run, the time at which ``n * steps`` worker steps had ended, divided by ``steps``.
+        measured_s_per_step: For each run, the time at which ``n * steps`` worker steps had ended,
+            divided by ``steps``.
     """
 
     name: str
@@ -80,7 +82,9 @@ class Scenario:
 
 @dataclass(frozen=True)
 class Score:
-    """The predicted seconds per step of a scenario, and whether the simulator warned of clients in lockstep."""
+    """The predicted seconds per step of a scenario, and whether the simulator warned of
+    clients in lockstep.
+    """
 
     scenario: Scenario
     predicted_s: float
@@ -117,20 +121,27 @@ def protocol_of(scenario: Scenario) -> Protocol:
 
 
 def cluster_of(scenario: Scenario) -> decentral.Cluster:
-    """Return a scenario's cluster, with gloo's handshake unless the receivers are ready before the senders."""
+    """Return a scenario's cluster, with gloo's handshake unless the receivers are ready
+    before the senders.
+    """
     receives_early = scenario.program == "server" or scenario.options.get("receive_early", False)
     compute = decentral.cluster.RecordedTimes(values=scenario.compute_s)
-    return decentral.Cluster(compute=compute, links=scenario.links | {"handshake": not receives_early})
+    return decentral.Cluster(
+        compute=compute, links=scenario.links | {"handshake": not receives_early}
+    )
 
 
 def step_ends_s(trace: decentral.Trace, program: str) -> np.ndarray:
-    """Return the times at which workers end their steps, in ascending order, with one entry per worker and step."""
+    """Return the times at which workers end their steps, in ascending order, with one entry per
+    worker and step.
+    """
     names = np.array([op.name for op in trace.ops])[trace.op]
     if program == "server":
         return trace.time_s[names == "push"]
     if program == "acid":
         return trace.time_s[names == "gradient_commit"]
-    # In the synchronous programs, all workers took equally many steps, so the last worker to end a round sets the time.
+    # In the synchronous programs, all workers took equally many steps, so the last worker to end a
+    # round sets the time.
     return trace.time_s[np.isin(names, ["step", "mix", "average"])].repeat(trace.n_workers)
 
 
@@ -153,10 +164,14 @@ def predict_s(scenario: Scenario, seed: int) -> float:
 
 
 def score_scenario(scenario: Scenario) -> Score:
-    """Predict a scenario as the median over ``SEEDS``, which matter only if the program draws random numbers."""
+    """Predict a scenario as the median over ``SEEDS``, which matter only if the program
+    draws random numbers.
+    """
     unknown = ({scenario.program} - PROGRAM_COLORS.keys()) | (scenario.options.keys() - OPTIONS)
     if unknown:
-        warnings.warn(f"{scenario.name}: the prediction has no model of {sorted(unknown)}.", stacklevel=2)
+        warnings.warn(
+            f"{scenario.name}: the prediction has no model of {sorted(unknown)}.", stacklevel=2
+        )
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         predicted_s = float(np.median([predict_s(scenario, seed) for seed in SEEDS]))
@@ -173,7 +188,10 @@ def _mean_error(scores: Sequence[Score]) -> float:
 
 def report(scores: Sequence[Score]) -> list[str]:
     """Return the lines of a Markdown table of the scores, followed by a summary."""
-    lines = ["| scenario | predicted, s | measured, s | error | warning |", "|---|---:|---:|---:|---|"]
+    lines = [
+        "| scenario | predicted, s | measured, s | error | warning |",
+        "|---|---:|---:|---:|---|",
+    ]
     for score in scores:
         warning = "lockstep" if score.in_lockstep else ""
         times = f"{score.predicted_s:.3f} | {score.measured_s:.3f}"
@@ -182,17 +200,22 @@ def report(scores: Sequence[Score]) -> list[str]:
     averaged = [score for score in scores if not score.in_lockstep] or scores
     if len(averaged) < len(scores):
         lines.append(
-            f"The mean over all scenarios is {_mean_error(scores):.1%}. Those with a lockstep warning are left out of the "
-            "following mean, but not of the count:"
+            f"The mean over all scenarios is {_mean_error(scores):.1%}. Those with a lockstep "
+            "warning are left out of the following mean, but not of the count:"
         )
     within = sum(abs(score.error) <= TOLERANCE for score in scores)
-    lines.append(f"mean error {_mean_error(averaged):.1%}, {within} of {len(scores)} within {TOLERANCE:.0%}")
+    lines.append(
+        f"mean error {_mean_error(averaged):.1%}, {within} of {len(scores)} within {TOLERANCE:.0%}"
+    )
     return lines
 
 
 def plot(scores: Sequence[Score], path: Path) -> None:
     """Plot the predicted against the measured step times, and save the figure."""
-    note = f"The band is ±{TOLERANCE:.0%}. Open markers are runs for which the simulator warns of lockstep."
+    note = (
+        f"The band is ±{TOLERANCE:.0%}. Open markers are runs for which the simulator "
+        "warns of lockstep."
+    )
     with canvas("Simulated and real step times", panel=(5.6, 4.4), note=note) as (figure, grid):
         axes = grid[0, 0]
         diagonal_s = np.array([0.0, 1.1 * max(score.measured_s for score in scores)])
@@ -246,11 +269,13 @@ The following effects are not modeled:
 * DDP starts one all-reduce per bucket, and only once that bucket is ready. This probably explains `ddp_buckets`.
 * The real programs have an overhead of up to 20 ms per step (`control`).
 * The first exchange of `acid` ended before the clock started, which shortens its measured times on slow links by 4 to 9%.
-"""
+"""  # noqa: E501
 
 
 def write_section(docs: Path) -> str:
-    """Save the figure in the documentation folder ``docs``, and return the section of ``validation.md`` that shows it."""
+    """Save the figure in the documentation folder ``docs``, and return the section of
+    ``validation.md`` that shows it.
+    """
     scores = [score_scenario(scenario) for scenario in read_scenarios()]
     plot(scores, docs / "images" / "timing.png")
     return _SECTION.format(report="\n".join(report(scores)))
@@ -259,12 +284,16 @@ def write_section(docs: Path) -> str:
 def main(arguments: Sequence[str] | None = None) -> None:
     """Print the scores of a file of measurements."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("file", nargs="?", type=Path, default=MEASUREMENTS, help="a JSON file of scenarios")
+    parser.add_argument(
+        "file", nargs="?", type=Path, default=MEASUREMENTS, help="a JSON file of scenarios"
+    )
     path = parser.parse_args(arguments).file
     try:
         scenarios = read_scenarios(path)
     except (OSError, ValueError, KeyError, TypeError) as error:
-        parser.error(f"Cannot read {path} ({error!r}). Give a file in the format of {MEASUREMENTS.name}.")
+        parser.error(
+            f"Cannot read {path} ({error!r}). Give a file in the format of {MEASUREMENTS.name}."
+        )
     if not scenarios:
         parser.error(f"{path} has no scenarios.")
     print(*report([score_scenario(scenario) for scenario in scenarios]), sep="\n")

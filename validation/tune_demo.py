@@ -1,9 +1,10 @@
-"""Tune the methods of the specs ``demo`` and ``demo_by_label``, and print the settings to copy into them.
+"""Tune the methods of the specs ``demo`` and ``demo_by_label``, and print the settings
+to copy into them.
 
     python validation/tune_demo.py SPEC
 
-Each method gets 35 trials on two seeds that the spec does not use: seven values of its step size, and five of a second setting.
-A choice at the edge of a list gives a warning.
+Each method gets 35 trials on two seeds that the spec does not use: seven values of its step size,
+and five of a second setting. A choice at the edge of a list gives a warning.
 """
 
 import sys

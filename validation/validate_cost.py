@@ -1,7 +1,9 @@
-"""Score the cost model against published measurements, and write docs/validation.md and the errors for its intervals.
+"""Score the cost model against published measurements, and write docs/validation.md and the errors
+for its intervals.
 
-An error is log(predicted / published). Every source has the same weight, however many measurements it has. The accuracy of a
-regime comes from cross-validation, in which each source is predicted by constants that were fitted to the others.
+An error is log(predicted / published). Every source has the same weight, however many measurements
+it has. The accuracy of a regime comes from cross-validation, in which each source is predicted by
+constants that were fitted to the others.
 """
 
 from __future__ import annotations
@@ -19,7 +21,14 @@ import numpy as np
 import plans
 import scipy  # SciPy loads its subpackages on first use.
 import timing
-from between_workers import Simulated, WideArea, fit_wide_area, measured_rows, read_row, transport_section
+from between_workers import (
+    Simulated,
+    WideArea,
+    fit_wide_area,
+    measured_rows,
+    read_row,
+    transport_section,
+)
 from published import FIT_SCALE, REGIMES, Measurement, measurements, read
 from published_memory import estimate_memory, implementation
 
@@ -47,7 +56,10 @@ SIMULATED = (
 )
 """The regimes that the simulator predicts."""
 LARGE_BYTES = 64 * 2**20
-"""The smallest all-reduce payload that is scored. Smaller ones mostly measure the benchmark's own latency."""
+"""The smallest all-reduce payload that is scored.
+
+Smaller ones mostly measure the benchmark's own latency.
+"""
 
 
 class Score(NamedTuple):
@@ -55,7 +67,8 @@ class Score(NamedTuple):
 
     Attributes:
         source: The publication.
-        errors: The value of log(predicted / published) for each row, or the difference for shares of compute time.
+        errors: The value of log(predicted / published) for each row, or the difference for shares
+            of compute time.
         names: The identifiers of the rows.
     """
 
@@ -70,7 +83,9 @@ class Score(NamedTuple):
 
 
 def source_of(row: Mapping[str, Any]) -> str:
-    """Return the short name of a row's source, which is the text before its first parenthesis, comma or semicolon."""
+    """Return the short name of a row's source, which is the text before its first parenthesis,
+    comma or semicolon.
+    """
     name = str((row.get("source") or {}).get("paper", "?"))
     for mark in (" (", ",", ";"):
         name = name.partition(mark)[0]
@@ -80,11 +95,13 @@ def source_of(row: Mapping[str, Any]) -> str:
 def cases(
     rows: Iterable[Mapping[str, Any]] | None = None, *, core: bool = True
 ) -> tuple[list[tuple[str, Measurement]], dict[str, str]]:
-    """Return the ``(source, measurement)`` pairs of all predictable rows, and what each other row lacks, by its identifier.
+    """Return the ``(source, measurement)`` pairs of all predictable rows, and what each other row
+    lacks, by its identifier.
 
     Args:
         rows: Rows in the format of ``published.json``. The default is all rows of the repository.
-        core: Whether to keep only the balanced subset. Gossip rows are always kept, because there are few of them.
+        core: Whether to keep only the balanced subset. Gossip rows are always kept, because there
+            are few of them.
     """
     found, left = [], {}
     for row in (*measurements(), *measured_rows()) if rows is None else rows:
@@ -99,7 +116,9 @@ def cases(
 
 
 def error(one: Measurement, constants: Constants) -> float:
-    """Return a measurement's error log(predicted / published), or the difference if it is a share of compute time."""
+    """Return a measurement's error log(predicted / published), or the difference if it is a
+    share of compute time.
+    """
     predicted = one.predict(constants)
     return (
         predicted - one.published
@@ -116,7 +135,9 @@ def counts(one: Measurement) -> bool:
 def scores(
     found: Sequence[tuple[str, Measurement]], regime: str, constants: Constants = CONSTANTS
 ) -> list[Score]:
-    """Return the errors of each source that has measurements in a regime, in order of first appearance."""
+    """Return the errors of each source that has measurements in a regime, in order of
+    first appearance.
+    """
     grouped: dict[str, list[tuple[float, str]]] = {}
     for source, one in found:
         if one.regime == regime and counts(one):
@@ -138,7 +159,8 @@ def fit(
     regime: str = DENSE,
     given: Mapping[str, float] = MappingProxyType({}),
 ) -> Constants:
-    """Fit the constants of a regime by robust least squares, with equal weight for every source and a penalty toward the priors.
+    """Fit the constants of a regime by robust least squares, with equal weight for every source and
+    a penalty toward the priors.
 
     Args:
         found: The ``(source, measurement)`` pairs.
@@ -157,7 +179,10 @@ def fit(
         return replace(
             CONSTANTS,
             **given,
-            **{name: PRIORS[name][0] + z * PRIORS[name][1] for name, z in zip(names, x, strict=True)},
+            **{
+                name: PRIORS[name][0] + z * PRIORS[name][1]
+                for name, z in zip(names, x, strict=True)
+            },
         )
 
     def residuals(x: np.ndarray) -> np.ndarray:
@@ -171,7 +196,9 @@ def fit(
 
 
 def leave_one_out(found: Sequence[tuple[str, Measurement]], regime: str) -> list[Score]:
-    """Return each source's errors under constants fitted to all other sources, or the plain scores if the regime has no fit."""
+    """Return each source's errors under constants fitted to all other sources, or the plain
+    scores if the regime has no fit.
+    """
     if regime == WIDE_AREA:
         found = [
             (source, replace(one, wide_area=fit_wide_area(source)))
@@ -182,20 +209,28 @@ def leave_one_out(found: Sequence[tuple[str, Measurement]], regime: str) -> list
         return scores(found, regime)
     sources = dict.fromkeys(source for source, one in found if one.regime == regime)
     return [
-        next(score for score in scores(found, regime, fit(found, source, regime)) if score.source == source)
+        next(
+            score
+            for score in scores(found, regime, fit(found, source, regime))
+            if score.source == source
+        )
         for source in sources
     ]
 
 
 def constant_hfu(found: Sequence[tuple[str, Measurement]], regime: str) -> list[Score]:
-    """Return the errors of a baseline that assumes one fixed HFU per kind of device, the geometric mean of the other sources."""
+    """Return the errors of a baseline that assumes one fixed HFU per kind of device, the
+    geometric mean of the other sources.
+    """
     shares: dict[str, list[tuple[str, float, str]]] = {}
     for source, one in found:
         if one.regime != regime or regime == "memory" or one.model is None or one.layout is None:
             continue
         flops = step(one.model, one.layout, one.cluster).hardware_flops * one.cluster.devices
         steps_per_s = one.published / float(one.layout.global_batch * one.model.sequence)
-        share = math.log(float(flops) * steps_per_s / (one.cluster.devices * one.cluster.peak_flops))
+        share = math.log(
+            float(flops) * steps_per_s / (one.cluster.devices * one.cluster.peak_flops)
+        )
         shares.setdefault(source, []).append((one.cluster.device.name[:4], share, one.name))
     result: list[Score] = []
     if len(shares) < 2:
@@ -211,23 +246,26 @@ def constant_hfu(found: Sequence[tuple[str, Measurement]], regime: str) -> list[
         }
         overall = np.mean([mean for means in others.values() for mean in means])
         errors = [
-            np.mean(others[device]) - share if others[device] else overall - share for device, share, _ in own
+            np.mean(others[device]) - share if others[device] else overall - share
+            for device, share, _ in own
         ]
         result.append(Score(source, np.array(errors, float), tuple(name for _, _, name in own)))
     return result
 
 
 def calibration_scores(found: Sequence[tuple[str, Measurement]]) -> tuple[list[Score], list[Score]]:
-    """Return the errors without and with calibration on the first of the dense rows that describe the same job.
+    """Return the errors without and with calibration on the first of the dense rows that
+    describe the same job.
 
-    Such rows share their source, device, model, precision and sequence length. The first row is not scored.
+    Such rows share their source, device, model, precision and sequence length. The first
+    row is not scored.
     """
     jobs: dict[tuple, list[Measurement]] = {}
     for source, one in found:
         if one.regime.startswith("dense") and one.model is not None and one.layout is not None:
-            jobs.setdefault((source, one.cluster.device.name, one.model, one.layout.precision), []).append(
-                one
-            )
+            jobs.setdefault(
+                (source, one.cluster.device.name, one.model, one.layout.precision), []
+            ).append(one)
     plain = []
     calibrated = []
     for (source, *_), (first, *others) in jobs.items():
@@ -253,21 +291,31 @@ ABLATIONS: dict[str, tuple[dict[str, Any], dict[str, float]]] = {
     "overlap of tensor-parallel collectives": ({}, {"async_tensor": 1.0}),
     "lower efficiency of attention": ({}, {"flash": CONSTANTS.sustained}),
     "separate `etp` (experts are split by `tp` instead)": ({"etp": "tp"}, {}),
-    "exposed all-to-all time (90 % is hidden instead)": ({"exchange_overlap": True}, {"exchange": 0.1}),
+    "exposed all-to-all time (90 % is hidden instead)": (
+        {"exchange_overlap": True},
+        {"exchange": 0.1},
+    ),
     "one copy of a token per node (one per expert instead)": ({"dispatcher": "alltoall"}, {}),
     "wait of the host for the experts' token counts": ({}, {"routed_launch_s": 0.0}),
 }
-"""The changes to the layout and to the constants that remove each term of the model. The value "tp" stands for ``layout.tp``."""
+"""The changes to the layout and to the constants that remove each term of the model.
+
+The value "tp" stands for ``layout.tp``.
+"""
 ABLATED = (DENSE, "dense, 8 bit", "sparse")
 
 
 def ablation(found: Sequence[tuple[str, Measurement]], term: str) -> list[float]:
-    """Return the mean error in each regime of ``ABLATED`` after removing one term and refitting the other constants."""
+    """Return the mean error in each regime of ``ABLATED`` after removing one term and refitting
+    the other constants.
+    """
     changes, given = ABLATIONS[term]
     changed = []
     for source, one in found:
         if one.regime == "sparse" and one.layout is not None:
-            own = {name: one.layout.tp if value == "tp" else value for name, value in changes.items()}
+            own = {
+                name: one.layout.tp if value == "tp" else value for name, value in changes.items()
+            }
             one = replace(one, layout=replace(one.layout, **own))
         changed.append((source, one))
     for regime in (DENSE, "sparse"):
@@ -277,15 +325,19 @@ def ablation(found: Sequence[tuple[str, Measurement]], term: str) -> list[float]
 
 
 def left_out_errors(found: Sequence[tuple[str, Measurement]]) -> dict[str, dict[str, list[float]]]:
-    """Return the cross-validated errors by regime and source, which :func:`trust` later reads from ``errors.json``.
+    """Return the cross-validated errors by regime and source, which :func:`trust` later reads
+    from ``errors.json``.
 
-    Gossip is also listed by the kind of algorithm, because the error of one is a poor guide to that of another.
+    Gossip is also listed by the kind of algorithm, because the error of one is a poor guide to
+    that of another.
     """
     parts = {regime: found for regime in REGIMES if regime != "unverified"}
     kinds: dict[str, list[tuple[str, Measurement]]] = {}
     for source, one in found:
         if isinstance(one, Simulated) and one.regime in ("gossip", "data parallel over TCP"):
-            kinds.setdefault(gossip(str(one.method)), []).append((source, replace(one, regime="gossip")))
+            kinds.setdefault(gossip(str(one.method)), []).append(
+                (source, replace(one, regime="gossip"))
+            )
     parts |= kinds
     return {
         regime: {
@@ -296,30 +348,46 @@ def left_out_errors(found: Sequence[tuple[str, Measurement]]) -> dict[str, dict[
     }
 
 
-# -- the report -----------------------------------------------------------------------------------------------------------------
+# -- the report ------------------------------------------------------------------------------------
 
 
 def report(rows: Iterable[Mapping[str, Any]] | None = None) -> str:
     """Return the validation report in Markdown, with the errors of every regime and source.
 
     Args:
-        rows: Other rows in the format of ``published.json``, which are scored without refitting. The default is the repository's.
+        rows: Other rows in the format of ``published.json``, which are scored without refitting.
+            The default is the repository's.
     """
     own = rows is None
     rows = [*measurements(), *measured_rows()] if rows is None else list(rows)
     found, left = cases(rows)
     lines = ["# Validation of the cost model", ""]
     lines += [
-        "This page compares the cost model with published measurements. It is generated by `make validate-cost`; do not edit it.",
+        (
+            "This page compares the cost model with published measurements. It is generated by "
+            "`make validate-cost`; do not edit it."
+        ),
         "",
-        "A *row* is one published measurement, and a *source* is the paper or repository that published it. An error is",
-        "log(predicted / published) in %, so +10 means that the predicted value, usually a throughput, is about 10 % too high.",
-        "Every source has the same weight, however many rows it has. `validation/published.py` lists the assumptions that",
+        (
+            "A *row* is one published measurement, and a *source* is the paper or repository that "
+            "published it. An error is"
+        ),
+        (
+            "log(predicted / published) in %, so +10 means that the predicted value, usually a "
+            "throughput, is about 10 % too high."
+        ),
+        (
+            "Every source has the same weight, however many rows it has. `validation/published.py` "
+            "lists the assumptions that"
+        ),
         "fill in what a source does not state. The tables have these columns:",
         "",
         "* **Mean error** is the mean absolute error, and **bias** is the mean signed error.",
         "* **Held-out error** is the mean error when the constants are fitted without this source.",
-        "* **Constant-HFU error** is the mean error of a baseline that assumes one fixed hardware FLOPs utilization per kind of",
+        (
+            "* **Constant-HFU error** is the mean error of a baseline that assumes one fixed "
+            "hardware FLOPs utilization per kind of"
+        ),
         "  device, taken from the other sources.",
         "",
     ]
@@ -336,11 +404,17 @@ def report(rows: Iterable[Mapping[str, Any]] | None = None) -> str:
         lines += [
             "## Ablations",
             "",
-            "Each line gives the mean error over sources, in %, after removing one term and refitting the other constants.",
+            (
+                "Each line gives the mean error over sources, in %, after removing one term and "
+                "refitting the other constants."
+            ),
             "",
             f"| removed term | {' | '.join(ABLATED)} |",
             "|---|" + "---:|" * len(ABLATED),
-            *(f"| {term} | {' | '.join(map(_percent, ablation(found, term)))} |" for term in ABLATIONS),
+            *(
+                f"| {term} | {' | '.join(map(_percent, ablation(found, term)))} |"
+                for term in ABLATIONS
+            ),
             "",
         ]
     lines += [
@@ -375,15 +449,36 @@ def _constants_section(found: Sequence[tuple[str, Measurement]]) -> list[str]:
     lines = [
         "## Constants",
         "",
-        "Four constants of a worker's step are fitted, with a penalty for deviating from their priors. `sustained` and",
-        "`sharding` are fitted to dense 16-bit training on A100, H100, H200 and H800. `routed_launch_s`, the host's time",
-        "to launch a kernel when it must wait for the experts' token counts, is fitted to mixtures of experts.",
+        (
+            "Four constants of a worker's step are fitted, with a penalty for deviating from their "
+            "priors. `sustained` and"
+        ),
+        (
+            "`sharding` are fitted to dense 16-bit training on A100, H100, H200 and H800. "
+            "`routed_launch_s`, the host's time"
+        ),
+        (
+            "to launch a kernel when it must wait for the experts' token counts, is fitted to "
+            "mixtures of experts."
+        ),
         "The allocator's `fragmentation` is",
-        "fitted to peak memory. The sources of all other constants are given in `decentral/workload/step/kernels.py`,",
-        "`cluster.py` and `network.py`. The *initial sources* are those that were available when the model was first written.",
+        (
+            "fitted to peak memory. The sources of all other constants are given "
+            "in `decentral/workload/step/kernels.py`,"
+        ),
+        (
+            "`cluster.py` and `network.py`. The *initial sources* are those that were available "
+            "when the model was first written."
+        ),
         "",
-        "Between workers, the simulator makes the predictions (`validation/between_workers.py`). It predicts only communication:",
-        "the compute time is an input, which for Wang et al. and BAGUA comes from other rows of the same source.",
+        (
+            "Between workers, the simulator makes the predictions "
+            "(`validation/between_workers.py`). It predicts only communication:"
+        ),
+        (
+            "the compute time is an input, which for Wang et al. and BAGUA comes from other rows "
+            "of the same source."
+        ),
         "",
         "| constant | prior | fitted to all sources | in use | fitted to the initial sources |",
         "|---|---:|---:|---:|---:|",
@@ -400,15 +495,39 @@ def _constants_section(found: Sequence[tuple[str, Measurement]]) -> list[str]:
         "",
         "| dense, 16 bit | mean error over sources, % |",
         "|---|---:|",
-        f"| initial sources, with the priors | {_percent(mean_over_sources(scores(first, DENSE, unfitted)))} |",
-        f"| initial sources, fitted to them | {_percent(mean_over_sources(scores(first, DENSE, early)))} |",
-        f"| initial sources, each held out | {_percent(mean_over_sources(leave_one_out(first, DENSE)))} |",
-        f"| {len(late)} later sources, fitted to the initial ones | {_percent(mean_over_sources(late))} |",
+        (
+            "| initial sources, with the priors | "
+            f"{_percent(mean_over_sources(scores(first, DENSE, unfitted)))} |"
+        ),
+        (
+            "| initial sources, fitted to them | "
+            f"{_percent(mean_over_sources(scores(first, DENSE, early)))} |"
+        ),
+        (
+            "| initial sources, each held out | "
+            f"{_percent(mean_over_sources(leave_one_out(first, DENSE)))} |"
+        ),
+        (
+            f"| {len(late)} later sources, fitted to the initial ones | "
+            f"{_percent(mean_over_sources(late))} |"
+        ),
         "",
-        "The later sources are not a fully independent test. They were unseen when they were first predicted, but three changes",
-        "were made afterwards: the low-latency all-reduce protocols were removed, collectives that outlast the computation no",
-        "longer slow it down, and the rule on overlapping tensor parallelism was added. Large errors also revealed 12 rows whose",
-        "settings contradicted their papers (MegaScale's baseline and one row of Korthikanti et al.).",
+        (
+            "The later sources are not a fully independent test. They were unseen when they were "
+            "first predicted, but three changes"
+        ),
+        (
+            "were made afterwards: the low-latency all-reduce protocols were removed, collectives "
+            "that outlast the computation no"
+        ),
+        (
+            "longer slow it down, and the rule on overlapping tensor parallelism was added. Large "
+            "errors also revealed 12 rows whose"
+        ),
+        (
+            "settings contradicted their papers (MegaScale's baseline and one row of "
+            "Korthikanti et al.)."
+        ),
         "Before these were corrected, the mean error in the next table was 9.2 %.",
         "",
     ]
@@ -431,7 +550,8 @@ def _regime_section(
             else []
         )
     shares = regime == "low communication"
-    # The fits that leave out a source are slow, so their errors are read from errors.json, which `write` has just renewed.
+    # The fits that leave out a source are slow, so their errors are read from errors.json, which
+    # `write` has just renewed.
     left_out = known_errors()[regime] if own and regime in (*FITTED, WIDE_AREA) else {}
     out = {source: Score(source, np.array(errors), ()) for source, errors in left_out.items()}
     baseline = {score.source: score for score in constant_hfu(found, regime)} if own else {}
@@ -451,20 +571,32 @@ def _regime_section(
         rule,
     ]
     for score in now:
-        line = f"| {score.source} | {len(score.errors)} | {_percent(score.mean)} | {100 * score.errors.mean():+.1f} |"
+        line = (
+            f"| {score.source} | {len(score.errors)} | {_percent(score.mean)} | "
+            f"{100 * score.errors.mean():+.1f} |"
+        )
         line += f" {_percent(out[score.source].mean)} |" if out else ""
         line += f" {_percent(baseline[score.source].mean)} |" if baseline else ""
         lines.append(line)
-    line = f"| **mean over sources** | {sum(len(s.errors) for s in now)} | **{_percent(mean_over_sources(now))}** | |"
+    line = (
+        f"| **mean over sources** | {sum(len(s.errors) for s in now)} | "
+        f"**{_percent(mean_over_sources(now))}** | |"
+    )
     line += f" **{_percent(mean_over_sources(list(out.values())))}** |" if out else ""
     line += f" **{_percent(mean_over_sources(list(baseline.values())))}** |" if baseline else ""
     lines += [line, ""]
     worst = sorted(
-        ((abs(e), e, name, s.source) for s in now for e, name in zip(s.errors, s.names, strict=True)),
+        (
+            (abs(e), e, name, s.source)
+            for s in now
+            for e, name in zip(s.errors, s.names, strict=True)
+        ),
         reverse=True,
     )
     lines += [
-        "Largest errors: " + "; ".join(f"{name} {100 * e:+.0f}" for _, e, name, _ in worst[:6]) + ".",
+        "Largest errors: "
+        + "; ".join(f"{name} {100 * e:+.0f}" for _, e, name, _ in worst[:6])
+        + ".",
         "",
     ]
     if own and regime == WIDE_AREA:
@@ -481,16 +613,21 @@ def _calibration_section(found: Sequence[tuple[str, Measurement]]) -> list[str]:
     return [
         "## Calibration",
         "",
-        "Among dense rows that share source, device, model, precision and sequence length, the first calibrates the compute time",
+        (
+            "Among dense rows that share source, device, model, precision and sequence length, the "
+            "first calibrates the compute time"
+        ),
         "and the others are scored. Errors are in %.",
         "",
         "| source | rows | without calibration | with calibration |",
         "|---|---:|---:|---:|",
         *(
-            f"| {before.source} | {len(before.errors)} | {_percent(before.mean)} | {_percent(after.mean)} |"
+            f"| {before.source} | {len(before.errors)} | {_percent(before.mean)} | "
+            f"{_percent(after.mean)} |"
             for before, after in zip(plain, calibrated, strict=True)
         ),
-        f"| **mean over sources** | {sum(len(score.errors) for score in plain)} | **{_percent(mean_over_sources(plain))}** | "
+        f"| **mean over sources** | {sum(len(score.errors) for score in plain)} | "
+        f"**{_percent(mean_over_sources(plain))}** | "
         f"**{_percent(mean_over_sources(calibrated))}** |",
         "",
     ]
@@ -503,8 +640,8 @@ def _wide_area_constants(sources: Sequence[str]) -> list[str]:
         "| fitted to | cloud window, MB | public Internet window, MB | host, ns per byte |",
         "|---|---:|---:|---:|",
         *(
-            f"| {name} | {one.cloud_window_bytes / 1e6:.2f} | {one.window_bytes('public') / 1e6:.2f} | "
-            f"{one.host_s_per_byte * 1e9:.1f} |"
+            f"| {name} | {one.cloud_window_bytes / 1e6:.2f} | "
+            f"{one.window_bytes('public') / 1e6:.2f} | {one.host_s_per_byte * 1e9:.1f} |"
             for name, one in fits.items()
         ),
         "",
@@ -512,7 +649,9 @@ def _wide_area_constants(sources: Sequence[str]) -> list[str]:
 
 
 def verdicts(rows: Iterable[Mapping[str, Any]]) -> dict[str, Memory]:
-    """Return the memory estimate of each row that reports the throughput of a training run, which therefore fit."""
+    """Return the memory estimate of each row that reports the throughput of a training run,
+    which therefore fit.
+    """
     found = {}
     for row in rows:
         what = read(row)
@@ -527,9 +666,14 @@ def _verdicts_section(rows: Iterable[Mapping[str, Any]]) -> list[str]:
     found = verdicts(rows)
     counted = Counter(one.verdict.partition(":")[0] for one in found.values())
     wrong = "".join(f" {name}: {one.verdict}." for name, one in found.items() if one.too_large)
-    summary = ", ".join(f'{counted[word]} "{word}"' for word in ("fits", "marginal", "does not fit"))
+    summary = ", ".join(
+        f'{counted[word]} "{word}"' for word in ("fits", "marginal", "does not fit")
+    )
     return [
-        f"The memory verdicts of the {len(found)} training runs that are known to have fit are {summary}.{wrong}",
+        (
+            f"The memory verdicts of the {len(found)} training runs that are known to have fit "
+            f"are {summary}.{wrong}"
+        ),
         "",
     ] * bool(found)
 
@@ -540,13 +684,16 @@ def _every_row(found: Sequence[tuple[str, Measurement]], regime: str) -> list[st
         if one.regime == regime:
             predicted = one.predict()
             lines.append(
-                f"| {one.name} | {one.published:.4f} | {predicted:.4f} | {100 * error(one, CONSTANTS):+.1f} |"
+                f"| {one.name} | {one.published:.4f} | {predicted:.4f} | "
+                f"{100 * error(one, CONSTANTS):+.1f} |"
             )
     return [*lines, ""]
 
 
 def _methods_section() -> list[str]:
-    """Return the report's section on the number of published communication measurements for each method."""
+    """Return the report's section on the number of published communication measurements
+    for each method.
+    """
     lines = [
         "## Measurements by method",
         "",
@@ -571,12 +718,14 @@ def _methods_section() -> list[str]:
 
 
 def write(folder: Path, rows_file: Path | None = None) -> str:
-    """Write ``docs/validation.md``, its figure and ``errors.json`` in a checkout, and return the report.
+    """Write ``docs/validation.md``, its figure and ``errors.json`` in a checkout, and
+    return the report.
 
     Args:
         folder: The root of the checkout.
-        rows_file: A JSON file with ``rows``, or with a list of rows, in the format of ``published.json`` or
-            ``measured_rows.json``. If it is given, the report of these rows is returned and nothing is written.
+        rows_file: A JSON file with ``rows``, or with a list of rows, in the format of
+            ``published.json`` or ``measured_rows.json``. If it is given, the report of these rows
+            is returned and nothing is written.
     """
     if rows_file is not None:
         rows = json.loads(rows_file.read_text("utf-8"))

@@ -1,4 +1,6 @@
-"""Hand-written baselines for the benchmarks: a jitted ``lax.scan`` for PETRA, a learned optimizer, and A2CiD2."""
+"""Hand-written baselines for the benchmarks: a jitted ``lax.scan`` for PETRA, a learned
+optimizer, and A2CiD2.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +21,19 @@ from decentral.optimizer.learned import TIMES, factored_axes
 from decentral.problem.stage_pass import in_order
 
 
-def petra_scan(problem, key, ticks: int, learning_rate: float, momentum: float) -> Callable[[Any], Any]:
-    """Return a jitted function ``run(params) -> params`` that trains with PETRA in lockstep, with one update per backward pass.
+def petra_scan(
+    problem, key, ticks: int, learning_rate: float, momentum: float
+) -> Callable[[Any], Any]:
+    """Return a jitted function ``run(params) -> params`` that trains with PETRA in lockstep, with
+    one update per backward pass.
 
-    In each tick, one ``vmap`` runs the forward passes of all identical blocks and another runs their backward passes. Passes
-    for batches that have not arrived yet have no effect. Buffers hold the activations and their gradients between stages.
+    In each tick, one ``vmap`` runs the forward passes of all identical blocks and another runs
+    their backward passes. Passes for batches that have not arrived yet have no effect. Buffers hold
+    the activations and their gradients between stages.
 
     Args:
-        problem: A model with a first stage, identical reversible blocks on two streams, and a last stage.
+        problem: A model with a first stage, identical reversible blocks on two streams,
+            and a last stage.
         key: The random key of the worker that draws the batches.
         ticks: The number of ticks.
         learning_rate: The learning rate of SGD.
@@ -79,9 +86,9 @@ def petra_scan(problem, key, ticks: int, learning_rate: float, momentum: float) 
             params[kinds[1]], outputs, output_gradients
         )
         samples = batch(t - 2 * (n_stages - 1))[0]
-        gradients[kinds[0]] = jax.vjp(lambda p: forward(first)(p, samples), one(params[kinds[0]]))[1](
-            jax.tree.map(lambda leaf: leaf[0], down[1])
-        )[0]
+        gradients[kinds[0]] = jax.vjp(lambda p: forward(first)(p, samples), one(params[kinds[0]]))[
+            1
+        ](jax.tree.map(lambda leaf: leaf[0], down[1]))[0]
         ready = {
             kinds[0]: (t - 2 * (n_stages - 1))[None] >= 0,
             kinds[1]: t - (2 * (n_stages - 1) - inner) >= 0,
@@ -89,7 +96,10 @@ def petra_scan(problem, key, ticks: int, learning_rate: float, momentum: float) 
         }
         for kind in (kinds[0], kinds[2]):
             gradients[kind] = jax.tree.map(lambda leaf: leaf[None], gradients[kind])
-        new = {kind: updated(params[kind], velocity[kind], gradients[kind], ready[kind]) for kind in kinds}
+        new = {
+            kind: updated(params[kind], velocity[kind], gradients[kind], ready[kind])
+            for kind in kinds
+        }
         up = jax.tree.map(lambda a, b: jnp.concatenate([a[None], b]), from_first, from_blocks)
         down = tuple(
             jax.tree.map(lambda a, b: jnp.concatenate([a, b[None]]), part, end)
@@ -100,9 +110,13 @@ def petra_scan(problem, key, ticks: int, learning_rate: float, momentum: float) 
     @jax.jit
     def run(params):
         groups = zip(kinds, (params[:1], params[1:-1], params[-1:]), strict=True)
-        params = {kind: jax.tree.map(lambda *leaves: jnp.stack(leaves), *group) for kind, group in groups}
+        params = {
+            kind: jax.tree.map(lambda *leaves: jnp.stack(leaves), *group) for kind, group in groups
+        }
         boundary = stages.boundaries[0]
-        empty = jax.tree.map(lambda leaf: jnp.zeros((n_stages - 1, *leaf.shape), leaf.dtype), boundary)
+        empty = jax.tree.map(
+            lambda leaf: jnp.zeros((n_stages - 1, *leaf.shape), leaf.dtype), boundary
+        )
         still = jax.tree.map(jnp.zeros_like, params)
         final, _ = jax.lax.scan(tick, (params, still, empty, (empty, empty)), jnp.arange(ticks))
         return in_order(stages, final[0])
@@ -111,7 +125,8 @@ def petra_scan(problem, key, ticks: int, learning_rate: float, momentum: float) 
 
 
 def learned_optimizer(meta: Any, step_multiplier: float) -> optax.GradientTransformation:
-    """Return a direct implementation of small_fc_lopt for one tensor, with 39 stacked features and one product per layer.
+    """Return a direct implementation of small_fc_lopt for one tensor, with 39 stacked features and
+    one product per layer.
 
     Args:
         meta: The meta-parameters.
@@ -122,7 +137,12 @@ def learned_optimizer(meta: Any, step_multiplier: float) -> optax.GradientTransf
         axes = factored_axes(x.shape)
         assert axes is not None  # The tensor has at least two axes.
         factors = [jnp.zeros((*x.shape[:axis], *x.shape[axis + 1 :], 3), x.dtype) for axis in axes]
-        return jnp.int32(0), jnp.zeros((*x.shape, 3), x.dtype), jnp.zeros((*x.shape, 1), x.dtype), factors
+        return (
+            jnp.int32(0),
+            jnp.zeros((*x.shape, 3), x.dtype),
+            jnp.zeros((*x.shape, 1), x.dtype),
+            factors,
+        )
 
     def decay(bases, offsets):
         return 1 - (1 - jnp.asarray(bases, offsets.dtype)) * jnp.exp(10 * offsets)
@@ -135,14 +155,29 @@ def learned_optimizer(meta: Any, step_multiplier: float) -> optax.GradientTransf
         b = jnp.clip(decay([0.999], meta.rms_decays), 0, 1)
         v = b * v + (1 - b) * g**2
         b = jnp.clip(decay([0.9, 0.99, 0.999], meta.adafactor_decays), 0, 1)
-        factors = [b * f + (1 - b) * (g**2 + 1e-30).mean(axis) for f, axis in zip(factors, axes, strict=True)]
+        factors = [
+            b * f + (1 - b) * (g**2 + 1e-30).mean(axis)
+            for f, axis in zip(factors, axes, strict=True)
+        ]
         row, column = (jnp.expand_dims(f, axis) for f, axis in zip(factors, axes, strict=True))
         share = row / (row.mean(axes[1], keepdims=True) + 1e-9)
         factor = jax.lax.rsqrt(jnp.maximum(share, 1e-9)) * jax.lax.rsqrt(jnp.maximum(column, 1e-9))
         row, column = jnp.broadcast_to(row, m.shape), jnp.broadcast_to(column, m.shape)
         inverse = jax.lax.rsqrt(v + 1e-6)
         roots = [jax.lax.rsqrt(one + 1e-8) for one in (row, column)]
-        seen = [g, x[..., None], m, v, m * inverse, inverse, g * factor, row, column, *roots, m * factor]
+        seen = [
+            g,
+            x[..., None],
+            m,
+            v,
+            m * inverse,
+            inverse,
+            g * factor,
+            row,
+            column,
+            *roots,
+            m * factor,
+        ]
         seen = jnp.concatenate(seen, axis=-1)
         seen *= jax.lax.rsqrt(1e-5 + (seen**2).mean(range(x.ndim), keepdims=True))
         times = jnp.tanh(count / jnp.asarray(TIMES, x.dtype) - 1)
@@ -157,11 +192,17 @@ def learned_optimizer(meta: Any, step_multiplier: float) -> optax.GradientTransf
 
 
 def a2cid2_event_loop(
-    curvatures: np.ndarray, centers: np.ndarray, compute_s: list[float], latency_s: list[float], stop_s: float
+    curvatures: np.ndarray,
+    centers: np.ndarray,
+    compute_s: list[float],
+    latency_s: list[float],
+    stop_s: float,
 ) -> int:
-    """Run A2CiD2 for quadratics on a ring with ``heapq`` and NumPy, and return the number of gradients.
+    """Run A2CiD2 for quadratics on a ring with ``heapq`` and NumPy, and return the
+    number of gradients.
 
-    The loop models neither bandwidth nor losses. Its step sizes are fixed, because they do not affect its speed.
+    The loop models neither bandwidth nor losses. Its step sizes are fixed, because they do not
+    affect its speed.
 
     Args:
         curvatures: The curvature of each worker's objective, shape ``(n,)``.
@@ -191,10 +232,14 @@ def a2cid2_event_loop(
 
     def start_gradient(worker: int, now_s: float) -> None:
         update = learning_rate * curvatures[worker] * (params[worker] - centers[worker])
-        heapq.heappush(events, (now_s + compute_s[worker], next(serials), "gradient", worker, update))
+        heapq.heappush(
+            events, (now_s + compute_s[worker], next(serials), "gradient", worker, update)
+        )
 
     def schedule_tick(worker: int, now_s: float) -> None:
-        heapq.heappush(events, (now_s + rng.expovariate(ticks_per_s), next(serials), "tick", worker, None))
+        heapq.heappush(
+            events, (now_s + rng.expovariate(ticks_per_s), next(serials), "tick", worker, None)
+        )
 
     for worker in range(n):
         start_gradient(worker, 0.0)

@@ -35,7 +35,10 @@ POISSON = SIMULATE.format(
     problem="d.problem.quadratic(64, d=5, dtype='float32')", arguments="stop=52000.0", millions=5
 )
 FIRST_EXAMPLE = (CHECKOUT / "README.md").read_text("utf-8").split("```python\n")[1].split("```")[0]
-TINY = "import decentral as d; d.simulate(d.problem.quadratic(n=16, d=5), 'ring', d.A2CiD2(), stop=100.0)"
+TINY = (
+    "import decentral as d; d.simulate(d.problem.quadratic(n=16, d=5), 'ring', "
+    "d.A2CiD2(), stop=100.0)"
+)
 DPSGD = """
 import decentral as d
 cluster = d.Cluster(speed_sigma=0.3, links=d.Links(latency_s=0.05, nic_bytes_per_s=1e4))
@@ -48,11 +51,13 @@ images = d.problem.image_classifier(16, data="fashion_mnist", batch_size=32, net
 methods = [d.DPSGD("sgd"), d.Gossip("sgd"), d.A2CiD2("sgd")]
 options = {"stop": 20.0, "seeds": 3, "cluster": d.Cluster(speed_sigma=0.1), "record": d.Record(count=100)}
 d.compare(images, "ring", methods, tune={"learning_rate": [0.01, 0.03, 0.1, 0.3]}, **options)
-"""
+"""  # noqa: E501
 
 
 class Command(NamedTuple):
-    """Python's arguments, and the largest allowed ratio by state of the caches, to commit 0f7937da unless the title names one."""
+    """Python's arguments, and the largest allowed ratio by state of the caches, to commit
+    0f7937da unless the title names one.
+    """
 
     title: str
     arguments: list[str]
@@ -77,16 +82,23 @@ def against_baseline(table: Table, baseline: Path) -> None:
         with tempfile.TemporaryDirectory() as folder:
             for caches in ("empty", "warm"):
                 timers = {
-                    name: partial(_cpu_s, command, checkout, Path(folder, name), is_cold=caches == "empty")
+                    name: partial(
+                        _cpu_s, command, checkout, Path(folder, name), is_cold=caches == "empty"
+                    )
                     for name, checkout in (("here", CHECKOUT), ("baseline", baseline.resolve()))
                 }
-                # Single times vary by a fifth on a shared machine, which is too much to judge a limit.
+                # Single times vary by a fifth on a shared machine, which is too much
+                # to judge a limit.
                 best_s = best_times(timers, 3 if caches in command.at_most else 1)
                 label = (
-                    f"{command.title}, {caches} caches ({best_s['here']:.1f} s / {best_s['baseline']:.1f} s)"
+                    f"{command.title}, {caches} caches ({best_s['here']:.1f} s / "
+                    f"{best_s['baseline']:.1f} s)"
                 )
                 table.add(
-                    label, best_s["here"] / best_s["baseline"], "x", at_most=command.at_most.get(caches)
+                    label,
+                    best_s["here"] / best_s["baseline"],
+                    "x",
+                    at_most=command.at_most.get(caches),
                 )
 
 
@@ -97,7 +109,13 @@ def _cpu_s(command: Command, checkout: Path, cache: Path, *, is_cold: bool) -> f
     variables = os.environ | {"PYTHONPATH": str(checkout), "XDG_CACHE_HOME": str(cache)}
     before = os.times()
     subprocess.run(
-        [sys.executable, *command.arguments], cwd=cache.parent, env=variables, capture_output=True, check=True
+        [sys.executable, *command.arguments],
+        cwd=cache.parent,
+        env=variables,
+        capture_output=True,
+        check=True,
     )
     after = os.times()
-    return after.children_user + after.children_system - before.children_user - before.children_system
+    return (
+        after.children_user + after.children_system - before.children_user - before.children_system
+    )

@@ -21,9 +21,13 @@ from speed.table import Table
 from speed.workloads import PROTOCOLS, Timeline
 
 TIMELINES = ((64, 4096.0), (1024, 256.0), (16_384, 16.0))
-"""Pairs of a number of workers and simulated seconds, each of which gives about 260,000 gradients."""
+"""Pairs of a number of workers and simulated seconds, each of which gives about
+260,000 gradients.
+"""
 LONGER = {"rounds": 8, "rounds, barrier": 8, "all-reduce": 8}
-"""Factors that lengthen the runs of synchronous protocols, whose five rounds in 16 s would be dominated by the setup."""
+"""Factors that lengthen the runs of synchronous protocols, whose five rounds in 16 s would be
+dominated by the setup.
+"""
 HEAP_LOOP = "bare heapq loop"
 HEAP_EVENTS = 1_000_000
 
@@ -31,7 +35,8 @@ HEAP_EVENTS = 1_000_000
 def timelines(table: Table, quick: bool) -> None:
     """Compare each protocol with a bare event loop, and measure how its time and memory scale."""
     table.section(
-        "Timelines on a ring, about 260,000 gradients (with rounds a million), log-normal compute times, latency 50 ms"
+        "Timelines on a ring, about 260,000 gradients (with rounds a million), log-normal compute "
+        "times, latency 50 ms"
     )
     sizes = TIMELINES[:2] if quick else TIMELINES
     rates = _timeline_rates(sizes, rounds=1 if quick else 3)
@@ -43,15 +48,21 @@ def timelines(table: Table, quick: bool) -> None:
         for n, at_least in ((64, 1 / 8), (1024, 1 / 12)):
             ratio = rates[name, n] / rates[HEAP_LOOP, n]
             table.add(
-                f"{name}, n={n:,}: events/s / those of the bare heapq loop", ratio, "x", at_least=at_least
+                f"{name}, n={n:,}: events/s / those of the bare heapq loop",
+                ratio,
+                "x",
+                at_least=at_least,
             )
-    # With 64 workers everything fits into the fastest CPU cache, so the largest two sizes are compared.
+    # With 64 workers everything fits into the fastest CPU cache, so the largest two
+    # sizes are compared.
     small, large = (n for n, _ in sizes[-2:])
     for name in PROTOCOLS:
         ratio = rates[name, small] / rates[name, large]
         table.add(f"{name}: cost per event, n={large:,} / n={small:,}", ratio, "x", at_most=2.5)
 
-    table.section("Memory of a timeline, n=1024, for 64 s and for 256 s, each in a separate process")
+    table.section(
+        "Memory of a timeline, n=1024, for 64 s and for 256 s, each in a separate process"
+    )
     _add_memory(table, "rendezvous, paired")
     if not quick:
         _add_memory(table, "poisson")
@@ -64,7 +75,9 @@ def _generation_s(protocol: Protocol, environment: Environment, time_s: float) -
     return timer()
 
 
-def _timeline_rates(sizes: Sequence[tuple[int, float]], rounds: int) -> dict[tuple[str, int], float]:
+def _timeline_rates(
+    sizes: Sequence[tuple[int, float]], rounds: int
+) -> dict[tuple[str, int], float]:
     """Return the events per second, by protocol and number of workers."""
     timers = {}
     events = {}
@@ -73,7 +86,9 @@ def _timeline_rates(sizes: Sequence[tuple[int, float]], rounds: int) -> dict[tup
             time_s *= LONGER.get(name, 1)
             timeline = Timeline(name, n)
             trace = timeline.checked_trace(time_s)
-            timers[name, n] = partial(_generation_s, timeline.protocol, timeline.environment, time_s)
+            timers[name, n] = partial(
+                _generation_s, timeline.protocol, timeline.environment, time_s
+            )
             if name == "all-reduce":  # A whole round is one event, so count its gradients.
                 events[name, n] = int(trace.gradients_of_events.sum())
             else:
@@ -117,11 +132,17 @@ def _add_memory(table: Table, name: str) -> None:
     short = in_new_process(_trace_memory, name, 64.0)
     long = in_new_process(_trace_memory, name, 256.0)
     table.add(f"{name}: bytes of the trace", long.trace_bytes / long.events, "bytes/event")
-    table.add(f"{name}: peak memory during generation", long.peak_bytes / long.events, "bytes/event")
+    table.add(
+        f"{name}: peak memory during generation", long.peak_bytes / long.events, "bytes/event"
+    )
     label = f"{name}: peak memory, {long.events:,} events / {short.events:,}"
-    table.add(label, long.peak_bytes / short.peak_bytes, "x", at_most=1.25 * long.events / short.events)
+    table.add(
+        label, long.peak_bytes / short.peak_bytes, "x", at_most=1.25 * long.events / short.events
+    )
     for bank, slots in long.slots.items():
-        label = f"{name}: buffer slots for {bank}s in flight ({short.slots[bank]:,} in the short run)"
+        label = (
+            f"{name}: buffer slots for {bank}s in flight ({short.slots[bank]:,} in the short run)"
+        )
         table.add(label, slots, "slots", at_most=1.25 * short.slots[bank])
 
 
@@ -140,9 +161,12 @@ def _event_rates(
 def edge_clocks(table: Table, quick: bool) -> None:
     """Compare Poisson clocks on a cluster with latencies to ideal Poisson clocks."""
     table.section(
-        "Edge clocks on a ring, a million gradients, log-normal compute times, latencies of about 0.5 s"
+        "Edge clocks on a ring, a million gradients, log-normal compute times, "
+        "latencies of about 0.5 s"
     )
-    cluster = Cluster(LogNormal(1.0, 0.3), Links(latency_s=0.5, latency_sigma=0.5), speeds=(1.5, 0.5))
+    cluster = Cluster(
+        LogNormal(1.0, 0.3), Links(latency_s=0.5, latency_sigma=0.5), speeds=(1.5, 0.5)
+    )
     protocol = Poisson()
     sizes = (64,) if quick else (64, 1024)
     for n in sizes:
@@ -184,7 +208,11 @@ def _contention_scenarios() -> list[_Scenario]:
     ring_links = {"NICs": Links(0.01, nic_bytes_per_s=2e4)}
     return [
         _Scenario(
-            "server, 1,000 clients", "server", topology.named("ring", n=1000), server_links, at_least=1 / 4
+            "server, 1,000 clients",
+            "server",
+            topology.named("ring", n=1000),
+            server_links,
+            at_least=1 / 4,
         ),
         _Scenario(
             "mailbox, exponential, n=1,024",
@@ -206,7 +234,9 @@ def _contention_rates(scenario: _Scenario, quick: bool) -> dict[str, float]:
     costs = StepCosts(message_bytes=1000, model_bytes=1000)
 
     def environment(links: LinkModel) -> Environment:
-        return protocol.environment(scenario.graph, requirements, Cluster(LogNormal(1.0, 0.3), links), costs)
+        return protocol.environment(
+            scenario.graph, requirements, Cluster(LogNormal(1.0, 0.3), links), costs
+        )
 
     time_scale = 0.25 if quick else 1.0
     cases = {"unlimited": (environment(Links(0.01)), 40.0 * time_scale)}
@@ -223,4 +253,6 @@ def contention(table: Table, quick: bool) -> None:
         table.add(f"{scenario.title}, unlimited bandwidth", rates["unlimited"], "events/s")
         for name in scenario.links:
             ratio = rates[name] / rates["unlimited"]
-            table.add(f"{scenario.title}, {name} / unlimited", ratio, "x", at_least=scenario.at_least)
+            table.add(
+                f"{scenario.title}, {name} / unlimited", ratio, "x", at_least=scenario.at_least
+            )

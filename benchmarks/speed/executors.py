@@ -36,7 +36,8 @@ QUICK_RING = ((64, 200.0), (256, 50.0), (4096, 4.0))
 def ring(table: Table, quick: bool) -> None:
     """Compare the executors with a NumPy loop and a synchronous scan, for A2CiD2 on a ring."""
     table.section(
-        f"A2CiD2 on a ring, logistic regression, d={DIMENSION}, {SAMPLES} samples per worker, float32"
+        f"A2CiD2 on a ring, logistic regression, d={DIMENSION}, {SAMPLES} samples "
+        "per worker, float32"
     )
     sizes = QUICK_RING if quick else RING
     rounds = 3 if quick else 5
@@ -61,27 +62,46 @@ def _measure_ring(table: Table, n: int, time_s: float, rounds: int) -> Replay:
     scan = _synchronous_scan(problem, n, steps)
     best_s = best_times({"batched": batched, "loop": loop, "scan": scan}, rounds)
     final = batched.result.final
-    check_same_state(f"A2CiD2, n={n}", np.stack([final.x, final.x_tilde], axis=1), loop.result, 1e-4)
+    check_same_state(
+        f"A2CiD2, n={n}", np.stack([final.x, final.x_tilde], axis=1), loop.result, 1e-4
+    )
 
     events = len(trace)
     table.add(f"n={n}: batched executor", events / best_s["batched"], "events/s")
-    table.add(f"n={n}: plain NumPy loop over the same {events:,} events", events / best_s["loop"], "events/s")
+    table.add(
+        f"n={n}: plain NumPy loop over the same {events:,} events",
+        events / best_s["loop"],
+        "events/s",
+    )
     speedup = best_s["loop"] / best_s["batched"]
     at_least = 3.0 if n == 64 else None
     table.add(f"n={n}: speedup of the batched executor over NumPy", speedup, "x", at_least=at_least)
     scan_rate = n * steps / best_s["scan"]
     batched_rate = gradients / best_s["batched"]
     table.add(f"n={n}: synchronous vmapped scan", scan_rate, "gradients/s")
-    table.add(f"n={n}: gradients/s of the batched executor / those of the scan", batched_rate / scan_rate, "")
+    table.add(
+        f"n={n}: gradients/s of the batched executor / those of the scan",
+        batched_rate / scan_rate,
+        "",
+    )
 
     if n == 64:
         table.add("n=64: compile time of the run and its evaluation", batched.compile_s, "s")
         simulation = Simulation(replay_setup(trace, problem, algorithm, environment=environment))
         compilations = wave_loops(simulation.layout.program).run_waves._cache_size()
-        table.add("n=64: compilations of the batched loop in all of these runs", compilations, "", at_most=1)
+        table.add(
+            "n=64: compilations of the batched loop in all of these runs",
+            compilations,
+            "",
+            at_most=1,
+        )
         short_trace, _ = poisson_trace(n, 30.0, algorithm)
         sequential = Replay(short_trace, problem, algorithm, environment, executor="sequential")
-        table.add("n=64: sequential executor", len(short_trace) / min(sequential(), sequential()), "events/s")
+        table.add(
+            "n=64: sequential executor",
+            len(short_trace) / min(sequential(), sequential()),
+            "events/s",
+        )
     return batched
 
 
@@ -124,16 +144,22 @@ def gossip(table: Table, quick: bool) -> None:
 
     gossip_bytes_per_s = len(trace) * 8 * d * 4 / best_s["batched"]
     copy_bytes_per_s = 2 * source.nbytes / best_s["copy"]
-    table.add(f"{len(trace):,} exchanges, 8 d itemsize bytes each", gossip_bytes_per_s / 1e9, "GB/s")
+    table.add(
+        f"{len(trace):,} exchanges, 8 d itemsize bytes each", gossip_bytes_per_s / 1e9, "GB/s"
+    )
     table.add("numpy.copyto of 100 MB, read + written", copy_bytes_per_s / 1e9, "GB/s")
     table.add("gossip / copyto", gossip_bytes_per_s / copy_bytes_per_s, "x", at_least=0.5)
 
 
 def running(table: Table, quick: bool) -> None:
-    """Compare the batched executor on each protocol's trace with Poisson clocks and a NumPy loop."""
+    """Compare the batched executor on each protocol's trace with Poisson clocks
+    and a NumPy loop.
+    """
     n = 64
     time_s = 128.0 if quick else 512.0
-    table.section(f"Protocols on a ring of {n}, logistic regression, about {n * time_s:,.0f} gradients")
+    table.section(
+        f"Protocols on a ring of {n}, logistic regression, about {n * time_s:,.0f} gradients"
+    )
     problem, features, labels = logistic(n)
     replays = {}
     for name in PROTOCOLS:
@@ -143,7 +169,9 @@ def running(table: Table, quick: bool) -> None:
 
     paired = "rendezvous, paired"
     rendezvous = replays[paired]
-    loop = Stopwatch(numpy_rendezvous, rendezvous.trace, features, labels, rendezvous.result.algorithm)
+    loop = Stopwatch(
+        numpy_rendezvous, rendezvous.trace, features, labels, rendezvous.result.algorithm
+    )
     generate = Stopwatch(lambda: Timeline(paired, n).trace(time_s))
     best_s = best_times({**replays, "loop": loop, "generate": generate}, 2 if quick else 5)
     final_x = np.asarray(rendezvous.result.final.x)
@@ -152,16 +180,25 @@ def running(table: Table, quick: bool) -> None:
     _add_protocol_rates(table, replays, best_s)
     events = len(rendezvous.trace)
     table.add(
-        f"{paired}: plain NumPy loop over the same {events:,} events", events / best_s["loop"], "events/s"
+        f"{paired}: plain NumPy loop over the same {events:,} events",
+        events / best_s["loop"],
+        "events/s",
     )
-    table.add(f"{paired}: speedup of the batched executor over NumPy", best_s["loop"] / best_s[paired], "x")
+    table.add(
+        f"{paired}: speedup of the batched executor over NumPy",
+        best_s["loop"] / best_s[paired],
+        "x",
+    )
     ratio = best_s["loop"] / (best_s["generate"] + best_s[paired])
     table.add(f"{paired}: speedup over NumPy, including our trace generation", ratio, "x")
 
 
-def _add_protocol_rates(table: Table, replays: Mapping[str, Replay], best_s: Mapping[str, float]) -> None:
+def _add_protocol_rates(
+    table: Table, replays: Mapping[str, Replay], best_s: Mapping[str, float]
+) -> None:
     gradients_per_s = {
-        name: int(replay.trace.gradients_of_events.sum()) / best_s[name] for name, replay in replays.items()
+        name: int(replay.trace.gradients_of_events.sum()) / best_s[name]
+        for name, replay in replays.items()
     }
     for name, replay in replays.items():
         table.add(f"{name}: batched executor", len(replay.trace) / best_s[name], "events/s")

@@ -42,7 +42,9 @@ def best_times(timers: Mapping[T, Timer], rounds: int) -> dict[T, float]:
 
 
 def check_same_state(what: str, ours: np.ndarray, theirs: np.ndarray, tolerance: float) -> None:
-    """Exit unless two states agree in each component (second axis), relative to that component's largest value."""
+    """Exit unless two states agree in each component (second axis), relative to that
+    component's largest value.
+    """
     scale = np.abs(theirs).max(axis=(0, 2))
     error = (np.abs(ours - theirs).max(axis=(0, 2)) / np.where(scale > 0, scale, 1.0)).max()
     if not error <= tolerance:

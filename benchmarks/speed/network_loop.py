@@ -21,10 +21,13 @@ from decentral.problem.sampling import batch_indices
 class NetworkLoop:
     """A timer of the loop, which keeps the final ``states``.
 
-    A worker's state is ``(x, x_tilde, optimizer state)``. The rows of the mini-batches are drawn before timing starts.
+    A worker's state is ``(x, x_tilde, optimizer state)``. The rows of the mini-batches are drawn
+    before timing starts.
     """
 
-    def __init__(self, trace: Trace, problem: ModelProblem, algorithm: A2CiD2, keys: jax.Array) -> None:
+    def __init__(
+        self, trace: Trace, problem: ModelProblem, algorithm: A2CiD2, keys: jax.Array
+    ) -> None:
         self.problem = problem
         self.algorithm = algorithm
         self.optimizer = algorithm.optimizer.transformation()
@@ -39,7 +42,9 @@ class NetworkLoop:
         self.states: list[PyTree] = []
 
     def __call__(self) -> float:
-        states = jax.block_until_ready([self._initial_state() for _ in range(self.problem.n_workers)])
+        states = jax.block_until_ready(
+            [self._initial_state() for _ in range(self.problem.n_workers)]
+        )
         batches = iter(self.batches)
         start_s = time.perf_counter()
         for worker, dt, peer, peer_dt in self.events:
@@ -48,7 +53,9 @@ class NetworkLoop:
                 batch = [leaf[rows] for leaf in self.samples]
                 states[worker] = self.gradient_step(states[worker], batch, dt)
             else:
-                states[worker], states[peer] = self.exchange(states[worker], states[peer], dt, peer_dt)
+                states[worker], states[peer] = self.exchange(
+                    states[worker], states[peer], dt, peer_dt
+                )
         jax.block_until_ready(states)
         elapsed_s = time.perf_counter() - start_s
         self.states = states
@@ -71,7 +78,11 @@ class NetworkLoop:
         network = self.problem.model.network
         gradient = jax.grad(lambda params: network.loss(params, None, batch, None)[0])(x)
         updates, optimizer_state = self.optimizer.update(gradient, optimizer_state, x)
-        return optax.apply_updates(x, updates), optax.apply_updates(x_tilde, updates), optimizer_state
+        return (
+            optax.apply_updates(x, updates),
+            optax.apply_updates(x_tilde, updates),
+            optimizer_state,
+        )
 
     def _exchange(
         self, first: PyTree, second: PyTree, first_dt: jax.Array, second_dt: jax.Array
@@ -90,7 +101,10 @@ class NetworkLoop:
 
 
 class _Event(NamedTuple):
-    """A gradient, or an exchange with a peer. ``dt`` is the time since a worker's previous event."""
+    """A gradient, or an exchange with a peer.
+
+    ``dt`` is the time since a worker's previous event.
+    """
 
     worker: int
     dt: np.float32
@@ -114,7 +128,9 @@ def _events(trace: Trace) -> list[_Event]:
 
 
 def _batches(events: Sequence[_Event], problem: ModelProblem, keys: jax.Array) -> np.ndarray:
-    """Return the rows that the simulator draws for each gradient, shape ``(gradients, batch size)``."""
+    """Return the rows that the simulator draws for each gradient,
+    shape ``(gradients, batch size)``.
+    """
     workers = np.array([event.worker for event in events if event.peer is None], np.int32)
     steps = np.empty(len(workers), np.uint32)
     for worker in range(problem.n_workers):
@@ -123,6 +139,8 @@ def _batches(events: Sequence[_Event], problem: ModelProblem, keys: jax.Array) -
 
     def rows(worker: jax.Array, step: jax.Array) -> jax.Array:
         key = jax.random.fold_in(keys[worker], int(Draw.GRADIENT))
-        return batch_indices(problem.sampling, problem.batch_size, key, step, problem.shards["count"][0])
+        return batch_indices(
+            problem.sampling, problem.batch_size, key, step, problem.shards["count"][0]
+        )
 
     return np.asarray(jax.jit(jax.vmap(rows))(workers, steps))

@@ -19,11 +19,14 @@ from speed.workloads import SGD, Replay, poisson_trace
 
 
 def networks(table: Table, quick: bool) -> None:
-    """Compare the simulator with a Python loop over jitted steps, with a neural network on every worker."""
+    """Compare the simulator with a Python loop over jitted steps, with a neural network
+    on every worker.
+    """
     n = 64
     time_s = 30.0 if quick else 60.0
     table.section(
-        f"Networks: MLP 64-32-10 on shared digits, batches of 8, shuffled, A2CiD2 with momentum 0.9, ring n={n}, float32"
+        "Networks: MLP 64-32-10 on shared digits, batches of 8, shuffled, A2CiD2 with momentum "
+        f"0.9, ring n={n}, float32"
     )
     problem = decentral.problem.mlp(n, partition="shared", batch_size=8, sampling="shuffle")
     algorithm = A2CiD2({**SGD, "momentum": 0.9})
@@ -39,17 +42,22 @@ def networks(table: Table, quick: bool) -> None:
 
     table.add("simulate", len(trace) / best_s["replay"], "events/s")
     table.add("Python loop over jitted per-worker steps", len(trace) / best_s["loop"], "events/s")
-    table.add("speedup of simulate over the loop", best_s["loop"] / best_s["replay"], "", at_least=5.0)
+    table.add(
+        "speedup of simulate over the loop", best_s["loop"] / best_s["replay"], "", at_least=5.0
+    )
 
 
 def pipelines(table: Table, quick: bool) -> None:
-    """Compare PETRA in lockstep with a hand-written scan over ticks that vectorizes all identical stages."""
+    """Compare PETRA in lockstep with a hand-written scan over ticks that vectorizes all
+    identical stages.
+    """
     stages = 18
     ticks = 1000 if quick else 6000
     learning_rate = 0.0025
     momentum = 0.9
     table.section(
-        f"Pipeline: PETRA, tanh MLP of two streams of 32 units, J={stages}, batches of 32, {ticks:,} ticks"
+        f"Pipeline: PETRA, tanh MLP of two streams of 32 units, J={stages}, batches of "
+        f"32, {ticks:,} ticks"
     )
     problem = decentral.problem.mlp(
         stages,
@@ -61,7 +69,9 @@ def pipelines(table: Table, quick: bool) -> None:
         initialization="lecun_normal",
         batch_size=32,
     )
-    algorithm = decentral.PETRA({"kind": "sgd", "learning_rate": learning_rate, "momentum": momentum})
+    algorithm = decentral.PETRA(
+        {"kind": "sgd", "learning_rate": learning_rate, "momentum": momentum}
+    )
     lockstep = decentral.Pipeline(backward=1, reconstruct=0, turn=1)
     environment = environment_of(lockstep, topology.named("path", n=stages), algorithm, problem)
     generate = Stopwatch(lockstep.timeline, environment, StopAtTime(float(ticks)), 0)
@@ -69,7 +79,9 @@ def pipelines(table: Table, quick: bool) -> None:
     timeline_s = generate()
     trace = generate.result
 
-    keys = Simulation(replay_setup(trace, problem, algorithm, environment=environment)).layout.context.keys
+    keys = Simulation(
+        replay_setup(trace, problem, algorithm, environment=environment)
+    ).layout.context.keys
     initial_params = problem.initial(jax.random.fold_in(jax.random.key(0), int(Draw.INITIAL_POINT)))
     run_scan = petra_scan(problem, keys[0], ticks, learning_rate, momentum)
     scan = Stopwatch(lambda: jax.block_until_ready(run_scan(initial_params)))
@@ -90,6 +102,7 @@ def pipelines(table: Table, quick: bool) -> None:
     table.add("timeline, batching and run", batches / total_s, "batches/s")
     table.add("hand-written scan", batches / best_s["scan"], "batches/s")
     table.add("total time / hand-written scan", total_s / best_s["scan"], "")
-    # The protocol runs in Python, whose cost per event is bounded by the ratios of the timelines section.
+    # The protocol runs in Python, whose cost per event is bounded by the ratios of the
+    # timelines section.
     ratio = best_s["executor"] / best_s["scan"]
     table.add("time of batching and run / hand-written scan", ratio, "", at_most=2.0)

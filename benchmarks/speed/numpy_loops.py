@@ -1,7 +1,7 @@
 """Hand-written NumPy loops that train a logistic regression on a trace, one event at a time.
 
-They are as fast as plain NumPy allows, so they call no helpers and reuse their buffers. The last argument of each NumPy function
-is its output.
+They are as fast as plain NumPy allows, so they call no helpers and reuse their buffers. The last
+argument of each NumPy function is its output.
 """
 
 from __future__ import annotations
@@ -15,7 +15,9 @@ from decentral import A2CiD2, Gossip, Trace
 from speed.workloads import L2, LEARNING_RATE
 
 
-def numpy_a2cid2(trace: Trace, features: np.ndarray, labels: np.ndarray, algorithm: A2CiD2) -> np.ndarray:
+def numpy_a2cid2(
+    trace: Trace, features: np.ndarray, labels: np.ndarray, algorithm: A2CiD2
+) -> np.ndarray:
     """Run A2CiD2 and return the final ``x`` and ``x_tilde``, shape ``(n, 2, d)``."""
     n, samples, d = features.shape
     x = [np.zeros(d, float32) for _ in range(n)]
@@ -78,7 +80,9 @@ def numpy_a2cid2(trace: Trace, features: np.ndarray, labels: np.ndarray, algorit
     return np.stack([np.stack(x), np.stack(x_tilde)], axis=1)
 
 
-def numpy_rendezvous(trace: Trace, features: np.ndarray, labels: np.ndarray, algorithm: Gossip) -> np.ndarray:
+def numpy_rendezvous(
+    trace: Trace, features: np.ndarray, labels: np.ndarray, algorithm: Gossip
+) -> np.ndarray:
     """Run gossip on a rendezvous trace and return the final parameters, shape ``(n, d)``."""
     n, samples, d = features.shape
     x = [np.zeros(d, float32) for _ in range(n)]

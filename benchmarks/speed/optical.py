@@ -11,11 +11,15 @@ from speed.table import Table
 
 
 def optical_features(table: Table, quick: bool) -> None:
-    """Compare the speed of optical features, including encoding and camera, with NumPy products on a stored matrix and bits."""
+    """Compare the speed of optical features, including encoding and camera, with NumPy products
+    on a stored matrix and bits.
+    """
 
     components = 1024 if quick else 4096
     x, _ = load_digits(return_X_y=True)
-    table.section(f"Optical features: {len(x):,} digits, four bits per pixel, to {components:,} features")
+    table.section(
+        f"Optical features: {len(x):,} digits, four bits per pixel, to {components:,} features"
+    )
     model = OpticalRandomFeatures(components, encoder="thermometer").fit(x)
     bits = np.asarray(model.encoder_.encode(x)).astype(np.float32)
     matrix = np.asarray(model.unit_.rows()).T.copy()
@@ -30,11 +34,13 @@ def optical_features(table: Table, quick: bool) -> None:
         return (bits @ real) ** 2 + (bits @ imaginary) ** 2
 
     scale = model.exposure_ * np.sqrt(components)
-    level = 5.0 / 255 * model.exposure_  # One level of the camera, which saturates at five mean intensities.
+    # One level of the camera, which saturates at five mean intensities.
+    level = 5.0 / 255 * model.exposure_
     expected = np.minimum(in_real(), 5.0 * model.exposure_) / scale
     if not np.abs(model.transform(x) - expected).max() <= 0.51 * level / scale:
         raise SystemExit(
-            "optical features differ from those of the stored matrix by more than the camera's rounding"
+            "optical features differ from those of the stored matrix by more than the "
+            "camera's rounding"
         )
 
     timers = {
@@ -50,7 +56,11 @@ def optical_features(table: Table, quick: bool) -> None:
         at_least=0.5,
     )
     table.add(
-        "speedup over NumPy, two products with real and imaginary part", best_s["real"] / best_s["ours"], "x"
+        "speedup over NumPy, two products with real and imaginary part",
+        best_s["real"] / best_s["ours"],
+        "x",
     )
     table.add("time of OpticalRandomFeatures.transform", 1e3 * best_s["ours"], "ms")
-    table.add("memory of the stored matrix, which decentral does not need", matrix.nbytes / 1e6, "MB")
+    table.add(
+        "memory of the stored matrix, which decentral does not need", matrix.nbytes / 1e6, "MB"
+    )

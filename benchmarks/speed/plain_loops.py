@@ -1,4 +1,6 @@
-"""Networks of a usual size against the loops that researchers write for them, in CPU time per additional gradient."""
+"""Networks of a usual size against the loops that researchers write for them, in CPU time per
+additional gradient.
+"""
 
 from __future__ import annotations
 
@@ -31,9 +33,12 @@ Job = Callable[[int], object]
 
 
 def real_jobs(table: Table, quick: bool) -> None:
-    """Compare the default executor with hand-written loops, on a 784-128-10 MLP and on the built-in CNN."""
+    """Compare the default executor with hand-written loops, on a 784-128-10 MLP and on
+    the built-in CNN.
+    """
     table.section(
-        f"CPU time per additional gradient / that of a loop, ring n={WORKERS}, batches of {BATCH_SIZE}"
+        f"CPU time per additional gradient / that of a loop, ring n={WORKERS}, "
+        f"batches of {BATCH_SIZE}"
     )
     data = _images()
     params = _mlp_params(128)
@@ -42,7 +47,10 @@ def real_jobs(table: Table, quick: bool) -> None:
     def add(title: str, ours: Job, loop: Job, steps: int, at_most: float | None = None) -> None:
         loop_s = _gradient_s(loop, steps)
         table.add(
-            f"{title} (loop: {1e3 * loop_s:.2f} ms)", _gradient_s(ours, steps) / loop_s, "x", at_most=at_most
+            f"{title} (loop: {1e3 * loop_s:.2f} ms)",
+            _gradient_s(ours, steps) / loop_s,
+            "x",
+            at_most=at_most,
         )
 
     steps = 10 if quick else 150
@@ -57,7 +65,12 @@ def real_jobs(table: Table, quick: bool) -> None:
         return
     for method in (decentral.Gossip(SGD), decentral.A2CiD2(SGD)):
         loop = _events(_mlp_loss, params, data, is_accelerated=isinstance(method, decentral.A2CiD2))
-        add(f"MLP, {type(method).__name__}, one jitted step per event", _simulation(mlp, method), loop, steps)
+        add(
+            f"MLP, {type(method).__name__}, one jitted step per event",
+            _simulation(mlp, method),
+            loop,
+            steps,
+        )
 
     cnn, cnn_loss, cnn_params = _cnn(data)
     loop = _events(cnn_loss, cnn_params, data, is_accelerated=False)
@@ -65,27 +78,40 @@ def real_jobs(table: Table, quick: bool) -> None:
 
 
 def on_a_cluster(table: Table, quick: bool) -> None:
-    """Compare both executors with a loop that has unequal workers, stale gradients and exchanges in flight."""
+    """Compare both executors with a loop that has unequal workers, stale gradients and
+    exchanges in flight.
+    """
     if quick:
         return
-    table.section("The same with unequal workers and delays. * marks the automatic choice of the executor")
+    table.section(
+        "The same with unequal workers and delays. * marks the automatic choice of the executor"
+    )
     data = _images()
     cluster = decentral.Cluster(speeds=SPEEDS, links=decentral.Links(latency_s=LATENCY_S))
     models = {}
     for width, steps in ((16, 200), (48, 150), (128, 100), (1280, 15)):
         params = _mlp_params(width)
-        problem = decentral.Problem.from_loss(_mlp_loss, params, data, n=WORKERS, batch_size=BATCH_SIZE)
+        problem = decentral.Problem.from_loss(
+            _mlp_loss, params, data, n=WORKERS, batch_size=BATCH_SIZE
+        )
         models[f"MLP of {problem.n_parameters:,}"] = (problem, _mlp_loss, params, steps)
     models["CNN"] = (*_cnn(data), 10)
     for name, (problem, loss, params, steps) in models.items():
         for method in (decentral.Gossip(SGD), decentral.A2CiD2(SGD)):
-            loop = _delayed_events(loss, params, data, is_accelerated=isinstance(method, decentral.A2CiD2))
+            loop = _delayed_events(
+                loss, params, data, is_accelerated=isinstance(method, decentral.A2CiD2)
+            )
             loop_s = _gradient_s(loop, steps)
             chosen = _simulation(problem, method, cluster=cluster)(2)
             for executor in ("batched", "sequential"):
-                ours_s = _gradient_s(_simulation(problem, method, cluster=cluster, executor=executor), steps)
+                ours_s = _gradient_s(
+                    _simulation(problem, method, cluster=cluster, executor=executor), steps
+                )
                 mark = "*" if executor == chosen else ""
-                title = f"{name}, {type(method).__name__}, {executor}{mark} (loop: {1e3 * loop_s:.2f} ms)"
+                title = (
+                    f"{name}, {type(method).__name__}, {executor}{mark} (loop: "
+                    f"{1e3 * loop_s:.2f} ms)"
+                )
                 table.add(title, ours_s / loop_s, "x")
 
 
@@ -116,11 +142,15 @@ def _cnn(data):
 def _mlp_loss(params, batch):
     images, labels = batch
     hidden = jax.nn.relu(images.reshape(len(images), -1) @ params[0] + params[1])
-    return optax.softmax_cross_entropy_with_integer_labels(hidden @ params[2] + params[3], labels).mean()
+    return optax.softmax_cross_entropy_with_integer_labels(
+        hidden @ params[2] + params[3], labels
+    ).mean()
 
 
 def _gradient_s(job: Job, steps: int) -> float:
-    """Return the CPU seconds per gradient by which a long run exceeds a short one, which leaves out compilation."""
+    """Return the CPU seconds per gradient by which a long run exceeds a short one, which leaves
+    out compilation.
+    """
 
     def cpu_s(count: int) -> float:
         start_s = time.process_time()
@@ -138,9 +168,9 @@ def _simulation(problem: decentral.Problem, algorithm: decentral.Algorithm, **op
     def run(steps: int) -> str:
         stop = decentral.StopAtGradients(WORKERS * steps)
         record = decentral.Record(count=1, evaluate=False)
-        return decentral.simulate(problem, "ring", algorithm, stop=stop, record=record, **options).info[
-            "executor"
-        ]
+        return decentral.simulate(
+            problem, "ring", algorithm, stop=stop, record=record, **options
+        ).info["executor"]
 
     return run
 
@@ -166,20 +196,25 @@ def _rounds(params, data) -> Job:
         return jax.lax.scan(one_round, (models, optimizer.init(models)), indices)[0]
 
     generator = np.random.default_rng(0)
-    return lambda steps: loop(initial, generator.integers(SAMPLES, size=(steps, WORKERS, BATCH_SIZE)), *data)
+    return lambda steps: loop(
+        initial, generator.integers(SAMPLES, size=(steps, WORKERS, BATCH_SIZE)), *data
+    )
 
 
 def _events(loss, params, data, *, is_accelerated: bool) -> Job:
     """Return gossip on a ring, in which each worker takes part in one exchange per gradient.
 
-    A worker's ``points`` are its model and, with A2CiD2, its momentum variable. There is no queue of events.
+    A worker's ``points`` are its model and, with A2CiD2, its momentum variable. There is no
+    queue of events.
     """
     optimizer = optax.sgd(LEARNING_RATE, MOMENTUM)
 
     def flow(points):
         if not is_accelerated:
             return points
-        return [jax.tree.map(lambda x, y: 0.9 * x + 0.1 * y, *pair) for pair in (points, points[::-1])]
+        return [
+            jax.tree.map(lambda x, y: 0.9 * x + 0.1 * y, *pair) for pair in (points, points[::-1])
+        ]
 
     @jax.jit
     def gradient_step(points, state, batch):
@@ -211,7 +246,9 @@ def _events(loss, params, data, *, is_accelerated: bool) -> Job:
 
 
 def _delayed_events(loss, params, data, *, is_accelerated: bool) -> Job:
-    """Return the gossip of :func:`_events` with a queue, in which gradients and messages take time."""
+    """Return the gossip of :func:`_events` with a queue, in which gradients and
+    messages take time.
+    """
     optimizer = optax.sgd(LEARNING_RATE, MOMENTUM)
 
     @jax.jit
@@ -220,7 +257,10 @@ def _delayed_events(loss, params, data, *, is_accelerated: bool) -> Job:
             return points
         gap = optax.tree.sub(*points)
         share = -jnp.expm1(-0.28 * elapsed_s) / 2
-        return [optax.tree.add_scale(points[0], -share, gap), optax.tree.add_scale(points[1], share, gap)]
+        return [
+            optax.tree.add_scale(points[0], -share, gap),
+            optax.tree.add_scale(points[1], share, gap),
+        ]
 
     @jax.jit
     def gradient_step(points, elapsed_s, state, stale, batch):

@@ -18,11 +18,15 @@ class Line:
     def __str__(self) -> str:
         number = f"{self.measured:,.0f}" if abs(self.measured) >= 1000 else f"{self.measured:.3g}"
         verdict = {None: "", True: "ok", False: "MISSED"}[self.ok]
-        return f"  {self.what:<74} {number:>12} {self.unit:<15} {self.required:>12}  {verdict}".rstrip()
+        return (
+            f"  {self.what:<74} {number:>12} {self.unit:<15} {self.required:>12}  {verdict}"
+        ).rstrip()
 
 
 class Table:
-    """A table that prints each line as soon as it is measured and records which requirements were missed."""
+    """A table that prints each line as soon as it is measured and records which
+    requirements were missed.
+    """
 
     def __init__(self) -> None:
         self.lines: list[Line] = []

@@ -21,7 +21,9 @@ from speed.workloads import DIMENSION, SGD, check_poisson_counts
 
 
 def realistic_links(table: Table, quick: bool) -> None:
-    """Compare whole runs of A2CiD2 on slow or lossy links with a hand-written loop that models latencies only."""
+    """Compare whole runs of A2CiD2 on slow or lossy links with a hand-written loop that
+    models latencies only.
+    """
 
     table.section("A2CiD2 on a ring with unequal speeds and latencies, gradients per CPU second")
     links = partial(Links, latency_s=0.1, latency_sigma=1.0)
@@ -35,7 +37,9 @@ def realistic_links(table: Table, quick: bool) -> None:
     record = decentral.Record(count=10)
 
     def simulate(problem: Problem, graph: Topology, cluster: Cluster, stop_s: float) -> int:
-        result = decentral.simulate(problem, graph, algorithm, cluster=cluster, stop=stop_s, record=record)
+        result = decentral.simulate(
+            problem, graph, algorithm, cluster=cluster, stop=stop_s, record=record
+        )
         return int(result.metrics["gradients"][0, -1])
 
     def cpu_s_per_gradient(run: Callable[..., int], *arguments) -> float:
@@ -49,7 +53,8 @@ def realistic_links(table: Table, quick: bool) -> None:
         stop_s = total_gradients / n
         rng = np.random.default_rng(0)
         curvatures = np.linspace(0.1, 1, n)
-        centers = rng.normal(1.0, size=(n, DIMENSION))  # With mean 0, the run would start at the optimum.
+        # With mean 0, the run would start at the optimum.
+        centers = rng.normal(1.0, size=(n, DIMENSION))
         compute_s = rng.lognormal(0.0, 0.3, n).tolist()
         latency_s = rng.lognormal(math.log(0.1), 1.0, n).tolist()
         problem = Quadratic.of(curvatures, centers, dtype="float32")
@@ -66,7 +71,10 @@ def realistic_links(table: Table, quick: bool) -> None:
         table.add(f"heapq and NumPy loop, n={n:,}", 1 / best_s["loop"], "gradients/s")
         for name in clusters:
             table.add(
-                f"{name}, n={n:,}: speed / that of the loop", best_s["loop"] / best_s[name], "x", at_least=1
+                f"{name}, n={n:,}: speed / that of the loop",
+                best_s["loop"] / best_s[name],
+                "x",
+                at_least=1,
             )
 
 
@@ -106,15 +114,21 @@ def wide(table: Table, quick: bool) -> None:
     table.section("Gossip among 100,000 workers, ring, d=16, float32, in a separate process")
     run = in_new_process(_wide_run, time_s)
     table.add(f"{run.events:,} exchanges, run stage", run.events / run.run_s, "events/s")
-    table.add("total time (setup, timeline, batching, compilation, run, evaluation)", run.total_s, "s")
+    table.add(
+        "total time (setup, timeline, batching, compilation, run, evaluation)", run.total_s, "s"
+    )
     table.add("peak resident memory", run.peak_bytes / 1e9, "GB", at_most=4.0)
 
 
 def own_graph(table: Table, quick: bool) -> None:
     """Compare gossip on a graph whose edges have attributes with the same run on ``Links``."""
     n = 1024 if quick else 16_384
-    table.section(f"Gossip on a 4-regular graph of {n:,} nodes, with attributes on its edges / with Links")
-    costs = [[in_new_process(_gossip_cost, n, on_edges) for on_edges in (True, False)] for _ in range(2)]
+    table.section(
+        f"Gossip on a 4-regular graph of {n:,} nodes, with attributes on its edges / with Links"
+    )
+    costs = [
+        [in_new_process(_gossip_cost, n, on_edges) for on_edges in (True, False)] for _ in range(2)
+    ]
     time_ratio, memory_ratio = np.divide(*np.min(costs, axis=0))
     table.add("CPU time", time_ratio, "x", at_most=2)
     table.add("peak memory", memory_ratio, "x", at_most=2)
@@ -128,7 +142,9 @@ def _gossip_cost(n: int, on_edges: bool) -> tuple[float, int]:
         cluster = None
         random = np.random.default_rng(0)
         for edge in graph.edges.values():
-            edge.update(latency_s=random.lognormal(-3, 0.5), bandwidth_bytes_per_s=random.uniform(1e6, 2e6))
+            edge.update(
+                latency_s=random.lognormal(-3, 0.5), bandwidth_bytes_per_s=random.uniform(1e6, 2e6)
+            )
     start_s = time.process_time()
     problem = decentral.problem.quadratic(n=n, d=5)
     decentral.simulate(

@@ -41,7 +41,8 @@ PROTOCOLS = {
 }
 """A protocol and a compatible algorithm, by their name in the table."""
 
-POISSON_COUNTS = {  # (workers, simulated seconds, gradients per second) -> (gradients, exchanges) at seed 0 on a ring
+# (workers, simulated seconds, gradients per second) -> (gradients, exchanges) at seed 0 on a ring
+POISSON_COUNTS = {
     (16, 4000.0, 1.0): (64017, 32052),
     (64, 30.0, 1.0): (1989, 972),
     (64, 60.0, 1.0): (3863, 1967),
@@ -145,8 +146,9 @@ def check_poisson_counts(trace: Trace, time_s: float, gradients_per_s: float) ->
 class Timeline:
     """The events of one of ``PROTOCOLS`` on a ring.
 
-    Gradient times are log-normal with a mean of one second. A message of ``DIMENSION`` floats has a latency of 50 ms and a
-    negligible transmission time. The Poisson protocol runs without this cluster.
+    Gradient times are log-normal with a mean of one second. A message of ``DIMENSION`` floats has a
+    latency of 50 ms and a negligible transmission time. The Poisson protocol runs
+    without this cluster.
     """
 
     def __init__(self, name: str, n: int) -> None:
@@ -169,7 +171,8 @@ class Timeline:
         expected = EVENTS[self.name].get((trace.n_workers, time_s))
         if len(trace) != expected:
             raise SystemExit(
-                f"{self.name}, n={trace.n_workers}, {time_s:g} s: {len(trace)} events, {expected} expected"
+                f"{self.name}, n={trace.n_workers}, {time_s:g} s: {len(trace)} events, "
+                f"{expected} expected"
             )
         return trace
 
@@ -202,7 +205,9 @@ class Replay:
 
 
 def logistic(n: int) -> tuple[Problem, np.ndarray, np.ndarray]:
-    """Return an L2-regularized logistic regression in float32 with planted labels, together with its features and labels."""
+    """Return an L2-regularized logistic regression in float32 with planted labels, together with
+    its features and labels.
+    """
 
     rng = np.random.default_rng(n)
     features = rng.standard_normal((n, SAMPLES, DIMENSION), dtype=np.float32)

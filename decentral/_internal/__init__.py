@@ -1,1 +1,3 @@
-"""Helpers without a public interface: files, caches, compilation, jaxprs, units, and the private APIs of other packages."""
+"""Helpers without a public interface: files, caches, compilation, jaxprs, units, and the private
+APIs of other packages.
+"""

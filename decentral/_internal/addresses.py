@@ -48,8 +48,9 @@ def _reaching(host: str) -> Iterator[None]:
         yield
     except OSError as error:
         message = (
-            f"This machine cannot reach {host} ({error}). Set this environment variable to HOST:PORT on all ranks, with "
-            "an address of rank 0's machine that all machines can reach."
+            f"This machine cannot reach {host} ({error}). Set this environment variable to "
+            "HOST:PORT on all ranks, with an address of rank 0's machine that all "
+            "machines can reach."
         )
         raise Conflict("JAX_COORDINATOR_ADDRESS", message) from None
 
@@ -59,8 +60,11 @@ def _family(address: str) -> socket.AddressFamily:
 
 
 def reachable_interface(own: str, of_ranks: Sequence[str]) -> str:
-    """Return an IP address at which all ranks reach this one, given each rank's interface toward the coordinator."""
-    # On the coordinator's machine, its name often resolves to a loopback address, which other machines cannot use.
+    """Return an IP address at which all ranks reach this one, given each rank's interface toward
+    the coordinator.
+    """
+    # On the coordinator's machine, its name often resolves to a loopback address, which other
+    # machines cannot use.
     external = [address for address in of_ranks if not ipaddress.ip_address(address).is_loopback]
     if external and own not in external:
         return interface_toward(external[0])
@@ -78,6 +82,9 @@ def transfer_port(interface: str, rank: int, count: int) -> int:
 
 
 def free_port(interface: str, port: int = 0) -> int:
-    """Return ``port``, or any free port if it is 0. An ``OSError`` means that the port is in use."""
+    """Return ``port``, or any free port if it is 0.
+
+    An ``OSError`` means that the port is in use.
+    """
     with socket.create_server((interface, port), family=_family(interface)) as server:
         return server.getsockname()[1]

@@ -27,12 +27,17 @@ def host_device() -> jax.Device:
 
 
 def to_device(value: Any, dtype: DTypeLike | None = None) -> jax.Array:
-    """Copy a concrete array to the device. Unlike ``jnp.array``, this compiles no program for each new shape."""
+    """Copy a concrete array to the device.
+
+    Unlike ``jnp.array``, this compiles no program for each new shape.
+    """
     return jax.device_put(np.array(value, dtype))
 
 
 def is_key(leaf: Any) -> bool:
-    """Return whether an array or a ``jax.ShapeDtypeStruct`` has the dtype of typed JAX random keys."""
+    """Return whether an array or a ``jax.ShapeDtypeStruct`` has the dtype of typed
+    JAX random keys.
+    """
     return hasattr(leaf, "dtype") and jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)
 
 
@@ -47,7 +52,9 @@ def wrap_keys(tree: Any, like: Any) -> Any:
     def wrapped(leaf, original):
         if not is_key(original):
             return leaf
-        return jax.random.wrap_key_data(leaf, impl=jax.random.key_impl(jnp.zeros((), original.dtype)))
+        return jax.random.wrap_key_data(
+            leaf, impl=jax.random.key_impl(jnp.zeros((), original.dtype))
+        )
 
     return jax.tree.map(wrapped, tree, like)
 
@@ -55,7 +62,8 @@ def wrap_keys(tree: Any, like: Any) -> Any:
 def check_storable(name: str, value: Any, like: Any, advice: str) -> None:
     """Check that ``value`` fits the shapes and dtypes of ``like`` without truncation.
 
-    Floats may be rounded and 64-bit integers narrowed to 32 bits, because JAX's x64 mode produces both.
+    Floats may be rounded and 64-bit integers narrowed to 32 bits, because JAX's x64
+    mode produces both.
     """
     structure = jax.tree.structure(value)
     expected = jax.tree.structure(like)
@@ -63,7 +71,9 @@ def check_storable(name: str, value: Any, like: Any, advice: str) -> None:
         raise InvalidInput(
             name, structure, f"the same pytree structure as the initial value, {expected}", advice
         )
-    for (path, leaf), stored in zip(jax.tree.leaves_with_path(value), jax.tree.leaves(like), strict=True):
+    for (path, leaf), stored in zip(
+        jax.tree.leaves_with_path(value), jax.tree.leaves(like), strict=True
+    ):
         if not hasattr(leaf, "dtype"):
             leaf = jnp.asarray(leaf)
         if leaf.shape != stored.shape or not _is_castable(leaf, stored.dtype):
@@ -86,8 +96,13 @@ def _is_castable(leaf: Any, dtype: np.dtype) -> bool:
     if jnp.issubdtype(leaf.dtype, jnp.complexfloating):
         return jnp.issubdtype(dtype, jnp.complexfloating)
     if jnp.issubdtype(leaf.dtype, jnp.integer) and jnp.issubdtype(dtype, jnp.integer):
-        # Any integer is assumed to fit into 32 bits. A weakly typed array comes from a Python number.
-        return dtype.itemsize >= 4 or getattr(leaf, "weak_type", False) or np.can_cast(leaf.dtype, dtype)
+        # Any integer is assumed to fit into 32 bits. A weakly typed array comes from
+        # a Python number.
+        return (
+            dtype.itemsize >= 4
+            or getattr(leaf, "weak_type", False)
+            or np.can_cast(leaf.dtype, dtype)
+        )
     # In the remaining cases, an integer or a boolean may become any number.
     return jnp.issubdtype(dtype, jnp.number)
 
@@ -95,8 +110,8 @@ def _is_castable(leaf: Any, dtype: np.dtype) -> bool:
 def as_stored(value: Any, element: Any, op: str, bank: str) -> Any:
     """Check the result of the event ``op``, and cast it to the dtypes of a bank's ``element``."""
     advice = (
-        f"The event {op!r} returned this value. The structure, shapes and dtypes that init returns must not change. "
-        "For example, a value that becomes a float must start as 0.0, not as 0."
+        f"The event {op!r} returned this value. The structure, shapes and dtypes that init returns "
+        "must not change. For example, a value that becomes a float must start as 0.0, not as 0."
     )
     name = "state" if bank.partition(":")[0] in ("worker", "server", "stage") else bank
     check_storable(name, value, element, advice)
@@ -113,13 +128,18 @@ def element_of(bank: Any) -> Any:
 def as_inexact(tree: Any, dtype: DTypeLike) -> Any:
     """Cast integer and boolean leaves to the float type ``dtype``, so that they can be averaged."""
     return jax.tree.map(
-        lambda leaf: leaf if jnp.issubdtype(jnp.result_type(leaf), jnp.inexact) else jnp.asarray(leaf, dtype),
+        lambda leaf: (
+            leaf if jnp.issubdtype(jnp.result_type(leaf), jnp.inexact) else jnp.asarray(leaf, dtype)
+        ),
         tree,
     )
 
 
 def precise_matmul(left: jax.Array | np.ndarray, right: jax.Array | np.ndarray) -> jax.Array:
-    """Return ``left @ right`` in full precision. By default, a GPU rounds float32 operands to 10 bits of mantissa (TF32)."""
+    """Return ``left @ right`` in full precision.
+
+    By default, a GPU rounds float32 operands to 10 bits of mantissa (TF32).
+    """
     return jnp.matmul(left, right, precision="highest")
 
 
@@ -144,7 +164,9 @@ def array_digest(tree: PyTree) -> str:
 
 
 def program_digest(program: ClosedJaxpr) -> str:
-    """Return a hash of a traced program and of its constants, including those of the jitted functions that it calls."""
+    """Return a hash of a traced program and of its constants, including those of the jitted
+    functions that it calls.
+    """
     text = ADDRESS.sub("", str(program.jaxpr))
     return hashlib.sha256((text + array_digest(list(_constants(program)))).encode()).hexdigest()
 
@@ -163,10 +185,14 @@ def share_of(weight: jax.Array, total: jax.Array) -> jax.Array:
 
 
 def zero_if_weightless(tree: PyTree, weight: Any) -> PyTree:
-    """Replace a loss or a gradient with zeros if its weight is zero, because a mean over nothing may be NaN."""
+    """Replace a loss or a gradient with zeros if its weight is zero, because a mean over
+    nothing may be NaN.
+    """
     return jax.tree.map(lambda leaf: jnp.where(weight == 0, jnp.zeros_like(leaf), leaf), tree)
 
 
 def size_in_bytes(leaf: jax.Array | jax.ShapeDtypeStruct | ShapedArray) -> int:
-    """Return the size in bytes of an array, or of the array that a ``jax.ShapeDtypeStruct`` describes."""
+    """Return the size in bytes of an array, or of the array that a
+    ``jax.ShapeDtypeStruct`` describes.
+    """
     return leaf.size * leaf.dtype.itemsize

@@ -1,7 +1,9 @@
-"""The reuse of compiled programs: within one public call by their objects, and between calls by their contents on disk.
+"""The reuse of compiled programs: within one public call by their objects, and between calls by
+their contents on disk.
 
-A Python object does not identify a computation, because the constants and functions that its code refers to can be edited.
-Every public call therefore traces the user's code again, and JAX's persistent cache saves the compilation if nothing changed.
+A Python object does not identify a computation, because the constants and functions that its code
+refers to can be edited. Every public call therefore traces the user's code again, and JAX's
+persistent cache saves the compilation if nothing changed.
 """
 
 from __future__ import annotations
@@ -24,65 +26,86 @@ from types import ModuleType
 from typing import Any, TypeVar
 
 from decentral._internal import compat
-from decentral._internal.host_memory import rare_collections, release_unused_memory, used_mapping_fraction
+from decentral._internal.host_memory import (
+    rare_collections,
+    release_unused_memory,
+    used_mapping_fraction,
+)
 from decentral.errors import Conflict, InvalidInput
 
 Value = TypeVar("Value")
 
 KEPT_PROGRAMS = 16
-"""The number of programs whose compiled functions one call keeps in memory, together with the data of their problems."""
+"""The number of programs whose compiled functions one call keeps in memory, together with the
+data of their problems.
+"""
 XLA_LOG_LEVEL = "TF_CPP_MIN_LOG_LEVEL"
 THRESHOLDS: dict[str, Any] = {
     "jax_persistent_cache_min_compile_time_secs": 0.0,
     "jax_persistent_cache_min_entry_size_bytes": -1,
 }
-"""The JAX options that make the compilation cache store small programs too, because a run compiles many of them."""
+"""The JAX options that make the compilation cache store small programs too, because a run
+compiles many of them.
+"""
 LARGEST_BYTES = 2**30
 """The size limit of the default cache. The oldest files are deleted first."""
 TRIM_INTERVAL_S = 600.0
-"""The time between two checks of that limit. A check reads the size of every file, which can take a second."""
+"""The time between two checks of that limit.
+
+A check reads the size of every file, which can take a second.
+"""
 LARGEST_MAPPING_FRACTION = 0.25
 """The part of the limit on memory mappings above which compiled programs are unloaded."""
 
 _active_converters: list[Callable] = []
 _converters_lock = threading.Lock()
-_caches_of_call: ContextVar[dict[Callable, Callable] | None] = ContextVar("caches_of_call", default=None)
+_caches_of_call: ContextVar[dict[Callable, Callable] | None] = ContextVar(
+    "caches_of_call", default=None
+)
 
 
 def enable_compilation_cache(directory: str | os.PathLike | None = None) -> Path:
-    """Store the programs that JAX compiles on disk, so that later processes do not compile them again.
+    """Store the programs that JAX compiles on disk, so that later processes do not
+    compile them again.
 
-    Commands and runs use the default cache without this call, and leave JAX's settings as they were. To turn that off, set the
-    environment variable ``JAX_ENABLE_COMPILATION_CACHE=0``. Call this function to choose the directory, or to cache everything
-    that this process and its child processes compile. Each type of processor and number of threads has its own subdirectory.
-    A damaged entry is compiled again.
+    Commands and runs use the default cache without this call, and leave JAX's settings as they
+    were. To turn that off, set the environment variable ``JAX_ENABLE_COMPILATION_CACHE=0``. Call
+    this function to choose the directory, or to cache everything that this process and its child
+    processes compile. Each type of processor and number of threads has its own subdirectory. A
+    damaged entry is compiled again.
 
-    This function also restricts XLA's C++ log to fatal errors. On some processors, XLA would otherwise log a long, false error
-    about machine features whenever it loads a cached program. Python exceptions and warnings are not affected. To keep the full
-    log, set the environment variable ``TF_CPP_MIN_LOG_LEVEL=0`` or JAX's option ``jax_logging_level``.
+    This function also restricts XLA's C++ log to fatal errors. On some processors, XLA would
+    otherwise log a long, false error about machine features whenever it loads a cached program.
+    Python exceptions and warnings are not affected. To keep the full log, set the environment
+    variable ``TF_CPP_MIN_LOG_LEVEL=0`` or JAX's option ``jax_logging_level``.
 
     Args:
-        directory: The directory of the cache. If it is None, the first of these that applies is used:
+        directory: The directory of the cache. If it is None, the first of these that
+            applies is used:
 
-            1. The cache directory that JAX already has, for example from ``JAX_COMPILATION_CACHE_DIR``.
-            2. ``$XDG_CACHE_HOME/decentral`` or ``~/.cache/decentral``. Only this location has a size limit, which is 1 GiB.
+            1. The cache directory that JAX already has, for example
+               from ``JAX_COMPILATION_CACHE_DIR``.
+            2. ``$XDG_CACHE_HOME/decentral`` or ``~/.cache/decentral``. Only this location has a
+               size limit, which is 1 GiB.
 
     Returns:
         The directory that holds the compiled programs.
 
     Raises:
-        InvalidInput: The directory cannot be written, or JAX's option ``jax_enable_compilation_cache`` is off.
+        InvalidInput: The directory cannot be written, or JAX's option
+            ``jax_enable_compilation_cache`` is off.
 
     Example:
         >>> from decentral import enable_compilation_cache
         >>> directory = enable_compilation_cache()  # doctest: +SKIP
     """
-    jax = sys.modules.get("jax")  # It is not imported here, because the command line may never need it.
+    # It is not imported here, because the command line may never need it.
+    jax = sys.modules.get("jax")
     if not _is_allowed(jax):
         raise Conflict(
             "jax_enable_compilation_cache",
-            "The compilation cache cannot be enabled while this JAX option is false. Set it to true, or unset the "
-            "environment variable JAX_ENABLE_COMPILATION_CACHE.",
+            "The compilation cache cannot be enabled while this JAX option is false. Set it to "
+            "true, or unset the environment variable JAX_ENABLE_COMPILATION_CACHE.",
             got=False,
         )
     try:
@@ -115,10 +138,14 @@ def enable_compilation_cache(directory: str | os.PathLike | None = None) -> Path
 
 @contextlib.contextmanager
 def public_call() -> Iterator[None]:
-    """Start with empty caches in memory, use the default cache on disk if JAX allows it, and restore all settings at the end."""
+    """Start with empty caches in memory, use the default cache on disk if JAX allows it, and
+    restore all settings at the end.
+    """
     import jax
 
-    options = {name: getattr(jax.config, name) for name in ("jax_compilation_cache_dir", *THRESHOLDS)}
+    options = {
+        name: getattr(jax.config, name) for name in ("jax_compilation_cache_dir", *THRESHOLDS)
+    }
     variables = {name: os.environ.get(name) for name in (*map(str.upper, options), XLA_LOG_LEVEL)}
     with rare_collections(), _fresh_conversions(), contextlib.ExitStack() as stack:
         stack.callback(_caches_of_call.reset, _caches_of_call.set({}))
@@ -131,7 +158,9 @@ def public_call() -> Iterator[None]:
 
 @contextlib.contextmanager
 def within_call() -> Iterator[None]:
-    """Use the caches of the current :func:`public_call`, or outside of one start with empty caches."""
+    """Use the caches of the current :func:`public_call`, or outside of one start
+    with empty caches.
+    """
     token = _caches_of_call.set(_caches_of_call.get() if is_in_call() else {})
     try:
         with _fresh_conversions():
@@ -142,10 +171,12 @@ def within_call() -> Iterator[None]:
 
 @contextlib.contextmanager
 def _fresh_conversions() -> Iterator[None]:
-    """Let JAX reuse a converted NumPy array only within one call, and for one value of ``jax_enable_x64``.
+    """Let JAX reuse a converted NumPy array only within one call, and for one value
+    of ``jax_enable_x64``.
 
-    JAX 0.10.1 and 0.12.1 keep the first conversion. A loss that closes over a 64-bit array would then miss an edit of it, and
-    would get the wrong dtype where a problem's optimum or hash is not computed in the mode of the run.
+    JAX 0.10.1 and 0.12.1 keep the first conversion. A loss that closes over a 64-bit array would
+    then miss an edit of it, and would get the wrong dtype where a problem's optimum or hash is not
+    computed in the mode of the run.
     """
     import jax
     import numpy as np
@@ -178,12 +209,17 @@ def _new_converter(renewed: Callable[[], Callable], has_x64: bool) -> Callable:
 
 
 def is_in_call() -> bool:
-    """Return whether the code runs within one of our calls, rather than in the user's own program."""
+    """Return whether the code runs within one of our calls, rather than in the
+    user's own program.
+    """
     return _caches_of_call.get() is not None
 
 
 def cached_per_call(function: Callable[..., Value]) -> Callable[..., Value]:
-    """Cache a function's results until the current :func:`public_call` ends. Outside of one, nothing is cached."""
+    """Cache a function's results until the current :func:`public_call` ends.
+
+    Outside of one, nothing is cached.
+    """
 
     @wraps(function)
     def cached(*arguments: Hashable) -> Value:
@@ -216,7 +252,9 @@ def _is_allowed(jax: ModuleType | None) -> bool:
 
 def _configure_jax(folder: Path, jax: ModuleType | None) -> None:
     """Set the cache in the environment, and in JAX if that has been imported already."""
-    settings = {name: type(value)(os.environ.get(name.upper(), value)) for name, value in THRESHOLDS.items()}
+    settings = {
+        name: type(value)(os.environ.get(name.upper(), value)) for name, value in THRESHOLDS.items()
+    }
     settings["jax_compilation_cache_dir"] = str(folder)
     os.environ.update({name.upper(): str(value) for name, value in settings.items()})
     if jax:
@@ -240,7 +278,8 @@ def _choose_folder(directory: str | os.PathLike | None, jax: ModuleType | None) 
     if not inherited:
         return cache_root() / _processor_folder()
     if _is_per_processor(Path(inherited)):
-        # A parent process may have chosen it, on another processor or with another number of threads.
+        # A parent process may have chosen it, on another processor or with another
+        # number of threads.
         return Path(inherited).with_name(_processor_folder())
     return inherited
 
@@ -253,8 +292,12 @@ def _silence_xla(jax: ModuleType | None) -> None:
     """Restrict XLA's C++ log to fatal errors, unless the user has set a logging level."""
     if not jax:
         os.environ.setdefault(XLA_LOG_LEVEL, "3")
-    elif os.environ.get(XLA_LOG_LEVEL, "1") == "1" and jax.config.jax_logging_level in (None, "NOTSET"):
-        _set_xla_log_level(jax, "CRITICAL")  # Importing JAX has set the variable to 1, and XLA has read it.
+    elif os.environ.get(XLA_LOG_LEVEL, "1") == "1" and jax.config.jax_logging_level in (
+        None,
+        "NOTSET",
+    ):
+        # Importing JAX has set the variable to 1, and XLA has read it.
+        _set_xla_log_level(jax, "CRITICAL")
         os.environ[XLA_LOG_LEVEL] = "3"
 
 
@@ -266,7 +309,8 @@ def _set_xla_log_level(jax: ModuleType, level: str) -> None:
 
 
 def unload_excess_programs() -> None:
-    """Empty JAX's caches in memory before their programs exhaust the memory mappings of this process.
+    """Empty JAX's caches in memory before their programs exhaust the memory mappings
+    of this process.
 
     Every compiled kernel takes a few mappings, and XLA aborts the process when none is left.
     """
@@ -296,7 +340,9 @@ def _processor_folder() -> str:
 
 
 def _trim_cache(root: Path) -> None:
-    """Delete the oldest files of JAX and numba under a cache directory until their size is at most ``LARGEST_BYTES``."""
+    """Delete the oldest files of JAX and numba under a cache directory until their size is at
+    most ``LARGEST_BYTES``.
+    """
     # Walking the cache is slow, so a marker file limits it to once per TRIM_INTERVAL_S.
     stamp = root / ".trimmed"
     if stamp.exists() and abs(time.time() - stamp.stat().st_mtime) < TRIM_INTERVAL_S:
@@ -307,7 +353,8 @@ def _trim_cache(root: Path) -> None:
     for folder, _, names in itertools.chain.from_iterable(map(os.walk, own_folders)):
         for name in names:
             path = os.path.join(folder, name)
-            with contextlib.suppress(FileNotFoundError):  # Another process has just removed the file.
+            # Another process has just removed the file.
+            with contextlib.suppress(FileNotFoundError):
                 status = os.stat(path)
                 entries.append((status.st_mtime, status.st_size, path))
     excess_bytes = sum(size for _, size, _ in entries) - LARGEST_BYTES

@@ -1,7 +1,7 @@
 """Every use of another package's private API. ``tests/project/test_compat.py`` has a test for each.
 
-Any release may remove such a name. A patch is then left out, and a lookup finds nothing. Where that would give wrong
-results, the error names the package and its version.
+Any release may remove such a name. A patch is then left out, and a lookup finds nothing. Where that
+would give wrong results, the error names the package and its version.
 
 Importing this module imports none of these packages.
 """
@@ -29,7 +29,10 @@ _MISSING_NAME = (AttributeError, ImportError)
 
 
 def _optional(patch: Callable[_Parameters, None]) -> Callable[_Parameters, None]:
-    """Let a patch do nothing if a private name is missing. It must read all its names before it changes anything."""
+    """Let a patch do nothing if a private name is missing.
+
+    It must read all its names before it changes anything.
+    """
 
     @functools.wraps(patch)
     def guarded(*arguments: _Parameters.args, **keywords: _Parameters.kwargs) -> None:
@@ -39,8 +42,12 @@ def _optional(patch: Callable[_Parameters, None]) -> Callable[_Parameters, None]
     return guarded
 
 
-def _required(package: str) -> Callable[[Callable[_Parameters, _Returned]], Callable[_Parameters, _Returned]]:
-    """Return a decorator that blames a missing private name on the installed version of a package."""
+def _required(
+    package: str,
+) -> Callable[[Callable[_Parameters, _Returned]], Callable[_Parameters, _Returned]]:
+    """Return a decorator that blames a missing private name on the installed
+    version of a package.
+    """
 
     def decorate(function: Callable[_Parameters, _Returned]) -> Callable[_Parameters, _Returned]:
         @functools.wraps(function)
@@ -48,7 +55,9 @@ def _required(package: str) -> Callable[[Callable[_Parameters, _Returned]], Call
             try:
                 return function(*arguments, **keywords)
             except _MISSING_NAME as error:
-                raise _unsupported(package, importlib.import_module(package).__version__, error) from error
+                raise _unsupported(
+                    package, importlib.import_module(package).__version__, error
+                ) from error
 
         return guarded
 
@@ -63,7 +72,7 @@ def _unsupported(package: str, version: str, error: Exception) -> Conflict:
     return Conflict(package, message, version)
 
 
-# -- the standard library and Dask -------------------------------------------------------------------------------------
+# -- the standard library and Dask -----------------------------------------------------------------
 
 if TYPE_CHECKING:
     Subparsers = argparse._SubParsersAction
@@ -99,7 +108,7 @@ def is_dask_worker() -> bool:
     return bool(dask and getattr(dask.Worker, "_instances", None))
 
 
-# -- JAX ---------------------------------------------------------------------------------------------------------------
+# -- JAX -------------------------------------------------------------------------------------------
 
 
 class DistributedState(NamedTuple):
@@ -119,7 +128,9 @@ def distributed_state() -> DistributedState | None:
     if is_initialized is None or not is_initialized():
         return None
     state = importlib.import_module("jax._src.distributed").global_state
-    return DistributedState(state.process_id, state.num_processes, state.coordinator_address, state.client)
+    return DistributedState(
+        state.process_id, state.num_processes, state.coordinator_address, state.client
+    )
 
 
 @_required("jax")
@@ -130,12 +141,16 @@ def has_started_devices() -> bool:
 
 @_optional
 def set_xla_log_level(level: int) -> None:
-    """Set the least severity that XLA's C++ code logs, from 0 for information to 3 for fatal errors."""
+    """Set the least severity that XLA's C++ code logs, from 0 for information to 3
+    for fatal errors.
+    """
     importlib.import_module("jax._src.lib").utils.absl_set_min_log_level(level)
 
 
 def reuses_conversions() -> bool:
-    """Return whether JAX reuses its conversion of a NumPy array after the array or ``jax_enable_x64`` has changed."""
+    """Return whether JAX reuses its conversion of a NumPy array after the array or
+    ``jax_enable_x64`` has changed.
+    """
     import jax
     import numpy as np
 
@@ -150,7 +165,9 @@ def reuses_conversions() -> bool:
 
 
 class ArrayConversion(NamedTuple):
-    """JAX's table of conversions by type, its entry for NumPy arrays, and a factory of equal entries with empty caches."""
+    """JAX's table of conversions by type, its entry for NumPy arrays, and a factory of equal
+    entries with empty caches.
+    """
 
     handlers: dict[type, Callable]
     original: Callable
@@ -159,7 +176,9 @@ class ArrayConversion(NamedTuple):
 
 @functools.cache
 def stale_conversion() -> ArrayConversion | None:
-    """Return the means to replace JAX's conversion of NumPy arrays, or None if that is unnecessary or impossible."""
+    """Return the means to replace JAX's conversion of NumPy arrays, or None if that is
+    unnecessary or impossible.
+    """
     import jax
     import numpy as np
 
@@ -172,11 +191,13 @@ def stale_conversion() -> ArrayConversion | None:
             return typed_array(np.asarray(array, jax.dtypes.canonicalize_dtype(array.dtype)))
 
         if reuses_conversions():
-            return ArrayConversion(handlers, handlers[np.ndarray], functools.partial(weak_cache, convert))
+            return ArrayConversion(
+                handlers, handlers[np.ndarray], functools.partial(weak_cache, convert)
+            )
     return None
 
 
-# -- numba -------------------------------------------------------------------------------------------------------------
+# -- numba -----------------------------------------------------------------------------------------
 
 
 def known_options(**options: Any) -> dict[str, bool]:
@@ -195,12 +216,16 @@ WITHOUT_C_WRAPPER = {"no_cfunc_wrapper": True}
 
 
 def ignore_configuration_file(numba: ModuleType) -> None:
-    """Keep numba from reading a configuration in the working directory, unless it has renamed this setting."""
+    """Keep numba from reading a configuration in the working directory, unless it has
+    renamed this setting.
+    """
     numba.config._config_fname = ""
 
 
 def tolerate_cache_faults(dispatcher: Any) -> None:
-    """Let a function of ``numba.njit(cache=True)`` be compiled again if its cache is damaged or cannot be written."""
+    """Let a function of ``numba.njit(cache=True)`` be compiled again if its cache is damaged or
+    cannot be written.
+    """
     _ignore_cache_errors(dispatcher)
     _save_with_checksums(dispatcher)
 
@@ -238,7 +263,9 @@ def _save_with_checksums(dispatcher: Any) -> None:
 
 
 class _Compressed:
-    """Pickled data that decompresses itself when it is unpickled, so numba's loader needs no patch."""
+    """Pickled data that decompresses itself when it is unpickled, so numba's
+    loader needs no patch.
+    """
 
     def __init__(self, pickled: bytes) -> None:
         self.compressed = zlib.compress(pickled, level=1)
@@ -251,7 +278,7 @@ def _decompressed(compressed: bytes) -> tuple:
     return pickle.loads(zlib.decompress(compressed))
 
 
-# -- PyTorch and transformers ------------------------------------------------------------------------------------------
+# -- PyTorch and transformers ----------------------------------------------------------------------
 
 _COMPILED_CHILD = "_orig_mod"
 GROUPED_PRODUCT = "_grouped_mm"
@@ -266,7 +293,8 @@ CONVERSION = "_to_copy"
 @_required("torch")
 def dispatch_mode_class() -> type:
     """Return ``TorchDispatchMode``, the base class of contexts that see every operator."""
-    # These contexts would silently miss a renamed operator. Older versions of PyTorch have no grouped product.
+    # These contexts would silently miss a renamed operator. Older versions of PyTorch have no
+    # grouped product.
     operators = importlib.import_module("torch").ops.aten
     for name in (SOFTMAX, ATTENTION_SOFTMAX, CONVERSION):
         getattr(operators, name)
@@ -287,17 +315,23 @@ def paused_function_mode() -> contextlib.AbstractContextManager:
 
 @_required("torch")
 def operator_arguments(operator: Any) -> list[Any]:
-    """Return the descriptions of an operator's arguments, each with a ``name`` and an ``alias_info``."""
+    """Return the descriptions of an operator's arguments, each with a ``name`` and
+    an ``alias_info``.
+    """
     return operator._schema.arguments
 
 
 @_required("torch")
 def fused_cpu_attention() -> dict[Any, Any]:
-    """Map the forward and backward operators of fused attention on the CPU to their counterparts on a GPU."""
+    """Map the forward and backward operators of fused attention on the CPU to their
+    counterparts on a GPU.
+    """
     aten = sys.modules["torch"].ops.aten
     return {
         aten._scaled_dot_product_flash_attention_for_cpu: aten._scaled_dot_product_flash_attention,
-        aten._scaled_dot_product_flash_attention_for_cpu_backward: aten._scaled_dot_product_flash_attention_backward,
+        aten._scaled_dot_product_flash_attention_for_cpu_backward: (
+            aten._scaled_dot_product_flash_attention_backward
+        ),
     }
 
 
@@ -309,7 +343,10 @@ def in_place_changes(tensor: Any) -> int:
 
 @_required("torch")
 def own_buffers(layer: Any) -> dict[str, Any]:
-    """Return the dictionary in which a module stores its buffers. Writing to it runs none of the module's code."""
+    """Return the dictionary in which a module stores its buffers.
+
+    Writing to it runs none of the module's code.
+    """
     return layer._buffers
 
 
@@ -327,7 +364,10 @@ def is_compiled(layer: Any) -> bool:
 
 @_required("torch")
 def uncompiled(module: Any) -> Any:
-    """Return a module without the wrappers of ``torch.compile``. Those of its submodules are removed in place."""
+    """Return a module without the wrappers of ``torch.compile``.
+
+    Those of its submodules are removed in place.
+    """
     module = module._modules.get(_COMPILED_CHILD, module)
     for name, child in module._modules.items():
         if child is not None:
@@ -342,7 +382,9 @@ def uncompiled_name(name: str) -> str:
 
 @_required("torch")
 def has_gradient_hooks(tensor: Any) -> bool:
-    """Return whether ``register_hook`` or ``register_post_accumulate_grad_hook`` has added a hook to a tensor."""
+    """Return whether ``register_hook`` or ``register_post_accumulate_grad_hook`` has added a
+    hook to a tensor.
+    """
     return bool(tensor._backward_hooks or tensor._post_accumulate_grad_hooks)
 
 
@@ -360,7 +402,11 @@ def call_hooks(layer: Any) -> list[Callable]:
 
 @_required("torch")
 def has_step_hooks(optimizer: Any) -> bool:
-    """Return whether an optimizer's step would run hooks, including those registered for all optimizers."""
+    """Return whether an optimizer's step would run hooks, including those registered
+    for all optimizers.
+    """
     module = sys.modules["torch.optim.optimizer"]
     has_own_hooks = optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks
-    return bool(has_own_hooks or module._global_optimizer_pre_hooks or module._global_optimizer_post_hooks)
+    return bool(
+        has_own_hooks or module._global_optimizer_pre_hooks or module._global_optimizer_post_hooks
+    )

@@ -1,7 +1,9 @@
-"""Compilation with numba, for the few sequential passes over many events that NumPy cannot vectorize.
+"""Compilation with numba, for the few sequential passes over many events that NumPy
+cannot vectorize.
 
-Compiled code is cached under a digest of its module's source, of the numbers that the module imports by name, and of the
-compiled modules that it imports. It is therefore recompiled when any of these changes.
+Compiled code is cached under a digest of its module's source, of the numbers that the module
+imports by name, and of the compiled modules that it imports. It is therefore recompiled when any
+of these changes.
 
 With ``NUMBA_DISABLE_JIT=1`` everything runs as plain Python, so that a debugger can step into it.
 """
@@ -22,13 +24,16 @@ from decentral._internal.untrusted import import_numba
 NONE = -1
 """The index that refers to no element of an array."""
 
-# Counting the references to arrays would take most of the time of an event loop, and is needed only to allocate them.
+# Counting the references to arrays would take most of the time of an event loop, and is needed only
+# to allocate them.
 _IN_PLACE = compat.WITHOUT_REFERENCE_COUNTS | compat.WITHOUT_C_WRAPPER
 _module_digests: dict[str, str] = {}
 
 
 def njit(function: Callable, **options: Any) -> Any:
-    """Compile a function with ``numba.njit``, and cache the result in the user's cache folder if that can be written."""
+    """Compile a function with ``numba.njit``, and cache the result in the user's cache folder if
+    that can be written.
+    """
     numba = import_numba()
     config = numba.config
     if config.DISABLE_JIT:
@@ -47,25 +52,36 @@ def njit(function: Callable, **options: Any) -> Any:
 
 
 def kernel(function: Callable) -> Any:
-    """Compile a function that Python calls to update arrays in place. It can neither create nor return arrays."""
+    """Compile a function that Python calls to update arrays in place.
+
+    It can neither create nor return arrays.
+    """
     return njit(function, **_in_place_options())
 
 
 def subroutine(function: Callable, *, is_inlined: bool = True) -> Any:
-    """Let kernels call a function, under the same restrictions. It is compiled and cached as a part of them."""
+    """Let kernels call a function, under the same restrictions.
+
+    It is compiled and cached as a part of them.
+    """
     _register_module(function)
     options = _in_place_options(forceinline=is_inlined)
     return import_numba().extending.register_jitable(**options)(function)
 
 
 def _in_place_options(**hints: Any) -> dict[str, Any]:
-    """Return numba's options for kernels and subroutines. Those that only save time are left out if numba lacks them."""
+    """Return numba's options for kernels and subroutines.
+
+    Those that only save time are left out if numba lacks them.
+    """
     import_numba()
     return {"error_model": "numpy"} | compat.known_options(**_IN_PLACE, **hints)
 
 
 def record_type(**fields: Any) -> np.dtype:
-    """Return a structured data type whose fields are attributes of an array's elements, with or without compilation."""
+    """Return a structured data type whose fields are attributes of an array's elements, with or
+    without compilation.
+    """
     return np.dtype((np.record, np.dtype(list(fields.items()), align=True)))
 
 
@@ -80,7 +96,9 @@ def enlarged(array: np.ndarray, length: int, axis: int = 0) -> np.ndarray:
 
 
 def _register_module(function: Callable) -> str:
-    """Note that a function's module has compiled code, and return the digest of everything that this code depends on."""
+    """Note that a function's module has compiled code, and return the digest of everything that
+    this code depends on.
+    """
     if function.__module__ not in _module_digests:
         namespace = function.__globals__
         module_source = namespace["__loader__"].get_data(namespace["__file__"])
@@ -88,11 +106,14 @@ def _register_module(function: Callable) -> str:
         digest.update(repr(_in_place_options()).encode())  # These options affect the compiled code.
         for value in namespace.values():
             if isinstance(value, int | float | np.number):
-                # numba compiles global numbers in as constants, and they may come from another module.
+                # numba compiles global numbers in as constants, and they may come
+                # from another module.
                 digest.update(repr(value).encode())
             else:
                 # Anything imported from a compiled module contributes the digest of that module.
-                origin = value.__name__ if inspect.ismodule(value) else getattr(value, "__module__", "")
+                origin = (
+                    value.__name__ if inspect.ismodule(value) else getattr(value, "__module__", "")
+                )
                 digest.update(_module_digests.get(origin, "").encode())
         _module_digests[function.__module__] = digest.hexdigest()[:16]
     return _module_digests[function.__module__]

@@ -16,7 +16,9 @@ def is_jit_disabled() -> bool:
 
 @contextlib.contextmanager
 def unobserved() -> Iterator[None]:
-    """Skip ``print`` and ``breakpoint()`` in a block that only traces shapes, if the user expects real values."""
+    """Skip ``print`` and ``breakpoint()`` in a block that only traces shapes, if the user
+    expects real values.
+    """
     if not is_jit_disabled():
         yield
         return

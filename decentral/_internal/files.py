@@ -1,11 +1,13 @@
 """Safe reading and atomic writing of files.
 
-Files are treated as untrusted data. A file is either read completely or rejected with a single :class:`InvalidInput`. Only
-local, regular files are read, so no URL is fetched and no pipe or device can block. Writing creates a new file that then
-replaces the old one, so nothing is written through a symbolic link.
+Files are treated as untrusted data. A file is either read completely or rejected with a single
+:class:`InvalidInput`. Only local, regular files are read, so no URL is fetched and no pipe or
+device can block. Writing creates a new file that then replaces the old one, so nothing is written
+through a symbolic link.
 
-The readers share the arguments of that error. ``name`` is the setting that gave the file, ``allowed`` describes
-a valid file, and ``advice`` is the last sentence, in which ``{error}`` stands for the cause.
+The readers share the arguments of that error. ``name`` is the setting that gave the file,
+``allowed`` describes a valid file, and ``advice`` is the last sentence, in which ``{error}``
+stands for the cause.
 """
 
 from __future__ import annotations
@@ -31,13 +33,22 @@ from decentral.errors import DecentralError, InvalidInput
 
 FAILED = "The file could not be read: {error}"
 DEPTH = 64
-"""The maximum nesting depth of tables and lists in a file. It protects the code that traverses them recursively."""
+"""The maximum nesting depth of tables and lists in a file.
+
+It protects the code that traverses them recursively.
+"""
 EXPANDED_BYTES = 2**30
 EXPANSION = 100
-"""The limits on an archive's uncompressed size, in bytes and as a multiple of its compressed size. The larger one applies."""
+"""The limits on an archive's uncompressed size, in bytes and as a multiple of its compressed size.
+
+The larger one applies.
+"""
 TEMPORARY = ".decentral-*.tmp"
 """The name pattern of the temporary files that exist while a file is being written."""
-_HEADERS = {(1, 0): np.lib.format.read_array_header_1_0, (2, 0): np.lib.format.read_array_header_2_0}
+_HEADERS = {
+    (1, 0): np.lib.format.read_array_header_1_0,
+    (2, 0): np.lib.format.read_array_header_2_0,
+}
 
 
 @contextlib.contextmanager
@@ -63,7 +74,9 @@ def blaming(
 
 
 @contextlib.contextmanager
-def reading(path: str | os.PathLike, name: str, allowed: str, advice: str = FAILED) -> Iterator[BinaryIO]:
+def reading(
+    path: str | os.PathLike, name: str, allowed: str, advice: str = FAILED
+) -> Iterator[BinaryIO]:
     """Open a local, regular file for binary reading, and blame it for any failure."""
     with blaming(path, name, allowed, advice):
         if not os.path.isfile(path):
@@ -97,7 +110,9 @@ def read_json(path: str | os.PathLike, name: str, allowed: str, advice: str = FA
 
 
 def _check_depth(data: Any) -> Any:
-    """Return parsed data unchanged, or raise ``ValueError`` if it is nested more than ``DEPTH`` levels deep."""
+    """Return parsed data unchanged, or raise ``ValueError`` if it is nested more than
+    ``DEPTH`` levels deep.
+    """
     level = [[data]]
     for _ in range(DEPTH):
         values = []
@@ -121,21 +136,30 @@ def read_arrays(
     return {key: archive.read(key) for key in archive.entries if only is None or key in only}
 
 
-def open_arrays(path: str | os.PathLike, name: str, allowed: str, advice: str = FAILED) -> LazyArrays:
-    """Return the arrays of an ``.npz`` file as :func:`read_arrays` does, but read each one only on demand."""
+def open_arrays(
+    path: str | os.PathLike, name: str, allowed: str, advice: str = FAILED
+) -> LazyArrays:
+    """Return the arrays of an ``.npz`` file as :func:`read_arrays` does, but read each
+    one only on demand.
+    """
     archive = _Archive(path, name, allowed, advice)
     return LazyArrays({key: partial(archive.read, key) for key in archive.entries})
 
 
 class LazyArrays(Mapping[str, np.ndarray]):
-    """Named arrays that are loaded whenever they are accessed, so that they need not fit into memory together."""
+    """Named arrays that are loaded whenever they are accessed, so that they need not fit into
+    memory together.
+    """
 
     def __init__(self, loaders: Mapping[str, Callable[[], np.ndarray]]) -> None:
         self._loaders = loaders
 
     @classmethod
     def merge(cls, *parts: Mapping[str, np.ndarray], without: Container[str] = ()) -> LazyArrays:
-        """Return the arrays of all ``parts``, except those named in ``without``. None of them is loaded."""
+        """Return the arrays of all ``parts``, except those named in ``without``.
+
+        None of them is loaded.
+        """
         loaders = {name: partial(part.__getitem__, name) for part in parts for name in part}
         return cls({name: load for name, load in loaders.items() if name not in without})
 
@@ -163,9 +187,12 @@ class _Archive:
             size = sum(entry.file_size for entry in self._zip.infolist())
             if size > max(EXPANDED_BYTES, EXPANSION * os.path.getsize(path)):
                 raise ValueError(
-                    f"The archive would expand to {size:,} bytes, more than {EXPANSION} times its size."
+                    f"The archive would expand to {size:,} bytes, more than "
+                    f"{EXPANSION} times its size."
                 )
-        self.entries = {entry.filename.removesuffix(".npy"): entry for entry in self._zip.infolist()}
+        self.entries = {
+            entry.filename.removesuffix(".npy"): entry for entry in self._zip.infolist()
+        }
 
     def read(self, key: str) -> np.ndarray:
         entry = self.entries[key]
@@ -178,15 +205,16 @@ def read_array(file: IO[bytes], size: int) -> np.ndarray:
     read_header = _HEADERS.get(np.lib.format.read_magic(file))
     if read_header is None:
         raise ValueError(
-            "The array uses an unsupported version of the .npy format. Only 1.0 and 2.0 are supported."
+            "The array uses an unsupported version of the .npy format. Only 1.0 and "
+            "2.0 are supported."
         )
     shape, _, dtype = read_header(file)
     count = math.prod(shape)
     data_bytes = size - file.tell()
     if dtype.hasobject or count * dtype.itemsize != data_bytes or count > size:
         raise ValueError(
-            f"The header declares an array of shape {shape} and dtype {dtype}, which cannot be loaded from the "
-            f"{data_bytes:,} bytes of data that follow it."
+            f"The header declares an array of shape {shape} and dtype {dtype}, which cannot be "
+            f"loaded from the {data_bytes:,} bytes of data that follow it."
         )
     file.seek(0)
     return np.lib.format.read_array(file, allow_pickle=False)
@@ -196,7 +224,9 @@ def read_numbers(path: str | os.PathLike, name: str, allowed: str) -> np.ndarray
     """Return the float64 array of a ``.npy``, single-array ``.npz`` or ``.csv`` file."""
     suffix = Path(path).suffix
     if suffix not in (".npy", ".npz", ".csv"):
-        raise InvalidInput(name, str(path), allowed, "The file name must end in .npy, .npz or .csv.")
+        raise InvalidInput(
+            name, str(path), allowed, "The file name must end in .npy, .npz or .csv."
+        )
     if suffix == ".npz":
         arrays = read_arrays(path, name, allowed)
         if len(arrays) != 1:
@@ -204,7 +234,8 @@ def read_numbers(path: str | os.PathLike, name: str, allowed: str) -> np.ndarray
                 name,
                 str(path),
                 allowed,
-                f"The file must contain exactly one array, but it contains {len(arrays)}: {', '.join(arrays)}.",
+                "The file must contain exactly one array, but it contains "
+                f"{len(arrays)}: {', '.join(arrays)}.",
             )
         with blaming(path, name, allowed):
             return next(iter(arrays.values())).astype(np.float64)
@@ -212,7 +243,8 @@ def read_numbers(path: str | os.PathLike, name: str, allowed: str) -> np.ndarray
         if suffix == ".npy":
             return read_array(file, os.path.getsize(path)).astype(np.float64)
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # NumPy warns of an empty file, which the shape shows anyway.
+            # NumPy warns of an empty file, which the shape shows anyway.
+            warnings.simplefilter("ignore")
             values = np.genfromtxt(file, delimiter=",", ndmin=2)
         # genfromtxt reads text as NaN.
         has_header = len(values) > 0 and np.isnan(values[0]).all()
@@ -231,7 +263,9 @@ def replacing_path(path: str | os.PathLike) -> Iterator[Path]:
     """Yield the path of an empty file that atomically replaces ``path`` if the block succeeds."""
     path = Path(path)
     if path.exists() and not path.is_file():
-        raise IsADirectoryError(errno.EISDIR, "The path exists and is not a regular file", str(path))
+        raise IsADirectoryError(
+            errno.EISDIR, "The path exists and is not a regular file", str(path)
+        )
     if not path.parent.is_dir():
         raise FileNotFoundError(errno.ENOENT, "There is no such folder", str(path.parent))
     temporary = path.parent / TEMPORARY.replace("*", secrets.token_hex(8))

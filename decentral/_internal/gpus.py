@@ -1,4 +1,7 @@
-"""The NVIDIA GPUs of this machine, and their division among processes. Nothing here starts JAX or CUDA."""
+"""The NVIDIA GPUs of this machine, and their division among processes.
+
+Nothing here starts JAX or CUDA.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,8 @@ import subprocess
 from collections.abc import Sequence
 
 INSTALL_CUDA = (
-    "Run pip install 'decentral[cuda,torch]', which installs matching CUDA builds of JAX and PyTorch."
+    "Run pip install 'decentral[cuda,torch]', which installs matching CUDA builds of "
+    "JAX and PyTorch."
 )
 PREALLOCATE = "XLA_PYTHON_CLIENT_PREALLOCATE"
 _MEMORY_FRACTIONS = ("XLA_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_MEM_FRACTION")
@@ -27,7 +31,9 @@ def visible_gpus() -> list[str]:
         return list(itertools.takewhile(_names_a_gpu, entries))
     command = ["nvidia-smi", "--query-gpu=uuid", "--format=csv,noheader"]
     try:
-        query = subprocess.run(command, capture_output=True, text=True, check=True, timeout=_QUERY_TIMEOUT_S)
+        query = subprocess.run(
+            command, capture_output=True, text=True, check=True, timeout=_QUERY_TIMEOUT_S
+        )
     except (OSError, subprocess.SubprocessError):
         return []
     return list(filter(_names_a_gpu, query.stdout.split()))
@@ -42,7 +48,9 @@ def jax_prefers_gpus() -> bool:
     platforms = os.environ.get("JAX_PLATFORMS")
     if platforms:
         return platforms.startswith(("cuda", "gpu"))
-    return any("cuda" in plugin.name for plugin in importlib.metadata.entry_points(group="jax_plugins"))
+    return any(
+        "cuda" in plugin.name for plugin in importlib.metadata.entry_points(group="jax_plugins")
+    )
 
 
 def has_memory_fraction() -> bool:
@@ -51,7 +59,9 @@ def has_memory_fraction() -> bool:
 
 
 def gpu_environment(gpus: Sequence[str], process: int, processes: int) -> dict[str, str]:
-    """Return the environment variables that give one of several processes its GPUs, or its share of one."""
+    """Return the environment variables that give one of several processes its GPUs, or
+    its share of one.
+    """
     if not gpus:
         return {}
     first = process % len(gpus)

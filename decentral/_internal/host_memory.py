@@ -29,12 +29,15 @@ def available_bytes() -> float:
 def release_unused_memory() -> None:
     """Return freed memory to the system, since glibc keeps blocks of up to 32 MiB for reuse."""
     gc.collect()
-    with contextlib.suppress(AttributeError, OSError, TypeError):  # Other C libraries have no such function.
+    # Other C libraries have no such function.
+    with contextlib.suppress(AttributeError, OSError, TypeError):
         ctypes.CDLL(None).malloc_trim(0)
 
 
 def used_mapping_fraction() -> float | None:
-    """Return the part of Linux's limit on memory mappings that this process uses, or None on other systems."""
+    """Return the part of Linux's limit on memory mappings that this process uses, or None
+    on other systems.
+    """
     try:
         limit = int(Path("/proc/sys/vm/max_map_count").read_text())
         mappings = Path("/proc/self/maps").read_bytes().count(b"\n")
@@ -52,7 +55,11 @@ def _address_bytes() -> float:
         used_bytes = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
     except (ImportError, OSError):
         return math.inf
-    return math.inf if limit_bytes == resource.RLIM_INFINITY else max(0.0, float(limit_bytes - used_bytes))
+    return (
+        math.inf
+        if limit_bytes == resource.RLIM_INFINITY
+        else max(0.0, float(limit_bytes - used_bytes))
+    )
 
 
 def _control_group_bytes() -> float:
@@ -75,11 +82,14 @@ def _control_group_bytes() -> float:
         else:
             continue
         group_folder = root / path.lstrip("/")
-        # The limits of parent groups apply too. Inside a container, the container's group is the root.
+        # The limits of parent groups apply too. Inside a container, the container's
+        # group is the root.
         for folder in {group_folder, *group_folder.parents, root} - set(root.parents):
             try:
                 limit_bytes = float((folder / limit_file).read_text().replace("max", "inf"))
-                fields = dict(line.split() for line in (folder / "memory.stat").read_text().splitlines())
+                fields = dict(
+                    line.split() for line in (folder / "memory.stat").read_text().splitlines()
+                )
                 free_bytes = min(free_bytes, limit_bytes - float(fields[usage_field]))
             except (OSError, KeyError, ValueError):
                 continue
@@ -101,7 +111,10 @@ def require_memory(parts: Mapping[str, float], advice: str) -> float:
             for description, size in largest_first
             if size > needed / 100
         )
-        message = f"The run needs about {needed / gib:,.1f} GiB ({breakdown}), but only {available / gib:,.1f} GiB are free."
+        message = (
+            f"The run needs about {needed / gib:,.1f} GiB ({breakdown}), but only "
+            f"{available / gib:,.1f} GiB are free."
+        )
         raise Conflict("memory", f"{message} {advice}")
     return needed
 
@@ -110,7 +123,8 @@ def require_memory(parts: Mapping[str, float], advice: str) -> float:
 def rare_collections() -> Iterator[None]:
     """Collect garbage less often until the block ends.
 
-    Imports and tracing create many long-lived objects, and collecting after every 700 took a tenth of a short run.
+    Imports and tracing create many long-lived objects, and collecting after every 700 took a
+    tenth of a short run.
     """
     thresholds = gc.get_threshold()
     gc.set_threshold(thresholds[0] and max(thresholds[0], 100_000))

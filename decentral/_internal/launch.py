@@ -1,4 +1,5 @@
-"""The place of this process in a job, as the environment variables of ``torchrun``, ``mpirun`` or ``srun`` describe it.
+"""The place of this process in a job, as the environment variables of ``torchrun``, ``mpirun`` or
+``srun`` describe it.
 
 JAX's own detection is not used, because it does not know ``torchrun``, Open MPI 5 or MPICH.
 """
@@ -17,7 +18,9 @@ from decentral._internal.addresses import PORTS, join_address
 from decentral.errors import Conflict, InvalidInput
 
 INDEPENDENT = "DECENTRAL_INDEPENDENT"
-"""The environment variable that makes a process run its own simulations, whichever launcher started it."""
+"""The environment variable that makes a process run its own simulations, whichever
+launcher started it.
+"""
 LOOPBACK = "127.0.0.1"
 
 
@@ -85,7 +88,8 @@ class Launch:
         rank: The index of the process in the job.
         count: The number of processes in the job.
         gpu: The index of the process's GPU among those that it sees.
-        coordinator: The ``host:port`` at which rank 0 serves ``jax.distributed``, or None if the launcher does not tell.
+        coordinator: The ``host:port`` at which rank 0 serves ``jax.distributed``, or None if the
+            launcher does not tell.
         is_on_one_machine: Whether the launcher says that all ranks share a machine.
     """
 
@@ -100,15 +104,18 @@ class Launch:
         """Return the address of the coordinator, or raise an error that says how to set it."""
         if self.coordinator is None:
             message = (
-                f"The ranks cannot find each other, because {self.launcher} did not name the machine of rank 0. Set this "
-                "environment variable to HOST:PORT on all ranks, with the name of that machine and a free port."
+                f"The ranks cannot find each other, because {self.launcher} did not name the "
+                "machine of rank 0. Set this environment variable to HOST:PORT on all ranks, with "
+                "the name of that machine and a free port."
             )
             raise Conflict("JAX_COORDINATOR_ADDRESS", message)
         return self.coordinator
 
 
 def detect_launch(environment: Mapping[str, str]) -> Launch | None:
-    """Return the launch that environment variables describe, or None if the process is not one of several ranks."""
+    """Return the launch that environment variables describe, or None if the process is not one
+    of several ranks.
+    """
     if _is_independent(environment):
         return None
     for names in _LAUNCHERS:
@@ -130,7 +137,9 @@ def current_launch() -> Launch | None:
 
 @functools.cache
 def is_independent() -> bool:
-    """Return whether this process runs its own simulations, as the user asked or as a Dask worker does."""
+    """Return whether this process runs its own simulations, as the user asked or as a
+    Dask worker does.
+    """
     return _is_independent(os.environ) or compat.is_dask_worker()
 
 
@@ -145,7 +154,9 @@ def _is_independent(environment: Mapping[str, str]) -> bool:
 
 
 def _read_launch(environment: Mapping[str, str], names: _Variables) -> Launch | None:
-    """Read one launcher's variables, and return None unless this process is one of several ranks."""
+    """Read one launcher's variables, and return None unless this process is one
+    of several ranks.
+    """
     count = _read_integer(environment, names.count)
     # In the shell of salloc or srun --pty, only one task runs the commands that the user types.
     is_shell = names.launcher == "srun" and "SLURM_PTY_PORT" in environment
@@ -182,7 +193,8 @@ def _coordinator(environment: Mapping[str, str], names: _Variables) -> str | Non
     host = _first_host(environment, names)
     if not host:
         return None
-    # MASTER_PORT belongs to torch.distributed, and the next port often belongs to the user's next job.
+    # MASTER_PORT belongs to torch.distributed, and the next port often belongs to the
+    # user's next job.
     job = " ".join(environment.get(name, "") for name in names.job)
     port = PORTS[zlib.crc32(job.encode()) % len(PORTS)]
     return join_address(host.strip("[]"), port)
@@ -201,5 +213,7 @@ def _first_host(environment: Mapping[str, str], names: _Variables) -> str | None
 
 
 def _first_node(nodes: str) -> str:
-    """Return the first name in a SLURM node list, such as ``gpu07-ib`` for ``gpu[07-09,12]-ib,login``."""
+    """Return the first name in a SLURM node list, such as ``gpu07-ib``
+    for ``gpu[07-09,12]-ib,login``.
+    """
     return re.sub(r"\[(\d+)[^\]]*\]", r"\1", nodes).split(",")[0]

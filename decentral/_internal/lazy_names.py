@@ -1,7 +1,9 @@
-"""The one table through which the core reaches extensions. Each name is imported when it is first used.
+"""The one table through which the core reaches extensions.
 
-The core reads a name as an attribute of this module, as in ``lazy_names.plot_metric``. Nothing else in the core may import an
-extension, not even inside a function.
+Each name is imported when it is first used.
+
+The core reads a name as an attribute of this module, as in ``lazy_names.plot_metric``. Nothing else
+in the core may import an extension, not even inside a function.
 """
 
 from __future__ import annotations
@@ -17,7 +19,14 @@ NAMES = {
     "data.partitions": ("partition",),
     "data.problems": ("breast_cancer", "csv", "digits", "libsvm"),
     "data.tokens": ("Tokens",),
-    "model.adapters": ("Reversible", "from_equinox", "from_flax", "from_loss", "from_torch", "load_into"),
+    "model.adapters": (
+        "Reversible",
+        "from_equinox",
+        "from_flax",
+        "from_loss",
+        "from_torch",
+        "load_into",
+    ),
     "model.base": ("Model",),
     "model.conventions": ("classification_metrics",),
     "model.flops": ("Operations",),
@@ -55,7 +64,10 @@ def __getattr__(name: str) -> Any:
 
 
 class Kinds(UserDict[str, Any]):
-    """Classes or functions by their ``kind`` in a spec. An entry ``"package:name"`` is imported when it is read."""
+    """Classes or functions by their ``kind`` in a spec.
+
+    An entry ``"package:name"`` is imported when it is read.
+    """
 
     @classmethod
     def of(cls, package: str, **names: str) -> Kinds:

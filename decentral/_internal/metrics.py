@@ -1,4 +1,7 @@
-"""The titles of metrics, and whether lower or higher values are better. This module does not import JAX."""
+"""The titles of metrics, and whether lower or higher values are better.
+
+This module does not import JAX.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,10 @@ _BETTER: dict[Direction, str] = {
 }
 _SUFFIX = r"(_workers|_worst|_stored)?"
 DECIDING = ("suboptimality", "validation_loss", "loss", "validation_accuracy")
-"""The default metrics for ranking runs, in order of preference. The first one that was recorded is used."""
+"""The default metrics for ranking runs, in order of preference.
+
+The first one that was recorded is used.
+"""
 
 METRICS = {
     "validation_loss": ("Validation loss of the averaged model", "loss"),
@@ -33,7 +39,10 @@ METRICS = {
     "squared_gradient_norm": ("Gradient of the averaged model", r"$\|\nabla f(\bar{x})\|^2$"),
     "distance_to_optimum": ("Distance to the optimum", r"mean of $\|x_i - x^{*}\|^2$"),
     "consensus_distance": ("Consensus distance", r"mean of $\|x_i - \bar{x}\|^2$"),
-    "consensus_distance_stored": ("Consensus distance, as stored", r"mean of $\|x_i - \bar{x}\|^2$"),
+    "consensus_distance_stored": (
+        "Consensus distance, as stored",
+        r"mean of $\|x_i - \bar{x}\|^2$",
+    ),
     "train_accuracy": ("Training accuracy", "accuracy"),
     "validation_accuracy_workers": ("Validation accuracy of the workers", "mean accuracy"),
     "validation_accuracy_worst": ("Validation accuracy of the worst worker", "lowest accuracy"),
@@ -57,8 +66,8 @@ def require_direction(metric: str, given: str | None = None, name: str = "direct
     if direction is None:
         raise Conflict(
             name,
-            f"The name of the metric {metric!r} does not show whether higher or lower values are better. "
-            f"Set {name} to 'above' if higher is better, or to 'below' if lower is better.",
+            f"The name of the metric {metric!r} does not show whether higher or lower values are "
+            f"better. Set {name} to 'above' if higher is better, or to 'below' if lower is better.",
         )
     return direction
 

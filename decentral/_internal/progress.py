@@ -42,17 +42,21 @@ def bar(*, shown: bool | None = True, **arguments: Any) -> Any:
         shown = _is_interactive()
         arguments |= {"delay": DELAY_S, "leave": False}
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", TqdmWarning)  # Without ipywidgets, a text bar is good enough.
+        # Without ipywidgets, a text bar is good enough.
+        warnings.simplefilter("ignore", TqdmWarning)
         from tqdm.auto import tqdm
     arguments["desc"] = printable(str(arguments.get("desc", "")), kept="")
-    # The command line wraps stderr to escape control characters, but tqdm needs them to move the cursor.
+    # The command line wraps stderr to escape control characters, but tqdm needs them to
+    # move the cursor.
     file = getattr(sys.stderr, "unescaped", None)
     is_visible = shown and _may_print()
     return tqdm(**arguments, file=file, disable=not is_visible)
 
 
 def log_progress(line: str) -> None:
-    """Print a line once per ``LOG_INTERVAL_S`` of a call if standard error is a file, in which no bar appears."""
+    """Print a line once per ``LOG_INTERVAL_S`` of a call if standard error is a file, in
+    which no bar appears.
+    """
     times_s = _logging_times_s()
     if time.monotonic() - times_s[-1] >= LOG_INTERVAL_S and not _is_interactive() and _may_print():
         times_s.append(time.monotonic())
@@ -73,7 +77,9 @@ def write_line(line: str) -> None:
 
 @contextlib.contextmanager
 def explained_wait(text: str) -> Iterator[None]:
-    """Print what a block is doing if it lasts more than ``DELAY_S``, wherever a bar would appear by default."""
+    """Print what a block is doing if it lasts more than ``DELAY_S``, wherever a bar would
+    appear by default.
+    """
     timer = threading.Timer(DELAY_S, write_line, [text])
     if _is_interactive() and _may_print():
         timer.start()

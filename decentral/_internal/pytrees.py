@@ -20,7 +20,8 @@ PyTree = Any
 def static(default: Any = dataclasses.MISSING, *, kw_only: Any = dataclasses.MISSING) -> Any:
     """Declare a field that stays an ordinary Python value when JAX traces the object.
 
-    A static field can be used as a size or in an ``if``. It must be hashable, and each new value compiles the program again.
+    A static field can be used as a size or in an ``if``. It must be hashable, and each new value
+    compiles the program again.
 
     Args:
         default: The default value of the field. Without one, the field is required.
@@ -40,7 +41,10 @@ def converted(
     kw_only: bool = False,
     is_static: bool = True,
 ) -> Any:
-    """Declare a field of an algorithm that holds ``converter(argument)``. Type checkers know this parameter's name."""
+    """Declare a field of an algorithm that holds ``converter(argument)``.
+
+    Type checkers know this parameter's name.
+    """
     metadata = {"static": is_static, "converter": converter}
     return dataclasses.field(
         default=default, default_factory=default_factory, metadata=metadata, kw_only=kw_only
@@ -54,7 +58,14 @@ def _is_static(field: dataclasses.Field) -> bool:
     # Annotations may be unevaluated strings, so all of them are compared as text.
     text = field.type.__name__ if type(field.type) is type else str(field.type)
     text = re.sub(r"Literal\[.*?\]", "str", text)
-    names = set(re.findall(r"\w+", text)) - {"typing", "Optional", "Union", "None", "tuple", "Tuple"}
+    names = set(re.findall(r"\w+", text)) - {
+        "typing",
+        "Optional",
+        "Union",
+        "None",
+        "tuple",
+        "Tuple",
+    }
     return bool(names) and names <= {"int", "bool", "str"}
 
 
@@ -64,14 +75,18 @@ def pytree(cls: Class) -> Class:
 
     Each field is either static or traced:
 
-    - A static field stays a Python value, and changing it compiles the program again. Fields that are declared with
-      :func:`static` are static. So are fields annotated as ``int``, ``bool``, ``str`` or ``Literal``, including optional ones and tuples.
-    - All other fields are traced. They are the leaves of the pytree, and changing their values needs no new compilation.
+    - A static field stays a Python value, and changing it compiles the program again. Fields that
+      are declared with :func:`static` are static. So are fields annotated as ``int``, ``bool``,
+      ``str`` or ``Literal``, including optional ones and tuples.
+    - All other fields are traced. They are the leaves of the pytree, and changing their values
+      needs no new compilation.
 
-    To have a field traced although it is annotated as ``int``, declare it with ``dataclasses.field(metadata={"static": False})``.
+    To have a field traced although it is annotated as ``int``, declare it
+    with ``dataclasses.field(metadata={"static": False})``.
 
-    The class may validate its fields in ``__post_init__``. That method never sees traced values, because it is skipped when JAX
-    rebuilds an object from its leaves. This is a difference from ``jax.tree_util.register_dataclass``.
+    The class may validate its fields in ``__post_init__``. That method never sees traced values,
+    because it is skipped when JAX rebuilds an object from its leaves. This is a difference
+    from ``jax.tree_util.register_dataclass``.
     """
     cls = dataclasses.dataclass(frozen=True)(cls)
     fields = dataclasses.fields(cls)
@@ -79,7 +94,9 @@ def pytree(cls: Class) -> Class:
     static_names = [field.name for field in fields if _is_static(field)]
 
     def flatten(instance):
-        children = [(jax.tree_util.GetAttrKey(name), getattr(instance, name)) for name in traced_names]
+        children = [
+            (jax.tree_util.GetAttrKey(name), getattr(instance, name)) for name in traced_names
+        ]
         return children, tuple(getattr(instance, name) for name in static_names)
 
     def unflatten(static_values, children):
@@ -99,16 +116,20 @@ def pytree(cls: Class) -> Class:
 class PerWorker:
     """A hyperparameter with one value per worker, for any traced field of an algorithm.
 
-    The methods that take a state see only the value of their own worker. ``PerWorker(numpy.arange(n))`` gives each worker its
-    index. A server sees the value of the worker that it serves.
+    The methods that take a state see only the value of their own worker.
+    ``PerWorker(numpy.arange(n))`` gives each worker its index. A server sees the value of the
+    worker that it serves.
 
     Args:
-        values: An array whose first axis has one entry per worker. Integers and booleans keep their type.
+        values: An array whose first axis has one entry per worker. Integers and booleans
+            keep their type.
 
     Example:
         >>> import decentral
         >>> method = decentral.A2CiD2(0.02, eta=decentral.PerWorker([0.1, 0.1, 0.5, 0.5]))
-        >>> result = decentral.simulate(decentral.problem.quadratic(n=4, d=3), "ring", method, stop=10.0)
+        >>> result = decentral.simulate(
+        ...     decentral.problem.quadratic(n=4, d=3), "ring", method, stop=10.0
+        ... )
     """
 
     values: Any
@@ -116,7 +137,9 @@ class PerWorker:
     def __post_init__(self) -> None:
         values = np.asarray(self.values)
         if values.dtype.kind not in "biuf" or not values.ndim or not np.isfinite(values).all():
-            raise InvalidInput("values", self.values, "an array of finite numbers, with one entry per worker")
+            raise InvalidInput(
+                "values", self.values, "an array of finite numbers, with one entry per worker"
+            )
         object.__setattr__(self, "values", values)
 
     def __eq__(self, other: object) -> bool:
@@ -132,7 +155,9 @@ def is_per_worker(node: object) -> bool:
 
 
 def with_own_arrays(tree: PyTree) -> PyTree:
-    """Copy the NumPy arrays in a user's pytree, so that later edits of them cannot change a result."""
+    """Copy the NumPy arrays in a user's pytree, so that later edits of them cannot
+    change a result.
+    """
     if not any(isinstance(leaf, np.ndarray) for leaf in jax.tree.leaves(tree)):
         return tree
     return jax.tree.map(lambda leaf: leaf.copy() if isinstance(leaf, np.ndarray) else leaf, tree)
@@ -141,5 +166,7 @@ def with_own_arrays(tree: PyTree) -> PyTree:
 def of_worker(tree: PyTree, worker: int | jax.Array) -> PyTree:
     """Replace each ``PerWorker`` in a pytree by one worker's value."""
     return jax.tree.map(
-        lambda node: node.values[worker] if is_per_worker(node) else node, tree, is_leaf=is_per_worker
+        lambda node: node.values[worker] if is_per_worker(node) else node,
+        tree,
+        is_leaf=is_per_worker,
     )

@@ -41,7 +41,8 @@ def worker_keys(roots: Sequence[jax.Array], n: int, workers_per_key: int = 1) ->
         seed_key = jax.random.fold_in(root, 1)
         return jax.vmap(partial(jax.random.fold_in, seed_key))(jnp.arange(n) // workers_per_key)
 
-    return jax.lax.map(of_seed, jnp.stack(roots)).reshape(-1)  # This compiles faster than a second vmap.
+    # This compiles faster than a second vmap.
+    return jax.lax.map(of_seed, jnp.stack(roots)).reshape(-1)
 
 
 def micro_batch_key(key: jax.Array, index: jax.Array) -> jax.Array:
@@ -50,5 +51,7 @@ def micro_batch_key(key: jax.Array, index: jax.Array) -> jax.Array:
 
 
 def stage_key(key: jax.Array, streams: PyTree) -> PyTree:
-    """Derive a stage's random key from that of the batch and from its entry of ``Stages.streams``."""
+    """Derive a stage's random key from that of the batch and from its entry
+    of ``Stages.streams``.
+    """
     return jax.tree.map(lambda stream: jax.random.fold_in(key, stream), streams)

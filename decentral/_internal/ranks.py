@@ -1,6 +1,8 @@
-"""The place of this process among the ranks of a job, and the exchange of small values between them.
+"""The place of this process among the ranks of a job, and the exchange of small
+values between them.
 
-A single process is a job of one rank, for which all functions here return at once. All ranks must make the same calls.
+A single process is a job of one rank, for which all functions here return at once. All ranks must
+make the same calls.
 """
 
 from __future__ import annotations
@@ -24,7 +26,10 @@ Value = TypeVar("Value")
 
 
 class Connection(NamedTuple):
-    """The functions through which connected ranks work together. ``decentral.ranks.initialize`` provides them."""
+    """The functions through which connected ranks work together.
+
+    ``decentral.ranks.initialize`` provides them.
+    """
 
     exchange: Callable[[Any, str], list[Any]]
     collective: Callable[..., AbstractContextManager]
@@ -56,21 +61,27 @@ def is_first() -> bool:
 def _connected() -> Connection:
     if connection is None:
         message = (
-            f"This process is one of {count()} ranks, but they are not connected. Call decentral.ranks.initialize() at the "
-            "start of the script, before the first JAX array is created. If the processes should each run their own "
-            f"simulations, set {INDEPENDENT}=1."
+            f"This process is one of {count()} ranks, but they are not connected. Call "
+            "decentral.ranks.initialize() at the start of the script, before the first JAX array "
+            "is created. If the processes should each run their own simulations, "
+            f"set {INDEPENDENT}=1."
         )
         raise Conflict("ranks", message)
     return connection
 
 
 def collective(*common_errors: type[Exception]) -> AbstractContextManager:
-    """Mark a block in which ranks send arrays to each other, so that any exception but ``common_errors`` must end the job."""
+    """Mark a block in which ranks send arrays to each other, so that any exception but
+    ``common_errors`` must end the job.
+    """
     return nullcontext() if connection is None else connection.collective(*common_errors)
 
 
 def on_failure(handler: Callable[[Any], str]) -> AbstractContextManager:
-    """Have another thread of rank 0 call ``handler`` if the job ends inside the block. It may return advice."""
+    """Have another thread of rank 0 call ``handler`` if the job ends inside the block.
+
+    It may return advice.
+    """
     return nullcontext() if connection is None else connection.on_failure(handler)
 
 
@@ -106,7 +117,10 @@ def barrier(name: str) -> None:
 
 
 def on_first(function: Callable[[], Value], name: str = "a decision of rank 0") -> Value:
-    """Call a function on rank 0 only, and return its JSON result on all ranks. If it raises an error, all ranks do."""
+    """Call a function on rank 0 only, and return its JSON result on all ranks.
+
+    If it raises an error, all ranks do.
+    """
     if is_first():
         try:
             value = function()
@@ -126,7 +140,9 @@ def on_first(function: Callable[[], Value], name: str = "a decision of rank 0") 
 
 
 def first_only(function: Callable[Arguments, None]) -> Callable[Arguments, None]:
-    """Return a function that calls ``function`` on rank 0, and returns at once on the other ranks."""
+    """Return a function that calls ``function`` on rank 0, and returns at once on
+    the other ranks.
+    """
 
     @functools.wraps(function)
     def guarded(*arguments: Arguments.args, **keywords: Arguments.kwargs) -> None:
@@ -137,15 +153,21 @@ def first_only(function: Callable[Arguments, None]) -> Callable[Arguments, None]
 
 
 def require_one_process(work: str) -> None:
-    """Raise ``Conflict`` on several ranks, for work that they cannot share. ``work`` is the subject of the message."""
+    """Raise ``Conflict`` on several ranks, for work that they cannot share.
+
+    ``work`` is the subject of the message.
+    """
     if count() > 1:
         message = (
-            f"{work} would run once on each of the {count()} ranks, because only simulations are divided among ranks. Start it "
-            f"without torchrun, srun or mpirun. If each process has its own work, set {INDEPENDENT}=1."
+            f"{work} would run once on each of the {count()} ranks, because only simulations are "
+            "divided among ranks. Start it without torchrun, srun or mpirun. If each process has "
+            f"its own work, set {INDEPENDENT}=1."
         )
         raise Conflict("ranks", message)
 
 
 def distributed_state() -> Any:
-    """Return the state of ``jax.distributed`` if this process is a connected rank, without importing JAX."""
+    """Return the state of ``jax.distributed`` if this process is a connected rank,
+    without importing JAX.
+    """
     return None if is_independent() else compat.distributed_state()

@@ -7,7 +7,9 @@ from typing import Any, NamedTuple, TypeAlias
 
 
 class Unit(NamedTuple):
-    """A unit of ``size`` base units, which is used for values of at least ``threshold`` base units."""
+    """A unit of ``size`` base units, which is used for values of at least
+    ``threshold`` base units.
+    """
 
     threshold: float
     size: float
@@ -26,20 +28,33 @@ UNITS: dict[str, tuple[Unit, ...]] = {
     "count": (Unit(0, 1, ""), *_decimal_units("millions", "billions", "trillions", smallest=1e6)),
     "hertz": _decimal_units("Hz", "kHz", "MHz", "GHz"),
     "joules": _decimal_units("nJ", "µJ", "mJ", "J", "kJ", "MJ", "GJ", "TJ", smallest=1e-9),
-    "seconds": (Unit(0, 1, "s"), Unit(1e-12, 1e-3, "ms"), Unit(0.1, 1, "s"), Unit(36_000, 3600, "h")),
-    "short count": (Unit(0, 1, ""), Unit(1e4, 1e3, "k"), *_decimal_units("M", "B", "T", smallest=1e6)),
+    "seconds": (
+        Unit(0, 1, "s"),
+        Unit(1e-12, 1e-3, "ms"),
+        Unit(0.1, 1, "s"),
+        Unit(36_000, 3600, "h"),
+    ),
+    "short count": (
+        Unit(0, 1, ""),
+        Unit(1e4, 1e3, "k"),
+        *_decimal_units("M", "B", "T", smallest=1e6),
+    ),
 }
 """The units of each quantity, from the smallest to the largest."""
 
 
 def unit_for(value: float, quantity: str) -> Unit:
-    """Return the largest unit of a quantity whose threshold the value reaches, or else the smallest unit."""
+    """Return the largest unit of a quantity whose threshold the value reaches, or else
+    the smallest unit.
+    """
     units = UNITS[quantity]
     return next((unit for unit in reversed(units) if abs(value) >= unit.threshold), units[0])
 
 
 def format_number(value: float, quantity: str = "short count") -> str:
-    """Format a value with three significant digits and a unit of ``UNITS``, as in "1.25 GB" or "6.74B"."""
+    """Format a value with three significant digits and a unit of ``UNITS``, as in
+    "1.25 GB" or "6.74B".
+    """
     if not math.isfinite(value):
         return str(float(value))
     unit = unit_for(float(f"{value:.3g}"), quantity)

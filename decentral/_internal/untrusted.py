@@ -1,4 +1,6 @@
-"""Guards against the code and configuration that dependencies read from a folder, which may be someone else's."""
+"""Guards against the code and configuration that dependencies read from a folder, which may
+be someone else's.
+"""
 
 from __future__ import annotations
 
@@ -25,20 +27,27 @@ _CHANGING_DIRECTORY = threading.Lock()
 
 
 def ignore_local_configuration() -> None:
-    """Keep dependencies from reading their configuration from the working directory of this process."""
+    """Keep dependencies from reading their configuration from the working directory
+    of this process.
+    """
     for package in _READ_ON_IMPORT:
         _import_elsewhere(package)
 
 
 def import_numba() -> ModuleType:
-    """Return the module ``numba``, which then ignores its configuration file in any working directory."""
+    """Return the module ``numba``, which then ignores its configuration file in any
+    working directory.
+    """
     _import_elsewhere("numba")
     return _import("numba")
 
 
 def _import_elsewhere(package: str) -> None:
-    """Import a package from within a trusted directory if the working directory has its configuration file."""
-    # Neither package has a switch for its file. The lock is for Dask, which runs several tasks in one process.
+    """Import a package from within a trusted directory if the working directory has its
+    configuration file.
+    """
+    # Neither package has a switch for its file. The lock is for Dask, which runs several
+    # tasks in one process.
     with _CHANGING_DIRECTORY:
         if package not in sys.modules and os.path.exists(_READ_ON_IMPORT[package]):
             with contextlib.chdir(Path(__file__).parent):
@@ -63,9 +72,9 @@ def check_wandb_settings(folder: Path) -> None:
         text = files.read_text(path, "log", "readable settings of Weights & Biases")
         if not all(_HARMLESS_WANDB_LINE.fullmatch(line) for line in text.splitlines()):
             message = (
-                f"{path} sets more than the mode and the project, so it could send your API key or your logs to someone else. "
-                "Remove the file. If you wrote it, move its settings to ~/.config/wandb/settings, or use environment variables "
-                "such as WANDB_ENTITY."
+                f"{path} sets more than the mode and the project, so it could send your API key or "
+                "your logs to someone else. Remove the file. If you wrote it, move its settings to "
+                "~/.config/wandb/settings, or use environment variables such as WANDB_ENTITY."
             )
             raise Conflict("log", message, str(path))
 
@@ -79,23 +88,28 @@ def check_wandb_links(folder: Path) -> None:
             if path.relative_to(root).parts[1:] == ("logs", "debug-core.log") and not path.is_dir():
                 continue
             if not Path(os.path.realpath(path)).is_relative_to(inside):
-                message = f"{path} is a symbolic link, through which wandb could reach other files. Remove the link."
+                message = (
+                    f"{path} is a symbolic link, through which wandb could reach other files. "
+                    "Remove the link."
+                )
                 raise Conflict("log", message, str(path))
 
 
 @contextlib.contextmanager
 def safe_path() -> Iterator[None]:
-    """Keep the working directory out of ``sys.path`` in Python processes that are started inside this context.
+    """Keep the working directory out of ``sys.path`` in Python processes that are started
+    inside this context.
 
-    Libraries such as loky and submitit start their helper and worker processes with ``python -c`` or ``python -m``. Both forms
-    import from the working directory first. Without this context, an untrusted file there, such as ``multiprocessing.py``, would
-    be executed.
+    Libraries such as loky and submitit start their helper and worker processes with ``python -c``
+    or ``python -m``. Both forms import from the working directory first. Without this context, an
+    untrusted file there, such as ``multiprocessing.py``, would be executed.
     """
     with contextlib.ExitStack() as restore:
         if not os.environ.get("PYTHONSAFEPATH"):
             os.environ["PYTHONSAFEPATH"] = "1"
             restore.callback(os.environ.pop, "PYTHONSAFEPATH", None)
         if sys.flags.ignore_environment and not sys.flags.safe_path:
-            # pipx runs commands with -E. multiprocessing passes that flag on, so its children would ignore the variable.
+            # pipx runs commands with -E. multiprocessing passes that flag on, so its children would
+            # ignore the variable.
             restore.enter_context(compat.interpreter_flag("-P"))
         yield

@@ -1,4 +1,6 @@
-"""Optimization algorithms, each defined by pure functions of one worker's state, and their optimizers and compressors."""
+"""Optimization algorithms, each defined by pure functions of one worker's state, and their
+optimizers and compressors.
+"""
 
 import lazy_loader
 

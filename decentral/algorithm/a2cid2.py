@@ -55,8 +55,8 @@ class A2CiD2State(NamedTuple):
 class A2CiD2(WithOptimizer[A2CiD2State]):
     r"""A2CiD2, which accelerates asynchronous gossip SGD with a continuous momentum.
 
-    Each worker i has two copies of its parameters, :math:`x_i` and :math:`\tilde x_i`, which both start at the initial model.
-    They follow
+    Each worker i has two copies of its parameters, :math:`x_i` and :math:`\tilde x_i`, which both
+    start at the initial model. They follow
 
     .. math::
 
@@ -67,67 +67,83 @@ class A2CiD2(WithOptimizer[A2CiD2State]):
 
     The three terms of each equation are:
 
-    - The momentum. Between events, the two copies approach each other. Their mean is constant, and their difference decays as
-      :math:`e^{-2 \eta t}`.
-    - The gradient steps. :math:`G_i` is the running sum of worker i's stochastic gradients. Both copies receive the same
-      optimizer steps.
-    - The exchanges. :math:`M_{ij}` is a Poisson process that counts the exchanges between workers i and j. An exchange conserves
-      the sum of :math:`x` over the workers, and also the sum of :math:`\tilde x`. At any time, these two sums are equal.
+    - The momentum. Between events, the two copies approach each other. Their mean is constant, and
+      their difference decays as :math:`e^{-2 \eta t}`.
+    - The gradient steps. :math:`G_i` is the running sum of worker i's stochastic gradients. Both
+      copies receive the same optimizer steps.
+    - The exchanges. :math:`M_{ij}` is a Poisson process that counts the exchanges between workers i
+      and j. An exchange conserves the sum of :math:`x` over the workers, and also the sum of
+      :math:`\tilde x`. At any time, these two sums are equal.
 
-    The communication graph, weighted by its exchange rates, enters through two constants. :math:`\chi_1` is the inverse of the
-    algebraic connectivity, and :math:`\chi_2` is half the largest effective resistance of an edge. The convergence rate depends
-    on :math:`\sqrt{\chi_1 \chi_2}`, whereas the rate of plain :class:`Gossip` depends on :math:`\chi_1`. On the complete graph,
-    the defaults reduce A2CiD2 to gossip.
+    The communication graph, weighted by its exchange rates, enters through two constants.
+    :math:`\chi_1` is the inverse of the algebraic connectivity, and :math:`\chi_2` is half the
+    largest effective resistance of an edge. The convergence rate depends on
+    :math:`\sqrt{\chi_1 \chi_2}`, whereas the rate of plain :class:`Gossip` depends on
+    :math:`\chi_1`. On the complete graph, the defaults reduce A2CiD2 to gossip.
 
-    By default, we follow these equations. The authors' code orders the operations differently, which ``order="released"``
-    imitates. Even with that order, our implementation differs from the authors' code in three ways:
+    By default, we follow these equations. The authors' code orders the operations differently,
+    which ``order="released"`` imitates. Even with that order, our implementation differs from the
+    authors' code in three ways:
 
-    - Our momentum uses the simulated time. The authors' code uses wall-clock time, divided by a running mean of the worker's time
-      per gradient.
+    - Our momentum uses the simulated time. The authors' code uses wall-clock time, divided by a
+      running mean of the worker's time per gradient.
     - We apply the updates of a worker one at a time, so there are no race conditions.
     - We support zero momentum and the complete graph, on which the authors' code fails.
 
-    The timing of the authors' code is a property of the protocol. ``Rendezvous(pairing="released")`` selects it.
+    The timing of the authors' code is a property of the protocol.
+    ``Rendezvous(pairing="released")`` selects it.
 
     Args:
-        optimizer: The optimizer of each worker, as an :class:`~decentral.Optimizer`, a dict of its arguments or an optax
-            transformation. The learning rate defaults to :math:`\gamma = 1 / (16 L (1 + \sqrt{\chi_1 \chi_2}))`, where L is the
-            smoothness constant. As far as we know, this is the step size of the paper's Proposition 3.6
-            (not checked against the paper).
-        eta: The rate :math:`\eta` of the momentum. It is per time unit, which is usually a worker's mean time per gradient (see
-            :meth:`~decentral.Algorithm.flow`). The default is :math:`1 / (2 \sqrt{\chi_1 \chi_2})`.
+        optimizer: The optimizer of each worker, as an :class:`~decentral.Optimizer`, a dict of its
+            arguments or an optax transformation. The learning rate defaults to
+            :math:`\gamma = 1 / (16 L (1 + \sqrt{\chi_1 \chi_2}))`, where L is the smoothness
+            constant. As far as we know, this is the step size of the paper's Proposition 3.6 (not
+            checked against the paper).
+        eta: The rate :math:`\eta` of the momentum. It is per time unit, which is usually a worker's
+            mean time per gradient (see :meth:`~decentral.Algorithm.flow`). The default
+            is :math:`1 / (2 \sqrt{\chi_1 \chi_2})`.
         alpha: The averaging step :math:`\alpha` of :math:`x`.
         alpha_tilde: The averaging step :math:`\tilde\alpha` of :math:`\tilde x`. The default is
             :math:`\frac12 \sqrt{\chi_1 / \chi_2}`.
-        order: The order of operations at an event. With ``"sde"``, a worker first applies the momentum for the elapsed time, and
-            then computes its gradient or message, as in the paper's equations. With ``"released"``, it applies the momentum
-            afterward, as in the authors' code. The receiver then compares a message from before the momentum with its own
-            parameters from after the momentum. As a result, exchanges do not conserve the sums of :math:`x` and :math:`\tilde x`,
-            and consensus is slower.
-        compressor: The compressor of the transmitted models: ``"fp16"``, ``"bf16"`` or ``"int8"``, which sends a quarter of the
-            bytes of float32. Both workers apply the difference of the decoded messages, so exchanges still conserve the sums of
-            :math:`x` and :math:`\tilde x` with ``order="sde"``. The default momentum amplifies the error of coarser compressors,
-            so they are rejected unless ``eta`` and ``alpha_tilde`` are given. :class:`~decentral.CHOCO` is designed for them.
-            Even the error of ``"int8"``, up to 1% of a tensor's largest entry, is amplified, so fine-tune with ``"fp16"``.
-        rescale: ``"none"``, or ``"realized_rate"`` to divide each worker's steps by its relative speed (its gradient rate
-            without outages, over the mean rate of all workers). This removes the bias toward the data of fast workers.
-        step_sizes: The rule for step sizes if the links have delays. ``"cluster"`` scales down the averaging step on such links,
-            and includes the delays in :math:`\chi_1` and :math:`\chi_2`. It also raises the default ``alpha_tilde`` and lowers
-            the default ``eta`` by a common factor of at most 2. This rule is ours (:doc:`/delays`). ``"paper"`` keeps
-            the paper's constants, with which the method diverges on a ring once delays reach about half the time of a gradient.
+        order: The order of operations at an event. With ``"sde"``, a worker first applies the
+            momentum for the elapsed time, and then computes its gradient or message, as in the
+            paper's equations. With ``"released"``, it applies the momentum afterward, as in the
+            authors' code. The receiver then compares a message from before the momentum with its
+            own parameters from after the momentum. As a result, exchanges do not conserve the sums
+            of :math:`x` and :math:`\tilde x`, and consensus is slower.
+        compressor: The compressor of the transmitted models: ``"fp16"``, ``"bf16"`` or ``"int8"``,
+            which sends a quarter of the bytes of float32. Both workers apply the difference of the
+            decoded messages, so exchanges still conserve the sums of :math:`x` and :math:`\tilde x`
+            with ``order="sde"``. The default momentum amplifies the error of coarser compressors,
+            so they are rejected unless ``eta`` and ``alpha_tilde`` are given.
+            :class:`~decentral.CHOCO` is designed for them. Even the error of ``"int8"``, up to 1%
+            of a tensor's largest entry, is amplified, so fine-tune with ``"fp16"``.
+        rescale: ``"none"``, or ``"realized_rate"`` to divide each worker's steps by its relative
+            speed (its gradient rate without outages, over the mean rate of all workers). This
+            removes the bias toward the data of fast workers.
+        step_sizes: The rule for step sizes if the links have delays. ``"cluster"`` scales down the
+            averaging step on such links, and includes the delays in :math:`\chi_1` and
+            :math:`\chi_2`. It also raises the default ``alpha_tilde`` and lowers the default
+            ``eta`` by a common factor of at most 2. This rule is ours (:doc:`/delays`). ``"paper"``
+            keeps the paper's constants, with which the method diverges on a ring once delays reach
+            about half the time of a gradient.
 
     Example:
         >>> import decentral
         >>> problem = decentral.problem.quadratic(n=16, d=3, heterogeneity=1.0)
         >>> a2cid2 = decentral.A2CiD2({"kind": "sgd", "learning_rate": 0.02})
-        >>> result = decentral.simulate(problem, decentral.topology.named("ring", n=16), a2cid2, stop=100.0)
-        >>> print(f"{result.algorithm.eta:.2f} {result.algorithm.alpha_tilde:.2f}")  # The defaults for this graph.
+        >>> result = decentral.simulate(
+        ...     problem, decentral.topology.named("ring", n=16), a2cid2, stop=100.0
+        ... )
+        >>> # The defaults for this graph.
+        >>> print(f"{result.algorithm.eta:.2f} {result.algorithm.alpha_tilde:.2f}")
         0.14 1.87
 
     References:
-        Nabli, Belilovsky, Oyallon: A2CiD2: Accelerating asynchronous communication in decentralized deep learning, NeurIPS 2023.
-        The equations and the defaults of ``eta``, ``alpha`` and ``alpha_tilde`` are checked against the authors' code,
-        https://github.com/AdelNabli/ACiD (commit 89393fd).
+        Nabli, Belilovsky, Oyallon: A2CiD2: Accelerating asynchronous communication in decentralized
+        deep learning, NeurIPS 2023. The equations and the defaults of ``eta``, ``alpha`` and
+        ``alpha_tilde`` are checked against the authors' code, https://github.com/AdelNabli/ACiD
+        (commit 89393fd).
     """
 
     eta: float | None = None
@@ -151,35 +167,53 @@ class A2CiD2(WithOptimizer[A2CiD2State]):
     def resolve(self, problem: Problem | None, environment: Environment | None) -> A2CiD2:
         """Return a copy of the algorithm in which unset hyperparameters have their default values.
 
-        The momentum rate ``eta`` and the averaging step ``alpha_tilde`` are computed from the communication graph. The learning
-        rate also depends on the problem's smoothness constant.
+        The momentum rate ``eta`` and the averaging step ``alpha_tilde`` are computed from the
+        communication graph. The learning rate also depends on the problem's smoothness constant.
 
         Args:
             problem: The optimization problem, which provides the smoothness constant ``L``.
             environment: The run's communication graph and rates, or None if they are unknown.
         """
         optimizer = as_optimizer(self.optimizer)
-        if self.eta is not None and self.alpha_tilde is not None and not optimizer.needs_learning_rate:
+        if (
+            self.eta is not None
+            and self.alpha_tilde is not None
+            and not optimizer.needs_learning_rate
+        ):
             return self._with_optimizer(optimizer, problem)
-        if environment is not None and environment.topology.n == 1 and not optimizer.needs_learning_rate:
-            # A single worker never exchanges, so its two copies stay equal and neither constant has an effect.
+        if (
+            environment is not None
+            and environment.topology.n == 1
+            and not optimizer.needs_learning_rate
+        ):
+            # A single worker never exchanges, so its two copies stay equal and neither
+            # constant has an effect.
             return fill(self._with_optimizer(optimizer, problem), eta=0.0, alpha_tilde=self.alpha)
         if is_coarse(self.compressor) and (self.eta is None or self.alpha_tilde is None):
             raise Conflict(
                 "algorithm.compressor",
-                f"A2CiD2 sends whole models, and its default momentum amplifies the error of {self.compressor!r}, so the run "
-                "may diverge. Use 'int8', 'fp16' or 'bf16', use CHOCO for stronger compression, or set eta and alpha_tilde.",
+                "A2CiD2 sends whole models, and its default momentum amplifies the error of "
+                f"{self.compressor!r}, so the run may diverge. Use 'int8', 'fp16' or 'bf16', use "
+                "CHOCO for stronger compression, or set eta and alpha_tilde.",
                 self.compressor,
             )
-        advice = "A2CiD2's defaults depend on the graph. Pass a topology, or set eta, alpha_tilde and optimizer.learning_rate."
+        advice = (
+            "A2CiD2's defaults depend on the graph. Pass a topology, or set eta, alpha_tilde "
+            "and optimizer.learning_rate."
+        )
         # The constants of `delayed` include the link delays. `known` raises if there is no graph.
-        graph = environment and (environment.delayed if self.step_sizes == "cluster" else environment)
+        graph = environment and (
+            environment.delayed if self.step_sizes == "cluster" else environment
+        )
         chi_1 = known("chi_1", graph and graph.chi_1, advice)
         chi_2 = known("chi_2", graph and graph.chi_2, advice)
         root = math.sqrt(chi_1 * chi_2)
-        with_learning_rate = self._with_optimizer(theory_learning_rate(optimizer, problem, root), problem)
-        # Stability depends only on eta * alpha_tilde. Delays raise the steady-state error, and a larger alpha_tilde lowers it.
-        # mean_weight is the mean factor by which the delays damp an exchange.
+        with_learning_rate = self._with_optimizer(
+            theory_learning_rate(optimizer, problem, root), problem
+        )
+        # Stability depends only on eta * alpha_tilde. Delays raise the steady-state error, and a
+        # larger alpha_tilde lowers it. mean_weight is the mean factor by which the delays
+        # damp an exchange.
         delay_factor = min(1 / graph.mean_weight, 2.0) if isinstance(graph, DelayedGossip) else 1.0
         return fill(
             with_learning_rate,
@@ -200,13 +234,17 @@ class A2CiD2(WithOptimizer[A2CiD2State]):
             optax.apply_updates(state.x, step), optax.apply_updates(state.x_tilde, step), optimizer
         )
 
-    def message(self, state: A2CiD2State, local: Local, key: jax.Array) -> tuple[PyTree, A2CiD2State]:
+    def message(
+        self, state: A2CiD2State, local: Local, key: jax.Array
+    ) -> tuple[PyTree, A2CiD2State]:
         return compress(self.compressor, state.x, key), state
 
     def decode(self, message: PyTree) -> PyTree:
         return decompress(message)
 
-    def receive(self, state: A2CiD2State, message: PyTree, mine: PyTree, weight: jax.Array) -> A2CiD2State:
+    def receive(
+        self, state: A2CiD2State, message: PyTree, mine: PyTree, weight: jax.Array
+    ) -> A2CiD2State:
         mine = state.x if self.reads_before_flow else mine
 
         def leaf(x, x_tilde, ours, theirs):

@@ -13,23 +13,29 @@ from decentral.protocol.base import Environment
 Own = TypeVar("Own", bound="Accelerated")
 
 TRACED = {"static": False}
-"""Field metadata for an integer that JAX traces, because it depends on the graph and may differ between the seeds of a run."""
+"""Field metadata for an integer that JAX traces, because it depends on the graph and may differ
+between the seeds of a run.
+"""
 
 
 @pytree
 class Accelerated(Algorithm[StateT]):
-    """The base class of methods whose constants follow from the problem's strong convexity and smoothness, and from the graph.
+    """The base class of methods whose constants follow from the problem's strong convexity and
+    smoothness, and from the graph.
 
     Args:
-        mu: The strong convexity constant of every local objective :math:`f_i`. By default it is taken from the problem.
-        L: The smoothness constant of every local objective :math:`f_i`. By default it is taken from the problem.
+        mu: The strong convexity constant of every local objective :math:`f_i`. By default it is
+            taken from the problem.
+        L: The smoothness constant of every local objective :math:`f_i`. By default it is taken
+            from the problem.
     """
 
     mu: float | None = dataclasses.field(default=None, kw_only=True)
     L: float | None = dataclasses.field(default=None, kw_only=True)
 
     def constants(self, mu: float, smooth: float, environment: Any) -> dict[str, Any]:
-        """Return a dict with the theoretical value of each of the method's hyperparameters, keyed by field name.
+        """Return a dict with the theoretical value of each of the method's hyperparameters,
+        keyed by field name.
 
         Args:
             mu: The strong convexity constant.
@@ -47,26 +53,29 @@ class Accelerated(Algorithm[StateT]):
     def resolve(self: Own, problem: Problem | None, environment: Environment | None) -> Own:
         """Return a copy in which every unset step size or constant has its theoretical value.
 
-        The values follow from the strong convexity ``problem.mu``, the smoothness ``problem.L`` and the communication graph.
+        The values follow from the strong convexity ``problem.mu``, the smoothness ``problem.L`` and
+        the communication graph.
 
         Raises:
-            InvalidInput: A required constant is unknown, or ``mu > L``. It is also raised if the method needs gradients of the
-                convex conjugate (a dual oracle) and the problem does not provide them.
+            InvalidInput: A required constant is unknown, or ``mu > L``. It is also raised if the
+                method needs gradients of the convex conjugate (a dual oracle) and the problem does
+                not provide them.
         """
         if self.oracle == "dual" and problem is not None and not problem.has_dual:
             raise Conflict(
                 "problem.kind",
-                f"{type(self).__name__} needs a dual oracle (the gradient of the convex conjugate of each local "
-                f"objective), but the problem {problem.name!r} has none. Use a strongly convex quadratic or least_squares "
-                "problem, or pass dual= to from_sample_loss.",
+                f"{type(self).__name__} needs a dual oracle (the gradient of the convex conjugate "
+                f"of each local objective), but the problem {problem.name!r} has none. Use a "
+                "strongly convex quadratic or least_squares problem, or pass dual= "
+                "to from_sample_loss.",
                 problem.name,
             )
         names = self._unset()
         if environment is None and names:
             raise Conflict(
                 names[0],
-                f"{type(self).__name__} computes the default of {names[0]} from the graph, but the run has no topology. "
-                f"Pass a topology, or set {names[0]}.",
+                f"{type(self).__name__} computes the default of {names[0]} from the graph, but the "
+                f"run has no topology. Pass a topology, or set {names[0]}.",
             )
         return self._filled(problem, environment)
 
@@ -75,7 +84,9 @@ class Accelerated(Algorithm[StateT]):
         value = getattr(self, name)
         if value is None:
             value = getattr(problem, name, None)
-        return known(name, value, f"Use a {kind} problem that provides {name}, or set algorithm.{name}.")
+        return known(
+            name, value, f"Use a {kind} problem that provides {name}, or set algorithm.{name}."
+        )
 
     def _filled(self: Own, problem: Problem | None, environment: Environment | None) -> Own:
         if not self._unset():

@@ -23,13 +23,13 @@ class ADOMState(NamedTuple):
         x: The worker's parameters.
         y: The dual variable that is updated with the local gradients.
         z: The dual variable of the consensus constraint.
-        m: The error-feedback buffer. It holds the first vector of ``sent`` after the previous round's mixing steps, and is added
-            to the next message.
+        m: The error-feedback buffer. It holds the first vector of ``sent`` after the previous
+            round's mixing steps, and is added to the next message.
         x_f: The extrapolated point of ``x``.
         y_f: The extrapolated point of ``y``.
         z_f: The extrapolated point of ``z``.
-        sent: The two vectors that the worker sends in the first mixing step of this round. In the notation of :class:`ADOM`, they
-            are ``(gamma / nu * (y_g + z_g) + m, y_g + z_g)``.
+        sent: The two vectors that the worker sends in the first mixing step of this round. In the
+            notation of :class:`ADOM`, they are ``(gamma / nu * (y_g + z_g) + m, y_g + z_g)``.
         now: The value of the pair ``sent`` after the mixing steps completed so far.
         step: The number of mixing steps completed in this round, int32.
     """
@@ -48,59 +48,75 @@ class ADOMState(NamedTuple):
 
 @pytree
 class ADOM(Accelerated[ADOMState]):
-    r"""ADOM+, an accelerated primal method for smooth, strongly convex problems on time-varying communication graphs.
+    r"""ADOM+, an accelerated primal method for smooth, strongly convex problems on time-varying
+    communication graphs.
 
-    Each worker has parameters x, two dual variables y and z, and an error-feedback buffer m. For Nesterov acceleration, it also
-    keeps the extrapolated points :math:`x_f`, :math:`y_f` and :math:`z_f`. A round starts from
-    :math:`x_g = \tau_1 x + (1 - \tau_1) x_f`, and from :math:`y_g` and :math:`z_g`, which are defined in the same way with
-    :math:`\sigma_1` in place of :math:`\tau_1`.
+    Each worker has parameters x, two dual variables y and z, and an error-feedback buffer m. For
+    Nesterov acceleration, it also keeps the extrapolated points :math:`x_f`, :math:`y_f` and
+    :math:`z_f`. A round starts from :math:`x_g = \tau_1 x + (1 - \tau_1) x_f`, and from :math:`y_g`
+    and :math:`z_g`, which are defined in the same way with :math:`\sigma_1` in place
+    of :math:`\tau_1`.
 
-    Let W be the mixing matrix, and let P be :math:`I - W`, scaled so that its largest eigenvalue is 1. With :math:`\nabla f` for
-    the stacked local gradients and a plus sign for new values, a round computes
+    Let W be the mixing matrix, and let P be :math:`I - W`, scaled so that its largest eigenvalue
+    is 1. With :math:`\nabla f` for the stacked local gradients and a plus sign for new values,
+    a round computes
 
     .. math::
 
         x^+ &= x + \eta \alpha (x_g - x^+) - \eta (\nabla f(x_g) - \nu x_g - y^+) \\
-        y^+ &= y + \theta \beta (\nabla f(x_g) - \nu x_g - y^+) - \theta ((y_g + z_g) / \nu + x^+) \\
+        y^+ &= y + \theta \beta (\nabla f(x_g) - \nu x_g - y^+)
+        - \theta ((y_g + z_g) / \nu + x^+) \\
         x_f^+ &= x_g + \tau_2 (x^+ - x), \qquad y_f^+ = y_g + \sigma_2 (y^+ - y) \\
         m^+ &= (I - P) (\tfrac{\gamma}{\nu} (y_g + z_g) + m) \\
-        z^+ &= z + \gamma \delta (z_g - z) - P (\tfrac{\gamma}{\nu} (y_g + z_g) + m), \qquad z_f^+ = z_g - \zeta P (y_g + z_g)
+        z^+ &= z + \gamma \delta (z_g - z)
+        - P (\tfrac{\gamma}{\nu} (y_g + z_g) + m), \qquad z_f^+ = z_g - \zeta P (y_g + z_g)
 
-    The first two equations are implicit, and are solved together for :math:`x^+` and :math:`y^+`. P is applied to two vectors, so
-    each message is twice the size of the model. The metrics are evaluated at :math:`x`.
+    The first two equations are implicit, and are solved together for :math:`x^+` and :math:`y^+`. P
+    is applied to two vectors, so each message is twice the size of the model. The metrics are
+    evaluated at :math:`x`.
 
-    The method's complexity is optimal with *multi-consensus*, which means that each gradient is followed by T mixing steps
-    instead of one. :math:`I - P` is then the product of these steps on T consecutive graphs.
+    The method's complexity is optimal with *multi-consensus*, which means that each gradient is
+    followed by T mixing steps instead of one. :math:`I - P` is then the product of these steps on T
+    consecutive graphs.
 
-    By default, :math:`W = I - \Lambda / \lambda_{\max}(\Lambda)`, where :math:`\Lambda` is the Laplacian of the graph. Any
-    sequence of symmetric mixing matrices on connected graphs is supported.
+    By default, :math:`W = I - \Lambda / \lambda_{\max}(\Lambda)`, where :math:`\Lambda` is the
+    Laplacian of the graph. Any sequence of symmetric mixing matrices on connected
+    graphs is supported.
 
     Our implementation differs in two ways from the reference implementation (see the references):
 
-    - Our :math:`y` starts at :math:`-\nu x`, which preserves a warm start, and :math:`m` at zero. The reference implementation
-      draws them from N(0, I).
-    - We apply the T matrices of a round in chronological order, whereas the reference implementation applies them in reverse.
+    - Our :math:`y` starts at :math:`-\nu x`, which preserves a warm start, and :math:`m` at zero.
+      The reference implementation draws them from N(0, I).
+    - We apply the T matrices of a round in chronological order, whereas the reference
+      implementation applies them in reverse.
 
     Args:
-        multi_consensus: Whether a round has :math:`T = \lceil r \ln 2 \rceil` mixing steps instead of one. Here r is the ratio of
-            the largest to the smallest positive eigenvalue of :math:`I - W`, in the worst case over all rounds.
+        multi_consensus: Whether a round has :math:`T = \lceil r \ln 2 \rceil` mixing steps instead
+            of one. Here r is the ratio of the largest to the smallest positive eigenvalue of
+            :math:`I - W`, in the worst case over all rounds.
         mixings: T, the number of mixing steps per round. It overrides ``multi_consensus``.
-        scale: The factor that turns :math:`I - W` into P. The default is the inverse of the largest eigenvalue of :math:`I - W`
-            over all rounds.
-        tau_1, tau_2, sigma_1, sigma_2, eta, alpha, beta, delta, nu, gamma, theta, zeta: The constants of the equations above. The
-            defaults are :math:`\tau_2 = \sqrt{\mu/L}`, :math:`\tau_1 = 1/(1/\tau_2 + 1/2)`, :math:`\sigma_2 = \tau_2/(16 \chi)`,
-            :math:`\sigma_1 = 1/(1/\sigma_2 + 1/2)`, :math:`\eta = 1/(L \tau_2)`, :math:`\alpha = \nu = \mu/2`,
-            :math:`\beta = 1/(2L)`, :math:`\delta = 1/(17 L)`, :math:`\gamma = \nu/(14 \sigma_2 \chi^2)`,
-            :math:`\theta = \nu/(4 \sigma_2)` and :math:`\zeta = 1/2`.
-        chi: The condition number :math:`\chi` of the graph. For T = 1, the default is the eigenvalue ratio r. For T > 1, it is
-            :math:`\max(2, 1 / (1 - (1 - 1/r)^T))`, which is 2 with ``multi_consensus``.
-        mu: The strong convexity constant of every local objective :math:`f_i`. By default it is taken from the problem.
-        L: The smoothness constant of every local objective :math:`f_i`. By default it is taken from the problem.
+        scale: The factor that turns :math:`I - W` into P. The default is the inverse of the largest
+            eigenvalue of :math:`I - W` over all rounds.
+        tau_1, tau_2, sigma_1, sigma_2, eta, alpha, beta, delta, nu, gamma, theta, zeta: The
+            constants of the equations above. The defaults are :math:`\tau_2 = \sqrt{\mu/L}`,
+            :math:`\tau_1 = 1/(1/\tau_2 + 1/2)`, :math:`\sigma_2 = \tau_2/(16 \chi)`,
+            :math:`\sigma_1 = 1/(1/\sigma_2 + 1/2)`, :math:`\eta = 1/(L \tau_2)`,
+            :math:`\alpha = \nu = \mu/2`, :math:`\beta = 1/(2L)`, :math:`\delta = 1/(17 L)`,
+            :math:`\gamma = \nu/(14 \sigma_2 \chi^2)`, :math:`\theta = \nu/(4 \sigma_2)`
+            and :math:`\zeta = 1/2`.
+        chi: The condition number :math:`\chi` of the graph. For T = 1, the default is the
+            eigenvalue ratio r. For T > 1, it is :math:`\max(2, 1 / (1 - (1 - 1/r)^T))`, which is 2
+            with ``multi_consensus``.
+        mu: The strong convexity constant of every local objective :math:`f_i`. By default it is
+            taken from the problem.
+        L: The smoothness constant of every local objective :math:`f_i`. By default it is taken
+            from the problem.
 
     References:
-        Kovalev, Shulgin, Richtárik, Rogozin, Gasnikov: ADOM+, ICML 2021. The constants and the order of operations are checked
-        against recorded runs of a reference implementation, which the authors of the algorithm DADAO released at
-        https://github.com/AdelNabli/DADAO (commit eed1ed1).
+        Kovalev, Shulgin, Richtárik, Rogozin, Gasnikov: ADOM+, ICML 2021. The constants and the
+        order of operations are checked against recorded runs of a reference implementation, which
+        the authors of the algorithm DADAO released at https://github.com/AdelNabli/DADAO
+        (commit eed1ed1).
     """
 
     multi_consensus: bool = static(False)
@@ -142,10 +158,12 @@ class ADOM(Accelerated[ADOMState]):
         if self.chi is not None:
             chi = known("chi", self.chi, "Leave chi unset to compute it from the graph.")
         elif mixings > 1 and lambda_min >= lambda_max:
-            # On a complete graph, one step removes all disagreement, and the logarithm below is undefined.
+            # On a complete graph, one step removes all disagreement, and the logarithm
+            # below is undefined.
             chi = 2.0
         elif mixings > 1:
-            # With r = lambda_max / lambda_min, T steps multiply the disagreement by at most (1 - 1/r)^T.
+            # With r = lambda_max / lambda_min, T steps multiply the disagreement by at
+            # most (1 - 1/r)^T.
             log_contraction = mixings * math.log1p(-lambda_min / lambda_max)
             chi = max(2.0, 1 / -math.expm1(log_contraction))
         else:
@@ -179,10 +197,13 @@ class ADOM(Accelerated[ADOMState]):
         return ADOMState(params, y, zero, zero, params, y, zero, pair, pair, step)
 
     def query_point(self, state: ADOMState) -> PyTree:
-        return jax.tree.map(lambda x, x_f: self.tau_1 * x + (1 - self.tau_1) * x_f, state.x, state.x_f)
+        return jax.tree.map(
+            lambda x, x_f: self.tau_1 * x + (1 - self.tau_1) * x_f, state.x, state.x_f
+        )
 
     def update(self, state: ADOMState, gradient: PyTree, key: jax.Array) -> ADOMState:
-        # The implicit equations for (x+, y+) have the matrix [[a, -eta], [theta, b]]. Use Cramer's rule.
+        # The implicit equations for (x+, y+) have the matrix [[a, -eta], [theta, b]].
+        # Use Cramer's rule.
         a = 1 + self.eta * self.alpha
         b = 1 + self.theta * self.beta
         determinant = a * b + self.eta * self.theta
@@ -201,19 +222,35 @@ class ADOM(Accelerated[ADOMState]):
             with_error_feedback = self.gamma / self.nu * dual_sum + m
             return new_x, new_y, x_f, y_f, z_g, with_error_feedback, dual_sum
 
-        trees = (gradient, self.query_point(state), state.x, state.y, state.z, state.m, state.y_f, state.z_f)
+        trees = (
+            gradient,
+            self.query_point(state),
+            state.x,
+            state.y,
+            state.z,
+            state.m,
+            state.y_f,
+            state.z_f,
+        )
         x, y, x_f, y_f, z_g, *sent = leafwise(leaf, *trees)
-        # `sent` holds the two vectors that P is applied to, and `now` their values after `step` mixing steps.
-        # At the last of these, `receive` updates z, z_f and m. Until then, z_f holds z_g.
+        # `sent` holds the two vectors that P is applied to, and `now` their values after `step`
+        # mixing steps. At the last of these, `receive` updates z, z_f and m. Until
+        # then, z_f holds z_g.
         sent = tuple(sent)
-        return state._replace(x=x, y=y, x_f=x_f, y_f=y_f, z_f=z_g, sent=sent, now=sent, step=0 * state.step)
+        return state._replace(
+            x=x, y=y, x_f=x_f, y_f=y_f, z_f=z_g, sent=sent, now=sent, step=0 * state.step
+        )
 
     def message(self, state: ADOMState, local: Local, key: jax.Array) -> tuple[PyTree, ADOMState]:
         return state.now, state
 
-    def receive(self, state: ADOMState, message: PyTree, mine: PyTree, weight: jax.Array) -> ADOMState:
+    def receive(
+        self, state: ADOMState, message: PyTree, mine: PyTree, weight: jax.Array
+    ) -> ADOMState:
         share = weight * self.scale
-        now = jax.tree.map(lambda s, mean, ours: s + share * (mean - ours), state.now, message, mine)
+        now = jax.tree.map(
+            lambda s, mean, ours: s + share * (mean - ours), state.now, message, mine
+        )
         is_last = state.step + 1 == self.mixings
 
         def leaf(z, m, z_g, feedback, total, mixed_feedback, mixed_total):

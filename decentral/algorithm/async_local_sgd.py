@@ -20,51 +20,61 @@ from decentral.errors import check_number
 
 @pytree
 class AsyncLocalSGD(Buffered):
-    r"""Asynchronous local SGD, whose server applies each pseudo-gradient on arrival with delayed Nesterov momentum.
+    r"""Asynchronous local SGD, whose server applies each pseudo-gradient on arrival with delayed
+    Nesterov momentum.
 
-    After its local steps, a worker sends the pseudo-gradient :math:`g = x^{start} - x`, which is its starting parameters minus
-    its current ones. At every message, the server updates its parameters :math:`\theta` with g and with its momentum m:
+    After its local steps, a worker sends the pseudo-gradient :math:`g = x^{start} - x`, which is
+    its starting parameters minus its current ones. At every message, the server updates its
+    parameters :math:`\theta` with g and with its momentum m:
 
     .. math:: \theta \leftarrow \theta - \epsilon\, (w \beta m + g / N)
 
-    The momentum is *delayed*, which means that it changes only once every N messages. Its weight w depends on a constant c (the
-    argument ``activation``):
+    The momentum is *delayed*, which means that it changes only once every N messages. Its weight w
+    depends on a constant c (the argument ``activation``):
 
-    - At every N-th message, the server first sets :math:`m \leftarrow \beta m + \bar g`, where :math:`\bar g` is the mean of the
-      last N pseudo-gradients. It then uses :math:`w = 1 - cN + c`.
+    - At every N-th message, the server first sets :math:`m \leftarrow \beta m + \bar g`, where
+      :math:`\bar g` is the mean of the last N pseudo-gradients. It then
+      uses :math:`w = 1 - cN + c`.
     - At all other messages, it uses :math:`w = c`.
 
-    N = 1 gives a Nesterov step at every message, and ``outer_momentum=0`` gives plain SGD on the server.
+    N = 1 gives a Nesterov step at every message, and ``outer_momentum=0`` gives plain
+    SGD on the server.
 
-    Two further techniques of the paper are options of the protocol :class:`~decentral.protocol.Federated`. ``steps="speed"``
-    gives slow workers fewer local steps, and ``grace_s`` makes the server wait briefly for more workers before it replies. Unlike
-    in the paper, each worker always trains on the same data shard.
+    Two further techniques of the paper are options of the protocol
+    :class:`~decentral.protocol.Federated`. ``steps="speed"`` gives slow workers fewer local steps,
+    and ``grace_s`` makes the server wait briefly for more workers before it replies. Unlike in the
+    paper, each worker always trains on the same data shard.
 
-    The paper's authors released a notebook with a simpler version of the method. It has no delayed momentum, and it resets a
-    worker's inner optimizer at every reply. To reproduce the notebook, set ``buffer=1`` and ``accumulators="reset"``, and give
-    the protocol ``grace="lookahead"``.
+    The paper's authors released a notebook with a simpler version of the method. It has no delayed
+    momentum, and it resets a worker's inner optimizer at every reply. To reproduce the notebook,
+    set ``buffer=1`` and ``accumulators="reset"``, and give the protocol ``grace="lookahead"``.
 
     Args:
-        optimizer: The inner optimizer, as an :class:`~decentral.Optimizer`, a dict of its arguments or an optax transformation.
-            Its learning rate must be given. The paper uses AdamW.
+        optimizer: The inner optimizer, as an :class:`~decentral.Optimizer`, a dict of its arguments
+            or an optax transformation. Its learning rate must be given. The paper uses AdamW.
         outer_learning_rate: The server's learning rate :math:`\epsilon`.
         outer_momentum: The server's momentum :math:`\beta`.
-        buffer: N, the number of messages between two updates of the momentum. The default is the number of workers.
-        activation: The weight c of the momentum in the server steps that do not update the momentum. It should be from 0 to 1/N.
-        local_steps: H, the number of local steps between two messages to the server. A protocol may give slow workers fewer.
-        discount: The staleness exponent p. A pseudo-gradient that is :math:`\tau` server steps old is multiplied by
-            :math:`(1 + \tau)^{-p}`.
-        compressor: The compressor of the pseudo-gradients, as a name in ``decentral.algorithm.COMPRESSORS`` or a dict such as
-            ``{"kind": "top_k", "fraction": 0.1}``. By default there is none. There is no error feedback, and the server's replies
-            are not compressed.
-        accumulators: ``"local"`` keeps the inner optimizer's state, and ``"reset"`` starts a new optimizer at every reply of the
-            server.
+        buffer: N, the number of messages between two updates of the momentum. The default is the
+            number of workers.
+        activation: The weight c of the momentum in the server steps that do not update the
+            momentum. It should be from 0 to 1/N.
+        local_steps: H, the number of local steps between two messages to the server. A protocol may
+            give slow workers fewer.
+        discount: The staleness exponent p. A pseudo-gradient that is :math:`\tau` server steps old
+            is multiplied by :math:`(1 + \tau)^{-p}`.
+        compressor: The compressor of the pseudo-gradients, as a name in
+            ``decentral.algorithm.COMPRESSORS`` or a dict such as
+            ``{"kind": "top_k", "fraction": 0.1}``. By default there is none. There is no error
+            feedback, and the server's replies are not compressed.
+        accumulators: ``"local"`` keeps the inner optimizer's state, and ``"reset"`` starts a new
+            optimizer at every reply of the server.
 
     References:
-        Liu et al.: Asynchronous local-SGD training for language modeling, 2024, https://arxiv.org/abs/2401.09135. The update rule
-        is checked against Algorithm 3 of the paper and against recorded runs (:doc:`/paper_figures`). Our default
-        ``accumulators="local"`` follows the implementation of this method that was released with a later algorithm,
-        :class:`HALoS`.
+        Liu et al.: Asynchronous local-SGD training for language modeling, 2024,
+        https://arxiv.org/abs/2401.09135. The update rule is checked against Algorithm 3 of the
+        paper and against recorded runs (:doc:`/paper_figures`). Our default
+        ``accumulators="local"`` follows the implementation of this method that was released with a
+        later algorithm, :class:`HALoS`.
     """
 
     activation: float = 0.0
@@ -74,7 +84,9 @@ class AsyncLocalSGD(Buffered):
         check_number("algorithm.activation", self.activation, 0.0, 1.0, below=True)
 
     def collect(self, server: ServerState, message: PyTree, key: jax.Array) -> ServerState:
-        return self._delayed(server, message, self.outer_learning_rate, self.outer_momentum, self.buffer)
+        return self._delayed(
+            server, message, self.outer_learning_rate, self.outer_momentum, self.buffer
+        )
 
     def _delayed(
         self,
@@ -95,7 +107,12 @@ class AsyncLocalSGD(Buffered):
         momentum = choose(updates_momentum, momentum, server.momentum)
         momentum_weight = beta * jnp.where(updates_momentum, 1 - c * n + c, c)
         x = jax.tree.map(
-            lambda x, m, g: x - rate * (momentum_weight * m + g / n), server.x, momentum, pseudo_gradient
+            lambda x, m, g: x - rate * (momentum_weight * m + g / n),
+            server.x,
+            momentum,
+            pseudo_gradient,
         )
-        buffer = choose(updates_momentum, optax.tree.zeros_like(pseudo_gradient_sum), pseudo_gradient_sum)
+        buffer = choose(
+            updates_momentum, optax.tree.zeros_like(pseudo_gradient_sum), pseudo_gradient_sum
+        )
         return ServerState(x, server.start, version, momentum, buffer)

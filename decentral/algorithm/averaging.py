@@ -1,9 +1,10 @@
 """The base classes of methods that average models after local steps.
 
-The argument ``accumulators`` determines what happens to the state of the local optimizers, such as momentum and second moments.
-If the state stays local, it reflects only the worker's gradients, and not the model that the worker has after averaging. If it is
-averaged, it follows the models, but messages are twice as large with momentum and three times as large with Adam. If it is reset,
-it starts from zero in every round, as on the stateless clients of FedAvg.
+The argument ``accumulators`` determines what happens to the state of the local optimizers, such as
+momentum and second moments. If the state stays local, it reflects only the worker's gradients, and
+not the model that the worker has after averaging. If it is averaged, it follows the models, but
+messages are twice as large with momentum and three times as large with Adam. If it is reset, it
+starts from zero in every round, as on the stateless clients of FedAvg.
 """
 
 from __future__ import annotations
@@ -40,8 +41,10 @@ class Sent(NamedTuple):
     """A message that contains a model and, optionally, optimizer state.
 
     Attributes:
-        x: The model, or a quantity derived from it, such as a compressed model or a pseudo-gradient.
-        accumulators: The floating-point arrays of the optimizer's state. The list is empty unless they are averaged.
+        x: The model, or a quantity derived from it, such as a compressed model or
+            a pseudo-gradient.
+        accumulators: The floating-point arrays of the optimizer's state. The list is empty unless
+            they are averaged.
     """
 
     x: PyTree
@@ -50,12 +53,14 @@ class Sent(NamedTuple):
 
 @pytree
 class LocalOptimizers(WithOptimizer[OptimizedT]):
-    """The base class of algorithms in which every worker has its own optimizer, whose state is kept, averaged or reset.
+    """The base class of algorithms in which every worker has its own optimizer, whose state is
+    kept, averaged or reset.
 
     Args:
-        accumulators: The treatment of the optimizer's state (momentum, second moments) when a worker receives a model.
-            ``"local"`` keeps it. ``"average"`` sends it with the model and averages it, except for step counts. ``"reset"``
-            starts a new optimizer, including Adam's bias correction, but continues the learning-rate schedule.
+        accumulators: The treatment of the optimizer's state (momentum, second moments) when a
+            worker receives a model. ``"local"`` keeps it. ``"average"`` sends it with the model and
+            averages it, except for step counts. ``"reset"`` starts a new optimizer, including
+            Adam's bias correction, but continues the learning-rate schedule.
     """
 
     needs: ClassVar[Needs] = {
@@ -90,7 +95,8 @@ class LocalOptimizers(WithOptimizer[OptimizedT]):
         """Reset the optimizer, if so configured, once the model's last fragment is synchronized."""
         if self.accumulators == "local":
             return state
-        # The optimizer has one step count for the whole model, so it cannot be reset separately for each fragment.
+        # The optimizer has one step count for the whole model, so it cannot be reset separately
+        # for each fragment.
         return state._replace(
             optimizer=choose(is_last_fragment, self._next_round(state).optimizer, state.optimizer)
         )
@@ -98,18 +104,19 @@ class LocalOptimizers(WithOptimizer[OptimizedT]):
 
 @pytree
 class Averaging(LocalOptimizers[OptimizedT]):
-    r"""The base class of algorithms whose workers take local steps and average their models with those that they receive.
+    r"""The base class of algorithms whose workers take local steps and average their models with
+    those that they receive.
 
     .. math:: x_i \leftarrow x_i + \alpha (x_j - x_i)
 
     Here :math:`x_j` is the model of one neighbor, or the weighted mean of several.
 
     Args:
-        optimizer: The optimizer of each worker, as an :class:`~decentral.Optimizer`, a dict of its arguments or an optax
-            transformation. Its learning rate must be given.
-        rescale: ``"none"``, or ``"realized_rate"`` to divide each worker's steps by its relative speed :math:`r_i` (its
-            gradient rate over the mean rate of all workers). Workers of unequal speeds then minimize :math:`\sum_i f_i` instead
-            of :math:`\sum_i r_i f_i`.
+        optimizer: The optimizer of each worker, as an :class:`~decentral.Optimizer`, a dict of its
+            arguments or an optax transformation. Its learning rate must be given.
+        rescale: ``"none"``, or ``"realized_rate"`` to divide each worker's steps by its relative
+            speed :math:`r_i` (its gradient rate over the mean rate of all workers). Workers of
+            unequal speeds then minimize :math:`\sum_i f_i` instead of :math:`\sum_i r_i f_i`.
     """
 
     rescale: Rescale = static(default="none", kw_only=True)
@@ -119,7 +126,9 @@ class Averaging(LocalOptimizers[OptimizedT]):
         check_choice("algorithm.rescale", self.rescale, RESCALES)
 
     alpha = 1.0
-    """The averaging step, which is the fraction of the distance to the received model that a worker moves."""
+    """The averaging step, which is the fraction of the distance to the received model
+    that a worker moves.
+    """
 
     def _bypasses_optimizer(self, problem: Problem) -> bool:
         is_alone = problem.n_workers == 1 and self.accumulators == "local"
@@ -128,37 +137,48 @@ class Averaging(LocalOptimizers[OptimizedT]):
     def message(self, state: OptimizedT, local: Local, key: jax.Array) -> tuple[PyTree, OptimizedT]:
         return Sent(state.x, self._sent_accumulators(state)), state
 
-    def receive(self, state: OptimizedT, message: PyTree, mine: PyTree, weight: jax.Array) -> OptimizedT:
-        # ``state.x`` may have changed since ``mine`` was sent. Using the difference of the two messages conserves the sum.
+    def receive(
+        self, state: OptimizedT, message: PyTree, mine: PyTree, weight: jax.Array
+    ) -> OptimizedT:
+        # ``state.x`` may have changed since ``mine`` was sent. Using the difference of the two
+        # messages conserves the sum.
         rate = self.alpha * weight
-        x = jax.tree.map(lambda x, theirs, ours: x + rate * (theirs - ours), state.x, message.x, mine.x)
+        x = jax.tree.map(
+            lambda x, theirs, ours: x + rate * (theirs - ours), state.x, message.x, mine.x
+        )
         return self._next_round(State(x, state.optimizer), message.accumulators, rate)  # type: ignore[arg-type]
 
     def conserved(self, state: OptimizedT) -> PyTree:
         return state.x, self._sent_accumulators(state)
 
 
-def theory_learning_rate(optimizer: Optimizer, problem: Problem | None, chi: float | None) -> Optimizer:
+def theory_learning_rate(
+    optimizer: Optimizer, problem: Problem | None, chi: float | None
+) -> Optimizer:
     """Fill in a missing learning rate with ``1 / (16 L (1 + chi))``, for a graph constant chi."""
     if not optimizer.needs_learning_rate:
         return optimizer
     smoothness = known(
         "problem.L",
         None if problem is None else problem.L,
-        "The default learning rate depends on this smoothness constant. Set optimizer.learning_rate.",
+        "The default learning rate depends on this smoothness constant. "
+        "Set optimizer.learning_rate.",
     )
     chi = known(
         "chi",
         chi,
-        "The default learning rate depends on this graph constant. Pass a topology, or set optimizer.learning_rate.",
+        "The default learning rate depends on this graph constant. Pass a topology, or "
+        "set optimizer.learning_rate.",
     )
     return optimizer.with_learning_rate(1.0 / (16.0 * smoothness * (1.0 + chi)))
 
 
 def accumulators_of(optimizer: PyTree) -> list[jax.Array]:
-    """Return the floating-point arrays of an optimizer's state, such as momentum and second moments.
+    """Return the floating-point arrays of an optimizer's state, such as momentum
+    and second moments.
 
-    Step counts are excluded, because Adam's bias correction must count the steps that the worker itself has taken.
+    Step counts are excluded, because Adam's bias correction must count the steps that the worker
+    itself has taken.
     """
     return list(filter(_is_floating, jax.tree.leaves(optimizer)))
 
@@ -170,8 +190,9 @@ def mixed(optimizer: PyTree, accumulators: Sequence[jax.Array], rate: float | ja
 
     def move(leaf: jax.Array) -> jax.Array:
         part = jnp.asarray(rate, leaf.dtype)
-        # This form keeps second moments nonnegative. It conserves their sum over the workers only if the exchange takes no time.
-        return (1 - part) * leaf + part * next(received)  # At rate 1, this is exactly the received value.
+        # This form keeps second moments nonnegative. It conserves their sum over the workers only
+        # if the exchange takes no time. At rate 1, this is exactly the received value.
+        return (1 - part) * leaf + part * next(received)
 
     moved = [move(leaf) if accumulators and _is_floating(leaf) else leaf for leaf in leaves]
     return structure.unflatten(moved)

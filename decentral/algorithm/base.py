@@ -1,4 +1,6 @@
-"""The base class of algorithms, which are frozen dataclasses of hyperparameters with pure functions of one worker's state."""
+"""The base class of algorithms, which are frozen dataclasses of hyperparameters with pure
+functions of one worker's state.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,17 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from numbers import Real
 from types import FunctionType
-from typing import Any, ClassVar, Generic, Literal, NamedTuple, Self, TypeVar, get_args, runtime_checkable
+from typing import (
+    Any,
+    ClassVar,
+    Generic,
+    Literal,
+    NamedTuple,
+    Self,
+    TypeVar,
+    get_args,
+    runtime_checkable,
+)
 from typing import Protocol as TypingProtocol
 
 import jax
@@ -41,7 +53,9 @@ Rescale = Literal["none", "realized_rate"]
 RESCALES = get_args(Rescale)
 StepSizes = Literal["cluster", "paper"]
 STEP_SIZES = get_args(StepSizes)
-"""The values of an algorithm's ``step_sizes``: adapted to the cluster's delays and speeds, or the paper's constants."""
+"""The values of an algorithm's ``step_sizes``: adapted to the cluster's delays and speeds, or
+the paper's constants.
+"""
 OPTIMIZERS = ("optimizer", "outer_optimizer")
 """The fields of an algorithm that hold optimizers."""
 ALGORITHMS = Kinds.of(
@@ -100,19 +114,27 @@ NAMED_METHODS: dict[str, dict[str, Any]] = {
         "feedback": {"kind": "dfa", "matrix": "shared_optical", "error": "ternary"},
     },
 }
-"""The methods that are settings of another algorithm. Their names are accepted wherever a ``kind`` is."""
+"""The methods that are settings of another algorithm.
+
+Their names are accepted wherever a ``kind`` is.
+"""
 
 
 @runtime_checkable
 class Feedback(TypingProtocol):
-    """The interface of an alternative to backpropagation. ``decentral.optical.feedback`` implements it."""
+    """The interface of an alternative to backpropagation.
+
+    ``decentral.optical.feedback`` implements it.
+    """
 
     def oracle(self, problem: Problem) -> Callable:
         """Return the function that replaces a problem's gradient."""
         ...
 
     def check(self, oracle: object, algorithm: str, problem: Problem) -> None:
-        """Raise ``InvalidInput`` unless the algorithm with this name and oracle can train the problem with this feedback."""
+        """Raise ``InvalidInput`` unless the algorithm with this name and oracle can train the
+        problem with this feedback.
+        """
 
     def as_dict(self) -> dict[str, Any]:
         """Return the table that describes the feedback in a spec."""
@@ -120,7 +142,8 @@ class Feedback(TypingProtocol):
 
 
 class Local(TypingProtocol):
-    """The argument ``local`` of :meth:`decentral.Algorithm.message`, which describes the sender's situation.
+    """The argument ``local`` of :meth:`decentral.Algorithm.message`, which describes the
+    sender's situation.
 
     Attributes:
         worker: The index of the worker among the workers of its seed, an int32 scalar.
@@ -130,7 +153,8 @@ class Local(TypingProtocol):
 
     @property
     def port(self) -> jax.Array:
-        """The receiver's position in the sender's row of ``environment.neighbors``, an integer scalar.
+        """The receiver's position in the sender's row of ``environment.neighbors``,
+        an integer scalar.
 
         Raises:
             InvalidInput: The algorithm's requirements lack ``per_neighbor=True``.
@@ -139,7 +163,8 @@ class Local(TypingProtocol):
 
     @property
     def shared_key(self) -> jax.Array:
-        """A JAX random key that is the same for all workers of an average or a mixing step, and differs between steps and seeds.
+        """A JAX random key that is the same for all workers of an average or a mixing step, and
+        differs between steps and seeds.
 
         Raises:
             InvalidInput: The event involves only two workers, or the run is live.
@@ -147,22 +172,29 @@ class Local(TypingProtocol):
         ...
 
     def gradient(self, params: PyTree) -> PyTree:
-        """Return a stochastic gradient of the worker's objective at ``params``, for use inside ``Algorithm.message``.
+        """Return a stochastic gradient of the worker's objective at ``params``, for use
+        inside ``Algorithm.message``.
 
-        Only an algorithm with the pattern ``"dual_exchange"`` may call it, once per message. The mini-batch and the gradient
-        noise are independent of anything that ``Algorithm.message`` draws from its ``key``.
+        Only an algorithm with the pattern ``"dual_exchange"`` may call it, once per message. The
+        mini-batch and the gradient noise are independent of anything that ``Algorithm.message``
+        draws from its ``key``.
         """
         ...
 
 
 def expand_method(table: Mapping[str, Any]) -> dict[str, Any]:
-    """Replace a ``kind`` of ``NAMED_METHODS`` by its settings, which the table's other keys override."""
+    """Replace a ``kind`` of ``NAMED_METHODS`` by its settings, which the table's
+    other keys override.
+    """
     expanded = dict(table)
     for key, default in NAMED_METHODS.get(str(table.get("kind")), {}).items():
         override = table.get(key)
         if key == "kind" or override is None:
             expanded[key] = default
-        elif isinstance(override, Mapping) and override.get("kind", default["kind"]) == default["kind"]:
+        elif (
+            isinstance(override, Mapping)
+            and override.get("kind", default["kind"]) == default["kind"]
+        ):
             expanded[key] = {**default, **override}
     return expanded
 
@@ -174,7 +206,9 @@ def method_name(value: Algorithm | Mapping | str | type[Algorithm]) -> str | Non
 
 
 def with_objects(arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a constructor's arguments with its optimizers, its feedback and its cuts built from their specs."""
+    """Return a constructor's arguments with its optimizers, its feedback and its cuts built
+    from their specs.
+    """
     arguments = dict(arguments)
     for name in OPTIMIZERS:
         value = arguments.get(name)
@@ -193,7 +227,9 @@ def settings_of(algorithm: Algorithm) -> dict[str, Any]:
 
 
 def stagewise_gradient(algorithm: Algorithm) -> Any:
-    """Return the ``Feedback`` that computes an algorithm's gradients stage by stage, or None if the model computes them."""
+    """Return the ``Feedback`` that computes an algorithm's gradients stage by stage, or None if
+    the model computes them.
+    """
     if algorithm.feedback is None and algorithm.cuts is not None and algorithm.cuts.compresses:
         return lazy_names.as_feedback("backprop")
     return algorithm.feedback
@@ -207,10 +243,16 @@ def names_its_model(algorithm: Algorithm) -> bool:
 def optimizers_of(algorithm: Algorithm) -> dict[str, Optimizer]:
     """Return those of the fields ``OPTIMIZERS`` that an algorithm has set."""
     settings = settings_of(algorithm)
-    return {name: as_optimizer(settings[name], name) for name in OPTIMIZERS if settings.get(name) is not None}
+    return {
+        name: as_optimizer(settings[name], name)
+        for name in OPTIMIZERS
+        if settings.get(name) is not None
+    }
 
 
-def as_algorithm(value: Algorithm | Mapping | str | type[Algorithm], name: str = "algorithm") -> Algorithm:
+def as_algorithm(
+    value: Algorithm | Mapping | str | type[Algorithm], name: str = "algorithm"
+) -> Algorithm:
     """Build an algorithm from its class, its name or a table. Errors refer to the key ``name``."""
     if isinstance(value, Algorithm):
         return value
@@ -232,8 +274,8 @@ def as_algorithm(value: Algorithm | Mapping | str | type[Algorithm], name: str =
     check_choice(f"{name}.kind", table.get("kind"), ALGORITHMS | NAMED_METHODS)
     kind, arguments = split_table(name, expand_method(table), ALGORITHMS)
     algorithm_class = function_of(name, ALGORITHMS, kind, arguments)
-    # with_objects builds the optimizers and the feedback from their tables. Algorithm.__post_init__ does so
-    # too, but a user's class need not call it.
+    # with_objects builds the optimizers and the feedback from their tables. Algorithm.__post_init__
+    # does so too, but a user's class need not call it.
     return algorithm_class(**with_objects(arguments))
 
 
@@ -241,22 +283,26 @@ def as_algorithm(value: Algorithm | Mapping | str | type[Algorithm], name: str =
 class Algorithm(Generic[StateT]):
     """The base class of all algorithms, which defines what one worker computes and sends.
 
-    To write an algorithm, define a subclass and decorate it with :func:`~decentral.pytree`. Its fields are the hyperparameters.
-    Define the methods :meth:`init`, :meth:`update`, :meth:`message`, :meth:`receive` and :meth:`eval_params`. The other methods
-    have defaults. An algorithm with a server of its own derives from :class:`~decentral.algorithm.ServerAlgorithm`, and one that
-    trains a pipeline from :class:`~decentral.algorithm.StageAlgorithm`.
+    To write an algorithm, define a subclass and decorate it with :func:`~decentral.pytree`. Its
+    fields are the hyperparameters. Define the methods :meth:`init`, :meth:`update`,
+    :meth:`message`, :meth:`receive` and :meth:`eval_params`. The other methods have defaults. An
+    algorithm with a server of its own derives from :class:`~decentral.algorithm.ServerAlgorithm`,
+    and one that trains a pipeline from :class:`~decentral.algorithm.StageAlgorithm`.
 
-    The class is generic in a worker's state, so a type checker verifies the methods of a subclass of ``Algorithm[MyState]``.
+    The class is generic in a worker's state, so a type checker verifies the methods of a subclass
+    of ``Algorithm[MyState]``.
 
-    The methods that take a worker's state must be pure functions, because JAX traces them. To give a hyperparameter a default
-    that depends on the problem or the graph, leave it ``None`` and compute it in :meth:`resolve`. See :doc:`/write_an_algorithm`
-    for a guide.
+    The methods that take a worker's state must be pure functions, because JAX traces them. To give
+    a hyperparameter a default that depends on the problem or the graph, leave it ``None`` and
+    compute it in :meth:`resolve`. See :doc:`/write_an_algorithm` for a guide.
 
     Args:
-        feedback: An alternative to backpropagation for layered models, such as direct feedback alignment, given as a
-            ``decentral.optical.feedback.Feedback``. With ``None``, gradients are computed by backpropagation.
-        cuts: The division of the model into the stages of a pipeline, with compressors of the activations and their gradients.
-            It is a table of the arguments of :class:`~decentral.algorithm.Cuts`, such as ``{"stages": 4, "compressor": "int8"}``.
+        feedback: An alternative to backpropagation for layered models, such as direct feedback
+            alignment, given as a ``decentral.optical.feedback.Feedback``. With ``None``, gradients
+            are computed by backpropagation.
+        cuts: The division of the model into the stages of a pipeline, with compressors of the
+            activations and their gradients. It is a table of the arguments of
+            :class:`~decentral.algorithm.Cuts`, such as ``{"stages": 4, "compressor": "int8"}``.
 
     Example:
         >>> import decentral
@@ -279,7 +325,9 @@ class Algorithm(Generic[StateT]):
         ...     def eval_params(self, state):
         ...         return state
         >>> problem = decentral.problem.quadratic(n=4, d=3)
-        >>> result = decentral.simulate(problem, decentral.topology.named("ring", n=4), PlainGossip(), stop=50.0)
+        >>> result = decentral.simulate(
+        ...     problem, decentral.topology.named("ring", n=4), PlainGossip(), stop=50.0
+        ... )
         >>> result.final.shape  # One state per worker.
         (4, 3)
     """
@@ -298,13 +346,16 @@ class Algorithm(Generic[StateT]):
 
     @property
     def reads_before_flow(self) -> bool:
-        """Whether gradients and messages are computed before the worker's state is advanced to the current time.
+        """Whether gradients and messages are computed before the worker's state is advanced to
+        the current time.
 
-        Between two events of a worker, its state may follow continuous-time dynamics. The method :meth:`flow` advances the state
-        along these dynamics.
+        Between two events of a worker, its state may follow continuous-time dynamics. The method
+        :meth:`flow` advances the state along these dynamics.
 
-        - With False (the default), ``flow`` is applied first, so gradients and messages use the up-to-date state.
-        - With True, gradients and messages use the state as it was just after the worker's previous event.
+        - With False (the default), ``flow`` is applied first, so gradients and messages use the
+          up-to-date state.
+        - With True, gradients and messages use the state as it was just after the
+          worker's previous event.
         """
         return False
 
@@ -315,55 +366,64 @@ class Algorithm(Generic[StateT]):
         The value is one of these:
 
         - ``"gradient"`` for the gradient of the worker's objective f_i.
-        - ``"dual"`` for the gradient of the convex conjugate of f_i. At a point y, this is ``argmin_x f_i(x) - <y, x>``.
-        - A ``Feedback`` object for a gradient estimate that replaces backpropagation, such as direct feedback alignment. This is
-          the value whenever the algorithm's argument ``feedback`` is set.
+        - ``"dual"`` for the gradient of the convex conjugate of f_i. At a point y, this
+          is ``argmin_x f_i(x) - <y, x>``.
+        - A ``Feedback`` object for a gradient estimate that replaces backpropagation, such as
+          direct feedback alignment. This is the value whenever the algorithm's argument
+          ``feedback`` is set.
         """
         return "gradient" if self.feedback is None else self.feedback
 
     @property
     def events_per_update(self) -> int:
-        """The number of gradients, or of all-reduced mean gradients, that the algorithm combines into one parameter update.
+        """The number of gradients, or of all-reduced mean gradients, that the algorithm combines
+        into one parameter update.
 
-        The default is 1. An algorithm that accumulates gradients before it updates has a larger value. The simulator divides by
-        this number to count the updates of a run.
+        The default is 1. An algorithm that accumulates gradients before it updates has a larger
+        value. The simulator divides by this number to count the updates of a run.
         """
         return 1
 
     @property
     def optimizer_steps(self) -> int:
-        """The number of optimizer steps that are computed after each all-reduce, which is 1 by default.
+        """The number of optimizer steps that are computed after each all-reduce, which
+        is 1 by default.
 
-        This number applies only to algorithms that train a single global model. To compute the time of an update, the simulator
-        multiplies it by the cost of one optimizer step.
+        This number applies only to algorithms that train a single global model. To compute the time
+        of an update, the simulator multiplies it by the cost of one optimizer step.
         """
         return 1
 
     rescale = "none"
     """The correction for unequal worker speeds, either ``"none"`` or ``"realized_rate"``.
 
-    With ``"realized_rate"``, each worker's steps are divided by its relative speed, which is its gradient rate over the
-    mean rate of all workers. This removes the bias toward the data of fast workers.
+    With ``"realized_rate"``, each worker's steps are divided by its relative speed, which is its
+    gradient rate over the mean rate of all workers. This removes the bias toward the data
+    of fast workers.
     """
 
     step_sizes = "cluster"
     """The rule for the default step sizes, either ``"cluster"`` or ``"paper"``.
 
-    ``"cluster"`` adapts them to the simulated link delays and worker speeds. ``"paper"`` keeps the published constants.
+    ``"cluster"`` adapts them to the simulated link delays and worker speeds. ``"paper"`` keeps the
+    published constants.
     """
 
     def requirements(self, environment: Environment) -> Requirements:
-        """Return a description of the communication that the algorithm needs, such as pairwise exchanges or an all-reduce.
+        """Return a description of the communication that the algorithm needs, such as pairwise
+        exchanges or an all-reduce.
 
-        The run's protocol, which is the rule for when workers compute and communicate, must provide this communication.
+        The run's protocol, which is the rule for when workers compute and communicate, must provide
+        this communication.
 
         Args:
-            environment: The run's communication graph, rates and delays. Its exchange rates are still those that the user gave
-                with the topology. The protocol may change them after this method has returned.
+            environment: The run's communication graph, rates and delays. Its exchange rates are
+                still those that the user gave with the topology. The protocol may change them after
+                this method has returned.
 
         Returns:
-            A ``Requirements`` object. If it specifies an exchange rate or a number of local steps, the protocol treats these as
-            defaults and may override them.
+            A ``Requirements`` object. If it specifies an exchange rate or a number of local steps,
+            the protocol treats these as defaults and may override them.
         """
         return Requirements()
 
@@ -371,7 +431,8 @@ class Algorithm(Generic[StateT]):
         """Return the protocol under which the algorithm runs if the user names none.
 
         Simulations, specs and cost estimates all use this method. The default is the usual protocol
-        for the first communication pattern in :meth:`requirements`, such as :class:`~decentral.Rounds` for ``"average"``.
+        for the first communication pattern in :meth:`requirements`, such as
+        :class:`~decentral.Rounds` for ``"average"``.
 
         Args:
             n_workers: The number of workers.
@@ -387,12 +448,15 @@ class Algorithm(Generic[StateT]):
         return made("protocol", USUAL_PROTOCOLS[pattern], PROTOCOLS, ())
 
     def resolve(self, problem: Problem | None, environment: Environment | None) -> Algorithm:
-        """Return a copy of the algorithm in which every unset (``None``) hyperparameter has its default value.
+        """Return a copy of the algorithm in which every unset (``None``) hyperparameter has
+        its default value.
 
         Args:
-            problem: The problem, which provides the strong convexity ``mu`` and the smoothness ``L`` if they are known.
-            environment: The run's communication graph and rates. It provides graph constants such as ``chi_1``, the inverse of
-                the algebraic connectivity. It is ``None`` if the graph is unknown, as when recorded events are replayed.
+            problem: The problem, which provides the strong convexity ``mu`` and the smoothness
+                ``L`` if they are known.
+            environment: The run's communication graph and rates. It provides graph constants such
+                as ``chi_1``, the inverse of the algebraic connectivity. It is ``None`` if the graph
+                is unknown, as when recorded events are replayed.
 
         Raises:
             InvalidInput: A default depends on a constant that is neither given nor known.
@@ -402,8 +466,9 @@ class Algorithm(Generic[StateT]):
     def init(self, params: PyTree, key: jax.Array) -> StateT:
         """Return the state of a worker that starts at ``params``.
 
-        The state's structure, shapes and dtypes must stay the same for the whole run, or the run raises
-        :class:`~decentral.InvalidInput`. For example, a value that later becomes a float must start as ``0.0``, not as ``0``.
+        The state's structure, shapes and dtypes must stay the same for the whole run, or the run
+        raises :class:`~decentral.InvalidInput`. For example, a value that later becomes a float
+        must start as ``0.0``, not as ``0``.
 
         Args:
             params: The initial parameters, as a pytree of arrays.
@@ -412,18 +477,20 @@ class Algorithm(Generic[StateT]):
         raise self._lacks("init(params, key)")
 
     def flow(self, state: StateT, dt: jax.Array) -> StateT:
-        """Return a worker's state after it has evolved for a time ``dt`` without a gradient or a message.
+        """Return a worker's state after it has evolved for a time ``dt`` without a
+        gradient or a message.
 
-        Algorithms with continuous-time dynamics, such as the momentum of A2CiD2, define this method. The default returns the
-        state unchanged.
+        Algorithms with continuous-time dynamics, such as the momentum of A2CiD2, define this
+        method. The default returns the state unchanged.
 
         Time is measured in the run's time unit, which is not always a second:
 
-        - If the run simulates compute times (it has a cluster), the unit is the mean time between two gradients of a worker.
+        - If the run simulates compute times (it has a cluster), the unit is the mean time between
+          two gradients of a worker.
         - If the run has only Poisson clocks, the unit is one second.
 
-        :meth:`resolve` can read the length of the unit in seconds from ``environment.time_unit_s``. Multiplying a rate per second
-        by this length converts it to a rate per time unit.
+        :meth:`resolve` can read the length of the unit in seconds from ``environment.time_unit_s``.
+        Multiplying a rate per second by this length converts it to a rate per time unit.
 
         Args:
             state: The worker's current state.
@@ -432,7 +499,10 @@ class Algorithm(Generic[StateT]):
         return state
 
     def query_point(self, state: StateT) -> PyTree:
-        """Return the parameters at which the worker computes its next gradient. The default is :meth:`eval_params`."""
+        """Return the parameters at which the worker computes its next gradient.
+
+        The default is :meth:`eval_params`.
+        """
         return self.eval_params(state)
 
     def update(self, state: StateT, gradient: PyTree, key: jax.Array) -> StateT:
@@ -440,8 +510,8 @@ class Algorithm(Generic[StateT]):
 
         Args:
             state: The worker's current state.
-            gradient: A stochastic gradient, with the structure of the parameters. It was computed at :meth:`query_point`, and is
-                stale if the state has changed since then.
+            gradient: A stochastic gradient, with the structure of the parameters. It was computed
+                at :meth:`query_point`, and is stale if the state has changed since then.
             key: A JAX random key for this update.
         """
         raise self._lacks("update(state, gradient, key)")
@@ -449,13 +519,15 @@ class Algorithm(Generic[StateT]):
     def reduce(self, state: StateT, gradient: PyTree, count: jax.Array, key: jax.Array) -> StateT:
         """Apply the mean gradient of an all-reduce to the global model, and return the new state.
 
-        This method is for algorithms that overlap communication with computation: the workers compute their next gradients while
-        the all-reduce is running. The default passes the mean gradient to :meth:`update`.
+        This method is for algorithms that overlap communication with computation: the workers
+        compute their next gradients while the all-reduce is running. The default passes the mean
+        gradient to :meth:`update`.
 
         Args:
             state: The state of the global model.
-            gradient: The mean of the workers' gradients. The workers computed them before the all-reduce started, so they may
-                belong to an earlier result of :meth:`query_point` than the current one.
+            gradient: The mean of the workers' gradients. The workers computed them before the
+                all-reduce started, so they may belong to an earlier result of :meth:`query_point`
+                than the current one.
             count: The number of gradients in that mean.
             key: A JAX random key for this update.
         """
@@ -466,69 +538,86 @@ class Algorithm(Generic[StateT]):
 
         Args:
             state: The sender's state.
-            local: An object with the sender's index, ``local.worker``. In an average or a mixing step, ``local.shared_key`` is a
-                random key that all workers have in common. With ``Requirements(per_neighbor=True)``, ``local.port`` is the
-                receiver's position in the sender's row of ``environment.neighbors``. With the pattern ``"dual_exchange"``,
+            local: An object with the sender's index, ``local.worker``. In an average or a mixing
+                step, ``local.shared_key`` is a random key that all workers have in common. With
+                ``Requirements(per_neighbor=True)``, ``local.port`` is the receiver's position in
+                the sender's row of ``environment.neighbors``. With the pattern ``"dual_exchange"``,
                 ``local.gradient(params)`` computes the message's one gradient.
-            key: A JAX random key for this message, for example for a random compressor. It differs between workers.
+            key: A JAX random key for this message, for example for a random compressor. It differs
+                between workers.
 
         Returns:
-            A pair ``(message, state)``. The message is a pytree of arrays with fixed shapes, and its size in bytes determines the
-            transmission time.
+            A pair ``(message, state)``. The message is a pytree of arrays with fixed shapes, and
+            its size in bytes determines the transmission time.
         """
         raise self._lacks("message(state, local, key)")
 
     def decode(self, message: PyTree) -> PyTree:
-        """Convert a transmitted message to the form that :meth:`receive` takes, for example by decompressing it.
+        """Convert a transmitted message to the form that :meth:`receive` takes, for example by
+        decompressing it.
 
-        Messages are decoded before they are averaged or mixed. The default returns the message unchanged.
+        Messages are decoded before they are averaged or mixed. The default returns the
+        message unchanged.
         """
         return message
 
     def receive(self, state: StateT, message: PyTree, mine: PyTree, weight: jax.Array) -> StateT:
         """Return a worker's new state after it has received ``message``.
 
-        With ``Requirements(per_neighbor=True)``, the last three arguments have a leading axis with one row per port.
-        ``weight[p]`` is the entry of the mixing matrix, or half the usual factor outside of mixing steps. If nothing has arrived
-        on a port, its weight is 0 and its row of ``message`` equals that of ``mine``.
+        With ``Requirements(per_neighbor=True)``, the last three arguments have a leading axis with
+        one row per port. ``weight[p]`` is the entry of the mixing matrix, or half the usual factor
+        outside of mixing steps. If nothing has arrived on a port, its weight is 0 and its row of
+        ``message`` equals that of ``mine``.
 
         Args:
             state: The receiver's state.
-            message: The received message, after :meth:`decode`. If the workers communicate with a mixing matrix or an all-reduce,
-                it is already the weighted sum of all senders' messages.
-            mine: The receiver's own message in the same exchange, also decoded. Gossip, for example, moves along
-                ``message - mine``. If the receiver sent nothing, this is the message that it would send now.
-            weight: A factor of at most 1, by which the algorithm should multiply its averaging step. The factor keeps averaging
-                stable over links with delays, so an algorithm that ignores it may diverge (:doc:`/delays`). It is
-                always 1 unless the run has both link delays and pairwise exchanges on Poisson clocks.
+            message: The received message, after :meth:`decode`. If the workers communicate with a
+                mixing matrix or an all-reduce, it is already the weighted sum of all
+                senders' messages.
+            mine: The receiver's own message in the same exchange, also decoded. Gossip, for
+                example, moves along ``message - mine``. If the receiver sent nothing, this is the
+                message that it would send now.
+            weight: A factor of at most 1, by which the algorithm should multiply its averaging
+                step. The factor keeps averaging stable over links with delays, so an algorithm that
+                ignores it may diverge (:doc:`/delays`). It is always 1 unless the run has both link
+                delays and pairwise exchanges on Poisson clocks.
         """
         raise self._lacks("receive(state, message, mine, weight)")
 
     def eval_params(self, state: StateT) -> PyTree:
-        """Return the model parameters in ``state`` on which the loss and the other metrics are evaluated."""
+        """Return the model parameters in ``state`` on which the loss and the other
+        metrics are evaluated.
+        """
         raise self._lacks("eval_params(state)")
 
     def model_priority(self, state: StateT) -> Any:
-        """Return a scalar for a worker's ``state``. The run's model averages the workers that are up and have the highest one.
+        """Return a scalar for a worker's ``state``.
 
-        A random walk returns the number of steps that its copy has taken, and a method with attackers whether the worker is
-        honest. The loss still covers the data of all workers, but the consensus distance and :meth:`metrics` only those chosen.
+        The run's model averages the workers that are up and have the highest one.
+
+        A random walk returns the number of steps that its copy has taken, and a method with
+        attackers whether the worker is honest. The loss still covers the data of all workers, but
+        the consensus distance and :meth:`metrics` only those chosen.
         """
         return 0
 
     def metrics(self, state: StateT) -> dict[str, Any]:
-        """Return custom metrics of one worker's ``state``, as a dict from names to scalars. The default is empty.
+        """Return custom metrics of one worker's ``state``, as a dict from names to scalars.
 
-        For a metric called ``NAME``, a run records the mean over the workers as ``NAME`` and the maximum as ``NAME_worst``.
-        If the name says that higher is better, as in ``local_accuracy``, ``NAME_worst`` is the minimum.
+        The default is empty.
+
+        For a metric called ``NAME``, a run records the mean over the workers as ``NAME`` and the
+        maximum as ``NAME_worst``. If the name says that higher is better, as in ``local_accuracy``,
+        ``NAME_worst`` is the minimum.
         """
         return {}
 
     def recovery_state(self, state: StateT) -> PyTree:
-        """Return the parts of a state that a worker must download to copy that state after an outage.
+        """Return the parts of a state that a worker must download to copy that state
+        after an outage.
 
-        The result is any pytree, and only its size is used. The default is the whole state. Leave out parts that
-        follow from the others.
+        The result is any pytree, and only its size is used. The default is the whole state. Leave
+        out parts that follow from the others.
 
         Args:
             state: A worker's state, with shapes in place of arrays.
@@ -538,12 +627,13 @@ class Algorithm(Generic[StateT]):
     def conserved(self, state: StateT) -> PyTree:
         """Return the parts of a worker's state that a pairwise exchange conserves.
 
-        A part is conserved if its sum over the two workers is the same just before and just after the exchange. In gossip
-        averaging, for example, the parameters are conserved. Only exchanges matter here, so the sum may still change between
-        events (see :meth:`flow`).
+        A part is conserved if its sum over the two workers is the same just before and just after
+        the exchange. In gossip averaging, for example, the parameters are conserved. Only exchanges
+        matter here, so the sum may still change between events (see :meth:`flow`).
 
-        The result can be any pytree, and the default is empty. :func:`decentral.testing.check_algorithm` tests that the returned
-        parts are really conserved.
+        The result can be any pytree, and the default is empty.
+        :func:`decentral.testing.check_algorithm` tests that the returned parts are
+        really conserved.
         """
         return ()
 
@@ -575,20 +665,26 @@ class State(NamedTuple):
 
 @pytree
 class WithOptimizer(Algorithm[OptimizedT]):
-    """The base class of algorithms that apply gradients with an optimizer. Their states have the fields ``x`` and ``optimizer``.
+    """The base class of algorithms that apply gradients with an optimizer.
+
+    Their states have the fields ``x`` and ``optimizer``.
 
     Args:
-        optimizer: The optimizer of each worker, as an :class:`~decentral.Optimizer`, a dict of its arguments or an optax
-            transformation. Its learning rate must be given.
+        optimizer: The optimizer of each worker, as an :class:`~decentral.Optimizer`, a dict of its
+            arguments or an optax transformation. Its learning rate must be given.
     """
 
-    optimizer: Optimizer = converted(converter=as_optimizer, is_static=False, default_factory=Optimizer)
+    optimizer: Optimizer = converted(
+        converter=as_optimizer, is_static=False, default_factory=Optimizer
+    )
 
     def resolve(self, problem: Problem | None, environment: Environment | None) -> Self:
         return self._with_optimizer(given_optimizer(self.optimizer), problem)
 
     def _with_optimizer(self, optimizer: Optimizer, problem: Problem | None) -> Self:
-        """Return a copy with an optimizer, after checking that it suits the problem and this algorithm."""
+        """Return a copy with an optimizer, after checking that it suits the problem
+        and this algorithm.
+        """
         if problem is not None:
             optimizer = optimizer.matched_to(problem)
             state = optimizer.checked_state(problem)
@@ -597,14 +693,16 @@ class WithOptimizer(Algorithm[OptimizedT]):
         return dataclasses.replace(self, optimizer=optimizer)
 
     def _bypasses_optimizer(self, problem: Problem) -> bool:
-        """Return whether communication changes the parameters without a matching change of the optimizer's state."""
+        """Return whether communication changes the parameters without a matching change of the
+        optimizer's state.
+        """
         return type(self).receive is not Algorithm.receive
 
     def _check_optimizer_state(self, state: PyTree, problem: Problem) -> None:
         if self._bypasses_optimizer(problem):
             remedy = (
-                "Use it with all-reduce SGD or ACCO, as DiLoCo's outer_optimizer, or with accumulators = 'average' in "
-                "LocalSGD or Gossip."
+                "Use it with all-reduce SGD or ACCO, as DiLoCo's outer_optimizer, or with "
+                "accumulators = 'average' in LocalSGD or Gossip."
             )
             check_no_own_iterate(state, f"the communication of {type(self).__name__}", remedy)
 
@@ -619,26 +717,32 @@ class WithOptimizer(Algorithm[OptimizedT]):
         return state.x if is_evaluated_elsewhere(state) else self.eval_params(state)
 
     def eval_params(self, state: OptimizedT) -> PyTree:
-        if is_evaluated_elsewhere(getattr(state, "optimizer", None)):  # A server may have no optimizer.
+        if is_evaluated_elsewhere(getattr(state, "optimizer", None)):
+            # A server may have no optimizer.
             return self.optimizer.eval_params(state.x, state.optimizer)
         return state.x
 
 
 def with_step_scale(algorithm: Any, scale: jax.Array) -> Any:
-    """Return a copy of a ``WithOptimizer`` whose optimizer's steps are multiplied by a traced scalar."""
+    """Return a copy of a ``WithOptimizer`` whose optimizer's steps are multiplied by
+    a traced scalar.
+    """
     scaled = copy.copy(algorithm)  # The constructor would check values that are traced here.
     object.__setattr__(scaled, "optimizer", with_scaled_steps(algorithm.optimizer, scale))
     return scaled
 
 
 def declared_requirements(algorithm: Algorithm, n_workers: int = 4) -> Requirements:
-    """Return an algorithm's requirements on a small ring, for those of them that do not depend on the graph."""
+    """Return an algorithm's requirements on a small ring, for those of them that do not
+    depend on the graph.
+    """
     # The constants of a large graph take long to compute.
     return algorithm.requirements(Environment(named("ring", n=min(n_workers, 16))))
 
 
 def neighbor_mask(algorithm: Algorithm, environment: Environment | None) -> PerWorker:
-    """Return which of each worker's ports lead to a neighbor, as booleans of shape ``(workers, ports)``.
+    """Return which of each worker's ports lead to a neighbor, as booleans of
+    shape ``(workers, ports)``.
 
     Args:
         algorithm: The algorithm that needs the mask, which is named in the error.
@@ -649,7 +753,8 @@ def neighbor_mask(algorithm: Algorithm, environment: Environment | None) -> PerW
     """
     if environment is None:
         message = (
-            f"{type(algorithm).__name__} keeps state per neighbor, so it needs the graph. Pass the topology."
+            f"{type(algorithm).__name__} keeps state per neighbor, so it needs the graph. "
+            "Pass the topology."
         )
         raise Conflict("environment", message)
     return PerWorker(environment.neighbors >= 0)
@@ -658,7 +763,9 @@ def neighbor_mask(algorithm: Algorithm, environment: Environment | None) -> PerW
 def known(name: str, value: float | None, advice: str) -> float:
     """Return a constant as a float, after checking that it is known, finite and positive."""
     if value is None:
-        raise Conflict(name, f"The algorithm needs {name}, but its value is unknown (None). {advice}")
+        raise Conflict(
+            name, f"The algorithm needs {name}, but its value is unknown (None). {advice}"
+        )
     if not value > 0 or value == float("inf"):
         raise InvalidInput(name, value, "a finite number above 0", advice)
     return float(value)

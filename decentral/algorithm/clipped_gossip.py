@@ -15,25 +15,28 @@ from decentral.protocol.base import Environment, Requirements
 
 @pytree
 class ClippedGossip(WithOptimizer[State]):
-    r"""ClippedGossip, which tolerates Byzantine neighbors by clipping the difference to each of their models.
+    r"""ClippedGossip, which tolerates Byzantine neighbors by clipping the difference to each
+    of their models.
 
     With the mixing matrix W and the models h after the gradient step, a round computes
 
     .. math:: x_i' = h_i + \sum_j W_{ij} \min\Big(1, \frac{\tau}{\|h_j - h_i\|}\Big) (h_j - h_i)
 
-    Under an asynchronous protocol, the sum has one term with the weight 1/2. A message that is not finite is ignored. The
-    non-trainable state of a model, such as BatchNorm statistics, is averaged without clipping.
+    Under an asynchronous protocol, the sum has one term with the weight 1/2. A message that is not
+    finite is ignored. The non-trainable state of a model, such as BatchNorm statistics, is averaged
+    without clipping.
 
     Args:
-        optimizer: The optimizer of each worker, as an :class:`~decentral.Optimizer`, a dict of its arguments or an optax
-            transformation. Its learning rate must be given.
-            The paper uses SGD with momentum.
+        optimizer: The optimizer of each worker, as an :class:`~decentral.Optimizer`, a dict of its
+            arguments or an optax transformation. Its learning rate must be given. The paper uses
+            SGD with momentum.
         radius: The clipping radius :math:`\tau`, in the Euclidean norm of all parameters.
 
     References:
-        He, Karimireddy, Jaggi: Byzantine-robust decentralized learning via ClippedGossip, 2022. The update is checked against
-        a recorded run of https://github.com/epfml/byzantine-robust-decentralized-optimizer (commit 5387d60). The paper's
-        adaptive radius is not built.
+        He, Karimireddy, Jaggi: Byzantine-robust decentralized learning via ClippedGossip, 2022. The
+        update is checked against a recorded run of
+        https://github.com/epfml/byzantine-robust-decentralized-optimizer (commit 5387d60). The
+        paper's adaptive radius is not built.
     """
 
     radius: float = 1.0
@@ -48,7 +51,8 @@ class ClippedGossip(WithOptimizer[State]):
     def resolve(self, problem: Problem | None, environment: Environment | None) -> ClippedGossip:
         if problem and problem.model_state == "average" and problem.model.initial_state():
             warn(
-                "ClippedGossip does not clip the model's running statistics. Set problem.model_state to 'local'."
+                "ClippedGossip does not clip the model's running statistics. Set "
+                "problem.model_state to 'local'."
             )
         return super().resolve(problem, environment)
 

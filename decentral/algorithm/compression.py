@@ -14,7 +14,14 @@ from decentral._internal.config.kinds import made
 from decentral._internal.lazy_names import Kinds
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.compressor import Compressor, Encoded, Ordered
-from decentral.algorithm.quantizers import E3M0, BFloat16, Float16, Sign, StochasticInt4, StochasticInt8
+from decentral.algorithm.quantizers import (
+    E3M0,
+    BFloat16,
+    Float16,
+    Sign,
+    StochasticInt4,
+    StochasticInt8,
+)
 from decentral.algorithm.sparsifiers import BlockTopK, RandomK, TopK
 from decentral.problem.base import Problem
 from decentral.problem.layouts import Labels
@@ -66,7 +73,10 @@ def compress(compressor: Compressor | None, tree: PyTree, key: jax.Array) -> PyT
 
 
 def decompress(payload: PyTree) -> PyTree:
-    """Return a message with its compressed leaves decoded to dense arrays. Other leaves are unchanged."""
+    """Return a message with its compressed leaves decoded to dense arrays.
+
+    Other leaves are unchanged.
+    """
 
     def dense(node: Any) -> Any:
         if not isinstance(node, Encoded):
@@ -78,13 +88,17 @@ def decompress(payload: PyTree) -> PyTree:
 
 
 def is_coarse(compressor: Compressor | None) -> bool:
-    """Return whether a compressor may change a tensor by more than int8 does, so that it cannot convey a whole model."""
+    """Return whether a compressor may change a tensor by more than int8 does, so that it cannot
+    convey a whole model.
+    """
     size = 1000
     return compressor is not None and compressor.delta(size) < StochasticInt8().delta(size)
 
 
 def contraction(compressor: Compressor | None, params: PyTree) -> float:
-    """Return the smallest ``Compressor.delta`` over a model's tensors, or 1 without a compressor."""
+    """Return the smallest ``Compressor.delta`` over a model's tensors, or 1
+    without a compressor.
+    """
     if compressor is None:
         return 1.0
     sizes = [math.prod(leaf.shape) for leaf in jax.tree.leaves(params)]

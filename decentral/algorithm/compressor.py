@@ -1,8 +1,10 @@
-"""The base classes of compressors, which quantize, sparsify or sketch the pytrees that workers send.
+"""The base classes of compressors, which quantize, sparsify or sketch the pytrees
+that workers send.
 
-Each leaf (tensor) is compressed separately into an :class:`Encoded`. This is a pytree of the transmitted arrays, with the
-compressor and the dense shape as static fields, since the receiver already knows them. The size of a message is therefore the
-size of its arrays, and compressed messages can be batched and compiled like any other pytree.
+Each leaf (tensor) is compressed separately into an :class:`Encoded`. This is a pytree of the
+transmitted arrays, with the compressor and the dense shape as static fields, since the receiver
+already knows them. The size of a message is therefore the size of its arrays, and compressed
+messages can be batched and compiled like any other pytree.
 """
 
 from __future__ import annotations
@@ -24,19 +26,23 @@ from decentral.problem.layouts import Labels, Layout, layouts_like
 class Compressor:
     """The base class of message compressors.
 
-    A compressor is a frozen dataclass of Python values, stored in a static field of an algorithm. A subclass defines
-    :meth:`encode`, :meth:`decode` and :meth:`delta`.
+    A compressor is a frozen dataclass of Python values, stored in a static field of an algorithm. A
+    subclass defines :meth:`encode`, :meth:`decode` and :meth:`delta`.
     """
 
     layouts: Labels | None = None
-    """The layouts of the model's tensors, if the compressor depends on the order of their entries. A simulation sets them."""
+    """The layouts of the model's tensors, if the compressor depends on the order of their entries.
+
+    A simulation sets them.
+    """
 
     @property
     def reducible(self) -> bool:
-        """Whether the workers' compressed messages can be averaged with an all-reduce, instead of an all-gather.
+        """Whether the workers' compressed messages can be averaged with an all-reduce, instead
+        of an all-gather.
 
-        An all-reduce sends partial sums of the messages, so such a sum must fit into the size of one message. This holds for two
-        kinds of compressors:
+        An all-reduce sends partial sums of the messages, so such a sum must fit into the size of
+        one message. This holds for two kinds of compressors:
 
         - Quantizers that send every entry, because each partial sum can be quantized again.
         - Compressors that multiply by a matrix, if all workers use the same matrix.
@@ -47,7 +53,10 @@ class Compressor:
 
     @property
     def needs_opu(self) -> bool:
-        """Whether an optical processing unit compresses the messages, which takes simulated time. The default is False."""
+        """Whether an optical processing unit compresses the messages, which takes simulated time.
+
+        The default is False.
+        """
         return False
 
     def encode(self, leaf: jax.Array, key: jax.Array) -> tuple[jax.Array, ...]:
@@ -71,8 +80,9 @@ class Compressor:
     def delta(self, size: int) -> float:
         """Return the compressor's contraction factor delta for a vector of ``size`` entries.
 
-        Let C(x) be the vector x after compression and decoding. Then ``E||C(x) - x||^2 <= (1 - delta) ||x||^2``. A lossless
-        compressor has delta = 1, and delta = 0 means that there is no guarantee.
+        Let C(x) be the vector x after compression and decoding. Then
+        ``E||C(x) - x||^2 <= (1 - delta) ||x||^2``. A lossless compressor has delta = 1, and delta =
+        0 means that there is no guarantee.
         """
         raise NotImplementedError
 
@@ -84,7 +94,8 @@ class Compressor:
             key: A JAX random key, which is split so that each tensor gets its own.
 
         Returns:
-            A pytree of the same structure, with an :class:`Encoded` object in place of each tensor that has entries.
+            A pytree of the same structure, with an :class:`Encoded` object in place of each tensor
+            that has entries.
         """
         leaves, structure = jax.tree.flatten(tree)
         layouts = jax.tree.leaves(layouts_like(self.layouts, tree))
@@ -101,7 +112,9 @@ class Compressor:
 
 @pytree
 class Encoded:
-    """The arrays ``sent`` for the standard form of one tensor, and what is needed to decode them."""
+    """The arrays ``sent`` for the standard form of one tensor, and what is
+    needed to decode them.
+    """
 
     sent: tuple[jax.Array, ...]
     compressor: Compressor = static()
@@ -111,7 +124,9 @@ class Encoded:
 
 @dataclasses.dataclass(frozen=True)
 class Ordered(Compressor):
-    """The base class of compressors whose result can depend on the order of a model's tensors and of their entries."""
+    """The base class of compressors whose result can depend on the order of a model's tensors
+    and of their entries.
+    """
 
     layouts: Labels | None = dataclasses.field(default=None, init=False, repr=False)
 
@@ -121,7 +136,8 @@ class Fractional(Ordered):
     """The base class of compressors that send a fixed fraction of each leaf's entries.
 
     Args:
-        fraction: The share of each leaf's entries that is sent, in (0, 1]. At least one entry is sent.
+        fraction: The share of each leaf's entries that is sent, in (0, 1]. At least
+            one entry is sent.
     """
 
     fraction: float = 0.1
@@ -129,7 +145,9 @@ class Fractional(Ordered):
     def __post_init__(self) -> None:
         check_number("compressor.fraction", self.fraction, above=True)
         if self.fraction > 1:
-            raise InvalidInput("compressor.fraction", self.fraction, "a number above 0 and at most 1")
+            raise InvalidInput(
+                "compressor.fraction", self.fraction, "a number above 0 and at most 1"
+            )
 
     def kept(self, size: int) -> int:
         """Return the number of values that are sent for a leaf with ``size`` entries."""

@@ -40,38 +40,46 @@ class ContinuizedMessage(NamedTuple):
 
 @pytree
 class Continuized(Accelerated[ContinuizedState]):
-    r"""The continuized dual method, which accelerates asynchronous pairwise exchanges of dual gradients on Poisson clocks.
+    r"""The continuized dual method, which accelerates asynchronous pairwise exchanges of dual
+    gradients on Poisson clocks.
 
-    A dual gradient is a gradient of :math:`f_i^*`, the convex conjugate of worker i's objective. The problem must be able to
-    compute it (it must have a dual oracle).
+    A dual gradient is a gradient of :math:`f_i^*`, the convex conjugate of worker i's objective.
+    The problem must be able to compute it (it must have a dual oracle).
 
-    Each worker has two dual variables y and z, which start at 0. Between exchanges, they follow the differential equations
-    :math:`y' = \eta (z - y)` and :math:`z' = \eta (y - z)`. When the Poisson clock of edge (i, j) ticks, both workers compute a
-    dual gradient and exchange it. With :math:`G = \nabla f_i^*(y_i) - \nabla f_j^*(y_j)`, worker i updates
+    Each worker has two dual variables y and z, which start at 0. Between exchanges, they follow the
+    differential equations :math:`y' = \eta (z - y)` and :math:`z' = \eta (y - z)`. When the Poisson
+    clock of edge (i, j) ticks, both workers compute a dual gradient and exchange it. With
+    :math:`G = \nabla f_i^*(y_i) - \nabla f_j^*(y_j)`, worker i updates
 
     .. math:: y_i \mathrel{-}= \gamma_{ij} G, \qquad z_i \mathrel{-}= \tilde\gamma G
 
-    Worker j makes the opposite update. No gradients are computed outside of exchanges. A worker's last dual gradient is its
-    estimate of the solution, at which the metrics are evaluated.
+    Worker j makes the opposite update. No gradients are computed outside of exchanges. A worker's
+    last dual gradient is its estimate of the solution, at which the metrics are evaluated.
 
-    By default, the whole graph makes one exchange per time unit on average, as in the reference implementation. A different
-    exchange rate only speeds up or slows down the whole run. Each message holds a dual gradient and the sender's index, and both
-    count toward its size.
+    By default, the whole graph makes one exchange per time unit on average, as in the reference
+    implementation. A different exchange rate only speeds up or slows down the whole run. Each
+    message holds a dual gradient and the sender's index, and both count toward its size.
 
     Args:
-        eta: The rate :math:`\eta`, per time unit. The default is :math:`\sqrt{\mu / (2 \chi_1 \chi_2 L)}`. Here :math:`\chi_1` is
-            the inverse of the graph's algebraic connectivity, and :math:`\chi_2` is half the largest effective resistance of an
-            edge.
-        gamma: The step size of y, as a scalar or as an array of shape ``(n, n)`` with a value for each edge. The default is
-            :math:`\mu/2` times the ratio of the edge's effective resistance to the largest one.
-        gamma_tilde: The step size of z. The default is :math:`\tfrac12 \sqrt{L \mu \chi_1 / \chi_2}`.
-        mu: The strong convexity constant of every local objective :math:`f_i`. By default it is taken from the problem.
-        L: The smoothness constant of every local objective :math:`f_i`. By default it is taken from the problem.
+        eta: The rate :math:`\eta`, per time unit. The default is
+            :math:`\sqrt{\mu / (2 \chi_1 \chi_2 L)}`. Here :math:`\chi_1` is the inverse of the
+            graph's algebraic connectivity, and :math:`\chi_2` is half the largest effective
+            resistance of an edge.
+        gamma: The step size of y, as a scalar or as an array of shape ``(n, n)`` with a value for
+            each edge. The default is :math:`\mu/2` times the ratio of the edge's effective
+            resistance to the largest one.
+        gamma_tilde: The step size of z. The default
+            is :math:`\tfrac12 \sqrt{L \mu \chi_1 / \chi_2}`.
+        mu: The strong convexity constant of every local objective :math:`f_i`. By default it is
+            taken from the problem.
+        L: The smoothness constant of every local objective :math:`f_i`. By default it is taken
+            from the problem.
 
     References:
-        Even, Berthier, Bach, Flammarion, Gaillard, Hendrikx, Massoulié, Taylor: A continuized view on Nesterov acceleration for
-        stochastic gradient descent and randomized gossip, NeurIPS 2021, appendix H. The updates and constants are checked against
-        recorded runs of a reference implementation, which the authors of the algorithm DADAO released at
+        Even, Berthier, Bach, Flammarion, Gaillard, Hendrikx, Massoulié, Taylor: A continuized view
+        on Nesterov acceleration for stochastic gradient descent and randomized gossip, NeurIPS
+        2021, appendix H. The updates and constants are checked against recorded runs of a reference
+        implementation, which the authors of the algorithm DADAO released at
         https://github.com/AdelNabli/DADAO (commit eed1ed1).
     """
 
@@ -92,7 +100,9 @@ class Continuized(Accelerated[ContinuizedState]):
         return "dual"
 
     def requirements(self, environment: Environment) -> Requirements:
-        return Requirements(exchanges_per_time_unit=2 / environment.topology.n, patterns=("dual_exchange",))
+        return Requirements(
+            exchanges_per_time_unit=2 / environment.topology.n, patterns=("dual_exchange",)
+        )
 
     def constants(self, mu: float, smooth: float, environment: Environment) -> dict[str, Any]:
         topology = environment.undirected
@@ -122,11 +132,13 @@ class Continuized(Accelerated[ContinuizedState]):
     def update(self, state: ContinuizedState, gradient: PyTree, key: jax.Array) -> ContinuizedState:
         """Store a dual gradient as the worker's current estimate of the solution.
 
-        The dual variables y and z do not change, because this method updates them only in exchanges between two workers.
+        The dual variables y and z do not change, because this method updates them only in exchanges
+        between two workers.
 
         Args:
             state: The worker's current state.
-            gradient: The dual gradient, which is the gradient of the convex conjugate of the worker's objective.
+            gradient: The dual gradient, which is the gradient of the convex conjugate of the
+                worker's objective.
             key: A JAX random key, which is not used.
         """
         return state._replace(primal=gradient)

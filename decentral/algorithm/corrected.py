@@ -21,12 +21,14 @@ Own = TypeVar("Own", bound="Corrected")
 
 @pytree
 class Corrected(Algorithm[StateT]):
-    """The base class of methods with a constant step size, such as EXTRA and D², that correct D-PSGD on non-IID data.
+    """The base class of methods with a constant step size, such as EXTRA and D², that correct
+    D-PSGD on non-IID data.
 
     Args:
         learning_rate: The constant step size.
-        schedule: A :class:`~decentral.optimizer.LearningRateSchedule` or its table, in another unit than updates. Its factor
-            multiplies each new gradient. The papers analyze only constant step sizes.
+        schedule: A :class:`~decentral.optimizer.LearningRateSchedule` or its table, in another unit
+            than updates. Its factor multiplies each new gradient. The papers analyze only
+            constant step sizes.
     """
 
     learning_rate: float | None = None
@@ -64,8 +66,8 @@ class Corrected(Algorithm[StateT]):
         if self.learning_rate is None:
             raise Conflict(
                 "learning_rate",
-                f"{type(self).__name__} has no default learning rate for this run, and learning_rate is None. "
-                "Set algorithm.learning_rate.",
+                f"{type(self).__name__} has no default learning rate for this run, and "
+                "learning_rate is None. Set algorithm.learning_rate.",
             )
         return self
 
@@ -74,12 +76,15 @@ class Corrected(Algorithm[StateT]):
 
 
 def with_rate(algorithm: Own, smooth: float | None, problem: Problem | None, share: float) -> Own:
-    """Return a copy of the algorithm with the learning rate ``share / L``, where L is ``smooth`` or the problem's."""
+    """Return a copy of the algorithm with the learning rate ``share / L``, where L is ``smooth``
+    or the problem's.
+    """
     if smooth is None:
         smooth = None if problem is None else problem.L
     smooth = known(
         "L",
         smooth,
-        "The default learning rate depends on this smoothness constant. Set algorithm.L or algorithm.learning_rate.",
+        "The default learning rate depends on this smoothness constant. Set algorithm.L "
+        "or algorithm.learning_rate.",
     )
     return fill(algorithm, L=smooth, learning_rate=share / smooth)

@@ -1,4 +1,6 @@
-"""The division of a worker's model into the stages of a pipeline, and the compression of what crosses between them."""
+"""The division of a worker's model into the stages of a pipeline, and the compression of what
+crosses between them.
+"""
 
 from __future__ import annotations
 
@@ -20,15 +22,18 @@ from decentral.errors import SEEDS, Conflict, InvalidInput, check_integer
 
 _FORWARD_STREAM = 2**31 + 1
 _BACKWARD_STREAM = 2**31 + 2
-"""The numbers that are folded into a stage's key, which are too large to be those of its dropout layers."""
+"""The numbers that are folded into a stage's key, which are too large to be those of
+its dropout layers.
+"""
 
 
 @dataclasses.dataclass(frozen=True)
 class Subspace(Fractional):
     """The projection of the last axis on a fixed subspace, which only a cut can use.
 
-    The orthonormal basis consists of the first cosines of a DCT-II, with a random sign for each coordinate. Ramasinghe et al.
-    (https://arxiv.org/abs/2506.01260) also constrain the weights to the subspace and update it, which we do not.
+    The orthonormal basis consists of the first cosines of a DCT-II, with a random sign for each
+    coordinate. Ramasinghe et al. (https://arxiv.org/abs/2506.01260) also constrain the weights to
+    the subspace and update it, which we do not.
 
     Args:
         fraction: The dimension of the subspace over the length of the last axis, in (0, 1].
@@ -64,20 +69,26 @@ class Subspace(Fractional):
 
 @dataclasses.dataclass(frozen=True)
 class Cuts:
-    """The stages of a pipeline, and the compressors of the messages between them. It is the setting ``cuts`` of an algorithm.
+    """The stages of a pipeline, and the compressors of the messages between them.
 
-    If the algorithm trains whole models, each worker is a flushed pipeline of its own devices. In GPipe, 1F1B, PipeDream and
-    PETRA, ``stages`` consecutive workers form a pipeline. Only floating-point arrays with at least one axis are compressed. The
-    backward pass treats the compressor as the identity (a straight-through estimator), and compresses the gradient instead.
+    It is the setting ``cuts`` of an algorithm.
+
+    If the algorithm trains whole models, each worker is a flushed pipeline of its own devices. In
+    GPipe, 1F1B, PipeDream and PETRA, ``stages`` consecutive workers form a pipeline. Only
+    floating-point arrays with at least one axis are compressed. The backward pass treats the
+    compressor as the identity (a straight-through estimator), and compresses the gradient instead.
 
     Args:
-        stages: The number of stages, at least 2. The model's own stages form groups of about equal FLOPs.
-        compressor: The compressor of the activations, as a name such as ``"int8"`` or a table, or None. The kind ``"subspace"``
-            has the keys ``fraction``, ``quantizer`` and ``seed``.
-        backward: The compressor of their gradients. ``"same"`` is that of the activations, and ``"none"`` is none.
+        stages: The number of stages, at least 2. The model's own stages form groups of
+            about equal FLOPs.
+        compressor: The compressor of the activations, as a name such as ``"int8"`` or a table, or
+            None. The kind ``"subspace"`` has the keys ``fraction``, ``quantizer`` and ``seed``.
+        backward: The compressor of their gradients. ``"same"`` is that of the activations, and
+            ``"none"`` is none.
 
     Raises:
-        InvalidInput: There are fewer than 2 stages, or a compressor is unknown or needs an optical processing unit.
+        InvalidInput: There are fewer than 2 stages, or a compressor is unknown or needs an optical
+            processing unit.
     """
 
     stages: int
@@ -87,7 +98,9 @@ class Cuts:
     def __post_init__(self) -> None:
         check_integer("algorithm.cuts.stages", self.stages, 2)
         object.__setattr__(self, "compressor", _compressor("compressor", self.compressor))
-        backward = self.compressor if self.backward == "same" else _compressor("backward", self.backward)
+        backward = (
+            self.compressor if self.backward == "same" else _compressor("backward", self.backward)
+        )
         object.__setattr__(self, "backward", backward)
 
     @property
@@ -108,7 +121,8 @@ class Cuts:
 
         Args:
             activations: The shapes of the activations at one cut.
-            float_bytes: The most bytes of a floating-point value, for a model that is priced in lower precision.
+            float_bytes: The most bytes of a floating-point value, for a model that is priced in
+                lower precision.
         """
 
         def size(compressor: Compressor | None, tree: PyTree) -> float:
@@ -145,10 +159,13 @@ def as_cuts(value: Cuts | Mapping | None) -> Cuts | None:
 def _compressor(key: str, value: Compressor | Mapping | str | None) -> Compressor | None:
     if value is None or value == "none":
         return None
-    compressor = made(f"algorithm.cuts.{key}", value, {**COMPRESSORS, "subspace": Subspace}, Compressor)
+    compressor = made(
+        f"algorithm.cuts.{key}", value, {**COMPRESSORS, "subspace": Subspace}, Compressor
+    )
     if compressor.needs_opu:
         message = (
-            "An OPU projects fewer tokens per second than a slow line carries. Use a digital compressor."
+            "An OPU projects fewer tokens per second than a slow line carries. Use a "
+            "digital compressor."
         )
         raise Conflict(f"algorithm.cuts.{key}", message)
     return compressor
@@ -167,7 +184,9 @@ def _sent(compressor: Compressor | None, tree: PyTree, keys: PyTree, stream: int
     leaves, structure = jax.tree.flatten(tree)
     key = jax.random.fold_in(jax.tree.leaves(keys)[0], stream)
     return structure.unflatten(
-        compressor.compress(leaf, jax.random.fold_in(key, index)) if _is_float(leaf) and leaf.ndim else leaf
+        compressor.compress(leaf, jax.random.fold_in(key, index))
+        if _is_float(leaf) and leaf.ndim
+        else leaf
         for index, leaf in enumerate(leaves)
     )
 

@@ -34,53 +34,61 @@ class D2State(NamedTuple):
 
 @pytree
 class D2(Corrected[D2State]):
-    r"""D², a variant of D-PSGD whose convergence does not depend on the heterogeneity of the workers' data.
+    r"""D², a variant of D-PSGD whose convergence does not depend on the heterogeneity of
+    the workers' data.
 
-    Let :math:`x^k` stack the workers' models in round k, and let :math:`\nabla F(x^k)` stack their stochastic gradients. With the
-    mixing matrix W, the method starts with :math:`x^1 = W (x^0 - \gamma \nabla F(x^0))` and continues with
+    Let :math:`x^k` stack the workers' models in round k, and let :math:`\nabla F(x^k)` stack their
+    stochastic gradients. With the mixing matrix W, the method starts with
+    :math:`x^1 = W (x^0 - \gamma \nabla F(x^0))` and continues with
 
     .. math:: x^{k+1} = W (2 x^k - x^{k-1} - \gamma (\nabla F(x^k) - \nabla F(x^{k-1})))
 
-    With exact gradients, it converges to the optimum at a constant step size. All eigenvalues of W must be above -1/3. By
-    default, :math:`W = I - \Lambda / \lambda_{\max}(\Lambda)`, where :math:`\Lambda` is the Laplacian of the communication graph.
-    This W has no negative eigenvalues.
+    With exact gradients, it converges to the optimum at a constant step size. All eigenvalues of W
+    must be above -1/3. By default, :math:`W = I - \Lambda / \lambda_{\max}(\Lambda)`, where
+    :math:`\Lambda` is the Laplacian of the communication graph. This W has no negative eigenvalues.
 
-    With exact gradients and such a W, D² has the same recursion as the algorithm NIDS, except that NIDS does not mix in its first
-    step. As far as we know, NIDS converges for step sizes below :math:`2/L`, where L is the smoothness constant
-    (not checked against the paper).
+    With exact gradients and such a W, D² has the same recursion as the algorithm NIDS, except that
+    NIDS does not mix in its first step. As far as we know, NIDS converges for step sizes below
+    :math:`2/L`, where L is the smoothness constant (not checked against the paper).
 
     Args:
-        learning_rate: The step size :math:`\gamma`. The default, :math:`1/L`, suits exact gradients and a W without negative
-            eigenvalues. It is the step size of the related algorithm NIDS.
-        L: The smoothness constant of every local objective :math:`f_i`. By default it is taken from the problem.
+        learning_rate: The step size :math:`\gamma`. The default, :math:`1/L`, suits exact gradients
+            and a W without negative eigenvalues. It is the step size of the related algorithm NIDS.
+        L: The smoothness constant of every local objective :math:`f_i`. By default it is taken
+            from the problem.
 
     References:
         Tang, Lian, Yan, Zhang, Liu: D²: Decentralized training over decentralized data, ICML 2018,
-        https://arxiv.org/abs/1803.07068. The recursion agrees with a third-party implementation, but is
-        not checked against the paper.
+        https://arxiv.org/abs/1803.07068. The recursion agrees with a third-party implementation,
+        but is not checked against the paper.
 
-        Li, Shi, Yan: A decentralized proximal-gradient method with network independent step-sizes (NIDS), IEEE TSP 2019. The
-        recursion of NIDS and its step size of :math:`1/L` are checked against the authors' code,
-        https://github.com/mingyan08/NIDS.
+        Li, Shi, Yan: A decentralized proximal-gradient method with network independent step-sizes
+        (NIDS), IEEE TSP 2019. The recursion of NIDS and its step size of :math:`1/L` are checked
+        against the authors' code, https://github.com/mingyan08/NIDS.
     """
 
     needs = EXTRA.needs
     L: float | None = None
 
     def requirements(self, environment: Environment) -> Requirements:
-        return Requirements(patterns=("mix",), mixing="laplacian", fixed_weights=True, exact_rounds=True)
+        return Requirements(
+            patterns=("mix",), mixing="laplacian", fixed_weights=True, exact_rounds=True
+        )
 
     def resolve(self, problem: Problem | None, environment: Environment | None) -> D2:
-        """Return a copy of the algorithm in which an unset learning rate has the default value ``1 / L``.
+        """Return a copy of the algorithm in which an unset learning rate has the default
+        value ``1 / L``.
 
-        The method also checks that all eigenvalues of the mixing matrix are above -1/3, as D² requires.
+        The method also checks that all eigenvalues of the mixing matrix are above
+        -1/3, as D² requires.
 
         Args:
             problem: The optimization problem, which provides the smoothness constant ``L``.
             environment: The run's communication graph and rates, or None if they are unknown.
 
         Raises:
-            InvalidInput: The default needs a constant that is unknown, or the mixing matrix has an eigenvalue of -1/3 or below.
+            InvalidInput: The default needs a constant that is unknown, or the mixing matrix has an
+                eigenvalue of -1/3 or below.
         """
         lowest = None
         if environment is not None and environment.topology.n != 1:
@@ -88,8 +96,9 @@ class D2(Corrected[D2State]):
         if lowest is not None and lowest <= -1 / 3 + 1e-9:
             raise Conflict(
                 "protocol.mixing",
-                f"D² needs a mixing matrix with all eigenvalues above -1/3, but this one has the eigenvalue {lowest:.3g}. "
-                'Use the default, mixing = "laplacian", which has no negative eigenvalues.',
+                "D² needs a mixing matrix with all eigenvalues above -1/3, but this one has the "
+                f'eigenvalue {lowest:.3g}. Use the default, mixing = "laplacian", which has no '
+                "negative eigenvalues.",
             )
         if environment is None or self.learning_rate is not None:
             return super().resolve(problem, environment)
@@ -110,7 +119,9 @@ class D2(Corrected[D2State]):
         return state.half, state
 
     def receive(self, state: D2State, message: PyTree, mine: PyTree, weight: jax.Array) -> D2State:
-        x = jax.tree.map(lambda h, mean, ours: h + weight * (mean - ours), state.half, message, mine)
+        x = jax.tree.map(
+            lambda h, mean, ours: h + weight * (mean - ours), state.half, message, mine
+        )
         return D2State(x, state.x, state.gradient, x)
 
     def conserved(self, state: D2State) -> PyTree:

@@ -28,7 +28,8 @@ from decentral.protocol.base import Environment, Requirements
 
 
 class DADAOState(NamedTuple):
-    """The state of a worker of :class:`DADAO`, which consists of three variables and their momentum counterparts.
+    """The state of a worker of :class:`DADAO`, which consists of three variables and their
+    momentum counterparts.
 
     Attributes:
         x: The worker's parameters.
@@ -49,11 +50,12 @@ class DADAOState(NamedTuple):
 
 @pytree
 class DADAO(Accelerated[DADAOState]):
-    r"""DADAO, an asynchronous method that accelerates both gradients and communication, which run on independent Poisson clocks.
+    r"""DADAO, an asynchronous method that accelerates both gradients and communication, which run
+    on independent Poisson clocks.
 
-    The problem must be smooth and strongly convex. Each worker has parameters x and two dual variables y and z. Each of the three
-    has a momentum counterpart, which is marked with a tilde. Between events, they follow differential equations, which we solve
-    in closed form:
+    The problem must be smooth and strongly convex. Each worker has parameters x and two dual
+    variables y and z. Each of the three has a momentum counterpart, which is marked with a tilde.
+    Between events, they follow differential equations, which we solve in closed form:
 
     .. math::
 
@@ -61,75 +63,94 @@ class DADAO(Accelerated[DADAOState]):
         y' &= \alpha (\tilde y - y)    & \tilde y' &= -\theta (y + z + \nu \tilde x) \\
         z' &= \alpha (\tilde z - z)    & \tilde z' &= \tilde\alpha (z - \tilde z)
 
-    Here :math:`\nu` is half the strong convexity constant :math:`\mu`. When worker i computes a gradient, it sets
-    :math:`g = \nabla f_i(x_i) - \nu x_i - \tilde y_i` and updates
+    Here :math:`\nu` is half the strong convexity constant :math:`\mu`. When worker i computes a
+    gradient, it sets :math:`g = \nabla f_i(x_i) - \nu x_i - \tilde y_i` and updates
 
     .. math:: x_i \mathrel{-}= \gamma g, \quad \tilde x_i \mathrel{-}= \tilde\gamma g, \quad
         \tilde y_i \mathrel{+}= (\delta + \tilde\delta) g
 
-    In an exchange, workers i and j send each other :math:`y + z`. Worker i sets :math:`m = (y_i + z_i) - (y_j + z_j)` and updates
+    In an exchange, workers i and j send each other :math:`y + z`. Worker i sets
+    :math:`m = (y_i + z_i) - (y_j + z_j)` and updates
 
     .. math:: z_i \mathrel{-}= \beta m, \quad \tilde z_i \mathrel{-}= \tilde\beta m
 
     Worker j makes the opposite update, so :math:`\sum_i z_i = \sum_i \tilde z_i = 0` always holds.
 
-    *Exchange rate.* Time is measured in a unit in which each worker computes one gradient on average. Weight each edge of the
-    communication graph by its number of exchanges per time unit. Let :math:`\chi_1` be the inverse of this graph's algebraic
-    connectivity, and :math:`\chi_2` half the largest effective resistance of an edge. Both constants fall as the workers
-    communicate more often, and the theory requires :math:`\chi_1 \chi_2 \le 1/2`. By default, the workers communicate just often
-    enough to meet this bound. Setting a lower exchange rate gives a warning, unless the method is adapted to a cluster as
-    described next.
+    *Exchange rate.* Time is measured in a unit in which each worker computes one gradient on
+    average. Weight each edge of the communication graph by its number of exchanges per time unit.
+    Let :math:`\chi_1` be the inverse of this graph's algebraic connectivity, and :math:`\chi_2`
+    half the largest effective resistance of an edge. Both constants fall as the workers communicate
+    more often, and the theory requires :math:`\chi_1 \chi_2 \le 1/2`. By default, the workers
+    communicate just often enough to meet this bound. Setting a lower exchange rate gives a warning,
+    unless the method is adapted to a cluster as described next.
 
-    *Delays and unequal speeds.* The paper assumes that events take no time. If the run has a :class:`~decentral.Cluster`, which
-    models compute times and link delays, we adapt the method by a rule of our own (:doc:`/delays`):
+    *Delays and unequal speeds.* The paper assumes that events take no time. If the run has a
+    :class:`~decentral.Cluster`, which models compute times and link delays, we adapt the method by
+    a rule of our own (:doc:`/delays`):
 
-    - Exchanges on edges with long delays take smaller steps, and :math:`\chi_1` and :math:`\chi_2` account for the delays.
-    - The differential equations run more slowly. Their time unit becomes :math:`\sqrt{2 \chi_1 \chi_2}` or the slowest worker's
-      time per gradient, whichever is larger.
-    - Each worker's gradient steps are multiplied by its time per gradient, measured in this new time unit. Slow and fast workers
-      thus count equally.
+    - Exchanges on edges with long delays take smaller steps, and :math:`\chi_1` and :math:`\chi_2`
+      account for the delays.
+    - The differential equations run more slowly. Their time unit becomes
+      :math:`\sqrt{2 \chi_1 \chi_2}` or the slowest worker's time per gradient, whichever is larger.
+    - Each worker's gradient steps are multiplied by its time per gradient, measured in this new
+      time unit. Slow and fast workers thus count equally.
 
-    *Protocols.* DADAO needs exchanges on independent clocks. The protocol :class:`~decentral.Rendezvous` instead makes its
-    exchanges in bursts after gradients. Bursts mix less well, so DADAO diverges at the default exchange rate, and this protocol
-    is rejected. To use it anyway, set ``step_sizes="paper"`` and raise the protocol's ``exchanges_per_gradient``. On a ring of 16
-    workers, raising it from 5 to 8 prevents the divergence if compute times are constant or log-normal, but not if they are
-    exponential. :class:`~decentral.Rounds` is rejected in the same way, because it communicates only once per round.
+    *Protocols.* DADAO needs exchanges on independent clocks. The protocol
+    :class:`~decentral.Rendezvous` instead makes its exchanges in bursts after gradients. Bursts mix
+    less well, so DADAO diverges at the default exchange rate, and this protocol is rejected. To use
+    it anyway, set ``step_sizes="paper"`` and raise the protocol's ``exchanges_per_gradient``. On a
+    ring of 16 workers, raising it from 5 to 8 prevents the divergence if compute times are constant
+    or log-normal, but not if they are exponential. :class:`~decentral.Rounds` is rejected in the
+    same way, because it communicates only once per round.
 
     Args:
-        chi_1: The inverse :math:`\chi_1` of the algebraic connectivity of the graph, weighted by its exchange rates. By default
-            it is computed from the graph.
-        mu_factor, L_factor: Factors that multiply ``mu`` and ``L``, for studying the effect of misspecified constants.
+        chi_1: The inverse :math:`\chi_1` of the algebraic connectivity of the graph, weighted by
+            its exchange rates. By default it is computed from the graph.
+        mu_factor, L_factor: Factors that multiply ``mu`` and ``L``, for studying the effect of
+            misspecified constants.
         nu: The constant :math:`\nu` of the equations above.
-        eta, alpha, alpha_tilde, theta, beta, beta_tilde, gamma, gamma_tilde, delta, delta_tilde: The constants of the
-            equations above. With :math:`s = \sqrt{\nu / L}`, the defaults are :math:`\eta = \tilde\alpha = s/8`,
-            :math:`\alpha = \delta = s/4`, :math:`\theta = 1/(2s)`, :math:`\beta = 1/2`, :math:`\tilde\beta = 2 \chi_1 / s`,
-            :math:`\tilde\delta = 1`, :math:`\gamma = 1/(4L)` and :math:`\tilde\gamma = 1/(4 \sqrt{L \nu})`.
-        time_unit: The time unit of the differential equations, as a multiple of the workers' mean time per gradient. The default
-            is 1 without a cluster. With a cluster, it is chosen to suit the delays and the workers' speeds.
-        gradient_time: Each worker's mean time per gradient, as a :class:`~decentral.PerWorker`. Its gradient steps are multiplied
-            by ``gradient_time / time_unit``, so that slow and fast workers influence the model equally. By default it is taken
-            from the cluster if the method adapts to one, and the steps are not scaled otherwise.
-        step_sizes: ``"cluster"`` adapts the method to link delays and unequal worker speeds. ``"paper"`` keeps the paper's
-            constants, with which a latency of 5 % of the time of a gradient can cause divergence.
-        warm_start: Whether to start from :math:`\tilde x = x` and :math:`y = \tilde y = -\nu x`, which is a fixed point if all
-            gradients at x vanish. With False, these variables start at 0 as in the authors' code, which pulls the model toward
-            the origin.
-        mu: The strong convexity constant of every local objective :math:`f_i`. By default it is taken from the problem.
-        L: The smoothness constant of every local objective :math:`f_i`. By default it is taken from the problem.
+        eta, alpha, alpha_tilde, theta, delta: Constants of the equations above. With
+            :math:`s = \sqrt{\nu / L}`, the defaults are :math:`\eta = \tilde\alpha = s/8`,
+            :math:`\alpha = \delta = s/4` and :math:`\theta = 1/(2s)`.
+        beta, beta_tilde, gamma, gamma_tilde, delta_tilde: The other constants. The defaults are
+            :math:`\beta = 1/2`, :math:`\tilde\beta = 2 \chi_1 / s`, :math:`\tilde\delta = 1`,
+            :math:`\gamma = 1/(4L)` and :math:`\tilde\gamma = 1/(4 \sqrt{L \nu})`.
+        time_unit: The time unit of the differential equations, as a multiple of the workers' mean
+            time per gradient. The default is 1 without a cluster. With a cluster, it is chosen to
+            suit the delays and the workers' speeds.
+        gradient_time: Each worker's mean time per gradient, as a :class:`~decentral.PerWorker`. Its
+            gradient steps are multiplied by ``gradient_time / time_unit``, so that slow and fast
+            workers influence the model equally. By default it is taken from the cluster if the
+            method adapts to one, and the steps are not scaled otherwise.
+        step_sizes: ``"cluster"`` adapts the method to link delays and unequal worker speeds.
+            ``"paper"`` keeps the paper's constants, with which a latency of 5 % of the time of a
+            gradient can cause divergence.
+        warm_start: Whether to start from :math:`\tilde x = x` and :math:`y = \tilde y = -\nu x`,
+            which is a fixed point if all gradients at x vanish. With False, these variables start
+            at 0 as in the authors' code, which pulls the model toward the origin.
+        mu: The strong convexity constant of every local objective :math:`f_i`. By default it is
+            taken from the problem.
+        L: The smoothness constant of every local objective :math:`f_i`. By default it is taken
+            from the problem.
 
     Example:
         >>> import decentral
         >>> problem = decentral.problem.quadratic(n=8, d=3, heterogeneity=1.0)
-        >>> result = decentral.simulate(problem, decentral.topology.named("ring", n=8), decentral.DADAO(), stop=300.0)
+        >>> result = decentral.simulate(
+        ...     problem, decentral.topology.named("ring", n=8), decentral.DADAO(), stop=300.0
+        ... )
         >>> error = result.metrics["distance_to_optimum"][0]
-        >>> print(error[-1] < 1e-4 * error[0])  # It converges to the optimum although the data are non-IID.
+        >>> # It converges to the optimum although the data are non-IID.
+        >>> print(error[-1] < 1e-4 * error[0])
         True
 
     References:
-        Nabli, Oyallon: DADAO: Decoupled accelerated decentralized asynchronous optimization, ICML 2023 (PMLR 202). The updates
-        and constants are checked against recorded runs of the authors' code, https://github.com/AdelNabli/DADAO (commit eed1ed1).
-        The authors' code implements the first version of the paper, and the published versions (ICML and JMLR) may differ from
-        it. Unlike the authors, we do not round the coefficients to float32, and we support parameters of any dimension.
+        Nabli, Oyallon: DADAO: Decoupled accelerated decentralized asynchronous optimization, ICML
+        2023 (PMLR 202). The updates and constants are checked against recorded runs of the authors'
+        code, https://github.com/AdelNabli/DADAO (commit eed1ed1). The authors' code implements the
+        first version of the paper, and the published versions (ICML and JMLR) may differ from it.
+        Unlike the authors, we do not round the coefficients to float32, and we support parameters
+        of any dimension.
     """
 
     chi_1: float | None = None
@@ -160,15 +181,19 @@ class DADAO(Accelerated[DADAOState]):
 
     def _adapts_to(self, environment: Environment | None) -> bool:
         return (
-            self.step_sizes == "cluster" and environment is not None and bool(environment.exchanges_overlap)
+            self.step_sizes == "cluster"
+            and environment is not None
+            and bool(environment.exchanges_overlap)
         )
 
     def requirements(self, environment: Environment) -> Requirements:
-        """Return the communication that DADAO needs, which is pairwise exchanges at the rate that its theory prescribes.
+        """Return the communication that DADAO needs, which is pairwise exchanges at the rate that
+        its theory prescribes.
 
-        The prescribed rate, summed over all edges, is ``sqrt(2 chi_1 chi_2)`` exchanges per time unit. To define the two
-        constants, weight each edge of the communication graph by its share of all exchanges. Then chi_1 is the inverse of the
-        graph's algebraic connectivity, and chi_2 is half the largest effective resistance of an edge.
+        The prescribed rate, summed over all edges, is ``sqrt(2 chi_1 chi_2)`` exchanges per time
+        unit. To define the two constants, weight each edge of the communication graph by its share
+        of all exchanges. Then chi_1 is the inverse of the graph's algebraic connectivity, and chi_2
+        is half the largest effective resistance of an edge.
 
         Args:
             environment: The run's communication graph, rates and delays.
@@ -180,21 +205,25 @@ class DADAO(Accelerated[DADAOState]):
         )
 
     def resolve(self, problem: Problem | None, environment: Environment | None) -> DADAO:
-        """Return a copy of the algorithm in which all unset hyperparameters have their default values.
+        """Return a copy of the algorithm in which all unset hyperparameters have
+        their default values.
 
-        The step sizes follow from the problem's strong convexity ``mu`` and smoothness ``L``, and from ``chi_1``, the inverse of
-        the communication graph's algebraic connectivity. If ``chi_1`` is set, the graph is not needed.
+        The step sizes follow from the problem's strong convexity ``mu`` and smoothness ``L``, and
+        from ``chi_1``, the inverse of the communication graph's algebraic connectivity. If
+        ``chi_1`` is set, the graph is not needed.
 
-        The default of ``time_unit``, the unit of time in DADAO's differential equations, is 1. If the method is adapted to a
-        simulated cluster, this default follows from the link delays and the workers' speeds instead.
+        The default of ``time_unit``, the unit of time in DADAO's differential equations, is 1. If
+        the method is adapted to a simulated cluster, this default follows from the link delays and
+        the workers' speeds instead.
 
         Args:
             problem: The optimization problem of the run.
             environment: The run's communication graph and rates, or None if they are unknown.
 
         Raises:
-            InvalidInput: A default needs ``mu``, ``L`` or ``chi_1``, which is unknown, or ``mu`` exceeds ``L``. It is also raised
-                if the workers do not compute one gradient each per time unit, as DADAO assumes.
+            InvalidInput: A default needs ``mu``, ``L`` or ``chi_1``, which is unknown, or ``mu``
+                exceeds ``L``. It is also raised if the workers do not compute one gradient each per
+                time unit, as DADAO assumes.
         """
         if (
             environment is not None
@@ -202,8 +231,8 @@ class DADAO(Accelerated[DADAOState]):
         ):
             raise Conflict(
                 "protocol.gradients_per_s",
-                "DADAO needs one gradient per worker and time unit, but protocol.gradients_per_s is "
-                f"{environment.gradients_per_s}. Set it to 1.0, or leave it unset.",
+                "DADAO needs one gradient per worker and time unit, but protocol.gradients_per_s "
+                f"is {environment.gradients_per_s}. Set it to 1.0, or leave it unset.",
                 environment.gradients_per_s,
             )
         unit = 1.0
@@ -211,22 +240,31 @@ class DADAO(Accelerated[DADAOState]):
         if environment is not None and self._adapts_to(environment):
             delayed = environment.delayed
             gradient_time = PerWorker(delayed.gradient_times)
-            unit = max(float(delayed.gradient_times.max()), math.sqrt(2 * delayed.chi_1 * delayed.chi_2))
+            unit = max(
+                float(delayed.gradient_times.max()), math.sqrt(2 * delayed.chi_1 * delayed.chi_2)
+            )
             if self.time_unit is not None and self.time_unit < 0.8 * unit:
                 warn(
-                    f"DADAO's time_unit is {self.time_unit:.3g}, but this cluster's delays and speeds need {unit:.3g}, so it "
-                    "may diverge. Leave time_unit unset, and do not reuse the resolved algorithm of another run."
+                    f"DADAO's time_unit is {self.time_unit:.3g}, but this cluster's delays and "
+                    f"speeds need {unit:.3g}, so it may diverge. Leave time_unit unset, and do not "
+                    "reuse the resolved algorithm of another run."
                 )
         # Rounding must not change the paper's constants where they apply.
         unit = 1.0 if math.isclose(unit, 1.0) else unit
         return fill(self, time_unit=unit, gradient_time=gradient_time)._filled(problem, environment)
 
     def constants(self, mu: float, smooth: float, environment: Any) -> dict[str, float]:
-        # The resolved algorithm stores mu and L without the factors, so resolving it again does not apply them twice.
-        mu *= known("mu_factor", self.mu_factor, "Use 1.0 to leave the problem's constant unchanged.")
-        smooth *= known("L_factor", self.L_factor, "Use 1.0 to leave the problem's constant unchanged.")
+        # The resolved algorithm stores mu and L without the factors, so resolving it again does not
+        # apply them twice.
+        mu *= known(
+            "mu_factor", self.mu_factor, "Use 1.0 to leave the problem's constant unchanged."
+        )
+        smooth *= known(
+            "L_factor", self.L_factor, "Use 1.0 to leave the problem's constant unchanged."
+        )
         check_order(mu, smooth)
-        # The constants of `delayed` include the link delays. `known` raises if a constant is missing.
+        # The constants of `delayed` include the link delays. `known` raises if a
+        # constant is missing.
         graph = environment.delayed if self._adapts_to(environment) else environment
         time_unit = self.time_unit or 1.0
         chi_1 = known(
@@ -235,12 +273,15 @@ class DADAO(Accelerated[DADAOState]):
             "Pass a topology, or set algorithm.chi_1.",
         )
         # The theory's condition is checked only if chi_1 comes from the graph.
-        chi_product = chi_1 * graph.chi_2 / time_unit**2 if graph is not None and self.chi_1 is None else 0.0
+        chi_product = (
+            chi_1 * graph.chi_2 / time_unit**2 if graph is not None and self.chi_1 is None else 0.0
+        )
         if chi_product > 0.5 * (1 + 1e-9) and not self._adapts_to(environment):
             warn(
-                f"DADAO needs chi_1 chi_2 <= 1/2, but the exchange rates of this run give {chi_product:.3g}, so it may "
-                "diverge. These two graph constants decrease as the workers communicate more often. Poisson() with its "
-                "default exchanges_per_time_unit meets the condition."
+                "DADAO needs chi_1 chi_2 <= 1/2, but the exchange rates of this run give "
+                f"{chi_product:.3g}, so it may diverge. These two graph constants decrease as the "
+                "workers communicate more often. Poisson() with its default "
+                "exchanges_per_time_unit meets the condition."
             )
         nu = mu / 2 if self.nu is None else self.nu
         s = math.sqrt(nu / smooth)
@@ -267,9 +308,9 @@ class DADAO(Accelerated[DADAOState]):
         return DADAOState(params, params, y, y, zero, zero)
 
     def flow(self, state: DADAOState, dt: jax.Array) -> DADAOState:
-        # The pairs (x, x_tilde) and (z, z_tilde) keep their means, and their gaps decay exponentially. The
-        # pair (y, y_tilde) is a damped oscillator of frequency omega, driven by z + nu x_tilde:
-        # y'' + alpha y' + alpha theta y = -alpha theta (z + nu x_tilde).
+        # The pairs (x, x_tilde) and (z, z_tilde) keep their means, and their gaps decay
+        # exponentially. The pair (y, y_tilde) is a damped oscillator of frequency omega, driven by
+        # z + nu x_tilde: y'' + alpha y' + alpha theta y = -alpha theta (z + nu x_tilde).
         x_rate = 2 * self.eta
         z_rate = self.alpha + self.alpha_tilde
         dt = dt / self.time_unit
@@ -289,12 +330,13 @@ class DADAO(Accelerated[DADAOState]):
             x_gap = (x - x_tilde) / 2
             z_mean = (self.alpha_tilde * z + self.alpha * z_tilde) / z_rate
             z_gap = z - z_tilde
-            # The drive is a constant plus the two decaying gaps, and the particular solution has a term for
-            # each.
+            # The drive is a constant plus the two decaying gaps, and the particular solution has
+            # a term for each.
             constant_drive = z_mean + self.nu * x_mean
             y_from_x = response(x_rate) * -self.nu * x_gap
             y_from_z = response(z_rate) * (self.alpha / z_rate) * z_gap
-            # Since y_tilde = y + y' / alpha, the decaying terms of y_tilde are these multiples of those of y.
+            # Since y_tilde = y + y' / alpha, the decaying terms of y_tilde are these
+            # multiples of those of y.
             x_ratio = 1 - x_rate / self.alpha
             z_ratio = 1 - z_rate / self.alpha
             # The remainder h solves the homogeneous equation, so it oscillates freely.
@@ -308,7 +350,10 @@ class DADAO(Accelerated[DADAOState]):
             new_x_tilde = x_mean - x_gap * x_decay
             new_y = free - constant_drive + y_from_x * x_decay + y_from_z * z_decay
             new_y_tilde = (
-                free_tilde - constant_drive + x_ratio * y_from_x * x_decay + z_ratio * y_from_z * z_decay
+                free_tilde
+                - constant_drive
+                + x_ratio * y_from_x * x_decay
+                + z_ratio * y_from_z * z_decay
             )
             new_z = z_mean + (self.alpha / z_rate) * z_gap * z_decay
             new_z_tilde = z_mean - (self.alpha_tilde / z_rate) * z_gap * z_decay
@@ -333,7 +378,9 @@ class DADAO(Accelerated[DADAOState]):
     def message(self, state: DADAOState, local: Local, key: jax.Array) -> tuple[PyTree, DADAOState]:
         return jax.tree.map(jnp.add, state.y, state.z), state
 
-    def receive(self, state: DADAOState, message: PyTree, mine: PyTree, weight: jax.Array) -> DADAOState:
+    def receive(
+        self, state: DADAOState, message: PyTree, mine: PyTree, weight: jax.Array
+    ) -> DADAOState:
         def leaf(z, z_tilde, ours, theirs):
             gap = weight * (ours - theirs)
             return z - self.beta * gap, z_tilde - self.beta_tilde * gap

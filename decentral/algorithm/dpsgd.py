@@ -11,26 +11,31 @@ from decentral.protocol.base import Environment, Requirements
 
 @pytree
 class DPSGD(Averaging[State]):
-    r"""D-PSGD, which is synchronous decentralized SGD with a mixing matrix W, also known as DGD or decentralized local SGD.
+    r"""D-PSGD, which is synchronous decentralized SGD with a mixing matrix W, also known as DGD or
+    decentralized local SGD.
 
     .. math:: x_i \leftarrow \sum_j W_{ij}\, (x_j - \gamma \nabla F_j(x_j))
 
-    Here :math:`x_i` is the model of worker i, :math:`\gamma` is the learning rate, and :math:`\nabla F_j` is a stochastic
-    gradient of worker j's objective :math:`f_j`.
+    Here :math:`x_i` is the model of worker i, :math:`\gamma` is the learning rate, and
+    :math:`\nabla F_j` is a stochastic gradient of worker j's objective :math:`f_j`.
 
     With a symmetric W and exact gradients, the method converges to the minimizer of
-    :math:`\sum_i f_i(x_i) + x^\top (I - W) W^{-1} x / 2\gamma`. This differs from the true optimum if the data are non-IID.
+    :math:`\sum_i f_i(x_i) + x^\top (I - W) W^{-1} x / 2\gamma`. This differs from the true optimum
+    if the data are non-IID.
 
-    We mix the models after the gradient step of the same round (adapt-then-combine). As far as we know, the D-PSGD paper (Lian et
-    al.) mixes the models from before the step, so that communication and computation can overlap.
+    We mix the models after the gradient step of the same round (adapt-then-combine). As far as we
+    know, the D-PSGD paper (Lian et al.) mixes the models from before the step, so that
+    communication and computation can overlap.
 
     Args:
-        optimizer: The optimizer of each worker, as an :class:`~decentral.Optimizer`, a dict of its arguments or an optax
-            transformation. Its learning rate must be given.
-        accumulators: The treatment of the optimizer's state (momentum, second moments) at each synchronization. ``"local"`` keeps
-            it, ``"average"`` sends it with the model and averages it, and ``"reset"`` starts a new optimizer.
-        rescale: ``"none"``, or ``"realized_rate"`` to divide each worker's steps by its relative speed (its gradient rate
-            without outages, over the mean rate of all workers). This removes the bias toward the data of fast workers.
+        optimizer: The optimizer of each worker, as an :class:`~decentral.Optimizer`, a dict of its
+            arguments or an optax transformation. Its learning rate must be given.
+        accumulators: The treatment of the optimizer's state (momentum, second moments) at each
+            synchronization. ``"local"`` keeps it, ``"average"`` sends it with the model and
+            averages it, and ``"reset"`` starts a new optimizer.
+        rescale: ``"none"``, or ``"realized_rate"`` to divide each worker's steps by its relative
+            speed (its gradient rate without outages, over the mean rate of all workers). This
+            removes the bias toward the data of fast workers.
 
     References:
         Lian et al.: Can decentralized algorithms outperform centralized algorithms?, NeurIPS 2017
@@ -40,13 +45,15 @@ class DPSGD(Averaging[State]):
     """
 
     def requirements(self, environment: Environment) -> Requirements:
-        """Return the communication that D-PSGD needs, in which every worker mixes its model with those of all its neighbors.
+        """Return the communication that D-PSGD needs, in which every worker mixes its model with
+        those of all its neighbors.
 
-        Pairwise exchanges are not supported. In D-PSGD, a worker replaces its model by the weighted mean that it receives. In a
-        pairwise exchange, it would receive only its partner's model, so the two workers would swap models instead of averaging
-        them.
+        Pairwise exchanges are not supported. In D-PSGD, a worker replaces its model by the weighted
+        mean that it receives. In a pairwise exchange, it would receive only its partner's model, so
+        the two workers would swap models instead of averaging them.
 
         Args:
-            environment: The run's communication graph, rates and delays. The result does not depend on them.
+            environment: The run's communication graph, rates and delays. The result does
+                not depend on them.
         """
         return Requirements(patterns=("mix",))

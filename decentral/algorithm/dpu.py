@@ -18,8 +18,8 @@ class DPUState(NamedTuple):
 
     Attributes:
         x: The global parameters.
-        mean: The mean gradient of the last update. It is stored only if the option ``released`` or ``first_twice`` of
-            :class:`DPU` uses it a second time, and is empty otherwise.
+        mean: The mean gradient of the last update. It is stored only if the option ``released`` or
+            ``first_twice`` of :class:`DPU` uses it a second time, and is empty otherwise.
         count: The number of gradients in that mean, int32.
         rounds: The number of completed all-reduces, int32.
         optimizer: The optimizer's state.
@@ -34,33 +34,38 @@ class DPUState(NamedTuple):
 
 @pytree
 class DPU(Overlapping[DPUState]):
-    r"""DPU (delayed parameter update), which overlaps all-reduces with computation by applying gradients that are one step stale.
+    r"""DPU (delayed parameter update), which overlaps all-reduces with computation by applying
+    gradients that are one step stale.
 
     .. math:: \theta_{t+1} = \mathrm{Opt}(\theta_t, \operatorname{mean}(g(\theta_{t-1})))
 
-    Here Opt is one optimizer step, :math:`g(\theta)` is a worker's gradient at the parameters :math:`\theta`, and the mean is
-    over the workers. Pipe-SGD with a pipeline of depth two is the same method.
+    Here Opt is one optimizer step, :math:`g(\theta)` is a worker's gradient at the parameters
+    :math:`\theta`, and the mean is over the workers. Pipe-SGD with a pipeline of depth two is
+    the same method.
 
-    With SGD on a quadratic, let a be the learning rate times the curvature. The update has the characteristic polynomial
-    :math:`z^2 - z + a`, so DPU is stable for a < 1. SGD without overlap is stable for a < 2.
+    With SGD on a quadratic, let a be the learning rate times the curvature. The update has the
+    characteristic polynomial :math:`z^2 - z + a`, so DPU is stable for a < 1. SGD without overlap
+    is stable for a < 2.
 
     A learning-rate schedule advances once per all-reduce.
 
-    DPU was introduced with the training system ZeRO-Offload, which runs its first steps without overlap. To reproduce this
-    warm-up, use the protocol ``Overlapped(warm_up=40)``.
+    DPU was introduced with the training system ZeRO-Offload, which runs its first steps without
+    overlap. To reproduce this warm-up, use the protocol ``Overlapped(warm_up=40)``.
 
     Args:
-        optimizer: The optimizer of the global model, as an :class:`~decentral.Optimizer`, a dict of its arguments or an optax
-            transformation. Its learning rate must be given.
-        released: Whether to reproduce the DPU baseline in the code released with the ACCO paper. This baseline clears its
-            accumulated gradients only after every second all-reduce, so the gradients of the first, third, fifth, ... all-reduce
-            are used twice.
-        first_twice: Whether the gradients of the first all-reduce are used again in the second update. The option exists only so
-            that tests can reproduce recorded reference runs that do this.
+        optimizer: The optimizer of the global model, as an :class:`~decentral.Optimizer`, a dict of
+            its arguments or an optax transformation. Its learning rate must be given.
+        released: Whether to reproduce the DPU baseline in the code released with the ACCO paper.
+            This baseline clears its accumulated gradients only after every second all-reduce, so
+            the gradients of the first, third, fifth, ... all-reduce are used twice.
+        first_twice: Whether the gradients of the first all-reduce are used again in the second
+            update. The option exists only so that tests can reproduce recorded reference
+            runs that do this.
 
     References:
-        Ren et al.: ZeRO-Offload, USENIX ATC 2021. The update rule is checked against the description of this baseline in the ACCO
-        paper, https://arxiv.org/abs/2406.02613, and against ACCO's code.
+        Ren et al.: ZeRO-Offload, USENIX ATC 2021. The update rule is checked against the
+        description of this baseline in the ACCO paper, https://arxiv.org/abs/2406.02613, and
+        against ACCO's code.
     """
 
     released: bool = static(default=False)
@@ -76,13 +81,17 @@ class DPU(Overlapping[DPUState]):
         mean = jax.tree.map(jnp.zeros_like, params) if self.released or self.first_twice else ()
         return DPUState(params, mean, zero, zero, self.optimizer.transformation().init(params))
 
-    def reduce(self, state: DPUState, gradient: PyTree, count: jax.Array, key: jax.Array) -> DPUState:
+    def reduce(
+        self, state: DPUState, gradient: PyTree, count: jax.Array, key: jax.Array
+    ) -> DPUState:
         mean = gradient
         stored_mean = ()
         total = jnp.asarray(count, jnp.int32)
         if self.released or self.first_twice:
             reuses_previous = state.rounds % 2 == 1 if self.released else state.rounds == 1
-            mean, total = together(state.mean, jnp.where(reuses_previous, state.count, 0), gradient, count)
+            mean, total = together(
+                state.mean, jnp.where(reuses_previous, state.count, 0), gradient, count
+            )
             stored_mean = mean
         x, optimizer = self.optimizer.descend(state.x, mean, state.optimizer)
         return DPUState(x, stored_mean, total, state.rounds + 1, optimizer)

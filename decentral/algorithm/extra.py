@@ -23,8 +23,8 @@ class EXTRAState(NamedTuple):
     Attributes:
         x: The worker's parameters.
         gradient: The gradient of the current round.
-        correction: The term that removes the bias caused by non-IID data. It is half the sum of ``x - W x`` over all previous
-            rounds, where W is the mixing matrix.
+        correction: The term that removes the bias caused by non-IID data. It is half the sum of
+            ``x - W x`` over all previous rounds, where W is the mixing matrix.
     """
 
     x: PyTree
@@ -34,34 +34,45 @@ class EXTRAState(NamedTuple):
 
 @pytree
 class EXTRA(Corrected[EXTRAState]):
-    r"""EXTRA, which is decentralized gradient descent with a correction that removes the bias caused by non-IID data.
+    r"""EXTRA, which is decentralized gradient descent with a correction that removes the bias
+    caused by non-IID data.
 
-    Let :math:`x^k` stack the workers' models in round k, and let :math:`\nabla F(x^k)` stack their gradients. With the mixing
-    matrix W and the correction :math:`p^k`, each round computes
+    Let :math:`x^k` stack the workers' models in round k, and let :math:`\nabla F(x^k)` stack their
+    gradients. With the mixing matrix W and the correction :math:`p^k`, each round computes
 
-    .. math:: x^{k+1} = W x^k - \alpha \nabla F(x^k) - p^k, \qquad p^{k+1} = p^k + \tfrac12 (x^k - W x^k), \qquad p^0 = 0
+    .. math::
 
-    This is equivalent to the paper's recursion
-    :math:`x^{k+2} = (I + W) x^{k+1} - \tfrac12 (I + W) x^k - \alpha (\nabla F(x^{k+1}) - \nabla F(x^k))`. The correction needs no
-    extra communication, so a worker sends only its model in each round.
+        x^{k+1} = W x^k - \alpha \nabla F(x^k) - p^k, \qquad p^{k+1} = p^k + \tfrac12 (x^k - W
+        x^k), \qquad p^0 = 0
 
-    If the problem has an L1 term, its proximal step of size :math:`\alpha` is applied to :math:`x^{k+1}`. This is PG-EXTRA.
+    This is equivalent to the paper's recursion :math:`x^{k+2} = (I + W) x^{k+1} - \tfrac12 (I + W)
+    x^k - \alpha (\nabla F(x^{k+1}) - \nabla F(x^k))`. The correction needs no extra communication,
+    so a worker sends only its model in each round.
+
+    If the problem has an L1 term, its proximal step of size :math:`\alpha` is applied to
+    :math:`x^{k+1}`. This is PG-EXTRA.
 
     Args:
-        learning_rate: The step size :math:`\alpha`. The default is :math:`(1 + \lambda_{min}(W)) / (2 L)`. As far as we know,
-            this is half of the largest step size that the paper allows (not checked against the paper).
-        L: The smoothness constant of every local objective :math:`f_i`. By default it is taken from the problem.
+        learning_rate: The step size :math:`\alpha`. The default is
+            :math:`(1 + \lambda_{min}(W)) / (2 L)`. As far as we know, this is half of the largest
+            step size that the paper allows (not checked against the paper).
+        L: The smoothness constant of every local objective :math:`f_i`. By default it is taken
+            from the problem.
         proximal: The proximal step, which is taken from the problem's L1 term.
 
     References:
-        Shi, Ling, Wu, Yin: EXTRA, SIAM J. Optim. 2015, https://arxiv.org/abs/1404.6264. We fix the paper's second mixing matrix
-        to :math:`\tilde W = (I + W)/2`. The recursion and its first step are checked against the implementation of EXTRA by Li,
-        Shi and Yan, https://github.com/mingyan08/NIDS (``fcns/NIDS.m``).
+        Shi, Ling, Wu, Yin: EXTRA, SIAM J. Optim. 2015, https://arxiv.org/abs/1404.6264. We fix the
+        paper's second mixing matrix to :math:`\tilde W = (I + W)/2`. The recursion and its first
+        step are checked against the implementation of EXTRA by Li, Shi and Yan,
+        https://github.com/mingyan08/NIDS (``fcns/NIDS.m``).
 
-        Shi, Ling, Wu, Yin: A proximal gradient algorithm for decentralized composite optimization, IEEE TSP 2015.
+        Shi, Ling, Wu, Yin: A proximal gradient algorithm for decentralized composite
+        optimization, IEEE TSP 2015.
     """
 
-    needs: ClassVar[Needs] = {"L": ("learning_rate is given", lambda self, _: self.learning_rate is None)}
+    needs: ClassVar[Needs] = {
+        "L": ("learning_rate is given", lambda self, _: self.learning_rate is None)
+    }
     L: float | None = None
     proximal: Proximal | None = None
 
@@ -85,7 +96,8 @@ class EXTRA(Corrected[EXTRAState]):
             environment: The run's communication graph and rates, or None if they are unknown.
 
         Raises:
-            InvalidInput: The learning rate is unset, and the smoothness constant or the graph is unknown.
+            InvalidInput: The learning rate is unset, and the smoothness constant or the
+                graph is unknown.
         """
         if environment is None or self.learning_rate is not None:
             resolved = super().resolve(problem, environment)
@@ -103,7 +115,9 @@ class EXTRA(Corrected[EXTRAState]):
     def message(self, state: EXTRAState, local: Local, key: jax.Array) -> tuple[PyTree, EXTRAState]:
         return state.x, state
 
-    def receive(self, state: EXTRAState, message: PyTree, mine: PyTree, weight: jax.Array) -> EXTRAState:
+    def receive(
+        self, state: EXTRAState, message: PyTree, mine: PyTree, weight: jax.Array
+    ) -> EXTRAState:
         def leaf(x, gradient, correction, ours, mean):
             gap = weight * (ours - mean)
             return x - gap - self.learning_rate * gradient - correction, correction + gap / 2

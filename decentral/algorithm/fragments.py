@@ -15,7 +15,9 @@ from decentral.errors import Conflict, InvalidInput, check_choice, check_integer
 
 FragmentBy = Literal["size", "tensors"]
 FRAGMENT_BY = get_args(FragmentBy)
-"""The ways to divide a model into fragments (``fragment_by``): equal slices of the parameters, or groups of whole tensors."""
+"""The ways to divide a model into fragments (``fragment_by``): equal slices of the parameters,
+or groups of whole tensors.
+"""
 
 
 def check_fragments(fragments: int, fragment_by: FragmentBy, local_steps: int) -> None:
@@ -24,7 +26,9 @@ def check_fragments(fragments: int, fragment_by: FragmentBy, local_steps: int) -
     check_choice("algorithm.fragment_by", fragment_by, FRAGMENT_BY)
     if check_integer("algorithm.local_steps", local_steps) % fragments:
         raise InvalidInput(
-            "algorithm.local_steps", local_steps, f"a multiple of algorithm.fragments, which is {fragments}"
+            "algorithm.local_steps",
+            local_steps,
+            f"a multiple of algorithm.fragments, which is {fragments}",
         )
 
 
@@ -34,8 +38,8 @@ def check_unpadded(params: PyTree, fragments: int, fragment_by: FragmentBy) -> N
     if (sizes != Fragments(params, fragments, "size").sizes).any():
         raise Conflict(
             "algorithm.fragment_by",
-            f"A compressor needs model fragments of equal size, but fragment_by = {fragment_by!r} gives the sizes "
-            f"{sizes.tolist()}. Set fragment_by = 'size'.",
+            f"A compressor needs model fragments of equal size, but fragment_by = {fragment_by!r} "
+            f"gives the sizes {sizes.tolist()}. Set fragment_by = 'size'.",
             fragment_by,
         )
 
@@ -43,8 +47,8 @@ def check_unpadded(params: PyTree, fragments: int, fragment_by: FragmentBy) -> N
 class Fragments:
     """A division of the flattened parameters into ``count`` consecutive ranges.
 
-    ``by`` is one of ``FRAGMENT_BY``, but a single tensor is always sliced. Shorter fragments are padded with zeros,
-    because all messages of a run have one shape.
+    ``by`` is one of ``FRAGMENT_BY``, but a single tensor is always sliced. Shorter fragments are
+    padded with zeros, because all messages of a run have one shape.
     """
 
     def __init__(self, like: PyTree, count: int, by: str) -> None:
@@ -63,7 +67,10 @@ class Fragments:
         else:
             allowed = f"at most {n_tensors}, the number of the model's tensors"
             raise InvalidInput(
-                "algorithm.fragments", count, allowed, "For more fragments, set fragment_by = 'size'."
+                "algorithm.fragments",
+                count,
+                allowed,
+                "For more fragments, set fragment_by = 'size'.",
             )
         self.sizes = np.diff(self._bounds)
 
@@ -72,7 +79,10 @@ class Fragments:
         flat = ravel_pytree(tree)[0]
         width = self.sizes.max()
         return jnp.stack(
-            [jnp.pad(flat[start:stop], (0, width - (stop - start))) for start, stop in pairwise(self._bounds)]
+            [
+                jnp.pad(flat[start:stop], (0, width - (stop - start)))
+                for start, stop in pairwise(self._bounds)
+            ]
         )
 
     def join(self, rows: jax.Array) -> PyTree:

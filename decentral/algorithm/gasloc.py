@@ -21,7 +21,8 @@ class GASLoCState(NamedTuple):
     Attributes:
         x: The worker's parameters.
         start: The parameters at the start of the current round of local steps.
-        before: The point that the worker sent in the previous round, from which the outer momentum is computed.
+        before: The point that the worker sent in the previous round, from which the outer
+            momentum is computed.
         optimizer: The state of the inner optimizer.
     """
 
@@ -33,36 +34,45 @@ class GASLoCState(NamedTuple):
 
 @pytree
 class GASLoC(LocalOptimizers[GASLoCState]):
-    r"""GASLoC, in which the workers alternate between H local steps and one outer step of accelerated gossip.
+    r"""GASLoC, in which the workers alternate between H local steps and one outer step of
+    accelerated gossip.
 
-    Worker i starts round t with the parameters :math:`\theta_i^t`, and its local steps take it to :math:`x_i`. It scales this
-    change by the outer learning rate and sends :math:`y_i^t = \theta_i^t + \eta (x_i - \theta_i^t)` to its neighbors. With the
-    mixing matrix W, the outer step is
+    Worker i starts round t with the parameters :math:`\theta_i^t`, and its local steps take it to
+    :math:`x_i`. It scales this change by the outer learning rate and sends
+    :math:`y_i^t = \theta_i^t + \eta (x_i - \theta_i^t)` to its neighbors. With the mixing matrix W,
+    the outer step is
 
-    .. math:: \theta^{t+1} = y^t - \alpha (I - W)\, y^t + \gamma (y^t - y^{t-1}), \qquad y^{-1} = \theta^0
+    .. math::
 
-    The last term is a momentum, which accelerates both the optimization of the mean model and the consensus.
+        \theta^{t+1} = y^t - \alpha (I - W)\, y^t + \gamma (y^t - y^{t-1}), \qquad y^{-1} = \theta^0
 
-    The paper uses H = 30 and draws new neighbors in every round. Here, the setting ``mixing`` of the run's protocol determines
-    the neighbors.
+    The last term is a momentum, which accelerates both the optimization of the mean model
+    and the consensus.
+
+    The paper uses H = 30 and draws new neighbors in every round. Here, the setting ``mixing`` of
+    the run's protocol determines the neighbors.
 
     Args:
-        optimizer: The inner optimizer, as an :class:`~decentral.Optimizer`, a dict of its arguments or an optax transformation.
-            Its learning rate must be given.
+        optimizer: The inner optimizer, as an :class:`~decentral.Optimizer`, a dict of its arguments
+            or an optax transformation. Its learning rate must be given.
         outer_learning_rate: The outer learning rate :math:`\eta`.
-        gossip_step: The gossip step size :math:`\alpha`. The default is :math:`4 / (\sqrt l + \sqrt L)^2`, where l is the
-            smallest positive and L the largest eigenvalue of :math:`I - W`.
-        momentum: The outer momentum :math:`\gamma`. The default is :math:`((\sqrt L - \sqrt l) / (\sqrt L + \sqrt l))^2`, capped
-            at 0.9. The defaults of ``momentum`` and ``gossip_step`` are our choice. They are the optimal heavy-ball parameters
-            for gossip without gradients. If the communication graph is unknown or has only one worker, the defaults are
-            ``gossip_step=1`` and ``momentum=0``.
+        gossip_step: The gossip step size :math:`\alpha`. The default is
+            :math:`4 / (\sqrt l + \sqrt L)^2`, where l is the smallest positive and L the largest
+            eigenvalue of :math:`I - W`.
+        momentum: The outer momentum :math:`\gamma`. The default is
+            :math:`((\sqrt L - \sqrt l) / (\sqrt L + \sqrt l))^2`, capped at 0.9. The defaults of
+            ``momentum`` and ``gossip_step`` are our choice. They are the optimal heavy-ball
+            parameters for gossip without gradients. If the communication graph is unknown or has
+            only one worker, the defaults are ``gossip_step=1`` and ``momentum=0``.
         local_steps: H, the number of local steps between two outer steps.
-        accumulators: The treatment of the optimizer's state (momentum, second moments) at each synchronization. ``"local"`` keeps
-            it, ``"average"`` sends it with the model and averages it, and ``"reset"`` starts a new optimizer.
+        accumulators: The treatment of the optimizer's state (momentum, second moments) at each
+            synchronization. ``"local"`` keeps it, ``"average"`` sends it with the model and
+            averages it, and ``"reset"`` starts a new optimizer.
 
     References:
-        Cagnasso, Belilovsky, Oyallon: Unifying local communications and local updates for LLM pretraining, 2026,
-        https://arxiv.org/abs/2606.11081. The equations are taken from a summary of the paper (not checked against the paper).
+        Cagnasso, Belilovsky, Oyallon: Unifying local communications and local updates for LLM
+        pretraining, 2026, https://arxiv.org/abs/2606.11081. The equations are taken from a summary
+        of the paper (not checked against the paper).
     """
 
     outer_learning_rate: float = 1.0
@@ -80,15 +90,18 @@ class GASLoC(LocalOptimizers[GASLoCState]):
         check_integer("algorithm.local_steps", self.local_steps)
 
     def requirements(self, environment: Environment) -> Requirements:
-        """Return the communication that GASLoC needs, which is mixing with all neighbors every ``local_steps`` gradients.
+        """Return the communication that GASLoC needs, which is mixing with all neighbors every
+        ``local_steps`` gradients.
 
         Args:
-            environment: The run's communication graph, rates and delays. The result does not depend on them.
+            environment: The run's communication graph, rates and delays. The result does
+                not depend on them.
         """
         return Requirements(patterns=("mix",), local_steps=self.local_steps)
 
     def resolve(self, problem: Problem | None, environment: Environment | None) -> GASLoC:
-        """Return a copy with the defaults of ``gossip_step`` and ``momentum``, computed from the mixing matrix.
+        """Return a copy with the defaults of ``gossip_step`` and ``momentum``, computed from
+        the mixing matrix.
 
         Args:
             problem: The optimization problem of the run.
@@ -109,13 +122,19 @@ class GASLoC(LocalOptimizers[GASLoCState]):
     def init(self, params: PyTree, key: jax.Array) -> GASLoCState:
         return GASLoCState(params, params, params, self.optimizer.transformation().init(params))
 
-    def message(self, state: GASLoCState, local: Local, key: jax.Array) -> tuple[PyTree, GASLoCState]:
+    def message(
+        self, state: GASLoCState, local: Local, key: jax.Array
+    ) -> tuple[PyTree, GASLoCState]:
         def scaled_step(start, x):
             return start + self.outer_learning_rate * (x - start)
 
-        return Sent(jax.tree.map(scaled_step, state.start, state.x), self._sent_accumulators(state)), state
+        return Sent(
+            jax.tree.map(scaled_step, state.start, state.x), self._sent_accumulators(state)
+        ), state
 
-    def receive(self, state: GASLoCState, message: PyTree, mine: PyTree, weight: jax.Array) -> GASLoCState:
+    def receive(
+        self, state: GASLoCState, message: PyTree, mine: PyTree, weight: jax.Array
+    ) -> GASLoCState:
         def leaf(mean, ours, before):
             return ours + self.gossip_step * (mean - ours) + self.momentum * (ours - before)
 

@@ -36,45 +36,53 @@ class GradientTrackingState(NamedTuple):
 
 @pytree
 class GradientTracking(WithOptimizer[GradientTrackingState]):
-    r"""Gradient tracking, in which each worker descends along its own estimate y of the mean gradient over all workers.
+    r"""Gradient tracking, in which each worker descends along its own estimate y of the mean
+    gradient over all workers.
 
-    Let :math:`x^k` stack the workers' models in round k, and let :math:`\nabla F(x^k)` stack their gradients. With the mixing
-    matrix W, the method starts with :math:`y^0 = \nabla F(x^0)` and continues with
+    Let :math:`x^k` stack the workers' models in round k, and let :math:`\nabla F(x^k)` stack their
+    gradients. With the mixing matrix W, the method starts with :math:`y^0 = \nabla F(x^0)`
+    and continues with
 
-    .. math:: y^k = W y^{k-1} + \nabla F(x^k) - \nabla F(x^{k-1}), \qquad x^{k+1} = W (x^k - \alpha y^k)
+    .. math::
 
-    The mean of y over the workers always equals the mean gradient. Each message holds two vectors, the parameters and y. W may
-    change from round to round. With an optimizer other than SGD, its step along y replaces :math:`-\alpha y`. With local steps,
-    each of them updates y and x, and only the last is followed by mixing. Coupled weight decay is tracked as a part
-    of the gradient.
+        y^k = W y^{k-1} + \nabla F(x^k) - \nabla F(x^{k-1}), \qquad x^{k+1} = W (x^k - \alpha y^k)
 
-    On a directed graph, the method is Push-Pull. The trackers are mixed with a matrix C whose columns sum to one, and the models
-    with C scaled so that its rows do. A message then holds one more number, and the sender keeps the tracker of a lost one.
-    On an undirected graph, lost messages change the mean of y for good, and a warning says so.
+    The mean of y over the workers always equals the mean gradient. Each message holds two vectors,
+    the parameters and y. W may change from round to round. With an optimizer other than SGD, its
+    step along y replaces :math:`-\alpha y`. With local steps, each of them updates y and x, and
+    only the last is followed by mixing. Coupled weight decay is tracked as a part of the gradient.
+
+    On a directed graph, the method is Push-Pull. The trackers are mixed with a matrix C whose
+    columns sum to one, and the models with C scaled so that its rows do. A message then holds one
+    more number, and the sender keeps the tracker of a lost one. On an undirected graph, lost
+    messages change the mean of y for good, and a warning says so.
 
     Our version differs from two published algorithms:
 
-    - DIGing, the original algorithm, has the same update of y. However, it applies the gradient step after mixing,
-      :math:`x^{k+1} = W x^k - \alpha y^k`, whereas we apply it before.
-    - DIGing-ATC (adapt-then-combine) has the same update of x. However, its update of y also mixes the new gradients:
-      :math:`y^k = W (y^{k-1} + \nabla F(x^k) - \nabla F(x^{k-1}))`.
+    - DIGing, the original algorithm, has the same update of y. However, it applies the gradient
+      step after mixing, :math:`x^{k+1} = W x^k - \alpha y^k`, whereas we apply it before.
+    - DIGing-ATC (adapt-then-combine) has the same update of x. However, its update of y also mixes
+      the new gradients: :math:`y^k = W (y^{k-1} + \nabla F(x^k) - \nabla F(x^{k-1}))`.
 
     Args:
-        optimizer: The optimizer of each worker, as an :class:`~decentral.Optimizer`, a dict of its arguments, an optax
-            transformation or the step size :math:`\alpha`. Its learning rate must be given, as a number or a schedule, because
-            the step sizes from theory are far too conservative to serve as a default.
+        optimizer: The optimizer of each worker, as an :class:`~decentral.Optimizer`, a dict of its
+            arguments, an optax transformation or the step size :math:`\alpha`. Its learning rate
+            must be given, as a number or a schedule, because the step sizes from theory are far too
+            conservative to serve as a default.
         local_steps: The number of gradients per round.
-        is_directed: Whether the method is Push-Pull. By default, this follows from the mixing matrix.
+        is_directed: Whether the method is Push-Pull. By default, this follows from
+            the mixing matrix.
 
     References:
-        Nedić, Olshevsky, Shi: Achieving geometric convergence for distributed optimization over time-varying graphs, SIAM J.
-        Optim. 2017. The recursions of DIGing and DIGing-ATC are checked against the implementation by Li, Shi and Yan,
+        Nedić, Olshevsky, Shi: Achieving geometric convergence for distributed optimization over
+        time-varying graphs, SIAM J. Optim. 2017. The recursions of DIGing and DIGing-ATC are
+        checked against the implementation by Li, Shi and Yan,
         https://github.com/mingyan08/NIDS (``fcns/NIDS.m``).
 
         Qu, Li: Harnessing smoothness to accelerate distributed optimization, IEEE TCNS 2018.
 
-        Pu, Shi, Xu, Nedić: Push-Pull gradient methods for distributed optimization in networks, IEEE TAC 2021 (not checked
-        against the paper).
+        Pu, Shi, Xu, Nedić: Push-Pull gradient methods for distributed optimization in networks,
+        IEEE TAC 2021 (not checked against the paper).
     """
 
     local_steps: int = 1
@@ -94,35 +102,44 @@ class GradientTracking(WithOptimizer[GradientTrackingState]):
         is_directed = environment.requirements.patterns == ("push_sum",)
         if is_directed and self.is_directed is False:
             raise Conflict(
-                "algorithm.is_directed", "This mixing matrix needs Push-Pull. Leave is_directed unset.", False
+                "algorithm.is_directed",
+                "This mixing matrix needs Push-Pull. Leave is_directed unset.",
+                False,
             )
         if is_directed and problem is not None:
             _warn_of_untracked_decay(resolved.optimizer, problem)
         faults = environment.cluster_or_default.faults
         if faults.mean_loss and not is_directed:
             warn(
-                "GradientTracking loses a part of its trackers with each lost message, so it converges to a biased point. "
-                "Rounds(mixing='push_sum') returns that part to the sender."
+                "GradientTracking loses a part of its trackers with each lost message, so it "
+                "converges to a biased point. Rounds(mixing='push_sum') returns that "
+                "part to the sender."
             )
         if faults.outage and environment.on_return != "keep":
             warn(
-                "GradientTracking replaces a tracker after each crash, so it converges to a biased point. "
-                "Set faults.on_return to 'keep'."
+                "GradientTracking replaces a tracker after each crash, so it converges to a biased "
+                "point. Set faults.on_return to 'keep'."
             )
         return replace(resolved, is_directed=True) if is_directed else resolved
 
     def init(self, params: PyTree, key: jax.Array) -> GradientTrackingState:
         zero = jax.tree.map(jnp.zeros_like, params)
-        return GradientTrackingState(params, zero, zero, params, self.optimizer.transformation().init(params))
+        return GradientTrackingState(
+            params, zero, zero, params, self.optimizer.transformation().init(params)
+        )
 
     def query_point(self, state: GradientTrackingState) -> PyTree:
         return state.half
 
-    def update(self, state: GradientTrackingState, gradient: PyTree, key: jax.Array) -> GradientTrackingState:
+    def update(
+        self, state: GradientTrackingState, gradient: PyTree, key: jax.Array
+    ) -> GradientTrackingState:
         # Coupled weight decay is a part of the gradient, and so must be tracked with it.
         without_decay, decay = self.optimizer.split_decay(state.half)
         gradient = jax.tree.map(jnp.add, gradient, decay)
-        tracker = jax.tree.map(lambda y, new, old: y + new - old, state.tracker, gradient, state.gradient)
+        tracker = jax.tree.map(
+            lambda y, new, old: y + new - old, state.tracker, gradient, state.gradient
+        )
         half, optimizer = without_decay.descend(state.half, tracker, state.optimizer)
         return GradientTrackingState(state.x, tracker, gradient, half, optimizer)
 
@@ -146,10 +163,13 @@ class GradientTracking(WithOptimizer[GradientTrackingState]):
 
 
 def _warn_of_untracked_decay(optimizer: Optimizer, problem: Problem) -> None:
-    """Warn of weight decay that stays in the optimizer, because the trackers of Push-Pull have unequal scales."""
+    """Warn of weight decay that stays in the optimizer, because the trackers of Push-Pull
+    have unequal scales.
+    """
     without_decay, _ = optimizer.split_decay(problem.initial(jax.random.key(0)))
     if without_decay.decays:
         warn(
-            "Push-Pull can track only the coupled weight decay of a named or a PyTorch optimizer. With this one, it may converge "
-            "to a biased point. Name the optimizer and set decoupled to false, or add the term to the loss."
+            "Push-Pull can track only the coupled weight decay of a named or a PyTorch optimizer. "
+            "With this one, it may converge to a biased point. Name the optimizer and set "
+            "decoupled to false, or add the term to the loss."
         )

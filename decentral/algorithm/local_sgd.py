@@ -18,40 +18,50 @@ from decentral.protocol.base import Environment, Requirements
 
 @pytree
 class LocalSGD(Averaging[State]):
-    """Local SGD (FedAvg with all clients), in which all workers average their models after every H local steps.
+    """Local SGD (FedAvg with all clients), in which all workers average their models after
+    every H local steps.
 
-    By default, all workers have the same weight in the average. If the problem has ``weights="samples"``, each worker is weighted
-    by its share of the samples, as it is in the objective.
+    By default, all workers have the same weight in the average. If the problem has
+    ``weights="samples"``, each worker is weighted by its share of the samples, as it is
+    in the objective.
 
-    By default, a worker that has missed an average downloads the state of another worker, as in torchft.
+    By default, a worker that has missed an average downloads the state of another
+    worker, as in torchft.
 
     Args:
-        optimizer: The optimizer of each worker, as an :class:`~decentral.Optimizer`, a dict of its arguments or an optax
-            transformation. Its learning rate must be given.
-        local_steps: H, the number of steps of each worker between two averages. The protocol may instead give each round a fixed
-            duration, in which each worker takes as many steps as it can. The average is then biased toward the data of fast
-            workers, unless ``rescale`` corrects for this.
-        compressor: ``"fp16"`` or ``"bf16"`` to send the models in 16 bits. Stronger compressors are not supported, because they
-            suit the change of a model and not the model itself. To compress the change, use :class:`DiLoCo` with
-            ``outer_learning_rate=1`` and ``outer_momentum=0``, which is otherwise the same method.
-        accumulators: The treatment of the optimizer's state (momentum, second moments) at each synchronization. ``"local"`` keeps
-            it, ``"average"`` sends it with the model and averages it, and ``"reset"`` starts a new optimizer.
-        rescale: ``"none"``, or ``"realized_rate"`` to divide each worker's steps by its relative speed (its gradient rate
-            without outages, over the mean rate of all workers). This removes the bias toward the data of fast workers.
+        optimizer: The optimizer of each worker, as an :class:`~decentral.Optimizer`, a dict of its
+            arguments or an optax transformation. Its learning rate must be given.
+        local_steps: H, the number of steps of each worker between two averages. The protocol may
+            instead give each round a fixed duration, in which each worker takes as many steps as it
+            can. The average is then biased toward the data of fast workers, unless ``rescale``
+            corrects for this.
+        compressor: ``"fp16"`` or ``"bf16"`` to send the models in 16 bits. Stronger compressors are
+            not supported, because they suit the change of a model and not the model itself. To
+            compress the change, use :class:`DiLoCo` with ``outer_learning_rate=1`` and
+            ``outer_momentum=0``, which is otherwise the same method.
+        accumulators: The treatment of the optimizer's state (momentum, second moments) at each
+            synchronization. ``"local"`` keeps it, ``"average"`` sends it with the model and
+            averages it, and ``"reset"`` starts a new optimizer.
+        rescale: ``"none"``, or ``"realized_rate"`` to divide each worker's steps by its relative
+            speed (its gradient rate without outages, over the mean rate of all workers). This
+            removes the bias toward the data of fast workers.
 
     Example:
         >>> import decentral
         >>> problem = decentral.problem.quadratic(n=4, d=3)
         >>> local_sgd = decentral.LocalSGD({"kind": "sgd", "learning_rate": 0.05}, local_steps=5)
         >>> graph = decentral.topology.named("complete", n=4)
-        >>> result = decentral.simulate(problem, graph, local_sgd, decentral.Rounds(), stop=decentral.StopAtGradients(200))
+        >>> result = decentral.simulate(
+        ...     problem, graph, local_sgd, decentral.Rounds(), stop=decentral.StopAtGradients(200)
+        ... )
         >>> result.trace.counts["average"]  # 200 gradients / (4 workers * 5 local steps)
         10
 
     References:
         Stich: Local SGD converges fast and communicates little, ICLR 2019.
 
-        McMahan et al.: Communication-efficient learning of deep networks from decentralized data, AISTATS 2017.
+        McMahan et al.: Communication-efficient learning of deep networks from decentralized
+        data, AISTATS 2017.
     """
 
     local_steps: int = static(default=8)
@@ -63,16 +73,19 @@ class LocalSGD(Averaging[State]):
         if not isinstance(self.compressor, Float16 | BFloat16 | None):
             raise Conflict(
                 "algorithm.compressor",
-                "Local SGD sends whole models, so its compressor must be 'fp16' or 'bf16'. For other compressors, use "
-                "diloco with outer_learning_rate = 1 and outer_momentum = 0.",
+                "Local SGD sends whole models, so its compressor must be 'fp16' or 'bf16'. For "
+                "other compressors, use diloco with outer_learning_rate = 1 and "
+                "outer_momentum = 0.",
                 self.compressor,
             )
 
     def requirements(self, environment: Environment) -> Requirements:
-        """Return the communication that local SGD needs, which is an average over all workers every ``local_steps`` gradients.
+        """Return the communication that local SGD needs, which is an average over all workers every
+        ``local_steps`` gradients.
 
         Args:
-            environment: The run's communication graph, rates and delays. The result does not depend on them.
+            environment: The run's communication graph, rates and delays. The result does
+                not depend on them.
         """
         return Requirements(patterns=("average",), local_steps=self.local_steps, on_return="copy")
 
@@ -84,5 +97,6 @@ class LocalSGD(Averaging[State]):
         return decompress(message)
 
     def receive(self, state: State, message: PyTree, mine: PyTree, weight: jax.Array) -> State:
-        # Copying the mean, instead of adding a difference, leaves all workers with bitwise identical models.
+        # Copying the mean, instead of adding a difference, leaves all workers with bitwise
+        # identical models.
         return self._next_round(State(message.x, state.optimizer), message.accumulators)

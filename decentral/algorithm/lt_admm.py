@@ -22,7 +22,8 @@ class LTADMMState(NamedTuple):
     Attributes:
         x: The worker's parameters at the start of the round.
         h: The parameters after the local steps so far.
-        z: The auxiliary variable of each edge, with one row per port. The rows of unused ports are 0.
+        z: The auxiliary variable of each edge, with one row per port. The rows of
+            unused ports are 0.
     """
 
     x: PyTree
@@ -32,14 +33,16 @@ class LTADMMState(NamedTuple):
 
 @pytree
 class LTADMM(Corrected[LTADMMState]):
-    r"""LT-ADMM (local training ADMM), which converges to the optimum on non-IID data despite local steps.
+    r"""LT-ADMM (local training ADMM), which converges to the optimum on non-IID data
+    despite local steps.
 
-    Worker i has :math:`d_i` neighbors, and a variable :math:`z_{ij}` for each, which starts at the initial model. From
-    :math:`h = x_i`, each local step computes
+    Worker i has :math:`d_i` neighbors, and a variable :math:`z_{ij}` for each, which starts at the
+    initial model. From :math:`h = x_i`, each local step computes
 
     .. math:: h \leftarrow h - \gamma \nabla F_i(h) - \beta \Big(\rho d_i x_i - \sum_j z_{ij}\Big)
 
-    The round ends with :math:`x_i' = h` and :math:`z_{ij}' = (1 - r) z_{ij} - r (z_{ji} - 2 \rho x_j')`. If a message is lost,
+    The round ends with :math:`x_i' = h` and
+    :math:`z_{ij}' = (1 - r) z_{ij} - r (z_{ji} - 2 \rho x_j')`. If a message is lost,
     :math:`z_{ij}` stays as it was. The weights of the mixing matrix are not used.
 
     Args:
@@ -48,11 +51,13 @@ class LTADMM(Corrected[LTADMMState]):
         penalty: The penalty :math:`\rho`.
         penalty_step: The step size :math:`\beta` of the penalty. The default is the learning rate.
         relaxation: The relaxation r, between 0 and 1.
-        is_neighbor: The result of :func:`~decentral.algorithm.neighbor_mask`, which is taken from the graph.
+        is_neighbor: The result of :func:`~decentral.algorithm.neighbor_mask`, which is
+            taken from the graph.
 
     References:
-        Ren, Bastianello, Johansson, Parisini: Communication-efficient stochastic distributed learning, 2025 (not checked against
-        the paper). The updates are checked against a recorded run of https://github.com/team-decent/decent-bench (0.3.0).
+        Ren, Bastianello, Johansson, Parisini: Communication-efficient stochastic distributed
+        learning, 2025 (not checked against the paper). The updates are checked against a recorded
+        run of https://github.com/team-decent/decent-bench (0.3.0).
     """
 
     local_steps: int = 5
@@ -94,9 +99,17 @@ class LTADMM(Corrected[LTADMMState]):
 
         return state._replace(h=jax.tree.map(leaf, *state, self._scheduled(gradient)))
 
-    def message(self, state: LTADMMState, local: Local, key: jax.Array) -> tuple[PyTree, LTADMMState]:
-        return jax.tree.map(lambda z, h: z[local.port] - 2 * self.penalty * h, state.z, state.h), state
+    def message(
+        self, state: LTADMMState, local: Local, key: jax.Array
+    ) -> tuple[PyTree, LTADMMState]:
+        return jax.tree.map(
+            lambda z, h: z[local.port] - 2 * self.penalty * h, state.z, state.h
+        ), state
 
-    def receive(self, state: LTADMMState, message: PyTree, mine: PyTree, weight: jax.Array) -> LTADMMState:
-        relaxed = jax.tree.map(lambda z, theirs: z - self.relaxation * (z + theirs), state.z, message)
+    def receive(
+        self, state: LTADMMState, message: PyTree, mine: PyTree, weight: jax.Array
+    ) -> LTADMMState:
+        relaxed = jax.tree.map(
+            lambda z, theirs: z - self.relaxation * (z + theirs), state.z, message
+        )
         return LTADMMState(state.h, state.h, jax.vmap(choose)(weight != 0, relaxed, state.z))

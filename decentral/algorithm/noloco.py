@@ -33,40 +33,45 @@ class NoLoCoState(NamedTuple):
 
 @pytree
 class NoLoCo(LocalOptimizers[NoLoCoState]):
-    r"""NoLoCo, in which each worker takes H local steps and then a Nesterov-like outer step with one random partner.
+    r"""NoLoCo, in which each worker takes H local steps and then a Nesterov-like outer step with
+    one random partner.
 
-    Each worker has its current parameters x, slow weights :math:`\phi` that change only in outer steps, and an outer momentum
-    :math:`\delta`. Its local steps have made the change :math:`\Delta = x - \phi`. The two partners send each other :math:`\phi`
-    and :math:`\Delta`, so a message is twice the size of the model. With a bar for the mean over the two partners, the outer step
-    of worker i is
+    Each worker has its current parameters x, slow weights :math:`\phi` that change only in outer
+    steps, and an outer momentum :math:`\delta`. Its local steps have made the change
+    :math:`\Delta = x - \phi`. The two partners send each other :math:`\phi` and :math:`\Delta`, so
+    a message is twice the size of the model. With a bar for the mean over the two partners, the
+    outer step of worker i is
 
     .. math:: \delta_i \leftarrow \mu \delta_i + \eta \bar\Delta - c\, (\phi_i - \bar\phi), \quad
         \phi_i \leftarrow \phi_i + \delta_i, \quad x_i \leftarrow \phi_i
 
-    The term with the coupling strength c pulls the partners' slow weights together, so no average over all workers is needed. The
-    sum of the slow weights is not conserved, because the workers' momenta differ.
+    The term with the coupling strength c pulls the partners' slow weights together, so no average
+    over all workers is needed. The sum of the slow weights is not conserved, because the
+    workers' momenta differ.
 
-    If the exchange takes time, a worker keeps the progress that it has made since it sent its message at :math:`x_i^{sent}`. It
-    then sets :math:`x_i \leftarrow \phi_i + x_i - x_i^{sent}`.
+    If the exchange takes time, a worker keeps the progress that it has made since it sent its
+    message at :math:`x_i^{sent}`. It then sets :math:`x_i \leftarrow \phi_i + x_i - x_i^{sent}`.
 
-    The paper also splits the model into pipeline stages and routes batches randomly between them. Here, each worker holds the
-    whole model.
+    The paper also splits the model into pipeline stages and routes batches randomly between them.
+    Here, each worker holds the whole model.
 
     Args:
-        optimizer: The inner optimizer, as an :class:`~decentral.Optimizer`, a dict of its arguments or an optax transformation.
-            Its learning rate must be given.
+        optimizer: The inner optimizer, as an :class:`~decentral.Optimizer`, a dict of its arguments
+            or an optax transformation. Its learning rate must be given.
         outer_learning_rate: The outer learning rate :math:`\eta`.
         outer_momentum: The outer momentum :math:`\mu`.
-        coupling: The coupling strength c. The default is :math:`\eta`, as in the authors' code. As far as we know, the paper
-            requires :math:`\mu < c < \sqrt{2 + \mu^2}` for groups of two workers (not checked against the paper).
+        coupling: The coupling strength c. The default is :math:`\eta`, as in the authors' code. As
+            far as we know, the paper requires :math:`\mu < c < \sqrt{2 + \mu^2}` for groups of two
+            workers (not checked against the paper).
         local_steps: H, the number of local steps between two outer steps.
-        accumulators: The treatment of the optimizer's state (momentum, second moments) at each synchronization. ``"local"`` keeps
-            it, ``"average"`` sends it with the model and averages it, and ``"reset"`` starts a new optimizer.
+        accumulators: The treatment of the optimizer's state (momentum, second moments) at each
+            synchronization. ``"local"`` keeps it, ``"average"`` sends it with the model and
+            averages it, and ``"reset"`` starts a new optimizer.
 
     References:
-        Kolehmainen et al.: NoLoCo: No-all-reduce low communication training method for large models, 2025,
-        https://arxiv.org/abs/2506.10911. The equations and defaults are checked against the authors' code,
-        https://github.com/gensyn-ai/noloco (commit a1b4a42).
+        Kolehmainen et al.: NoLoCo: No-all-reduce low communication training method for large
+        models, 2025, https://arxiv.org/abs/2506.10911. The equations and defaults are checked
+        against the authors' code, https://github.com/gensyn-ai/noloco (commit a1b4a42).
     """
 
     outer_learning_rate: float = 0.7
@@ -83,10 +88,12 @@ class NoLoCo(LocalOptimizers[NoLoCoState]):
         check_integer("algorithm.local_steps", self.local_steps)
 
     def requirements(self, environment: Environment) -> Requirements:
-        """Return the communication that NoLoCo needs, which is an exchange in random pairs every ``local_steps`` gradients.
+        """Return the communication that NoLoCo needs, which is an exchange in random pairs every
+        ``local_steps`` gradients.
 
         Args:
-            environment: The run's communication graph, rates and delays. The result does not depend on them.
+            environment: The run's communication graph, rates and delays. The result does
+                not depend on them.
         """
         return Requirements(
             exchanges_per_time_unit=1 / self.local_steps,
@@ -95,7 +102,8 @@ class NoLoCo(LocalOptimizers[NoLoCoState]):
         )
 
     def resolve(self, problem: Problem | None, environment: Environment | None) -> NoLoCo:
-        """Return a copy of the algorithm in which an unset ``coupling`` takes the value of ``outer_learning_rate``.
+        """Return a copy of the algorithm in which an unset ``coupling`` takes the value
+        of ``outer_learning_rate``.
 
         Args:
             problem: The optimization problem of the run.
@@ -107,11 +115,15 @@ class NoLoCo(LocalOptimizers[NoLoCoState]):
         zeros = jax.tree.map(jnp.zeros_like, params)
         return NoLoCoState(params, params, zeros, self.optimizer.transformation().init(params))
 
-    def message(self, state: NoLoCoState, local: Local, key: jax.Array) -> tuple[PyTree, NoLoCoState]:
+    def message(
+        self, state: NoLoCoState, local: Local, key: jax.Array
+    ) -> tuple[PyTree, NoLoCoState]:
         change = jax.tree.map(jnp.subtract, state.x, state.anchor)
         return Sent((state.anchor, change), self._sent_accumulators(state)), state
 
-    def receive(self, state: NoLoCoState, message: PyTree, mine: PyTree, weight: jax.Array) -> NoLoCoState:
+    def receive(
+        self, state: NoLoCoState, message: PyTree, mine: PyTree, weight: jax.Array
+    ) -> NoLoCoState:
         def leaf(x, anchor, momentum, their_anchor, their_change, my_anchor, my_change):
             change = (my_change + their_change) / 2
             disagreement = (my_anchor - their_anchor) / 2

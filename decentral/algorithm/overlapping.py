@@ -1,4 +1,6 @@
-"""The base class of methods that overlap each all-reduce with the computation of the next gradients."""
+"""The base class of methods that overlap each all-reduce with the computation of
+the next gradients.
+"""
 
 from __future__ import annotations
 
@@ -12,16 +14,19 @@ from decentral.protocol.base import Environment, Requirements
 
 @pytree
 class Overlapping(WithOptimizer[OptimizedT]):
-    """The base class of algorithms that compute the next gradients while the previous ones are being all-reduced.
+    """The base class of algorithms that compute the next gradients while the previous ones are
+    being all-reduced.
 
-    A subclass defines ``reduce``, which applies the result of an all-reduce. All workers train one global model with one
-    optimizer state, which is sharded over the workers.
+    A subclass defines ``reduce``, which applies the result of an all-reduce. All workers train one
+    global model with one optimizer state, which is sharded over the workers.
     """
 
     def requirements(self, environment: Environment) -> Requirements:
-        """Return the communication that the algorithm needs, which is all-reduces that overlap with computation.
+        """Return the communication that the algorithm needs, which is all-reduces that overlap
+        with computation.
 
-        There is a single global model, and its gradients are all-reduced while the next ones are computed.
+        There is a single global model, and its gradients are all-reduced while the next
+        ones are computed.
         """
         return Requirements(patterns=("batches",), reductions_per_update=self.events_per_update)
 

@@ -28,8 +28,8 @@ class StageState(NamedTuple):
     Attributes:
         x: The stage's parameters.
         optimizer: The state of the stage's optimizer.
-        total: The sum of the gradients since the last update, each times the weight of its loss. None if
-            every gradient is applied at once.
+        total: The sum of the gradients since the last update, each times the weight of its loss.
+            None if every gradient is applied at once.
         weight: The sum of these weights, or None.
     """
 
@@ -40,11 +40,13 @@ class StageState(NamedTuple):
 
 
 class Stash(NamedTuple):
-    """The values that a pipeline stage keeps from the forward pass of a batch until it computes that batch's gradient.
+    """The values that a pipeline stage keeps from the forward pass of a batch until it computes
+    that batch's gradient.
 
     Attributes:
         inputs: The stage's inputs, or None if they are not kept.
-        weights: The stage's parameters at the time of the forward pass, or None if they are not kept.
+        weights: The stage's parameters at the time of the forward pass, or None if
+            they are not kept.
     """
 
     inputs: PyTree
@@ -53,22 +55,27 @@ class Stash(NamedTuple):
 
 @pytree
 class StageAlgorithm(WithOptimizer[StageState]):
-    """The base class of pipeline algorithms, in which each stage has a separate optimizer and updates after every k batches.
+    """The base class of pipeline algorithms, in which each stage has a separate optimizer and
+    updates after every k batches.
 
-    A subclass defines how the gradients are computed. Its methods receive ``stage``, a :class:`StagePass` that runs the stage's
-    part of the model on the current batch, and ``state``, the stage's :class:`StageState`. The simulator spreads the model
-    over the workers with :meth:`~decentral.problem.ModelProblem.pipelined`.
+    A subclass defines how the gradients are computed. Its methods receive ``stage``, a
+    :class:`StagePass` that runs the stage's part of the model on the current batch, and ``state``,
+    the stage's :class:`StageState`. The simulator spreads the model over the workers
+    with :meth:`~decentral.problem.ModelProblem.pipelined`.
 
     Args:
-        optimizer: The optimizer, as an :class:`~decentral.Optimizer`, a dict of its arguments or an optax transformation. Its
-            learning rate must be given. Each stage has a separate optimizer state.
+        optimizer: The optimizer, as an :class:`~decentral.Optimizer`, a dict of its arguments or an
+            optax transformation. Its learning rate must be given. Each stage has a separate
+            optimizer state.
         accumulate: k, the number of gradients that are averaged for one update.
-        steps_jointly: Whether a stage waits for other stages before it updates, which is taken from the problem and the
-            optimizer. Replicas, tied weights and clipping need this.
+        steps_jointly: Whether a stage waits for other stages before it updates, which is taken from
+            the problem and the optimizer. Replicas, tied weights and clipping need this.
     """
 
     broadcasts_error: ClassVar[bool] = False
-    """Whether the stages learn from the broadcast output error (:meth:`feedback_update`) instead of a backward pass."""
+    """Whether the stages learn from the broadcast output error (:meth:`feedback_update`) instead
+    of a backward pass.
+    """
     accumulate: int = static(default=1)
     steps_jointly: bool = static(default=False, kw_only=True)
 
@@ -86,8 +93,9 @@ class StageAlgorithm(WithOptimizer[StageState]):
             return resolved
         if resolved.optimizer.clips and self.clip is None:
             warn(
-                "optax.clip_by_global_norm limits the norm of each stage's gradient, because the stages of a pipeline have "
-                "separate optimizers. For the whole model's norm, name the optimizer and set optimizer.clip."
+                "optax.clip_by_global_norm limits the norm of each stage's gradient, because the "
+                "stages of a pipeline have separate optimizers. For the whole model's norm, name "
+                "the optimizer and set optimizer.clip."
             )
         has_replicas = problem.n_workers > problem.workers_per_model
         is_coupled = bool(problem.stages.params.tied) or self.clip is not None
@@ -99,16 +107,22 @@ class StageAlgorithm(WithOptimizer[StageState]):
         return as_optimizer(self.optimizer).arguments.get("clip")
 
     def _bypasses_optimizer(self, problem: Problem) -> bool:
-        return problem.n_workers > problem.workers_per_model  # Several pipelines average their stages.
+        # Several pipelines average their stages.
+        return problem.n_workers > problem.workers_per_model
 
     def for_part(self: Own, select: Callable[[Any], Any]) -> Own:
-        """Return the algorithm of the stage whose tensors ``select`` extracts from a pytree like the model's parameters."""
+        """Return the algorithm of the stage whose tensors ``select`` extracts from a pytree like
+        the model's parameters.
+        """
         algorithm = copy.copy(self)
         object.__setattr__(algorithm, "optimizer", self.optimizer.for_part(select))
         return algorithm
 
     def init(self, params: PyTree, key: jax.Array) -> StageState:
-        """Return the initial state of the stage that has the parameters ``params``. The random ``key`` is not used."""
+        """Return the initial state of the stage that has the parameters ``params``.
+
+        The random ``key`` is not used.
+        """
         leaves = jax.tree.leaves(params)
         if not leaves:  # The stage is frozen.
             return StageState(params, None)
@@ -136,11 +150,14 @@ class StageAlgorithm(WithOptimizer[StageState]):
             inputs: The activations from the previous stage, or None at the first stage.
 
         Returns:
-            A pair ``(outputs, stash)`` of the activations for the next stage and the values kept for the backward pass.
+            A pair ``(outputs, stash)`` of the activations for the next stage and the values kept
+            for the backward pass.
         """
         raise self._lacks("forward(stage, state, inputs)")
 
-    def forward_backward(self, stage: StagePass, state: StageState, inputs: PyTree) -> tuple[PyTree, PyTree]:
+    def forward_backward(
+        self, stage: StagePass, state: StageState, inputs: PyTree
+    ) -> tuple[PyTree, PyTree]:
         """Run the forward and backward passes of one batch at the last stage of a pipeline.
 
         Args:
@@ -149,7 +166,8 @@ class StageAlgorithm(WithOptimizer[StageState]):
             inputs: The activations from the previous stage.
 
         Returns:
-            A pair ``(state, activation_gradient)`` of the new state and the message for the previous stage.
+            A pair ``(state, activation_gradient)`` of the new state and the message for
+            the previous stage.
         """
         raise self._lacks("forward_backward(stage, state, inputs)")
 
@@ -165,15 +183,20 @@ class StageAlgorithm(WithOptimizer[StageState]):
             stash: The values that :meth:`forward` kept for this batch.
 
         Returns:
-            A pair ``(state, activation_gradient)`` of the new state and the message for the previous stage, if there is one.
+            A pair ``(state, activation_gradient)`` of the new state and the message for the
+            previous stage, if there is one.
         """
         raise self._lacks("backward(stage, state, activation_gradient, stash)")
 
-    def forward_error(self, stage: StagePass, state: StageState, inputs: PyTree) -> tuple[PyTree, PyTree]:
-        """Run the forward pass of one batch at the last stage of a pipeline, and compute the output error.
+    def forward_error(
+        self, stage: StagePass, state: StageState, inputs: PyTree
+    ) -> tuple[PyTree, PyTree]:
+        """Run the forward pass of one batch at the last stage of a pipeline, and compute
+        the output error.
 
-        This method is for direct feedback alignment, in which every stage learns from the output error and there is no backward
-        pass. The output error is the gradient of the loss with respect to the neural network's output.
+        This method is for direct feedback alignment, in which every stage learns from the output
+        error and there is no backward pass. The output error is the gradient of the loss with
+        respect to the neural network's output.
 
         Args:
             stage: The stage's part of the model.
@@ -181,26 +204,32 @@ class StageAlgorithm(WithOptimizer[StageState]):
             inputs: The activations from the previous stage.
 
         Returns:
-            A pair ``(error, stash)`` of the output error, which is sent to all stages, and the values kept for
-            :meth:`feedback_update`.
+            A pair ``(error, stash)`` of the output error, which is sent to all stages, and the
+            values kept for :meth:`feedback_update`.
         """
         raise self._lacks("forward_error(stage, state, inputs)")
 
-    def feedback_update(self, stage: StagePass, state: StageState, error: PyTree, stash: PyTree) -> PyTree:
-        """Return the new state of a pipeline stage after it has learned from one batch by direct feedback alignment.
+    def feedback_update(
+        self, stage: StagePass, state: StageState, error: PyTree, stash: PyTree
+    ) -> PyTree:
+        """Return the new state of a pipeline stage after it has learned from one batch by direct
+        feedback alignment.
 
         Args:
             stage: The stage's part of the model.
             state: The stage's state.
-            error: The output error of the batch, which :meth:`forward_error` has computed at the last stage.
+            error: The output error of the batch, which :meth:`forward_error` has computed
+                at the last stage.
             stash: The values that the forward pass kept for this batch.
         """
         raise self._lacks("feedback_update(stage, state, error, stash)")
 
     def descend(self, stage: StagePass, state: StageState, gradient: PyTree) -> StageState:
-        """Apply the ``gradient`` of the batch that ``stage`` processes to ``state``, and return the new state.
+        """Apply the ``gradient`` of the batch that ``stage`` processes to ``state``, and
+        return the new state.
 
-        The stage collects ``self.accumulate`` gradients, and then takes one optimizer step with their weighted mean.
+        The stage collects ``self.accumulate`` gradients, and then takes one optimizer step with
+        their weighted mean.
         """
         if not jax.tree.leaves(state.x):  # The stage is frozen.
             return state
@@ -210,12 +239,14 @@ class StageAlgorithm(WithOptimizer[StageState]):
         state = state._replace(total=total, weight=state.weight + stage.weight)
         if self.steps_jointly:  # The step is an event of its own, which follows the messages.
             return state
-        # The batch index stage.count is traced, so the step is always computed, and kept only if it is due.
+        # The batch index stage.count is traced, so the step is always computed, and kept
+        # only if it is due.
         is_due = (stage.count + 1) % self.accumulate == 0
         return choose(is_due, self.step(state), state)
 
     def step(self, state: StageState, total_norm: jax.Array | None = None) -> StageState:
-        """Take one optimizer step with the weighted mean of the collected gradients, and return the new state.
+        """Take one optimizer step with the weighted mean of the collected gradients, and
+        return the new state.
 
         Args:
             state: The stage's state.
@@ -225,7 +256,8 @@ class StageAlgorithm(WithOptimizer[StageState]):
             return state
         weight = state.weight
         if total_norm is not None and self.clip is not None:
-            # No stage's part of this mean exceeds the limit, so its own optimizer does not clip it again.
+            # No stage's part of this mean exceeds the limit, so its own optimizer does
+            # not clip it again.
             weight = jnp.maximum(weight, total_norm / self.clip)
         mean_gradient = jax.tree.map(lambda leaf: share_of(leaf, weight), state.total)
         x, optimizer = self.optimizer.descend(state.x, mean_gradient, state.optimizer)
@@ -234,12 +266,17 @@ class StageAlgorithm(WithOptimizer[StageState]):
     def message(self, state: StageState, local: Local, key: jax.Array) -> tuple[PyTree, StageState]:
         """Return the parameters as the message to send, together with the unchanged state.
 
-        If the replicas of a pipeline gossip, a stage averages its parameters with the same stage of another replica.
+        If the replicas of a pipeline gossip, a stage averages its parameters with the same stage of
+        another replica.
         """
         return state.x, state
 
-    def receive(self, state: StageState, message: PyTree, mine: PyTree, weight: jax.Array) -> StageState:
-        x = jax.tree.map(lambda a, theirs, ours: a + 0.5 * weight * (theirs - ours), state.x, message, mine)
+    def receive(
+        self, state: StageState, message: PyTree, mine: PyTree, weight: jax.Array
+    ) -> StageState:
+        x = jax.tree.map(
+            lambda a, theirs, ours: a + 0.5 * weight * (theirs - ours), state.x, message, mine
+        )
         return state._replace(x=x)
 
     def conserved(self, state: StageState) -> PyTree:

@@ -1,7 +1,7 @@
 """The base classes of methods in which a server applies the stale pseudo-gradients of its workers.
 
-A pseudo-gradient is the gradient of the server's *outer* optimizer. A regional server acts like a worker toward the global
-server.
+A pseudo-gradient is the gradient of the server's *outer* optimizer. A regional server acts like a
+worker toward the global server.
 """
 
 from __future__ import annotations
@@ -27,17 +27,20 @@ from decentral.protocol.base import Environment, Requirements
 _SENT = -1
 """A special version number for the field ``start`` of a worker's state.
 
-It indicates that ``start`` holds the parameters that the worker had when it sent its compressed message.
+It indicates that ``start`` holds the parameters that the worker had when it sent its
+compressed message.
 """
 
 
 class Versioned(NamedTuple):
-    """A message between a worker and its server, tagged with a model version so that its staleness can be measured.
+    """A message between a worker and its server, tagged with a model version so that its staleness
+    can be measured.
 
     Attributes:
-        value: The server's parameters, or a worker's pseudo-gradient (the change made by its local steps).
-        version: The version of the server's model on which ``value`` is based, int32. The version is the number of messages that
-            the server had received when it sent the model.
+        value: The server's parameters, or a worker's pseudo-gradient (the change made by
+            its local steps).
+        version: The version of the server's model on which ``value`` is based, int32. The version
+            is the number of messages that the server had received when it sent the model.
     """
 
     value: PyTree
@@ -65,9 +68,10 @@ class ServerState(NamedTuple):
 
     Attributes:
         x: The server's parameters.
-        start: The parameters that a regional server last received from the global server, with their version number. Other
-            servers do not use this field.
-        version: The version number of ``x``, which is the number of messages received so far, int32.
+        start: The parameters that a regional server last received from the global server, with
+            their version number. Other servers do not use this field.
+        version: The version number of ``x``, which is the number of messages
+            received so far, int32.
         momentum: The momentum of the outer optimizer.
         buffer: The pseudo-gradients that have been accumulated since the momentum was last updated.
     """
@@ -81,23 +85,28 @@ class ServerState(NamedTuple):
 
 @pytree
 class PseudoGradients(LocalOptimizers[LocalState], QuorumAlgorithm[LocalState]):
-    r"""The base class of algorithms whose workers send the pseudo-gradient :math:`g = x^{start} - x` to a server.
+    r"""The base class of algorithms whose workers send the pseudo-gradient
+    :math:`g = x^{start} - x` to a server.
 
-    Subclasses define the outer step in ``collect``. When the reply arrives, a worker continues from the server's parameters
-    :math:`\theta`, plus any local progress that it has made since it sent its message.
+    Subclasses define the outer step in ``collect``. When the reply arrives, a worker continues from
+    the server's parameters :math:`\theta`, plus any local progress that it has made since it
+    sent its message.
 
     Args:
-        optimizer: The inner optimizer, as an :class:`~decentral.Optimizer`, a dict of its arguments or an optax transformation.
-            Its learning rate must be given. The papers use AdamW.
+        optimizer: The inner optimizer, as an :class:`~decentral.Optimizer`, a dict of its arguments
+            or an optax transformation. Its learning rate must be given. The papers use AdamW.
         outer_learning_rate: The server's learning rate :math:`\epsilon`.
         outer_momentum: The server's momentum :math:`\beta`.
-        local_steps: H, the number of local steps between two messages to the server. A protocol may give slow workers fewer.
-        accumulators: ``"local"`` keeps the inner optimizer's state, and ``"reset"`` starts a new optimizer at every reply of the
-            server. If the model is sent in fragments (parts), the reset happens only at the reply for the last fragment.
-            ``"average"`` is not available, because workers report at different times and share no round.
-        compressor: The compressor of the pseudo-gradients, as a name in ``decentral.algorithm.COMPRESSORS`` or a dict such as
-            ``{"kind": "top_k", "fraction": 0.1}``. By default there is none. There is no error feedback, and the server's replies
-            are not compressed.
+        local_steps: H, the number of local steps between two messages to the server. A protocol may
+            give slow workers fewer.
+        accumulators: ``"local"`` keeps the inner optimizer's state, and ``"reset"`` starts a new
+            optimizer at every reply of the server. If the model is sent in fragments (parts), the
+            reset happens only at the reply for the last fragment. ``"average"`` is not available,
+            because workers report at different times and share no round.
+        compressor: The compressor of the pseudo-gradients, as a name in
+            ``decentral.algorithm.COMPRESSORS`` or a dict such as
+            ``{"kind": "top_k", "fraction": 0.1}``. By default there is none. There is no error
+            feedback, and the server's replies are not compressed.
     """
 
     _accumulator_choices: ClassVar[tuple[str, ...]] = ("local", "reset")
@@ -113,12 +122,18 @@ class PseudoGradients(LocalOptimizers[LocalState], QuorumAlgorithm[LocalState]):
         check_integer("algorithm.local_steps", self.local_steps)
 
     def requirements(self, environment: Environment) -> Requirements:
-        """Return the communication that the algorithm needs, which is a round trip to a server every ``local_steps`` steps."""
-        return Requirements(patterns=("sync", "quorum"), local_steps=self.local_steps, on_return="copy")
+        """Return the communication that the algorithm needs, which is a round trip to a server
+        every ``local_steps`` steps.
+        """
+        return Requirements(
+            patterns=("sync", "quorum"), local_steps=self.local_steps, on_return="copy"
+        )
 
     def init(self, params: PyTree, key: jax.Array) -> LocalState:
         zero = jnp.zeros((), jnp.int32)
-        return LocalState(params, Versioned(params, zero), self.optimizer.transformation().init(params), zero)
+        return LocalState(
+            params, Versioned(params, zero), self.optimizer.transformation().init(params), zero
+        )
 
     def update(self, state: LocalState, gradient: PyTree, key: jax.Array) -> LocalState:
         return super().update(state, gradient, key)._replace(steps=state.steps + 1)
@@ -127,17 +142,21 @@ class PseudoGradients(LocalOptimizers[LocalState], QuorumAlgorithm[LocalState]):
         change = jax.tree.map(jnp.subtract, state.start.value, state.x)
         message = Versioned(compress(self.compressor, change, key), state.start.version)
         if self.compressor is not None:
-            # The parameters of this moment cannot be recovered from a compressed change, and ``receive`` needs them.
+            # The parameters of this moment cannot be recovered from a compressed change, and
+            # ``receive`` needs them.
             state = state._replace(start=Versioned(state.x, jnp.full_like(message.version, _SENT)))
         return message, state
 
     def decode(self, message: PyTree) -> PyTree:
         return decompress(message)
 
-    def receive(self, state: LocalState, message: PyTree, mine: PyTree, weight: jax.Array) -> LocalState:
+    def receive(
+        self, state: LocalState, message: PyTree, mine: PyTree, weight: jax.Array
+    ) -> LocalState:
         def moved(new, x, start, change):
             if self.compressor is not None:
-                # A sampled worker that dropped out has sent nothing, and keeps none of its local progress.
+                # A sampled worker that dropped out has sent nothing, and keeps none of
+                # its local progress.
                 return new + jnp.where(state.start.version == _SENT, x - start, 0)
             return new + (x - (start - change))
 
@@ -148,7 +167,9 @@ class PseudoGradients(LocalOptimizers[LocalState], QuorumAlgorithm[LocalState]):
         self, state: LocalState, received: Sequence[jax.Array] = (), rate: jax.Array | float = 1.0
     ) -> LocalState:
         # A regional server receives replies too, but it has no inner optimizer.
-        return state if isinstance(state, ServerState) else super()._next_round(state, received, rate)
+        return (
+            state if isinstance(state, ServerState) else super()._next_round(state, received, rate)
+        )
 
     def init_server(self, params: PyTree, key: jax.Array) -> ServerState:
         zero = jnp.zeros((), jnp.int32)
@@ -164,7 +185,9 @@ class PseudoGradients(LocalOptimizers[LocalState], QuorumAlgorithm[LocalState]):
         return server, Versioned(server.x, server.version)
 
     def _nesterov(self, server: ServerState, change: PyTree, entering: float = 1.0) -> ServerState:
-        """Take a Nesterov step, adding ``entering * change`` to the momentum, and empty the buffer."""
+        """Take a Nesterov step, adding ``entering * change`` to the momentum, and
+        empty the buffer.
+        """
         rate = self.outer_learning_rate
         beta = self.outer_momentum
         momentum = jax.tree.map(lambda m, g: beta * m + entering * g, server.momentum, change)
@@ -177,9 +200,10 @@ class Buffered(PseudoGradients):
     r"""The base class of algorithms whose server accumulates several pseudo-gradients in a buffer.
 
     Args:
-        buffer: N, the number of messages that fill the buffer. The default is the number of workers.
-        discount: The staleness exponent p. A pseudo-gradient that is :math:`\tau` server steps old is multiplied by
-            :math:`(1 + \tau)^{-p}`.
+        buffer: N, the number of messages that fill the buffer. The default is the
+            number of workers.
+        discount: The staleness exponent p. A pseudo-gradient that is :math:`\tau` server steps old
+            is multiplied by :math:`(1 + \tau)^{-p}`.
     """
 
     buffer: int | None = static(default=None)
@@ -193,10 +217,14 @@ class Buffered(PseudoGradients):
 
     def resolve(self, problem: Problem | None, environment: Environment | None) -> Self:
         assert problem is not None
-        return fill(super().resolve(problem, environment), buffer=self._default_buffer(problem.n_workers))
+        return fill(
+            super().resolve(problem, environment), buffer=self._default_buffer(problem.n_workers)
+        )
 
     def _default_buffer(self, n_workers: int) -> int:
         return n_workers
 
     def _discounted(self, change: PyTree, age: jax.Array) -> PyTree:
-        return jax.tree.map(lambda leaf: (1 + age).astype(leaf.dtype) ** -self.discount * leaf, change)
+        return jax.tree.map(
+            lambda leaf: (1 + age).astype(leaf.dtype) ** -self.discount * leaf, change
+        )

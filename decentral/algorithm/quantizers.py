@@ -12,7 +12,10 @@ import numpy as np
 from decentral.algorithm.compressor import Compressor, Ordered
 
 LEVELS = 127
-"""The largest magnitude of an int8 code. A quantized entry is an integer from -127 to 127 times its leaf's scale."""
+"""The largest magnitude of an int8 code.
+
+A quantized entry is an integer from -127 to 127 times its leaf's scale.
+"""
 
 
 class _Quantizer(Compressor):
@@ -25,15 +28,17 @@ class _Quantizer(Compressor):
 
 @dataclasses.dataclass(frozen=True)
 class Sign(_Quantizer):
-    """Scaled sign compression, which sends one bit per entry and the mean magnitude of each leaf (tensor).
+    """Scaled sign compression, which sends one bit per entry and the mean magnitude of
+    each leaf (tensor).
 
-    Zero is sent as positive. For a tensor x of d entries, the contraction factor (see ``Compressor.delta``) is
-    ``||x||_1^2 / (d ||x||^2)``. It is at least 1/d, and about 2/pi for a Gaussian vector (Karimireddy et al., ICML 2019,
-    not checked against the paper).
+    Zero is sent as positive. For a tensor x of d entries, the contraction factor (see
+    ``Compressor.delta``) is ``||x||_1^2 / (d ||x||^2)``. It is at least 1/d, and about 2/pi for a
+    Gaussian vector (Karimireddy et al., ICML 2019, not checked against the paper).
 
-    When all workers average such messages, the simulator counts the time of a reduce-scatter followed by an all-gather. The
-    optimizer 1-bit Adam (Tang et al., ICML 2021) averages its messages in this way. This communication pattern is checked against
-    the code of its authors, https://github.com/microsoft/DeepSpeed (``deepspeed.runtime.comm.nccl``). That code scales the
+    When all workers average such messages, the simulator counts the time of a reduce-scatter
+    followed by an all-gather. The optimizer 1-bit Adam (Tang et al., ICML 2021) averages its
+    messages in this way. This communication pattern is checked against the code of its authors,
+    https://github.com/microsoft/DeepSpeed (``deepspeed.runtime.comm.nccl``). That code scales the
     signs by the root mean square instead of the mean magnitude.
     """
 
@@ -55,13 +60,14 @@ class StochasticInt8(_Quantizer, Ordered):
 
     Each tensor is sent as one byte per entry, plus one scale factor.
 
-    The error of an entry is less than the rounding step ``max|x| / 127``, and its variance is at most a quarter of the squared
-    step. For a tensor of d entries, the contraction factor (see ``Compressor.delta``) is therefore at least
-    ``1 - d / (4 * 127**2)``.
+    The error of an entry is less than the rounding step ``max|x| / 127``, and its variance is at
+    most a quarter of the squared step. For a tensor of d entries, the contraction factor (see
+    ``Compressor.delta``) is therefore at least ``1 - d / (4 * 127**2)``.
 
-    When all workers average such messages, the simulator counts the time of a reduce-scatter followed by an all-gather. The
-    training systems Hivemind and INTELLECT-1 (Jaghouar et al., 2024) average 8-bit messages in this way. This communication
-    pattern is checked against https://github.com/learning-at-home/hivemind (``hivemind.averaging.allreduce``) and
+    When all workers average such messages, the simulator counts the time of a reduce-scatter
+    followed by an all-gather. The training systems Hivemind and INTELLECT-1 (Jaghouar et al., 2024)
+    average 8-bit messages in this way. This communication pattern is checked against
+    https://github.com/learning-at-home/hivemind (``hivemind.averaging.allreduce``) and
     https://github.com/PrimeIntellect-ai/prime (``zeroband.collectives``).
     """
 
@@ -77,7 +83,9 @@ class StochasticInt8(_Quantizer, Ordered):
 
 
 def _rounded_at_random(leaf: jax.Array, levels: int, key: jax.Array) -> tuple[jax.Array, jax.Array]:
-    """Return int8 values within ``±levels`` and a scale, whose product estimates ``leaf`` without bias."""
+    """Return int8 values within ``±levels`` and a scale, whose product estimates
+    ``leaf`` without bias.
+    """
     scale = jnp.abs(leaf).max() / levels
     scaled = leaf / jnp.where(scale > 0, scale, 1)
     rounded = jnp.floor(scaled + jax.random.uniform(key, leaf.shape, leaf.dtype))
@@ -101,8 +109,8 @@ class StochasticInt4(_Quantizer, Ordered):
 
     Each tensor is sent as half a byte per entry, plus one scale factor.
 
-    The variance of an entry is at most a quarter of the squared rounding step. For a tensor of d entries, the contraction factor
-    (see ``Compressor.delta``) is therefore at least 1 - d / 196.
+    The variance of an entry is at most a quarter of the squared rounding step. For a tensor of d
+    entries, the contraction factor (see ``Compressor.delta``) is therefore at least 1 - d / 196.
     """
 
     def encode(self, leaf: jax.Array, key: jax.Array):
@@ -130,14 +138,17 @@ class E3M0(_Quantizer):
     Each magnitude is rounded to the nearest of 0 and ``max|x| / 2**k`` for k from 0 to 6.
 
     References:
-        Douillard et al.: Streaming DiLoCo with overlapping communication, 2025, https://arxiv.org/abs/2501.18512, which uses this
-        format for pseudo-gradients. The scale and the rounding rule are our choices.
+        Douillard et al.: Streaming DiLoCo with overlapping communication, 2025,
+        https://arxiv.org/abs/2501.18512, which uses this format for pseudo-gradients. The scale and
+        the rounding rule are our choices.
     """
 
     def encode(self, leaf: jax.Array, key: jax.Array):
         scale = jnp.abs(leaf).max()
         relative = jnp.abs(leaf) / jnp.where(scale > 0, scale, 1)
-        level = sum((relative > float(edge)).astype(jnp.int8) for edge in (_E3M0[1:] + _E3M0[:-1]) / 2)
+        level = sum(
+            (relative > float(edge)).astype(jnp.int8) for edge in (_E3M0[1:] + _E3M0[:-1]) / 2
+        )
         return _pack_nibbles(jnp.where(leaf < 0, -level, level)), scale
 
     def decode(self, sent, shape):
@@ -152,10 +163,14 @@ class E3M0(_Quantizer):
 
 @dataclasses.dataclass(frozen=True)
 class BFloat16(_Quantizer):
-    """Rounding to bfloat16, which has the range of float32 and 8 significant bits. An entry takes 2 bytes."""
+    """Rounding to bfloat16, which has the range of float32 and 8 significant bits.
+
+    An entry takes 2 bytes.
+    """
 
     def encode(self, leaf: jax.Array, key: jax.Array):
-        # The bits travel as integers, because XLA may remove a conversion to 16 bits that is followed by one back.
+        # The bits travel as integers, because XLA may remove a conversion to 16 bits that is
+        # followed by one back.
         return (jax.lax.bitcast_convert_type(leaf.astype(jnp.bfloat16), jnp.uint16),)
 
     def decode(self, sent, shape):
@@ -167,11 +182,14 @@ class BFloat16(_Quantizer):
 
 @dataclasses.dataclass(frozen=True)
 class Float16(_Quantizer):
-    """Rounding to float16, which has 11 significant bits. Each tensor is sent as 2 bytes per entry, plus 1 byte for a scale.
+    """Rounding to float16, which has 11 significant bits.
 
-    A plain cast overflows above 65,504 and loses precision below 6e-5. Each tensor is therefore first multiplied by the power of
-    two that puts its largest entry just below 32,768. The receiver undoes this scaling. For values within float16's normal range,
-    the decoded result equals that of a plain cast.
+    Each tensor is sent as 2 bytes per entry, plus 1 byte for a scale.
+
+    A plain cast overflows above 65,504 and loses precision below 6e-5. Each tensor is therefore
+    first multiplied by the power of two that puts its largest entry just below 32,768. The receiver
+    undoes this scaling. For values within float16's normal range, the decoded result equals that
+    of a plain cast.
     """
 
     def encode(self, leaf: jax.Array, key: jax.Array):
@@ -182,12 +200,17 @@ class Float16(_Quantizer):
 
     def decode(self, sent, shape):
         bits, exponent = sent
-        return jax.lax.bitcast_convert_type(bits, jnp.float16).astype(jnp.float32) * _power_of_two(exponent)
+        return jax.lax.bitcast_convert_type(bits, jnp.float16).astype(jnp.float32) * _power_of_two(
+            exponent
+        )
 
     def delta(self, size: int) -> float:
         return 1 - 2.0**-21
 
 
 def _power_of_two(exponent: jax.Array) -> jax.Array:
-    """Return ``2**exponent`` as a float32. It is built from its bits, because ``exp2`` is not exact."""
+    """Return ``2**exponent`` as a float32.
+
+    It is built from its bits, because ``exp2`` is not exact.
+    """
     return jax.lax.bitcast_convert_type((exponent.astype(jnp.int32) + 127) << 23, jnp.float32)

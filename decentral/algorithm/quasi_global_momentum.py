@@ -1,4 +1,6 @@
-"""Quasi-global momentum, which follows the movement of the mixed models instead of the local gradients."""
+"""Quasi-global momentum, which follows the movement of the mixed models instead of the
+local gradients.
+"""
 
 from __future__ import annotations
 
@@ -32,11 +34,16 @@ class QuasiGlobalMomentumState(NamedTuple):
 
 @pytree
 class QuasiGlobalMomentum(Corrected[QuasiGlobalMomentumState]):
-    r"""D-PSGD with a momentum that averages the movement of the mixed model, which is less biased on non-IID data.
+    r"""D-PSGD with a momentum that averages the movement of the mixed model, which is less biased
+    on non-IID data.
 
-    With the mixing matrix W and the stochastic gradient :math:`g_i` at :math:`x_i`, a round computes
+    With the mixing matrix W and the stochastic gradient :math:`g_i` at :math:`x_i`,
+    a round computes
 
-    .. math:: x_i' = \sum_j W_{ij} (x_j - \gamma (\beta m_j + g_j)), \qquad m_i' = \mu m_i + (1 - \mu) (x_i - x_i') / \gamma
+    .. math::
+
+        x_i' = \sum_j W_{ij} (x_j - \gamma (\beta m_j + g_j)), \qquad m_i' = \mu m_i + (1 - \mu)
+        (x_i - x_i') / \gamma
 
     Args:
         learning_rate: The step size :math:`\gamma`, which must be given.
@@ -46,9 +53,10 @@ class QuasiGlobalMomentum(Corrected[QuasiGlobalMomentumState]):
         nesterov: Whether the direction of a step is :math:`g + \beta (\beta m + g)`.
 
     References:
-        Lin, Karimireddy, Stich, Jaggi: Quasi-global momentum: Accelerating decentralized deep learning on heterogeneous data,
-        ICML 2021. The updates are checked against recorded runs of https://github.com/epfml/quasi-global-momentum (commit
-        d1d2f75). Unlike that code, we have no weight decay.
+        Lin, Karimireddy, Stich, Jaggi: Quasi-global momentum: Accelerating decentralized deep
+        learning on heterogeneous data, ICML 2021. The updates are checked against recorded runs of
+        https://github.com/epfml/quasi-global-momentum (commit d1d2f75). Unlike that code, we have
+        no weight decay.
     """
 
     beta: float = 0.9
@@ -68,7 +76,9 @@ class QuasiGlobalMomentum(Corrected[QuasiGlobalMomentumState]):
 
     def init(self, params: PyTree, key: jax.Array) -> QuasiGlobalMomentumState:
         factor = () if self.schedule is None else jnp.zeros((), jax.tree.leaves(params)[0].dtype)
-        return QuasiGlobalMomentumState(params, params, jax.tree.map(jnp.zeros_like, params), factor)
+        return QuasiGlobalMomentumState(
+            params, params, jax.tree.map(jnp.zeros_like, params), factor
+        )
 
     def update(
         self, state: QuasiGlobalMomentumState, gradient: PyTree, key: jax.Array

@@ -1,4 +1,6 @@
-"""RelaySGD, which relays sums of models along a tree so that each arrives everywhere with its full weight."""
+"""RelaySGD, which relays sums of models along a tree so that each arrives everywhere with
+its full weight.
+"""
 
 from __future__ import annotations
 
@@ -38,26 +40,34 @@ class RelaySGDState(NamedTuple):
 
 @pytree
 class RelaySGD(WithOptimizer[RelaySGDState]):
-    r"""RelaySGD, in which every worker of a tree averages the models of all workers, each delayed by its distance.
+    r"""RelaySGD, in which every worker of a tree averages the models of all workers, each delayed
+    by its distance.
 
-    Let :math:`h_i` be the model of worker i after its gradient step, and :math:`m_{ij}` its latest message from the neighbor j.
-    A round computes
+    Let :math:`h_i` be the model of worker i after its gradient step, and :math:`m_{ij}` its latest
+    message from the neighbor j. A round computes
 
-    .. math:: m_{ij}' = h_j + \sum_{l \ne i} m_{jl}, \qquad x_i' = \frac{1}{K_i} \Big(h_i + \sum_j m_{ij}'\Big)
+    .. math::
 
-    The number :math:`K_i` of models in this sum is relayed in the same way. A lost message counts as an empty sum.
+        m_{ij}' = h_j + \sum_{l \ne i} m_{jl}, \qquad x_i' = \frac{1}{K_i} \Big(h_i +
+        \sum_j m_{ij}'\Big)
+
+    The number :math:`K_i` of models in this sum is relayed in the same way. A lost message counts
+    as an empty sum.
 
     Args:
-        optimizer: The optimizer of each worker, as an :class:`~decentral.Optimizer`, a dict of its arguments or an optax
-            transformation. Its learning rate must be given.
-        normalization: ``"counts"`` divides by :math:`K_i`. ``"initial"`` adds the initial model for each missing one and
-            divides by the number of workers, as the paper's theory does. It suits only links without losses.
-        is_neighbor: The result of :func:`~decentral.algorithm.neighbor_mask`, which is taken from the graph.
+        optimizer: The optimizer of each worker, as an :class:`~decentral.Optimizer`, a dict of its
+            arguments or an optax transformation. Its learning rate must be given.
+        normalization: ``"counts"`` divides by :math:`K_i`. ``"initial"`` adds the initial model for
+            each missing one and divides by the number of workers, as the paper's theory does. It
+            suits only links without losses.
+        is_neighbor: The result of :func:`~decentral.algorithm.neighbor_mask`, which is
+            taken from the graph.
         n_workers: The number of workers, which is taken from the graph.
 
     References:
-        Vogels et al.: RelaySum for decentralized deep learning on heterogeneous data, NeurIPS 2021. Both normalizations are
-        checked against recorded runs of https://github.com/epfml/relaysgd (commit e1e332b). Double binary trees are not built.
+        Vogels et al.: RelaySum for decentralized deep learning on heterogeneous data, NeurIPS 2021.
+        Both normalizations are checked against recorded runs of https://github.com/epfml/relaysgd
+        (commit e1e332b). Double binary trees are not built.
     """
 
     normalization: Normalization = static(default="counts")
@@ -85,9 +95,12 @@ class RelaySGD(WithOptimizer[RelaySGDState]):
             and environment.cluster_or_default.faults != Faults()
         ):
             warn(
-                "RelaySGD replaces each missing model by the initial one, which stalls it. Set normalization to 'counts'."
+                "RelaySGD replaces each missing model by the initial one, which stalls it. Set "
+                "normalization to 'counts'."
             )
-        return replace(super().resolve(problem, environment), is_neighbor=is_neighbor, n_workers=n_workers)
+        return replace(
+            super().resolve(problem, environment), is_neighbor=is_neighbor, n_workers=n_workers
+        )
 
     def init(self, params: PyTree, key: jax.Array) -> RelaySGDState:
         ports = len(self.is_neighbor)
@@ -96,7 +109,9 @@ class RelaySGD(WithOptimizer[RelaySGDState]):
         optimizer = self.optimizer.transformation().init(params)
         return RelaySGDState(params, optimizer, sums, jnp.zeros(ports, jnp.int32), initial)
 
-    def message(self, state: RelaySGDState, local: Local, key: jax.Array) -> tuple[PyTree, RelaySGDState]:
+    def message(
+        self, state: RelaySGDState, local: Local, key: jax.Array
+    ) -> tuple[PyTree, RelaySGDState]:
         def relayed(own, rows):
             return own + rows.sum(0, dtype=rows.dtype) - rows[local.port]
 
@@ -109,6 +124,10 @@ class RelaySGD(WithOptimizer[RelaySGDState]):
         total = jax.tree.map(lambda x, rows: x + rows.sum(0), state.x, sums)
         count = 1 + counts.sum()
         if self.normalization == "initial":
-            total = jax.tree.map(lambda leaf, x: leaf + (self.n_workers - count) * x, total, state.initial)
+            total = jax.tree.map(
+                lambda leaf, x: leaf + (self.n_workers - count) * x, total, state.initial
+            )
             count = self.n_workers
-        return state._replace(x=jax.tree.map(lambda leaf: leaf / count, total), sums=sums, counts=counts)
+        return state._replace(
+            x=jax.tree.map(lambda leaf: leaf / count, total), sums=sums, counts=counts
+        )

@@ -1,4 +1,6 @@
-"""Ringleader ASGD, whose server stores gradients from every worker so that the model is not biased toward fast workers."""
+"""Ringleader ASGD, whose server stores gradients from every worker so that the model is not
+biased toward fast workers.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,8 @@ class PulledState(NamedTuple):
 
 
 class GradientSums(NamedTuple):
-    """The sum and the number of the gradients that the Ringleader server has received from each of the n workers.
+    """The sum and the number of the gradients that the Ringleader server has received from each
+    of the n workers.
 
     Attributes:
         sum: The sums, as a pytree like the parameters with a leading axis of length n.
@@ -44,16 +47,19 @@ class GradientSums(NamedTuple):
 class LeaderState(NamedTuple):
     """The state of the server in the asynchronous SGD method :class:`Ringleader`.
 
-    A round has two phases. In the first, the server only collects gradients, until it has at least one from every worker. In the
-    second, it updates the model once per worker, each time that a worker not yet served sends a gradient.
+    A round has two phases. In the first, the server only collects gradients, until it has at least
+    one from every worker. In the second, it updates the model once per worker, each time that a
+    worker not yet served sends a gradient.
 
     Attributes:
         x: The global parameters.
         optimizer: The state of the server's optimizer.
-        table: For each worker, the sum and the number of its gradients in this round. Each update averages the workers' means.
-        later: Like ``table``, but for gradients from workers that were already served. It becomes the next round's ``table``.
-        left: A boolean mask of shape ``(workers,)`` that marks the workers still to be served in the second phase. It is all
-            False in the first phase.
+        table: For each worker, the sum and the number of its gradients in this round. Each update
+            averages the workers' means.
+        later: Like ``table``, but for gradients from workers that were already served. It becomes
+            the next round's ``table``.
+        left: A boolean mask of shape ``(workers,)`` that marks the workers still to be served in
+            the second phase. It is all False in the first phase.
     """
 
     x: PyTree
@@ -65,45 +71,51 @@ class LeaderState(NamedTuple):
 
 @pytree
 class Ringleader(WithOptimizer[PulledState], ServerAlgorithm[PulledState]):  # type: ignore[type-var]
-    r"""Ringleader ASGD, an asynchronous SGD whose server weights all workers equally regardless of their speeds.
+    r"""Ringleader ASGD, an asynchronous SGD whose server weights all workers equally regardless
+    of their speeds.
 
-    The server works in rounds. Let :math:`g_i^j` be the j-th of the :math:`b_i` gradients that worker i has sent in the current
-    round. A step of the server averages the gradients of each worker first, and then averages over the n workers:
+    The server works in rounds. Let :math:`g_i^j` be the j-th of the :math:`b_i` gradients that
+    worker i has sent in the current round. A step of the server averages the gradients of each
+    worker first, and then averages over the n workers:
 
     .. math:: x \leftarrow x - \gamma\, \frac1n \sum_i \frac1{b_i} \sum_{j \le b_i} g_i^j
 
     A round has two phases:
 
-    - First, the server waits until it has a gradient from every worker. Meanwhile, fast workers compute further gradients at
-      unchanged parameters.
-    - Then the server takes n steps, one for each worker, and sends the new parameters only to that worker. The step for the
-      worker that completed the first phase is taken immediately. The step for any other worker is taken when its next gradient
-      arrives. Gradients that a worker sends after its step count toward the next round.
+    - First, the server waits until it has a gradient from every worker. Meanwhile, fast workers
+      compute further gradients at unchanged parameters.
+    - Then the server takes n steps, one for each worker, and sends the new parameters only to that
+      worker. The step for the worker that completed the first phase is taken immediately. The step
+      for any other worker is taken when its next gradient arrives. Gradients that a worker sends
+      after its step count toward the next round.
 
-    The method minimizes the mean objective for any worker speeds. No gradient is discarded, and the staleness is at most 2n - 2
-    steps. The server needs memory for 2n gradients.
+    The method minimizes the mean objective for any worker speeds. No gradient is discarded, and the
+    staleness is at most 2n - 2 steps. The server needs memory for 2n gradients.
 
-    By default, a worker waits for the server's reply after each gradient. With the protocol's option ``overlap``, it continues to
-    compute, which makes the gradients staler than in the paper.
+    By default, a worker waits for the server's reply after each gradient. With the protocol's
+    option ``overlap``, it continues to compute, which makes the gradients staler than in the paper.
 
     Args:
-        optimizer: The optimizer of the global model, as an :class:`~decentral.Optimizer`, a dict of its arguments or an optax
-            transformation. Its learning rate must be given.
+        optimizer: The optimizer of the global model, as an :class:`~decentral.Optimizer`, a dict of
+            its arguments or an optax transformation. Its learning rate must be given.
         workers: The number of workers n. It is taken from the problem and need not be given.
 
     References:
-        Maranjyan, Richtárik: Ringleader ASGD: the first asynchronous SGD with optimal time complexity under data heterogeneity,
-        ICLR 2026, https://arxiv.org/abs/2509.22860. We follow a third-party replication of Algorithm 1, and we take the staleness
-        bound from summaries of the paper. The method and the bound are not checked against the paper.
+        Maranjyan, Richtárik: Ringleader ASGD: the first asynchronous SGD with optimal time
+        complexity under data heterogeneity, ICLR 2026, https://arxiv.org/abs/2509.22860. We follow
+        a third-party replication of Algorithm 1, and we take the staleness bound from summaries of
+        the paper. The method and the bound are not checked against the paper.
     """
 
     workers: int | None = static(default=None)
 
     def requirements(self, environment: Environment) -> Requirements:
-        """Return the communication that Ringleader needs, which is a round trip to a single server after every gradient.
+        """Return the communication that Ringleader needs, which is a round trip to a single server
+        after every gradient.
 
         Args:
-            environment: The run's communication graph, rates and delays. The result does not depend on them.
+            environment: The run's communication graph, rates and delays. The result does
+                not depend on them.
         """
         return Requirements(patterns=("sync",), one_server=True)
 
@@ -112,8 +124,8 @@ class Ringleader(WithOptimizer[PulledState], ServerAlgorithm[PulledState]):  # t
         if self.workers not in (None, problem.n_workers):
             raise Conflict(
                 "algorithm.workers",
-                f"Ringleader has workers = {self.workers}, but the problem has {problem.n_workers} workers. "
-                "Leave algorithm.workers unset.",
+                f"Ringleader has workers = {self.workers}, but the problem has {problem.n_workers} "
+                "workers. Leave algorithm.workers unset.",
                 self.workers,
             )
         return fill(super().resolve(problem, environment), workers=problem.n_workers)
@@ -125,12 +137,18 @@ class Ringleader(WithOptimizer[PulledState], ServerAlgorithm[PulledState]):  # t
         return PulledState(params, jax.tree.map(jnp.zeros_like, params), jnp.zeros((), jnp.int32))
 
     def update(self, state: PulledState, gradient: PyTree, key: jax.Array) -> PulledState:
-        return PulledState(state.x, jax.tree.map(jnp.add, state.gradient, gradient), state.number + 1)
+        return PulledState(
+            state.x, jax.tree.map(jnp.add, state.gradient, gradient), state.number + 1
+        )
 
-    def message(self, state: PulledState, local: Local, key: jax.Array) -> tuple[PyTree, PulledState]:
+    def message(
+        self, state: PulledState, local: Local, key: jax.Array
+    ) -> tuple[PyTree, PulledState]:
         return (state.gradient, state.number, local.worker), self.init(state.x, key)
 
-    def receive(self, state: PulledState, message: PyTree, mine: PyTree, weight: jax.Array) -> PulledState:
+    def receive(
+        self, state: PulledState, message: PyTree, mine: PyTree, weight: jax.Array
+    ) -> PulledState:
         x, stepped = message
         return state._replace(x=choose(stepped, x, state.x))
 
@@ -141,14 +159,19 @@ class Ringleader(WithOptimizer[PulledState], ServerAlgorithm[PulledState]):  # t
         optimizer = self.optimizer.transformation().init(params)
         return LeaderState(params, optimizer, empty, empty, jnp.zeros(n, bool))
 
-    def serve(self, server: LeaderState, message: PyTree, key: jax.Array) -> tuple[LeaderState, PyTree]:
+    def serve(
+        self, server: LeaderState, message: PyTree, key: jax.Array
+    ) -> tuple[LeaderState, PyTree]:
         gradient, n_gradients, worker = message
         # server.left marks the workers that still await their step of the second phase.
-        is_gathering = ~server.left.any()  # In the first phase, no step is taken until the table is complete.
+        # In the first phase, no step is taken until the table is complete.
+        is_gathering = ~server.left.any()
         is_for_this_round = is_gathering | server.left[worker]
 
         def added(table: GradientSums, condition) -> GradientSums:
-            """Add the message to the worker's gradient sum and count if the traced ``condition`` holds."""
+            """Add the message to the worker's gradient sum and count if the traced
+            ``condition`` holds.
+            """
             sums = jax.tree.map(
                 lambda s, g: s.at[worker].add(jnp.where(condition, g, 0)), table.sum, gradient
             )
@@ -166,11 +189,16 @@ class Ringleader(WithOptimizer[PulledState], ServerAlgorithm[PulledState]):  # t
             server.x, jax.tree.map(mean_of_worker_means, this_round.sum), server.optimizer
         )
         x, optimizer = choose(takes_step, after_step, (server.x, server.optimizer))
-        # The step that ends the first phase marks all other workers. Each later step unmarks its worker.
-        awaits_step = jnp.where(takes_step, (server.left | is_gathering).at[worker].set(False), server.left)
+        # The step that ends the first phase marks all other workers. Each later step
+        # unmarks its worker.
+        awaits_step = jnp.where(
+            takes_step, (server.left | is_gathering).at[worker].set(False), server.left
+        )
         ends_round = takes_step & ~awaits_step.any()
         this_round, next_round = choose(
-            ends_round, (next_round, jax.tree.map(jnp.zeros_like, next_round)), (this_round, next_round)
+            ends_round,
+            (next_round, jax.tree.map(jnp.zeros_like, next_round)),
+            (this_round, next_round),
         )
         # The worker adopts the parameters of the reply only if the server has taken a step for it.
         return LeaderState(x, optimizer, this_round, next_round, awaits_step), (x, takes_step)

@@ -13,8 +13,8 @@ from decentral.protocol.base import Environment, Requirements
 class ServerAlgorithm(Algorithm[StateT]):
     """The base class of algorithms with a server that replies to each worker's message.
 
-    Define :meth:`serve` in addition to the methods of :class:`~decentral.Algorithm`. The default protocol is
-    :class:`~decentral.Federated`, and the metrics are those of the server's model.
+    Define :meth:`serve` in addition to the methods of :class:`~decentral.Algorithm`. The default
+    protocol is :class:`~decentral.Federated`, and the metrics are those of the server's model.
 
     Args:
         feedback: An alternative to backpropagation, as in :class:`~decentral.Algorithm`.
@@ -30,9 +30,10 @@ class ServerAlgorithm(Algorithm[StateT]):
 
         If you give the server another kind of state, some methods must handle both kinds:
 
-        - ``eval_params``, ``flow`` and ``metrics``, because the run's metrics are computed on the server.
-        - ``message`` and ``receive``, if the run has a hierarchy of servers. Each regional server then sends messages to
-          a global server, as a worker would.
+        - ``eval_params``, ``flow`` and ``metrics``, because the run's metrics are
+          computed on the server.
+        - ``message`` and ``receive``, if the run has a hierarchy of servers. Each regional server
+          then sends messages to a global server, as a worker would.
 
         Args:
             params: The initial parameters, as a pytree of arrays.
@@ -45,22 +46,25 @@ class ServerAlgorithm(Algorithm[StateT]):
 
         Args:
             server: The server's state.
-            message: The worker's decoded message. It must contain whatever the server needs to know about staleness, such as the
-                version of the model that the worker started from.
+            message: The worker's decoded message. It must contain whatever the server needs to know
+                about staleness, such as the version of the model that the worker started from.
             key: A JAX random key for this step.
 
         Returns:
-            A pair ``(server, reply)`` of the server's new state and its reply. The worker's ``receive`` gets the reply as it
-            is, because ``decode`` is not applied to replies. The shapes of the reply must not change during a run.
+            A pair ``(server, reply)`` of the server's new state and its reply. The worker's
+            ``receive`` gets the reply as it is, because ``decode`` is not applied to replies. The
+            shapes of the reply must not change during a run.
         """
         raise self._lacks("serve(server, message, key)")
 
 
 @pytree
 class QuorumAlgorithm(ServerAlgorithm[StateT]):
-    """The base class of algorithms whose server can wait for several workers (a quorum) before it replies.
+    """The base class of algorithms whose server can wait for several workers (a quorum)
+    before it replies.
 
-    Define :meth:`collect` and :meth:`respond`. A server that replies at once calls one after the other.
+    Define :meth:`collect` and :meth:`respond`. A server that replies at once calls one
+    after the other.
 
     Args:
         feedback: An alternative to backpropagation, as in :class:`~decentral.Algorithm`.
@@ -73,7 +77,8 @@ class QuorumAlgorithm(ServerAlgorithm[StateT]):
         return self.respond(self.collect(server, message, key), message)
 
     def collect(self, server: PyTree, message: PyTree, key: jax.Array) -> PyTree:
-        """Process one worker's message at the server without replying yet, and return the server's new state.
+        """Process one worker's message at the server without replying yet, and return the
+        server's new state.
 
         Args:
             server: The server's state.
@@ -85,7 +90,8 @@ class QuorumAlgorithm(ServerAlgorithm[StateT]):
     def respond(self, server: PyTree, message: PyTree) -> tuple[PyTree, PyTree]:
         """Return the server's new state and its reply to one worker.
 
-        It is called once for each worker of the quorum, after :meth:`collect` has processed all their messages.
+        It is called once for each worker of the quorum, after :meth:`collect` has processed
+        all their messages.
 
         Args:
             server: The server's state.
@@ -97,9 +103,11 @@ class QuorumAlgorithm(ServerAlgorithm[StateT]):
         raise self._lacks("respond(server, message)")
 
     def without_pending(self, server: PyTree) -> PyTree:
-        """Return a state from which :meth:`respond` sends the current model to a worker that only downloads it.
+        """Return a state from which :meth:`respond` sends the current model to a worker that
+        only downloads it.
 
-        Override this method if :meth:`respond` would otherwise apply the messages of an incomplete quorum.
+        Override this method if :meth:`respond` would otherwise apply the messages of an
+        incomplete quorum.
 
         Args:
             server: The server's state, which the download does not change.

@@ -8,37 +8,45 @@ from decentral.protocol.base import Environment, Requirements
 
 @pytree
 class SGD(WithOptimizer[State]):
-    r"""SGD on a single global model, to which all workers send gradients by all-reduce or through a parameter server.
+    r"""SGD on a single global model, to which all workers send gradients by all-reduce or through a
+    parameter server.
 
     .. math:: x \leftarrow x - \gamma \sum_i w_i \nabla F_i(x^{(i)})
 
-    Here :math:`\gamma` is the learning rate, and :math:`\nabla F_i(x^{(i)})` is a stochastic gradient that worker i has computed
-    at the parameters :math:`x^{(i)}`. The protocol determines these parameters and the weights :math:`w_i`:
+    Here :math:`\gamma` is the learning rate, and :math:`\nabla F_i(x^{(i)})` is a stochastic
+    gradient that worker i has computed at the parameters :math:`x^{(i)}`. The protocol determines
+    these parameters and the weights :math:`w_i`:
 
-    - Under :class:`~decentral.AllReduce`, all gradients are computed at the current parameters and averaged, which gives
-      synchronous SGD. Averaging only the first m gradients to finish gives m-synchronous SGD.
-    - Under :class:`~decentral.Server`, each gradient is computed at the parameters that its worker last got from the server.
-      Depending on the server's settings, this gives asynchronous SGD, Rennala SGD or Ringmaster SGD.
+    - Under :class:`~decentral.AllReduce`, all gradients are computed at the current parameters and
+      averaged, which gives synchronous SGD. Averaging only the first m gradients to finish gives
+      m-synchronous SGD.
+    - Under :class:`~decentral.Server`, each gradient is computed at the parameters that its worker
+      last got from the server. Depending on the server's settings, this gives asynchronous SGD,
+      Rennala SGD or Ringmaster SGD.
 
     Args:
-        optimizer: The optimizer of the global model, as an :class:`~decentral.Optimizer`, a dict of its arguments or an optax
-            transformation. Its learning rate must be given, because the range of stable rates depends on how stale the gradients
-            are.
+        optimizer: The optimizer of the global model, as an :class:`~decentral.Optimizer`, a dict of
+            its arguments or an optax transformation. Its learning rate must be given, because the
+            range of stable rates depends on how stale the gradients are.
 
     Example:
         >>> import decentral
         >>> problem = decentral.problem.quadratic(n=4, d=3)
         >>> sgd = decentral.SGD({"kind": "sgd", "learning_rate": 0.05})
         >>> graph = decentral.topology.named("complete", n=4)
-        >>> result = decentral.simulate(problem, graph, sgd, decentral.AllReduce(), stop=decentral.StopAtGradients(200))
+        >>> result = decentral.simulate(
+        ...     problem, graph, sgd, decentral.AllReduce(), stop=decentral.StopAtGradients(200)
+        ... )
         >>> result.trace.counts["step"]  # Each step averages the gradients of the 4 workers.
         50
     """
 
     def requirements(self, environment: Environment) -> Requirements:
-        """Return the communication that SGD needs, in which the workers' gradients are applied to a single global model.
+        """Return the communication that SGD needs, in which the workers' gradients are applied to a
+        single global model.
 
         Args:
-            environment: The run's communication graph, rates and delays. The result does not depend on them.
+            environment: The run's communication graph, rates and delays. The result does
+                not depend on them.
         """
         return Requirements(patterns=("gradient",))

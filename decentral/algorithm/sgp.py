@@ -18,7 +18,9 @@ from decentral.protocol import Rounds
 from decentral.protocol.base import Environment, Protocol, Requirements
 
 SMALL_WEIGHT = 0.25
-"""The push-sum weight below which a worker's gradient step is scaled down in proportion to that weight."""
+"""The push-sum weight below which a worker's gradient step is scaled down in
+proportion to that weight.
+"""
 
 
 class SGPState(NamedTuple):
@@ -37,37 +39,48 @@ class SGPState(NamedTuple):
 
 @pytree
 class SGP(WithOptimizer[SGPState]):
-    r"""SGP (stochastic gradient push), which is decentralized SGD on directed graphs with push-sum averaging.
+    r"""SGP (stochastic gradient push), which is decentralized SGD on directed graphs with
+    push-sum averaging.
 
-    Push-sum reaches the exact mean without a doubly stochastic mixing matrix. Each worker has a vector x (the numerator) and a
-    scalar weight w, and its model is their ratio z. It sends the share s of both, keeps the rest, and adds what it receives:
+    Push-sum reaches the exact mean without a doubly stochastic mixing matrix. Each worker has a
+    vector x (the numerator) and a scalar weight w, and its model is their ratio z. It sends the
+    share s of both, keeps the rest, and adds what it receives:
 
-    .. math:: (x_i, w_i) \leftarrow (1 - s) (x_i, w_i) + \sum_j A_{ij}\, s\, (x_j, w_j), \quad z_i = x_i / w_i
+    .. math::
 
-    Here A is the mixing matrix. Gradients are computed at :math:`z_i`, and their steps are applied to :math:`x_i`. Weight decay
-    is computed from :math:`z_i`, so that it equals the same term in the loss. The authors' code uses :math:`x_i`.
+        (x_i, w_i) \leftarrow (1 - s) (x_i, w_i) + \sum_j A_{ij}\, s\, (x_j, w_j),
+        \quad z_i = x_i / w_i
 
-    Communication conserves the totals of x and of w, counting the messages in flight. In synchronous rounds, this requires that
-    the columns of A sum to 1. With asynchronous messages, it holds because each message goes to a single neighbor. A lost message
-    is returned to its sender, because the total weight would otherwise decay.
+    Here A is the mixing matrix. Gradients are computed at :math:`z_i`, and their steps are applied
+    to :math:`x_i`. Weight decay is computed from :math:`z_i`, so that it equals the same term in
+    the loss. The authors' code uses :math:`x_i`.
 
-    We deviate from the paper to protect workers with a small weight. With s = 1/2, a worker that sends k messages and receives
-    none has :math:`w = 2^{-k}`. A gradient step then moves its model z by :math:`2^k` times the usual distance, which causes
-    divergence on a ring of 8 workers. If s < 1, we therefore multiply the gradient step by min(1, 4 w).
+    Communication conserves the totals of x and of w, counting the messages in flight. In
+    synchronous rounds, this requires that the columns of A sum to 1. With asynchronous messages, it
+    holds because each message goes to a single neighbor. A lost message is returned to its sender,
+    because the total weight would otherwise decay.
+
+    We deviate from the paper to protect workers with a small weight. With s = 1/2, a worker that
+    sends k messages and receives none has :math:`w = 2^{-k}`. A gradient step then moves its model
+    z by :math:`2^k` times the usual distance, which causes divergence on a ring of 8 workers. If s
+    < 1, we therefore multiply the gradient step by min(1, 4 w).
 
     Args:
-        optimizer: The optimizer of each worker, as an :class:`~decentral.Optimizer`, a dict of its arguments or an optax
-            transformation. Its learning rate must be given.
-        share: The share s, in (0, 1]. In synchronous rounds, the default is 1, so that the diagonal of A alone determines what a
-            worker keeps. Another value gives the mixing matrix :math:`(1 - s) I + s A`. For asynchronous messages to single
-            neighbors, the default is 1/2. With such messages, s = 1 would leave the sender with x = w = 0, so its model x / w
+        optimizer: The optimizer of each worker, as an :class:`~decentral.Optimizer`, a dict of its
+            arguments or an optax transformation. Its learning rate must be given.
+        share: The share s, in (0, 1]. In synchronous rounds, the default is 1, so that the diagonal
+            of A alone determines what a worker keeps. Another value gives the mixing matrix
+            :math:`(1 - s) I + s A`. For asynchronous messages to single neighbors, the default is
+            1/2. With such messages, s = 1 would leave the sender with x = w = 0, so its model x / w
             would be undefined.
 
     References:
-        Assran, Loizou, Ballas, Rabbat: Stochastic gradient push for distributed deep learning, ICML 2019. The synchronous form is
-        checked against recorded runs of https://github.com/facebookresearch/stochastic_gradient_push (commit e682064).
+        Assran, Loizou, Ballas, Rabbat: Stochastic gradient push for distributed deep learning,
+        ICML 2019. The synchronous form is checked against recorded runs of
+        https://github.com/facebookresearch/stochastic_gradient_push (commit e682064).
 
-        Nedić, Olshevsky: Stochastic gradient-push for strongly convex functions on time-varying directed graphs, IEEE TAC 2016.
+        Nedić, Olshevsky: Stochastic gradient-push for strongly convex functions on time-varying
+        directed graphs, IEEE TAC 2016.
 
         Kempe, Dobra, Gehrke: Gossip-based computation of aggregate information, FOCS 2003.
     """
@@ -86,7 +99,8 @@ class SGP(WithOptimizer[SGPState]):
         return Rounds()
 
     def requirements(self, environment: Environment) -> Requirements:
-        """Return the communication that SGP needs, for which directed (one-way) links are sufficient.
+        """Return the communication that SGP needs, for which directed (one-way)
+        links are sufficient.
 
         Two patterns are supported:
 
@@ -94,16 +108,17 @@ class SGP(WithOptimizer[SGPState]):
         - Synchronous: all workers mix their values with a column-stochastic matrix.
 
         Args:
-            environment: The run's communication graph, rates and delays. The result does not depend on them.
+            environment: The run's communication graph, rates and delays. The result does
+                not depend on them.
         """
         return Requirements(patterns=("push", "push_sum", "mix"), returns_lost=True)
 
     def resolve(self, problem: Problem | None, environment: Environment | None) -> SGP:
         """Return a copy of the algorithm in which an unset ``share`` has its default value.
 
-        In SGP, each worker holds a vector and a scalar weight, whose ratio is its model. ``share`` is the fraction of both that
-        the worker sends. The default is 1 if all workers mix in synchronous rounds, and 1/2 if each message goes to a single
-        neighbor.
+        In SGP, each worker holds a vector and a scalar weight, whose ratio is its model. ``share``
+        is the fraction of both that the worker sends. The default is 1 if all workers mix in
+        synchronous rounds, and 1/2 if each message goes to a single neighbor.
 
         Args:
             problem: The optimization problem of the run.
@@ -120,7 +135,8 @@ class SGP(WithOptimizer[SGPState]):
         return SGPState(params, one, self.optimizer.transformation().init(params))
 
     def update(self, state: SGPState, gradient: PyTree, key: jax.Array) -> SGPState:
-        # Weight decay acts on the model, at which the gradient was computed, and not on its numerator.
+        # Weight decay acts on the model, at which the gradient was computed, and not
+        # on its numerator.
         model = self.eval_params(state)
         step, optimizer = self.optimizer.transformation().update(gradient, state.optimizer, model)
         size = jnp.where(self.share < 1, jnp.minimum(1.0, state.w / SMALL_WEIGHT), 1.0)
@@ -132,8 +148,12 @@ class SGP(WithOptimizer[SGPState]):
         x, w = jax.tree.map(jnp.subtract, (state.x, state.w), sent)
         return sent, state._replace(x=x, w=w)
 
-    def receive(self, state: SGPState, message: PyTree, mine: PyTree, weight: jax.Array) -> SGPState:
-        x, w = jax.tree.map(lambda own, received: own + weight * received, (state.x, state.w), message)
+    def receive(
+        self, state: SGPState, message: PyTree, mine: PyTree, weight: jax.Array
+    ) -> SGPState:
+        x, w = jax.tree.map(
+            lambda own, received: own + weight * received, (state.x, state.w), message
+        )
         return state._replace(x=x, w=w)
 
     def eval_params(self, state: SGPState) -> PyTree:

@@ -26,17 +26,19 @@ Transform = Literal["none", "dct"]
 
 @dataclasses.dataclass(frozen=True)
 class TopK(Fractional):
-    """Top-k sparsification, which sends the k entries of largest magnitude in each leaf (tensor) with their indices.
+    """Top-k sparsification, which sends the k entries of largest magnitude in each leaf (tensor)
+    with their indices.
 
-    For a tensor of d entries, k is ``fraction * d`` rounded down. The contraction factor (see ``Compressor.delta``) is at
-    least k / d.
+    For a tensor of d entries, k is ``fraction * d`` rounded down. The contraction factor (see
+    ``Compressor.delta``) is at least k / d.
 
     The published code of the algorithms CHOCO-SGD and MuLoCo rounds k in the same way.
 
     Args:
-        fraction: The share of each leaf's entries that is sent, in (0, 1]. At least one entry is sent.
-        packed: If True, an index takes 4 bytes. If False, it takes 8 bytes, like the result of ``torch.topk``. This changes
-            only the size of a message.
+        fraction: The share of each leaf's entries that is sent, in (0, 1]. At least
+            one entry is sent.
+        packed: If True, an index takes 4 bytes. If False, it takes 8 bytes, like the result of
+            ``torch.topk``. This changes only the size of a message.
     """
 
     packed: bool = True
@@ -65,13 +67,16 @@ def _widened(indices: jax.Array) -> jax.Array:
 
 
 class RandomK(Fractional):
-    """Random-k sparsification, which sends k randomly chosen entries of each leaf (tensor) without rescaling them.
+    """Random-k sparsification, which sends k randomly chosen entries of each leaf (tensor)
+    without rescaling them.
 
-    A message holds the k values and a 4-byte seed, from which the receiver derives their indices. For a tensor x of d entries,
-    the decoded message has the expectation ``(k/d) x``. The contraction factor (see ``Compressor.delta``) is exactly k/d.
+    A message holds the k values and a 4-byte seed, from which the receiver derives their indices.
+    For a tensor x of d entries, the decoded message has the expectation ``(k/d) x``. The
+    contraction factor (see ``Compressor.delta``) is exactly k/d.
 
     Args:
-        fraction: The share k/d of each leaf's entries that is sent, in (0, 1]. At least one entry is sent.
+        fraction: The share k/d of each leaf's entries that is sent, in (0, 1]. At least
+            one entry is sent.
     """
 
     def encode(self, leaf: jax.Array, key: jax.Array):
@@ -88,32 +93,38 @@ class RandomK(Fractional):
 
 @dataclasses.dataclass(frozen=True)
 class BlockTopK(Ordered):
-    """Blockwise top-k sparsification of a leaf (tensor) or of its cosine transform, as in SparseLoCo and DeMo.
+    """Blockwise top-k sparsification of a leaf (tensor) or of its cosine transform, as in
+    SparseLoCo and DeMo.
 
-    Each tensor is reshaped to a matrix with one column per output unit, and a vector becomes a single row. The matrix is
-    divided into blocks, and the largest entries of each block are sent. Along each axis, the block length is the largest divisor
-    of the axis length that is at most ``side``, as in the code of SparseLoCo and DeMo. If the axis length is a prime above
-    ``side``, the block length is therefore 1. A vector of such a length is not sparsified at all.
+    Each tensor is reshaped to a matrix with one column per output unit, and a vector becomes a
+    single row. The matrix is divided into blocks, and the largest entries of each block are sent.
+    Along each axis, the block length is the largest divisor of the axis length that is at most
+    ``side``, as in the code of SparseLoCo and DeMo. If the axis length is a prime above ``side``,
+    the block length is therefore 1. A vector of such a length is not sparsified at all.
 
     Args:
-        fraction: The share of each block's entries that is sent, in (0, 1], as in SparseLoCo. The count is rounded to the nearest
-            integer (ties to even) and is at least 1. The default is 0.1, unless ``k`` is given.
+        fraction: The share of each block's entries that is sent, in (0, 1], as in SparseLoCo. The
+            count is rounded to the nearest integer (ties to even) and is at least 1. The default is
+            0.1, unless ``k`` is given.
         side: The largest length of a block along an axis, at most 256.
-        transform: ``"none"``, or ``"dct"`` for the orthonormal cosine transform along both axes of a block.
-        bits: The number of bits per value, from 1 to 8, or None to send the values exactly. As in SparseLoCo, the selected values
-            of a tensor are centered and then rounded to one of ``2**bits`` levels. The levels are ``6 / 2**bits`` standard
-            deviations apart. Each level is decoded as the mean of the values that were rounded to it.
-        k: The number of entries to send from each block, as in DeMo. It is an alternative to ``fraction``. A block with fewer
-            than k entries is sent whole.
-        packed: If True, an index takes 2 bytes and a quantized value takes ``bits`` bits. If False, an index takes 8 bytes and a
-            quantized value takes 1 byte, which is what the authors' code transmits. This changes only the size of a message.
+        transform: ``"none"``, or ``"dct"`` for the orthonormal cosine transform along both
+            axes of a block.
+        bits: The number of bits per value, from 1 to 8, or None to send the values exactly. As in
+            SparseLoCo, the selected values of a tensor are centered and then rounded to one of
+            ``2**bits`` levels. The levels are ``6 / 2**bits`` standard deviations apart. Each level
+            is decoded as the mean of the values that were rounded to it.
+        k: The number of entries to send from each block, as in DeMo. It is an alternative to
+            ``fraction``. A block with fewer than k entries is sent whole.
+        packed: If True, an index takes 2 bytes and a quantized value takes ``bits`` bits. If False,
+            an index takes 8 bytes and a quantized value takes 1 byte, which is what the authors'
+            code transmits. This changes only the size of a message.
 
     Raises:
         InvalidInput: An argument is out of range, or both ``fraction`` and ``k`` are given.
 
     References:
-        Sarfi et al.: SparseLoCo, 2025, https://arxiv.org/abs/2508.15706. Peng, Quesnelle, Kingma: DeMo, 2024,
-        https://arxiv.org/abs/2411.19870.
+        Sarfi et al.: SparseLoCo, 2025, https://arxiv.org/abs/2508.15706. Peng, Quesnelle, Kingma:
+        DeMo, 2024, https://arxiv.org/abs/2411.19870.
     """
 
     fraction: float | None = None
@@ -131,7 +142,8 @@ class BlockTopK(Ordered):
         elif self.fraction is not None:
             raise Conflict(
                 "compressor.k",
-                f"block_top_k has both k = {self.k} and fraction = {self.fraction}. Remove one of them.",
+                f"block_top_k has both k = {self.k} and fraction = {self.fraction}. "
+                "Remove one of them.",
                 self.k,
             )
         else:
@@ -146,7 +158,9 @@ class BlockTopK(Ordered):
         blocks = self._cut(leaf)
         indices = jax.lax.top_k(jnp.abs(blocks), self._kept(blocks.shape[1]))[1]
         values = jnp.take_along_axis(blocks, indices, axis=1)
-        return *self._quantized(values), indices.astype(jnp.uint16) if self.packed else _widened(indices)
+        return *self._quantized(values), indices.astype(jnp.uint16) if self.packed else _widened(
+            indices
+        )
 
     def decode(self, sent, shape):
         return self.joined(self.blocks(sent, shape)[0], shape)
@@ -175,7 +189,9 @@ class BlockTopK(Ordered):
         return min(count or 1, block_size)
 
     def _quantized(self, values: jax.Array) -> tuple[jax.Array, ...]:
-        """Return ``(codes, mean, offsets)``, which decode as ``mean + offsets[codes]``, or ``(values,)``."""
+        """Return ``(codes, mean, offsets)``, which decode as ``mean + offsets[codes]``,
+        or ``(values,)``.
+        """
         if self.bits is None:
             return (values,)
         n_levels = 2**self.bits
@@ -248,5 +264,7 @@ def _cosines(size: int, dtype: DTypeLike) -> jax.Array:
 
 
 def scattered(values: jax.Array, indices: jax.Array, shape: tuple[int, ...]) -> jax.Array:
-    """Return an array of the given ``shape`` that has ``values`` at the flat ``indices`` and zeros elsewhere."""
+    """Return an array of the given ``shape`` that has ``values`` at the flat ``indices`` and
+    zeros elsewhere.
+    """
     return jnp.zeros(math.prod(shape), values.dtype).at[indices].set(values).reshape(shape)

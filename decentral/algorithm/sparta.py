@@ -21,7 +21,8 @@ class SPARTAState(NamedTuple):
     Attributes:
         x: The worker's parameters.
         optimizer: The state of the worker's optimizer.
-        indices: For each array of parameters, the flat indices of the entries in the latest message.
+        indices: For each array of parameters, the flat indices of the entries in
+            the latest message.
     """
 
     x: PyTree
@@ -31,18 +32,21 @@ class SPARTAState(NamedTuple):
 
 @pytree
 class SPARTA(WithOptimizer[SPARTAState]):
-    """SPARTA (sparse parameter averaging), which all-reduces the same random entries of all models after every step.
+    """SPARTA (sparse parameter averaging), which all-reduces the same random entries of all models
+    after every step.
 
     The workers draw the entries from a shared random key, so no indices are sent.
 
     Args:
-        optimizer: The optimizer of each worker, as an :class:`~decentral.Optimizer`, a dict of its arguments or an optax
-            transformation. Its learning rate must be given.
-        fraction: The share of each array's entries that is averaged. The number of entries is rounded up.
+        optimizer: The optimizer of each worker, as an :class:`~decentral.Optimizer`, a dict of its
+            arguments or an optax transformation. Its learning rate must be given.
+        fraction: The share of each array's entries that is averaged. The number of
+            entries is rounded up.
 
     References:
-        Beton et al.: Improving the efficiency of distributed training using sparse parameter averaging, ICLR 2025 workshop (not
-        checked against the paper). We draw a fixed number of entries, and apply the average without delay.
+        Beton et al.: Improving the efficiency of distributed training using sparse parameter
+        averaging, ICLR 2025 workshop (not checked against the paper). We draw a fixed number of
+        entries, and apply the average without delay.
     """
 
     fraction: float = static(default=0.005)
@@ -60,16 +64,22 @@ class SPARTA(WithOptimizer[SPARTAState]):
         )
         return SPARTAState(params, self.optimizer.transformation().init(params), indices)
 
-    def message(self, state: SPARTAState, local: Local, key: jax.Array) -> tuple[PyTree, SPARTAState]:
+    def message(
+        self, state: SPARTAState, local: Local, key: jax.Array
+    ) -> tuple[PyTree, SPARTAState]:
         def leaf(x, indices, key):
-            indices = jax.random.permutation(key, jnp.arange(x.size, dtype=indices.dtype))[: len(indices)]
+            indices = jax.random.permutation(key, jnp.arange(x.size, dtype=indices.dtype))[
+                : len(indices)
+            ]
             return x.ravel()[indices], indices
 
         keys = optax.tree.split_key_like(local.shared_key, state.x)
         values, indices = leafwise(leaf, state.x, state.indices, keys)
         return values, state._replace(indices=indices)
 
-    def receive(self, state: SPARTAState, message: PyTree, mine: PyTree, weight: jax.Array) -> SPARTAState:
+    def receive(
+        self, state: SPARTAState, message: PyTree, mine: PyTree, weight: jax.Array
+    ) -> SPARTAState:
         def leaf(x, indices, mean):
             return x.ravel().at[indices].set(mean).reshape(x.shape)
 

@@ -21,14 +21,16 @@ from decentral.protocol.base import Environment, Requirements
 class StreamingState(NamedTuple):
     """The state of a worker of :class:`StreamingDiLoCo`.
 
-    The model is divided into fragments (consecutive parts of the parameters), and each round synchronizes one of them.
+    The model is divided into fragments (consecutive parts of the parameters), and each round
+    synchronizes one of them.
 
     Attributes:
         x: The worker's parameters.
         anchor: The global parameters, shape ``(fragments, fragment size)``.
         momentum: The outer momentum, of the same shape.
-        in_flight: A ring buffer with one row for each sent message whose all-reduce has not been applied yet. A message is the
-            pseudo-gradient (global minus local parameters) of one fragment.
+        in_flight: A ring buffer with one row for each sent message whose all-reduce has not been
+            applied yet. A message is the pseudo-gradient (global minus local parameters)
+            of one fragment.
         round: The number of completed rounds, int32. A round has ``local_steps / fragments`` steps.
         steps: The number of steps in the current round, int32.
         optimizer: The state of the inner optimizer.
@@ -45,47 +47,58 @@ class StreamingState(NamedTuple):
 
 @pytree
 class StreamingDiLoCo(LocalOptimizers[StreamingState]):
-    r"""Streaming DiLoCo, which synchronizes one fragment of the model at a time while the workers continue to compute.
+    r"""Streaming DiLoCo, which synchronizes one fragment of the model at a time while the workers
+    continue to compute.
 
-    The model is divided into P parts, called fragments. They are synchronized in turn, starting with fragment 0, so that each is
-    synchronized once every H local steps. A synchronization has two steps:
+    The model is divided into P parts, called fragments. They are synchronized in turn, starting
+    with fragment 0, so that each is synchronized once every H local steps. A
+    synchronization has two steps:
 
-    - The workers start an all-reduce of the fragment's pseudo-gradient, which is the global parameters minus the worker's local
-      parameters.
-    - After :math:`\tau` more local steps, this fragment of the global parameters :math:`\theta` takes an outer Nesterov step
-      along the mean pseudo-gradient. Each worker then merges the result into its own parameters :math:`x_i`:
+    - The workers start an all-reduce of the fragment's pseudo-gradient, which is the global
+      parameters minus the worker's local parameters.
+    - After :math:`\tau` more local steps, this fragment of the global parameters :math:`\theta`
+      takes an outer Nesterov step along the mean pseudo-gradient. Each worker then merges the
+      result into its own parameters :math:`x_i`:
 
     .. math:: x_i \leftarrow \alpha x_i + (1 - \alpha)\, \theta
 
-    There is one merge every H / P steps. The protocol :class:`~decentral.Rounds` describes this timing in detail. With one
-    fragment, ``delay=0`` and ``keep=0``, the method is :class:`DiLoCo`.
+    There is one merge every H / P steps. The protocol :class:`~decentral.Rounds` describes this
+    timing in detail. With one fragment, ``delay=0`` and ``keep=0``, the method is :class:`DiLoCo`.
 
-    Our timing follows torchft, a PyTorch library that implements the method. Our defaults of ``keep`` and ``delay`` are those of
-    the paper, whereas torchft sets both to 0. Unlike torchft, we allow a ``delay`` above H / P.
+    Our timing follows torchft, a PyTorch library that implements the method. Our defaults of
+    ``keep`` and ``delay`` are those of the paper, whereas torchft sets both to 0. Unlike torchft,
+    we allow a ``delay`` above H / P.
 
     Args:
         optimizer: The inner optimizer. Its learning rate must be given.
         outer_learning_rate: The learning rate of the outer Nesterov step.
         outer_momentum: The momentum of the outer Nesterov step.
-        local_steps: H, the number of steps between two outer steps of one fragment. It must be a multiple of ``fragments``.
+        local_steps: H, the number of steps between two outer steps of one fragment. It must be a
+            multiple of ``fragments``.
         fragments: P, the number of fragments.
         keep: :math:`\alpha`, the weight of a worker's own parameters in a merge.
-        compressor: The compressor of the pseudo-gradients (the paper uses 4 bits per value). It treats a fragment as one
-            vector, so there is one scale or one top-k selection per fragment and not per tensor.
-        delay: :math:`\tau`, the number of steps between sending a fragment and merging it, from 0 to H. With 0, workers wait for
-            the whole all-reduce. Above H / P, the all-reduces of several fragments are in progress at once.
-        fragment_by: How the model is divided. ``"size"`` cuts the flattened parameters into P equal slices. ``"tensors"`` gives
-            each fragment the same number of whole tensors, in the order of ``jax.tree.leaves``, like the groups of layers in the
-            paper. If these groups differ in size, every message is padded to the largest one, and a compressor is not supported.
+        compressor: The compressor of the pseudo-gradients (the paper uses 4 bits per value). It
+            treats a fragment as one vector, so there is one scale or one top-k selection per
+            fragment and not per tensor.
+        delay: :math:`\tau`, the number of steps between sending a fragment and merging it, from 0
+            to H. With 0, workers wait for the whole all-reduce. Above H / P, the all-reduces of
+            several fragments are in progress at once.
+        fragment_by: How the model is divided. ``"size"`` cuts the flattened parameters into P equal
+            slices. ``"tensors"`` gives each fragment the same number of whole tensors, in the order
+            of ``jax.tree.leaves``, like the groups of layers in the paper. If these groups differ
+            in size, every message is padded to the largest one, and a compressor is not supported.
             A model that consists of one tensor is always cut into slices.
-        accumulators: ``"local"`` keeps the inner optimizer's state, as in the paper. ``"reset"`` starts a new optimizer every H
-            steps. ``"average"`` is not available, because no message holds the whole model.
+        accumulators: ``"local"`` keeps the inner optimizer's state, as in the paper. ``"reset"``
+            starts a new optimizer every H steps. ``"average"`` is not available, because no message
+            holds the whole model.
 
     References:
-        Douillard et al.: Streaming DiLoCo with overlapping communication, 2025, https://arxiv.org/abs/2501.18512, Algorithm 2.
-        The updates are checked against recorded runs of https://github.com/meta-pytorch/torchft (commit 7eb7087). Our definition
-        of the pseudo-gradient is torchft's. Algorithm 2 instead defines it as the worker's parameters of H steps ago minus its
-        current ones. The paper's strided fragments, which consist of nonconsecutive layers, are not implemented.
+        Douillard et al.: Streaming DiLoCo with overlapping communication, 2025,
+        https://arxiv.org/abs/2501.18512, Algorithm 2. The updates are checked against recorded runs
+        of https://github.com/meta-pytorch/torchft (commit 7eb7087). Our definition of the
+        pseudo-gradient is torchft's. Algorithm 2 instead defines it as the worker's parameters of H
+        steps ago minus its current ones. The paper's strided fragments, which consist of
+        nonconsecutive layers, are not implemented.
     """
 
     _accumulator_choices: ClassVar[tuple[str, ...]] = ("local", "reset")
@@ -106,7 +119,10 @@ class StreamingDiLoCo(LocalOptimizers[StreamingState]):
         check_fragments(self.fragments, self.fragment_by, self.local_steps)
         if check_integer("algorithm.delay", self.delay, 0) > self.local_steps:
             allowed = f"at most local_steps = {self.local_steps}"
-            advice = "Each model fragment is sent every local_steps steps, and its previous average must be applied by then."
+            advice = (
+                "Each model fragment is sent every local_steps steps, and its previous average "
+                "must be applied by then."
+            )
             raise InvalidInput("algorithm.delay", self.delay, allowed, advice)
 
     @property
@@ -114,13 +130,15 @@ class StreamingDiLoCo(LocalOptimizers[StreamingState]):
         return self.local_steps // self.fragments
 
     def requirements(self, environment: Environment) -> Requirements:
-        """Return the communication that Streaming DiLoCo needs, which is an all-reduce that overlaps with the local steps.
+        """Return the communication that Streaming DiLoCo needs, which is an all-reduce that
+        overlaps with the local steps.
 
-        There is one all-reduce every ``local_steps / fragments`` steps, and its result is applied ``delay`` steps after it
-        starts.
+        There is one all-reduce every ``local_steps / fragments`` steps, and its result is applied
+        ``delay`` steps after it starts.
 
         Args:
-            environment: The run's communication graph, rates and delays. The result does not depend on them.
+            environment: The run's communication graph, rates and delays. The result does
+                not depend on them.
         """
         return Requirements(
             patterns=("average",),
@@ -138,12 +156,15 @@ class StreamingDiLoCo(LocalOptimizers[StreamingState]):
             check_unpadded(params, self.fragments, self.fragment_by)
         anchor = self._layout(params).split(params)
         zero = jnp.zeros((), jnp.int32)
-        in_flight = jnp.zeros((math.ceil(self.delay / self._round_steps), anchor.shape[1]), anchor.dtype)
+        in_flight = jnp.zeros(
+            (math.ceil(self.delay / self._round_steps), anchor.shape[1]), anchor.dtype
+        )
         inner = self.optimizer.transformation().init(params)
         return StreamingState(params, anchor, jnp.zeros_like(anchor), in_flight, zero, zero, inner)
 
     def recovery_state(self, state: StreamingState) -> PyTree:
-        if self.fragments == 1 and self.keep == 0:  # Between two rounds, x then equals the global parameters.
+        if self.fragments == 1 and self.keep == 0:
+            # Between two rounds, x then equals the global parameters.
             state = state._replace(x=())
         return state._replace(momentum=()) if self.outer_momentum == 0 else state
 
@@ -154,7 +175,9 @@ class StreamingDiLoCo(LocalOptimizers[StreamingState]):
 
     def _send(self, state: StreamingState) -> jax.Array:
         """Return the ring buffer ``state.in_flight`` with this round's message stored in it."""
-        return state.in_flight.at[state.round % len(state.in_flight)].set(self._pseudo_gradient(state))
+        return state.in_flight.at[state.round % len(state.in_flight)].set(
+            self._pseudo_gradient(state)
+        )
 
     def update(self, state: StreamingState, gradient: PyTree, key: jax.Array) -> StreamingState:
         state = super().update(state, gradient, key)._replace(steps=state.steps + 1)
@@ -168,10 +191,13 @@ class StreamingDiLoCo(LocalOptimizers[StreamingState]):
         """Return the round whose all-reduce is due next. It is negative if none is due yet."""
         return state.round - self.delay // self._round_steps
 
-    def message(self, state: StreamingState, local: Local, key: jax.Array) -> tuple[PyTree, StreamingState]:
+    def message(
+        self, state: StreamingState, local: Local, key: jax.Array
+    ) -> tuple[PyTree, StreamingState]:
         if self.delay == 0:
             return compress(self.compressor, self._pseudo_gradient(state), key), state
-        # The trace has one event per all-reduce, at its merge. The message is therefore the one that was stored earlier.
+        # The trace has one event per all-reduce, at its merge. The message is therefore the one
+        # that was stored earlier.
         change = state.in_flight[self._sent_in(state) % len(state.in_flight)]
         return compress(self.compressor, change, key), state
 
@@ -186,9 +212,12 @@ class StreamingDiLoCo(LocalOptimizers[StreamingState]):
         sending_round = self._sent_in(state)
         fragment = sending_round % self.fragments
         # The message is the mean pseudo-gradient, and `anchor` has the global parameters theta.
-        # While no fragment is due, the message and the momentum are zero, so the outer step changes nothing.
+        # While no fragment is due, the message and the momentum are zero, so the outer step
+        # changes nothing.
         momentum = self.outer_momentum * state.momentum[fragment] + message
-        theta = state.anchor[fragment] - self.outer_learning_rate * (message + self.outer_momentum * momentum)
+        theta = state.anchor[fragment] - self.outer_learning_rate * (
+            message + self.outer_momentum * momentum
+        )
         local = layout.split(state.x)[fragment]
         merged = jnp.where(sending_round >= 0, self.keep * local + (1 - self.keep) * theta, local)
         state = state._replace(
@@ -197,8 +226,8 @@ class StreamingDiLoCo(LocalOptimizers[StreamingState]):
             momentum=state.momentum.at[fragment].set(momentum),
         )
         if self.delay and self.delay % self._round_steps == 0:
-            # With a delay of whole rounds, a fragment is sent right after a merge. Other delays send in
-            # `update`.
+            # With a delay of whole rounds, a fragment is sent right after a merge. Other delays
+            # send in `update`.
             state = state._replace(in_flight=self._send(state))
         state = state._replace(round=state.round + 1, steps=jnp.zeros_like(state.steps))
         # After a cycle through all fragments, the inner optimizer may be reset.

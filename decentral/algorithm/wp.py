@@ -16,7 +16,8 @@ class WPState(NamedTuple):
 
     Attributes:
         x: The global parameters.
-        ahead: The predicted value of ``x`` after the next update. Gradients are computed at this point.
+        ahead: The predicted value of ``x`` after the next update. Gradients are
+            computed at this point.
         optimizer: The optimizer's state.
     """
 
@@ -27,31 +28,34 @@ class WPState(NamedTuple):
 
 @pytree
 class WP(Overlapping[WPState]):
-    r"""WP (weight prediction), which overlaps all-reduces with gradients that are computed at predicted parameters.
+    r"""WP (weight prediction), which overlaps all-reduces with gradients that are computed at
+    predicted parameters.
 
-    It is a variant of :class:`DPU` (delayed parameter update). Let Opt be one optimizer step, let g(q) be a worker's gradient at
-    the point q, and take all means over the workers. After each all-reduce, WP applies the same mean gradient twice. The first
-    step updates the parameters :math:`\theta`. The second gives a prediction q of their next value, at which the workers compute
-    gradients:
+    It is a variant of :class:`DPU` (delayed parameter update). Let Opt be one optimizer step, let
+    g(q) be a worker's gradient at the point q, and take all means over the workers. After each
+    all-reduce, WP applies the same mean gradient twice. The first step updates the parameters
+    :math:`\theta`. The second gives a prediction q of their next value, at which the workers
+    compute gradients:
 
     .. math::
 
         \theta_{t+1} &= \mathrm{Opt}(\theta_t, \operatorname{mean}(g(q_{t-1}))) \\
         q_{t+1} &= \mathrm{Opt}(\theta_{t+1}, \operatorname{mean}(g(q_{t-1})))
 
-    The second step does not change the optimizer's state, so a learning-rate schedule advances once per all-reduce.
+    The second step does not change the optimizer's state, so a learning-rate schedule advances
+    once per all-reduce.
 
-    With SGD on a quadratic, let a be the learning rate times the curvature. The update has the characteristic polynomial
-    :math:`z^3 - z^2 + 2az - a`, so WP is stable for a < 0.618.
+    With SGD on a quadratic, let a be the learning rate times the curvature. The update has the
+    characteristic polynomial :math:`z^3 - z^2 + 2az - a`, so WP is stable for a < 0.618.
 
     Args:
-        optimizer: The optimizer of the global model, as an :class:`~decentral.Optimizer`, a dict of its arguments or an optax
-            transformation. Its learning rate must be given.
+        optimizer: The optimizer of the global model, as an :class:`~decentral.Optimizer`, a dict of
+            its arguments or an optax transformation. Its learning rate must be given.
 
     References:
-        Chen et al.: Efficient and robust parallel DNN training through model parallelism on multi-GPU platform, 2018. We follow
-        the description of this baseline in the ACCO paper, https://arxiv.org/abs/2406.02613. It is not checked against the paper
-        of Chen et al.
+        Chen et al.: Efficient and robust parallel DNN training through model parallelism on
+        multi-GPU platform, 2018. We follow the description of this baseline in the ACCO paper,
+        https://arxiv.org/abs/2406.02613. It is not checked against the paper of Chen et al.
     """
 
     @property

@@ -1,4 +1,7 @@
-"""Statistics over seeds, times to a target, tables, and summaries of traces. This package imports neither JAX nor matplotlib."""
+"""Statistics over seeds, times to a target, tables, and summaries of traces.
+
+This package imports neither JAX nor matplotlib.
+"""
 
 from decentral.analysis.statistics import (
     Paired,

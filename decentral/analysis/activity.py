@@ -1,12 +1,14 @@
 """The activity of each worker of a trace over time, and the resulting utilization and throughput.
 
-Only what the trace contains is counted. A computation that the end of the run interrupts is included if its start is an event
-(``gradient_start``, ``forward``, ``error``). It is missing if only its end would have been an event (``gradient``, ``evaluate``,
-``step``, ``turn``, ``backward``, ``update``). A worker's idle time can therefore be too high by up to one gradient, or with
+Only what the trace contains is counted. A computation that the end of the run interrupts is
+included if its start is an event (``gradient_start``, ``forward``, ``error``). It is missing if
+only its end would have been an event (``gradient``, ``evaluate``, ``step``, ``turn``, ``backward``,
+``update``). A worker's idle time can therefore be too high by up to one gradient, or with
 overlapped all-reduces (``reduce``) by the gradients of two rounds.
 
-Each term of a group op's sum is an entry of ``trace.groups``, with a sender and a receiver. ``slots`` pairs the event that stored
-a gradient or message (``put``) with the event that ``used`` it, which is -1 if there is none.
+Each term of a group op's sum is an entry of ``trace.groups``, with a sender and a receiver.
+``slots`` pairs the event that stored a gradient or message (``put``) with the event that ``used``
+it, which is -1 if there is none.
 """
 
 from __future__ import annotations
@@ -46,11 +48,14 @@ __all__ = [
 ]
 
 MOST_INSTANTANEOUS = 1_000_000
-"""The largest number of messages in mixing steps for which a trace's activity summary includes steps of zero duration."""
+"""The largest number of messages in mixing steps for which a trace's activity summary includes
+steps of zero duration.
+"""
 
 
 class Outcome(IntEnum):
-    """The outcome of a computation or a message: completed, lost, or still in progress at the end of the run.
+    """The outcome of a computation or a message: completed, lost, or still in progress at
+    the end of the run.
 
     A gradient that a server rejects counts as a lost message.
     """
@@ -61,21 +66,24 @@ class Outcome(IntEnum):
 
 
 class Intervals(NamedTuple):
-    """A table of time intervals in which workers were busy, with one entry per computation, exchange, message or collective.
+    """A table of time intervals in which workers were busy, with one entry per computation,
+    exchange, message or collective.
 
     All attributes are arrays of shape ``(intervals,)``.
 
     Attributes:
         worker: The index of the worker that is busy during the interval, int64.
         start_s: The start time in seconds, float64.
-        end_s: The end time in seconds, float64, which is never before the start. An unfinished interval ends when the run does.
-        event: The index in the trace of the event that ends the interval, int64. For an unfinished interval, it is the event that
-            starts the interval.
+        end_s: The end time in seconds, float64, which is never before the start. An unfinished
+            interval ends when the run does.
+        event: The index in the trace of the event that ends the interval, int64. For an unfinished
+            interval, it is the event that starts the interval.
         outcome: The :class:`Outcome` (completed, lost or still in progress), int8.
-        sender: The index of the worker that sent a message, int64. The constant :data:`SERVER` stands for the server, and
-            :data:`UNKNOWN` marks an entry that is not a message.
-        receiver: The index of the worker that received a message, int64, with the same two constants as ``sender``. A message
-            that is still in flight may have the receiver :data:`UNKNOWN`, because some receivers are recorded only on arrival.
+        sender: The index of the worker that sent a message, int64. The constant :data:`SERVER`
+            stands for the server, and :data:`UNKNOWN` marks an entry that is not a message.
+        receiver: The index of the worker that received a message, int64, with the same two
+            constants as ``sender``. A message that is still in flight may have the receiver
+            :data:`UNKNOWN`, because some receivers are recorded only on arrival.
     """
 
     worker: np.ndarray
@@ -97,16 +105,17 @@ class Activity(NamedTuple):
     Each attribute is a table of type :class:`Intervals`.
 
     Attributes:
-        compute: The gradient computations, including those that were discarded. If a worker contributes several gradients to one
-            all-reduce, they form a single interval.
-        communication: The intervals in which a worker was busy with an exchange, a collective or a message. Messages are treated
-            as follows:
+        compute: The gradient computations, including those that were discarded. If a worker
+            contributes several gradients to one all-reduce, they form a single interval.
+        communication: The intervals in which a worker was busy with an exchange, a collective or a
+            message. Messages are treated as follows:
 
             - A message without a reply keeps only its sender busy.
             - A download from a server keeps the downloading worker busy.
-            - Messages between pipeline stages are not included, because their arrival times are not recorded.
-        messages: The transfers between two workers, or between a worker and a server, with one entry per message. The messages
-            within an all-reduce are not included.
+            - Messages between pipeline stages are not included, because their arrival times
+              are not recorded.
+        messages: The transfers between two workers, or between a worker and a server, with one
+            entry per message. The messages within an all-reduce are not included.
     """
 
     compute: Intervals
@@ -114,26 +123,27 @@ class Activity(NamedTuple):
     messages: Intervals
 
 
-# -- activity intervals ------------------------------------------------------------------------------------------------
+# -- activity intervals ----------------------------------------------------------------------------
 
 
 def activity(trace: Trace) -> Activity:
     """Return the time intervals in which each worker of a trace computed and communicated.
 
-    Most intervals follow directly from the times and durations of the trace's events. A computation or message that was lost, or
-    is unfinished at the end of the run, is measured from the event that started it.
+    Most intervals follow directly from the times and durations of the trace's events. A computation
+    or message that was lost, or is unfinished at the end of the run, is measured from the event
+    that started it.
 
-    If gradients are summed in an all-reduce, the trace records how long each worker computed, but not when it started. The start
-    is inferred as follows:
+    If gradients are summed in an all-reduce, the trace records how long each worker computed, but
+    not when it started. The start is inferred as follows:
 
-    - In synchronous training, a worker starts when the previous all-reduce ends, or at time 0. If the worker could then not
-      finish before the next all-reduce ends, the start is moved earlier.
-    - If all-reduces overlap with computation, each worker computes its gradients back to back. The start is no later than the
-      trace's event that reads the parameters for the gradient. It is no earlier than the end of the last all-reduce before that
-      event.
+    - In synchronous training, a worker starts when the previous all-reduce ends, or at time 0. If
+      the worker could then not finish before the next all-reduce ends, the start is moved earlier.
+    - If all-reduces overlap with computation, each worker computes its gradients back to back. The
+      start is no later than the trace's event that reads the parameters for the gradient. It is no
+      earlier than the end of the last all-reduce before that event.
 
-    Long runs of synchronous gossip are shortened: if the gossip rounds send more than a million messages in total, the
-    instantaneous rounds are left out.
+    Long runs of synchronous gossip are shortened: if the gossip rounds send more than a million
+    messages in total, the instantaneous rounds are left out.
 
     Args:
         trace: A trace with one seed. Use ``trace.of_seed(index)`` to select one.
@@ -142,11 +152,14 @@ def activity(trace: Trace) -> Activity:
         The intervals of computation, of communication and of individual messages.
 
     Raises:
-        InvalidInput: The trace has several seeds, or an event uses a gradient or message that no earlier event started.
+        InvalidInput: The trace has several seeds, or an event uses a gradient or message that no
+            earlier event started.
     """
     slots = slots_of(trace)
     direct_messages = _joined([*_instant_messages(trace, slots), _messages_in_slots(trace, slots)])
-    between_passes = where(trace, lambda op: op.is_of_pipeline and op.has_computation)[direct_messages.event]
+    between_passes = where(trace, lambda op: op.is_of_pipeline and op.has_computation)[
+        direct_messages.event
+    ]
     entries = _group_entries(trace, _reported_group_events(trace))
     mixing_messages = _mixing_messages(trace, entries)
     group_operations = _group_operations(trace, entries)
@@ -184,7 +197,9 @@ def _joined(parts: Sequence[Intervals]) -> Intervals:
 
 
 def _reported_group_events(trace: Trace) -> np.ndarray:
-    """Return the events of group operations, without instantaneous mixing steps if messages are too many."""
+    """Return the events of group operations, without instantaneous mixing steps if
+    messages are too many.
+    """
     is_mix = where(trace, lambda op: op.pattern == MIX.pattern)
     is_reported = where(trace, lambda op: op.is_group)
     if trace.messages_of_events[is_mix].sum() > MOST_INSTANTANEOUS:
@@ -232,7 +247,9 @@ def _mixing_messages(trace: Trace, entries: _GroupEntries) -> Intervals:
 
 
 def _group_operations(trace: Trace, entries: _GroupEntries) -> Intervals:
-    """Return one interval per group operation and worker that sends in it or receives a mixing message."""
+    """Return one interval per group operation and worker that sends in it or receives
+    a mixing message.
+    """
     is_sent = entries.is_mixing_message | entries.is_in_all_reduce
     # Each pair (event, worker) is encoded as one integer, so that the union removes duplicates.
     sender_keys = (entries.event * trace.n_workers + entries.sender)[is_sent]
@@ -242,8 +259,12 @@ def _group_operations(trace: Trace, entries: _GroupEntries) -> Intervals:
     return _intervals(worker, start_s, end_s, event)
 
 
-def _participation_s(trace: Trace, events: np.ndarray, workers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Return when ``workers[i]`` started and ended its part in the group operation ``events[i]``."""
+def _participation_s(
+    trace: Trace, events: np.ndarray, workers: np.ndarray
+) -> tuple[np.ndarray, np.ndarray]:
+    """Return when ``workers[i]`` started and ended its part in the group
+    operation ``events[i]``.
+    """
     start_s, end_s = spans_s(trace)
     # A mixing step is recorded when its last worker finishes. The others are ahead by their lead.
     lead_s = _lead_s(trace, events, workers)
@@ -253,7 +274,9 @@ def _participation_s(trace: Trace, events: np.ndarray, workers: np.ndarray) -> t
 def _lead_s(trace: Trace, events: np.ndarray, workers: np.ndarray) -> np.ndarray:
     """Return how long before the last worker each worker finished its event's round of mixing."""
     mixes = np.flatnonzero(where(trace, lambda op: op.pattern == MIX.pattern))
-    computations = np.flatnonzero(where(trace, lambda op: op.has_computation and not op.closes_slots))
+    computations = np.flatnonzero(
+        where(trace, lambda op: op.has_computation and not op.closes_slots)
+    )
     if not (mixes.size and computations.size):
         return np.zeros(len(events))
     # A worker has finished mixing when it begins its next computation.
@@ -267,7 +290,9 @@ def _lead_s(trace: Trace, events: np.ndarray, workers: np.ndarray) -> np.ndarray
 
 def _timed_computations(trace: Trace) -> Intervals:
     """Return the computations whose events record their duration."""
-    events = np.flatnonzero(where(trace, lambda op: op.ends_computation or op.starts_timed_computation))
+    events = np.flatnonzero(
+        where(trace, lambda op: op.ends_computation or op.starts_timed_computation)
+    )
     start_s, end_s = spans_s(trace)
     outcome = np.where(end_s[events] > trace.horizon_s, Outcome.IN_PROGRESS, Outcome.DONE)
     until_s = np.minimum(end_s[events], trace.horizon_s)
@@ -287,7 +312,9 @@ def _started_computations(trace: Trace, slots: Slots) -> Intervals:
         start_s=trace.actual_time_s[slots.put],
         end_s=np.minimum(end_s, request_s[slots.put]),
         event=np.where(is_running, slots.put, slots.used),
-        outcome=np.select([slots.reads, is_running], [Outcome.DONE, Outcome.IN_PROGRESS], Outcome.LOST),
+        outcome=np.select(
+            [slots.reads, is_running], [Outcome.DONE, Outcome.IN_PROGRESS], Outcome.LOST
+        ),
     )
 
 
@@ -299,16 +326,20 @@ def _request_times_s(trace: Trace) -> np.ndarray:
     if not (requests.size and starts.size):
         return request_s
     worker = trace.operands[:, 0]
-    # In the order by worker and then by event, a request follows the latest gradient start of its worker.
+    # In the order by worker and then by event, a request follows the latest gradient
+    # start of its worker.
     starts = starts[np.argsort(worker[starts], kind="stable")]
     keys = sort_keys(trace, worker, np.arange(len(trace)))
     latest_start = starts[np.searchsorted(keys[starts], keys[requests]) - 1]
     started_s = trace.actual_time_s[latest_start]
     event_start_s, _ = spans_s(trace)
     sent_s = event_start_s[requests]
-    # A request sent before the latest start belongs to a gradient that a crash ended. 0.5 ns allow for rounding.
+    # A request sent before the latest start belongs to a gradient that a crash ended. 0.5 ns
+    # allow for rounding.
     belongs_to_start = (worker[latest_start] == worker[requests]) & (sent_s + 5e-10 >= started_s)
-    np.minimum.at(request_s, latest_start[belongs_to_start], np.maximum(sent_s, started_s)[belongs_to_start])
+    np.minimum.at(
+        request_s, latest_start[belongs_to_start], np.maximum(sent_s, started_s)[belongs_to_start]
+    )
     return request_s
 
 
@@ -321,7 +352,8 @@ def gradients_of_groups(trace: Trace, slots: Slots) -> Intervals:
         """Return the end of the last all-reduce before each event, or 0 if there is none."""
         return boundaries_s[np.searchsorted(reductions, events)]
 
-    # All gradients of one worker in one all-reduce form one interval, whose key encodes (event, worker).
+    # All gradients of one worker in one all-reduce form one interval, whose key encodes
+    # (event, worker).
     event, entry = members(trace, reductions)
     keys, interval_of_entry = np.unique(
         event * trace.n_workers + trace.groups.sender[entry], return_inverse=True
@@ -329,14 +361,15 @@ def gradients_of_groups(trace: Trace, slots: Slots) -> Intervals:
     duration_s = np.bincount(interval_of_entry, trace.groups.duration_s[entry], keys.size)
     event, worker = np.divmod(keys, trace.n_workers)
 
-    # A worker starts when the previous all-reduce ends, or earlier if it could not finish in time otherwise.
+    # A worker starts when the previous all-reduce ends, or earlier if it could not finish
+    # in time otherwise.
     reduction_end_s = trace.actual_time_s[event]
     start_s = np.maximum(np.minimum(previous_reduction_s(event), reduction_end_s - duration_s), 0)
     # A gradient without a duration is placed at its all-reduce.
     start_s = np.where(duration_s > 0, start_s, reduction_end_s)
 
-    # If an earlier event read the parameters, computation overlaps with the all-reduces. The worker then
-    # computes back to back, starting between that event and the all-reduce before it.
+    # If an earlier event read the parameters, computation overlaps with the all-reduces. The worker
+    # then computes back to back, starting between that event and the all-reduce before it.
     read_event = read_at(trace, slots)[event]
     overlaps = read_event < event
     if overlaps.any():  # The check avoids an unnecessary numba compilation.
@@ -364,9 +397,12 @@ def _messages_in_slots(trace: Trace, slots: Slots) -> Intervals:
     slots, sender_place, receiver_place = _message_slots(trace, slots)
     is_taken = slots.used >= 0
     sender = np.where(sender_place >= 0, trace.operands[slots.put, sender_place], sender_place)
-    receiver = np.where(receiver_place >= 0, trace.operands[slots.put, receiver_place], receiver_place)
+    receiver = np.where(
+        receiver_place >= 0, trace.operands[slots.put, receiver_place], receiver_place
+    )
     receiver = np.where((receiver == UNKNOWN) & is_taken, trace.operands[slots.used, 0], receiver)
-    is_delivered = slots.reads & (sender != receiver)  # Push-sum returns a lost message to its sender.
+    # Push-sum returns a lost message to its sender.
+    is_delivered = slots.reads & (sender != receiver)
     departure_s, arrival_s = _transit_s(trace, slots)
     messages = Intervals(
         # If the sending op names the receiver, the receiver is the one that waits for the message.
@@ -374,12 +410,17 @@ def _messages_in_slots(trace: Trace, slots: Slots) -> Intervals:
         start_s=np.minimum(departure_s, arrival_s),
         end_s=arrival_s,
         event=np.where(is_taken, slots.used, slots.put),
-        outcome=np.select([~is_taken, is_delivered], [Outcome.IN_PROGRESS, Outcome.DONE], Outcome.LOST),
+        outcome=np.select(
+            [~is_taken, is_delivered], [Outcome.IN_PROGRESS, Outcome.DONE], Outcome.LOST
+        ),
         sender=sender,
         receiver=receiver,
     )
-    # The last stage of a pipeline neither sends the error to itself, nor loses it when it frees the slot.
-    stays_in_stage = where(trace, lambda op: op.is_of_pipeline)[slots.put] & is_taken & ~is_delivered
+    # The last stage of a pipeline neither sends the error to itself, nor loses it when
+    # it frees the slot.
+    stays_in_stage = (
+        where(trace, lambda op: op.is_of_pipeline)[slots.put] & is_taken & ~is_delivered
+    )
     return messages.where((departure_s <= trace.horizon_s) & ~stays_in_stage)
 
 
@@ -402,11 +443,15 @@ def _transit_s(trace: Trace, slots: Slots) -> tuple[np.ndarray, np.ndarray]:
     """Return when the message in each slot left and when it arrived."""
     start_s, end_s = spans_s(trace)
     is_taken = slots.used >= 0
-    # Arrivals at pipeline stages are not recorded, so the start of the pass that uses the message stands in.
+    # Arrivals at pipeline stages are not recorded, so the start of the pass that uses the
+    # message stands in.
     taken_s = np.where(where(trace, lambda op: op.has_computation), start_s, trace.actual_time_s)
     arrival_s = np.where(is_taken, taken_s[slots.used], trace.horizon_s)
-    # The duration of the receiving event is the transit time. The time at which a message was lost is unknown.
-    has_duration = is_taken & ~where(trace, lambda op: op.has_computation or op.discards)[slots.used]
+    # The duration of the receiving event is the transit time. The time at which a message was
+    # lost is unknown.
+    has_duration = (
+        is_taken & ~where(trace, lambda op: op.has_computation or op.discards)[slots.used]
+    )
     departure_s = np.where(has_duration, start_s[slots.used], end_s[slots.put])
     return departure_s, arrival_s
 
@@ -416,7 +461,9 @@ def _instant_messages(trace: Trace, slots: Slots) -> Iterator[Intervals]:
     start_s, end_s = spans_s(trace)
     # A worker that pulls parameters waits until its computation starts.
     pull_end_s = trace.actual_time_s.copy()
-    is_used_by_computation = where(trace, lambda op: op.has_computation)[slots.used] & (slots.used >= 0)
+    is_used_by_computation = where(trace, lambda op: op.has_computation)[slots.used] & (
+        slots.used >= 0
+    )
     pulls = slots.where(is_used_by_computation)
     pull_end_s[pulls.put] = np.maximum(start_s[pulls.used], trace.actual_time_s[pulls.put])
     for code, op in enumerate(trace.ops):
@@ -440,14 +487,18 @@ def _instant_messages(trace: Trace, slots: Slots) -> Iterator[Intervals]:
 
 
 def _nodes_at(trace: Trace, events: np.ndarray, place: int) -> np.ndarray:
-    """Return the workers at an operand place, or the place itself if it is ``SERVER`` or ``UNKNOWN``."""
+    """Return the workers at an operand place, or the place itself if it is
+    ``SERVER`` or ``UNKNOWN``.
+    """
     return trace.workers_at(events, place) if place >= 0 else np.full(events.size, place)
 
 
 class Served(NamedTuple):
-    """The requests at optical processing units (OPUs), sorted by OPU and by their arrival ``asked_s``.
+    """The requests at optical processing units (OPUs), sorted by OPU and by their
+    arrival ``asked_s``.
 
-    ``start_s`` and ``end_s`` bound the service, and are infinite if they are unknown at the end of the run.
+    ``start_s`` and ``end_s`` bound the service, and are infinite if they are unknown at
+    the end of the run.
     """
 
     event: np.ndarray
@@ -488,7 +539,8 @@ def _served_by(trace: Trace, unit: int, requests: np.ndarray, serves: np.ndarray
     start_s = np.append(event_start_s[serves], unknown_s)
     end_s = np.append(event_end_s[serves], unknown_s)
     if n_finished < requests.size:
-        # The next request is being served. It started when the previous one ended, unless it arrived later.
+        # The next request is being served. It started when the previous one ended, unless
+        # it arrived later.
         start_s[n_finished] = end_s[n_finished - 1] if n_finished else 0.0
     asked_s = trace.actual_time_s[requests]
     return Served(
@@ -501,20 +553,22 @@ def _served_by(trace: Trace, unit: int, requests: np.ndarray, serves: np.ndarray
     )
 
 
-# -- utilization, staleness and traffic --------------------------------------------------------------------------------
+# -- utilization, staleness and traffic ------------------------------------------------------------
 
 
 class Utilization(NamedTuple):
-    """The time that each worker spent computing, communicating and idle. Overlapping intervals are counted once.
+    """The time that each worker spent computing, communicating and idle.
+
+    Overlapping intervals are counted once.
 
     Attributes:
-        compute_s: The seconds that each worker computed, including the time spent on gradients that were later discarded, float64
-            of shape ``(n_workers,)``.
-        communication_s: The seconds in which each worker was busy with an exchange, a collective or a message, float64 of shape
-            ``(n_workers,)``. The time of a message is normally charged to its sender. A download from a server is charged to the
-            downloading worker.
-        idle_share: The fraction of the run in which each worker neither computed nor communicated, float64 of shape
-            ``(n_workers,)``. It is 1 if all events are instantaneous.
+        compute_s: The seconds that each worker computed, including the time spent on gradients that
+            were later discarded, float64 of shape ``(n_workers,)``.
+        communication_s: The seconds in which each worker was busy with an exchange, a collective or
+            a message, float64 of shape ``(n_workers,)``. The time of a message is normally charged
+            to its sender. A download from a server is charged to the downloading worker.
+        idle_share: The fraction of the run in which each worker neither computed nor communicated,
+            float64 of shape ``(n_workers,)``. It is 1 if all events are instantaneous.
         horizon_s: The length of the run in seconds.
     """
 
@@ -525,7 +579,8 @@ class Utilization(NamedTuple):
 
 
 def utilization(trace: Trace, done: Activity | None = None) -> Utilization:
-    """Return the seconds that each worker spent computing and communicating, and the fraction of the run in which it was idle.
+    """Return the seconds that each worker spent computing and communicating, and the fraction of
+    the run in which it was idle.
 
     Args:
         trace: A trace with one seed. Use ``trace.of_seed(index)`` to select one.
@@ -548,7 +603,9 @@ def utilization(trace: Trace, done: Activity | None = None) -> Utilization:
 
     busy_share = covered_s(done.compute, done.communication) / (trace.horizon_s or 1.0)
     idle_share = np.round(np.maximum(1 - busy_share, 0), 12)
-    return Utilization(covered_s(done.compute), covered_s(done.communication), idle_share, trace.horizon_s)
+    return Utilization(
+        covered_s(done.compute), covered_s(done.communication), idle_share, trace.horizon_s
+    )
 
 
 class Throughput(NamedTuple):
@@ -556,8 +613,9 @@ class Throughput(NamedTuple):
 
     Attributes:
         gradients_per_s: The number of gradients applied per simulated second.
-        events_per_s: The number of events per simulated second that apply gradients, such as optimizer steps. One event can apply
-            several gradients, as an all-reduce does. In a pipeline, only the passes of the last stage count.
+        events_per_s: The number of events per simulated second that apply gradients, such as
+            optimizer steps. One event can apply several gradients, as an all-reduce does. In a
+            pipeline, only the passes of the last stage count.
     """
 
     gradients_per_s: float
@@ -567,19 +625,21 @@ class Throughput(NamedTuple):
 def throughput(trace: Trace, cycle: int = 1) -> Throughput:
     """Return the steady-state rates at which gradients are applied in a trace.
 
-    Only the events that apply gradients, such as optimizer steps, are considered. The first third of these events is skipped as
-    warm-up, and the rates are measured over the rest.
+    Only the events that apply gradients, such as optimizer steps, are considered. The first third
+    of these events is skipped as warm-up, and the rates are measured over the rest.
 
     Args:
         trace: A trace with one seed. Use ``trace.of_seed(index)`` to select one.
-        cycle: The length of one period if the timing of the trace is periodic, counted in events that apply gradients. The
-            measurement then covers only complete periods.
+        cycle: The length of one period if the timing of the trace is periodic, counted in events
+            that apply gradients. The measurement then covers only complete periods.
 
     Returns:
-        A :class:`Throughput` with the gradients per simulated second and the gradient-applying events per simulated second.
+        A :class:`Throughput` with the gradients per simulated second and the gradient-applying
+        events per simulated second.
 
     Raises:
-        InvalidInput: The trace has several seeds, is too short for one period, or has all measured events at one instant.
+        InvalidInput: The trace has several seeds, is too short for one period, or has all measured
+            events at one instant.
     """
     require_one_seed(trace)
     events = np.flatnonzero(trace.gradients_of_events)
@@ -591,15 +651,21 @@ def throughput(trace: Trace, cycle: int = 1) -> Throughput:
     if not span_s:
         raise Conflict(
             "trace",
-            "The trace is too short to measure a steady-state throughput. After the first third of its gradient events is "
-            "skipped as warm-up, no time interval is left to measure. Simulate a longer run.",
+            "The trace is too short to measure a steady-state throughput. After the first third of "
+            "its gradient events is skipped as warm-up, no time interval is left to measure. "
+            "Simulate a longer run.",
         )
-    return Throughput(float(trace.gradients_of_events[events[1:]].sum()) / span_s, (len(events) - 1) / span_s)
+    return Throughput(
+        float(trace.gradients_of_events[events[1:]].sum()) / span_s, (len(events) - 1) / span_s
+    )
 
 
 @njit
 def without_overlap(lane, start_s, end_s, lanes):
-    """Return later starts with which the intervals of a lane do not overlap. ``start_s`` is sorted."""
+    """Return later starts with which the intervals of a lane do not overlap.
+
+    ``start_s`` is sorted.
+    """
     begin_s = np.empty(lane.size)
     reach_s = np.zeros(lanes)
     for index in range(lane.size):

@@ -2,8 +2,8 @@
 
 Events are identified by their index in the trace.
 
-An event *puts* a value when it opens a slot or sends a message in it. Every access except the opening is a *slot use*. An
-*operand place* is a column of ``trace.operands``.
+An event *puts* a value when it opens a slot or sends a message in it. Every access except the
+opening is a *slot use*. An *operand place* is a column of ``trace.operands``.
 """
 
 from __future__ import annotations
@@ -23,13 +23,15 @@ def require_one_seed(trace: Trace) -> None:
     if len(trace.seed_runs) != 1:
         raise Conflict(
             "trace",
-            f"This analysis needs the events of a single seed, but the trace has {len(trace.seed_runs)} seeds. "
-            "Select one with trace.of_seed(index).",
+            "This analysis needs the events of a single seed, but the trace has "
+            f"{len(trace.seed_runs)} seeds. Select one with trace.of_seed(index).",
         )
 
 
 def where(trace: Trace, is_wanted: Callable[[Op], object]) -> np.ndarray:
-    """Return a mask of shape ``(events,)`` of the events whose type (op) satisfies the predicate ``is_wanted``."""
+    """Return a mask of shape ``(events,)`` of the events whose type (op) satisfies the
+    predicate ``is_wanted``.
+    """
     return np.array([bool(is_wanted(op)) for op in trace.ops], bool)[trace.op]
 
 
@@ -54,11 +56,15 @@ def spans_s(trace: Trace) -> tuple[np.ndarray, np.ndarray]:
     start_s = np.where(
         marks_start, trace.actual_time_s, np.maximum(trace.actual_time_s - trace.duration_s, 0)
     )
-    return start_s, np.where(marks_start, trace.actual_time_s + trace.duration_s, trace.actual_time_s)
+    return start_s, np.where(
+        marks_start, trace.actual_time_s + trace.duration_s, trace.actual_time_s
+    )
 
 
 def members(trace: Trace, events: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Return the event and the entry of ``trace.groups`` for each term that group ``events`` sum."""
+    """Return the event and the entry of ``trace.groups`` for each term that
+    group ``events`` sum.
+    """
     last_operand = np.array([len(op.operands) - 1 for op in trace.ops])[trace.op[events]]
     groups = trace.operands[events, last_operand]
     sizes = trace.groups.sizes[groups]
@@ -71,10 +77,12 @@ class Slots(NamedTuple):
 
     Attributes:
         opened: The event that first stored a value in the slot.
-        put: The event that stored the slot's current value. It equals ``opened``, unless a later event reused the slot to send a
-            message.
-        place: The column of ``trace.operands`` that identifies the slot, so that its ID is ``trace.operands[put, place]``.
-        used: The event that uses the value, or -1 if the value is still waiting at the end of the run.
+        put: The event that stored the slot's current value. It equals ``opened``, unless a later
+            event reused the slot to send a message.
+        place: The column of ``trace.operands`` that identifies the slot, so that its ID
+            is ``trace.operands[put, place]``.
+        used: The event that uses the value, or -1 if the value is still waiting at
+            the end of the run.
         reads: Whether the event ``used`` reads the value, as opposed to discarding it.
     """
 
@@ -104,18 +112,22 @@ class _Accesses(NamedTuple):
 def slots_of(trace: Trace, *kinds: str) -> Slots:
     """List the uses of the slots of some ``kinds``, such as ``"message"``, or of all slots."""
     require_one_seed(trace)
-    # The accesses are sorted by slot and then by event, so each opening is directly followed by its uses.
+    # The accesses are sorted by slot and then by event, so each opening is directly
+    # followed by its uses.
     accesses = _accesses(trace, kinds)
     latest_open = _latest_true_index(accesses.opens)
     uses = np.flatnonzero(~accesses.opens)
     # A use is invalid if no opening precedes it, or if the latest one is that of another slot.
-    is_unopened = (latest_open[uses] < 0) | (accesses.slot[latest_open[uses]] != accesses.slot[uses])
+    is_unopened = (latest_open[uses] < 0) | (
+        accesses.slot[latest_open[uses]] != accesses.slot[uses]
+    )
     if is_unopened.any():
         first = int(accesses.event[uses[is_unopened]].min())
         raise Conflict(
             "trace",
-            f"Event {first} ({trace.ops[trace.op[first]].name}) uses a gradient or message that no earlier event has started. "
-            "Check the ID of the gradient or message in this event's row of trace.operands.",
+            f"Event {first} ({trace.ops[trace.op[first]].name}) uses a gradient or message that no "
+            "earlier event has started. Check the ID of the gradient or message in this event's "
+            "row of trace.operands.",
         )
     # An access is the last one to its value if an opening, or nothing, follows it.
     is_last_access = np.ones_like(accesses.opens)
@@ -146,7 +158,9 @@ def _accesses(trace: Trace, kinds: tuple[str, ...]) -> _Accesses:
         for place, operand in enumerate(op.operands):
             kind = operand.bank.partition(":")[0]
             # Groups, optical units, and the persistent workers, servers and stages are not slots.
-            if operand.bank in ("group", "unit", *trace.persistent) or (kinds and kind not in kinds):
+            if operand.bank in ("group", "unit", *trace.persistent) or (
+                kinds and kind not in kinds
+            ):
                 continue
             bank_number = bank_numbers.setdefault(operand.bank, len(bank_numbers))
             part = _Accesses(
@@ -173,6 +187,8 @@ def _latest_true_index(mask: np.ndarray) -> np.ndarray:
 def read_at(trace: Trace, slots: Slots) -> np.ndarray:
     """Return the event that read the parameters for each event's gradient, or the event itself."""
     read = np.arange(len(trace))
-    applied = slots.where(where(trace, lambda op: op.gradients or op.is_reduction)[slots.used] & slots.reads)
+    applied = slots.where(
+        where(trace, lambda op: op.gradients or op.is_reduction)[slots.used] & slots.reads
+    )
     read[applied.used] = applied.opened
     return read

@@ -10,7 +10,9 @@ _WITHOUT_END = ("img", "link", "meta")
 
 
 class Markup(str):
-    """A string that is already valid HTML, and is therefore not escaped when it is inserted into an element."""
+    """A string that is already valid HTML, and is therefore not escaped when it is inserted
+    into an element.
+    """
 
     __slots__ = ()
 
@@ -21,7 +23,8 @@ Content = str | Markup | None | Iterable["Content"]
 def element(tag: str, *content: Content, **attributes: str | int | None) -> Markup:
     """Return an HTML element with escaped content and attributes, skipping those that are None.
 
-    In attribute names, a trailing underscore is dropped (``class_``), and other underscores become hyphens.
+    In attribute names, a trailing underscore is dropped (``class_``), and other
+    underscores become hyphens.
     """
     attribute_text = "".join(
         f' {name.rstrip("_").replace("_", "-")}="{html.escape(str(value))}"'
@@ -46,8 +49,14 @@ def folded(title: str, *content: Content) -> Markup:
 
 
 def facts(entries: Mapping[str, object]) -> Markup:
-    """Return an HTML table of names and JSON-compatible values. Nested dictionaries are flattened to dotted names."""
-    rows = [element("tr", element("td", name), element("td", value)) for name, value in _flat(entries, "")]
+    """Return an HTML table of names and JSON-compatible values.
+
+    Nested dictionaries are flattened to dotted names.
+    """
+    rows = [
+        element("tr", element("td", name), element("td", value))
+        for name, value in _flat(entries, "")
+    ]
     return element("table", rows, class_="facts")
 
 

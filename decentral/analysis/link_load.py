@@ -1,9 +1,10 @@
 """The load on each directed link and NIC of a run.
 
-The nodes are the workers 0 to n - 1, the global server n, and then any regional servers. A *link key* is
-the integer ``sender << 32 | receiver``.
+The nodes are the workers 0 to n - 1, the global server n, and then any regional servers. A *link
+key* is the integer ``sender << 32 | receiver``.
 
-A ``LinkTable`` has one row per channel between two nodes, with its message size and the resources whose capacity it uses.
+A ``LinkTable`` has one row per channel between two nodes, with its message size and the resources
+whose capacity it uses.
 """
 
 from __future__ import annotations
@@ -32,18 +33,22 @@ MOST_LINKS = 600
 class LinkLoad(NamedTuple):
     """The mean load on each directed network link in one seed of a run.
 
-    The links connect nodes, which are workers or servers. The workers are numbered first, and the servers after them.
+    The links connect nodes, which are workers or servers. The workers are numbered first, and the
+    servers after them.
 
     Attributes:
         source: The index of the sending node, shape ``(links,)``.
         target: The index of the receiving node, shape ``(links,)``.
-        bytes_per_s: The bytes that the link carried, divided by the length of the run, shape ``(links,)``.
-        utilization: The carried bytes per second as a share of the link's capacity, or NaN if the capacity is unlimited, shape
-            ``(links,)``. If a line on its route is busier, it is the utilization of that line.
-        nic_utilization: The utilization of each node's network interface (NIC), shape ``(nodes,)``. It is the larger of the
-            values for sending and for receiving.
-        omitted_messages: The number of messages that are not included because the trace does not give their route or size.
-            These are the messages of collectives, and downloads after outages.
+        bytes_per_s: The bytes that the link carried, divided by the length of the run,
+            shape ``(links,)``.
+        utilization: The carried bytes per second as a share of the link's capacity, or NaN if the
+            capacity is unlimited, shape ``(links,)``. If a line on its route is busier, it is the
+            utilization of that line.
+        nic_utilization: The utilization of each node's network interface (NIC), shape ``(nodes,)``.
+            It is the larger of the values for sending and for receiving.
+        omitted_messages: The number of messages that are not included because the trace does not
+            give their route or size. These are the messages of collectives, and
+            downloads after outages.
     """
 
     source: np.ndarray
@@ -79,9 +84,9 @@ def link_load(trace: Trace, protocol: Protocol, environment: Environment) -> Lin
         table = protocol.links(environment, seed)
         sender, receiver = _with_server_nodes(trace, table, sender, receiver, sent.event)
     else:
-        # Random pairs and mixing matrices need not follow the topology, so the links come from the messages.
-        # A replayed trace declares no links either. Its messages of servers and stages have unknown sizes,
-        # so they get no link, and are counted as omitted below.
+        # Random pairs and mixing matrices need not follow the topology, so the links come from the
+        # messages. A replayed trace declares no links either. Its messages of servers and stages
+        # have unknown sizes, so they get no link, and are counted as omitted below.
         has_known_size = (sender != SERVER) & (receiver != SERVER) & (not trace.has_stages)
         table = _table_of(
             np.append((sender << 32 | receiver)[has_known_size], mixing_keys), environment, seed
@@ -89,7 +94,8 @@ def link_load(trace: Trace, protocol: Protocol, environment: Environment) -> Lin
     keys = np.append(sender << 32 | receiver, mixing_keys)
     counts = np.append(np.ones(len(sender)), mixing_counts)
 
-    # Sum the messages of each link. The link keys are sorted, so a search gives the index of a link.
+    # Sum the messages of each link. The link keys are sorted, so a search gives the
+    # index of a link.
     link_keys, rows = _distinct_links(table)
     is_on_link = np.isin(keys, link_keys)
     n_omitted += int(counts[~is_on_link].sum())
@@ -115,7 +121,8 @@ def _utilization(
     table: LinkTable, rows: np.ndarray, bytes_per_s: np.ndarray, n_workers: int
 ) -> tuple[np.ndarray, np.ndarray]:
     """Return the utilization of the links in ``rows``, and that of each node's NIC."""
-    resources = table.resources[rows]  # The columns are the link, the two NICs and any shared lines.
+    # The columns are the link, the two NICs and any shared lines.
+    resources = table.resources[rows]
     capacity = table.capacity_bytes_per_s
     is_limited = resources != NO_RESOURCE
     # Several links may share a resource, which carries the sum of their traffic.
@@ -145,8 +152,14 @@ def traffic_routes(
     n = trace.n_workers
     used = [op for op in trace.ops if trace.counts[op.name]]
     if has_collectives(used):
-        kind = "gather" if environment.requirements.gathered else setting_of(protocol, "collective", "ring")
-        return Collective(environment, kind, environment.costs.message_bytes, environment.seed).routes()
+        kind = (
+            "gather"
+            if environment.requirements.gathered
+            else setting_of(protocol, "collective", "ring")
+        )
+        return Collective(
+            environment, kind, environment.costs.message_bytes, environment.seed
+        ).routes()
     load = link_load(trace, protocol, environment)
     if not load.bytes_per_s.any():
         return None
@@ -197,7 +210,8 @@ def _with_server_nodes(
     client = worker
     server = server_of_worker[worker]
     if trace.persistent["server"] > 1:
-        # The trace attributes messages between a regional server and the global one to a worker of the region.
+        # The trace attributes messages between a regional server and the global one to a
+        # worker of the region.
         is_relayed = np.isin(event, _relay_events(trace))
         client = np.where(is_relayed, server, worker)
         server = np.where(is_relayed, global_server, server)
@@ -207,7 +221,9 @@ def _with_server_nodes(
 
 
 def _relay_events(trace: Trace) -> np.ndarray:
-    """Return the events that send or receive messages between regional servers and the global one."""
+    """Return the events that send or receive messages between regional servers
+    and the global one.
+    """
     at_server = where(trace, lambda op: len(op.operands) > 1 and op.operands[1].bank == "server")
     at_global_server = at_server & (trace.operands[:, 1] == 0)
     is_relay = where(trace, lambda op: op.name == RELAY.name)

@@ -1,4 +1,6 @@
-"""The usage of the simulated optical processing units (OPUs) in a run: utilization, waiting times and energy."""
+"""The usage of the simulated optical processing units (OPUs) in a run: utilization, waiting
+times and energy.
+"""
 
 from __future__ import annotations
 
@@ -21,23 +23,31 @@ __all__ = ["OpticalUnitUsage", "unit_accounts"]
 class OpticalUnitUsage(NamedTuple):
     """The usage of one optical processing unit (OPU) in one seed of a run.
 
-    Workers send requests for random projections to the OPU, which computes them optically and reads the results as camera frames.
-    The values come from a model of the device. We have not measured a real OPU.
+    Workers send requests for random projections to the OPU, which computes them optically and reads
+    the results as camera frames. The values come from a model of the device. We have not
+    measured a real OPU.
 
     Attributes:
         name: The name of the OPU.
         hardware: The name of the device, including its generation.
-        task: A description of one request, with its dimensions, batch size, mode and input encoding.
+        task: A description of one request, with its dimensions, batch size, mode
+            and input encoding.
         workers: The number of workers that the OPU serves.
         requests: The number of requests that arrived before the end of the run.
-        served: The number of requests that were completed before the end of the run, even if the requesting worker had crashed.
+        served: The number of requests that were completed before the end of the run, even if the
+            requesting worker had crashed.
         frames: The number of camera frames of the completed requests.
-        busy_s: The seconds spent capturing frames, including those of a request that is unfinished at the end of the run.
+        busy_s: The seconds spent capturing frames, including those of a request that is unfinished
+            at the end of the run.
         utilization: The busy time as a fraction of the run.
-        wait_mean_s: The mean queueing time in seconds of the requests whose service has started, or None if there are none.
-        wait_max_s: The longest queueing time in seconds of these requests, or None if there are none.
-        frames_j: The energy in joules that the OPU uses while it is busy. Its host computer is not included.
-        on_j: The energy in joules that the OPU uses if it is powered on for the whole run, again without its host computer.
+        wait_mean_s: The mean queueing time in seconds of the requests whose service has started, or
+            None if there are none.
+        wait_max_s: The longest queueing time in seconds of these requests, or None
+            if there are none.
+        frames_j: The energy in joules that the OPU uses while it is busy. Its host computer
+            is not included.
+        on_j: The energy in joules that the OPU uses if it is powered on for the whole run, again
+            without its host computer.
     """
 
     name: str
@@ -58,19 +68,23 @@ class OpticalUnitUsage(NamedTuple):
     def description(self) -> str:
         """A one-line summary of how much this optical processing unit (OPU) was used.
 
-        It also names the hardware and the type of request, because the reported values depend on both.
+        It also names the hardware and the type of request, because the reported
+        values depend on both.
         """
         waited = self.wait_mean_s
         wait = "no request started" if waited is None else f"mean wait {waited:.3g} s"
         return (
-            f"{self.name} ({self.hardware}, simulated; {self.task}): served {self.served:,} of {self.requests:,} requests from "
-            f"{self.workers} workers, {self.frames:,} frames, busy {100 * self.utilization:.3g} % of the time, {wait}, "
-            f"energy {self.frames_j:.3g} J while busy or {self.on_j:.3g} J if always on (head unit without its host)"
+            f"{self.name} ({self.hardware}, simulated; {self.task}): served {self.served:,} of "
+            f"{self.requests:,} requests from {self.workers} workers, {self.frames:,} frames, busy "
+            f"{100 * self.utilization:.3g} % of the time, {wait}, energy {self.frames_j:.3g} J "
+            f"while busy or {self.on_j:.3g} J if always on (head unit without its host)"
         )
 
 
 def usage_lines(units: Sequence[OpticalUnitUsage]) -> list[str]:
-    """Describe OPUs with one line for all those of the same hardware, task and number of workers."""
+    """Describe OPUs with one line for all those of the same hardware, task and
+    number of workers.
+    """
     groups = defaultdict(list)
     for unit in units:
         groups[unit.hardware, unit.task, unit.workers].append(unit)
@@ -83,20 +97,25 @@ def usage_lines(units: Sequence[OpticalUnitUsage]) -> list[str]:
     return lines
 
 
-def unit_accounts(trace: Trace, cluster: Cluster, service: Service | None) -> tuple[OpticalUnitUsage, ...]:
-    """Return the utilization, waiting times and energy of each optical processing unit (OPU) in a trace.
+def unit_accounts(
+    trace: Trace, cluster: Cluster, service: Service | None
+) -> tuple[OpticalUnitUsage, ...]:
+    """Return the utilization, waiting times and energy of each optical processing unit
+    (OPU) in a trace.
 
     Args:
         trace: A trace with one seed. Use ``trace.of_seed(index)`` to select one.
         cluster: The cluster that contains the OPUs.
-        service: A ``Service`` object, which describes the random projection that an OPU computes for each gradient. A run
-            stores it in ``environment.costs.service``. Pass None if the algorithm uses no OPU.
+        service: A ``Service`` object, which describes the random projection that an OPU computes
+            for each gradient. A run stores it in ``environment.costs.service``. Pass None if the
+            algorithm uses no OPU.
 
     Returns:
         One entry per OPU, or an empty tuple if the algorithm does not use OPUs.
 
     Raises:
-        InvalidInput: The trace has several seeds, or refers to an OPU that the cluster does not have.
+        InvalidInput: The trace has several seeds, or refers to an OPU that the
+            cluster does not have.
     """
     if service is None or service.task is None:
         return ()
@@ -107,8 +126,8 @@ def unit_accounts(trace: Trace, cluster: Cluster, service: Service | None) -> tu
     if last >= len(units):
         raise Conflict(
             "cluster.optical_units",
-            f"The trace refers to the optical processing unit with index {last}, but the cluster has only "
-            f"{len(units)} of them. Pass the cluster on which the trace was generated.",
+            f"The trace refers to the optical processing unit with index {last}, but the cluster "
+            f"has only {len(units)} of them. Pass the cluster on which the trace was generated.",
         )
     accounts = []
     for number, (unit, load) in enumerate(zip(units, optical_loads(service, cluster), strict=True)):
@@ -146,11 +165,15 @@ def accounts_of(
 ) -> tuple[tuple[OpticalUnitUsage, ...], ...]:
     """Return the usage of the OPUs in each seed, or an empty tuple if no seed uses any."""
     known = [
-        (index, environment) for index, environment in enumerate(environments) if environment is not None
+        (index, environment)
+        for index, environment in enumerate(environments)
+        if environment is not None
     ]
     if not any(environment.costs.service for _, environment in known):
         return ()
     return tuple(
-        unit_accounts(trace.of_seed(index), environment.cluster_or_default, environment.costs.service)
+        unit_accounts(
+            trace.of_seed(index), environment.cluster_or_default, environment.costs.service
+        )
         for index, environment in known
     )

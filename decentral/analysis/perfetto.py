@@ -25,11 +25,13 @@ _OUTCOMES = "done", "lost", "in progress at the end"
 def write_perfetto(traces: Mapping[str, Trace], path: str | os.PathLike) -> None:
     """Write traces in the Chrome trace event format, which https://ui.perfetto.dev can open.
 
-    The viewer shows a timeline in simulated time. Each worker and each optical processing unit appears as a process, with tracks
-    for its computations, messages and collectives. A message without a reply appears on its sender's track, and a pairwise
-    exchange appears on the tracks of both workers.
+    The viewer shows a timeline in simulated time. Each worker and each optical processing unit
+    appears as a process, with tracks for its computations, messages and collectives. A message
+    without a reply appears on its sender's track, and a pairwise exchange appears on the tracks
+    of both workers.
 
-    The start and end of each bar on the timeline are computed by :func:`~decentral.analysis.activity.activity`.
+    The start and end of each bar on the timeline are computed
+    by :func:`~decentral.analysis.activity.activity`.
 
     Args:
         traces: A dictionary from a display name, such as the algorithm's, to a trace of events.
@@ -46,7 +48,10 @@ def write_perfetto(traces: Mapping[str, Trace], path: str | os.PathLike) -> None
 
 
 class _Bar(NamedTuple):
-    """One bar of the timeline. The rows are the workers, followed by the optical processing units."""
+    """One bar of the timeline.
+
+    The rows are the workers, followed by the optical processing units.
+    """
 
     row: int
     start_s: float
@@ -58,8 +63,8 @@ class _Bar(NamedTuple):
 def _entries(traces: Mapping[str, Trace]) -> Iterator[dict[str, object]]:
     """Yield the JSON entries of all traces and seeds, with one process per worker or optical unit.
 
-    The phase ``ph`` is "M" for metadata, and "b" or "e" for the beginning or end of a bar. ``ts`` is in
-    microseconds.
+    The phase ``ph`` is "M" for metadata, and "b" or "e" for the beginning or end of a bar. ``ts``
+    is in microseconds.
     """
     first_process = 1  # Viewers reserve process 0 for the idle task.
     ids = itertools.count(1)  # Asynchronous events with distinct IDs may overlap.
@@ -71,10 +76,22 @@ def _entries(traces: Mapping[str, Trace]) -> Iterator[dict[str, object]]:
             labels += [f"unit {unit}" for unit in range(units)]
             for process, label in enumerate(labels, start=first_process):
                 title = {"name": f"{name}, seed {seed_run.seed}: {label}"}
-                yield {"ph": "M", "name": "process_name", "pid": process, "tid": process, "args": title}
+                yield {
+                    "ph": "M",
+                    "name": "process_name",
+                    "pid": process,
+                    "tid": process,
+                    "args": title,
+                }
             for bar in itertools.chain(_worker_bars(trace, labels), _optical_bars(trace, labels)):
                 process = first_process + bar.row
-                entry = {"name": bar.name, "cat": bar.name, "id": next(ids), "pid": process, "tid": process}
+                entry = {
+                    "name": bar.name,
+                    "cat": bar.name,
+                    "id": next(ids),
+                    "pid": process,
+                    "tid": process,
+                }
                 yield {"ph": "b", "ts": round(bar.start_s * 1e6, 3), "args": bar.details, **entry}
                 yield {"ph": "e", "ts": round(bar.end_s * 1e6, 3), **entry}
             first_process += len(labels)
@@ -87,8 +104,14 @@ def _worker_bars(trace: Trace, labels: list[str]) -> Iterator[_Bar]:
     is_group = where(trace, lambda op: op.is_group)
     for intervals in (compute, communication.where(is_group[communication.event])):
         for worker, start_s, end_s, event, outcome, _, _ in _rows(intervals):
-            yield _Bar(worker, start_s, end_s, titles[trace.op[event]], {"outcome": _OUTCOMES[outcome]})
-    node_labels = {SERVER: "server", UNKNOWN: "unknown (still in flight)", **dict(enumerate(labels))}
+            yield _Bar(
+                worker, start_s, end_s, titles[trace.op[event]], {"outcome": _OUTCOMES[outcome]}
+            )
+    node_labels = {
+        SERVER: "server",
+        UNKNOWN: "unknown (still in flight)",
+        **dict(enumerate(labels)),
+    }
     messages = messages.where(~is_group[messages.event])
     for worker, start_s, end_s, event, outcome, sender, receiver in _rows(messages):
         details = {

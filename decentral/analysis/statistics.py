@@ -1,4 +1,6 @@
-"""Confidence intervals over seeds, paired comparisons, fitted convergence rates, and the time to reach a target."""
+"""Confidence intervals over seeds, paired comparisons, fitted convergence rates, and the time
+to reach a target.
+"""
 
 from __future__ import annotations
 
@@ -15,15 +17,18 @@ from decentral.errors import Conflict, InvalidInput, check_choice
 
 
 def mean_interval(values: ArrayLike) -> tuple[np.ndarray, np.ndarray]:
-    """Return the mean over seeds and the half-width of its 95% confidence interval, based on Student's t distribution.
+    """Return the mean over seeds and the half-width of its 95% confidence interval, based on
+    Student's t distribution.
 
-    The interval is mean ± half-width. No seed is omitted, so a NaN in any seed makes both results NaN.
+    The interval is mean ± half-width. No seed is omitted, so a NaN in any seed makes
+    both results NaN.
 
     Args:
         values: The values, shape ``(seeds, ...)``.
 
     Returns:
-        Two arrays ``(mean, half_width)`` without the seed axis. With a single seed, the half-width is NaN.
+        Two arrays ``(mean, half_width)`` without the seed axis. With a single seed, the
+        half-width is NaN.
 
     Raises:
         InvalidInput: There are no seeds.
@@ -37,7 +42,9 @@ def mean_interval(values: ArrayLike) -> tuple[np.ndarray, np.ndarray]:
     values = np.asarray(values, dtype=np.float64)
     seeds = len(values)
     if seeds == 0:
-        raise InvalidInput("values", values.shape, "an array of shape (seeds, ...) with at least one seed")
+        raise InvalidInput(
+            "values", values.shape, "an array of shape (seeds, ...) with at least one seed"
+        )
     with np.errstate(invalid="ignore", over="ignore"):  # A diverged run has infinite or NaN values.
         mean = values.mean(axis=0)
         if seeds == 1:
@@ -48,19 +55,21 @@ def mean_interval(values: ArrayLike) -> tuple[np.ndarray, np.ndarray]:
 
 @dataclass(frozen=True)
 class Paired:
-    """The result of a paired comparison of two algorithms that ran with the same seeds and common random numbers.
+    """The result of a paired comparison of two algorithms that ran with the same seeds and
+    common random numbers.
 
     Pairing removes the variation between seeds that affects both algorithms equally.
 
     Attributes:
         seeds: The number of seeds, each of which gives one pair.
-        difference: The mean over the seeds of the first algorithm's value minus the second's, or None if any value is not finite.
-        difference_half_width: The half-width of the 95% confidence interval of the difference (Student's t), or None if there is
-            only one seed or if ``difference`` is None.
-        ratio: The geometric mean of the first algorithm's value divided by the second's. It is None unless all values are
-            positive and finite.
-        ratio_interval: The 95% confidence interval ``(low, high)`` of the ratio (Student's t on the logarithms), or None if there
-            is only one seed or if ``ratio`` is None.
+        difference: The mean over the seeds of the first algorithm's value minus the second's, or
+            None if any value is not finite.
+        difference_half_width: The half-width of the 95% confidence interval of the difference
+            (Student's t), or None if there is only one seed or if ``difference`` is None.
+        ratio: The geometric mean of the first algorithm's value divided by the second's. It is None
+            unless all values are positive and finite.
+        ratio_interval: The 95% confidence interval ``(low, high)`` of the ratio (Student's t on the
+            logarithms), or None if there is only one seed or if ``ratio`` is None.
     """
 
     seeds: int
@@ -71,22 +80,30 @@ class Paired:
 
     @property
     def sign(self) -> int:
-        """The sign of the difference between the two algorithms (first minus second), if it is statistically significant.
+        """The sign of the difference between the two algorithms (first minus second), if it is
+        statistically significant.
 
-        It is -1 if the first algorithm's values are lower at the 95% level, and 1 if they are higher. It is 0 if the difference
-        is not significant, or if no confidence interval could be computed.
+        It is -1 if the first algorithm's values are lower at the 95% level, and 1 if they are
+        higher. It is 0 if the difference is not significant, or if no confidence interval
+        could be computed.
         """
         if self.difference is None or self.difference_half_width is None:
             return 0
-        return int(np.sign(self.difference)) if abs(self.difference) > self.difference_half_width else 0
+        return (
+            int(np.sign(self.difference))
+            if abs(self.difference) > self.difference_half_width
+            else 0
+        )
 
 
 def paired(first: ArrayLike, second: ArrayLike) -> Paired:
-    """Compare two algorithms seed by seed, and return their mean difference and ratio with 95% confidence intervals.
+    """Compare two algorithms seed by seed, and return their mean difference and ratio with 95%
+    confidence intervals.
 
     Args:
         first: The first algorithm's value of a metric for each seed, shape ``(seeds,)``.
-        second: The second algorithm's values for the same seeds in the same order, shape ``(seeds,)``.
+        second: The second algorithm's values for the same seeds in the same order,
+            shape ``(seeds,)``.
 
     Returns:
         The difference ``first - second`` and the ratio ``first / second``, as a :class:`Paired`.
@@ -95,7 +112,8 @@ def paired(first: ArrayLike, second: ArrayLike) -> Paired:
         InvalidInput: The arrays are empty, are not one-dimensional, or differ in length.
 
     Example:
-        The losses vary more between seeds than between the algorithms, but the first is significantly lower.
+        The losses vary more between seeds than between the algorithms, but the first is
+        significantly lower.
 
         >>> from decentral.analysis import paired
         >>> comparison = paired([0.30, 0.50, 0.40], [0.34, 0.55, 0.46])
@@ -119,19 +137,24 @@ def paired(first: ArrayLike, second: ArrayLike) -> Paired:
 
 
 def in_pairs(first: ArrayLike, second: ArrayLike) -> tuple[np.ndarray, np.ndarray]:
-    """Convert the per-seed values of two algorithms to float64 arrays of the same shape ``(seeds,)``."""
+    """Convert the per-seed values of two algorithms to float64 arrays of the same
+    shape ``(seeds,)``.
+    """
     first, second = (np.asarray(values, np.float64) for values in (first, second))
     if first.ndim != 1 or first.shape != second.shape or not first.size:
         raise Conflict(
             "seeds",
-            "A paired comparison needs one value per seed from each algorithm, but the arrays have the shapes "
-            f"{first.shape} and {second.shape}. Run both algorithms with the same seeds.",
+            "A paired comparison needs one value per seed from each algorithm, but the arrays "
+            f"have the shapes {first.shape} and {second.shape}. Run both algorithms "
+            "with the same seeds.",
         )
     return first, second
 
 
 def _known(mean: ArrayLike, half_width: ArrayLike) -> tuple[float | None, float | None]:
-    """Convert a mean and a half-width to Python floats for JSON, with None for a value that is not finite."""
+    """Convert a mean and a half-width to Python floats for JSON, with None for a value
+    that is not finite.
+    """
     return _finite_or_none(mean), _finite_or_none(half_width)
 
 
@@ -140,19 +163,25 @@ def _finite_or_none(value: ArrayLike) -> float | None:
 
 
 def final_metrics(metrics: Mapping[str, ArrayLike]) -> dict[str, dict[str, float | None]]:
-    """Return the mean over seeds of each metric's final value, with the half-width of its 95% confidence interval.
+    """Return the mean over seeds of each metric's final value, with the half-width of its 95%
+    confidence interval.
 
     Args:
-        metrics: The values of each metric by name, shape ``(seeds, evaluations)``, such as ``result.metrics``.
+        metrics: The values of each metric by name, shape ``(seeds, evaluations)``, such
+            as ``result.metrics``.
 
     Returns:
-        A dictionary that maps each metric's name to ``{"mean": ..., "half_width": ...}``. An unknown half-width, as for a single
-        seed, is None instead of NaN, so that the dictionary can be written as JSON.
+        A dictionary that maps each metric's name to ``{"mean": ..., "half_width": ...}``. An
+        unknown half-width, as for a single seed, is None instead of NaN, so that the dictionary can
+        be written as JSON.
     """
     final: dict[str, dict[str, float | None]] = {}
     for name, values in metrics.items():
         mean, half_width = mean_interval(np.atleast_2d(values)[:, -1])
-        final[name] = {"mean": float(mean), "half_width": None if np.isnan(half_width) else float(half_width)}
+        final[name] = {
+            "mean": float(mean),
+            "half_width": None if np.isnan(half_width) else float(half_width),
+        }
     return final
 
 
@@ -164,7 +193,8 @@ def slopes(x: ArrayLike, y: ArrayLike) -> np.ndarray:
 def decay_rate(x: ArrayLike, y: ArrayLike, where: ArrayLike = True) -> np.ndarray:
     """Fit the rate r of y = c exp(-r x) along the last axis, by least squares on log y.
 
-    The rate is NaN unless ``where`` selects at least two values, all of which are positive and finite.
+    The rate is NaN unless ``where`` selects at least two values, all of which are
+    positive and finite.
     """
     x, y, where = np.broadcast_arrays(np.asarray(x, np.float64), np.asarray(y, np.float64), where)
     with np.errstate(invalid="ignore", divide="ignore"):
@@ -174,7 +204,9 @@ def decay_rate(x: ArrayLike, y: ArrayLike, where: ArrayLike = True) -> np.ndarra
 
 
 AXES = ("time_s", "samples", "tokens", "epochs", "updates", "gradients", "exchanges", "bytes")
-"""The quantities, such as simulated time or bytes sent, in which the cost of reaching a target is reported."""
+"""The quantities, such as simulated time or bytes sent, in which the cost of reaching a
+target is reported.
+"""
 
 
 TIME_UNITS = {"seconds": 1.0, "minutes": 60.0, "hours": 3600.0}
@@ -182,40 +214,49 @@ TIME_UNITS = {"seconds": 1.0, "minutes": 60.0, "hours": 3600.0}
 
 
 def axis_metric(axis: str) -> tuple[str, float]:
-    """Return the metric and the divisor of a plot axis, such as ``("time_s", 3600.0)`` for hours."""
+    """Return the metric and the divisor of a plot axis, such as
+    ``("time_s", 3600.0)`` for hours.
+    """
     return ("time_s", TIME_UNITS[axis]) if axis in TIME_UNITS else (axis, 1.0)
 
 
 def time_to_target(
     x: ArrayLike, y: ArrayLike, target: float, direction: Direction = "below"
 ) -> np.ndarray | np.float64:
-    """Return the time, or any other cost ``x``, at which each seed's curve first reaches a target value.
+    """Return the time, or any other cost ``x``, at which each seed's curve first
+    reaches a target value.
 
-    The curve consists of records, each of which is one evaluation of the metric. The crossing is interpolated linearly between
-    the last record that misses the target and the first record that reaches it. The interpolation is linear in log y if the
-    target and both values of y are positive.
+    The curve consists of records, each of which is one evaluation of the metric. The crossing is
+    interpolated linearly between the last record that misses the target and the first record that
+    reaches it. The interpolation is linear in log y if the target and both values
+    of y are positive.
 
     Special cases are handled as follows:
 
-    - If the very first record already reaches the target, its ``x`` is returned, which is an upper bound.
+    - If the very first record already reaches the target, its ``x`` is returned, which
+      is an upper bound.
     - A curve counts as having reached the target even if it gets worse again later.
     - A record that is not finite never reaches the target and is not used for interpolation.
 
     Args:
-        x: The time or another non-decreasing cost at each evaluation, shape ``(evaluations,)`` or ``(seeds, evaluations)``.
+        x: The time or another non-decreasing cost at each evaluation, shape ``(evaluations,)``
+            or ``(seeds, evaluations)``.
         y: The metric at each evaluation, shape ``(evaluations,)`` or ``(seeds, evaluations)``.
         target: The value to reach.
-        direction: The condition for reaching it, which is ``"below"`` for y <= target or ``"above"`` for y >= target.
+        direction: The condition for reaching it, which is ``"below"`` for y <= target or
+            ``"above"`` for y >= target.
 
     Returns:
-        One value of ``x`` per seed, shape ``(seeds,)``, or a scalar for a single curve. It is ``inf`` for a seed that never
-        reaches the target (a censored observation).
+        One value of ``x`` per seed, shape ``(seeds,)``, or a scalar for a single curve. It is
+        ``inf`` for a seed that never reaches the target (a censored observation).
 
     Raises:
-        InvalidInput: The target is not finite, or the direction is neither ``"below"`` nor ``"above"``.
+        InvalidInput: The target is not finite, or the direction is neither ``"below"``
+            nor ``"above"``.
 
     Example:
-        The first seed reaches a loss of 0.1 halfway between two records on a log scale. The second never reaches it.
+        The first seed reaches a loss of 0.1 halfway between two records on a log scale. The second
+        never reaches it.
 
         >>> from decentral.analysis import time_to_target
         >>> time_s = [0.0, 10.0, 20.0]
@@ -228,7 +269,9 @@ def time_to_target(
         raise InvalidInput("target", target, "a finite number")
     x, y = np.broadcast_arrays(np.asarray(x, np.float64), np.asarray(y, np.float64))
     if y.ndim == 2:
-        return np.array([time_to_target(*curve, target, direction) for curve in zip(x, y, strict=True)])
+        return np.array(
+            [time_to_target(*curve, target, direction) for curve in zip(x, y, strict=True)]
+        )
     finite = np.isfinite(x) & np.isfinite(y)
     meets_target = y <= target if direction == "below" else y >= target
     reached = np.flatnonzero(finite & meets_target)
@@ -242,11 +285,17 @@ def time_to_target(
     if goal > 0 and (ends > 0).all():
         ends = np.log(ends)
         goal = np.log(goal)
-    return x[crossing - 1] + (x[crossing] - x[crossing - 1]) * (goal - ends[0]) / (ends[1] - ends[0])
+    return x[crossing - 1] + (x[crossing] - x[crossing - 1]) * (goal - ends[0]) / (
+        ends[1] - ends[0]
+    )
 
 
-def missing_and_mean(values: ArrayLike | Sequence[float | None], sign: int = 1) -> tuple[int, float]:
-    """Return a sort key: the number of unknown values, then ``sign`` times the mean of the others."""
+def missing_and_mean(
+    values: ArrayLike | Sequence[float | None], sign: int = 1
+) -> tuple[int, float]:
+    """Return a sort key: the number of unknown values, then ``sign`` times the
+    mean of the others.
+    """
     values = np.asarray(values, np.float64)
     known = values[np.isfinite(values)]
     score = sign * float(known.mean()) if known.size else math.inf
@@ -257,17 +306,20 @@ def time_to_target_summary(times: ArrayLike) -> dict[str, float | None]:
     """Summarize the times to a target over several seeds, some of which may not have reached it.
 
     Args:
-        times: The result of :func:`time_to_target`, shape ``(seeds,)``, with ``inf`` for seeds that did not reach the target.
+        times: The result of :func:`time_to_target`, shape ``(seeds,)``, with ``inf`` for seeds that
+            did not reach the target.
 
     Returns:
         A dictionary with the following keys. A value that is unknown or infinite is None.
 
-        - ``seeds`` is the number of seeds, and ``reached`` is the number of seeds that reached the target.
-        - ``mean`` and ``half_width`` give the mean time and its 95% confidence interval. They are None unless all seeds reached
-          the target.
-        - ``mean_of_reached`` and ``half_width_of_reached`` use only the seeds that reached the target. This mean is optimistic,
-          because the slowest seeds are left out.
-        - ``median`` is the median over all seeds, counting an infinite time for each seed that missed the target.
+        - ``seeds`` is the number of seeds, and ``reached`` is the number of seeds that
+          reached the target.
+        - ``mean`` and ``half_width`` give the mean time and its 95% confidence interval. They are
+          None unless all seeds reached the target.
+        - ``mean_of_reached`` and ``half_width_of_reached`` use only the seeds that reached the
+          target. This mean is optimistic, because the slowest seeds are left out.
+        - ``median`` is the median over all seeds, counting an infinite time for each seed that
+          missed the target.
     """
     times = np.atleast_1d(np.asarray(times, np.float64))
     reached = times[np.isfinite(times)]

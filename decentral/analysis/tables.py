@@ -1,7 +1,8 @@
 """Tables of results as text, LaTeX, Markdown, HTML, CSV or JSON.
 
-In the first four, all numbers of a column share one format and one unit. CSV and JSON keep the raw values. This module does
-not decide which value is best. A mean that the caller has marked with ``"best": True`` is bold in LaTeX and HTML.
+In the first four, all numbers of a column share one format and one unit. CSV and JSON keep the raw
+values. This module does not decide which value is best. A mean that the caller has marked with
+``"best": True`` is bold in LaTeX and HTML.
 """
 
 from __future__ import annotations
@@ -23,7 +24,8 @@ from decentral.errors import InvalidInput, printable, suggest
 TableFormat = Literal["text", "latex", "markdown", "html", "csv", "json"]
 FORMATS = get_args(TableFormat)
 Value = str | float | None | Mapping[str, float | None]
-"""The content of a cell: text, a number, ``None`` if it is unknown, or ``{"mean": ..., "half_width": ...}``.
+"""The content of a cell: text, a number, ``None`` if it is unknown,
+or ``{"mean": ..., "half_width": ...}``.
 
 A mean may also have the entry ``"best": True``.
 """
@@ -35,7 +37,8 @@ class Column(NamedTuple):
 
     Attributes:
         heading: The heading, without a unit.
-        quantity: ``"bytes"``, ``"seconds"`` or ``"count"`` if the values are to be shown in a suitable unit, or an empty string.
+        quantity: ``"bytes"``, ``"seconds"`` or ``"count"`` if the values are to be shown in a
+            suitable unit, or an empty string.
     """
 
     heading: str
@@ -63,7 +66,10 @@ COLUMNS = {
     "rounds": Column("rounds", "count"),
     "time_s": Column("simulated time", "seconds"),
 }
-"""The columns of the metrics that a comparison includes by default. Any other metric has its key as its heading."""
+"""The columns of the metrics that a comparison includes by default.
+
+Any other metric has its key as its heading.
+"""
 _OTHER_HEADINGS = {
     "target_metric": "target metric",
     "target": "target value",
@@ -76,7 +82,10 @@ _OTHER_HEADINGS = {
 
 
 def column_of(key: str, target: str = "target") -> Column:
-    """Describe the column ``key``. ``target`` names the target in headings such as "time to loss 0.1"."""
+    """Describe the column ``key``.
+
+    ``target`` names the target in headings such as "time to loss 0.1".
+    """
     if key.endswith("_minus_best"):
         column = column_of(key.removesuffix("_minus_best"), target)
         return column._replace(heading=f"{column.heading} minus best")
@@ -88,25 +97,37 @@ def column_of(key: str, target: str = "target") -> Column:
 
 
 def format_interval(mean: float, half_width: float | None = None) -> str:
-    """Return a mean and the half-width of its confidence interval as text, such as ``"0.9512 ± 0.0012"``.
+    """Return a mean and the half-width of its confidence interval as text, such
+    as ``"0.9512 ± 0.0012"``.
 
     The number format depends on the values:
 
-    - Normally, the half-width has two significant digits, and the mean is rounded to the same decimal place.
-    - Without a half-width, an integer is written in full, and any other number has four significant digits.
-    - Outside the range from 0.001 to 10,000,000, both numbers share an exponent, as in ``"(1.235 ± 0.034)e-07"``.
-    - A half-width below a millionth of the mean has its own exponent, as in ``"0.2028720 ± 2.3e-15"``.
+    - Normally, the half-width has two significant digits, and the mean is rounded to the
+      same decimal place.
+    - Without a half-width, an integer is written in full, and any other number has four
+      significant digits.
+    - Outside the range from 0.001 to 10,000,000, both numbers share an exponent, as
+      in ``"(1.235 ± 0.034)e-07"``.
+    - A half-width below a millionth of the mean has its own exponent, as
+      in ``"0.2028720 ± 2.3e-15"``.
 
     Args:
         mean: The mean, or any other number.
         half_width: Half the width of the interval. None or NaN means that it is unknown.
     """
     if half_width is not None and 0 < half_width < 1e-6 * abs(mean) < math.inf:
-        return f"{mean:.7g} ± {half_width:.1e}"  # The rule below would print every digit of the mean.
-    if half_width is not None and math.isfinite(mean) and math.isfinite(half_width) and half_width > 0:
+        # The rule below would print every digit of the mean.
+        return f"{mean:.7g} ± {half_width:.1e}"
+    if (
+        half_width is not None
+        and math.isfinite(mean)
+        and math.isfinite(half_width)
+        and half_width > 0
+    ):
         leading_exponent = max(_exponent(mean, digits=2), _exponent(half_width, digits=2))
         shared_exponent = 0 if -3 <= leading_exponent < 7 else leading_exponent
-        last_digit = _exponent(half_width, digits=2) - 1  # The power of ten of the last printed digit.
+        # The power of ten of the last printed digit.
+        last_digit = _exponent(half_width, digits=2) - 1
         decimals = max(0, shared_exponent - last_digit)
         # Adding 0.0 turns -0.0 into 0.0.
         mean, half_width = (
@@ -126,7 +147,9 @@ def format_interval(mean: float, half_width: float | None = None) -> str:
 
 
 def _exponent(value: float, digits: int) -> int:
-    """Return the power of ten of a value's first digit, after rounding it to ``digits`` significant digits."""
+    """Return the power of ten of a value's first digit, after rounding it to ``digits``
+    significant digits.
+    """
     return int(f"{value:.{digits - 1}e}".split("e")[1])
 
 
@@ -140,21 +163,24 @@ def comparison_table(
     """Format the summary values of several algorithms as a table with one row per algorithm.
 
     Args:
-        summaries: A nested dictionary ``{algorithm name: {column key: value}}``. Columns appear in the order of their first
-            occurrence. If there is a column ``"algorithm"``, its values label the rows instead of the algorithm names. Each value
-            is one of:
+        summaries: A nested dictionary ``{algorithm name: {column key: value}}``. Columns appear in
+            the order of their first occurrence. If there is a column ``"algorithm"``, its values
+            label the rows instead of the algorithm names. Each value is one of:
 
             - Text or a number.
             - ``None``, for an unknown value.
-            - A mean with its confidence interval, as ``{"mean": ..., "half_width": ...}``. Add ``"best": True`` to print it in
-              bold, or ``"is_upper_bound": True`` to print "<" before it.
-        format: One of ``"text"``, ``"latex"`` (which needs booktabs), ``"markdown"``, ``"html"``, ``"csv"`` and ``"json"``
-            (a list of rows). CSV and JSON keep the column keys and every digit. The other formats round all numbers of a
-            column in the same way. They also give standard metrics a descriptive heading and a readable unit,
-            such as "sent (MB)" for ``"bytes"``.
+            - A mean with its confidence interval, as ``{"mean": ..., "half_width": ...}``. Add
+              ``"best": True`` to print it in bold, or ``"is_upper_bound": True`` to
+              print "<" before it.
+        format: One of ``"text"``, ``"latex"`` (which needs booktabs), ``"markdown"``, ``"html"``,
+            ``"csv"`` and ``"json"`` (a list of rows). CSV and JSON keep the column keys and every
+            digit. The other formats round all numbers of a column in the same way. They also give
+            standard metrics a descriptive heading and a readable unit, such as "sent (MB)"
+            for ``"bytes"``.
         first: The heading of the first column, which holds the names of the rows.
-        columns: Custom headings and units for text, LaTeX and HTML, as a dictionary from column keys to
-            ``Column(heading, quantity)`` objects. The quantity, such as ``"bytes"`` or ``"seconds"``, determines the unit.
+        columns: Custom headings and units for text, LaTeX and HTML, as a dictionary from column
+            keys to ``Column(heading, quantity)`` objects. The quantity, such as ``"bytes"`` or
+            ``"seconds"``, determines the unit.
 
     Returns:
         The table, ending in a newline.
@@ -164,7 +190,10 @@ def comparison_table(
 
     Example:
         >>> from decentral.analysis import comparison_table
-        >>> print(comparison_table({"gossip": {"bytes": {"mean": 23_889_300, "half_width": 3_600}}}), end="")
+        >>> print(
+        ...     comparison_table({"gossip": {"bytes": {"mean": 23_889_300, "half_width": 3_600}}}),
+        ...     end="",
+        ... )
         algorithm       sent (MB)
         ---------  --------------
         gossip     23.889 ± 0.004
@@ -195,18 +224,24 @@ class _Cell(NamedTuple):
 
 def _printed_column(column: Column, values: Sequence[Value]) -> list[_Cell]:
     """Return the heading and the cells of a column, with one unit and one number format."""
-    # Cells with a finite number become pairs (mean, half-width or None), and are formatted together.
+    # Cells with a finite number become pairs (mean, half-width or None), and are
+    # formatted together.
     means = [_finite_mean(value) for value in values]
     interval_of_row = {row: pair for row, pair in enumerate(means) if pair is not None}
     largest = max((abs(mean) for mean, _ in interval_of_row.values()), default=0.0)
     _, divisor, unit = unit_for(largest, column.quantity)
     scaled = [
-        (mean / divisor, half_width and half_width / divisor) for mean, half_width in interval_of_row.values()
+        (mean / divisor, half_width and half_width / divisor)
+        for mean, half_width in interval_of_row.values()
     ]
     text_of_row = dict(zip(interval_of_row, _common_format(scaled), strict=True))
     suffix = f" ({unit})" if unit else ""
     # The heading may already end in the unit, which must not appear twice.
-    cells = [_Cell(format_value(column.heading.removesuffix(suffix) + suffix), names_row=column.names_row)]
+    cells = [
+        _Cell(
+            format_value(column.heading.removesuffix(suffix) + suffix), names_row=column.names_row
+        )
+    ]
     for row, value in enumerate(values):
         is_best = isinstance(value, Mapping) and bool(value.get("best"))
         text = text_of_row[row] if row in text_of_row else format_value(value)
@@ -235,7 +270,9 @@ def _finite_mean(value: Value) -> tuple[float, float | None] | None:
 
 def _common_format(pairs: Sequence[tuple[float, float | None]]) -> list[str]:
     """Format the pairs of a column as ``mean ± half-width``, all with the same decimals."""
-    magnitudes = [max(abs(mean), half_width or 0.0) for mean, half_width in pairs if mean or half_width]
+    magnitudes = [
+        max(abs(mean), half_width or 0.0) for mean, half_width in pairs if mean or half_width
+    ]
     smallest = min(magnitudes, default=1.0)
     largest = max(magnitudes, default=1.0)
     # Integers are written in full while float64 holds them exactly. The flag "z" prints -0 as 0.
@@ -246,7 +283,8 @@ def _common_format(pairs: Sequence[tuple[float, float | None]]) -> list[str]:
         mean_format = "z.3e"
         half_width_format = ".1e"
     else:
-        # The largest value gets at most six significant digits, unless the smallest would then have fewer than two.
+        # The largest value gets at most six significant digits, unless the smallest would then
+        # have fewer than two.
         max_decimals = max(_decimals(largest, 6), _decimals(smallest, 2))
         useful_decimals = max(_useful_decimals(mean, half_width) for mean, half_width in pairs)
         mean_format = half_width_format = f"z.{min(max_decimals, useful_decimals)}f"
@@ -267,12 +305,17 @@ def _useful_decimals(mean: float, half_width: float | None) -> int:
 
 
 def _decimals(value: float, digits: int) -> int:
-    """Return the number of decimal places that are needed to print ``value`` with ``digits`` significant digits."""
+    """Return the number of decimal places that are needed to print ``value`` with ``digits``
+    significant digits.
+    """
     return max(0, digits - 1 - _exponent(value, digits))
 
 
 def format_value(value: Value) -> str:
-    """Format one table cell on its own, without the number format of its column. An unknown value gives an empty string."""
+    """Format one table cell on its own, without the number format of its column.
+
+    An unknown value gives an empty string.
+    """
     if isinstance(value, Mapping):
         mean = value["mean"]
         return "" if mean is None else format_interval(mean, value.get("half_width"))
@@ -287,7 +330,9 @@ def text_width() -> int:
 
 
 def wrapped(text: str, prefix: str = "", indent: str = "  ") -> str:
-    """Wrap a paragraph at spaces, with ``prefix`` on each line and ``indent`` after it on all but the first."""
+    """Wrap a paragraph at spaces, with ``prefix`` on each line and ``indent`` after it on
+    all but the first.
+    """
     return textwrap.fill(
         text,
         text_width(),
@@ -299,7 +344,10 @@ def wrapped(text: str, prefix: str = "", indent: str = "  ") -> str:
 
 
 def _text(rows: Sequence[Sequence[_Cell]]) -> str:
-    """Align the columns. Those that do not fit the terminal follow in further blocks, which repeat the names."""
+    """Align the columns.
+
+    Those that do not fit the terminal follow in further blocks, which repeat the names.
+    """
     columns = []
     for heading, *cells in zip(*rows, strict=True):
         texts = [heading.text, *(cell.text or "-" for cell in cells)]
@@ -322,14 +370,17 @@ def _latex(rows: Sequence[Sequence[_Cell]]) -> str:
 
     def escape(text: str) -> str:
         special = {
-            "[": "{[}",  # At the start of a row, LaTeX would read it as an argument of the previous line break.
+            # At the start of a row, LaTeX would read it as an argument of the previous line break.
+            "[": "{[}",
             "*": "{*}",
             "\\": r"\textbackslash{}",
             "~": r"\textasciitilde{}",
             "^": r"\textasciicircum{}",
             "²": "$^2$",
         }
-        return re.sub(r"[\\~^&%$#_{}²[*]", lambda match: special.get(match[0], "\\" + match[0]), text)
+        return re.sub(
+            r"[\\~^&%$#_{}²[*]", lambda match: special.get(match[0], "\\" + match[0]), text
+        )
 
     def cell_to_latex(cell: _Cell) -> str:
         if not cell.is_number:
@@ -365,7 +416,9 @@ def _html(rows: Sequence[Sequence[_Cell]]) -> str:
         return f'<{tag} style="text-align:{side};white-space:nowrap">{text}</{tag}>'
 
     def line(row: Sequence[_Cell], tag: str = "td") -> str:
-        cells = (source(cell, "right" if column else "left", tag) for column, cell in enumerate(row))
+        cells = (
+            source(cell, "right" if column else "left", tag) for column, cell in enumerate(row)
+        )
         return f"<tr>{''.join(cells)}</tr>"
 
     body = "\n".join(map(line, rows[1:]))
@@ -374,7 +427,9 @@ def _html(rows: Sequence[Sequence[_Cell]]) -> str:
 
 def _csv(columns: Sequence[str], rows: Sequence[Row]) -> str:
     """Return the rows as CSV, with two columns for a mean and its half-width."""
-    interval_columns = {column for row in rows for column in columns if isinstance(row[column], Mapping)}
+    interval_columns = {
+        column for row in rows for column in columns if isinstance(row[column], Mapping)
+    }
     header = []
     lines = [[] for _ in rows]
     for column in columns:
@@ -387,7 +442,9 @@ def _csv(columns: Sequence[str], rows: Sequence[Row]) -> str:
             else:
                 line.append(value)
     file = io.StringIO()
-    csv.writer(file, lineterminator="\n").writerows(map(_no_formula, line) for line in (header, *lines))
+    csv.writer(file, lineterminator="\n").writerows(
+        map(_no_formula, line) for line in (header, *lines)
+    )
     return file.getvalue()
 
 
@@ -404,7 +461,10 @@ def _json(columns: Sequence[str], rows: Sequence[Row]) -> str:
             return value
         return float(value) if math.isfinite(value) else None
 
-    return json.dumps([{column: plain(row[column]) for column in columns} for row in rows], indent=2) + "\n"
+    return (
+        json.dumps([{column: plain(row[column]) for column in columns} for row in rows], indent=2)
+        + "\n"
+    )
 
 
 _PRINTED_FORMATS = {"text": _text, "latex": _latex, "markdown": _markdown, "html": _html}

@@ -73,7 +73,13 @@ def _spread(values: np.ndarray) -> dict[str, float | None]:
     if not values.size:
         return dict.fromkeys(("mean", "min", "median", "p95", "max"))
     minimum, median, p95, maximum = np.percentile(values, [0, 50, 95, 100]).tolist()
-    return {"mean": float(values.mean()), "min": minimum, "median": median, "p95": p95, "max": maximum}
+    return {
+        "mean": float(values.mean()),
+        "min": minimum,
+        "median": median,
+        "p95": p95,
+        "max": maximum,
+    }
 
 
 def trace_table(traces: Mapping[str, Trace]) -> str:
@@ -86,10 +92,15 @@ def trace_table(traces: Mapping[str, Trace]) -> str:
         quantities = _quantities(trace)
         event_rows |= _event_rows(name, trace)
         spread_rows |= _spread_rows(name, trace, quantities)
-        totals += f"{name}: {trace.messages_of_events.sum()} messages sent, {quantities['lost'].sum()} lost\n"
+        totals += (
+            f"{name}: {trace.messages_of_events.sum()} messages sent, "
+            f"{quantities['lost'].sum()} lost\n"
+        )
         totals += f"{name}: hash {', '.join(digest[:12] for digest in trace.hashes)}\n"
         if trace.has_stages:
-            stage_tables += f"\n{name}, seed {trace.seed_runs[0].seed}\n{_stage_table(trace.of_seed(0))}"
+            stage_tables += (
+                f"\n{name}, seed {trace.seed_runs[0].seed}\n{_stage_table(trace.of_seed(0))}"
+            )
     event_table = comparison_table(event_rows, first="trace, event type")
     spread_table = comparison_table(spread_rows, first="trace, quantity")
     return f"{event_table}\n{spread_table}\n{totals}{stage_tables}"
@@ -98,7 +109,10 @@ def trace_table(traces: Mapping[str, Trace]) -> str:
 def _event_rows(name: str, trace: Trace) -> dict[str, Row]:
     seconds = sum(seed_run.horizon_s for seed_run in trace.seed_runs)
     return {
-        f"{name}, {op}": {"events": events, "events per second": events / seconds if seconds else None}
+        f"{name}, {op}": {
+            "events": events,
+            "events per second": events / seconds if seconds else None,
+        }
         for op, events in trace.counts.items()
         if events
     }
@@ -130,7 +144,9 @@ def _stage_table(trace: Trace) -> str:
     delayed = delays(trace)
     peak_batches = in_flight(trace).batches.max(0)
     stage_of_pass = delayed.worker % delayed.shape[1]
-    busy_share = (utilization(trace).compute_s / (trace.horizon_s or 1.0)).reshape(delayed.shape).mean(0)
+    busy_share = (
+        (utilization(trace).compute_s / (trace.horizon_s or 1.0)).reshape(delayed.shape).mean(0)
+    )
     rows = {}
     for stage, steady_delay in enumerate(delayed.steady().mean(0)):
         seconds = delayed.seconds[stage_of_pass == stage]

@@ -53,7 +53,10 @@ def add_imports(parser: argparse.ArgumentParser) -> None:
         dest="imports",
         metavar="MODULE",
         action="append",
-        help="import a module by name or path, so that specs can use the components that it registers (repeatable)",
+        help=(
+            "import a module by name or path, so that specs can use the components that it "
+            "registers (repeatable)"
+        ),
     )
 
 

@@ -43,11 +43,16 @@ def _add_topology(commands: Commands) -> None:
         help="a named graph (see: decentral list topologies), a graph file, or a spec file",
     )
     parser.add_argument("--n", type=int, help="the number of workers")
-    parser.add_argument("--rate", type=float, help="exchanges per worker and unit of time (default: 1)")
+    parser.add_argument(
+        "--rate", type=float, help="exchanges per worker and unit of time (default: 1)"
+    )
     parser.add_argument(
         "--rates",
         metavar="RULE",
-        help="how the exchange rate is divided among the edges: uniform, degree, or optimal (minimizes chi_1 chi_2)",
+        help=(
+            "how the exchange rate is divided among the edges: uniform, degree, or optimal "
+            "(minimizes chi_1 chi_2)"
+        ),
     )
     add_overrides(parser, "degree=6 (with a spec: topology.degree=6)")
     parser.add_argument("--json", action="store_true", help="print JSON")
@@ -59,13 +64,17 @@ def _add_cost(commands: Commands) -> None:
         commands,
         "cost",
         estimate_cost,
-        "estimate the cost of training methods on a real cluster: tokens/s, MFU, memory, energy, money",
+        "estimate the cost of training methods on a real cluster: tokens/s, MFU, "
+        "memory, energy, money",
     )
     _add_training_arguments(parser)
     parser.add_argument(
         "--crossover",
         action="store_true",
-        help="instead of the table, find the size of a model from which optical feedback beats backpropagation",
+        help=(
+            "instead of the table, find the size of a model from which optical feedback "
+            "beats backpropagation"
+        ),
     )
     parser.add_argument(
         "--search",
@@ -86,7 +95,9 @@ def _add_cost(commands: Commands) -> None:
         help="find the largest value of a key that fits into memory, e.g. cluster.model.layers",
     )
     parser.add_argument(
-        "--sensitivity", action="store_true", help="show how the result depends on each hardware parameter"
+        "--sensitivity",
+        action="store_true",
+        help="show how the result depends on each hardware parameter",
     )
     parser.add_argument(
         "--utilization",
@@ -97,7 +108,10 @@ def _add_cost(commands: Commands) -> None:
     parser.add_argument(
         "--plot",
         metavar="FILE",
-        help="draw the breakdown of the time, or the curves of --utilization or --crossover (PNG, PDF, SVG)",
+        help=(
+            "draw the breakdown of the time, or the curves of --utilization or "
+            "--crossover (PNG, PDF, SVG)"
+        ),
     )
 
 
@@ -115,7 +129,10 @@ def _add_plan(commands: Commands) -> None:
         nargs="+",
         action="extend",
         default=[],
-        help="a method's measured tokens over those of all-reduce, e.g. gossip=1.2, or the range gossip=[1.1,1.3]",
+        help=(
+            "a method's measured tokens over those of all-reduce, e.g. gossip=1.2, or the "
+            "range gossip=[1.1,1.3]"
+        ),
     )
 
 
@@ -124,7 +141,10 @@ def _add_training_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "spec",
         metavar="CLUSTER|SPEC",
-        help="a graph, a cluster or a spec, as a file or a name (see: decentral list networks, decentral list cost_specs)",
+        help=(
+            "a graph, a cluster or a spec, as a file or a name (see: decentral list networks, "
+            "decentral list cost_specs)"
+        ),
     )
     parser.add_argument(
         "--model", help="a size such as 7b, a name such as llama3_8b, or a Hugging Face config.json"
@@ -157,7 +177,9 @@ def _add_training_arguments(parser: argparse.ArgumentParser) -> None:
 def _overrides(options: argparse.Namespace) -> list[str]:
     """Return the overrides that ``--model``, ``--devices`` and ``--set`` stand for."""
     shorthands = {"cluster.model": options.model, "cluster.devices": options.devices}
-    expanded = [f"{key}={json.dumps(value)}" for key, value in shorthands.items() if value is not None]
+    expanded = [
+        f"{key}={json.dumps(value)}" for key, value in shorthands.items() if value is not None
+    ]
     return [*expanded, *options.set]
 
 
@@ -199,15 +221,23 @@ def topology(options: argparse.Namespace) -> None:
 
 
 def _graph_arguments(name: str, overrides: list[str]) -> tuple[dict[str, Any], Any]:
-    """Return the table of a named graph, a network or the graph of a spec, and the cluster that goes with it."""
+    """Return the table of a named graph, a network or the graph of a spec, and the cluster
+    that goes with it.
+    """
     from decentral._internal.config.overrides import packaged, read_tables
     from decentral.cluster.file import cluster_names
     from decentral.cluster.network import is_network, topology_table
     from decentral.topology import DIRECTED, TOPOLOGIES
 
     graph_builders = TOPOLOGIES | DIRECTED
-    is_cluster_file = name.endswith(".toml") and bool(read_tables(name).keys() & {"graph", "links", "file"})
-    if name in graph_builders or is_cluster_file or (is_network(name) and not name.endswith(".toml")):
+    is_cluster_file = name.endswith(".toml") and bool(
+        read_tables(name).keys() & {"graph", "links", "file"}
+    )
+    if (
+        name in graph_builders
+        or is_cluster_file
+        or (is_network(name) and not name.endswith(".toml"))
+    ):
         overrides = [
             text if text.startswith(("topology.", "cluster.", "cluster=")) else f"topology.{text}"
             for text in overrides
@@ -218,13 +248,20 @@ def _graph_arguments(name: str, overrides: list[str]) -> tuple[dict[str, Any], A
     else:
         known = [*graph_builders, *cluster_names(), *packaged("experiments")]
         raise InvalidInput(
-            "topology", name, "a named graph or network, a graph file, or a spec", suggest(name, known)
+            "topology",
+            name,
+            "a named graph or network, a graph file, or a spec",
+            suggest(name, known),
         )
 
     arguments = topology_table(tables.get("topology"))
     if not isinstance(arguments, dict) or "kind" not in arguments:
-        advice = 'This spec does not name a graph. Add, for example, kind = "ring" under [topology].'
-        raise InvalidInput("topology", name, "a spec with a [topology] table that sets kind", advice)
+        advice = (
+            'This spec does not name a graph. Add, for example, kind = "ring" under [topology].'
+        )
+        raise InvalidInput(
+            "topology", name, "a spec with a [topology] table that sets kind", advice
+        )
     build_graph = graph_builders.get(str(arguments["kind"]))
     if build_graph and "seed" in inspect.signature(build_graph).parameters:
         # A random graph uses the spec's seed, unless it has its own.
@@ -235,8 +272,8 @@ def _graph_arguments(name: str, overrides: list[str]) -> tuple[dict[str, Any], A
 def _graph_summary(arguments: dict[str, Any], cluster: Any, rate: float | None) -> dict[str, Any]:
     """Return a graph's constants. If its edge rates are not uniform, add those of uniform rates.
 
-    ``rate`` is the number of exchanges per worker and unit of time. Plain gossip needs a time of order chi_1
-    to reach consensus, and accelerated gossip one of order sqrt(chi_1 chi_2).
+    ``rate`` is the number of exchanges per worker and unit of time. Plain gossip needs a time of
+    order chi_1 to reach consensus, and accelerated gossip one of order sqrt(chi_1 chi_2).
     """
     from decentral.cluster.network import topology_of_table
     from decentral.topology import DIRECTED, named, named_directed
@@ -277,7 +314,9 @@ def estimate_cost(options: argparse.Namespace) -> None:
     if options.crossover:
         _print_crossover(options)
         return
-    report = compare_methods(options.spec, algorithms=options.algorithms, overrides=_overrides(options))
+    report = compare_methods(
+        options.spec, algorithms=options.algorithms, overrides=_overrides(options)
+    )
     available = {
         "why": lambda: what_if.why(report),
         "search": lambda: what_if.search(report),
@@ -285,7 +324,9 @@ def estimate_cost(options: argparse.Namespace) -> None:
         "most": lambda: what_if.most(report, options.most),
         "sensitivity": lambda: what_if.sensitivity(report),
     }
-    sections = {option: analyze() for option, analyze in available.items() if getattr(options, option)}
+    sections = {
+        option: analyze() for option, analyze in available.items() if getattr(options, option)
+    }
     if options.utilization is not None:
         sections["utilization"] = needed_bandwidth(report, options.utilization)
     if options.json:
@@ -300,7 +341,9 @@ def estimate_cost(options: argparse.Namespace) -> None:
             raise Conflict("--plot", "No method fits into memory, so there is nothing to draw.")
         name = report.methods.cluster.name
         if options.utilization is not None:
-            curves = {method: values["curve"] for method, values in sections["utilization"].values.items()}
+            curves = {
+                method: values["curve"] for method, values in sections["utilization"].values.items()
+            }
             figure = utilization_figure(name, curves, options.utilization)
         else:
             figure = breakdown_figure(name, report.parts_s(), what_if.PART_LABELS)
@@ -314,7 +357,9 @@ def _print_crossover(options: argparse.Namespace) -> None:
 
     for option in ("algorithms", "why", "search", "against", "most", "sensitivity", "utilization"):
         if getattr(options, option):
-            raise Conflict(f"--{option}", "This option concerns one model. Use it without --crossover.")
+            raise Conflict(
+                f"--{option}", "This option concerns one model. Use it without --crossover."
+            )
     section = crossover(options.spec, _overrides(options))
     if options.json:
         print(json.dumps({**section.values, "notes": section.notes}, indent=2))

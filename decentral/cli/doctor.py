@@ -18,7 +18,10 @@ FAULTY = {
 def add_commands(commands: Commands) -> None:
     """Add the subcommand ``doctor`` to the command-line parser."""
     add_command(
-        commands, "doctor", doctor, "print versions and devices, and test each framework on each device"
+        commands,
+        "doctor",
+        doctor,
+        "print versions and devices, and test each framework on each device",
     )
 
 
@@ -42,11 +45,16 @@ def examine() -> tuple[str, bool]:
     except (AssertionError, RuntimeError) as error:
         # Without a GPU, JAX_PLATFORMS=cuda gives an empty AssertionError.
         return (
-            f"FAULT: JAX found no usable device with JAX_PLATFORMS={os.environ.get('JAX_PLATFORMS', '')}. Install the JAX "
-            f"build and the driver for that platform, or unset the variable to use the CPU. JAX reported: {error!r}\n"
+            "FAULT: JAX found no usable device with "
+            f"JAX_PLATFORMS={os.environ.get('JAX_PLATFORMS', '')}. Install the JAX build and the "
+            "driver for that platform, or unset the variable to use the CPU. JAX "
+            f"reported: {error!r}\n"
         ), False
     installation = provenance(None)
-    lines = [f"{name:<12}{version or 'not installed'}" for name, version in installation["versions"].items()]
+    lines = [
+        f"{name:<12}{version or 'not installed'}"
+        for name, version in installation["versions"].items()
+    ]
     device = installation["device"]
     lines.append(f"{'device':<12}{device['count']} x {device['kind']} ({device['platform']})")
     lines.append(
@@ -57,20 +65,30 @@ def examine() -> tuple[str, bool]:
         "jax and jaxlib": _version_fault(installation["versions"]),
         "batched product": _batched_product_fault(),
     }
-    if gpus.visible_gpus() and not os.environ.get("JAX_PLATFORMS") and jax.default_backend() == "cpu":
+    if (
+        gpus.visible_gpus()
+        and not os.environ.get("JAX_PLATFORMS")
+        and jax.default_backend() == "cpu"
+    ):
         faults["GPU"] = (
-            f"This machine has a GPU, but JAX and PyTorch models are trained on the CPU. {gpus.INSTALL_CUDA} "
-            "If you want the CPU, set JAX_PLATFORMS=cpu."
+            "This machine has a GPU, but JAX and PyTorch models are trained on the CPU. "
+            f"{gpus.INSTALL_CUDA} If you want the CPU, set JAX_PLATFORMS=cpu."
         )
     faults |= training_faults()
     lines.append("")
-    lines += [f"{name:<20}{'ok' if fault is None else 'FAULT: ' + fault}" for name, fault in faults.items()]
+    lines += [
+        f"{name:<20}{'ok' if fault is None else 'FAULT: ' + fault}"
+        for name, fault in faults.items()
+    ]
     return "\n".join(lines) + "\n", all(fault is None for fault in faults.values())
 
 
 def _version_fault(versions: dict[str, str | None]) -> str | None:
     faulty = {versions.get(package) for package in ("jax", "jaxlib")} & set(FAULTY)
-    advice = "run: pip install --upgrade 'jax!=0.10.2,!=0.11.0,!=0.11.1' 'jaxlib!=0.10.2,!=0.11.0,!=0.11.1'"
+    advice = (
+        "run: pip install --upgrade "
+        "'jax!=0.10.2,!=0.11.0,!=0.11.1' 'jaxlib!=0.10.2,!=0.11.0,!=0.11.1'"
+    )
     faults = [f"{version} {FAULTY[version]}" for version in sorted(map(str, faulty))]
     return "; ".join([*faults, advice]) if faults else None
 
@@ -90,5 +108,6 @@ def _batched_product_fault() -> str | None:
     if not wrong:
         return None
     return (
-        f"{wrong} of {len(rows)} results of a test computation are wrong. Install another version of jaxlib."
+        f"{wrong} of {len(rows)} results of a test computation are wrong. Install another "
+        "version of jaxlib."
     )

@@ -29,9 +29,13 @@ def add_commands(commands: Commands) -> None:
         commands, "list", list_names, "list the names that a spec can use, or print a packaged spec"
     )
     parser.set_defaults(compiles=False)
-    parser.add_argument("what", nargs="?", choices=LISTED, help="the category to list (default: all)")
     parser.add_argument(
-        "name", nargs="?", help="print this packaged spec or network with its comments, to start from"
+        "what", nargs="?", choices=LISTED, help="the category to list (default: all)"
+    )
+    parser.add_argument(
+        "name",
+        nargs="?",
+        help="print this packaged spec or network with its comments, to start from",
     )
     add_imports(parser)
 
@@ -43,14 +47,20 @@ def add_commands(commands: Commands) -> None:
     parser.add_argument(
         "--to", metavar="FOLDER", default="data", help="the parent of its folder (default: data)"
     )
-    parser.add_argument("--mirror", metavar="URL", help="another address that has the original files")
+    parser.add_argument(
+        "--mirror", metavar="URL", help="another address that has the original files"
+    )
 
 
 def download(options: argparse.Namespace) -> None:
     """Run ``decentral download``, which prints the folder of the data set."""
     from decentral.data import images
 
-    print(images.download(check_choice("NAME", options.name, images.IMAGE_SETS), options.to, options.mirror))
+    print(
+        images.download(
+            check_choice("NAME", options.name, images.IMAGE_SETS), options.to, options.mirror
+        )
+    )
 
 
 def list_names(options: argparse.Namespace) -> None:
@@ -71,7 +81,11 @@ def list_names(options: argparse.Namespace) -> None:
         entries = _entries(category)
         width = max(map(len, entries), default=0)
         for name, line in entries.items():
-            print(wrapped(f"{name:<{width}}  {' '.join(line.split())}", "  ", indent=" " * (width + 2)))
+            print(
+                wrapped(
+                    f"{name:<{width}}  {' '.join(line.split())}", "  ", indent=" " * (width + 2)
+                )
+            )
 
 
 def _entries(category: str) -> dict[str, str]:
@@ -95,7 +109,8 @@ def _entries(category: str) -> dict[str, str]:
         }
         for name, unit in OPTICAL_UNITS.items():
             descriptions[name] = (
-                f"optical processing unit (OPU), {unit.max_inputs:,} mirrors, {unit.max_outputs:,} pixels ({unit.tag})"
+                f"optical processing unit (OPU), {unit.max_inputs:,} mirrors, {unit.max_outputs:,} "
+                f"pixels ({unit.tag})"
             )
         return descriptions
     if category == "meta_parameters":
@@ -107,7 +122,8 @@ def _entries(category: str) -> dict[str, str]:
             name: origin.get("source") or training_template.format(**origin)
             for name, origin in origins.items()
         }
-    # The other categories hold classes and functions, which the first line of their docstring describes.
+    # The other categories hold classes and functions, which the first line of their
+    # docstring describes.
     if category == "topologies":
         from decentral.cluster.network import network_topology
         from decentral.topology import DIRECTED, TOPOLOGIES

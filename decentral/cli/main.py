@@ -1,8 +1,9 @@
-"""The entry point of the command line: it parses the arguments, runs a command and turns errors into exit statuses.
+"""The entry point of the command line: it parses the arguments, runs a command and turns errors
+into exit statuses.
 
-Each group of commands has its own module. A command imports what it needs when it runs, so that ``--help`` is fast.
-The exit status is 0 for success, 1 for a failed run, 2 for invalid input (nothing is written), 130 after Ctrl-C
-and 143 after SIGTERM.
+Each group of commands has its own module. A command imports what it needs when it runs, so that
+``--help`` is fast. The exit status is 0 for success, 1 for a failed run, 2 for invalid input
+(nothing is written), 130 after Ctrl-C and 143 after SIGTERM.
 """
 
 from __future__ import annotations
@@ -28,8 +29,9 @@ from decentral.errors import DecentralError, Interrupted, InvalidInput, RunFaile
 from decentral.experiment import interrupt as interruption
 from decentral.ranks import watchdog
 
-# On a machine with few cores, the threads of NumPy's BLAS compete with those of XLA (a 65 x 65 eigvalsh then takes a second).
-# These variables are read when NumPy is first imported, which happens inside the commands.
+# On a machine with few cores, the threads of NumPy's BLAS compete with those of XLA (a 65 x 65
+# eigvalsh then takes a second). These variables are read when NumPy is first imported, which
+# happens inside the commands.
 for _library in ("OPENBLAS", "OMP", "MKL"):
     os.environ.setdefault(f"{_library}_NUM_THREADS", "1")
 
@@ -65,12 +67,16 @@ def parser() -> argparse.ArgumentParser:
 
     top = _Parser(
         prog="decentral",
-        description="Simulate decentralized and asynchronous training, and measure convergence against simulated time.",
+        description=(
+            "Simulate decentralized and asynchronous training, and measure convergence "
+            "against simulated time."
+        ),
         epilog="To get started, run: decentral run quickstart --smoke",
     )
     top.add_argument("--version", action="version", version=f"decentral {__version__}")
     commands = top.add_subparsers(metavar="COMMAND", required=True)
-    # A command overrides these defaults if it compiles almost nothing, or must compute with one thread.
+    # A command overrides these defaults if it compiles almost nothing, or must compute
+    # with one thread.
     top.set_defaults(compiles=True, single_threaded=False)
     for group in (runs, sweeps, results, clusters, meta_training, listing, doctor):
         group.add_commands(commands)
@@ -88,8 +94,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         contextlib.redirect_stderr(_Escaping(sys.stderr)),  # type: ignore[type-var]
     ):
         if arguments is None:
-            # Imports and JAX tracing create many long-lived objects. With the default threshold of 700 allocations, garbage
-            # collection took a tenth of the time of a short run.
+            # Imports and JAX tracing create many long-lived objects. With the default threshold of
+            # 700 allocations, garbage collection took a tenth of the time of a short run.
             gc.set_threshold(100_000)
             atexit.register(gc.freeze)  # This spares the interpreter its full collections at exit.
         try:
@@ -103,7 +109,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 interruption.end(str(error) if isinstance(error, Interrupted) else "interrupted")
             if isinstance(error, KeyboardInterrupt):
                 message = str(error) or "interrupted"
-                status = error.status if isinstance(error, interruption.Terminated) else interruption.STATUS
+                status = (
+                    error.status
+                    if isinstance(error, interruption.Terminated)
+                    else interruption.STATUS
+                )
             elif isinstance(error, RunFailed):
                 message = f"the run failed\n{error}"
                 status = 1
@@ -140,15 +150,17 @@ def _run_command(arguments: list[str]) -> int:
     options.command_line = ["decentral", *arguments]
     if options.function not in (runs.run, runs.resume):
         require_one_process(f"The command 'decentral {arguments[0]}'")
-    # safe_path keeps child processes from importing files in the working directory. Every command needs it,
-    # because libraries start processes too: on macOS, even a progress bar does.
+    # safe_path keeps child processes from importing files in the working directory. Every command
+    # needs it, because libraries start processes too: on macOS, even a progress bar does.
     with interruption.interruptible(), warnings.catch_warnings(), safe_path():
         warnings.showwarning = _show_once()
         _prepare_process(options)
-        # The processes of a distributed job connect first, so that only one reports an invalid spec.
+        # The processes of a distributed job connect first, so that only one reports
+        # an invalid spec.
         ranks.initialize()
         status = options.function(options) or 0
-    sys.stdout.flush()  # Flush here, so that main() can handle a pipe that was closed by head or less.
+    # Flush here, so that main() can handle a pipe that was closed by head or less.
+    sys.stdout.flush()
     return status
 
 
@@ -158,9 +170,11 @@ def _prepare_process(options: argparse.Namespace) -> None:
         # This process has nothing to compute and leaves the accelerator's memory alone.
         os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
     if options.single_threaded:
-        # The child processes also use one thread, so results are bitwise identical with every launcher.
+        # The child processes also use one thread, so results are bitwise identical
+        # with every launcher.
         os.environ.setdefault("NPROC", "1")
-    # Configuration files in the working directory are untrusted, so dependencies must not read them.
+    # Configuration files in the working directory are untrusted, so dependencies
+    # must not read them.
     ignore_local_configuration()
     if options.compiles:
         with contextlib.suppress(InvalidInput):  # A command can do without the cache.

@@ -19,17 +19,23 @@ def add_commands(commands: Commands) -> None:
     add_spec(parser, "meta_trainings")
     add_overrides(parser, "pes.outer_steps=100 seed=1")
     parser.add_argument(
-        "--out", metavar="DIR", help="the output folder (default: runs/NAME-001, or the next free number)"
+        "--out",
+        metavar="DIR",
+        help="the output folder (default: runs/NAME-001, or the next free number)",
     )
     parser.add_argument(
-        "--smoke", action="store_true", help="run the small version of the spec, which takes seconds"
+        "--smoke",
+        action="store_true",
+        help="run the small version of the spec, which takes seconds",
     )
     parser.add_argument("--overwrite", action="store_true", help="replace the folder if it exists")
     parser.add_argument(
         "--devices",
         metavar="N",
         type=int,
-        help="the number of JAX devices that share the perturbations (default: as many as possible)",
+        help=(
+            "the number of JAX devices that share the perturbations (default: as many as possible)"
+        ),
     )
 
 
@@ -57,10 +63,14 @@ def print_meta_training(trained) -> None:
     shown = min(20, len(losses))
     width = max(map(len, trained.tasks))
     print(
-        f"{'task':<{width}}  meta-loss (mean of the first {shown} -> mean of the last {shown} of {len(losses)} outer steps)"
+        f"{'task':<{width}}  meta-loss (mean of the first {shown} -> mean of the last {shown} of "
+        f"{len(losses)} outer steps)"
     )
     for name, series in zip(trained.tasks, losses.T, strict=True):
         print(f"{name:<{width}}  {series[:shown].mean():.3f} -> {series[-shown:].mean():.3f}")
     print(f"\nrun folder       {folder}\nplot             {folder / 'meta_loss.png'}")
     print(f"meta-parameters  {folder / 'meta_parameters.npz'}")
-    print('in a spec        optimizer = { kind = "learned", meta_parameters = "PATH" }, with the path above')
+    print(
+        'in a spec        optimizer = { kind = "learned", meta_parameters = "PATH" }, '
+        "with the path above"
+    )

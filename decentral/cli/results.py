@@ -29,9 +29,14 @@ def _add_compare(commands: Commands) -> None:
     parser.add_argument(
         "--columns",
         metavar="C1,C2",
-        help="the columns, in order, e.g. loss,seconds (default: up to six columns whose values differ between the runs)",
+        help=(
+            "the columns, in order, e.g. loss,seconds (default: up to six columns whose values "
+            "differ between the runs)"
+        ),
     )
-    parser.add_argument("--only", metavar="A1,A2", help="select algorithms, in order, e.g. gossip,a2cid2")
+    parser.add_argument(
+        "--only", metavar="A1,A2", help="select algorithms, in order, e.g. gossip,a2cid2"
+    )
     parser.add_argument(
         "--names",
         metavar="OLD=NEW",
@@ -41,7 +46,9 @@ def _add_compare(commands: Commands) -> None:
         help='rename algorithms and columns, e.g. gossip="Gossip SGD"',
     )
     parser.add_argument(
-        "--hours", action="store_true", help="add the wall time in hours (CSV and JSON always have it)"
+        "--hours",
+        action="store_true",
+        help="add the wall time in hours (CSV and JSON always have it)",
     )
     parser.add_argument(
         "--format",
@@ -68,7 +75,8 @@ def _add_trace(commands: Commands) -> None:
         commands,
         "trace",
         trace,
-        "summarize the events of a run (counts, rates, utilization, staleness), or draw Gantt charts",
+        "summarize the events of a run (counts, rates, utilization, staleness), or "
+        "draw Gantt charts",
     )
     parser.add_argument(
         "dir",
@@ -76,25 +84,37 @@ def _add_trace(commands: Commands) -> None:
         help="a run folder, a trace file (npz, CSV), or logs of the PyTorch profiler",
     )
     parser.add_argument(
-        "--only", metavar="A1,A2", help="select the traces of some algorithms, e.g. gossip,all-reduce"
+        "--only",
+        metavar="A1,A2",
+        help="select the traces of some algorithms, e.g. gossip,all-reduce",
     )
     parser.add_argument(
         "--gantt",
         metavar="FILE",
-        help="draw a Gantt chart (PNG, PDF, SVG); for several traces, gantt.png becomes one gantt_NAME.png per trace",
+        help=(
+            "draw a Gantt chart (PNG, PDF, SVG); for several traces, gantt.png becomes one "
+            "gantt_NAME.png per trace"
+        ),
     )
     parser.add_argument(
-        "--perfetto", metavar="FILE", help="write the events as Chrome trace JSON for ui.perfetto.dev"
+        "--perfetto",
+        metavar="FILE",
+        help="write the events as Chrome trace JSON for ui.perfetto.dev",
     )
     parser.add_argument(
         "--cluster",
         metavar="FILE",
-        help="write the compute and message times as a cluster file (TOML), to simulate these machines",
+        help=(
+            "write the compute and message times as a cluster file (TOML), to "
+            "simulate these machines"
+        ),
     )
 
 
 def compare(options: argparse.Namespace) -> None:
-    """Run ``decentral compare``, which prints a table that compares the results of finished runs."""
+    """Run ``decentral compare``, which prints a table that compares the results
+    of finished runs.
+    """
     from decentral.results.comparison import load
 
     names = {}
@@ -124,7 +144,9 @@ def report(options: argparse.Namespace) -> None:
         import webbrowser
 
         if not webbrowser.open(path.resolve().as_uri()):
-            print("decentral: warning: no browser was found. Open the file manually.", file=sys.stderr)
+            print(
+                "decentral: warning: no browser was found. Open the file manually.", file=sys.stderr
+            )
 
 
 def trace(options: argparse.Namespace) -> None:
@@ -146,7 +168,10 @@ def trace(options: argparse.Namespace) -> None:
     )
     # Unexpected exceptions in this block are reported as a damaged input file.
     with blaming(
-        options.dir, "DIR", "a run folder or file with a valid trace", "The trace is damaged ({error})."
+        options.dir,
+        "DIR",
+        "a run folder or file with a valid trace",
+        "The trace is damaged ({error}).",
     ):
         if not (options.perfetto or options.gantt or options.cluster):
             print(trace_table(traces) + sharing_notes, end="")
@@ -164,7 +189,10 @@ def trace(options: argparse.Namespace) -> None:
 
             name = next(iter(traces))
             print(f"From the events of {name}:\n{write_cluster(traces[name], options.cluster)}")
-            print(f"To simulate these machines: decentral run SPEC --cluster {quoted(options.cluster)}")
+            print(
+                "To simulate these machines: decentral run SPEC "
+                f"--cluster {quoted(options.cluster)}"
+            )
         if options.gantt:
             _draw_gantt_charts(traces, options.gantt)
             print(sharing_notes, end="")
@@ -181,18 +209,21 @@ def _load_traces(source: str) -> tuple[dict[str, Trace], dict[str, str]]:
         return {Path(source).stem.removeprefix("trace_"): Recorded(source).trace}, {}
     folder = require_run(source)
     traces = {
-        path.stem.removeprefix("trace_"): Trace.load(path) for path in sorted(folder.glob("trace_*.npz"))
+        path.stem.removeprefix("trace_"): Trace.load(path)
+        for path in sorted(folder.glob("trace_*.npz"))
     }
     if not traces:
         message = (
-            f"The run in {folder} has no trace (log of events), because it ran with record.trace = false. "
-            "Set record.trace = true and run again."
+            f"The run in {folder} has no trace (log of events), because it ran with record.trace = "
+            "false. Set record.trace = true and run again."
         )
         raise Conflict("DIR", message, str(folder))
     return traces, read_manifest(folder).get("trace", {})
 
 
-def _selected(traces: Mapping[str, Trace], trace_of: Mapping[str, str], names: list[str]) -> dict[str, Trace]:
+def _selected(
+    traces: Mapping[str, Trace], trace_of: Mapping[str, str], names: list[str]
+) -> dict[str, Trace]:
     """Return the traces of the algorithms in ``names``."""
     known = {
         name: traces[trace_name] for name, trace_name in trace_of.items() if trace_name in traces

@@ -9,7 +9,14 @@ import sys
 from typing import TYPE_CHECKING
 
 from decentral._internal import ranks
-from decentral.cli.arguments import Commands, add_command, add_imports, add_launcher, add_overrides, add_spec
+from decentral.cli.arguments import (
+    Commands,
+    add_command,
+    add_imports,
+    add_launcher,
+    add_overrides,
+    add_spec,
+)
 from decentral.cli.meta_training import print_meta_training
 from decentral.errors import Conflict, quoted
 
@@ -20,7 +27,9 @@ if TYPE_CHECKING:
 
 
 def add_commands(commands: Commands) -> None:
-    """Add the subcommands ``run``, ``live``, ``verify`` and ``resume`` to the command-line parser."""
+    """Add the subcommands ``run``, ``live``, ``verify`` and ``resume`` to the
+    command-line parser.
+    """
     _add_run_arguments(add_command(commands, "run", run, "run a spec and write a run folder"))
     _add_live(commands)
     _add_verify(commands)
@@ -33,19 +42,24 @@ def _add_live(commands: Commands) -> None:
         "live",
         live,
         "run a spec with one real process per worker and write a run folder (experimental)",
-        "Run a spec with one real process per worker. The times in the spec are wall-clock times. With a [cluster] table, "
-        "compute and network delays are emulated with sleeps. Without one, the run is as fast as the machines.",
+        "Run a spec with one real process per worker. The times in the spec are wall-clock times. "
+        "With a [cluster] table, compute and network delays are emulated with sleeps. Without one, "
+        "the run is as fast as the machines.",
     )
     _add_run_arguments(parser)
     add_launcher(
         parser,
         None,
-        "how to start the workers: spawn (the default), dask:tcp://HOST:8786, submitit?timeout_min=60",
+        "how to start the workers: spawn (the default), "
+        "dask:tcp://HOST:8786, submitit?timeout_min=60",
     )
     parser.add_argument(
         "--listen",
         metavar="HOST[:PORT]",
-        help="the address at which the workers reach this machine (default: 127.0.0.1, local workers only)",
+        help=(
+            "the address at which the workers reach this machine (default: 127.0.0.1, "
+            "local workers only)"
+        ),
     )
     parser.add_argument(
         "--wait",
@@ -66,7 +80,8 @@ def _add_verify(commands: Commands) -> None:
         commands,
         "verify",
         verify,
-        "replay a live run, and check that its states are complete and bitwise equal and that its metrics and models match",
+        "replay a live run, and check that its states are complete and bitwise equal and that its "
+        "metrics and models match",
     )
     parser.add_argument("dir", metavar="DIR", help="the run folder")
     add_launcher(
@@ -82,7 +97,8 @@ def _add_resume(commands: Commands) -> None:
         commands,
         "resume",
         resume,
-        "finish an interrupted run or meta-training from its last checkpoint, or extend a finished run",
+        "finish an interrupted run or meta-training from its last checkpoint, or "
+        "extend a finished run",
     )
     parser.add_argument("dir", metavar="DIR", help="the run folder")
     parser.add_argument(
@@ -99,16 +115,23 @@ def _add_run_arguments(parser: argparse.ArgumentParser) -> None:
     add_spec(parser)
     add_overrides(parser, "topology.n=64 algorithm.a2cid2.eta=0.1")
     parser.add_argument(
-        "--out", metavar="DIR", help="the run folder (default: runs/NAME-001, or the next free number)"
+        "--out",
+        metavar="DIR",
+        help="the run folder (default: runs/NAME-001, or the next free number)",
     )
     parser.add_argument("--seeds", metavar="N", type=int, help="the number of seeds")
     parser.add_argument(
-        "--smoke", action="store_true", help="run the small version of the spec, which takes seconds"
+        "--smoke",
+        action="store_true",
+        help="run the small version of the spec, which takes seconds",
     )
     parser.add_argument(
         "--cluster",
         metavar="FILE",
-        help="replace the spec's cluster with a graph file, a cluster file or a packaged cluster (see docs/clusters.md)",
+        help=(
+            "replace the spec's cluster with a graph file, a cluster file or a packaged cluster "
+            "(see docs/clusters.md)"
+        ),
     )
     parser.add_argument("--overwrite", action="store_true", help="replace the folder if it exists")
     _add_log(parser)
@@ -121,7 +144,10 @@ def _add_log(parser: argparse.ArgumentParser) -> None:
         choices=("csv", "tensorboard", "wandb"),
         action="append",
         default=[],
-        help="log metrics as they are recorded: to DIR/metrics.csv, to DIR/tensorboard/, or to Weights & Biases (repeatable)",
+        help=(
+            "log metrics as they are recorded: to DIR/metrics.csv, to DIR/tensorboard/, or to "
+            "Weights & Biases (repeatable)"
+        ),
     )
 
 
@@ -136,7 +162,10 @@ def run(options: argparse.Namespace, processes: EventSource | None = None) -> No
     # json.dumps quotes the name as a TOML string.
     cluster_override = [f"cluster={json.dumps(name, ensure_ascii=False)}"] if name else []
     spec = load_spec(
-        options.spec, overrides=[*cluster_override, *options.set], seeds=options.seeds, smoke=options.smoke
+        options.spec,
+        overrides=[*cluster_override, *options.set],
+        seeds=options.seeds,
+        smoke=options.smoke,
     )
     finished = run_spec(
         spec,
@@ -164,7 +193,9 @@ def live(options: argparse.Namespace) -> None:
         "wait_s": options.wait,
         "clock_error": options.clock_error,
     }
-    run(options, Processes(**{name: value for name, value in settings.items() if value is not None}))
+    run(
+        options, Processes(**{name: value for name, value in settings.items() if value is not None})
+    )
 
 
 def verify(options: argparse.Namespace) -> int:
@@ -175,14 +206,17 @@ def verify(options: argparse.Namespace) -> int:
     print(verification)
     if not verification:
         print(
-            "Check that the files of the run have not been modified. Bitwise results also depend on the processor, the "
-            "package versions and XLA_FLAGS, which are recorded in manifest.json."
+            "Check that the files of the run have not been modified. Bitwise results also depend "
+            "on the processor, the package versions and XLA_FLAGS, which are recorded "
+            "in manifest.json."
         )
     return 0 if verification else 1
 
 
 def resume(options: argparse.Namespace) -> None:
-    """Run ``decentral resume``, which finishes an interrupted run or meta-training, or extends a finished run."""
+    """Run ``decentral resume``, which finishes an interrupted run or meta-training, or
+    extends a finished run.
+    """
     from decentral.results.folder import META_TRAINING
     from decentral.results.result import RunFolder
     from decentral.results.sweep import is_sweep
@@ -194,8 +228,8 @@ def resume(options: argparse.Namespace) -> None:
         if options.log:
             raise Conflict(
                 "--log",
-                f"This folder holds a meta-training, which does not support loggers. Remove --log {' '.join(options.log)}. "
-                "The losses are stored in history.npz.",
+                "This folder holds a meta-training, which does not support loggers. Remove --log "
+                f"{' '.join(options.log)}. The losses are stored in history.npz.",
                 options.log,
             )
         print_meta_training(resume_meta_training(options.dir, progress=sys.stderr.isatty()))
@@ -205,11 +239,19 @@ def resume(options: argparse.Namespace) -> None:
 
     stop = options.stop
     if stop is not None and folder:
-        # --stop is a number in the unit of the run's own stop condition, such as gradients or seconds.
+        # --stop is a number in the unit of the run's own stop condition, such as gradients.
         stop_table = folder.spec.get("stop", {})
-        stop = next((stop_class(stop) for unit, stop_class in STOPS.items() if unit in stop_table), stop)
+        stop = next(
+            (stop_class(stop) for unit, stop_class in STOPS.items() if unit in stop_table), stop
+        )
     _print_results(
-        resume_run(options.dir, stop=stop, progress=sys.stderr.isatty() or None, plot=False, log=options.log)
+        resume_run(
+            options.dir,
+            stop=stop,
+            progress=sys.stderr.isatty() or None,
+            plot=False,
+            log=options.log,
+        )
     )
 
 
@@ -239,14 +281,18 @@ def _print_costs(name: str, result: Result) -> None:
     optimizer = result.info.get("optimizer")
     if optimizer:
         print(
-            f"{name}: the learned optimizer adds {optimizer['share_of_gradient']:.2g} times the gradient time to each step, and "
-            f"{optimizer['after_meeting_s']:.2g} s to each synchronization"
+            f"{name}: the learned optimizer adds {optimizer['share_of_gradient']:.2g} times the "
+            f"gradient time to each step, and {optimizer['after_meeting_s']:.2g} s to "
+            "each synchronization"
         )
     cost = result.info.get("cost", {})
     if "traffic_money" in cost:
         device_cost = _format_money(cost["money"])
         traffic_cost = _format_money(cost["traffic_money"])
-        print(f"{name}: the devices cost {device_cost}, and the traffic between sites costs {traffic_cost}")
+        print(
+            f"{name}: the devices cost {device_cost}, and the traffic between sites "
+            f"costs {traffic_cost}"
+        )
     if result.optical_units:
         first_seed_units = result.optical_units[0]
         which_seed = " (first seed)" if len(result.optical_units) > 1 else ""

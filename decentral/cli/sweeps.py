@@ -16,7 +16,9 @@ if TYPE_CHECKING:
 TABLE_RUNS = 32
 """The largest number of finished runs for which a sweep prints its table."""
 MOST_LISTED = 5
-"""The largest number of failed runs, diverged runs or optima on the edge of the grid that a sweep lists."""
+"""The largest number of failed runs, diverged runs or optima on the edge of the grid
+that a sweep lists.
+"""
 
 
 def add_commands(commands: Commands) -> None:
@@ -31,8 +33,8 @@ def _add_sweep(commands: Commands) -> None:
         "sweep",
         sweep,
         "run a spec with many settings, skipping the runs that already exist",
-        "Run a spec on a grid of values. Runs are identified by their settings, so a "
-        "repeated sweep computes only the missing runs, and a larger sweep adds to the existing ones.",
+        "Run a spec on a grid of values. Runs are identified by their settings, so a repeated "
+        "sweep computes only the missing runs, and a larger sweep adds to the existing ones.",
     )
     parser.set_defaults(single_threaded=True)
     add_spec(parser)
@@ -48,7 +50,8 @@ def _add_sweep(commands: Commands) -> None:
     add_launcher(
         parser,
         "inline",
-        "where to run: inline (the default), spawn:4, dask:tcp://HOST:8786, submitit?timeout_min=60",
+        "where to run: inline (the default), spawn:4, "
+        "dask:tcp://HOST:8786, submitit?timeout_min=60",
     )
     parser.add_argument("--out", metavar="DIR", help="the sweep folder (default: runs/NAME-sweep)")
     parser.add_argument(
@@ -66,7 +69,8 @@ def _add_figures(commands: Commands) -> None:
         commands,
         "figures",
         figures,
-        "run the missing experiments, draw the papers' figures and check their claims (needs a checkout)",
+        "run the missing experiments, draw the papers' figures and check their claims "
+        "(needs a checkout)",
     )
     parser.set_defaults(single_threaded=True)
     parser.add_argument(
@@ -75,14 +79,21 @@ def _add_figures(commands: Commands) -> None:
         help="select the gallery, one paper (dadao, ...) or one script (dadao/rate)",
     )
     parser.add_argument(
-        "--recompute", action="store_true", help="ignore the committed tables of results (takes hours)"
+        "--recompute",
+        action="store_true",
+        help="ignore the committed tables of results (takes hours)",
     )
     parser.add_argument(
         "--runs", metavar="DIR", help="the folder that holds the runs (default: runs/figures)"
     )
-    parser.add_argument("--out", metavar="DIR", help="the folder for the figures (default: next to the runs)")
     parser.add_argument(
-        "--jobs", metavar="N", type=int, help="the number of processes (default: one per GPU or core)"
+        "--out", metavar="DIR", help="the folder for the figures (default: next to the runs)"
+    )
+    parser.add_argument(
+        "--jobs",
+        metavar="N",
+        type=int,
+        help="the number of processes (default: one per GPU or core)",
     )
     parser.add_argument(
         "--smoke",
@@ -112,7 +123,8 @@ def sweep(options: argparse.Namespace) -> int:
     )
     if options.dry_run:
         print(plan.table(), end="", flush=True)
-        # Opening the launcher checks its name and options. submitit creates a folder, which must not remain.
+        # Opening the launcher checks its name and options. submitit creates a folder, which
+        # must not remain.
         with TemporaryDirectory() as folder, launcher_from(options.launcher, Path(folder)):
             return 0
     completed = run_plan(plan, launcher=options.launcher, progress=sys.stderr.isatty())
@@ -133,8 +145,8 @@ def figures(options: argparse.Namespace) -> int:
     if not (root / "paper_figures" / "_lib" / "build.py").is_file():
         raise Conflict(
             "decentral figures",
-            f"There is no paper_figures/ in {root}, because the figure scripts are not installed with the package. "
-            "Clone the repository and run `pip install -e .` in the checkout.",
+            f"There is no paper_figures/ in {root}, because the figure scripts are not installed "
+            "with the package. Clone the repository and run `pip install -e .` in the checkout.",
         )
     make_importable("paper_figures", str(root))
     build = importlib.import_module("paper_figures._lib.build")

@@ -1,4 +1,5 @@
-"""The training runs of ``decentral doctor``, in which every framework trains the same linear classifier.
+"""The training runs of ``decentral doctor``, in which every framework trains the same
+linear classifier.
 
 JAX and PyTorch compute it as a convolution, so that each of them has to load cuDNN on a GPU.
 """
@@ -44,7 +45,9 @@ def _torch_problem(samples: Samples) -> ModelProblem:
     nn = importlib.import_module("torch.nn")
     layer = nn.Conv1d(1, CLASSES, FEATURES, bias=False)
     nn.init.zeros_(layer.weight)
-    return from_torch(nn.Sequential(nn.Unflatten(1, (1, FEATURES)), layer, nn.Flatten()), samples, n=WORKERS)
+    return from_torch(
+        nn.Sequential(nn.Unflatten(1, (1, FEATURES)), layer, nn.Flatten()), samples, n=WORKERS
+    )
 
 
 def _flax_problem(samples: Samples) -> ModelProblem:
@@ -61,7 +64,12 @@ def _equinox_problem(samples: Samples) -> ModelProblem:
     return from_equinox(optax.tree.zeros_like(layer), samples, n=WORKERS)
 
 
-PROBLEMS = {"jax": _jax_problem, "torch": _torch_problem, "flax": _flax_problem, "equinox": _equinox_problem}
+PROBLEMS = {
+    "jax": _jax_problem,
+    "torch": _torch_problem,
+    "flax": _flax_problem,
+    "equinox": _equinox_problem,
+}
 
 
 def training_faults() -> dict[str, str | None]:

@@ -1,7 +1,7 @@
 """Clusters and their parts: devices, compute-time models, link models, faults and random streams.
 
-Import compute models such as :class:`LogNormal` and link models such as :class:`NodeLinks` from this package. It does not
-import JAX.
+Import compute models such as :class:`LogNormal` and link models such as :class:`NodeLinks` from
+this package. It does not import JAX.
 """
 
 import lazy_loader

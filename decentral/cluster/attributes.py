@@ -1,7 +1,8 @@
 """Convert the attributes of a graph's nodes and edges to the tables of a cluster file.
 
-An attribute is a *specific* value, and so is a list or a table of the cluster. It overrides a *general* value, which is one
-number for all sites or edges. Two specific values for one thing must agree.
+An attribute is a *specific* value, and so is a list or a table of the cluster. It overrides a
+*general* value, which is one number for all sites or edges. Two specific values for one
+thing must agree.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ from decentral.topology.nodes import require_connected
 
 EARTH_RADIUS_KM = 6371.0
 _UNITS = {"latency": LATENCY_UNITS | {"km": 1 / FIBER_KM_PER_S}, "bandwidth": BANDWIDTH_UNITS}
-_OWN_NAMES = {"latency": {"latency_s": "s", "km": "km"}, "bandwidth": {"bandwidth_bytes_per_s": "B/s"}}
+_OWN_NAMES = {
+    "latency": {"latency_s": "s", "km": "km"},
+    "bandwidth": {"bandwidth_bytes_per_s": "B/s"},
+}
 """The edge attributes that are read without being named, with their units."""
 _USUAL_UNITS = {
     "latency": "ms or km. For round trips, add cluster.graph.latency.round_trip=true",
@@ -53,7 +57,8 @@ _NODE_LOOKALIKES = {
 class GraphAttributes:
     """The checked attributes of a graph.
 
-    ``named`` holds the tables ``graph.latency`` and ``graph.bandwidth``, which name an attribute of the edges and its unit.
+    ``named`` holds the tables ``graph.latency`` and ``graph.bandwidth``, which name an attribute of
+    the edges and its unit.
     """
 
     def __init__(self, graph: nx.Graph, named: Mapping[str, Any]) -> None:
@@ -79,24 +84,34 @@ class GraphAttributes:
         return sites
 
     def _site(self, node: object, attributes: Mapping[str, Any]) -> Table:
-        from decentral.cluster.keys import SITE_KEYS, valid_entries  # A plain run does not wait for pydantic.
+        # A plain run does not wait for pydantic.
+        from decentral.cluster.keys import SITE_KEYS, valid_entries
 
         settings = {
-            key: _plain(value) for key, value in attributes.items() if key in SITE_KEYS and value is not None
+            key: _plain(value)
+            for key, value in attributes.items()
+            if key in SITE_KEYS and value is not None
         }
         problems: list[str] = []
         valid_entries("", settings, "site", problems)
         if problems:
-            raise Conflict("graph", f"The node {node} in {self._origin} has an invalid {problems[0]}")
+            raise Conflict(
+                "graph", f"The node {node} in {self._origin} has an invalid {problems[0]}"
+            )
         return settings
 
     @cached_property
     def _edge_values(self) -> dict[str, np.ndarray]:
-        """The latencies in seconds and the bandwidths in bytes/s, if any edge has one. Missing values are NaN."""
+        """The latencies in seconds and the bandwidths in bytes/s, if any edge has one.
+
+        Missing values are NaN.
+        """
         values = {quantity: self._read(quantity) for quantity in _UNITS}
         if np.isnan(values["latency"]).all():
             values["latency"] = self._distances_km() / FIBER_KM_PER_S
-        return {quantity: numbers for quantity, numbers in values.items() if not np.isnan(numbers).all()}
+        return {
+            quantity: numbers for quantity, numbers in values.items() if not np.isnan(numbers).all()
+        }
 
     def _read(self, quantity: str) -> np.ndarray:
         values = np.full(len(self._edges), math.nan)
@@ -108,13 +123,17 @@ class GraphAttributes:
                 value = factor * check(f"{key} of {self._edge_name(index)}", attributes[key])
                 if quantity not in self._named and abs(value - values.item(index)) > 1e-9:
                     raise Conflict(
-                        "graph", f"latency_s and km of {self._edge_name(index)} disagree. Remove one."
+                        "graph",
+                        f"latency_s and km of {self._edge_name(index)} disagree. Remove one.",
                     )
                 values[index] = value
         return values
 
     def _factors(self, quantity: str) -> dict[str, float]:
-        """Return the edge attributes that hold a quantity, each with the factor that converts it. A named one comes last."""
+        """Return the edge attributes that hold a quantity, each with the factor that converts it.
+
+        A named one comes last.
+        """
         units = _UNITS[quantity]
         own = {key: units[unit] for key, unit in _OWN_NAMES[quantity].items()}
         if quantity not in self._named or not self._edge_keys:
@@ -138,11 +157,15 @@ class GraphAttributes:
 
     @cached_property
     def _coordinates(self) -> dict[Any, list[float]]:
-        """The longitude and the latitude in degrees of the nodes that have both, as in Topology Zoo."""
+        """The longitude and the latitude in degrees of the nodes that have both, as
+        in Topology Zoo.
+        """
         limits = {"Longitude": 360, "Latitude": 90}
         return {
             node: [
-                check_number(f"{key} of the node {node} in {self._origin}", attributes[key], -limit, limit)
+                check_number(
+                    f"{key} of the node {node} in {self._origin}", attributes[key], -limit, limit
+                )
                 for key, limit in limits.items()
             ]
             for node, attributes in self._graph.nodes.items()
@@ -150,17 +173,25 @@ class GraphAttributes:
         }
 
     def _distances_km(self) -> np.ndarray:
-        """Return the great-circle distance between the ends of each edge, by the haversine formula."""
+        """Return the great-circle distance between the ends of each edge, by the
+        haversine formula.
+        """
         if not (self._coordinates and self._edges):
             return np.full(len(self._edges), math.nan)
-        ends = [[self._coordinates.get(node, [math.nan] * 2) for node in edge[:2]] for edge in self._edges]
+        ends = [
+            [self._coordinates.get(node, [math.nan] * 2) for node in edge[:2]]
+            for edge in self._edges
+        ]
         longitudes, latitudes = np.radians(ends).T
         north = np.sin((latitudes[0] - latitudes[1]) / 2) ** 2
         east = np.sin((longitudes[0] - longitudes[1]) / 2) ** 2 * np.cos(latitudes).prod(axis=0)
         return 2 * EARTH_RADIUS_KM * np.arcsin(np.sqrt(north + east))
 
     def added_to(self, tables: Table) -> Table:
-        """Return a cluster's tables with the graph's values. :meth:`check_links` compares those that it could not add."""
+        """Return a cluster's tables with the graph's values.
+
+        :meth:`check_links` compares those that it could not add.
+        """
         has_network = describes_network(tables)
         has_only_speeds = not self._edge_values and all(
             site.keys() == {"speed"} for site in self.sites.values()
@@ -183,7 +214,10 @@ class GraphAttributes:
             sites[name] = settings | sites.get(name, {})
             for key, value in settings.items():
                 if sites[name][key] != value:
-                    message = f"This key is {sites[name][key]!r}, but the node in {self._origin} has {value!r}. Remove one."
+                    message = (
+                        f"This key is {sites[name][key]!r}, but the node in {self._origin} has "
+                        f"{value!r}. Remove one."
+                    )
                     raise Conflict(f"cluster.sites.{name}.{key}", message)
         return (
             {"name": str(self._graph.name or "graph")}
@@ -200,14 +234,19 @@ class GraphAttributes:
         nodes = list(self._graph)
         if not 0 < len(nodes) == len(set(map(str, nodes))):
             raise Conflict(
-                "graph", f"There must be at least one node in {self._origin}, and no two with the same name."
+                "graph",
+                f"There must be at least one node in {self._origin}, and no two "
+                "with the same name.",
             )
         if all(str(node).isdecimal() for node in nodes):
             nodes.sort(key=int)
         table: Table = {"sites": list(map(str, nodes)), "workers": 1}
-        positions = [self._graph.nodes[node].get("pos", self._coordinates.get(node)) for node in nodes]
+        positions = [
+            self._graph.nodes[node].get("pos", self._coordinates.get(node)) for node in nodes
+        ]
         if all(
-            isinstance(position, list | tuple | np.ndarray) and len(position) == 2 for position in positions
+            isinstance(position, list | tuple | np.ndarray) and len(position) == 2
+            for position in positions
         ):
             table["coordinates"] = [list(map(_plain, position)) for position in positions]
         return table
@@ -225,14 +264,20 @@ class GraphAttributes:
 
     def _ends(self, sites: Iterable[str]) -> np.ndarray:
         index = {site: k for k, site in enumerate(sites)}
-        return np.array([index[str(node)] for edge in self._edges for node in edge[:2]], np.int64).reshape(
-            -1, 2
-        )
+        return np.array(
+            [index[str(node)] for edge in self._edges for node in edge[:2]], np.int64
+        ).reshape(-1, 2)
 
     def _with_lines(self, links: Table) -> Table:
         """Return ``[links]`` with a value for each edge in place of a general value."""
-        if self._edge_values and links.get("kind", "nodes" if "node_size" in links else "") == "nodes":
-            message = f"Both these nodes and the edges in {self._origin} describe the network. Remove one of the two."
+        if (
+            self._edge_values
+            and links.get("kind", "nodes" if "node_size" in links else "") == "nodes"
+        ):
+            message = (
+                f"Both these nodes and the edges in {self._origin} describe the network. "
+                "Remove one of the two."
+            )
             raise Conflict("cluster.links", message)
         links = {key: value for key, value in links.items() if (key, value) != ("kind", "uniform")}
         if "latency" in self._edge_values and "latency_s" in links:
@@ -243,8 +288,8 @@ class GraphAttributes:
             if len(missing) and key not in links:
                 raise Conflict(
                     f"cluster.links.{key}",
-                    f"The {quantity} of {len(missing)} of {len(values)} edges is unknown, such as that of "
-                    f"{self._edge_name(missing[0])}. Set this key as their default.",
+                    f"The {quantity} of {len(missing)} of {len(values)} edges is unknown, such as "
+                    f"that of {self._edge_name(missing[0])}. Set this key as their default.",
                 )
             if isinstance(links.get(key, 0.0), Real):
                 links[key] = np.where(np.isnan(values), links.get(key, 0.0), values).tolist()
@@ -255,10 +300,15 @@ class GraphAttributes:
         if not self._edge_values:
             return
         if not isinstance(links, TableLinks):
-            message = f"Both these links and the edges in {self._origin} describe the network. Remove one of the two."
+            message = (
+                f"Both these links and the edges in {self._origin} describe the network. "
+                "Remove one of the two."
+            )
             raise Conflict("cluster.links", message)
         columns = [self._edge_values.get(quantity, np.array([math.nan])) for quantity in _UNITS]
-        ends, *stated = lines_of_edges(self._ends(links.sites), *columns, directed=self._graph.is_directed())
+        ends, *stated = lines_of_edges(
+            self._ends(links.sites), *columns, directed=self._graph.is_directed()
+        )
         between_sites = links.placed(range(links.n_sites))
         latency_s, bytes_per_s = between_sites.base(*ends.T)
         lines = between_sites.routing
@@ -271,30 +321,42 @@ class GraphAttributes:
                 source, target = (links.sites[site] for site in ends[line])
                 raise Conflict(
                     "cluster.links",
-                    f"The {quantity} from {source} to {target} is {theirs[line]:g}, but the edge in {self._origin} has "
-                    f"{ours[line]:g}. Remove one of the two.",
+                    f"The {quantity} from {source} to {target} is {theirs[line]:g}, but the edge "
+                    f"in {self._origin} has {ours[line]:g}. Remove one of the two.",
                 )
 
     def warnings(self) -> Iterator[str]:
-        """Yield a warning for each of our attributes that the graph seems to have under another name."""
+        """Yield a warning for each of our attributes that the graph seems to have
+        under another name.
+        """
         for quantity, pattern in _EDGE_LOOKALIKES.items():
             read = self._factors(quantity).keys()
             unread = {
-                key for *_, attributes in self._edges if read.isdisjoint(attributes) for key in attributes
+                key
+                for *_, attributes in self._edges
+                if read.isdisjoint(attributes)
+                for key in attributes
             }
-            # Of Topology Zoo's LinkSpeed, LinkSpeedRaw and LinkSpeedUnits, this names the second, which has a fixed unit.
+            # Of Topology Zoo's LinkSpeed, LinkSpeedRaw and LinkSpeedUnits, this names the second,
+            # which has a fixed unit.
             similar = [
-                key for key in _matching(pattern, unread) if not key.lower().endswith(("unit", "units"))
+                key
+                for key in _matching(pattern, unread)
+                if not key.lower().endswith(("unit", "units"))
             ]
             if similar and quantity not in self._named:
                 yield (
-                    f"The edge attribute {similar[-1]!r} in {self._origin} has no effect. Convert it to "
-                    f"{next(iter(_OWN_NAMES[quantity]))!r}, or set cluster.graph.{quantity}.attribute={similar[-1]} and "
+                    f"The edge attribute {similar[-1]!r} in {self._origin} has no effect. Convert "
+                    f"it to {next(iter(_OWN_NAMES[quantity]))!r}, or set "
+                    f"cluster.graph.{quantity}.attribute={similar[-1]} and "
                     f"cluster.graph.{quantity}.unit to its unit, such as {_USUAL_UNITS[quantity]}."
                 )
         for pattern, setting in _FOR_ALL_EDGES.items():
             for key in _matching(pattern, self._edge_keys)[:1]:
-                yield f"The edge attribute {key!r} in {self._origin} has no effect. Set {setting} for all links."
+                yield (
+                    f"The edge attribute {key!r} in {self._origin} has no effect. Set "
+                    f"{setting} for all links."
+                )
         warned = set()
         coordinates = (
             {}
@@ -308,25 +370,35 @@ class GraphAttributes:
                     unread |= attributes.keys() - self.sites.get(str(node), {}).keys()
             for key in _matching(pattern, unread - warned)[:1]:
                 warned.add(key)
-                yield f"The node attribute {key!r} in {self._origin} has no effect. Convert it to {own_key!r}."
+                yield (
+                    f"The node attribute {key!r} in {self._origin} has no effect. Convert "
+                    f"it to {own_key!r}."
+                )
 
 
 def with_own_speeds(given: Sequence[float] | float, own: list[float | None]) -> list[float]:
-    """Return each worker's own speed, or else that of ``cluster.speeds``, with which it must agree if that is a list."""
+    """Return each worker's own speed, or else that of ``cluster.speeds``, with which it must
+    agree if that is a list.
+    """
     general = np.resize(given, len(own)).tolist()
     speeds = [speed or default for speed, default in zip(own, general, strict=True)]
     if np.size(given) > 1 and speeds != general:
         raise Conflict(
-            "cluster.speeds", "These speeds differ from those of the nodes or sites. Remove one of the two."
+            "cluster.speeds",
+            "These speeds differ from those of the nodes or sites. Remove one of the two.",
         )
     return speeds
 
 
 def _matching(pattern: str, keys: Iterable[object]) -> list[str]:
-    return sorted(key for key in map(str, keys) if re.search(pattern, key.lower().replace("_", " ")))
+    return sorted(
+        key for key in map(str, keys) if re.search(pattern, key.lower().replace("_", " "))
+    )
 
 
 def _plain(value: Any) -> Any:
-    """Convert NumPy's numbers to Python's, and whole floats, as which files store counts, to integers."""
+    """Convert NumPy's numbers to Python's, and whole floats, as which files store
+    counts, to integers.
+    """
     value = value.item() if isinstance(value, np.generic) else value
     return int(value) if isinstance(value, float) and value.is_integer() else value

@@ -1,6 +1,8 @@
-"""Losses and transfer times of many messages at once, for protocols whose send times do not depend on arrivals.
+"""Losses and transfer times of many messages at once, for protocols whose send times do not
+depend on arrivals.
 
-The results equal those of the discrete-event simulator, which uses the same random streams, queues and sharing model.
+The results equal those of the discrete-event simulator, which uses the same random streams, queues
+and sharing model.
 """
 
 from __future__ import annotations
@@ -22,7 +24,9 @@ _DRAWS_PER_MESSAGE = 4
 
 
 class IndependentLosses:
-    """The message losses of the links from ``source`` to ``target``, under faults that have no bursts."""
+    """The message losses of the links from ``source`` to ``target``, under faults
+    that have no bursts.
+    """
 
     def __init__(self, faults: Faults, source: np.ndarray, target: np.ndarray, seed: int) -> None:
         self._faults = faults
@@ -32,9 +36,13 @@ class IndependentLosses:
         self._drawn = np.zeros(len(source), np.int64)
 
     def draw(self, links: np.ndarray) -> np.ndarray:
-        """Return whether each of the next messages is lost, given their links in the order of sending."""
+        """Return whether each of the next messages is lost, given their links in the
+        order of sending.
+        """
         counts = _DRAWS_PER_MESSAGE * np.bincount(links, minlength=len(self._drawn))
-        draws = uniform_runs(self._seed, Purpose.LOSS, self._source, self._target, self._drawn, counts)
+        draws = uniform_runs(
+            self._seed, Purpose.LOSS, self._source, self._target, self._drawn, counts
+        )
         self._drawn += counts
         draws = draws.reshape(-1, _DRAWS_PER_MESSAGE).T
         is_lost_by_link, _ = self._faults.step_losses(draws, is_first=False, in_burst=False)
@@ -49,7 +57,8 @@ class TransferEnds(NamedTuple):
     Attributes:
         number: The serial number of each message.
         time_ns: The time at which its last byte is sent, at most ``AFTER_ANY_RUN_NS``.
-        substep: The substep of that instant in which the transfer ends, as defined by ``FairSharing.advance``.
+        substep: The substep of that instant in which the transfer ends, as defined
+            by ``FairSharing.advance``.
     """
 
     number: np.ndarray
@@ -119,7 +128,13 @@ class Transfers:
         """Send messages that compete for NICs, and return the ends up to ``until_ns``."""
         sent_ns, rows, numbers = messages
         if self._has_jitter:
-            sizes_bytes = np.array([links[row].size_bytes(links[row].draw()[0]) for row in rows.tolist()])
+            sizes_bytes = np.array(
+                [links[row].size_bytes(links[row].draw()[0]) for row in rows.tolist()]
+            )
         else:
             sizes_bytes = self._transport.table.message_bytes[rows]
-        return self._transport.sharing.advance(rows, sizes_bytes, numbers, sent_ns, until_ns).ravel().tolist()
+        return (
+            self._transport.sharing.advance(rows, sizes_bytes, numbers, sent_ns, until_ns)
+            .ravel()
+            .tolist()
+        )

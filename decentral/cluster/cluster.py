@@ -1,4 +1,6 @@
-"""The description of a simulated cluster: the compute times of its workers, its network links and its faults."""
+"""The description of a simulated cluster: the compute times of its workers, its network
+links and its faults.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,14 @@ from decentral.cluster.links import LINKS, LinkModel, Links
 from decentral.cluster.optical_units import OpticalUnitNode
 from decentral.cluster.prices import Prices
 from decentral.cluster.random_streams import Purpose, uniform_runs
-from decentral.errors import Conflict, InvalidInput, Needs, check_integer, check_number, checks_keywords
+from decentral.errors import (
+    Conflict,
+    InvalidInput,
+    Needs,
+    check_integer,
+    check_number,
+    checks_keywords,
+)
 
 NANOSECOND_S = 1e-9
 _PARTS: dict[str, tuple[Mapping[str, Callable], type, str | None]] = {
@@ -28,53 +37,68 @@ _PARTS: dict[str, tuple[Mapping[str, Callable], type, str | None]] = {
     "links": (LINKS, LinkModel, "uniform"),
     "faults": ({"uniform": Faults}, Faults, "uniform"),
 }
-"""The arguments of a cluster that may be given as dicts, each with ``(classes by kind, base class, default kind)``."""
+"""The arguments of a cluster that may be given as dicts, each
+with ``(classes by kind, base class, default kind)``.
+"""
 
 
 @checks_keywords
 @dataclasses.dataclass(frozen=True)
 class Cluster:
-    """A simulated cluster, which determines how long gradients and messages take and which faults occur.
+    """A simulated cluster, which determines how long gradients and messages take and
+    which faults occur.
 
-    By default, every gradient takes one second, messages arrive instantly, and there are no faults. The number of workers comes
-    from the topology of the run. To read a cluster from a TOML file, use :func:`decentral.load_cluster`.
+    By default, every gradient takes one second, messages arrive instantly, and there are no faults.
+    The number of workers comes from the topology of the run. To read a cluster from a TOML file,
+    use :func:`decentral.load_cluster`.
 
     Args:
-        compute: The model of the time that one gradient takes on a worker of speed 1. Like ``links`` and ``faults``, it may be an
-            object or a dict of settings, such as ``{"kind": "exponential", "mean_s": 0.5}``. A number is a constant time in
-            seconds.
-        links: The latencies and bandwidths between the workers, such as :class:`~decentral.Links` or
-            :class:`~decentral.cluster.NodeLinks`.
-        faults: The message losses, worker outages and network partitions. See :class:`~decentral.Faults`.
-        speeds: The relative speeds of the workers. A worker of speed 2 needs half the time for a gradient. A list that is shorter
-            than the number of workers is repeated.
-        slow_workers: The number of permanent stragglers. They are chosen at random from the seed of the run.
+        compute: The model of the time that one gradient takes on a worker of speed 1. Like
+            ``links`` and ``faults``, it may be an object or a dict of settings, such as
+            ``{"kind": "exponential", "mean_s": 0.5}``. A number is a constant time in seconds.
+        links: The latencies and bandwidths between the workers, such as :class:`~decentral.Links`
+            or :class:`~decentral.cluster.NodeLinks`.
+        faults: The message losses, worker outages and network partitions.
+            See :class:`~decentral.Faults`.
+        speeds: The relative speeds of the workers. A worker of speed 2 needs half the time for a
+            gradient. A list that is shorter than the number of workers is repeated.
+        slow_workers: The number of permanent stragglers. They are chosen at random from the
+            seed of the run.
         slow_factor: The factor, at least 1, by which the speed of each straggler is divided.
-        speed_sigma: The spread of the workers' speeds. Each speed is multiplied by a log-normal factor of mean 1, which is drawn
-            once per run and whose logarithm has this standard deviation.
-        server_site: The location of the parameter server in the protocol :class:`~decentral.Server`, or of the global server in
-            :class:`~decentral.Federated`. It is the index of a site, which is a machine or a location in ``links``. The site need
-            not have workers. To see the sites of the workers, call
-            :meth:`LinkModel.site_of <decentral.cluster.LinkModel.site_of>`.
-        server_nic_bytes_per_s: The capacity of a dedicated network interface (NIC) for each server, which may be infinite. All
-            messages of the server pass through this NIC. With None, the server's NIC depends on ``links``:
+        speed_sigma: The spread of the workers' speeds. Each speed is multiplied by a log-normal
+            factor of mean 1, which is drawn once per run and whose logarithm has this
+            standard deviation.
+        server_site: The location of the parameter server in the protocol
+            :class:`~decentral.Server`, or of the global server in :class:`~decentral.Federated`. It
+            is the index of a site, which is a machine or a location in ``links``. The site need not
+            have workers. To see the sites of the workers,
+            call :meth:`LinkModel.site_of <decentral.cluster.LinkModel.site_of>`.
+        server_nic_bytes_per_s: The capacity of a dedicated network interface (NIC) for each server,
+            which may be infinite. All messages of the server pass through this NIC. With None, the
+            server's NIC depends on ``links``:
 
             - With :class:`~decentral.cluster.NodeLinks`, the server shares the NIC of its machine.
-            - With other link models, the server gets a NIC as fast as that of the first worker at its site.
-            - If the workers have different NIC capacities and the server's site has no worker, you must give a value.
+            - With other link models, the server gets a NIC as fast as that of the first
+              worker at its site.
+            - If the workers have different NIC capacities and the server's site has no worker, you
+              must give a value.
         hardware: The devices of each worker. With them, a run derives the mean compute time from
             ``workload``, and ``compute`` gives only the shape of the distribution.
-        workload: The training job, whose model sets the sizes of messages. The default is the run's problem.
-        optical_units: The optical processing units, as :func:`~decentral.cluster.optical_units_from` returns them.
+        workload: The training job, whose model sets the sizes of messages. The default is
+            the run's problem.
+        optical_units: The optical processing units, as
+            :func:`~decentral.cluster.optical_units_from` returns them.
         prices: The prices of devices and traffic.
         warnings: The warnings about the cluster's description, which a run issues when it starts.
-        origin: What :func:`~decentral.load_cluster` has read, with which a run can place named workers at their sites.
+        origin: What :func:`~decentral.load_cluster` has read, with which a run can place named
+            workers at their sites.
 
     Raises:
         InvalidInput: An argument has the wrong type or is out of range.
 
     Example:
-        Gradients take 0.1 s on average, every second worker is half as fast, and each worker has a NIC of 1 Gb/s:
+        Gradients take 0.1 s on average, every second worker is half as fast, and each worker has
+        a NIC of 1 Gb/s:
 
         >>> import decentral
         >>> cluster = decentral.Cluster(
@@ -87,9 +111,18 @@ class Cluster:
     """
 
     needs: ClassVar[Needs] = {
-        "slow_workers": ("it applies only if slow_factor is above 1", lambda self, _: self.slow_factor > 1),
-        "slow_factor": ("it applies only if slow_workers is set", lambda self, _: self.slow_workers),
-        "server_site": ("this protocol has no server", lambda self, environment: environment.has_server),
+        "slow_workers": (
+            "it applies only if slow_factor is above 1",
+            lambda self, _: self.slow_factor > 1,
+        ),
+        "slow_factor": (
+            "it applies only if slow_workers is set",
+            lambda self, _: self.slow_workers,
+        ),
+        "server_site": (
+            "this protocol has no server",
+            lambda self, environment: environment.has_server,
+        ),
         "server_nic_bytes_per_s": (
             "this protocol has no server",
             lambda self, environment: environment.has_server,
@@ -116,16 +149,25 @@ class Cluster:
         self._check_ranges()
 
     def _convert_parts(self) -> None:
-        """Check the types of the arguments, and convert numbers, dicts and lists to frozen objects."""
+        """Check the types of the arguments, and convert numbers, dicts and lists
+        to frozen objects.
+        """
         for name, part_class in (("hardware", Hardware), ("optical_units", OpticalUnitNode)):
             parts = getattr(self, name)
-            if not isinstance(parts, tuple) or not all(isinstance(part, part_class) for part in parts):
-                advice = f"To give a table, pass the whole cluster as a dict: cluster={{'{name}': ...}}."
+            if not isinstance(parts, tuple) or not all(
+                isinstance(part, part_class) for part in parts
+            ):
+                advice = (
+                    f"To give a table, pass the whole cluster as a dict: cluster={{'{name}': ...}}."
+                )
                 raise InvalidInput(
                     f"cluster.{name}", parts, f"a tuple of {part_class.__name__} objects", advice
                 )
         if isinstance(self.compute, list | tuple | np.ndarray):
-            advice = "For a time per worker, such as 1 s and 4 s, write compute=1.0 and speeds=(1.0, 0.25)."
+            advice = (
+                "For a time per worker, such as 1 s and 4 s, write compute=1.0 and "
+                "speeds=(1.0, 0.25)."
+            )
             raise InvalidInput(
                 "cluster.compute", self.compute, "a number of seconds, or a compute model", advice
             )
@@ -137,21 +179,33 @@ class Cluster:
             object.__setattr__(
                 self,
                 name,
-                made(f"cluster.{name}", getattr(self, name), classes_by_kind, base_class, default_kind),
+                made(
+                    f"cluster.{name}",
+                    getattr(self, name),
+                    classes_by_kind,
+                    base_class,
+                    default_kind,
+                ),
             )
         if not isinstance(self.speeds, tuple | list | np.ndarray) or not len(self.speeds):
             advice = "List the speeds in the order of the workers."
-            raise InvalidInput("cluster.speeds", self.speeds, "a list of at least one speed", advice)
+            raise InvalidInput(
+                "cluster.speeds", self.speeds, "a list of at least one speed", advice
+            )
         object.__setattr__(self, "speeds", tuple(self.speeds))
 
     def _check_ranges(self) -> None:
         """Reject a mean compute time, speeds or server settings that are out of range."""
         for speed in self.speeds:
             check_number("cluster.speeds", speed, 0, math.inf, above=True)
-        if not self.compute.needs_problem and not NANOSECOND_S <= self.compute.mean_s <= LONGEST_NS / 1e9:
+        if (
+            not self.compute.needs_problem
+            and not NANOSECOND_S <= self.compute.mean_s <= LONGEST_NS / 1e9
+        ):
             message = (
-                f"The mean time of a gradient is {self.compute.mean_s:.3g} s, but the simulator supports only means from "
-                f"{NANOSECOND_S:g} to {LONGEST_NS / 1e9:.2g} seconds. Check the units of the compute model's settings."
+                f"The mean time of a gradient is {self.compute.mean_s:.3g} s, but the simulator "
+                f"supports only means from {NANOSECOND_S:g} to {LONGEST_NS / 1e9:.2g} seconds. "
+                "Check the units of the compute model's settings."
             )
             raise Conflict("cluster.compute", message, self.compute.mean_s)
         check_integer("cluster.slow_workers", self.slow_workers, 0)
@@ -160,7 +214,11 @@ class Cluster:
         check_integer("cluster.server_site", self.server_site, 0)
         if self.server_nic_bytes_per_s not in (None, math.inf):
             check_number(
-                "cluster.server_nic_bytes_per_s", self.server_nic_bytes_per_s, 0, math.inf, above=True
+                "cluster.server_nic_bytes_per_s",
+                self.server_nic_bytes_per_s,
+                0,
+                math.inf,
+                above=True,
             )
 
     @property
@@ -178,23 +236,31 @@ class Cluster:
         return max(sum(worker.devices / worker.node_size for worker in self.hardware), 1.0)
 
     def faster(self, factor: float) -> Cluster:
-        """Return a copy of the cluster in which every worker computes gradients ``factor`` times as fast."""
+        """Return a copy of the cluster in which every worker computes gradients
+        ``factor`` times as fast.
+        """
         return dataclasses.replace(self, speeds=tuple(speed * factor for speed in self.speeds))
 
     def with_relative_speeds(self, rates: np.ndarray) -> Cluster:
-        """Return a copy in which each worker's speed is multiplied by its rate, relative to the highest."""
+        """Return a copy in which each worker's speed is multiplied by its rate,
+        relative to the highest.
+        """
         if rates.min() == rates.max():
             return self
         speeds = np.resize(self.speeds, len(rates)) * (rates / rates.max())
         return dataclasses.replace(self, speeds=tuple(speeds.tolist()))
 
     def speed_of(self, n: int, seed: int) -> np.ndarray:
-        """Return the relative speed of each worker in one run. A gradient takes its drawn compute time divided by this speed.
+        """Return the relative speed of each worker in one run.
+
+        A gradient takes its drawn compute time divided by this speed.
 
         A worker's speed is its entry in the setting ``speeds``, with two random adjustments:
 
-        - Every speed is multiplied by a log-normal factor, whose spread is the setting ``speed_sigma``.
-        - ``slow_workers`` workers are chosen at random as stragglers, and their speeds are divided by ``slow_factor``.
+        - Every speed is multiplied by a log-normal factor, whose spread is the
+          setting ``speed_sigma``.
+        - ``slow_workers`` workers are chosen at random as stragglers, and their speeds are divided
+          by ``slow_factor``.
 
         Args:
             n: The number of workers.
@@ -219,7 +285,8 @@ class Cluster:
         return speeds
 
     def gradient_s(self, n: int, seed: int) -> np.ndarray:
-        """Return the mean time that one gradient takes on each worker, given the workers' speeds in one run.
+        """Return the mean time that one gradient takes on each worker, given the workers'
+        speeds in one run.
 
         Args:
             n: The number of workers.
@@ -231,9 +298,11 @@ class Cluster:
         return self.compute.mean_s / self.speed_of(n, seed)
 
     def gradient_rate(self, n: int) -> float:
-        """Return the expected number of gradients per worker and second in a cluster of ``n`` workers that are never idle.
+        """Return the expected number of gradients per worker and second in a cluster of ``n``
+        workers that are never idle.
 
-        The rate is the mean speed divided by the mean compute time. It is an average over workers and an expectation over seeds.
+        The rate is the mean speed divided by the mean compute time. It is an average over workers
+        and an expectation over seeds.
 
         Raises:
             InvalidInput: The number of stragglers, ``slow_workers``, is larger than ``n``.
@@ -260,4 +329,7 @@ def _hashable(table: Mapping[str, Any]) -> dict[str, Any]:
 
 
 CLUSTERS: dict[str, Callable[..., Cluster]] = {"uniform": Cluster}
-"""The kinds of the table ``cluster`` in a spec. There is only one, so the key ``kind`` may be omitted."""
+"""The kinds of the table ``cluster`` in a spec.
+
+There is only one, so the key ``kind`` may be omitted.
+"""

@@ -1,4 +1,6 @@
-"""The duration of NCCL's collectives in closed form, which the simulator and the cost model both use."""
+"""The duration of NCCL's collectives in closed form, which the simulator and the
+cost model both use.
+"""
 
 from __future__ import annotations
 
@@ -24,25 +26,31 @@ BASE_S = _TUNING["base_latency_us"]["Simple"] * 1e-6
 
 
 def hop_s(algorithm: str, latency_s: Numeric) -> tuple[float, Numeric]:
-    """Return the seconds of one hop of a "ring" or "tree" within a node, and between nodes ``latency_s`` apart."""
+    """Return the seconds of one hop of a "ring" or "tree" within a node, and between nodes
+    ``latency_s`` apart.
+    """
     inside, outside = (_HOPS[f"{link}_{algorithm}"]["Simple"] * 1e-6 for link in ("nvlink", "net"))
     return inside, outside + latency_s
 
 
 class Communicator(NamedTuple):
-    """The ranks of a collective and the network between them. The closed forms and the simulator both use it.
+    """The ranks of a collective and the network between them.
+
+    The closed forms and the simulator both use it.
 
     The default is a single device. Attributes may be arrays.
 
     Attributes:
         ranks: The number of ranks.
         nodes: The number of nodes that they span.
-        bus_s_per_byte: The time in which all ranks can pass one byte to their successors in a ring, as far as the
-            links within nodes and a measured bus bandwidth limit it.
+        bus_s_per_byte: The time in which all ranks can pass one byte to their successors in a ring,
+            as far as the links within nodes and a measured bus bandwidth limit it.
         network_s_per_byte: The same time, as far as the NICs and the links between nodes limit it.
-        mean_latency_s: The mean latency of the ring's hops between nodes, in addition to NCCL's own.
+        mean_latency_s: The mean latency of the ring's hops between nodes, in
+            addition to NCCL's own.
         max_latency_s: The largest such latency, which every level of a tree is charged.
-        has_sites: Whether the nodes are whole sites, each of which can reduce its own data before any cross between them.
+        has_sites: Whether the nodes are whole sites, each of which can reduce its own data before
+            any cross between them.
     """
 
     ranks: Numeric = 1
@@ -61,14 +69,17 @@ class Communicator(NamedTuple):
     def with_bandwidth_factor(self, factor: Numeric) -> Communicator:
         """Return a copy in which every link has ``factor`` times the bandwidth."""
         return self._replace(
-            bus_s_per_byte=self.bus_s_per_byte / factor, network_s_per_byte=self.network_s_per_byte / factor
+            bus_s_per_byte=self.bus_s_per_byte / factor,
+            network_s_per_byte=self.network_s_per_byte / factor,
         )
 
     def between_workers_s(self, size_bytes: Numeric, replicas: Communicator) -> Numeric:
-        """Return the seconds that these ranks add to an all-reduce among the ``replicas`` within each of them.
+        """Return the seconds that these ranks add to an all-reduce among the ``replicas``
+        within each of them.
 
-        One all-reduce spans the replicas of all workers. The links between workers carry its data once, however many nodes a
-        worker has, while the network within each worker carries them too. The slower of the two sets the pace.
+        One all-reduce spans the replicas of all workers. The links between workers carry its data
+        once, however many nodes a worker has, while the network within each worker carries them
+        too. The slower of the two sets the pace.
         """
         ranks = self.ranks * replicas.ranks
         across = self._replace(
@@ -77,30 +88,49 @@ class Communicator(NamedTuple):
         within = replicas._replace(ranks=ranks, nodes=self.nodes * replicas.nodes)
         within_s = np.where(replicas.nodes > 1, within.all_reduce_s(size_bytes), 0.0)
         return np.maximum(
-            np.maximum(across.all_reduce_s(size_bytes), within_s) - replicas.all_reduce_s(size_bytes), 0.0
+            np.maximum(across.all_reduce_s(size_bytes), within_s)
+            - replicas.all_reduce_s(size_bytes),
+            0.0,
         )
 
     def ring_s(self, size_bytes: Numeric, passes: int) -> Numeric:
-        """Return the seconds of an all-gather (one pass around the ring) or an all-reduce (two passes)."""
+        """Return the seconds of an all-gather (one pass around the ring) or an
+        all-reduce (two passes).
+        """
         inside_s, outside_s = hop_s("ring", self.mean_latency_s)
         crossings = np.where(self.nodes > 1, self.nodes, 0.0)
-        lap_s = crossings * outside_s + (self.ranks - crossings) * inside_s + size_bytes * self.s_per_byte
-        return np.where(self.ranks > 1, BASE_S + passes * (self.ranks - 1) / self.ranks * lap_s, 0.0)
+        lap_s = (
+            crossings * outside_s
+            + (self.ranks - crossings) * inside_s
+            + size_bytes * self.s_per_byte
+        )
+        return np.where(
+            self.ranks > 1, BASE_S + passes * (self.ranks - 1) / self.ranks * lap_s, 0.0
+        )
 
     def all_reduce_s(self, size_bytes: Numeric) -> Numeric:
-        """Return the seconds of an all-reduce, by the fastest of a ring, a double binary tree and a ring of sites."""
+        """Return the seconds of an all-reduce, by the fastest of a ring, a double binary tree
+        and a ring of sites.
+        """
         inside_s, outside_s = hop_s("tree", self.max_latency_s)
-        depth_s = (self.ranks / self.nodes - 1) * inside_s + np.ceil(np.log2(self.nodes)) * outside_s
-        # A node sends the payload once to its parents and once to its children. Each of two nodes is the parent
-        # for half of the payload and the child for the other half, so it sends the payload only once.
+        depth_s = (self.ranks / self.nodes - 1) * inside_s + np.ceil(
+            np.log2(self.nodes)
+        ) * outside_s
+        # A node sends the payload once to its parents and once to its children. Each of two nodes
+        # is the parent for half of the payload and the child for the other half, so it sends the
+        # payload only once.
         payloads_per_node = np.where(self.nodes > 2, 2.0, 1.0)
-        s_per_byte = np.maximum(2 * self.bus_s_per_byte, payloads_per_node * self.network_s_per_byte)
+        s_per_byte = np.maximum(
+            2 * self.bus_s_per_byte, payloads_per_node * self.network_s_per_byte
+        )
         tree_s = BASE_S + 2 * depth_s + size_bytes * s_per_byte / TREE_FRACTION
         flat_s = np.minimum(self.ring_s(size_bytes, 2), tree_s)
         return np.minimum(flat_s, self._by_site_s(size_bytes)) if self.has_sites else flat_s
 
     def _by_site_s(self, size_bytes: Numeric) -> Numeric:
-        """Return the seconds of a reduction within each site, a ring of the sites, and a broadcast within each."""
+        """Return the seconds of a reduction within each site, a ring of the sites, and a
+        broadcast within each.
+        """
         inside_s, _ = hop_s("ring", 0.0)
         within_s = 2 * ((self.ranks / self.nodes - 1) * inside_s + size_bytes * self.bus_s_per_byte)
         return within_s + self._replace(ranks=self.nodes).ring_s(size_bytes, 2)

@@ -1,10 +1,12 @@
 """Compute-time models, which give the time that each gradient takes on each worker.
 
-The k-th time of worker i is a pure function of (seed, ``Purpose.COMPUTE``, i, k). Most models apply their quantile function
-to the k-th uniform number of the worker's random stream. Runs with different means or models therefore use common random
-numbers. All times are in seconds and refer to a worker of speed 1.
+The k-th time of worker i is a pure function of (seed, ``Purpose.COMPUTE``, i, k). Most models apply
+their quantile function to the k-th uniform number of the worker's random stream. Runs with
+different means or models therefore use common random numbers. All times are in seconds and refer to
+a worker of speed 1.
 
-To add a distribution, subclass :class:`IndependentTimes`, list it in ``COMPUTE`` and export it in ``__init__.pyi``.
+To add a distribution, subclass :class:`IndependentTimes`, list it in ``COMPUTE`` and export it
+in ``__init__.pyi``.
 """
 
 from __future__ import annotations
@@ -27,7 +29,9 @@ from decentral.cluster.random_streams import Purpose, uniform_runs
 from decentral.errors import Conflict, InvalidInput, check_number
 
 MOST_SURPRISING = 4_000_000
-"""The number of gradients above which a run is stopped if it has also computed more than twice the expected number."""
+"""The number of gradients above which a run is stopped if it has also computed more than twice
+the expected number.
+"""
 WIDEST_SIGMA = 5.0
 """The largest allowed standard deviation of the logarithm of a log-normal distribution.
 
@@ -48,7 +52,7 @@ def log_normal(uniform: np.ndarray, sigma: float) -> np.ndarray:
     return np.exp(sigma * standard_normal(uniform) - sigma**2 / 2)
 
 
-# -- models ------------------------------------------------------------------------------------------------------------
+# -- models ----------------------------------------------------------------------------------------
 
 
 def _runs(workers, first, draws) -> list[np.ndarray]:
@@ -60,16 +64,20 @@ def _runs(workers, first, draws) -> list[np.ndarray]:
 class ComputeModel:
     """The base class of compute-time models, which give the duration of each gradient.
 
-    To define your own model, write a subclass that is a frozen dataclass with a field or property ``mean_s``, the mean time of a
-    gradient in seconds. Override :meth:`draw` to make the times vary. Otherwise, every gradient takes exactly ``mean_s``.
+    To define your own model, write a subclass that is a frozen dataclass with a field or property
+    ``mean_s``, the mean time of a gradient in seconds. Override :meth:`draw` to make the times
+    vary. Otherwise, every gradient takes exactly ``mean_s``.
 
-    The base class checks that every numeric field of your subclass is positive. To allow another range, set the class attribute
-    ``limits`` to a dict from field names to ``(minimum, maximum, whether the minimum is excluded)``. For example,
+    The base class checks that every numeric field of your subclass is positive. To allow another
+    range, set the class attribute ``limits`` to a dict from field names to
+    ``(minimum, maximum, whether the minimum is excluded)``. For example,
     ``{"shift_s": (0, math.inf, False)}`` allows the field ``shift_s`` to be 0.
     """
 
     limits: ClassVar[dict[str, tuple[float, float, bool]]] = {}
-    """The allowed range of fields by name, as tuples ``(minimum, maximum, whether the minimum is excluded)``."""
+    """The allowed range of fields by name, as
+    tuples ``(minimum, maximum, whether the minimum is excluded)``.
+    """
     mean_s: float
     """The expected time in seconds of one gradient on a worker of speed 1."""
 
@@ -83,45 +91,59 @@ class ComputeModel:
 
     @property
     def needs_problem(self) -> bool:
-        """Whether the compute time is still unknown, because it depends on the optimization problem that will be run.
+        """Whether the compute time is still unknown, because it depends on the optimization problem
+        that will be run.
 
-        If so, reading ``mean_s`` raises an error. The simulator determines the time when a run starts, by counting the FLOPs of
-        the problem's gradient or by timing that gradient.
+        If so, reading ``mean_s`` raises an error. The simulator determines the time when a run
+        starts, by counting the FLOPs of the problem's gradient or by timing that gradient.
         """
         return False
 
     def with_mean(self, mean_s: float) -> ComputeModel:
-        """Return a model of the same shape with another mean, by scaling the fields whose names end in ``_s``."""
+        """Return a model of the same shape with another mean, by scaling the fields whose
+        names end in ``_s``.
+        """
         names = [field.name for field in fields(self) if field.name.endswith("_s")]  # type: ignore[arg-type]
         return replace(self, **{name: getattr(self, name) / self.mean_s * mean_s for name in names})  # type: ignore[type-var]
 
     def draw(
-        self, seed: int, workers: np.ndarray | int, first: np.ndarray | int, draws: np.ndarray | int, n: int
+        self,
+        seed: int,
+        workers: np.ndarray | int,
+        first: np.ndarray | int,
+        draws: np.ndarray | int,
+        n: int,
     ) -> np.ndarray:
-        """Return the compute times of consecutive gradients of one or more workers, assuming a relative worker speed of 1.
+        """Return the compute times of consecutive gradients of one or more workers, assuming a
+        relative worker speed of 1.
 
-        Each worker's gradients are numbered from 0. The result covers ``draws`` of them, starting with the number ``first``.
+        Each worker's gradients are numbered from 0. The result covers ``draws`` of them, starting
+        with the number ``first``.
 
         Args:
             seed: The seed of the random streams.
             workers: The index of one worker, or an array of indices of shape ``(W,)``.
             first: The index of the first gradient, either one integer or one per worker.
             draws: The number of gradients, either one integer or one per worker.
-            n: The number of workers in the cluster. It affects the times only in :class:`RecordedTimes`, the model that replays
-                measured times.
+            n: The number of workers in the cluster. It affects the times only in
+                :class:`RecordedTimes`, the model that replays measured times.
 
         Returns:
-            The durations in seconds, concatenated worker by worker, as float64 of shape ``(sum of draws,)``.
+            The durations in seconds, concatenated worker by worker, as float64 of
+            shape ``(sum of draws,)``.
         """
         _, _, draws = _runs(workers, first, draws)
         return np.full(draws.sum(), float(self.mean_s))
 
 
 class IndependentTimes(ComputeModel):
-    """The base class of models with independent compute times, which are drawn by inverse transform sampling."""
+    """The base class of models with independent compute times, which are drawn by inverse
+    transform sampling.
+    """
 
     def quantile(self, uniform: np.ndarray) -> np.ndarray:
-        """Evaluate the quantile function (inverse CDF) of the compute time, which turns uniform draws into compute times.
+        """Evaluate the quantile function (inverse CDF) of the compute time, which turns uniform
+        draws into compute times.
 
         Args:
             uniform: An array of probabilities in [0, 1).
@@ -132,9 +154,15 @@ class IndependentTimes(ComputeModel):
         raise NotImplementedError
 
     def draw(
-        self, seed: int, workers: np.ndarray | int, first: np.ndarray | int, draws: np.ndarray | int, n: int
+        self,
+        seed: int,
+        workers: np.ndarray | int,
+        first: np.ndarray | int,
+        draws: np.ndarray | int,
+        n: int,
     ) -> np.ndarray:
-        """Return independent random compute times, in seconds, for consecutive gradients of the given workers.
+        """Return independent random compute times, in seconds, for consecutive gradients of
+        the given workers.
 
         :meth:`ComputeModel.draw` describes the arguments and the shape of the result.
         """
@@ -157,7 +185,8 @@ class Constant(ComputeModel):
 class Exponential(IndependentTimes):
     """A model with exponentially distributed compute times.
 
-    The gradients of a worker that is never idle then form a Poisson process, as many theory papers assume.
+    The gradients of a worker that is never idle then form a Poisson process, as many
+    theory papers assume.
 
     Args:
         mean_s: The mean time of one gradient in seconds, which is also the standard deviation.
@@ -166,7 +195,8 @@ class Exponential(IndependentTimes):
     mean_s: float = 1.0
 
     def quantile(self, uniform: np.ndarray) -> np.ndarray:
-        """Evaluate the quantile function (inverse CDF) of the compute time, which turns uniform draws into compute times.
+        """Evaluate the quantile function (inverse CDF) of the compute time, which turns uniform
+        draws into compute times.
 
         Args:
             uniform: An array of probabilities in [0, 1).
@@ -179,16 +209,17 @@ class Exponential(IndependentTimes):
 
 @dataclass(frozen=True)
 class ShiftedExponential(IndependentTimes):
-    """A model in which a gradient takes a fixed minimum time plus an exponentially distributed delay.
+    """A model in which a gradient takes a fixed minimum time plus an exponentially
+    distributed delay.
 
     Args:
         shift_s: The minimum time in seconds.
-        mean_s: The mean of the total time in seconds, which must exceed ``shift_s``. The standard deviation is
-            ``mean_s - shift_s``.
+        mean_s: The mean of the total time in seconds, which must exceed ``shift_s``. The standard
+            deviation is ``mean_s - shift_s``.
 
     References:
-        Lee, Lam, Pedarsani, Papailiopoulos, Ramchandran: Speeding up distributed machine learning using codes (IEEE
-        Trans. Information Theory, 2018).
+        Lee, Lam, Pedarsani, Papailiopoulos, Ramchandran: Speeding up distributed machine learning
+        using codes (IEEE Trans. Information Theory, 2018).
     """
 
     limits: ClassVar = {"shift_s": (0, math.inf, False)}
@@ -200,12 +231,14 @@ class ShiftedExponential(IndependentTimes):
         if self.mean_s <= self.shift_s:
             allowed = f"more than shift_s = {self.shift_s:g}"
             advice = (
-                "mean_s is the mean of the total compute time, which includes the fixed minimum time shift_s."
+                "mean_s is the mean of the total compute time, which includes the fixed "
+                "minimum time shift_s."
             )
             raise InvalidInput("cluster.compute.mean_s", self.mean_s, allowed, advice)
 
     def quantile(self, uniform: np.ndarray) -> np.ndarray:
-        """Evaluate the quantile function (inverse CDF) of the compute time, which turns uniform draws into compute times.
+        """Evaluate the quantile function (inverse CDF) of the compute time, which turns uniform
+        draws into compute times.
 
         Args:
             uniform: An array of probabilities in [0, 1).
@@ -221,9 +254,10 @@ class LogNormal(IndependentTimes):
     """A model with log-normally distributed compute times.
 
     Args:
-        mean_s: The mean time of one gradient in seconds. This is the mean of the time, not of its logarithm.
-        sigma: The standard deviation of the natural logarithm of the time, at most 5. The coefficient of variation is
-            ``sqrt(exp(sigma**2) - 1)``.
+        mean_s: The mean time of one gradient in seconds. This is the mean of the time, not
+            of its logarithm.
+        sigma: The standard deviation of the natural logarithm of the time, at most 5. The
+            coefficient of variation is ``sqrt(exp(sigma**2) - 1)``.
     """
 
     limits: ClassVar = {"sigma": (0, WIDEST_SIGMA, False)}
@@ -231,7 +265,8 @@ class LogNormal(IndependentTimes):
     sigma: float = 0.3
 
     def quantile(self, uniform: np.ndarray) -> np.ndarray:
-        """Evaluate the quantile function (inverse CDF) of the compute time, which turns uniform draws into compute times.
+        """Evaluate the quantile function (inverse CDF) of the compute time, which turns uniform
+        draws into compute times.
 
         Args:
             uniform: An array of probabilities in [0, 1).
@@ -244,18 +279,22 @@ class LogNormal(IndependentTimes):
 
 @dataclass(frozen=True)
 class Gamma(IndependentTimes):
-    """A model with gamma-distributed compute times. With an integer ``shape``, a time is a sum of that many exponential stages.
+    """A model with gamma-distributed compute times.
+
+    With an integer ``shape``, a time is a sum of that many exponential stages.
 
     Args:
         mean_s: The mean time of one gradient in seconds.
-        shape: The shape parameter. The coefficient of variation is ``1 / sqrt(shape)``, and 1 gives the exponential distribution.
+        shape: The shape parameter. The coefficient of variation is ``1 / sqrt(shape)``, and 1 gives
+            the exponential distribution.
     """
 
     mean_s: float
     shape: float
 
     def quantile(self, uniform: np.ndarray) -> np.ndarray:
-        """Evaluate the quantile function (inverse CDF) of the compute time, which turns uniform draws into compute times.
+        """Evaluate the quantile function (inverse CDF) of the compute time, which turns uniform
+        draws into compute times.
 
         Args:
             uniform: An array of probabilities in [0, 1).
@@ -270,11 +309,13 @@ class Gamma(IndependentTimes):
 class Normal(IndependentTimes):
     """A model with normally distributed compute times.
 
-    Times are clipped from below at 1% of the mean (``NORMAL_FLOOR``), which changes the mean by a relative 1e-5 at most.
+    Times are clipped from below at 1% of the mean (``NORMAL_FLOOR``), which changes the mean by a
+    relative 1e-5 at most.
 
     Args:
         mean_s: The mean time of one gradient in seconds.
-        std_s: The standard deviation in seconds. It is limited to ``mean_s / 4``, so that the clipping remains negligible.
+        std_s: The standard deviation in seconds. It is limited to ``mean_s / 4``, so that the
+            clipping remains negligible.
     """
 
     limits: ClassVar = {"std_s": (0, math.inf, False)}
@@ -286,13 +327,14 @@ class Normal(IndependentTimes):
         if self.std_s > self.mean_s / 4:
             allowed = f"at most mean_s / 4 = {self.mean_s / 4:g}"
             advice = (
-                "A wider normal distribution would too often give negative compute times. For a wider spread, set "
-                "cluster.compute.kind to log_normal or gamma."
+                "A wider normal distribution would too often give negative compute times. For a "
+                "wider spread, set cluster.compute.kind to log_normal or gamma."
             )
             raise InvalidInput("cluster.compute.std_s", self.std_s, allowed, advice)
 
     def quantile(self, uniform: np.ndarray) -> np.ndarray:
-        """Evaluate the quantile function (inverse CDF) of the compute time, which turns uniform draws into compute times.
+        """Evaluate the quantile function (inverse CDF) of the compute time, which turns uniform
+        draws into compute times.
 
         Args:
             uniform: An array of probabilities in [0, 1).
@@ -300,18 +342,22 @@ class Normal(IndependentTimes):
         Returns:
             The compute times in seconds, with the shape of ``uniform``.
         """
-        return np.maximum(self.mean_s + self.std_s * standard_normal(uniform), NORMAL_FLOOR * self.mean_s)
+        return np.maximum(
+            self.mean_s + self.std_s * standard_normal(uniform), NORMAL_FLOOR * self.mean_s
+        )
 
 
 @dataclass(frozen=True)
 class Pareto(IndependentTimes):
     """A model with heavy-tailed compute times that follow a Pareto distribution.
 
-    The tail is ``P(T > t) = (t_min / t)**alpha`` for ``t >= t_min``, where ``t_min = mean_s * (alpha - 1) / alpha``.
+    The tail is ``P(T > t) = (t_min / t)**alpha`` for ``t >= t_min``,
+    where ``t_min = mean_s * (alpha - 1) / alpha``.
 
     Args:
         mean_s: The mean time of one gradient in seconds.
-        alpha: The tail index. It must be above 1 for the mean to exist. The variance is infinite if it is at most 2.
+        alpha: The tail index. It must be above 1 for the mean to exist. The variance is infinite if
+            it is at most 2.
     """
 
     limits: ClassVar = {"alpha": (1, math.inf, True)}
@@ -319,7 +365,8 @@ class Pareto(IndependentTimes):
     alpha: float
 
     def quantile(self, uniform: np.ndarray) -> np.ndarray:
-        """Evaluate the quantile function (inverse CDF) of the compute time, which turns uniform draws into compute times.
+        """Evaluate the quantile function (inverse CDF) of the compute time, which turns uniform
+        draws into compute times.
 
         Args:
             uniform: An array of probabilities in [0, 1).
@@ -333,11 +380,12 @@ class Pareto(IndependentTimes):
 
 @dataclass(frozen=True)
 class Markov(ComputeModel):
-    """A model of temporary stragglers, in which each worker switches at random between a fast and a slow state.
+    """A model of temporary stragglers, in which each worker switches at random between a fast
+    and a slow state.
 
-    Each worker has its own two-state Markov chain, which takes one step per gradient. The chain starts in its stationary
-    distribution, so it is slow with probability ``to_slow / (to_slow + to_fast)``. A slow period lasts ``1 / to_fast`` gradients
-    on average.
+    Each worker has its own two-state Markov chain, which takes one step per gradient. The chain
+    starts in its stationary distribution, so it is slow with probability
+    ``to_slow / (to_slow + to_fast)``. A slow period lasts ``1 / to_fast`` gradients on average.
 
     Args:
         fast_s: The time of a gradient in the fast state, in seconds.
@@ -356,15 +404,20 @@ class Markov(ComputeModel):
         super().__post_init__()
         if self.to_slow + self.to_fast == 0:
             message = (
-                "to_slow and to_fast are both 0.0, so a worker would never switch between its fast and its slow state. Make one "
-                "of these probabilities positive, or set cluster.compute.kind to constant."
+                "to_slow and to_fast are both 0.0, so a worker would never switch between its fast "
+                "and its slow state. Make one of these probabilities positive, or set "
+                "cluster.compute.kind to constant."
             )
             raise Conflict("cluster.compute.to_slow", message, 0.0)
 
     @property
     def mean_s(self) -> float:  # type: ignore[override]
-        """The long-run mean time of a gradient in seconds, averaged over a worker's fast and slow states."""
-        return (self.fast_s * self.to_fast + self.slow_s * self.to_slow) / (self.to_slow + self.to_fast)
+        """The long-run mean time of a gradient in seconds, averaged over a worker's fast
+        and slow states.
+        """
+        return (self.fast_s * self.to_fast + self.slow_s * self.to_slow) / (
+            self.to_slow + self.to_fast
+        )
 
     @cached_property
     def _chains(self) -> dict[tuple[int, int], tuple[np.ndarray, np.ndarray]]:
@@ -372,12 +425,17 @@ class Markov(ComputeModel):
         return {}
 
     def draw(
-        self, seed: int, workers: np.ndarray | int, first: np.ndarray | int, draws: np.ndarray | int, n: int
+        self,
+        seed: int,
+        workers: np.ndarray | int,
+        first: np.ndarray | int,
+        draws: np.ndarray | int,
+        n: int,
     ) -> np.ndarray:
         """Return the compute times of consecutive gradients of one or more workers.
 
-        Each worker switches at random between a fast and a slow state. A gradient takes ``fast_s`` seconds in the fast state, and
-        ``slow_s`` seconds in the slow state.
+        Each worker switches at random between a fast and a slow state. A gradient takes ``fast_s``
+        seconds in the fast state, and ``slow_s`` seconds in the slow state.
 
         Args:
             seed: The seed of the run.
@@ -390,7 +448,8 @@ class Markov(ComputeModel):
             The times in seconds, concatenated worker by worker, shape ``(sum of draws,)``.
         """
         workers, first, draws = _runs(workers, first, draws)
-        # Remember how far each worker's chain has advanced and its state there, to avoid replaying it.
+        # Remember how far each worker's chain has advanced and its state there, to
+        # avoid replaying it.
         if (seed, n) not in self._chains:
             self._chains[seed, n] = np.zeros(n, np.int64), np.zeros(n, np.bool_)
         steps_taken, is_slow_now = self._chains[seed, n]
@@ -401,7 +460,9 @@ class Markov(ComputeModel):
         steps_taken[workers] = end
 
         is_slow_by_gradient = []
-        for worker, first_step, first_wanted, end_step in np.stack([workers, begin, first, end], 1).tolist():
+        for worker, first_step, first_wanted, end_step in np.stack(
+            [workers, begin, first, end], 1
+        ).tolist():
             is_slow = bool(is_slow_now[worker])
             for step, uniform in zip(range(first_step, end_step), uniforms, strict=False):
                 if step == 0:
@@ -418,22 +479,23 @@ class Markov(ComputeModel):
 
 @dataclass(frozen=True)
 class RecordedTimes(ComputeModel):
-    """A compute-time model that replays a log of measured times in order, and wraps around when the log ends.
+    """A compute-time model that replays a log of measured times in order, and wraps around
+    when the log ends.
 
     The log has one of two layouts:
 
     - With one column per worker, worker i reads column i, starting at row 0.
-    - With a single column, all n workers read that column, but at different offsets. Worker i starts at row ``i * rows // n``, so
-      its times depend on the number of workers.
+    - With a single column, all n workers read that column, but at different offsets. Worker i
+      starts at row ``i * rows // n``, so its times depend on the number of workers.
 
     Args:
-        path: A ``.npy``, ``.npz`` (with one array) or ``.csv`` file of times in seconds, shape ``(rows,)`` or
-            ``(rows, workers)``.
+        path: A ``.npy``, ``.npz`` (with one array) or ``.csv`` file of times in seconds, shape
+            ``(rows,)`` or ``(rows, workers)``.
         values: The times in seconds, as an alternative to ``path``.
 
     Raises:
-        InvalidInput: Both or neither of the arguments are given, or the log is empty or has a time that is not positive and
-            finite.
+        InvalidInput: Both or neither of the arguments are given, or the log is empty or has a time
+            that is not positive and finite.
     """
 
     path: str | None = None
@@ -442,7 +504,9 @@ class RecordedTimes(ComputeModel):
     def __post_init__(self) -> None:
         advice = "Give the recorded compute times either as a file (path) or as a list (values)."
         if self.path is None and self.values is None:
-            raise Conflict("cluster.compute.path", f"Neither path nor values is given. {advice}", self.path)
+            raise Conflict(
+                "cluster.compute.path", f"Neither path nor values is given. {advice}", self.path
+            )
         if self.path is not None and self.values is not None:
             message = f"Both path ({self.path}) and values are given. {advice}"
             raise Conflict("cluster.compute.path", message, self.path)
@@ -466,7 +530,10 @@ class RecordedTimes(ComputeModel):
             except (TypeError, ValueError):
                 raise InvalidInput(name, self.values, "a list of times in seconds") from None
         if log.ndim not in (1, 2) or log.size == 0:
-            message = f"The recorded times have shape {log.shape}. Give a nonempty array of shape (rows,) or (rows, workers)."
+            message = (
+                f"The recorded times have shape {log.shape}. Give a nonempty array of shape "
+                "(rows,) or (rows, workers)."
+            )
             raise Conflict(name, message, log.shape)
         log = np.ascontiguousarray(log.reshape(len(log), -1))
         invalid_cells = np.argwhere(~(np.isfinite(log) & (log > 0)))
@@ -476,7 +543,9 @@ class RecordedTimes(ComputeModel):
                 f"Row {row}, column {column} is the first of {len(invalid_cells)} invalid entries. "
                 "A missing value is shown as nan."
             )
-            raise InvalidInput(name, float(log[row, column]), "positive, finite times in seconds", advice)
+            raise InvalidInput(
+                name, float(log[row, column]), "positive, finite times in seconds", advice
+            )
         return log
 
     @property
@@ -489,9 +558,15 @@ class RecordedTimes(ComputeModel):
         return RecordedTimes(values=(self.log * (mean_s / self.mean_s)).tolist())
 
     def draw(
-        self, seed: int, workers: np.ndarray | int, first: np.ndarray | int, draws: np.ndarray | int, n: int
+        self,
+        seed: int,
+        workers: np.ndarray | int,
+        first: np.ndarray | int,
+        draws: np.ndarray | int,
+        n: int,
     ) -> np.ndarray:
-        """Return the compute times of consecutive gradients of one or more workers, read from the log of recorded times.
+        """Return the compute times of consecutive gradients of one or more workers, read from the
+        log of recorded times.
 
         Args:
             seed: The seed of the run, which this model ignores.
@@ -507,8 +582,8 @@ class RecordedTimes(ComputeModel):
         rows, columns = self.log.shape
         if 1 < columns < n:
             message = (
-                f"The recorded times have {columns} columns, but the run has {n} workers. Give one column per worker, or a "
-                "single column that all workers share."
+                f"The recorded times have {columns} columns, but the run has {n} workers. Give one "
+                "column per worker, or a single column that all workers share."
             )
             raise Conflict("cluster.compute.path", message, columns)
         gradient_index = np.arange(draws.sum()) - np.repeat(draws.cumsum() - draws - first, draws)
@@ -519,14 +594,18 @@ class RecordedTimes(ComputeModel):
 
 @dataclass(frozen=True)
 class DeviceTime(ComputeModel):
-    """A constant compute time, calculated as ``flops / (peak FLOP/s * efficiency)`` for a device of the hardware catalog.
+    """A constant compute time, calculated as ``flops / (peak FLOP/s * efficiency)`` for a device of
+    the hardware catalog.
 
     Args:
-        name: The name of a device in :data:`decentral.cluster.DEVICES`, or a prefix that matches only one device.
-        flops: The FLOPs of one gradient. By default, they are counted from the matrix products and convolutions in the gradient
-            of the optimization problem.
-        efficiency: The fraction of the device's peak FLOP/s that is reached (model FLOPs utilization), in (0, 1].
-        dtype: The number format whose peak FLOP/s is used, such as ``"bf16"``, ``"fp16"``, ``"fp32"``, ``"tf32"`` or ``"fp8"``.
+        name: The name of a device in :data:`decentral.cluster.DEVICES`, or a prefix that matches
+            only one device.
+        flops: The FLOPs of one gradient. By default, they are counted from the matrix products and
+            convolutions in the gradient of the optimization problem.
+        efficiency: The fraction of the device's peak FLOP/s that is reached (model FLOPs
+            utilization), in (0, 1].
+        dtype: The number format whose peak FLOP/s is used, such as ``"bf16"``, ``"fp16"``,
+            ``"fp32"``, ``"tf32"`` or ``"fp8"``.
 
     Raises:
         InvalidInput: The device is unknown, or the catalog has no peak for ``dtype``.
@@ -544,7 +623,9 @@ class DeviceTime(ComputeModel):
 
     @property
     def needs_problem(self) -> bool:
-        """Whether ``flops`` is unset, so that a run must first count the FLOPs of one gradient of its optimization problem."""
+        """Whether ``flops`` is unset, so that a run must first count the FLOPs of one gradient
+        of its optimization problem.
+        """
         return self.flops is None
 
     @property
@@ -564,17 +645,21 @@ class DeviceTime(ComputeModel):
 
 @dataclass(frozen=True)
 class MeasuredTime(ComputeModel):
-    """A compute-time model that times a real gradient on this machine, and uses that time for every simulated gradient.
+    """A compute-time model that times a real gradient on this machine, and uses that time for every
+    simulated gradient.
 
-    The gradient is timed once, after a warm-up. The time covers all micro-batches of a gradient. It does not cover reading the
-    data or the optimizer's step.
+    The gradient is timed once, after a warm-up. The time covers all micro-batches of a gradient. It
+    does not cover reading the data or the optimizer's step.
 
-    If you pass the same problem object to several runs, only the first run measures the time, and the others reuse it.
+    If you pass the same problem object to several runs, only the first run measures the time, and
+    the others reuse it.
 
     Args:
-        speedup: The speed of a simulated worker relative to this machine. The measured time is divided by it.
-        measured_s: The result of an earlier measurement, in seconds. By default, the run measures it. The value is saved in the
-            run's ``spec.toml``, so that resuming or repeating the run gives the same simulated timing.
+        speedup: The speed of a simulated worker relative to this machine. The measured time
+            is divided by it.
+        measured_s: The result of an earlier measurement, in seconds. By default, the run measures
+            it. The value is saved in the run's ``spec.toml``, so that resuming or repeating the run
+            gives the same simulated timing.
     """
 
     speedup: float = 1.0
@@ -582,7 +667,9 @@ class MeasuredTime(ComputeModel):
 
     @property
     def needs_problem(self) -> bool:
-        """Whether ``measured_s`` is unset, so that a run must first measure the time of a gradient on this machine."""
+        """Whether ``measured_s`` is unset, so that a run must first measure the time of a
+        gradient on this machine.
+        """
         return self.measured_s is None
 
     @property
@@ -595,8 +682,9 @@ class MeasuredTime(ComputeModel):
 
 def _needs_problem(key: str) -> InvalidInput:
     message = (
-        f"The time of a gradient is unknown because {key} is not set. Set {key}, or pass the cluster to a function "
-        f"such as decentral.simulate, which derives {key} from the optimization problem."
+        f"The time of a gradient is unknown because {key} is not set. Set {key}, or pass the "
+        f"cluster to a function such as decentral.simulate, which derives {key} from the "
+        "optimization problem."
     )
     return Conflict(f"cluster.compute.{key}", message)
 
@@ -635,13 +723,15 @@ def kinds_scaled_by_mean() -> list[str]:
     """List the distributions whose only parameter in seconds is a required ``mean_s``."""
     kinds = []
     for kind, parameters in _distribution_fields().items():
-        time_defaults = {field.name: field.default for field in parameters if field.name.endswith("_s")}
+        time_defaults = {
+            field.name: field.default for field in parameters if field.name.endswith("_s")
+        }
         if time_defaults == {"mean_s": MISSING}:
             kinds.append(kind)
     return kinds
 
 
-# -- integer nanoseconds ------------------------------------------------------------------------------------------------
+# -- integer nanoseconds ---------------------------------------------------------------------------
 
 
 def duration_ns(seconds: np.ndarray, speed: np.ndarray | float, factor: float = 1.0) -> np.ndarray:
@@ -649,13 +739,18 @@ def duration_ns(seconds: np.ndarray, speed: np.ndarray | float, factor: float = 
     return np.clip(np.rint(factor * (seconds / speed * 1e9)), 1, LONGEST_NS).astype(np.int64)
 
 
-def check_surprise(compute: ComputeModel, speeds: np.ndarray, gradients: float, horizon_s: float) -> None:
-    """Stop a run whose heavy-tailed times have given far more gradients than their mean predicts."""
+def check_surprise(
+    compute: ComputeModel, speeds: np.ndarray, gradients: float, horizon_s: float
+) -> None:
+    """Stop a run whose heavy-tailed times have given far more gradients than
+    their mean predicts.
+    """
     expected = horizon_s * speeds.sum() / compute.mean_s
     if gradients > max(MOST_SURPRISING, 2 * expected):
         message = (
-            f"The workers have already computed {gradients:,.0f} gradients, but only about {expected:,.3g} were expected in the "
-            f"whole run from the mean compute time of {compute}. The distribution is so heavy-tailed that most compute times "
-            "are far below its mean. Use a distribution with a lighter tail, or stop earlier."
+            f"The workers have already computed {gradients:,.0f} gradients, but only about "
+            f"{expected:,.3g} were expected in the whole run from the mean compute time of "
+            f"{compute}. The distribution is so heavy-tailed that most compute times are far below "
+            "its mean. Use a distribution with a lighter tail, or stop earlier."
         )
         raise Conflict("cluster.compute", message, compute)

@@ -16,16 +16,27 @@ _MISSING = ("", "-", "na", "n/a", "nan", "null", "none")
 def read_rows(file: str | os.PathLike, key: str) -> list[list[str]]:
     """Return the stripped cells of the setting ``key``'s file, without empty lines and comments."""
     text = files.read_text(file, key, "a CSV file").removeprefix("\ufeff")
-    lines = [line for line in text.splitlines() if line.strip() and not line.lstrip().startswith("#")]
+    lines = [
+        line for line in text.splitlines() if line.strip() and not line.lstrip().startswith("#")
+    ]
     delimiter = next((mark for mark in ";\t," if lines and mark in lines[0]), None)
     try:
-        rows = list(csv.reader(lines, delimiter=delimiter)) if delimiter else [line.split() for line in lines]
+        rows = (
+            list(csv.reader(lines, delimiter=delimiter))
+            if delimiter
+            else [line.split() for line in lines]
+        )
     except csv.Error as error:
-        raise InvalidInput(key, str(file), "a valid CSV file", f"Parsing it failed: {error}.") from None
+        raise InvalidInput(
+            key, str(file), "a valid CSV file", f"Parsing it failed: {error}."
+        ) from None
     rows = [[cell.strip() for cell in row] for row in rows if any(cell.strip() for cell in row)]
     if not rows:
         raise InvalidInput(
-            key, str(file), "a CSV file with at least one row", "The file is empty or has only comments."
+            key,
+            str(file),
+            "a CSV file with at least one row",
+            "The file is empty or has only comments.",
         )
     if delimiter == ";":  # Spreadsheets use semicolons where the comma is the decimal mark.
         rows = [[re.sub(r"^(\d+),(\d+)$", r"\1.\2", cell) for cell in row] for row in rows]

@@ -14,7 +14,9 @@ from decentral.cluster.compute import duration_ns
 _FIRST_BLOCK = 16
 _LARGEST_BLOCK = 1024
 BUFFERED_DRAWS = 2**17
-"""The number of compute times that are drawn in advance for all workers together, but at least ``_FIRST_BLOCK`` per worker."""
+"""The number of compute times that are drawn in advance for all workers together, but at least
+``_FIRST_BLOCK`` per worker.
+"""
 
 
 class ComputeTimes:
@@ -43,10 +45,14 @@ class ComputeTimes:
             drawn += size
 
     def durations_ns(self, worker: int) -> Iterator[int]:
-        """Return an iterator over the durations of a worker's successive gradients, in nanoseconds."""
+        """Return an iterator over the durations of a worker's successive
+        gradients, in nanoseconds.
+        """
         return self.scaled_ns(worker, self.draws_s(worker), 1.0)
 
     def scaled_ns(self, worker: int, draws_s: Iterator[np.ndarray], factor: float) -> Iterator[int]:
         """Convert times at speed 1 to a worker's durations for ``factor`` gradients of work."""
         speed = self.speeds[worker]
-        return itertools.chain.from_iterable(duration_ns(block, speed, factor).tolist() for block in draws_s)
+        return itertools.chain.from_iterable(
+            duration_ns(block, speed, factor).tolist() for block in draws_s
+        )

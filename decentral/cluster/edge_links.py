@@ -17,16 +17,21 @@ _LINK = slice(0, 1)
 _NICS = slice(1, 3)
 _LINES = slice(3, None)
 _HIGHEST_UTILIZATION = 0.99
-"""The largest utilization at which the expected queueing delay is evaluated, because the delay is infinite at 1."""
+"""The largest utilization at which the expected queueing delay is evaluated, because the delay
+is infinite at 1.
+"""
 
 
 class EdgeLinks:
     """The load and the delays of exchanges, which send one message each way along an edge.
 
-    Rates and delays have the shape ``(edges,)``. ``table`` lists the links i -> j of all edges, followed by the links j -> i.
+    Rates and delays have the shape ``(edges,)``. ``table`` lists the links i -> j of all edges,
+    followed by the links j -> i.
     """
 
-    def __init__(self, links: LinkModel, topology: Topology, message_bytes: float, seed: int) -> None:
+    def __init__(
+        self, links: LinkModel, topology: Topology, message_bytes: float, seed: int
+    ) -> None:
         ends = topology.edges.T
         self.table = LinkTable.between(links, ends.ravel(), ends[::-1].ravel(), message_bytes, seed)
         self._n_edges = len(topology.edges)
@@ -57,9 +62,13 @@ class EdgeLinks:
         )
 
     def capped(self, rates_per_s: np.ndarray, utilization: float) -> np.ndarray:
-        """Lower exchange rates until no link, then no line, and then no NIC is busier than ``utilization``."""
+        """Lower exchange rates until no link, then no line, and then no NIC is busier
+        than ``utilization``.
+        """
         for kinds in (_LINK, _LINES, _NICS):
-            load = self._of_links(self.busy_s @ rates_per_s)[:, :, kinds].max(axis=(0, 2), initial=0)
+            load = self._of_links(self.busy_s @ rates_per_s)[:, :, kinds].max(
+                axis=(0, 2), initial=0
+            )
             rates_per_s = rates_per_s / np.maximum(load / utilization, 1.0)
         return rates_per_s
 
@@ -68,11 +77,14 @@ class EdgeLinks:
 
         With rates, each resource adds the mean wait of a processor-sharing queue.
         """
-        delays_s = (self.table.latency_ns + self.table.transmission_ns).reshape(2, self._n_edges) / 1e9
+        delays_s = (self.table.latency_ns + self.table.transmission_ns).reshape(
+            2, self._n_edges
+        ) / 1e9
         if rates_per_s is not None:
             load = np.minimum(self.busy_s @ rates_per_s, _HIGHEST_UTILIZATION)
             waits_s = self._of_links(self._service_s * load / (1 - load))
-            # Consecutive lines carry mostly the same messages at the same time, so only the worst one counts.
+            # Consecutive lines carry mostly the same messages at the same time, so only the
+            # worst one counts.
             delays_s = (
                 delays_s
                 + waits_s[:, :, : _LINES.start].sum(axis=2)

@@ -2,8 +2,8 @@
 
 The helpers append errors to a list ``problems`` and go on, so that one message reports them all.
 
-``attempt`` does this for a function that raises, and then returns None. ``user_keys`` are the dotted keys that the user wrote, as
-opposed to those of a built-in cluster.
+``attempt`` does this for a function that raises, and then returns None. ``user_keys`` are the
+dotted keys that the user wrote, as opposed to those of a built-in cluster.
 """
 
 from __future__ import annotations
@@ -21,7 +21,12 @@ import numpy as np
 
 from decentral._internal import lazy_names
 from decentral._internal.config.kinds import made
-from decentral._internal.config.overrides import overridden, packaged, read_tables, with_measured_cluster
+from decentral._internal.config.overrides import (
+    overridden,
+    packaged,
+    read_tables,
+    with_measured_cluster,
+)
 from decentral.cluster.attributes import GraphAttributes
 from decentral.cluster.cluster import CLUSTERS, Cluster, links_from
 from decentral.cluster.compute import (
@@ -66,11 +71,19 @@ from decentral.errors import (
 from decentral.topology.graphs import TOPOLOGIES
 
 TAGS = ("read", "measured", "derived", "not checked", "assumed")
-"""The tags that describe the origin of a value. Every entry of the table ``sources`` starts with one of them and a colon."""
+"""The tags that describe the origin of a value.
+
+Every entry of the table ``sources`` starts with one of them and a colon.
+"""
 STEP_SIGMA = 0.02
-"""The default standard deviation of the logarithm of a gradient's time on real devices (assumed)."""
+"""The default standard deviation of the logarithm of a gradient's time on real
+devices (assumed).
+"""
 LARGEST_CHECKED = 256
-"""The largest graph that is validated when its file is read. Larger graphs are validated on first use."""
+"""The largest graph that is validated when its file is read.
+
+Larger graphs are validated on first use.
+"""
 Source = str | os.PathLike | Mapping[str, Any] | nx.Graph
 _SPEEDS = ("speeds", "slow_workers", "slow_factor", "speed_sigma")
 _SERVER = ("server_site", "server_nic_bytes_per_s")
@@ -90,13 +103,16 @@ def cluster_names() -> dict[str, Path]:
 
 
 def load_cluster(source: Source, **settings: Any) -> Cluster:
-    """Read a cluster file, and return a cluster for simulations. docs/clusters.md describes the format.
+    """Read a cluster file, and return a cluster for simulations. docs/clusters.md
+    describes the format.
 
     :func:`decentral.simulate` also accepts the name or the path of the file directly.
 
     Args:
-        source: A networkx graph, the name of a packaged cluster, the path of a graph or cluster file, or a dict of settings.
-        **settings: Keys that override those of the file, such as ``model="7b"`` or ``faults={"loss": 0.01}``.
+        source: A networkx graph, the name of a packaged cluster, the path of a graph or cluster
+            file, or a dict of settings.
+        **settings: Keys that override those of the file, such as ``model="7b"``
+            or ``faults={"loss": 0.01}``.
 
     Raises:
         InvalidInput: The file does not exist or is invalid.
@@ -117,9 +133,10 @@ def read_cluster(source: Source, **settings: Any) -> ClusterSpec:
     """Read and validate the description of a cluster.
 
     Args:
-        source: A networkx graph, a packaged cluster, the path of a graph or cluster file, a network of the TopoHub collection
-            such as ``"topohub:topozoo/Geant2012"``, or a dict of settings. The key ``file`` of a dict names a
-            cluster whose settings the other keys override.
+        source: A networkx graph, a packaged cluster, the path of a graph or cluster file, a network
+            of the TopoHub collection such as ``"topohub:topozoo/Geant2012"``, or a dict of
+            settings. The key ``file`` of a dict names a cluster whose settings the
+            other keys override.
         **settings: Further keys that override those of the source.
 
     Raises:
@@ -132,21 +149,31 @@ def read_cluster(source: Source, **settings: Any) -> ClusterSpec:
 def merged_settings(source: Source, **settings: Any) -> MergedSettings:
     """Read a cluster's settings with all that they inherit, without validating them."""
     if not isinstance(source, str | os.PathLike | Mapping | nx.Graph):
-        allowed = "a Cluster, a graph, the name or path of a cluster file, or a table of cluster settings"
+        allowed = (
+            "a Cluster, a graph, the name or path of a cluster file, or a table of cluster settings"
+        )
         raise InvalidInput("cluster", source, allowed)
     top_table = source if isinstance(source, Mapping) else {"file": source}
-    merged = with_bases(read_tables(overridden(with_measured_cluster(top_table, settings), settings)))
+    merged = with_bases(
+        read_tables(overridden(with_measured_cluster(top_table, settings), settings))
+    )
     file = top_table.get("file")
     return merged._replace(label=str(file)) if isinstance(file, str | os.PathLike) else merged
 
 
 def _with_graphs(settings: MergedSettings) -> tuple[Table, list[GraphAttributes]]:
-    """Return a copy of the tables to which the graphs are added, and the attributes of the graphs."""
+    """Return a copy of the tables to which the graphs are added, and the
+    attributes of the graphs.
+    """
     tables = read_tables(settings.tables)
     if not settings.graphs:
         return tables, []
     sites = tables.get("sites", {})
-    sections = [tables.get("graph", {}), sites, *(sites.values() if isinstance(sites, dict) else ())]
+    sections = [
+        tables.get("graph", {}),
+        sites,
+        *(sites.values() if isinstance(sites, dict) else ()),
+    ]
     if not all(isinstance(section, dict) for section in sections):
         return tables, []  # The check of the tables reports them.
     named = {key: tables["graph"].pop(key) for key in subtable(sections[0], "latency", "bandwidth")}
@@ -164,7 +191,9 @@ def _with_graphs(settings: MergedSettings) -> tuple[Table, list[GraphAttributes]
 
 
 def described_by(settings: MergedSettings) -> ClusterSpec:
-    """Convert a cluster's graphs to tables, and then validate and resolve all its tables together."""
+    """Convert a cluster's graphs to tables, and then validate and resolve all its
+    tables together.
+    """
     tables, graphs = _with_graphs(settings)
     check_choice("cluster.kind", tables.pop("kind", "uniform"), CLUSTERS)
     problems: list[str] = []
@@ -177,7 +206,8 @@ def described_by(settings: MergedSettings) -> ClusterSpec:
         # The sites of a graph are its nodes, so their errors name its file.
         origin = "".join(f" (See {origin_of(graph)}.)" for graph in settings.graphs[:1])
         problems = [
-            problem + origin if problem.startswith("cluster.sites.") else problem for problem in problems
+            problem + origin if problem.startswith("cluster.sites.") else problem
+            for problem in problems
         ]
         raise InvalidInputs(settings.label, dict.fromkeys(problems))
     for graph in graphs:
@@ -197,25 +227,36 @@ def _try_graph(spec: ClusterSpec, problems: list[str]) -> None:
     """Build a small graph once, so that its errors are reported with those of the file."""
     n = len(spec.placement) or spec.graph_spec.n or len(spec.sites) or spec.workers or 0
     if 2 <= n <= LARGEST_CHECKED:
-        attempt(lambda: spec.graph(n), problems, lambda key: f"cluster.{key.replace('topology.', 'graph.')}")
+        attempt(
+            lambda: spec.graph(n),
+            problems,
+            lambda key: f"cluster.{key.replace('topology.', 'graph.')}",
+        )
 
 
-# -- typed parts ---------------------------------------------------------------------------------------------------------
+# -- typed parts -----------------------------------------------------------------------------------
 
 
 def _spec(
     tables: Table, settings: MergedSettings, graphs: Sequence[GraphAttributes], problems: list[str]
 ) -> ClusterSpec | None:
-    """Convert the checked tables of some settings to a spec, or return None if there are problems."""
-    # One key stands for the devices of all nodes, so that a run that does not use them says so once.
-    node_keys = {f"sites.*.{key}" for graph in graphs for site in graph.sites.values() for key in site}
+    """Convert the checked tables of some settings to a spec, or return None if
+    there are problems.
+    """
+    # One key stands for the devices of all nodes, so that a run that does not use
+    # them says so once.
+    node_keys = {
+        f"sites.*.{key}" for graph in graphs for site in graph.sites.values() for key in site
+    }
     user_keys = tuple(dict.fromkeys([*settings.user_keys, *sorted(node_keys)]))
-    # Warnings about the links are stored in the cluster. in_cluster prefixes an error's key with "cluster.".
+    # Warnings about the links are stored in the cluster. in_cluster prefixes an error's key
+    # with "cluster.".
     with collected_warnings() as caught:
         resolved = attempt(lambda: sites_and_links(tables, user_keys), problems, in_cluster)
     # After an error, placeholder links let the remaining checks run.
     site_names, link_table = resolved or (tuple(tables["sites"]), {"kind": "uniform"})
-    # The unnamed site has the hardware and prices of the whole cluster, without any site's overrides.
+    # The unnamed site has the hardware and prices of the whole cluster, without any
+    # site's overrides.
     default_site = _site("", tables, problems)
     sites = tuple(_site(name, tables, problems) for name in site_names)
     has_hardware = any(site.hardware for site in (default_site, *sites))
@@ -225,11 +266,13 @@ def _spec(
     placement = ()
     if resolved and sites:
         placement = (
-            attempt(lambda: _placement(link_table, sites, tables["sites"]), problems, in_cluster) or ()
+            attempt(lambda: _placement(link_table, sites, tables["sites"]), problems, in_cluster)
+            or ()
         )
     if isinstance(tables.get("server_site"), str):
         server = attempt(
-            lambda: site_indices("cluster.server_site", [tables["server_site"]], site_names), problems
+            lambda: site_indices("cluster.server_site", [tables["server_site"]], site_names),
+            problems,
         )
         tables["server_site"] = server[0] if server else 0
     links = attempt(lambda: _links(link_table, default_site, placement, problems), problems)
@@ -247,7 +290,9 @@ def _spec(
             warning_messages += _doubtful_rate_limits(link_table, user_keys)
         if "model" in tables:  # A small problem may run on links of any scale.
             warning_messages += _doubtful_units(link_table)
-    prices = Prices(**subtable(tables["prices"], "opu_hour", "kg_co2_per_kwh", "pue", "load_power_w"))
+    prices = Prices(
+        **subtable(tables["prices"], "opu_hour", "kg_co2_per_kwh", "pue", "load_power_w")
+    )
     base_cluster = dataclasses.replace(
         base_cluster,
         compute=compute,
@@ -265,7 +310,9 @@ def _spec(
         settings,
         placement,
         derives_times=derives_times,
-        outage_trace=tables["faults"].get("trace") if isinstance(tables.get("faults"), dict) else None,
+        outage_trace=tables["faults"].get("trace")
+        if isinstance(tables.get("faults"), dict)
+        else None,
         given=user_keys,
         paths=(*settings.user_paths, *_data_paths(tables, compute)),
         **subtable(tables, "name", "description", "sources", "workers", "devices", "optical_units"),
@@ -296,24 +343,34 @@ def _site(name: str, tables: Table, problems: list[str]) -> Site:
     """Return a site whose own settings override those of the whole cluster."""
     overrides = tables["sites"].get(name, {})
     settings = merge_tables(tables["hardware"], overrides)
-    key = f"cluster.sites.{name}" if overrides.keys() - {*_OF_SITE, "prices"} else "cluster.hardware"
+    key = (
+        f"cluster.sites.{name}" if overrides.keys() - {*_OF_SITE, "prices"} else "cluster.hardware"
+    )
     was_rejected = any(problem.startswith(key) for problem in problems)
     return Site(
         name,
         hardware=None if was_rejected else attempt(lambda: hardware_from(key, settings), problems),
-        **subtable(tables["graph"], "workers") | subtable(settings, *_OF_SITE, "devices_per_worker"),
+        **subtable(tables["graph"], "workers")
+        | subtable(settings, *_OF_SITE, "devices_per_worker"),
         **subtable(tables["prices"] | overrides.get("prices", {}), "device_hour", "traffic_gb"),
     )
 
 
-def _placement(links: Table | LinkModel, sites: Sequence[Site], described: Table) -> tuple[int, ...]:
-    """Return the site of each worker, from ``links.placement`` or from the sites' numbers of workers."""
+def _placement(
+    links: Table | LinkModel, sites: Sequence[Site], described: Table
+) -> tuple[int, ...]:
+    """Return the site of each worker, from ``links.placement`` or from the sites'
+    numbers of workers.
+    """
     listed = links.get("placement") if isinstance(links, dict) else None
     if isinstance(listed, list):
         placement = site_indices("links.placement", listed, [site.name for site in sites])
         for site, count in zip(sites, np.bincount(placement, minlength=len(sites)), strict=True):
             if described.get(site.name, {}).get("workers", count) != count:
-                message = f"This list puts {count} workers at {site.name}, which has {site.workers}. Remove one of the two."
+                message = (
+                    f"This list puts {count} workers at {site.name}, which has {site.workers}. "
+                    "Remove one of the two."
+                )
                 raise Conflict("links.placement", message)
         return tuple(placement)
     if listed is not None or all(site.workers is None for site in sites):
@@ -324,7 +381,9 @@ def _placement(links: Table | LinkModel, sites: Sequence[Site], described: Table
 
 
 def _gives_mean_time(tables: Table) -> bool:
-    """Return whether the tables state the mean time of a gradient, rather than at most its distribution."""
+    """Return whether the tables state the mean time of a gradient, rather than at most
+    its distribution.
+    """
     compute = tables.get("compute", {})
     is_shape = isinstance(compute, dict) and compute.keys() <= {"kind", *shape_keys()}
     return "flops_per_gradient" in tables or not is_shape or compute.get("kind") == "measured"
@@ -332,15 +391,23 @@ def _gives_mean_time(tables: Table) -> bool:
 
 def _compute(tables: Table, derives_times: bool) -> ComputeModel:
     if "compute" in tables and "flops_per_gradient" in tables:
-        message = "Both cluster.compute and cluster.flops_per_gradient set the time of a gradient. Remove one of them."
+        message = (
+            "Both cluster.compute and cluster.flops_per_gradient set the time of a gradient. "
+            "Remove one of them."
+        )
         raise Conflict("cluster.compute", message)
     compute = tables.get("compute", LogNormal(sigma=STEP_SIGMA) if derives_times else 1.0)
-    if derives_times and isinstance(compute, dict) and compute.get("kind") in kinds_scaled_by_mean():
+    if (
+        derives_times
+        and isinstance(compute, dict)
+        and compute.get("kind") in kinds_scaled_by_mean()
+    ):
         compute = {"mean_s": 1.0} | compute
     model = Cluster(compute).compute  # type: ignore[arg-type]
     if derives_times and isinstance(model, DeviceTime | MeasuredTime):
         raise Conflict(
-            "cluster.compute", "The model and the hardware determine the time of a gradient. Remove this key."
+            "cluster.compute",
+            "The model and the hardware determine the time of a gradient. Remove this key.",
         )
     return model
 
@@ -349,7 +416,9 @@ def _known_keys(name: str, table: Table, build: Callable, problems: list[str], *
     """Return the entries of a table that ``build`` accepts, and report all the others."""
     keys = [*inspect.signature(build).parameters, "kind", *more]
     problems += [
-        f"cluster.{name}.{key}: unknown key. {suggest(key, keys)}" for key in table if key not in keys
+        f"cluster.{name}.{key}: unknown key. {suggest(key, keys)}"
+        for key in table
+        if key not in keys
     ]
     return subtable(table, *keys)
 
@@ -357,13 +426,16 @@ def _known_keys(name: str, table: Table, build: Callable, problems: list[str], *
 def _links(
     table: Table | LinkModel, default_site: Site, placement: tuple[int, ...], problems: list[str]
 ) -> LinkModel:
-    """Build the link model, completed by the workers' sites and by the devices' bandwidth within a node."""
+    """Build the link model, completed by the workers' sites and by the devices'
+    bandwidth within a node.
+    """
     if isinstance(table, LinkModel):
         return table
     if table["kind"] == "nodes" and "latency_s" in table:
         message = (
-            "The cluster consists of nodes, whose links have inter_latency_s and intra_latency_s instead. To "
-            'replace a spec\'s whole cluster, use --set \'cluster={file="NAME", model="1b"}\'.'
+            "The cluster consists of nodes, whose links have inter_latency_s and intra_latency_s "
+            "instead. To replace a spec's whole cluster, use --set "
+            '\'cluster={file="NAME", model="1b"}\'.'
         )
         raise Conflict("cluster.links.latency_s", message)
     if placement:
@@ -371,7 +443,8 @@ def _links(
         if table["kind"] == "uniform":
             del table["placement"]
     link_class = LINKS.get(table["kind"], TableLinks)
-    # Report and drop the keys that the class does not take. The format also allows distances, as "km".
+    # Report and drop the keys that the class does not take. The format also allows
+    # distances, as "km".
     valid_settings = _known_keys("links", table, link_class, problems, "km")
     links = links_from(valid_settings)
     hardware = default_site.hardware
@@ -380,7 +453,8 @@ def _links(
         and isinstance(links, NodeLinks)
         and min(links.port_bytes_per_s, links.intra_bytes_per_s) == math.inf
     ):
-        # No bandwidth within a node is given, so each worker gets that of its devices' interconnect ports.
+        # No bandwidth within a node is given, so each worker gets that of its devices'
+        # interconnect ports.
         rank_devices = (default_site.devices_per_worker or 1) if links.node_size is None else 1
         return dataclasses.replace(links, port_bytes_per_s=hardware.port_bytes_per_s * rank_devices)
     return links
@@ -396,8 +470,9 @@ def _doubtful_rate_limits(table: Table, user_keys: Sequence[str]) -> Iterator[st
             continue
         if shared_key not in table:
             yield (
-                f"cluster.links.{link_key} limits each link between two workers separately, and nothing limits "
-                f"their sum. The rate of {resource} is links.{shared_key}. Set it to inf if there is no such limit."
+                f"cluster.links.{link_key} limits each link between two workers separately, and "
+                f"nothing limits their sum. The rate of {resource} is links.{shared_key}. Set it "
+                "to inf if there is no such limit."
             )
         elif f"links.{link_key}" in user_keys and math.inf > table[link_key] > table[shared_key]:
             yield f"cluster.links.{link_key} is not used: links.{shared_key} is lower."
@@ -409,9 +484,15 @@ def _doubtful_units(table: Table) -> Iterator[str]:
         if table["kind"] == "sites" and key in ("latency_s", "bandwidth_bytes_per_s"):
             continue  # Matrices were checked when they were read.
         if key.endswith("latency_s") and np.max(value) > PLAUSIBLE_LATENCY_S[1]:
-            yield f"cluster.links.{key.removeprefix('line_')}: {np.max(value):.3g} s is implausible. Are these milliseconds?"
+            yield (
+                f"cluster.links.{key.removeprefix('line_')}: {np.max(value):.3g} s is implausible. "
+                "Are these milliseconds?"
+            )
         if key.endswith("bytes_per_s") and 0 < np.min(value) < PLAUSIBLE_BYTES_PER_S[0]:
-            yield f"cluster.links.{key}: {np.min(value):.3g} bytes/s is implausible. Are these Mb/s or Gb/s?"
+            yield (
+                f"cluster.links.{key}: {np.min(value):.3g} bytes/s is implausible. Are "
+                "these Mb/s or Gb/s?"
+            )
 
 
 def _faults(table: Table | Faults, problems: list[str]) -> Faults:
@@ -426,13 +507,17 @@ def _faults(table: Table | Faults, problems: list[str]) -> Faults:
 
 
 def _job(tables: Table, problems: list[str]) -> Job:
-    settings = subtable(tables, "batch", "global_batch", "message_bits", "optimizer_bytes", "tokens")
+    settings = subtable(
+        tables, "batch", "global_batch", "message_bits", "optimizer_bytes", "tokens"
+    )
     notes: list[str] = []
     if "model" in tables:
         settings["model"] = lazy_names.read_model("cluster.model", tables["model"], problems, notes)
     if tables["failures"]:
         kinds = {"failures": Failures}
-        settings["failures"] = made("cluster.failures", tables["failures"], kinds, Failures, "failures")
+        settings["failures"] = made(
+            "cluster.failures", tables["failures"], kinds, Failures, "failures"
+        )
     return Job(
         parallelism=tuple(tables["parallelism"].items()),
         calibration=tuple(tables["calibration"].items()),
@@ -444,24 +529,28 @@ def _job(tables: Table, problems: list[str]) -> Job:
 
 def in_cluster(key: str) -> str:
     """Return the name that a key of a cluster file has in a spec, such as ``cluster.links.km``."""
-    return key if key.partition(".")[0] in ("cluster", "parallelism", "topology") else f"cluster.{key}"
+    return (
+        key if key.partition(".")[0] in ("cluster", "parallelism", "topology") else f"cluster.{key}"
+    )
 
 
-# -- keys and types ------------------------------------------------------------------------------------------------------
+# -- keys and types --------------------------------------------------------------------------------
 
 
 def _check(key: str, table: object, problems: list[str], *, schema: str) -> Table:
     """Return the valid entries of the table ``key``, whose type is called ``schema``."""
     if table == {}:
         return {}
-    from decentral.cluster.keys import valid_entries  # A plain run does not wait for pydantic's import.
+    # A plain run does not wait for pydantic's import.
+    from decentral.cluster.keys import valid_entries
 
     return valid_entries(key, table, schema, problems)
 
 
 def _check_tables(merged: Table, problems: list[str]) -> Table:
     """Return the entries whose keys and types are valid, with empty tables for missing ones."""
-    # These entries may be objects, or hold infinite values, and are checked later by their own classes.
+    # These entries may be objects, or hold infinite values, and are checked later by
+    # their own classes.
     unchecked_keys = ("compute", "links", "faults", "optical_units", "model", *_SPEEDS, *_SERVER)
     unchecked = {key: merged.pop(key) for key in unchecked_keys if key in merged}
     tables = _check("cluster", merged, problems, schema="cluster") | unchecked
@@ -496,30 +585,40 @@ def _check_file_tables(tables: Table, problems: list[str]) -> None:
         if section[key].pop("is_bare_path", False):
             section[key] = _UNITS_OF_BARE_PATH[key] | section[key]
         required = ("file", *_UNITS_OF_BARE_PATH[key])
-        problems += [f"{name}.{setting}: missing." for setting in required if setting not in section[key]]
+        problems += [
+            f"{name}.{setting}: missing." for setting in required if setting not in section[key]
+        ]
         section[key] = _check(name, section[key], problems, schema=key)
         if len(problems) > n_earlier_problems:
-            # Keep the file from being read. A file of links also names the sites, so they go with it.
+            # Keep the file from being read. A file of links also names the sites, so
+            # they go with it.
             tables[section_name] = {}
             if section_name == "links":
                 tables["sites"] = {}
 
 
 def _check_graph(graph: Table, problems: list[str]) -> Table:
-    """Return the valid entries of ``[graph]``. A family's arguments are checked when it is built."""
+    """Return the valid entries of ``[graph]``.
+
+    A family's arguments are checked when it is built.
+    """
     kinds = ["nodes", "sites", *TOPOLOGIES]
     kind = graph.get("kind", "sites")
     if attempt(lambda: check_choice("cluster.graph.kind", kind, kinds), problems) is None:
         return {}
     is_family = kind in TOPOLOGIES
     family_settings = {
-        key: value for key, value in graph.items() if key == "kind" or (is_family and key not in _GRAPH)
+        key: value
+        for key, value in graph.items()
+        if key == "kind" or (is_family and key not in _GRAPH)
     }
     common = {key: value for key, value in graph.items() if key not in family_settings}
     return _check("cluster.graph", common, problems, schema="graph") | family_settings
 
 
-def _sources(table: Mapping[str, Any], prefix: str, problems: list[str]) -> Iterator[tuple[str, str]]:
+def _sources(
+    table: Mapping[str, Any], prefix: str, problems: list[str]
+) -> Iterator[tuple[str, str]]:
     for key, value in table.items():
         if isinstance(value, Mapping):
             yield from _sources(value, f"{prefix}{key}.", problems)
@@ -527,6 +626,7 @@ def _sources(table: Mapping[str, Any], prefix: str, problems: list[str]) -> Iter
             yield prefix + key, str(value)
         else:
             allowed = (
-                f"a note of the form 'TAG: where the value comes from', where TAG is one of {', '.join(TAGS)}"
+                "a note of the form 'TAG: where the value comes from', where TAG is one "
+                f"of {', '.join(TAGS)}"
             )
             problems.append(str(InvalidInput(f"cluster.sources.{prefix}{key}", value, allowed)))

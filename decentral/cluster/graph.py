@@ -19,7 +19,8 @@ class GraphSpec:
     """The table ``[graph]`` of a cluster file.
 
     Attributes:
-        kind: ``"nodes"`` for a ring of complete nodes, ``"sites"`` for ``edges`` or all pairs, or a graph family.
+        kind: ``"nodes"`` for a ring of complete nodes, ``"sites"`` for ``edges`` or all pairs,
+            or a graph family.
         n: The default number of workers.
         edges: The pairs of indices of adjacent sites.
         directed: Whether an edge leads only from its first site to its second.
@@ -40,8 +41,8 @@ class GraphSpec:
         if self.edges and self.kind != "sites":
             raise Conflict(
                 "graph.kind",
-                "A list of edges (graph.edges) can be given only with graph.kind = 'sites', but graph.kind is "
-                f"{self.kind!r}. Change graph.kind, or remove graph.edges.",
+                "A list of edges (graph.edges) can be given only with graph.kind = 'sites', but "
+                f"graph.kind is {self.kind!r}. Change graph.kind, or remove graph.edges.",
                 self.kind,
             )
         if n == 1:
@@ -64,7 +65,9 @@ class GraphSpec:
 
 
 def workers_along(network: nx.Graph, sites: Sequence[int]) -> nx.Graph:
-    """Join the workers of a site with each other and with those of adjacent sites, also across sites without workers."""
+    """Join the workers of a site with each other and with those of adjacent sites, also across
+    sites without workers.
+    """
     workers_at = defaultdict(list)
     for worker, site in enumerate(sites):
         workers_at[site].append(worker)
@@ -92,12 +95,15 @@ def _ring_of_nodes(n: int, node_size: int | None) -> nx.Graph:
     if node_size is None:
         raise Conflict(
             "graph.kind",
-            "graph.kind = 'nodes' groups the workers into nodes (machines), but links.node_size, the number of "
-            "workers per node, is not given. Set links.node_size, or choose another graph.kind.",
+            "graph.kind = 'nodes' groups the workers into nodes (machines), but links.node_size, "
+            "the number of workers per node, is not given. Set links.node_size, or choose "
+            "another graph.kind.",
             "nodes",
         )
     if n % node_size:
-        raise InvalidInput("topology.n", n, f"a multiple of {node_size}, the number of workers per node")
+        raise InvalidInput(
+            "topology.n", n, f"a multiple of {node_size}, the number of workers per node"
+        )
     check_edge_count("ring of nodes", n, n * (node_size + 1) / 2)
     graph = nx.disjoint_union_all([nx.complete_graph(node_size)] * (n // node_size))
     if n > node_size:

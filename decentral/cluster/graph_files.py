@@ -1,4 +1,6 @@
-"""Read a graph from GraphML, GML, node-link JSON or a CSV list of edges, and write it as the plain data of a spec."""
+"""Read a graph from GraphML, GML, node-link JSON or a CSV list of edges, and write it as the
+plain data of a spec.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,9 @@ _TEXT_ATTRIBUTES = ("label", "name", "device")
 
 
 def is_graph(source: object) -> bool:
-    """Return whether a value is a networkx graph, its node-link data, or a path with the suffix of a graph file."""
+    """Return whether a value is a networkx graph, its node-link data, or a path with the suffix
+    of a graph file.
+    """
     if isinstance(source, str | os.PathLike):
         return Path(source).suffix.lower() in _READERS
     return isinstance(source, nx.Graph) or (isinstance(source, Mapping) and "nodes" in source)
@@ -64,10 +68,13 @@ def _read_graphml(path: Path) -> nx.Graph:
     text = files.read_text(path, "graph", _ALLOWED)
     if "<!ENTITY" in text.replace("\0", ""):
         raise ValueError(
-            "It defines XML entities, which could exhaust the memory or name other files. Remove them."
+            "It defines XML entities, which could exhaust the memory or name other "
+            "files. Remove them."
         )
     graph = nx.parse_graphml(text, force_multigraph=True)
-    _require_declared(graph, [node.get("id") for node in ElementTree.fromstring(text).findall(".//{*}node")])
+    _require_declared(
+        graph, [node.get("id") for node in ElementTree.fromstring(text).findall(".//{*}node")]
+    )
     for default, parts in (("node_default", graph.nodes), ("edge_default", graph.edges)):
         for attributes in parts.values():
             attributes |= graph.graph[default] | attributes
@@ -85,8 +92,12 @@ def _read_json(path: Path) -> nx.Graph:
 
 
 def _from_node_link(data: Mapping[str, Any]) -> nx.Graph:
-    graph = nx.node_link_graph({**data, "multigraph": True}, edges="links" if "links" in data else "edges")
-    _require_declared(graph, [repr(node.get("id", index)) for index, node in enumerate(data["nodes"])])
+    graph = nx.node_link_graph(
+        {**data, "multigraph": True}, edges="links" if "links" in data else "edges"
+    )
+    _require_declared(
+        graph, [repr(node.get("id", index)) for index, node in enumerate(data["nodes"])]
+    )
     return graph
 
 
@@ -99,13 +110,17 @@ def _require_declared(graph: nx.Graph, declared: list[str | None]) -> None:
 
 
 def _read_csv(path: Path) -> nx.Graph:
-    """Read one edge per row. The edges are directed if each also has a row for its opposite direction."""
+    """Read one edge per row.
+
+    The edges are directed if each also has a row for its opposite direction.
+    """
     header, *rows = read_rows(path, "graph")
     sources = [name for name in header if name.lower() in SOURCE_HEADERS]
     targets = [name for name in header if name.lower() in TARGET_HEADERS]
     if not (sources and targets):
         raise ValueError(
-            "Its first row must name the columns, as in source,target,latency_s,bandwidth_bytes_per_s."
+            "Its first row must name the columns, as "
+            "in source,target,latency_s,bandwidth_bytes_per_s."
         )
     edges = []
     for row in rows:
@@ -116,11 +131,14 @@ def _read_csv(path: Path) -> nx.Graph:
             )
         edges.append((cells.pop(sources[0]), cells.pop(targets[0]), cells))
     directed = nx.MultiDiGraph(edges)
-    one_way = [f"{target},{source}" for source, target, _ in edges if not directed.has_edge(target, source)]
+    one_way = [
+        f"{target},{source}" for source, target, _ in edges if not directed.has_edge(target, source)
+    ]
     if 0 < len(one_way) < len(edges) - nx.number_of_selfloops(directed):
         warn(
-            f"{path} lists only some edges in both directions, so these count as parallel edges, whose bandwidths add up. If "
-            f"each row is one direction, add the missing rows, such as {one_way[0]}."
+            f"{path} lists only some edges in both directions, so these count as parallel edges, "
+            "whose bandwidths add up. If each row is one direction, add the missing rows, such "
+            f"as {one_way[0]}."
         )
     return nx.MultiGraph(edges) if one_way else directed
 
@@ -138,14 +156,20 @@ def _convert_numbers(attributes: dict[str, Any]) -> None:
 
 
 def _with_names(graph: nx.Graph) -> nx.Graph:
-    """Name the nodes by their labels if their IDs are only serial numbers, and sort nodes whose names are numbers."""
+    """Name the nodes by their labels if their IDs are only serial numbers, and sort nodes whose
+    names are numbers.
+    """
     names: dict[Any, Any] = {node: str(node) for node in graph}
     if all(re.fullmatch(r"n?\d+", name) for name in names.values()):
         labels = {
-            node: str(data.get("label") or data.get("name") or node) for node, data in graph.nodes.items()
+            node: str(data.get("label") or data.get("name") or node)
+            for node, data in graph.nodes.items()
         }
         uses = Counter(labels.values())
-        names = {node: label if uses[label] == 1 else f"{label} ({node})" for node, label in labels.items()}
+        names = {
+            node: label if uses[label] == 1 else f"{label} ({node})"
+            for node, label in labels.items()
+        }
     named = type(graph)()
     if all(re.fullmatch(r"0|[1-9]\d*", name) for name in names.values()):
         names = {node: int(name) for node, name in names.items()}

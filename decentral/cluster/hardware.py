@@ -11,9 +11,11 @@ from decentral.cluster.devices import CHANGED, Device, device
 from decentral.errors import Conflict, InvalidInput, check_choice
 
 SCALEUP_FRACTION = 0.79
-"""The bandwidth of a ring all-reduce within a node, as a fraction of the specified rate, for devices without a measurement.
+"""The bandwidth of a ring all-reduce within a node, as a fraction of the specified rate, for
+devices without a measurement.
 
-It is about the mean of 0.783 on A100, 0.812 on H200 and 0.758 on B200 (measured in stas00/ml-engineering).
+It is about the mean of 0.783 on A100, 0.812 on H200 and 0.758 on B200 (measured
+in stas00/ml-engineering).
 """
 FLOPS_PER_MEMORY_BYTE = 160.0
 """The assumed ratio of peak FLOP/s to memory bandwidth for a device that is not in the catalog.
@@ -21,9 +23,12 @@ FLOPS_PER_MEMORY_BYTE = 160.0
 An A100 80GB has 153 and an RTX 4090 has 164.
 """
 PCIE_BYTES_PER_S = 31e9
-"""The assumed one-way bandwidth within a node for devices that are not in the catalog (PCIe 4.0 x16)."""
+"""The assumed one-way bandwidth within a node for devices that are not in the
+catalog (PCIe 4.0 x16).
+"""
 DEFAULT_EFFICIENCY = 0.4
-"""The default fraction of its peak FLOP/s that a device achieves, as in :class:`~decentral.cluster.DeviceTime`.
+"""The default fraction of its peak FLOP/s that a device achieves, as
+in :class:`~decentral.cluster.DeviceTime`.
 
 It is used to convert ``flops_per_gradient`` to a compute time.
 """
@@ -44,12 +49,14 @@ class Hardware:
         device: The specifications of one device. Its memory is NaN if it is not known.
         devices: The number of devices.
         node_size: The devices per node.
-        node_bytes_per_s: The achieved one-way rate of a node's NICs together. The default is 8 x 400 Gb/s.
+        node_bytes_per_s: The achieved one-way rate of a node's NICs together. The default
+            is 8 x 400 Gb/s.
         latency_s: The latency between two nodes.
-        bus_bytes_per_s: The measured bus bandwidth of an all-reduce between nodes, which limits collectives.
+        bus_bytes_per_s: The measured bus bandwidth of an all-reduce between nodes, which
+            limits collectives.
         efficiency: The fraction of the peak FLOP/s that computation reaches, or None to predict it.
-        is_at_one_site: Whether the nodes belong to one site, so that the traffic between them has no price. In a cluster
-            of identical nodes, each node is a site.
+        is_at_one_site: Whether the nodes belong to one site, so that the traffic between them has
+            no price. In a cluster of identical nodes, each node is a site.
     """
 
     device: Device = dataclasses.field(hash=False)
@@ -63,29 +70,43 @@ class Hardware:
 
     @property
     def precision(self) -> str:
-        """The 16-bit number format of the device: "bf16" if it supports that format, and "fp16" otherwise."""
+        """The 16-bit number format of the device: "bf16" if it supports that format, and
+        "fp16" otherwise.
+        """
         return "bf16" if "bf16" in self.device.peaks else "fp16"
 
     @property
     def flops_per_s(self) -> float:
-        """The FLOP/s that the worker's devices achieve together: their peak times ``efficiency`` (0.4 by default)."""
-        return self.devices * self.device.peak_flops(self.precision) * (self.efficiency or DEFAULT_EFFICIENCY)
+        """The FLOP/s that the worker's devices achieve together: their peak times ``efficiency``
+        (0.4 by default).
+        """
+        return (
+            self.devices
+            * self.device.peak_flops(self.precision)
+            * (self.efficiency or DEFAULT_EFFICIENCY)
+        )
 
     @property
     def port_bytes_per_s(self) -> float:
-        """The achieved bandwidth from one device to the others in its node, or infinity if it is not known."""
+        """The achieved bandwidth from one device to the others in its node, or infinity if
+        it is not known.
+        """
         specified_bytes_per_s = self.device.scaleup_bytes_per_s or math.inf
         return self.device.ring_bytes_per_s or SCALEUP_FRACTION * specified_bytes_per_s
 
     @property
     def local_bytes_per_s(self) -> float:
-        """The bandwidth to another worker of the same site, which its devices' ports and its nodes' NICs limit."""
+        """The bandwidth to another worker of the same site, which its devices' ports and its
+        nodes' NICs limit.
+        """
         nodes = max(self.devices / self.node_size, 1)
         return min(self.devices * self.port_bytes_per_s, nodes * self.node_bytes_per_s)
 
 
 def hardware_from(key: str, table: Mapping[str, Any]) -> Hardware | None:
-    """Convert the validated hardware table ``key`` of a cluster file, or return None if it has no device."""
+    """Convert the validated hardware table ``key`` of a cluster file, or return None if
+    it has no device.
+    """
     if not table.keys() & {"device", "peak_flops_per_s", "peaks"}:
         return None
     settings = {
@@ -115,7 +136,8 @@ def _check_units_and_dtypes(key: str, table: Mapping[str, Any]) -> None:
                 f"{key}.{number}",
                 table[number],
                 "at least 1e6",
-                f"Give the value in base units (bytes, bytes/s or FLOP/s), without a unit prefix. For example, {example}.",
+                "Give the value in base units (bytes, bytes/s or FLOP/s), without a unit prefix. "
+                f"For example, {example}.",
             )
     for part in ("peaks", "ceilings"):
         for dtype in table.get(part, ()):
@@ -127,7 +149,10 @@ def _stated_peaks(key: str, table: Mapping[str, Any]) -> dict[str, float]:
     peaks = dict(table.get("peaks", {}))
     if "peak_flops_per_s" in table:
         if peaks.keys() & {"bf16", "fp16"}:
-            message = f"Both peaks = {peaks} and peak_flops_per_s set the 16-bit peak. Remove one of the two values."
+            message = (
+                f"Both peaks = {peaks} and peak_flops_per_s set the 16-bit peak. Remove one "
+                "of the two values."
+            )
             raise Conflict(f"{key}.peaks", message, got=peaks)
         peaks |= dict.fromkeys(("bf16", "fp16"), table["peak_flops_per_s"])
     return peaks
@@ -142,16 +167,20 @@ def _base_device(key: str, name: str, peak: float | None) -> Device:
         base = device(name)
     except InvalidInput as error:
         if peak is None:
-            advice = f"For a device that is not in the catalog, give peak_flops_per_s and memory_bytes. {error.advice}"
+            advice = (
+                "For a device that is not in the catalog, give peak_flops_per_s and "
+                f"memory_bytes. {error.advice}"
+            )
             if not name:
                 raise Conflict(
                     f"{key}.device",
-                    f"No device is given. Set this key to the name of a device in the hardware catalog. {advice}",
+                    "No device is given. Set this key to the name of a device in the hardware "
+                    f"catalog. {advice}",
                 ) from None
             raise InvalidInput(f"{key}.device", name, error.allowed, advice) from None
         return _generic_device(name, peak)
-    # The catalog also matches prefixes, so "A100-SXM4-8" finds the "A100-SXM4-80GB". If the match ends within
-    # a word and the user stated a peak, the name is taken to mean another device.
+    # The catalog also matches prefixes, so "A100-SXM4-8" finds the "A100-SXM4-80GB". If the match
+    # ends within a word and the user stated a peak, the name is taken to mean another device.
     next_character = base.name[len(name) : len(name) + 1]
     if peak is not None and next_character.isalnum():
         return _generic_device(name, peak)
@@ -173,23 +202,36 @@ def _generic_device(name: str, peak: float) -> Device:
     )
 
 
-def _with_overrides(key: str, base: Device, table: Mapping[str, Any], peaks: dict[str, float]) -> Device:
+def _with_overrides(
+    key: str, base: Device, table: Mapping[str, Any], peaks: dict[str, float]
+) -> Device:
     """Replace the specifications of a device by those of a hardware table.
 
     ``peaks`` holds the table's theoretical FLOP/s by dtype. ``key`` names the table in errors.
     """
-    scalar_keys = ("memory_bytes", "memory_bytes_per_s", "scaleup_bytes_per_s", "power_w", "compute_units")
+    scalar_keys = (
+        "memory_bytes",
+        "memory_bytes_per_s",
+        "scaleup_bytes_per_s",
+        "power_w",
+        "compute_units",
+    )
     changes = {name: table[name] for name in scalar_keys if name in table}
     if not (changes or peaks or "ceilings" in table):
         return base
     base_peak = _peak_16_bit(base.peaks)
     if "peak_flops_per_s" in table and base_peak:
         # A new 16-bit peak scales the peaks of the other dtypes in proportion.
-        scaled = {dtype: rate * table["peak_flops_per_s"] / base_peak for dtype, rate in base.peaks.items()}
+        scaled = {
+            dtype: rate * table["peak_flops_per_s"] / base_peak
+            for dtype, rate in base.peaks.items()
+        }
         peaks = scaled | peaks
     peaks = base.peaks | peaks
     # The largest matrix product reaches the same share of a changed peak.
-    ceilings = {dtype: rate * peaks[dtype] / base.peaks[dtype] for dtype, rate in base.ceilings.items()}
+    ceilings = {
+        dtype: rate * peaks[dtype] / base.peaks[dtype] for dtype, rate in base.ceilings.items()
+    }
     for dtype, rate in table.get("ceilings", {}).items():
         if rate > peaks.get(dtype, math.inf):
             raise InvalidInput(
@@ -197,10 +239,12 @@ def _with_overrides(key: str, base: Device, table: Mapping[str, Any], peaks: dic
                 rate,
                 f"a rate of at most the device's peak, which is {peaks[dtype]:.4g} FLOP/s",
             )
-    if "scaleup_bytes_per_s" in changes:  # The catalog's measured rate holds only for its own interconnect.
+    if "scaleup_bytes_per_s" in changes:
+        # The catalog's measured rate holds only for its own interconnect.
         changes["ring_bytes_per_s"] = None
-    # The name marks a catalog device (one with a vendor) as changed. The memory model looks up the capacity
-    # that nvidia-smi reports by name, and the longer suffix makes it use the user's value instead.
+    # The name marks a catalog device (one with a vendor) as changed. The memory model looks up the
+    # capacity that nvidia-smi reports by name, and the longer suffix makes it use the
+    # user's value instead.
     suffix = CHANGED
     if "memory_bytes" in changes:
         suffix += " memory"

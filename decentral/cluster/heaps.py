@@ -1,8 +1,9 @@
 """Binary min-heaps for compiled code, in which an entry can be changed or removed.
 
-A heap is an array of entries, ordered by ``(key, order)``. Each entry belongs to a different integer ``owner``, and
-``positions[owner]`` is its index, or 0 if the owner has no entry. The smallest entry is ``heap[1]``, and ``heap[0]`` only
-stores the length. An array of zeros is thus an empty heap.
+A heap is an array of entries, ordered by ``(key, order)``. Each entry belongs to a different
+integer ``owner``, and ``positions[owner]`` is its index, or 0 if the owner has no entry. The
+smallest entry is ``heap[1]``, and ``heap[0]`` only stores the length. An array of zeros is
+thus an empty heap.
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ def put(heap, positions, owner, key, order):
     if positions[owner] == 0:
         heap[0].owner += 1  # This field holds the length.
         positions[owner] = length(heap)
-    # Indices, including the constant _ONE, are unsigned so that Numba omits its check for negative ones.
+    # Indices, including the constant _ONE, are unsigned so that Numba omits its check
+    # for negative ones.
     position = np.uint64(positions[owner])
     last = np.uint64(length(heap))
     # Sift up: move larger parents down. The parent of position p is p >> 1.
@@ -42,7 +44,8 @@ def put(heap, positions, owner, key, order):
     while position << _ONE <= last:
         child = position << _ONE
         if child < last:
-            # Move on to the right child if it is the smaller one. Adding the Boolean avoids a branch.
+            # Move on to the right child if it is the smaller one. Adding the Boolean
+            # avoids a branch.
             child += np.uint64(_precedes(heap[child + _ONE], heap[child].key, heap[child].order))
         if not _precedes(heap[child], key, order):
             break

@@ -1,8 +1,8 @@
 """Merge cluster settings with those of the cluster that their key ``file`` names.
 
-That cluster is the *base cluster*, and may have a base of its own. ``MergedSettings`` holds the merged tables, the
-dotted keys that the user wrote, and the paths of the user's files. ``PATH_KEYS`` lists the settings that may
-name a data file, such as a CSV file of latencies.
+That cluster is the *base cluster*, and may have a base of its own. ``MergedSettings`` holds the
+merged tables, the dotted keys that the user wrote, and the paths of the user's files. ``PATH_KEYS``
+lists the settings that may name a data file, such as a CSV file of latencies.
 """
 
 from __future__ import annotations
@@ -41,8 +41,9 @@ def subtable(table: Table, *keys: str) -> Table:
 class MergedSettings(NamedTuple):
     """A cluster's settings, with the dotted keys and the files that are not built in.
 
-    The attributes of ``graphs`` are added last, because the settings give their units and defaults. ``bases`` holds the values
-    of the key ``file``, and ``topology`` is the graph of the run, which may have no attributes. Errors begin with ``label``.
+    The attributes of ``graphs`` are added last, because the settings give their units and defaults.
+    ``bases`` holds the values of the key ``file``, and ``topology`` is the graph of the run, which
+    may have no attributes. Errors begin with ``label``.
     """
 
     tables: Table
@@ -65,13 +66,22 @@ class MergedSettings(NamedTuple):
 
 
 def describes_network(tables: Table) -> bool:
-    """Return whether a cluster's tables have sites or nodes, rather than only values for all links."""
+    """Return whether a cluster's tables have sites or nodes, rather than only
+    values for all links.
+    """
     links = tables.get("links", {})
     graph = tables.get("graph", {})
     if not isinstance(links, dict) or not isinstance(graph, dict):
         return True
-    has_table = any(isinstance(links.get(key), list | dict) for key in ("latency_s", "bandwidth_bytes_per_s"))
-    return has_table or "sites" in graph or "node_size" in links or links.get("kind", "uniform") != "uniform"
+    has_table = any(
+        isinstance(links.get(key), list | dict) for key in ("latency_s", "bandwidth_bytes_per_s")
+    )
+    return (
+        has_table
+        or "sites" in graph
+        or "node_size" in links
+        or links.get("kind", "uniform") != "uniform"
+    )
 
 
 def on_network(settings: MergedSettings, network: Any) -> MergedSettings:
@@ -86,7 +96,8 @@ def on_network(settings: MergedSettings, network: Any) -> MergedSettings:
     has_two_networks = (own_links or base.graph) and settings.has_other_network
     if has_two_networks or not isinstance(links, dict) or not isinstance(own_links, dict):
         message = (
-            'The topology and the cluster describe two networks. Remove one, or set topology = "network".'
+            "The topology and the cluster describe two networks. Remove one, or set "
+            'topology = "network".'
         )
         raise Conflict("cluster.links", message)
     # The network's tables and lengths are more specific than the cluster's value for all links.
@@ -128,9 +139,13 @@ def is_known_name(name: object) -> bool:
 
 
 def embedded(source: Any) -> Any:
-    """Replace a graph by its node-link data, and a cluster file that inherits from a graph by its tables."""
+    """Replace a graph by its node-link data, and a cluster file that inherits from a
+    graph by its tables.
+    """
     if is_graph(source):
-        return source if isinstance(source, Mapping) else read_tables(node_link_data(as_graph(source)))
+        return (
+            source if isinstance(source, Mapping) else read_tables(node_link_data(as_graph(source)))
+        )
     if not isinstance(source, str | os.PathLike):
         return source
     path = os.fspath(source)
@@ -142,11 +157,15 @@ def embedded(source: Any) -> Any:
 
 
 def with_bases(tables: Table, loading: Sequence[str] = ()) -> MergedSettings:
-    """Merge settings with all that they inherit. The files ``loading`` are tracked to detect cycles."""
+    """Merge settings with all that they inherit.
+
+    The files ``loading`` are tracked to detect cycles.
+    """
     base_name = tables.pop("file", None)
     for section, key in _sections(tables, PATH_KEYS):
         if isinstance(section.get(key), str | os.PathLike):
-            # Give the path of a data file the form of a table. The flag lets its units take their defaults.
+            # Give the path of a data file the form of a table. The flag lets its units
+            # take their defaults.
             section[key] = {"file": os.fspath(section[key]), "is_bare_path": True}
     user_keys = list(_dotted_keys(tables))
     if base_name is None:
@@ -159,7 +178,9 @@ def with_bases(tables: Table, loading: Sequence[str] = ()) -> MergedSettings:
     elif isinstance(base_name, str | os.PathLike):
         base = _read_base(os.fspath(base_name), loading)
     else:
-        raise InvalidInput("cluster.file", base_name, "a graph, or the name or path of a cluster file")
+        raise InvalidInput(
+            "cluster.file", base_name, "a graph, or the name or path of a cluster file"
+        )
     return base._replace(
         tables=merge_tables(with_measured_cluster(base.tables, tables), tables),
         user_keys=base.user_keys + user_keys,
@@ -179,21 +200,32 @@ def _read_base(name: str, loading: Sequence[str]) -> MergedSettings:
     elif os.path.isfile(name):
         return _read_user_file(name, loading)
     else:
-        allowed = "an existing TOML, GraphML, GML, JSON or CSV file, the name of a built-in cluster, or topohub:GROUP/NAME"
-        raise InvalidInput("cluster.file", name, allowed, suggest(name, [*packaged_paths, *KNOWN_CLUSTERS]))
+        allowed = (
+            "an existing TOML, GraphML, GML, JSON or CSV file, the name of a built-in cluster, "
+            "or topohub:GROUP/NAME"
+        )
+        raise InvalidInput(
+            "cluster.file", name, allowed, suggest(name, [*packaged_paths, *KNOWN_CLUSTERS])
+        )
     return MergedSettings(tables, user_keys=[], user_paths=[])
 
 
 def _read_user_file(path: str, loading: Sequence[str]) -> MergedSettings:
-    """Read a cluster file with all that it inherits. ``loading`` lists the files that inherit from it."""
+    """Read a cluster file with all that it inherits.
+
+    ``loading`` lists the files that inherit from it.
+    """
     if os.path.realpath(path) in loading:
-        message = f"{path} includes itself through the key 'file', directly or through other files. Remove this cycle."
+        message = (
+            f"{path} includes itself through the key 'file', directly or through other files. "
+            "Remove this cycle."
+        )
         raise Conflict("cluster.file", message, path)
     tables = files.read_toml(path, "cluster.file")
     if isinstance(tables.get("cluster"), dict):
         message = (
-            f"{path} has a section [cluster], which belongs in an experiment spec but not in a cluster file. "
-            "Move the keys of that section to the top level of the file."
+            f"{path} has a section [cluster], which belongs in an experiment spec but not in a "
+            "cluster file. Move the keys of that section to the top level of the file."
         )
         raise Conflict("cluster.file", message, path)
     _move_paths(tables, os.path.dirname(path))
@@ -248,8 +280,9 @@ def _dotted_keys(table: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
 def merge_tables(base: Table, changes: Table) -> Table:
     """Merge nested tables key by key, so that ``changes`` overrides ``base``.
 
-    Another ``kind`` discards the old table, another ``device`` discards the old specifications, and a key such
-    as ``global_batch`` replaces its alternatives. The table ``model`` is replaced as a whole.
+    Another ``kind`` discards the old table, another ``device`` discards the old specifications, and
+    a key such as ``global_batch`` replaces its alternatives. The table ``model`` is
+    replaced as a whole.
     """
     has_other_kind = "kind" in base and "kind" in changes and base["kind"] != changes["kind"]
     # A data file that is given as a plain path does not inherit the units of the old file.

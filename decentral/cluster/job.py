@@ -12,7 +12,9 @@ from decentral.errors import Conflict, InvalidInput
 TOKENS_PER_DEVICE = 16384
 """The default number of tokens that one device contributes to a gradient."""
 SAMPLES_PER_DEVICE = 32
-"""The default number of samples that one device contributes to a gradient of a model without tokens."""
+"""The default number of samples that one device contributes to a gradient of a
+model without tokens.
+"""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -22,7 +24,8 @@ class Failures:
     Attributes:
         device_mtbf_s: The mean time between failures of one device.
         restart_s: The time from a failure until useful work resumes.
-        storage_bytes_per_s: The rate at which the storage accepts checkpoints from all nodes together.
+        storage_bytes_per_s: The rate at which the storage accepts checkpoints from
+            all nodes together.
         node_write_bytes_per_s: The rate at which one node writes a checkpoint.
     """
 
@@ -34,12 +37,14 @@ class Failures:
 
 @dataclasses.dataclass(frozen=True)
 class MeasuredStep:
-    """A measured training step, from which the speed of the user's code relative to the cost model follows.
+    """A measured training step, from which the speed of the user's code relative to the
+    cost model follows.
 
     Attributes:
         hardware: One of the devices, and the network between them.
         model: The model, or None for the one that is priced.
-        settings: Pairs of ``step_s`` or a field of :class:`~decentral.cost.Layout`, and its value. Later ones take precedence.
+        settings: Pairs of ``step_s`` or a field of :class:`~decentral.cost.Layout`, and its value.
+            Later ones take precedence.
     """
 
     hardware: Hardware
@@ -54,15 +59,19 @@ class Job:
     Attributes:
         model: The model whose times and sizes are simulated, or None for the run's own problem.
         batch: The sequences or samples in one gradient of one worker.
-        global_batch: The sequences or samples in one update of all workers together, instead of ``batch``.
-        parallelism: Pairs of a field of :class:`~decentral.cost.Layout` and its value. The other fields are
-            searched for each algorithm.
-        calibration: Pairs that describe a measured step of this model: ``step_s``, and the fields of its layout.
+        global_batch: The sequences or samples in one update of all workers together,
+            instead of ``batch``.
+        parallelism: Pairs of a field of :class:`~decentral.cost.Layout` and its value. The other
+            fields are searched for each algorithm.
+        calibration: Pairs that describe a measured step of this model: ``step_s``, and the
+            fields of its layout.
         measured_step: The same step, with the hardware and the model on which it was measured.
         message_bits: The bits of an uncompressed value in a message. With ``model``, the default is
             :attr:`value_bits`, and otherwise the precision of the problem.
-        optimizer_bytes: The optimizer's memory per trainable parameter, or None to derive it from the optimizer.
-        tokens: The tokens or samples of the whole training, for which ``decentral cost`` gives totals.
+        optimizer_bytes: The optimizer's memory per trainable parameter, or None to derive it
+            from the optimizer.
+        tokens: The tokens or samples of the whole training, for which
+            ``decentral cost`` gives totals.
         failures: The failures that restart the job, or None.
         has_stragglers: Whether each replica within a worker draws its own compute time.
         notes: Remarks on the source of the model's dimensions.
@@ -86,11 +95,15 @@ class Job:
 
     def __post_init__(self) -> None:
         if self.batch and self.global_batch:
-            raise Conflict("cluster.batch", "Both batch and global_batch are set. Remove one of them.")
+            raise Conflict(
+                "cluster.batch", "Both batch and global_batch are set. Remove one of them."
+            )
 
     @property
     def value_bits(self) -> int:
-        """The bits of a parameter or an activation: 32 for training in float32, and otherwise 16."""
+        """The bits of a parameter or an activation: 32 for training in float32,
+        and otherwise 16.
+        """
         return 32 if dict(self.parallelism).get("precision") in ("fp32", "tf32") else 16
 
     def gradient_batch(self, devices: int, gradients_per_update: int) -> int:
@@ -105,7 +118,9 @@ class Job:
         """
         if self.global_batch is not None:
             if self.global_batch % gradients_per_update:
-                allowed = f"a multiple of {gradients_per_update}, the gradients of all workers per update"
+                allowed = (
+                    f"a multiple of {gradients_per_update}, the gradients of all workers per update"
+                )
                 raise InvalidInput("cluster.global_batch", self.global_batch, allowed)
             return self.global_batch // gradients_per_update
         sequence = self.model and self.model.tokens_per_sample

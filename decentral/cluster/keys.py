@@ -9,7 +9,14 @@ from pydantic import Field
 
 from decentral._internal import lazy_names
 from decentral._internal.config import schema
-from decentral._internal.config.schema import AtLeastOne, Count, Int32, MaybeInfinite, NotNegative, Positive
+from decentral._internal.config.schema import (
+    AtLeastOne,
+    Count,
+    Int32,
+    MaybeInfinite,
+    NotNegative,
+    Positive,
+)
 from decentral.cluster.limits import MOST_WORKERS
 
 Workers = Annotated[int, Field(ge=1, le=MOST_WORKERS)]
@@ -18,11 +25,15 @@ Table = dict[str, Any]
 KEYS: dict[str, Any] = {
     **dict.fromkeys(("name", "description"), str),
     "file": Any,
-    **dict.fromkeys(("graph", "hardware", "sites", "prices", "sources", "parallelism", "failures"), Table),
+    **dict.fromkeys(
+        ("graph", "hardware", "sites", "prices", "sources", "parallelism", "failures"), Table
+    ),
     **dict.fromkeys(("compute", "links", "faults", "model"), Any),
     "calibration": Table,
     "optical_units": Table | list[Table],
-    **dict.fromkeys(("flops_per_gradient", "latency_factor", "bandwidth_factor", "tokens"), Positive),
+    **dict.fromkeys(
+        ("flops_per_gradient", "latency_factor", "bandwidth_factor", "tokens"), Positive
+    ),
     **dict.fromkeys(("slow_factor", "speed_sigma", "optimizer_bytes"), NotNegative),
     "slow_workers": Int32,
     "server_site": Any,
@@ -36,7 +47,9 @@ KEYS: dict[str, Any] = {
 DEVICE_KEYS: dict[str, Any] = {
     "device": str,
     **dict.fromkeys(("devices_per_worker", "node_size", "compute_units"), Count),
-    **dict.fromkeys(("peak_flops_per_s", "memory_bytes", "memory_bytes_per_s", "power_w"), Positive),
+    **dict.fromkeys(
+        ("peak_flops_per_s", "memory_bytes", "memory_bytes_per_s", "power_w"), Positive
+    ),
     **dict.fromkeys(("scaleup_bytes_per_s", "node_bytes_per_s"), Positive),
     "latency_s": NotNegative,
     **dict.fromkeys(("peaks", "ceilings"), dict[str, Positive]),
@@ -55,7 +68,12 @@ _TABLES: dict[str, dict[str, Any]] = {
     "hardware": DEVICE_KEYS,
     "site prices": PRICE_KEYS,
     "prices": PRICE_KEYS
-    | {"opu_hour": NotNegative, "kg_co2_per_kwh": NotNegative, "pue": AtLeastOne, "load_power_w": Positive},
+    | {
+        "opu_hour": NotNegative,
+        "kg_co2_per_kwh": NotNegative,
+        "pue": AtLeastOne,
+        "load_power_w": Positive,
+    },
     "failures": {"restart_s": NotNegative}
     | dict.fromkeys(("device_mtbf_s", "storage_bytes_per_s", "node_write_bytes_per_s"), Positive),
     "site": SITE_KEYS,
@@ -78,7 +96,10 @@ _TABLES: dict[str, dict[str, Any]] = {
 def _table_type(name: str) -> type:
     if name == "parallelism":
         return schema.table_type(
-            name, lazy_names.Layout, types={"workers": None, "global_batch": None}, number=NotNegative
+            name,
+            lazy_names.Layout,
+            types={"workers": None, "global_batch": None},
+            number=NotNegative,
         )
     if name == "calibration":
         return schema.table_type(
@@ -92,7 +113,11 @@ def _table_type(name: str) -> type:
 
 
 def valid_entries(key: str, table: Any, name: str, problems: list[str]) -> Table:
-    """Return the valid entries of the table ``key`` of the type ``name``, and append its errors to ``problems``."""
+    """Return the valid entries of the table ``key`` of the type ``name``, and append its errors
+    to ``problems``.
+    """
     valid: Table = {}
-    schema.read(key, table, _table_type(name), lambda read: valid.update(schema.arguments(read)), problems)
+    schema.read(
+        key, table, _table_type(name), lambda read: valid.update(schema.arguments(read)), problems
+    )
     return valid

@@ -6,15 +6,20 @@ from decentral.cluster.random_streams import LONGEST_S
 from decentral.errors import Conflict, InvalidInput
 
 MOST_WORKERS = 2**20
-"""The largest number of workers, for which lists with one entry per worker still fit into memory."""
+"""The largest number of workers, for which lists with one entry per worker still
+fit into memory.
+"""
 LONGEST_NS = int(LONGEST_S / 2) * 10**9
-"""The upper limit on times and durations in nanoseconds (146 years), chosen so that the sum of two fits in 64 bits."""
+"""The upper limit on times and durations in nanoseconds (146 years), chosen so that the sum of
+two fits in 64 bits.
+"""
 MOST_EVENTS = 2**31 - 1
 """The maximum number of events in a run, because gradients and messages have 32-bit indices."""
 MAX_DRAWS = 500_000_000
 """The maximum number of random draws in a run.
 
-More would not fit in the memory of most machines. The durations take 4 GB, and twice that while they are generated.
+More would not fit in the memory of most machines. The durations take 4 GB, and twice that while
+they are generated.
 """
 
 
@@ -29,7 +34,7 @@ def check_draws(name: str, got: object, draws: float, further: str = "") -> None
     """Reject the setting ``name`` if its draws would not fit in memory, with ``further`` advice."""
     if draws > MAX_DRAWS:
         message = (
-            f"With the value {got}, the run needs {draws:,.0f} random draws, but the limit is {MAX_DRAWS:,}. Stop earlier, or "
-            f"use fewer or slower workers. {further}"
+            f"With the value {got}, the run needs {draws:,.0f} random draws, but the limit is "
+            f"{MAX_DRAWS:,}. Stop earlier, or use fewer or slower workers. {further}"
         )
         raise Conflict(name, message.rstrip(), got)

@@ -1,6 +1,7 @@
 """The lines of a physical network, the fixed routes over them, and a ring that follows them.
 
-Ties are broken by the names of the sites, so that nothing depends on the order in which a network lists them.
+Ties are broken by the names of the sites, so that nothing depends on the order in which a
+network lists them.
 """
 
 from __future__ import annotations
@@ -27,7 +28,11 @@ class Lines:
     """
 
     def __init__(
-        self, sites: Sequence[str], ends: Sequence[Pair], latency_s: np.ndarray, bytes_per_s: np.ndarray
+        self,
+        sites: Sequence[str],
+        ends: Sequence[Pair],
+        latency_s: np.ndarray,
+        bytes_per_s: np.ndarray,
     ) -> None:
         self.latency_s = latency_s
         self.bytes_per_s = bytes_per_s
@@ -40,16 +45,22 @@ class Lines:
         }
 
     def routes(self, sources: np.ndarray, targets: np.ndarray) -> sp.csr_matrix:
-        """Return which lines lead from each source site to its target site, shape ``(pairs, lines)``."""
+        """Return which lines lead from each source site to its target site,
+        shape ``(pairs, lines)``.
+        """
         n_sites = len(self._number_of_site)
         keys = self._number_of_site[sources] * n_sites + self._number_of_site[targets]
         distinct_keys, rows = np.unique(keys, return_inverse=True)
         pairs = [divmod(key, n_sites) for key in distinct_keys.tolist()]
-        self._add_routes([pair for pair in pairs if pair[0] != pair[1] and pair not in self._routes])
+        self._add_routes(
+            [pair for pair in pairs if pair[0] != pair[1] and pair not in self._routes]
+        )
         routes = [self._routes.get(pair, ()) for pair in pairs]
         lines = np.fromiter(itertools.chain.from_iterable(routes), np.int64)
         starts = np.cumsum([0, *map(len, routes)])
-        return sp.csr_matrix((np.ones(len(lines)), lines, starts), shape=(len(pairs), len(self._ends)))[rows]
+        return sp.csr_matrix(
+            (np.ones(len(lines)), lines, starts), shape=(len(pairs), len(self._ends))
+        )[rows]
 
     def narrowest_bytes_per_s(self, routes: sp.csr_matrix) -> np.ndarray:
         """Return the lowest capacity on each route."""
@@ -60,14 +71,18 @@ class Lines:
 
     @cached_property
     def _lengths(self) -> tuple[sp.csr_matrix, sp.csr_matrix]:
-        """The outgoing and the incoming lines of each site, with whole lengths that order paths by latency and then by hops."""
+        """The outgoing and the incoming lines of each site, with whole lengths that order paths
+        by latency and then by hops.
+        """
         n_sites = len(self._number_of_site)
         lengths = np.rint(self.latency_s * 1e9) * n_sites + 1
         outgoing = sp.csr_matrix((lengths, tuple(self._ends.T)), shape=(n_sites, n_sites))
         return outgoing, outgoing.T.tocsr()
 
     def _add_routes(self, pairs: list[Pair]) -> None:
-        """Search from the busier end of each pair, so that all clients of a server share two searches."""
+        """Search from the busier end of each pair, so that all clients of a server
+        share two searches.
+        """
         uses = Counter(itertools.chain.from_iterable(pairs))
         far_ends = defaultdict(list)
         for source, target in pairs:
@@ -87,8 +102,8 @@ class Lines:
     def ring(self, sites: np.ndarray) -> np.ndarray:
         """Order distinct sites into a ring that follows wide and short lines.
 
-        The best ring is a traveling salesman's tour. This is the better of a walk that always takes the best line to a new
-        site, and a walk around the best spanning tree.
+        The best ring is a traveling salesman's tour. This is the better of a walk that always takes
+        the best line to a new site, and a walk around the best spanning tree.
         """
         sources, targets = self._ends.T
         preferred = np.lexsort((targets, sources, self.latency_s, -self.bytes_per_s))
@@ -113,14 +128,18 @@ class Lines:
 def _first_shortest_path(
     back: sp.csr_matrix, distances: np.ndarray, root: int, end: int, *, starts_at_root: bool
 ) -> tuple[int, ...]:
-    """Return the lexicographically first of the shortest paths, by walking ``back`` from ``end`` to the root of a search."""
+    """Return the lexicographically first of the shortest paths, by walking ``back`` from ``end``
+    to the root of a search.
+    """
     paths: dict[int, tuple[int, ...]] = {end: (end,)}
     while root not in paths:
         longer_paths = {}
         for site, path in paths.items():
             row = slice(back.indptr[site], back.indptr[site + 1])
             neighbors = back.indices[row]
-            for neighbor in neighbors[distances[neighbors] + back.data[row] == distances[site]].tolist():
+            for neighbor in neighbors[
+                distances[neighbors] + back.data[row] == distances[site]
+            ].tolist():
                 longer = (neighbor, *path) if starts_at_root else (*path, neighbor)
                 longer_paths[neighbor] = min(longer, longer_paths.get(neighbor, longer))
         paths = longer_paths
@@ -130,10 +149,14 @@ def _first_shortest_path(
 def lines_of_edges(
     edges: np.ndarray, latency_s: np.ndarray, bytes_per_s: np.ndarray, *, directed: bool
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Return the ends, latencies and capacities of the lines. Parallel edges add their capacities, at the lowest latency."""
+    """Return the ends, latencies and capacities of the lines.
+
+    Parallel edges add their capacities, at the lowest latency.
+    """
     arcs = edges if directed else np.concatenate([edges, edges[:, ::-1]])
     ends, line_of_arc = np.unique(arcs, axis=0, return_inverse=True)
     line_latency_s = np.full(len(ends), np.inf)
-    with np.errstate(invalid="ignore"):  # A value that is unknown for one edge is unknown for its line.
+    # A value that is unknown for one edge is unknown for its line.
+    with np.errstate(invalid="ignore"):
         np.minimum.at(line_latency_s, line_of_arc, np.resize(latency_s, len(arcs)))
     return ends, line_latency_s, np.bincount(line_of_arc, np.resize(bytes_per_s, len(arcs)))

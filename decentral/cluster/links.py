@@ -1,7 +1,7 @@
 """Link models: the latency and the capacity of each directed link, and the capacities of the NICs.
 
-The latency of a link i -> j is drawn once and kept, so the messages on a link stay in order. How messages share the
-capacities is defined in :mod:`decentral.cluster.sharing`.
+The latency of a link i -> j is drawn once and kept, so the messages on a link stay in order. How
+messages share the capacities is defined in :mod:`decentral.cluster.sharing`.
 """
 
 from __future__ import annotations
@@ -36,13 +36,17 @@ JITTERS = get_args(Jitter)
 
 
 def _repeated(value: float | tuple[float, ...], workers: np.ndarray) -> np.ndarray:
-    """Return each worker's entry of a number or of a tuple, which is repeated if it is too short."""
+    """Return each worker's entry of a number or of a tuple, which is repeated if
+    it is too short.
+    """
     values = np.atleast_1d(np.asarray(value, np.float64))
     return values[workers % len(values)]
 
 
 def _is_set(endings: str | tuple[str, ...], default: float) -> Callable[[LinkModel, object], bool]:
-    """Return a test for ``needs``: whether a setting with such an ending differs from ``default``."""
+    """Return a test for ``needs``: whether a setting with such an ending differs
+    from ``default``.
+    """
 
     def needed(self: LinkModel, _: object) -> bool:
         values = [value for name, value in vars(self).items() if name.endswith(endings)]
@@ -57,42 +61,49 @@ _NIC_RATES = ("nic_bytes_per_s", "up_bytes_per_s", "down_bytes_per_s", "port_byt
 
 @dataclass(frozen=True)
 class LinkModel:
-    """The base class of link models, which give the latencies and bandwidths of the links between a cluster's workers.
+    """The base class of link models, which give the latencies and bandwidths of the links between a
+    cluster's workers.
 
-    A message passes through the sender's network interface (NIC), a directed link and the receiver's NIC. Between sites, it may
-    also cross lines. Each has a capacity, which concurrent messages share max-min fairly.
-    After the last byte is sent, the message is further delayed by the
-    link's latency and by the processing time of the sending and the receiving machine (the hosts).
+    A message passes through the sender's network interface (NIC), a directed link and the
+    receiver's NIC. Between sites, it may also cross lines. Each has a capacity, which concurrent
+    messages share max-min fairly. After the last byte is sent, the message is further delayed by
+    the link's latency and by the processing time of the sending and the receiving
+    machine (the hosts).
 
-    A link model also places each worker at a site, which can hold several workers. By default, consecutive workers share a
-    site. The meaning of a site depends on the subclass:
+    A link model also places each worker at a site, which can hold several workers. By default,
+    consecutive workers share a site. The meaning of a site depends on the subclass:
 
     - In :class:`NodeLinks`, a site is a node (machine).
     - In :class:`TableLinks`, a site is a location, such as a data center.
     - In :class:`Links`, all workers are at a single site.
 
-    The simulator uses the sites to group workers into regions, to place servers, and to order the workers in collective
-    operations. :meth:`site_of` returns the site of each worker.
+    The simulator uses the sites to group workers into regions, to place servers, and to order the
+    workers in collective operations. :meth:`site_of` returns the site of each worker.
 
     Args:
-        latency_sigma: The standard deviation of the logarithm of the latency. Each directed link draws its latency once from a
-            log-normal distribution whose mean is the given latency.
-        duplex: ``"full"`` if a NIC can send and receive at full capacity at once, or ``"half"`` if both directions share the
-            capacity.
-        jitter: The distribution of random variations in transmission time, which is ``"none"``, ``"exponential"`` or
-            ``"log_normal"``. The size of each message is multiplied by a random factor of mean 1 from this distribution.
+        latency_sigma: The standard deviation of the logarithm of the latency. Each directed link
+            draws its latency once from a log-normal distribution whose mean is the given latency.
+        duplex: ``"full"`` if a NIC can send and receive at full capacity at once, or ``"half"`` if
+            both directions share the capacity.
+        jitter: The distribution of random variations in transmission time, which is ``"none"``,
+            ``"exponential"`` or ``"log_normal"``. The size of each message is multiplied by a
+            random factor of mean 1 from this distribution.
         jitter_sigma: The standard deviation of the logarithm of a log-normal jitter.
-        tcp_window_bytes: The bytes that one TCP stream can have in flight. It limits the capacity of a link to
-            ``tcp_streams * tcp_window_bytes / round-trip time``, where the round-trip time is the sum of the latencies in
-            both directions.
+        tcp_window_bytes: The bytes that one TCP stream can have in flight. It limits the capacity
+            of a link to ``tcp_streams * tcp_window_bytes / round-trip time``, where the round-trip
+            time is the sum of the latencies in both directions.
         tcp_streams: The number of parallel TCP streams on each link.
-        host_s_per_message: The processing time of each message in seconds, summed over the sending and the receiving host. This
-            time delays the message, but occupies neither the network nor the workers.
-        host_s_per_byte: Further processing time in seconds for each byte of a message, for example to serialize and copy it.
-        handshake: Whether a sender waits for the receiver's notice that it is ready, as in gloo. Each message then also takes
-            the latency of the opposite direction. Leave it False for programs that post their receives in advance.
-        bus_bytes_per_s: The measured bus bandwidth of a large all-reduce between nodes (``busbw`` in nccl-tests).
-            It limits all-reduces and all-gathers that span several nodes, and no other messages.
+        host_s_per_message: The processing time of each message in seconds, summed over the sending
+            and the receiving host. This time delays the message, but occupies neither the network
+            nor the workers.
+        host_s_per_byte: Further processing time in seconds for each byte of a message, for example
+            to serialize and copy it.
+        handshake: Whether a sender waits for the receiver's notice that it is ready, as in gloo.
+            Each message then also takes the latency of the opposite direction. Leave it False for
+            programs that post their receives in advance.
+        bus_bytes_per_s: The measured bus bandwidth of a large all-reduce between nodes (``busbw``
+            in nccl-tests). It limits all-reduces and all-gathers that span several nodes, and
+            no other messages.
 
     Raises:
         InvalidInput: A setting is out of range.
@@ -111,7 +122,10 @@ class LinkModel:
         ),
         "tcp_window_bytes": ("it applies only if latency_s is above 0", _is_set("latency_s", 0.0)),
         "handshake": ("it applies only if latency_s is above 0", _is_set("latency_s", 0.0)),
-        "tcp_streams": ("it applies only if tcp_window_bytes is finite", _is_set("window_bytes", math.inf)),
+        "tcp_streams": (
+            "it applies only if tcp_window_bytes is finite",
+            _is_set("window_bytes", math.inf),
+        ),
     }
     _: KW_ONLY
     latency_sigma: float = 0.0
@@ -148,20 +162,25 @@ class LinkModel:
                     link_numbers(name, value)
                 else:
                     link_numbers(name, value, ())  # The shape () requires a single number.
-        if self.duplex == "half" and _is_set(("up_bytes_per_s", "down_bytes_per_s"), math.inf)(self, None):
+        if self.duplex == "half" and _is_set(("up_bytes_per_s", "down_bytes_per_s"), math.inf)(
+            self, None
+        ):
             message = (
-                "duplex = 'half' gives a NIC one capacity for both directions, so it cannot be combined with up_bytes_per_s or "
-                "down_bytes_per_s. Set the capacity with nic_bytes_per_s, or use duplex = 'full'."
+                "duplex = 'half' gives a NIC one capacity for both directions, so it cannot be "
+                "combined with up_bytes_per_s or down_bytes_per_s. Set the capacity with "
+                "nic_bytes_per_s, or use duplex = 'full'."
             )
             raise Conflict("cluster.links.duplex", message, self.duplex)
 
     def jitter_factor(self, uniforms):
-        """Return the random factor (jitter), of mean 1, by which the transmission time of a message is multiplied.
+        """Return the random factor (jitter), of mean 1, by which the transmission time of a
+        message is multiplied.
 
         Args:
-            uniforms: Uniform random numbers in [0, 1), from which the factor is computed. Only ``uniforms[0]`` and
-                ``uniforms[1]`` are used. Each is a scalar for one message, or an array with one entry per message. The simulator
-                takes them from the random stream ``Purpose.LINK_JITTER``.
+            uniforms: Uniform random numbers in [0, 1), from which the factor is computed. Only
+                ``uniforms[0]`` and ``uniforms[1]`` are used. Each is a scalar for one message, or
+                an array with one entry per message. The simulator takes them from the random
+                stream ``Purpose.LINK_JITTER``.
         """
         if self.jitter == "none":
             return 1.0
@@ -175,7 +194,8 @@ class LinkModel:
     def n_sites(self) -> float:
         """The number of sites (machines or locations) at which the link model can place workers.
 
-        Some sites may have no worker. The number is infinite if the model adds sites as workers need them.
+        Some sites may have no worker. The number is infinite if the model adds sites as
+        workers need them.
         """
         return 1
 
@@ -191,30 +211,35 @@ class LinkModel:
         return np.zeros(len(workers), np.int64)
 
     def placed(self, sites: Iterable[int]) -> LinkModel:
-        """Return a copy of the link model in which worker w is at the site (node or location) with the index ``sites[w]``.
+        """Return a copy of the link model in which worker w is at the site (node or location) with
+        the index ``sites[w]``.
 
         A link model that has only one site returns itself.
         """
         return self
 
     def for_workers(self, n: int) -> LinkModel:
-        """Return a version of the link model in which each of ``n`` workers is assigned to a site (node or location).
+        """Return a version of the link model in which each of ``n`` workers is assigned to a site
+        (node or location).
 
         Raises:
-            InvalidInput: The setting ``placement``, which lists the site of each worker, does not have ``n`` entries.
+            InvalidInput: The setting ``placement``, which lists the site of each worker, does not
+                have ``n`` entries.
         """
         return self
 
     def base(self, sources: np.ndarray, targets: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Return the nominal latency and bandwidth of the directed links from ``sources[k]`` to ``targets[k]``.
+        """Return the nominal latency and bandwidth of the directed links from ``sources[k]``
+        to ``targets[k]``.
 
         Args:
             sources: The index of the sending worker of each link, shape ``(links,)``.
             targets: The index of the receiving worker of each link, shape ``(links,)``.
 
         Returns:
-            The mean latencies in seconds and the bandwidths in bytes per second, as two arrays of shape ``(links,)``. A bandwidth
-            is that of the link alone, without the limits of the NICs and of the TCP window.
+            The mean latencies in seconds and the bandwidths in bytes per second, as two arrays of
+            shape ``(links,)``. A bandwidth is that of the link alone, without the limits of the
+            NICs and of the TCP window.
         """
         raise NotImplementedError
 
@@ -225,34 +250,43 @@ class LinkModel:
             workers: The indices of the workers, shape ``(workers,)``.
 
         Returns:
-            The outgoing and the incoming capacities in bytes per second, as two arrays of shape ``(workers,)``.
+            The outgoing and the incoming capacities in bytes per second, as two arrays of
+            shape ``(workers,)``.
         """
         unlimited = np.full(len(workers), math.inf)
         return unlimited, unlimited
 
     def nic_of(self, ranks: np.ndarray, places: np.ndarray) -> np.ndarray:
-        """Return the index of the network interface (NIC) that each of the given workers or servers uses.
+        """Return the index of the network interface (NIC) that each of the given workers
+        or servers uses.
 
-        By default, every worker and server has a NIC of its own. A subclass may let several of them share one, as the workers of
-        a machine do. Messages between the users of a shared NIC do not pass through that NIC.
+        By default, every worker and server has a NIC of its own. A subclass may let several of them
+        share one, as the workers of a machine do. Messages between the users of a shared NIC do not
+        pass through that NIC.
 
         Args:
-            ranks: The indices of the workers or servers, shape ``(ranks,)``. Servers are numbered after the workers.
-            places: The location of each entry of ``ranks``, given as a worker index, shape ``(ranks,)``. For a worker, this is
-                its own index. For a server, it is the index of a worker at the server's location.
+            ranks: The indices of the workers or servers, shape ``(ranks,)``. Servers are numbered
+                after the workers.
+            places: The location of each entry of ``ranks``, given as a worker index, shape
+                ``(ranks,)``. For a worker, this is its own index. For a server, it is the index of
+                a worker at the server's location.
         """
         return ranks
 
     def port_rate(self) -> float:
-        """Return the capacity, in bytes per second, of a worker's connection to the other workers of its node (machine).
+        """Return the capacity, in bytes per second, of a worker's connection to the other workers
+        of its node (machine).
 
-        This connection is the worker's port to an interconnect such as NVLink. By default, its capacity is unlimited.
+        This connection is the worker's port to an interconnect such as NVLink. By default, its
+        capacity is unlimited.
         """
         return math.inf
 
     @property
     def routing(self) -> Lines | None:
-        """The lines between the sites with the routes over them, or None if the network has no lines."""
+        """The lines between the sites with the routes over them, or None if the
+        network has no lines.
+        """
         return None
 
     @property
@@ -261,33 +295,42 @@ class LinkModel:
         return self.routing is not None and bool(np.isfinite(self.routing.bytes_per_s).any())
 
     def ring_position(self, workers: np.ndarray) -> np.ndarray:
-        """Return the position of each worker's site in the ring of an all-reduce, shape ``(workers,)``."""
+        """Return the position of each worker's site in the ring of an all-reduce,
+        shape ``(workers,)``.
+        """
         return self.site_of(workers)
 
     def latency_and_capacity(
         self, sources: np.ndarray, targets: np.ndarray, seed: int
     ) -> tuple[np.ndarray, np.ndarray]:
-        """Return the latency and the capacity that the directed links from ``sources[k]`` to ``targets[k]`` have in one run.
+        """Return the latency and the capacity that the directed links from ``sources[k]`` to
+        ``targets[k]`` have in one run.
 
         Args:
             sources: The index of the sending worker of each link, shape ``(links,)``.
             targets: The index of the receiving worker of each link, shape ``(links,)``.
-            seed: The seed of the run, from which the latencies are drawn if ``latency_sigma`` is positive.
+            seed: The seed of the run, from which the latencies are drawn if
+                ``latency_sigma`` is positive.
 
         Returns:
-            The latencies in seconds and the capacities in bytes per second, as two arrays of shape ``(links,)``. A latency
-            includes any handshake, but not the time in which the hosts process a message. A capacity is the link's bandwidth,
-            lowered to the rate that the TCP window allows. It ignores the limits of the network interfaces (NICs).
+            The latencies in seconds and the capacities in bytes per second, as two arrays of shape
+            ``(links,)``. A latency includes any handshake, but not the time in which the hosts
+            process a message. A capacity is the link's bandwidth, lowered to the rate that the TCP
+            window allows. It ignores the limits of the network interfaces (NICs).
         """
         latency_s, bytes_per_s = self._draw(sources, targets, seed)
         if self.tcp_window_bytes == math.inf and not self.handshake:
             return latency_s, bytes_per_s
         round_trip_s = latency_s + self._draw(targets, sources, seed)[0]
         with np.errstate(divide="ignore"):
-            bytes_per_s = np.minimum(bytes_per_s, self.tcp_streams * self.tcp_window_bytes / round_trip_s)
+            bytes_per_s = np.minimum(
+                bytes_per_s, self.tcp_streams * self.tcp_window_bytes / round_trip_s
+            )
         return (round_trip_s if self.handshake else latency_s), bytes_per_s
 
-    def _draw(self, sources: np.ndarray, targets: np.ndarray, seed: int) -> tuple[np.ndarray, np.ndarray]:
+    def _draw(
+        self, sources: np.ndarray, targets: np.ndarray, seed: int
+    ) -> tuple[np.ndarray, np.ndarray]:
         latency_s, bytes_per_s = self.base(sources, targets)
         if self.latency_sigma:
             first = np.zeros(len(sources), np.int64)
@@ -303,28 +346,38 @@ class LinkModel:
 class Links(LinkModel):
     """A communication network in which all links have the same latency and bandwidth.
 
-    :class:`~decentral.cluster.LinkModel` describes further keyword arguments, such as jitter and the TCP window.
+    :class:`~decentral.cluster.LinkModel` describes further keyword arguments, such as jitter
+    and the TCP window.
 
     Args:
         latency_s: The mean time in seconds from the last byte sent to the last byte received.
-        bandwidth_bytes_per_s: The capacity of each directed link. It does not limit a worker's total over several links.
-        nic_bytes_per_s: The capacity of each worker's network interface (NIC), which all links of the worker share. Give one
-            number for all workers, or a tuple with one number per worker. A tuple that is too short is repeated.
-        up_bytes_per_s: A further limit on the total rate at which a worker sends, in the same format as ``nic_bytes_per_s``.
-        down_bytes_per_s: A further limit on the total rate at which a worker receives, in the same format as ``nic_bytes_per_s``.
+        bandwidth_bytes_per_s: The capacity of each directed link. It does not limit a worker's
+            total over several links.
+        nic_bytes_per_s: The capacity of each worker's network interface (NIC), which all links of
+            the worker share. Give one number for all workers, or a tuple with one number per
+            worker. A tuple that is too short is repeated.
+        up_bytes_per_s: A further limit on the total rate at which a worker sends, in the same
+            format as ``nic_bytes_per_s``.
+        down_bytes_per_s: A further limit on the total rate at which a worker receives, in the same
+            format as ``nic_bytes_per_s``.
 
     Raises:
-        InvalidInput: A setting is out of range, or ``duplex="half"`` is combined with ``up_bytes_per_s`` or ``down_bytes_per_s``.
+        InvalidInput: A setting is out of range, or ``duplex="half"`` is combined with
+            ``up_bytes_per_s`` or ``down_bytes_per_s``.
 
     Example:
-        Worker 0 sends 125 MB to each of two workers. The messages share its NIC of 1 Gb/s, so both take two seconds to send:
+        Worker 0 sends 125 MB to each of two workers. The messages share its NIC of 1 Gb/s, so both
+        take two seconds to send:
 
         >>> import decentral
         >>> from decentral.cluster import LinkTable, finish_times_ns
         >>> links = decentral.Links(latency_s=0.01, nic_bytes_per_s=125e6)
         >>> cluster = decentral.Cluster(links=links)  # Pass this to decentral.simulate.
-        >>> table = LinkTable.between(links, source=[0, 0], target=[1, 2], message_bytes=125e6, seed=0)
-        >>> ((finish_times_ns(table, [0, 1]) + table.latency_ns) / 1e9).tolist()  # Arrival times in seconds.
+        >>> table = LinkTable.between(
+        ...     links, source=[0, 0], target=[1, 2], message_bytes=125e6, seed=0
+        ... )
+        >>> # Arrival times in seconds.
+        >>> ((finish_times_ns(table, [0, 1]) + table.latency_ns) / 1e9).tolist()
         [2.01, 2.01]
     """
 
@@ -335,18 +388,22 @@ class Links(LinkModel):
     down_bytes_per_s: float | tuple[float, ...] = math.inf
 
     def base(self, sources: np.ndarray, targets: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Return the nominal latency and bandwidth of the directed links from ``sources[k]`` to ``targets[k]``.
+        """Return the nominal latency and bandwidth of the directed links from ``sources[k]``
+        to ``targets[k]``.
 
         Args:
             sources: The index of the sending worker of each link, shape ``(links,)``.
             targets: The index of the receiving worker of each link, shape ``(links,)``.
 
         Returns:
-            The mean latencies in seconds and the bandwidths in bytes per second, as two arrays of shape ``(links,)``. A bandwidth
-            is that of the link alone, without the limits of the NICs and of the TCP window.
+            The mean latencies in seconds and the bandwidths in bytes per second, as two arrays of
+            shape ``(links,)``. A bandwidth is that of the link alone, without the limits of the
+            NICs and of the TCP window.
         """
         links = len(sources)
-        return np.full(links, float(self.latency_s)), np.full(links, float(self.bandwidth_bytes_per_s))
+        return np.full(links, float(self.latency_s)), np.full(
+            links, float(self.bandwidth_bytes_per_s)
+        )
 
     def nic_rates(self, workers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Return the capacities of the network interfaces (NICs) that the given workers use.
@@ -355,7 +412,8 @@ class Links(LinkModel):
             workers: The indices of the workers, shape ``(workers,)``.
 
         Returns:
-            The outgoing and the incoming capacities in bytes per second, as two arrays of shape ``(workers,)``.
+            The outgoing and the incoming capacities in bytes per second, as two arrays of
+            shape ``(workers,)``.
         """
         both = _repeated(self.nic_bytes_per_s, workers)
         up = _repeated(self.up_bytes_per_s, workers)
@@ -365,7 +423,8 @@ class Links(LinkModel):
 
 @dataclass(frozen=True)
 class _SitedLinks(LinkModel):
-    """The base class of link models whose workers are spread over several sites (nodes or locations).
+    """The base class of link models whose workers are spread over several sites
+    (nodes or locations).
 
     It adds the optional setting ``placement``, which lists the site of each worker.
     """
@@ -379,7 +438,9 @@ class _SitedLinks(LinkModel):
             name = "cluster.links.placement"
             if not isinstance(self.placement, tuple | list | np.ndarray):
                 raise InvalidInput(
-                    name, self.placement, "a list with the index of each worker's site (node or location)"
+                    name,
+                    self.placement,
+                    "a list with the index of each worker's site (node or location)",
                 )
             last = min(self.n_sites, _MOST_SITES) - 1
             sites = tuple(check_integer(name, site, 0, int(last)) for site in self.placement)
@@ -392,10 +453,14 @@ class _SitedLinks(LinkModel):
     def for_workers(self, n: int) -> LinkModel:
         """Return the link model unchanged, after checking that it can be used with ``n`` workers.
 
-        The setting ``placement``, which lists the site of each worker, must be unset or have ``n`` entries.
+        The setting ``placement``, which lists the site of each worker, must be unset or
+        have ``n`` entries.
         """
         if self.placement is not None and len(self.placement) != n:
-            message = f"The list has length {len(self.placement)}, but the run has {n} workers. Give one site for each worker."
+            message = (
+                f"The list has length {len(self.placement)}, but the run has {n} workers. Give one "
+                "site for each worker."
+            )
             raise Conflict("cluster.links.placement", message, self.placement)
         return self
 
@@ -414,24 +479,30 @@ class NodeLinks(_SitedLinks):
         intra_latency_s: The mean latency within a node.
         intra_bytes_per_s: The capacity of each directed link within a node.
         inter_latency_s: The mean latency between nodes.
-        inter_bytes_per_s: The capacity of each directed link between two workers of different nodes.
-        nic_bytes_per_s: The total capacity of a node's network interfaces (NICs), which the node's workers share. Messages within
-            a node do not use the NICs.
-        port_bytes_per_s: The capacity of each worker's port to the interconnect of its node, such as NVLink or PCIe. A worker's
-            messages within the node share this capacity. Messages between nodes do not use the port.
+        inter_bytes_per_s: The capacity of each directed link between two workers of
+            different nodes.
+        nic_bytes_per_s: The total capacity of a node's network interfaces (NICs), which the node's
+            workers share. Messages within a node do not use the NICs.
+        port_bytes_per_s: The capacity of each worker's port to the interconnect of its node, such
+            as NVLink or PCIe. A worker's messages within the node share this capacity. Messages
+            between nodes do not use the port.
         placement: A list with the index of each worker's node, as an alternative to ``node_size``.
 
     Raises:
-        InvalidInput: A setting is out of range, or neither or both of ``node_size`` and ``placement`` are given.
+        InvalidInput: A setting is out of range, or neither or both of ``node_size`` and
+            ``placement`` are given.
 
     Example:
-        Each node has four workers. A message of 1 GB takes 0.04 s within a node, and 0.32 s between nodes:
+        Each node has four workers. A message of 1 GB takes 0.04 s within a node, and 0.32
+        s between nodes:
 
         >>> from decentral.cluster import LinkTable, NodeLinks
         >>> links = NodeLinks(node_size=4, port_bytes_per_s=25e9, nic_bytes_per_s=3.125e9)
         >>> links.site_of([0, 3, 4]).tolist()
         [0, 0, 1]
-        >>> table = LinkTable.between(links, source=[0, 0], target=[3, 4], message_bytes=1e9, seed=0)
+        >>> table = LinkTable.between(
+        ...     links, source=[0, 0], target=[3, 4], message_bytes=1e9, seed=0
+        ... )
         >>> (table.transmission_ns / 1e9).round(2).tolist()
         [0.04, 0.32]
     """
@@ -458,7 +529,10 @@ class NodeLinks(_SitedLinks):
 
     @property
     def n_sites(self) -> float:
-        """The number of nodes in the data center. It is infinite, because the model adds identical nodes as workers need them."""
+        """The number of nodes in the data center.
+
+        It is infinite, because the model adds identical nodes as workers need them.
+        """
         return math.inf
 
     def site_of(self, workers: np.ndarray) -> np.ndarray:
@@ -475,23 +549,27 @@ class NodeLinks(_SitedLinks):
         return np.asarray(workers) // self.node_size
 
     def placed(self, sites: Iterable[int]) -> LinkModel:
-        """Return a copy of the link model with an explicit assignment of the workers to nodes (machines).
+        """Return a copy of the link model with an explicit assignment of the workers to
+        nodes (machines).
 
         Args:
-            sites: The index of each worker's node. In the copy, this list replaces the setting ``node_size``.
+            sites: The index of each worker's node. In the copy, this list replaces the
+                setting ``node_size``.
         """
         return replace(self, node_size=None, placement=tuple(sites))
 
     def base(self, sources: np.ndarray, targets: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Return the nominal latency and bandwidth of the directed links from ``sources[k]`` to ``targets[k]``.
+        """Return the nominal latency and bandwidth of the directed links from ``sources[k]``
+        to ``targets[k]``.
 
         Args:
             sources: The index of the sending worker of each link, shape ``(links,)``.
             targets: The index of the receiving worker of each link, shape ``(links,)``.
 
         Returns:
-            The mean latencies in seconds and the bandwidths in bytes per second, as two arrays of shape ``(links,)``. A bandwidth
-            is that of the link alone, without the limits of the NICs and of the TCP window.
+            The mean latencies in seconds and the bandwidths in bytes per second, as two arrays of
+            shape ``(links,)``. A bandwidth is that of the link alone, without the limits of the
+            NICs and of the TCP window.
         """
         same = self.site_of(sources) == self.site_of(targets)
         return (
@@ -506,25 +584,30 @@ class NodeLinks(_SitedLinks):
             workers: The indices of the workers, shape ``(workers,)``.
 
         Returns:
-            The outgoing and the incoming capacities in bytes per second, as two arrays of shape ``(workers,)``.
+            The outgoing and the incoming capacities in bytes per second, as two arrays of
+            shape ``(workers,)``.
         """
         rates = _repeated(self.nic_bytes_per_s, workers)
         return rates, rates
 
     def nic_of(self, ranks: np.ndarray, places: np.ndarray) -> np.ndarray:
-        """Return the index of the network interface (NIC) that each of the given workers or servers uses.
+        """Return the index of the network interface (NIC) that each of the given workers
+        or servers uses.
 
         Each node (machine) has one NIC, so this is the index of the node.
 
         Args:
-            ranks: The indices of the workers or servers, shape ``(ranks,)``. Servers are numbered after the workers.
-            places: The location of each entry of ``ranks``, given as a worker index, shape ``(ranks,)``. For a worker, this is
-                its own index. For a server, it is the index of a worker in the server's node.
+            ranks: The indices of the workers or servers, shape ``(ranks,)``. Servers are numbered
+                after the workers.
+            places: The location of each entry of ``ranks``, given as a worker index, shape
+                ``(ranks,)``. For a worker, this is its own index. For a server, it is the index of
+                a worker in the server's node.
         """
         return self.site_of(places)
 
     def port_rate(self) -> float:
-        """Return the capacity, in bytes per second, of a worker's connection to the other workers of its node (machine).
+        """Return the capacity, in bytes per second, of a worker's connection to the other workers
+        of its node (machine).
 
         This is the worker's port to an interconnect such as NVLink or PCIe.
         """
@@ -534,39 +617,46 @@ class NodeLinks(_SitedLinks):
 @checks_keywords
 @dataclass(frozen=True)
 class TableLinks(_SitedLinks):
-    """A communication network of several sites (locations, such as data centers), with latencies or lines between them.
+    """A communication network of several sites (locations, such as data centers), with latencies or
+    lines between them.
 
-    All messages that cross a line share it. Adjacent sites use their line, and others the path of lowest latency, then of fewest
-    hops, and then the first by the names of its sites. To get such links from a graph, pass it to :func:`decentral.load_cluster`.
+    All messages that cross a line share it. Adjacent sites use their line, and others the path of
+    lowest latency, then of fewest hops, and then the first by the names of its sites. To get such
+    links from a graph, pass it to :func:`decentral.load_cluster`.
 
-    By default, the workers are divided into consecutive blocks, one per site. With n workers and S sites, worker w is at site
-    ``w * S // n``. If there are more sites than workers, worker w is at site w.
+    By default, the workers are divided into consecutive blocks, one per site. With n workers and S
+    sites, worker w is at site ``w * S // n``. If there are more sites than workers,
+    worker w is at site w.
 
     :class:`LinkModel` describes further keyword arguments, such as jitter and the TCP window.
 
     Args:
-        latency_s: The mean latency in seconds from the site of each row to the site of each column, shape (sites, sites). The
-            diagonal must be zero or equal to ``same_latency_s``. Without this table, the latency is that of the route.
-        bandwidth_bytes_per_s: The capacity of each directed link between workers of different sites. It is one number or a
-            table of shape (sites, sites), whose diagonal is not used.
+        latency_s: The mean latency in seconds from the site of each row to the site of each column,
+            shape (sites, sites). The diagonal must be zero or equal to ``same_latency_s``. Without
+            this table, the latency is that of the route.
+        bandwidth_bytes_per_s: The capacity of each directed link between workers of different
+            sites. It is one number or a table of shape (sites, sites), whose diagonal is not used.
         same_latency_s: The mean latency in seconds between two workers of the same site.
-        same_bytes_per_s: The capacity of each directed link between two workers of the same site, as one number or one per
-            site.
-        nic_bytes_per_s: The capacity of each worker's network interface (NIC). Give one number for all workers, or a tuple with
-            one number per worker. A tuple that is too short is repeated.
-        site_nic_bytes_per_s: An upper limit on the NIC capacity of each individual worker at a site. Give one number for all
-            sites, or one number per site.
+        same_bytes_per_s: The capacity of each directed link between two workers of the same site,
+            as one number or one per site.
+        nic_bytes_per_s: The capacity of each worker's network interface (NIC). Give one number for
+            all workers, or a tuple with one number per worker. A tuple that is too
+            short is repeated.
+        site_nic_bytes_per_s: An upper limit on the NIC capacity of each individual worker at a
+            site. Give one number for all sites, or one number per site.
         up_bytes_per_s: A further limit on the rate at which a worker sends, as in :class:`Links`.
         down_bytes_per_s: A further limit on the rate at which a worker receives.
-        lines: The two sites ``(source, target)`` of each line, as indices. The opposite direction is a line of its own.
+        lines: The two sites ``(source, target)`` of each line, as indices. The opposite direction
+            is a line of its own.
         line_latency_s: The latency of the lines in seconds, as one number or one per line.
         line_bytes_per_s: The capacity of the lines, as one number or one per line.
         sites: The names of the sites, which a network with lines needs.
-        placement: A list with the index of each worker's site, which replaces the default assignment.
+        placement: A list with the index of each worker's site, which replaces the
+            default assignment.
 
     Raises:
-        InvalidInput: A setting is out of range or has the wrong shape, the lines do not connect all sites, or the diagonal of
-            ``latency_s`` is neither zero nor ``same_latency_s``.
+        InvalidInput: A setting is out of range or has the wrong shape, the lines do not connect all
+            sites, or the diagonal of ``latency_s`` is neither zero nor ``same_latency_s``.
     """
 
     latency_s: tuple[tuple[float, ...], ...] = ()
@@ -593,12 +683,18 @@ class TableLinks(_SitedLinks):
         name = "cluster.links.lines"
         sites = range(len(self.sites))
         pairs = {ends for ends in self.lines if isinstance(ends, tuple) and len(ends) == 2}
-        has_known_ends = all(isinstance(site, int) and site in sites for ends in pairs for site in ends)
-        if not (0 < len(pairs) == len(self.lines) and has_known_ends and len(sites) == self.n_sites):
+        has_known_ends = all(
+            isinstance(site, int) and site in sites for ends in pairs for site in ends
+        )
+        if not (
+            0 < len(pairs) == len(self.lines) and has_known_ends and len(sites) == self.n_sites
+        ):
             raise InvalidInput(
                 name, self.lines, "distinct pairs of indices in links.sites, which names all sites"
             )
-        require_connected(name, len(sites), np.array(self.lines), "Add lines.", self.sites, directed=True)
+        require_connected(
+            name, len(sites), np.array(self.lines), "Add lines.", self.sites, directed=True
+        )
         for key in ("line_latency_s", "line_bytes_per_s"):
             link_numbers(f"cluster.links.{key}", getattr(self, key), (), (len(self.lines),))
 
@@ -609,7 +705,9 @@ class TableLinks(_SitedLinks):
 
     @cached_property
     def routing(self) -> Lines | None:  # type: ignore[override]
-        """The lines between the sites with the routes over them, or None if the network has no lines."""
+        """The lines between the sites with the routes over them, or None if the
+        network has no lines.
+        """
         if not self.lines:
             return None
         lines = np.arange(len(self.lines))
@@ -621,7 +719,9 @@ class TableLinks(_SitedLinks):
         )
 
     def ring_position(self, workers: np.ndarray) -> np.ndarray:
-        """Return the position of each worker's site in a ring that follows the lines, shape ``(workers,)``."""
+        """Return the position of each worker's site in a ring that follows the lines,
+        shape ``(workers,)``.
+        """
         return self._ring_positions[self.site_of(workers)]
 
     @cached_property
@@ -639,28 +739,31 @@ class TableLinks(_SitedLinks):
             workers: The indices of the workers, shape ``(workers,)``.
 
         Returns:
-            The index of each worker's site, which is its row in the table ``latency_s``, shape ``(workers,)``.
+            The index of each worker's site, which is its row in the table ``latency_s``,
+            shape ``(workers,)``.
 
         Raises:
-            InvalidInput: There are more workers than sites, and the workers have not been assigned to sites. Set ``placement`` or
-                call :meth:`for_workers` first.
+            InvalidInput: There are more workers than sites, and the workers have not been assigned
+                to sites. Set ``placement`` or call :meth:`for_workers` first.
         """
         if self.placement is not None:
             return np.array(self.placement)[workers]
         if np.max(workers, initial=0) >= self.n_sites:
             message = (
-                f"There are more workers than the {self.n_sites} sites (locations) of the latency table, and the workers have "
-                "not been assigned to sites. Set placement to a list with the site of each worker, or call for_workers(n) on "
-                "the link model to divide the n workers evenly among the sites."
+                f"There are more workers than the {self.n_sites} sites (locations) of the latency "
+                "table, and the workers have not been assigned to sites. Set placement to a list "
+                "with the site of each worker, or call for_workers(n) on the link model to divide "
+                "the n workers evenly among the sites."
             )
             raise Conflict("cluster.links.placement", message)
         return np.asarray(workers)
 
     def for_workers(self, n: int) -> LinkModel:
-        """Return a version of the link model in which each of ``n`` workers is assigned to a site (location).
+        """Return a version of the link model in which each of ``n`` workers is assigned to a
+        site (location).
 
-        The setting ``placement`` lists the site of each worker. If it is unset and there are more workers than sites, the workers
-        are divided into consecutive blocks, one per site.
+        The setting ``placement`` lists the site of each worker. If it is unset and there are more
+        workers than sites, the workers are divided into consecutive blocks, one per site.
 
         Raises:
             InvalidInput: ``placement`` is set, but does not have ``n`` entries.
@@ -680,25 +783,29 @@ class TableLinks(_SitedLinks):
         if latency.ndim != 2 or len(set(latency.shape)) > 1:
             raise InvalidInput("cluster.links.latency_s", self.latency_s, allowed)
         if bandwidth.shape not in ((), latency.shape):
-            raise InvalidInput("cluster.links.bandwidth_bytes_per_s", self.bandwidth_bytes_per_s, allowed)
+            raise InvalidInput(
+                "cluster.links.bandwidth_bytes_per_s", self.bandwidth_bytes_per_s, allowed
+            )
         if not np.isin(latency.diagonal(), (0.0, self.same_latency_s)).all():
             message = (
-                f"The diagonal of the table is {latency.diagonal().tolist()}, but it must be zero. Set the latency between the "
-                "workers of one site with same_latency_s."
+                f"The diagonal of the table is {latency.diagonal().tolist()}, but it must be zero. "
+                "Set the latency between the workers of one site with same_latency_s."
             )
             raise Conflict("cluster.links.latency_s", message, self.latency_s)
         return latency, np.broadcast_to(bandwidth, latency.shape)
 
     def base(self, sources: np.ndarray, targets: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Return the nominal latency and bandwidth of the directed links from ``sources[k]`` to ``targets[k]``.
+        """Return the nominal latency and bandwidth of the directed links from ``sources[k]``
+        to ``targets[k]``.
 
         Args:
             sources: The index of the sending worker of each link, shape ``(links,)``.
             targets: The index of the receiving worker of each link, shape ``(links,)``.
 
         Returns:
-            The mean latencies in seconds and the bandwidths in bytes per second, as two arrays of shape ``(links,)``. A bandwidth
-            is that of the link alone, without the limits of the NICs and of the TCP window.
+            The mean latencies in seconds and the bandwidths in bytes per second, as two arrays of
+            shape ``(links,)``. A bandwidth is that of the link alone, without the limits of the
+            NICs and of the TCP window.
         """
         latency, bandwidth = self._tables
         origin = self.site_of(sources)
@@ -709,7 +816,9 @@ class TableLinks(_SitedLinks):
         is_local = origin == destination
         return (
             np.where(is_local, self.same_latency_s, latency_s),
-            np.where(is_local, _repeated(self.same_bytes_per_s, origin), bandwidth[origin, destination]),
+            np.where(
+                is_local, _repeated(self.same_bytes_per_s, origin), bandwidth[origin, destination]
+            ),
         )
 
     def nic_rates(self, workers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
@@ -719,7 +828,8 @@ class TableLinks(_SitedLinks):
             workers: The indices of the workers, shape ``(workers,)``.
 
         Returns:
-            The outgoing and the incoming capacities in bytes per second, as two arrays of shape ``(workers,)``.
+            The outgoing and the incoming capacities in bytes per second, as two arrays of
+            shape ``(workers,)``.
         """
         of_site = _repeated(self.site_nic_bytes_per_s, self.site_of(workers))
         both = np.minimum(_repeated(self.nic_bytes_per_s, workers), of_site)
@@ -728,7 +838,11 @@ class TableLinks(_SitedLinks):
         return np.minimum(both, up), np.minimum(both, down)
 
 
-LINKS: dict[str, Callable[..., LinkModel]] = {"uniform": Links, "nodes": NodeLinks, "table": TableLinks}
+LINKS: dict[str, Callable[..., LinkModel]] = {
+    "uniform": Links,
+    "nodes": NodeLinks,
+    "table": TableLinks,
+}
 """The kinds of ``cluster.links`` in a spec."""
 
 
@@ -738,7 +852,8 @@ def check_rate(name: str, rate: float) -> float:
 
 
 def link_numbers(name: str, value: Any, *shapes: tuple[int, ...]) -> np.ndarray:
-    """Check the latencies, lengths or bandwidths of the setting ``name``, and return them as float64.
+    """Check the latencies, lengths or bandwidths of the setting ``name``, and return
+    them as float64.
 
     Without ``shapes``, any shape is allowed. The diagonal of a square table is not checked.
     """

@@ -9,7 +9,10 @@ from decentral.cluster.faults import Faults
 from decentral.cluster.transport import Link, Transport
 
 _LOCKSTEP_CYCLES = 4
-"""The number of cycles (a download and an upload) after which lockstep is reported. Real clients also start in lockstep."""
+"""The number of cycles (a download and an upload) after which lockstep is reported.
+
+Real clients also start in lockstep.
+"""
 _LOCKSTEP_TOLERANCE = 0.1
 """The fraction of a run's time that lockstep may cost without a warning."""
 _LOCKSTEP_VARIATION = 0.1
@@ -19,14 +22,15 @@ _LOCKSTEP_VARIATION = 0.1
 class LockstepMonitor:
     """A monitor that detects clients that slow each other down only because they are alike.
 
-    Under fair sharing, equal messages that start together end together. Identical clients of a server therefore all download,
-    then all compute, and then all upload, and each direction of the server's NIC is idle for much of the time.
+    Under fair sharing, equal messages that start together end together. Identical clients of a
+    server therefore all download, then all compute, and then all upload, and each direction of the
+    server's NIC is idle for much of the time.
 
-    A little noise ends the exact ties long before it spreads the clients out. Such a run is compared with a queueing
-    model of clients that have drifted apart.
+    A little noise ends the exact ties long before it spreads the clients out. Such a run is
+    compared with a queueing model of clients that have drifted apart.
 
-    A message is *tied* if it ends at the same instant as another. Its *delay* is the time that it takes beyond
-    its transmission time on an idle network.
+    A message is *tied* if it ends at the same instant as another. Its *delay* is the time that it
+    takes beyond its transmission time on an idle network.
     """
 
     def __init__(self, transport: Transport, cluster: Cluster, n_workers: int) -> None:
@@ -56,46 +60,57 @@ class LockstepMonitor:
         table = self._transport.table
         sent, queued = self._transport.message_counts(end_ns)
         # These arrays have one entry per link or NIC.
-        busy_s = table.sum_by_resource((sent - queued) * table.message_bytes) / table.capacity_bytes_per_s
+        busy_s = (
+            table.sum_by_resource((sent - queued) * table.message_bytes)
+            / table.capacity_bytes_per_s
+        )
         utilizations = busy_s / (end_ns / 1e9)
-        # If the queueing model shows that nearly identical clients would be faster apart, lockstep may cause
-        # all the delay. Otherwise, only the delay of tied messages is attributed to it.
+        # If the queueing model shows that nearly identical clients would be faster apart, lockstep
+        # may cause all the delay. Otherwise, only the delay of tied messages is attributed to it.
         if self._is_slower_than_spread_clients(utilizations, end_ns) and self._has_little_noise():
             delay_ns = self._delay_ns
         elif self._tied_messages >= fewest_messages:
             delay_ns = self._tied_delay_ns
         else:
             return None
-        # Clients that drift apart can gain neither more than the bottleneck has left, nor more than they lose
-        # now.
+        # Clients that drift apart can gain neither more than the bottleneck has left, nor more
+        # than they lose now.
         bottleneck_idle_share = 1 - utilizations.max()
         delayed_share = delay_ns / (self._n_workers * end_ns)
         avoidable_share = min(bottleneck_idle_share, delayed_share)
         if avoidable_share <= _LOCKSTEP_TOLERANCE:
             return None
         return (
-            "Identical clients stay in lockstep: they all download at once and all upload at once, and the server's NIC is idle "
-            f"in between. Real clients drift apart, and may need up to {avoidable_share:.0%} less time. "
-            "Set cluster.links.jitter = 'log_normal', or use compute times that vary widely (cluster.compute)."
+            "Identical clients stay in lockstep: they all download at once and all upload at once, "
+            "and the server's NIC is idle in between. Real clients drift apart, and may need up to "
+            f"{avoidable_share:.0%} less time. Set cluster.links.jitter = 'log_normal', or use "
+            "compute times that vary widely (cluster.compute)."
         )
 
     def _is_slower_than_spread_clients(self, loads: np.ndarray, end_ns: int) -> bool:
-        """Return whether Schweitzer's mean value analysis beats the run by more than the tolerance."""
+        """Return whether Schweitzer's mean value analysis beats the run by more
+        than the tolerance.
+        """
         n = self._n_workers
         table = self._transport.table
         speedup = 1 / (1 - _LOCKSTEP_TOLERANCE)
         faster_loads = speedup * loads[table.sum_by_resource(np.ones(len(table))) > 1]
         if (faster_loads >= 1).any():
             return False
-        # By Little's law, the faster run needs this many clients that make progress, and this many that wait.
+        # By Little's law, the faster run needs this many clients that make progress, and
+        # this many that wait.
         progressing = speedup * (n - self._delay_ns / end_ns)
         waiting = (faster_loads / (1 - faster_loads * (n - 1) / n) - faster_loads).sum()
         return bool(progressing + waiting < n)
 
     def _has_little_noise(self) -> bool:
-        """Return whether a small variation of the compute times is the only source of randomness."""
+        """Return whether a small variation of the compute times is the only
+        source of randomness.
+        """
         cluster = self._cluster
         if cluster.faults != Faults() or cluster.links.jitter != "none":
             return False
-        times_s = cluster.compute.draw(0, np.array([0]), np.array([0]), np.array([256]), self._n_workers)
+        times_s = cluster.compute.draw(
+            0, np.array([0]), np.array([0]), np.array([256]), self._n_workers
+        )
         return bool(np.ptp(times_s) > 0 and times_s.std() < _LOCKSTEP_VARIATION * times_s.mean())

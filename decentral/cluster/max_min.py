@@ -1,31 +1,36 @@
-"""The compiled core of the max-min fair sharing of links, NICs and lines. Rates are in bytes per nanosecond.
+"""The compiled core of the max-min fair sharing of links, NICs and lines.
 
-Each link transmits its messages in order. The messages at the heads of the links, called *flows*, get the max-min fair
-rates: no resource carries more than its capacity, and no flow can be sped up without slowing one that is at most as fast.
+Rates are in bytes per nanosecond.
 
-A *resource* is a NIC or a line that several links share. Each has a *level*, which is the largest rate that it grants
-to one flow, and the rate of a flow is the smallest of its link's capacity and the levels of its resources.
-This module maintains these levels incrementally:
+Each link transmits its messages in order. The messages at the heads of the links, called *flows*,
+get the max-min fair rates: no resource carries more than its capacity, and no flow can be sped up
+without slowing one that is at most as fast.
+
+A *resource* is a NIC or a line that several links share. Each has a *level*, which is the largest
+rate that it grants to one flow, and the rate of a flow is the smallest of its link's capacity and
+the levels of its resources. This module maintains these levels incrementally:
 
 * A flow that is alone on its resources has a constant rate.
-* The flows that compete at exactly one resource are its *members*. Those that the resource slows down all have the same rate,
-  so one counter of bytes served per flow (virtual time) tracks them all, and a change of the level does not touch them.
-* A flow that competes at several resources *couples* them. A change of one level is passed on to the others, until no level
-  changes. This takes finitely many steps (Charny et al.; not checked against the paper), each linear in the number of coupled
-  flows at one resource.
+* The flows that compete at exactly one resource are its *members*. Those that the resource slows
+  down all have the same rate, so one counter of bytes served per flow (virtual time) tracks them
+  all, and a change of the level does not touch them.
+* A flow that competes at several resources *couples* them. A change of one level is passed on to
+  the others, until no level changes. This takes finitely many steps (Charny et al.; not checked
+  against the paper), each linear in the number of coupled flows at one resource.
 
-A flow's *limit* is its rate on an idle network. A member is *limited* if it runs at its limit, and a *follower*
-if it runs at the level. A resource's members are sorted by limit, so the limited ones come first. The counter of
-virtual time is ``resource.served``. The lists and heaps of all resources share flat arrays, from ``resource.start`` on.
+A flow's *limit* is its rate on an idle network. A member is *limited* if it runs at its limit, and
+a *follower* if it runs at the level. A resource's members are sorted by limit, so the limited ones
+come first. The counter of virtual time is ``resource.served``. The lists and heaps of all resources
+share flat arrays, from ``resource.start`` on.
 
-The heap ``network.ends`` holds the end times of the flows, except that each resource has one entry for its earliest
-follower. The *owner* of an entry is a flow's link, or the number of flows plus a resource's number. The smallest
-entry of a heap has the index 1.
+The heap ``network.ends`` holds the end times of the flows, except that each resource has one entry
+for its earliest follower. The *owner* of an entry is a flow's link, or the number of flows plus a
+resource's number. The smallest entry of a heap has the index 1.
 
 References:
-    Bertsekas, Gallager: Data Networks (1992), section 6.5. Charny, Clark, Jain: Congestion control with explicit rate
-    indication (ICC 1995). Velho et al.: On the validity of flow-level TCP network models for grid and cloud simulations
-    (TOMACS 2013).
+    Bertsekas, Gallager: Data Networks (1992), section 6.5. Charny, Clark, Jain: Congestion control
+    with explicit rate indication (ICC 1995). Velho et al.: On the validity of flow-level TCP
+    network models for grid and cloud simulations (TOMACS 2013).
 """
 
 from __future__ import annotations
@@ -42,7 +47,9 @@ from decentral.cluster.limits import LONGEST_NS
 NEVER = 2**63 - 1
 """A time in nanoseconds that is later than the end of any transmission."""
 TOLERANCE = 1e-12
-"""Rates that differ by less than this fraction count as equal, so that rounding errors do not propagate endlessly."""
+"""Rates that differ by less than this fraction count as equal, so that rounding errors do not
+propagate endlessly.
+"""
 _AFTER_FLOWS = 2**62
 """The offset in the order of simultaneous ends that puts resources after single flows."""
 
@@ -64,7 +71,8 @@ _FLOW = record_type(
     is_coupled=bool,
     follows_level=bool,  # whether that resource sets its rate and tracks its progress
     rate=float,
-    remaining=float,  # the bytes left at since_ns, or for a follower the value of `served` at which it ends
+    # the bytes left at since_ns, or for a follower the value of `served` at which it ends
+    remaining=float,
     since_ns=int,
 )
 _RESOURCE = record_type(
@@ -100,10 +108,12 @@ class Network(NamedTuple):
         flows: One record per link.
         routes: The resources at which each link can compete.
         resources: One record per resource.
-        messages: The queued messages. The caller assigns their indices, and enlarges the array if necessary.
+        messages: The queued messages. The caller assigns their indices, and enlarges the
+            array if necessary.
         members: The members of each resource, sorted by limit.
         coupled: The coupled flows of each resource, in order of arrival.
-        follower_ends: For each resource, a heap of its followers by the value of ``served`` at which they end.
+        follower_ends: For each resource, a heap of its followers by the value of ``served``
+            at which they end.
         ends: A heap of the end times of all other flows, and of each resource's first follower.
         positions: The position in these heaps of each flow, and then of each resource.
         limits: Space in which to sort the highest possible rates of one resource's coupled flows.
@@ -122,7 +132,9 @@ class Network(NamedTuple):
     limits: np.ndarray
 
 
-def idle_network(limits: np.ndarray, resources_of_links: np.ndarray, capacities: np.ndarray) -> Network:
+def idle_network(
+    limits: np.ndarray, resources_of_links: np.ndarray, capacities: np.ndarray
+) -> Network:
     """Create a network from each link's limit and its resources (negative for none)."""
     flows = np.zeros(len(limits), _FLOW)
     flows["link"] = np.arange(len(flows))
@@ -180,7 +192,8 @@ def send(network, link, size_bytes, message, now_ns):
         resource = network.resources[network.routes[hop]]
         resource.n_flows += 1
         if resource.lone_flow != NONE:
-            # The flow that had this resource to itself now has a competitor, so it is registered anew.
+            # The flow that had this resource to itself now has a competitor, so it is
+            # registered anew.
             competitor = network.flows[resource.lone_flow]
             resource.lone_flow = NONE
             remaining = remaining_bytes(network.resources, competitor, now_ns)
@@ -192,7 +205,9 @@ def send(network, link, size_bytes, message, now_ns):
 
 @subroutine
 def next_finish_ns(network):
-    """Bring the rates up to date, and return the time at which the next transmission ends, or ``NEVER``."""
+    """Bring the rates up to date, and return the time at which the next transmission
+    ends, or ``NEVER``.
+    """
     if network.status[0].first_outdated != NONE:
         _update_rates(network)
     return network.ends[1].key if heaps.length(network.ends) else NEVER
@@ -211,15 +226,20 @@ def finish(network, now_ns):
         if owner < len(network.flows):
             message = _complete(network, network.flows[owner])
         else:
-            # The entry is a resource's. Its followers have a heap whose keys are their ends in virtual time.
+            # The entry is a resource's. Its followers have a heap whose keys are their ends
+            # in virtual time.
             resource = network.resources[owner - len(network.flows)]
             _mark_outdated(network.status[0], network.resources, resource)
             followers = network.follower_ends[resource.start :]
-            # The first follower is due by construction. Taking it unconditionally guards against rounding errors.
+            # The first follower is due by construction. Taking it unconditionally guards against
+            # rounding errors.
             message = _complete(network, network.flows[followers[1].owner])
-            # Keep the resource's entry only if its next follower ends within half a nanosecond, which rounds to
-            # now.
-            if resource.n_followers == 0 or followers[1].key > resource.served + resource.level * 0.5:
+            # Keep the resource's entry only if its next follower ends within half a nanosecond,
+            # which rounds to now.
+            if (
+                resource.n_followers == 0
+                or followers[1].key > resource.served + resource.level * 0.5
+            ):
                 heaps.discard(network.ends, network.positions, owner)
         network.messages[message].next_finished = NONE
         if first_finished == NONE:
@@ -239,7 +259,7 @@ def remaining_bytes(resources, flow, now_ns):
     return flow.remaining - resource.served - resource.level * (now_ns - resource.since_ns)
 
 
-# -- flows ----------------------------------------------------------------------------------------------------------------
+# -- flows -----------------------------------------------------------------------------------------
 
 
 @subroutine
@@ -287,16 +307,22 @@ def _follow_level(network, flow, remaining):
     flow.follows_level = True
     flow.remaining = resource.served + remaining
     heaps.put(
-        network.follower_ends[resource.start :], network.positions, flow.link, flow.remaining, status.serial
+        network.follower_ends[resource.start :],
+        network.positions,
+        flow.link,
+        flow.remaining,
+        status.serial,
     )
 
 
 @subroutine
 def _attach(network, flow, remaining):
-    """Register a flow at the resources where it has competitors, or let it run at its limit if there are none.
+    """Register a flow at the resources where it has competitors, or let it run at its limit
+    if there are none.
 
-    ``remaining`` is the number of bytes left to transmit. ``resource.n_flows`` must already count this flow. A resource
-    that is marked as outdated gets a new level at the next update of the rates.
+    ``remaining`` is the number of bytes left to transmit. ``resource.n_flows`` must already count
+    this flow. A resource that is marked as outdated gets a new level at the next
+    update of the rates.
     """
     for hop in range(flow.start, flow.stop):
         resource = network.resources[network.routes[hop]]
@@ -304,13 +330,15 @@ def _attach(network, flow, remaining):
             resource.lone_flow = flow.link
         else:
             _mark_outdated(network.status[0], network.resources, resource)
-            # The first resource with competitors makes the flow a member, and a second one makes it coupled.
+            # The first resource with competitors makes the flow a member, and a second one
+            # makes it coupled.
             flow.is_coupled = flow.is_coupled or flow.member_of != NONE
             flow.member_of = NONE if flow.is_coupled else resource.number
     if flow.is_coupled:
         for hop in range(flow.start, flow.stop):
             resource = network.resources[network.routes[hop]]
-            # The flow is registered along its whole route, so a later competitor need not register it anew.
+            # The flow is registered along its whole route, so a later competitor need not
+            # register it anew.
             resource.lone_flow = NONE
             _mark_outdated(network.status[0], network.resources, resource)
             network.coupled[resource.start + resource.n_coupled] = flow.link
@@ -325,9 +353,11 @@ def _attach(network, flow, remaining):
         index = _index_among_members(network.flows, members, resource, flow)
         n_later_members = resource.n_limited + resource.n_followers - index
         _insert_first(members[index:], n_later_members, flow.link)
-        # The flow becomes a follower if it was sorted among the followers, and limited if among the limited
-        # members. At the border between the two groups, the level decides.
-        if index > resource.n_limited or (index == resource.n_limited and flow.limit >= resource.level):
+        # The flow becomes a follower if it was sorted among the followers, and limited if among the
+        # limited members. At the border between the two groups, the level decides.
+        if index > resource.n_limited or (
+            index == resource.n_limited and flow.limit >= resource.level
+        ):
             resource.n_followers += 1
             _follow_level(network, flow, remaining)
             return
@@ -345,7 +375,8 @@ def _detach(network, flow):
         for hop in range(flow.start, flow.stop):
             resource = network.resources[network.routes[hop]]
             _mark_outdated(network.status[0], network.resources, resource)
-            # Find the flow in the resource's list of coupled flows, and shift the later ones over it.
+            # Find the flow in the resource's list of coupled flows, and shift the
+            # later ones over it.
             index = 0
             while network.coupled[resource.start + index] != flow.link:
                 index += 1
@@ -363,12 +394,14 @@ def _detach(network, flow):
         else:
             resource.n_limited -= 1
             # Resetting an empty sum to exactly 0 discards its accumulated rounding errors.
-            resource.limited_rate = resource.limited_rate - flow.limit if resource.n_limited else 0.0
+            resource.limited_rate = (
+                resource.limited_rate - flow.limit if resource.n_limited else 0.0
+            )
     flow.member_of = NONE
     flow.is_coupled = flow.follows_level = False
 
 
-# -- levels ---------------------------------------------------------------------------------------------------------------
+# -- levels ----------------------------------------------------------------------------------------
 
 
 @subroutine
@@ -396,12 +429,14 @@ def _mark_outdated(status, resources, resource):
 def _update_rates(network):
     """Balance resources until no level changes, and then give their coupled flows the new rates.
 
-    To *balance* a resource is to recompute its level. This can make the levels of other resources outdated, so a resource
-    may pass through the queue several times. ``is_balanced`` marks those that have passed at least once.
+    To *balance* a resource is to recompute its level. This can make the levels of other resources
+    outdated, so a resource may pass through the queue several times. ``is_balanced`` marks those
+    that have passed at least once.
     """
     status = network.status[0]
     resources = network.resources
-    # Empty the queue of outdated resources, and collect each of them once in the linked list next_balanced.
+    # Empty the queue of outdated resources, and collect each of them once in the linked
+    # list next_balanced.
     first_balanced = last_balanced = status.first_outdated
     while status.first_outdated != NONE:
         resource = resources[status.first_outdated]
@@ -427,19 +462,23 @@ def _update_rates(network):
 
 @subroutine
 def _balance(network, resource):
-    """Recompute a resource's level, queue the resources that this affects, and schedule its next end."""
+    """Recompute a resource's level, queue the resources that this affects, and
+    schedule its next end.
+    """
     status = network.status[0]
-    # _divide_members needs the sorted rates that the coupled flows could reach without this resource.
+    # _divide_members needs the sorted rates that the coupled flows could reach
+    # without this resource.
     for k in range(resource.n_coupled):
         flow = network.flows[network.coupled[resource.start + k]]
         network.limits[k] = _rate_without(network, flow, resource)
     _sort(network.limits, resource.n_coupled)
     new_level = _divide_members(network, resource)
 
-    # Coupled resources ignore tiny changes, which they could otherwise pass back and forth endlessly.
-    if resource.n_coupled == 0 or not resource.level * (1 - TOLERANCE) <= new_level <= resource.level * (
-        1 + TOLERANCE
-    ):
+    # Coupled resources ignore tiny changes, which they could otherwise pass back and
+    # forth endlessly.
+    if resource.n_coupled == 0 or not resource.level * (
+        1 - TOLERANCE
+    ) <= new_level <= resource.level * (1 + TOLERANCE):
         lower_level = min(new_level, resource.level)
         resource.level = new_level
         for k in range(resource.n_coupled):
@@ -448,18 +487,21 @@ def _balance(network, resource):
                 continue
             for hop in range(flow.start, flow.stop):
                 other = network.resources[network.routes[hop]]
-                # Another resource is affected only if this one was or becomes the narrower of the two.
+                # Another resource is affected only if this one was or becomes the
+                # narrower of the two.
                 if other.number != resource.number and lower_level < other.level:
                     _mark_outdated(status, network.resources, other)
 
-    # Update the resource's entry in network.ends, which is the time at which its earliest follower ends.
+    # Update the resource's entry in network.ends, which is the time at which its
+    # earliest follower ends.
     owner = len(network.flows) + resource.number
     if resource.n_followers:
         status.serial += 1
         earliest_follower = network.follower_ends[resource.start + 1]
         bytes_left = earliest_follower.key - resource.served
         end_ns = _end_ns(status.now_ns, bytes_left, resource.level)
-        # Among simultaneous ends, resources come after single flows, in the order in which they were scheduled.
+        # Among simultaneous ends, resources come after single flows, in the order in which
+        # they were scheduled.
         heaps.put(network.ends, network.positions, owner, end_ns, _AFTER_FLOWS + status.serial)
     else:
         heaps.discard(network.ends, network.positions, owner)
@@ -469,7 +511,8 @@ def _balance(network, resource):
 def _divide_members(network, resource):
     """Divide a resource's members into limited ones and followers, and return the fair level.
 
-    ``network.limits`` must hold the sorted rates that its coupled flows could reach without this resource.
+    ``network.limits`` must hold the sorted rates that its coupled flows could reach
+    without this resource.
     """
     level = _fair_level(resource, network.limits)
     # Limited members whose limit exceeds the level become followers, the fastest first.
@@ -482,7 +525,9 @@ def _divide_members(network, resource):
         # Resetting an empty sum to exactly 0 discards its accumulated rounding errors.
         resource.limited_rate = resource.limited_rate - flow.limit if resource.n_limited else 0.0
         heaps.discard(network.ends, network.positions, flow.link)
-        _follow_level(network, flow, remaining_bytes(network.resources, flow, network.status[0].now_ns))
+        _follow_level(
+            network, flow, remaining_bytes(network.resources, flow, network.status[0].now_ns)
+        )
         level = _fair_level(resource, network.limits)
     # Followers whose limit is below the level become limited, the slowest first.
     while resource.n_followers:
@@ -496,7 +541,8 @@ def _divide_members(network, resource):
         flow.follows_level = False
         # A follower's `remaining` is the value of resource.served at which it ends.
         _run_at(network, flow, flow.limit, flow.remaining - resource.served)
-        # If the resource is exactly full, rounding errors can give a level below the rate that was just granted.
+        # If the resource is exactly full, rounding errors can give a level below the rate that
+        # was just granted.
         level = max(_fair_level(resource, network.limits), flow.limit)
     return level
 
@@ -526,7 +572,7 @@ def _rate_without(network, flow, resource):
     return rate
 
 
-# -- lists in the first `length` elements of an array ---------------------------------------------------------------------
+# -- lists in the first `length` elements of an array ----------------------------------------------
 
 
 @subroutine

@@ -1,8 +1,9 @@
 """Read measured latencies and bandwidths between sites from CSV files.
 
-A file is a matrix, or a list with one row per pair of sites. Both are read as entries (sender, receiver,
-cell). In a list, ``source``, ``target`` and ``column`` name the columns of senders, receivers and values, and
-``keywords`` are words that suggest the column of values. ``key`` names the setting in messages.
+A file is a matrix, or a list with one row per pair of sites. Both are read as entries (sender,
+receiver, cell). In a list, ``source``, ``target`` and ``column`` name the columns of senders,
+receivers and values, and ``keywords`` are words that suggest the column of values. ``key`` names
+the setting in messages.
 """
 
 from __future__ import annotations
@@ -24,14 +25,22 @@ __all__ = ["SiteMatrix", "read_bandwidths", "read_latencies"]
 LATENCY_UNITS = {"s": 1.0, "ms": 1e-3, "us": 1e-6, "ns": 1e-9}
 BANDWIDTH_UNITS = {
     f"{prefix}{unit}": factor * size
-    for prefix, factor in {"": 1.0, "k": 1e3, "M": 1e6, "G": 1e9, "Mi": 2.0**20, "Gi": 2.0**30}.items()
+    for prefix, factor in {
+        "": 1.0,
+        "k": 1e3,
+        "M": 1e6,
+        "G": 1e9,
+        "Mi": 2.0**20,
+        "Gi": 2.0**30,
+    }.items()
     for unit, size in {"b/s": 1 / 8, "B/s": 1.0}.items()
 }
 MOST_SITES = 2048
 PLAUSIBLE_LATENCY_S = (1e-7, 1.0)
 """The range of plausible one-way latencies in seconds.
 
-Light travels 30 m in the lower limit, and a geostationary satellite link takes about a third of the upper limit.
+Light travels 30 m in the lower limit, and a geostationary satellite link takes about a third of
+the upper limit.
 """
 PLAUSIBLE_BYTES_PER_S = (1e4, 2e12)
 SOURCE_HEADERS = {"src", "source", "from", "sender"}
@@ -45,12 +54,15 @@ _Entry = tuple[str, str, str]
 
 
 class SiteMatrix(NamedTuple):
-    """A matrix of measured latencies or bandwidths between all pairs of sites (locations, such as data centers).
+    """A matrix of measured latencies or bandwidths between all pairs of sites (locations, such
+    as data centers).
 
     Attributes:
-        sites: The names of the sites. If the file does not name them, they are ``"0"``, ``"1"`` and so on.
-        values: The value from the site of each row to the site of each column, shape ``(sites, sites)``. The diagonal holds
-            the measurements within a site, and NaN where there is none.
+        sites: The names of the sites. If the file does not name them, they are ``"0"``,
+            ``"1"`` and so on.
+        values: The value from the site of each row to the site of each column, shape
+            ``(sites, sites)``. The diagonal holds the measurements within a site, and NaN
+            where there is none.
     """
 
     sites: tuple[str, ...]
@@ -67,43 +79,50 @@ def read_latencies(
     target: str | None = None,
     sites: Sequence[str] | None = None,
 ) -> SiteMatrix:
-    """Read measured latencies between sites (locations) from a CSV file, and return them as one-way times in seconds.
+    """Read measured latencies between sites (locations) from a CSV file, and return them as one-way
+    times in seconds.
 
-    The file holds either a matrix, or a table with one row per pair of sites. The rows and columns of a labeled
-    matrix may list different sites. An empty cell, ``-``, ``NA`` or a 0 between two sites marks a missing value.
+    The file holds either a matrix, or a table with one row per pair of sites. The rows and columns
+    of a labeled matrix may list different sites. An empty cell, ``-``, ``NA`` or a 0 between two
+    sites marks a missing value.
 
-    If a pair was measured several times, the median is used. If it was measured in only one direction, that value is used for
-    both. A pair that was not measured gets the latency of the shortest path over other sites, with a warning.
+    If a pair was measured several times, the median is used. If it was measured in only one
+    direction, that value is used for both. A pair that was not measured gets the latency of the
+    shortest path over other sites, with a warning.
 
     Args:
         file: A CSV file. Commas, semicolons or tabs separate its columns.
         unit: The unit of the values in the file: ``"s"``, ``"ms"``, ``"us"`` or ``"ns"``.
         round_trip: Whether the values are round-trip times, which are halved.
-        column: The name of the column with the latencies. By default, the numeric column is used. If there are several, names
-            such as ``rtt`` or ``latency`` are preferred, and then names such as ``avg`` or ``median``.
-        source: The name of the column with the sending site. By default, it is the first column with a name such as ``src`` or
-            ``from``.
-        target: The name of the column with the receiving site. By default, it is the first column with a name such as ``dst`` or
-            ``to``.
-        sites: The names of the sites to read, in this order. By default, all are read. If the file is a matrix without row and
-            column names, this list supplies the names.
+        column: The name of the column with the latencies. By default, the numeric column is used.
+            If there are several, names such as ``rtt`` or ``latency`` are preferred, and then names
+            such as ``avg`` or ``median``.
+        source: The name of the column with the sending site. By default, it is the first column
+            with a name such as ``src`` or ``from``.
+        target: The name of the column with the receiving site. By default, it is the first column
+            with a name such as ``dst`` or ``to``.
+        sites: The names of the sites to read, in this order. By default, all are read. If the file
+            is a matrix without row and column names, this list supplies the names.
 
     Returns:
         The names of the sites, and the matrix of latencies between them.
 
     Raises:
-        InvalidInput: The file cannot be read as such a table, lacks one of ``sites``, or does not connect all of them.
+        InvalidInput: The file cannot be read as such a table, lacks one of ``sites``, or does not
+            connect all of them.
     """
     key = "links.latency_s"
-    factor = LATENCY_UNITS[check_choice(f"{key}.unit", unit, LATENCY_UNITS)] / (2 if round_trip else 1)
+    factor = LATENCY_UNITS[check_choice(f"{key}.unit", unit, LATENCY_UNITS)] / (
+        2 if round_trip else 1
+    )
     names, values, header = _read_matrix(
         key, file, _LATENCY_WORDS, column, source, target, sites, zero_is_missing=True
     )
     _warn_of_other_unit(key, unit, header, header_words(header) & LATENCY_UNITS.keys())
     if not round_trip and "rtt" in header_words(header):
         warn(
-            f"{key}: The column {header} is read as one-way times, but its header suggests round-trip times. "
-            "Set round_trip = true."
+            f"{key}: The column {header} is read as one-way times, but its header suggests "
+            "round-trip times. Set round_trip = true."
         )
     values = values * factor
     missing = np.isnan(values) & ~np.eye(len(names), dtype=bool)
@@ -118,7 +137,8 @@ def read_latencies(
             )
             raise Conflict(key, message, str(file))
         warn(
-            f"{key}: {file} has no value for {_describe_pairs(names, missing)}. The shortest path over other sites is used."
+            f"{key}: {file} has no value for {_describe_pairs(names, missing)}. The shortest path "
+            "over other sites is used."
         )
     return SiteMatrix(names, values)
 
@@ -132,29 +152,35 @@ def read_bandwidths(
     target: str | None = None,
     sites: Sequence[str] | None = None,
 ) -> SiteMatrix:
-    """Read measured bandwidths between sites (locations) from a CSV file, and return them in bytes per second.
+    """Read measured bandwidths between sites (locations) from a CSV file, and return them in
+    bytes per second.
 
     The file holds either a matrix, or a table with one row per pair of sites.
 
-    If a pair was measured several times, the median is used. If it was measured in only one direction, that value is used for
-    both. A pair that was not measured gets the lowest measured bandwidth, with a warning.
+    If a pair was measured several times, the median is used. If it was measured in only one
+    direction, that value is used for both. A pair that was not measured gets the lowest measured
+    bandwidth, with a warning.
 
     :func:`read_latencies` reads the same file layouts, and describes how the columns are detected.
 
     Args:
         file: A CSV file.
-        unit: The unit of the values, for example ``"Mb/s"`` or ``"Gb/s"`` for bits, and ``"B/s"``, ``"MB/s"`` or ``"GiB/s"`` for
-            bytes.
-        column: The name of the column with the bandwidths. By default, it is detected from the header.
-        source: The name of the column with the sending site. By default, it is detected from the header.
-        target: The name of the column with the receiving site. By default, it is detected from the header.
+        unit: The unit of the values, for example ``"Mb/s"`` or ``"Gb/s"`` for bits, and ``"B/s"``,
+            ``"MB/s"`` or ``"GiB/s"`` for bytes.
+        column: The name of the column with the bandwidths. By default, it is detected
+            from the header.
+        source: The name of the column with the sending site. By default, it is detected
+            from the header.
+        target: The name of the column with the receiving site. By default, it is detected
+            from the header.
         sites: The names of the sites to read, in this order. By default, all are read.
 
     Returns:
         The names of the sites, and the matrix of bandwidths between them.
 
     Raises:
-        InvalidInput: The file cannot be read as such a table, lacks one of ``sites``, or has a bandwidth of zero.
+        InvalidInput: The file cannot be read as such a table, lacks one of ``sites``, or has a
+            bandwidth of zero.
     """
     key = "links.bandwidth_bytes_per_s"
     bytes_per_s_per_unit = BANDWIDTH_UNITS[check_choice(f"{key}.unit", unit, BANDWIDTH_UNITS)]
@@ -165,15 +191,18 @@ def read_bandwidths(
         key,
         unit,
         header,
-        {f"{prefix.upper().replace('K', 'k')}{bit_or_byte}/s" for prefix, bit_or_byte in header_units},
+        {
+            f"{prefix.upper().replace('K', 'k')}{bit_or_byte}/s"
+            for prefix, bit_or_byte in header_units
+        },
     )
     values = values * bytes_per_s_per_unit
     is_off_diagonal = ~np.eye(len(names), dtype=bool)
     is_zero = (values == 0) & is_off_diagonal
     if is_zero.any():
         message = (
-            f"{file} has a bandwidth of 0 for {_describe_pairs(names, is_zero)}. Bandwidths must be "
-            "positive. Leave the cell empty if a value is unknown."
+            f"{file} has a bandwidth of 0 for {_describe_pairs(names, is_zero)}. Bandwidths must "
+            "be positive. Leave the cell empty if a value is unknown."
         )
         raise Conflict(key, message, str(file))
     # Only the diagonal can still hold zeros, which mean that nothing was measured within the site.
@@ -182,7 +211,8 @@ def read_bandwidths(
     if missing.any():
         values[missing] = np.nanmin(values[is_off_diagonal])
         warn(
-            f"{key}: {file} has no value for {_describe_pairs(names, missing)}. The lowest measured bandwidth is used."
+            f"{key}: {file} has no value for {_describe_pairs(names, missing)}. The lowest "
+            "measured bandwidth is used."
         )
     return SiteMatrix(names, values)
 
@@ -190,7 +220,8 @@ def read_bandwidths(
 def _warn_of_other_unit(key: str, unit: str, header: str, stated: set[str]) -> None:
     if stated and unit not in stated:
         warn(
-            f"{key}: The column {header} is read in {unit}, but its header suggests another unit. Set unit = {min(stated)!r}."
+            f"{key}: The column {header} is read in {unit}, but its header suggests another unit. "
+            f"Set unit = {min(stated)!r}."
         )
 
 
@@ -204,11 +235,13 @@ def warn_if_implausible(latency_s: np.ndarray, bytes_per_s: np.ndarray) -> None:
     messages = []
     if latency_s.max() > longest_s:
         messages.append(
-            f"latency_s: A one-way latency of {latency_s.max():.3g} s is implausible. Are these milliseconds?"
+            f"latency_s: A one-way latency of {latency_s.max():.3g} s is implausible. Are "
+            "these milliseconds?"
         )
     elif 0 < latency_s.max() < shortest_s:
         messages.append(
-            f"latency_s: One-way latencies of at most {latency_s.max():.3g} s are implausible. Check the unit."
+            f"latency_s: One-way latencies of at most {latency_s.max():.3g} s are "
+            "implausible. Check the unit."
         )
     is_too_fast = np.isfinite(bytes_per_s) & (bytes_per_s > max_bytes_per_s)
     if is_too_fast.any():
@@ -218,7 +251,8 @@ def warn_if_implausible(latency_s: np.ndarray, bytes_per_s: np.ndarray) -> None:
         )
     elif bytes_per_s.min() < min_bytes_per_s:
         messages.append(
-            f"bandwidth_bytes_per_s: {bytes_per_s.min():.3g} bytes/s is implausible. Are these Mb/s or Gb/s?"
+            f"bandwidth_bytes_per_s: {bytes_per_s.min():.3g} bytes/s is implausible. Are "
+            "these Mb/s or Gb/s?"
         )
     for message in messages:
         warn(f"links.{message}")
@@ -243,16 +277,17 @@ def _read_matrix(
 ) -> tuple[tuple[str, ...], np.ndarray, str]:
     """Return a file's sites, its matrix of values, and the header of the values if there is one.
 
-    The values keep the file's unit, and are NaN for pairs that were measured in neither direction. With
-    ``zero_is_missing``, sites that have only zeros are dropped with a warning, unless ``sites`` is given.
+    The values keep the file's unit, and are NaN for pairs that were measured in neither direction.
+    With ``zero_is_missing``, sites that have only zeros are dropped with a warning, unless
+    ``sites`` is given.
     """
     rows = read_rows(file, key)
     # The first row is exempt, because the header of a matrix may lack its corner cell.
     uneven_rows = [row for row in rows[1:] if len(row) != len(rows[-1])]
     if uneven_rows:
         message = (
-            f"The row {uneven_rows[0]} in {file} has {len(uneven_rows[0])} cells, but the last row has "
-            f"{len(rows[-1])}. Give all rows the same number of cells."
+            f"The row {uneven_rows[0]} in {file} has {len(uneven_rows[0])} cells, but the last row "
+            f"has {len(rows[-1])}. Give all rows the same number of cells."
         )
         raise Conflict(key, message, str(file))
     # Try to read a matrix, unless a named column shows that the file is a list of pairs.
@@ -263,7 +298,8 @@ def _read_matrix(
     names = _site_names(key, file, entries, sites)
     values, is_zero = _median_matrix(key, file, entries, names, zero_is_missing)
 
-    # These masks have one entry per site. A site is unmeasured if it has no value with any other site.
+    # These masks have one entry per site. A site is unmeasured if it has no value
+    # with any other site.
     is_unmeasured = (np.isnan(values) | np.eye(len(names), dtype=bool)).all(axis=0)
     has_only_zeros = is_unmeasured & (is_zero | is_zero.T).any(axis=0)
     if sites is None and has_only_zeros.any():
@@ -293,19 +329,24 @@ def _site_names(
             )
     if not 2 <= len(names) <= MOST_SITES:
         message = (
-            f"{len(names)} sites were read from {file}, but a cluster needs from 2 to {MOST_SITES} sites (locations). "
-            "Use another file, or select sites with graph.sites."
+            f"{len(names)} sites were read from {file}, but a cluster needs from 2 to {MOST_SITES} "
+            "sites (locations). Use another file, or select sites with graph.sites."
         )
         raise Conflict(key, message, str(file))
     return names
 
 
 def _median_matrix(
-    key: str, file: str | os.PathLike, entries: list[_Entry], names: Sequence[str], zero_is_missing: bool
+    key: str,
+    file: str | os.PathLike,
+    entries: list[_Entry],
+    names: Sequence[str],
+    zero_is_missing: bool,
 ) -> tuple[np.ndarray, np.ndarray]:
     """Return each pair's median, or that of the opposite direction, and a mask of ignored zeros.
 
-    Both have the shape ``(sites, sites)``, with senders as rows. Pairs without any measurement are NaN.
+    Both have the shape ``(sites, sites)``, with senders as rows. Pairs without any
+    measurement are NaN.
     """
     site_index = {name: k for k, name in enumerate(names)}
     samples: dict[tuple[int, int], list[float]] = {}
@@ -315,17 +356,22 @@ def _median_matrix(
             value = number_in(cell)
             if value is None or value < 0 or value > 1e30:
                 advice = f"Correct the value from {sender} to {receiver} in {file}."
-                raise InvalidInput(key, cell, "a finite number of at least 0, or an empty cell", advice)
+                raise InvalidInput(
+                    key, cell, "a finite number of at least 0, or an empty cell", advice
+                )
             if zero_is_missing and value == 0 and sender != receiver:
                 is_ignored[site_index[sender], site_index[receiver]] = True
             elif not math.isnan(value):
                 samples.setdefault((site_index[sender], site_index[receiver]), []).append(value)
     if is_ignored.any():
-        warn(f"{key}: {file} has 0 for {_describe_pairs(names, is_ignored)}, which is read as not measured.")
+        warn(
+            f"{key}: {file} has 0 for {_describe_pairs(names, is_ignored)}, which is read "
+            "as not measured."
+        )
     if all(i == j for i, j in samples):
         message = (
-            f"{file} has no measurement between two different sites (locations) of the cluster. Add such measurements to the "
-            "file, or select other sites with graph.sites."
+            f"{file} has no measurement between two different sites (locations) of the cluster. "
+            "Add such measurements to the file, or select other sites with graph.sites."
         )
         raise Conflict(key, message, str(file))
     values = np.full((len(names), len(names)), math.nan)
@@ -351,21 +397,26 @@ def _matrix_entries(rows: list[list[str]], sites: Sequence[str] | None) -> list[
     if len(rows) == width + 1 and all(map(_is_numeric, rows[1:])):  # Only the columns have labels.
         is_list_of_pairs = any(header_words(cell) & SOURCE_HEADERS for cell in header)
         return None if is_list_of_pairs else _cells(header, header, rows[1:])
-    if len(rows) == width - 1 and all(_is_numeric(row[1:]) for row in rows):  # Only the rows have labels.
+    if len(rows) == width - 1 and all(_is_numeric(row[1:]) for row in rows):
+        # Only the rows have labels.
         names = [row[0] for row in rows]
         return _cells(names, names, [row[1:] for row in rows])
     return None
 
 
-def _has_both_labels(rows: list[list[str]], row_labels: list[str], column_labels: list[str]) -> bool:
+def _has_both_labels(
+    rows: list[list[str]], row_labels: list[str], column_labels: list[str]
+) -> bool:
     """Return whether the first column and the first row of a file hold the names of sites.
 
-    The labels are the candidates for these names: the cells of that column and row, without the corner.
+    The labels are the candidates for these names: the cells of that column and row,
+    without the corner.
     """
     if not row_labels or len(set(row_labels)) < len(row_labels):
         return False
     if _is_numeric(rows[0]):
-        # Numbers could also be measurements. They are labels only if they count up below an empty corner cell.
+        # Numbers could also be measurements. They are labels only if they count up below an
+        # empty corner cell.
         corner = rows[0][0]
         from_zero = [str(index) for index in range(len(row_labels))]
         from_one = [str(index + 1) for index in range(len(row_labels))]
@@ -374,7 +425,8 @@ def _has_both_labels(rows: list[list[str]], row_labels: list[str], column_labels
     # A matrix usually names the same sites on both axes, although one axis may lack some.
     if set(column_labels) <= set(row_labels) or set(row_labels) <= set(column_labels):
         return True
-    # A list of pairs names sites in its second column, or has a header that names a column of targets.
+    # A list of pairs names sites in its second column, or has a header that names a
+    # column of targets.
     has_targets = any(header_words(cell) & TARGET_HEADERS for cell in column_labels)
     has_only_names = all(number_in(name) is None for name in (*column_labels, *row_labels))
     return has_only_names and not has_targets and all(_is_numeric(row[1:]) for row in rows[1:])
@@ -384,7 +436,9 @@ def _is_numeric(cells: Sequence[str]) -> bool:
     return all(number_in(cell) is not None for cell in cells)
 
 
-def _cells(senders: Sequence[str], receivers: Sequence[str], matrix: list[list[str]]) -> list[_Entry] | None:
+def _cells(
+    senders: Sequence[str], receivers: Sequence[str], matrix: list[list[str]]
+) -> list[_Entry] | None:
     if len(receivers) != len(matrix[0]):
         return None
     return [
@@ -410,10 +464,16 @@ def _pair_entries(
         and not (column or source or target)
     ):
         return [(row[0], row[1], row[2]) for row in rows], ""
-    if len(header) < 3 or not body or len(header) != len(body[0]) or number_in(header[-1]) is not None:
+    if (
+        len(header) < 3
+        or not body
+        or len(header) != len(body[0])
+        or number_in(header[-1]) is not None
+    ):
         message = (
-            f"The format of the CSV file, whose first row starts with {header[:5]}, is not recognized. Give a matrix, or "
-            "a header followed by one row per pair of sites with the source, the target and the value."
+            f"The format of the CSV file, whose first row starts with {header[:5]}, is not "
+            "recognized. Give a matrix, or a header followed by one row per pair of sites with the "
+            "source, the target and the value."
         )
         raise Conflict(key, message, header[:5])
 
@@ -456,8 +516,8 @@ def _pair_columns(
         value_columns = having(wanted, value_columns) or value_columns
     if column is None and len(value_columns) != 1:
         message = (
-            "It is not clear which column of the CSV file holds the measurements. Set column to one of: "
-            f"{', '.join(sorted(header))}."
+            "It is not clear which column of the CSV file holds the measurements. Set column to "
+            f"one of: {', '.join(sorted(header))}."
         )
         raise Conflict(f"{key}.column", message)
     return sender, receiver, choose("column", column, value_columns)

@@ -34,7 +34,8 @@ def network_topology(
     rate: float | None = None,
     rates: RateRule | None = None,
 ) -> Topology | DirectedTopology:
-    """Join the workers as their network does, which is a graph, a graph file, a cluster file or the run's cluster.
+    """Join the workers as their network does, which is a graph, a graph file, a cluster file or
+    the run's cluster.
 
     Args:
         cluster: The run's cluster as the user gave it, or None.
@@ -45,7 +46,8 @@ def network_topology(
     """
     if name is None and cluster is None:
         raise Conflict(
-            "topology.name", "There is no network. Name a graph or a cluster file, or set the cluster."
+            "topology.name",
+            "There is no network. Name a graph or a cluster file, or set the cluster.",
         )
     network = as_graph(name) if is_graph(name) else name
     settings = on_network(_settings_of(cluster), network)
@@ -53,7 +55,8 @@ def network_topology(
     if graph is None or _regroups_workers(settings, is_topology=graph is network):
         if graph is not None and nx.get_edge_attributes(graph, "rate"):
             raise Conflict(
-                "topology", "The edge attribute rate needs one worker at each node. Use topology.rates."
+                "topology",
+                "The edge attribute rate needs one worker at each node. Use topology.rates.",
             )
         graph = described_by(settings).graph(n)
     elif graph is not name:
@@ -63,7 +66,9 @@ def network_topology(
         raise Conflict("topology.n", message, n)
     if isinstance(graph, nx.DiGraph):
         if rate or rates:
-            raise Conflict("topology.rates", "A directed graph has no exchange rates. Remove this setting.")
+            raise Conflict(
+                "topology.rates", "A directed graph has no exchange rates. Remove this setting."
+            )
         topology = DirectedTopology.from_graph(graph)
     else:
         topology = Topology.from_graph(graph, rate=rate, rates=rates)
@@ -82,7 +87,9 @@ def _regroups_workers(settings: MergedSettings, *, is_topology: bool) -> bool:
 
 
 def topology_table(topology: Any) -> Any:
-    """Expand a graph or a name to a table, whose kind is "network" unless it names a family of graphs."""
+    """Expand a graph or a name to a table, whose kind is "network" unless it names a
+    family of graphs.
+    """
     if isinstance(topology, str | os.PathLike | nx.Graph):
         topology = {"kind": topology}
     if not isinstance(topology, Mapping):
@@ -105,11 +112,15 @@ def topology_of_table(
 ) -> Topology | DirectedTopology:
     """Build the topology of a table of the kind "network"."""
     arguments = {key: value for key, value in table.items() if key != "kind"}
-    return function_of("topology", {"network": network_topology}, "network", arguments)(cluster, **arguments)
+    return function_of("topology", {"network": network_topology}, "network", arguments)(
+        cluster, **arguments
+    )
 
 
 def with_embedded_graphs(tables: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a spec that holds its graphs themselves, so that it needs neither their files nor their objects."""
+    """Return a spec that holds its graphs themselves, so that it needs neither their files
+    nor their objects.
+    """
     tables = dict(tables)
     if "topology" in tables:
         topology = tables["topology"] = topology_table(tables["topology"])
@@ -123,7 +134,9 @@ def with_embedded_graphs(tables: Mapping[str, Any]) -> dict[str, Any]:
     return tables
 
 
-def description_of(cluster: Cluster | nx.Graph | Mapping | str | None, network: Any = None) -> ClusterSpec:
+def description_of(
+    cluster: Cluster | nx.Graph | Mapping | str | None, network: Any = None
+) -> ClusterSpec:
     """Return the one description of a cluster and of the network that is its topology."""
     return described_by(on_network(_settings_of(cluster), network))
 
@@ -140,7 +153,9 @@ def as_cluster(
     cluster: Any,
     workers: Topology | DirectedTopology | int | None = None,
 ) -> Cluster | None:
-    """Return the cluster of a topology, with its workers placed by name, or that of a number of workers."""
+    """Return the cluster of a topology, with its workers placed by name, or that of a
+    number of workers.
+    """
     if workers is None or isinstance(workers, int):
         is_resolved = cluster is None or isinstance(cluster, Cluster)
         return cluster if is_resolved else description_of(cluster).cluster(workers)
@@ -168,13 +183,17 @@ def as_cluster(
         links = dataclasses.replace(joined.links, **_changed_fields(cluster.links, original.links))
         return dataclasses.replace(joined, **_changed_fields(cluster, original) | {"links": links})
     kept = {
-        name: value for name, value in _changed_fields(cluster, Cluster()).items() if name in _RESOLVED_FIELDS
+        name: value
+        for name, value in _changed_fields(cluster, Cluster()).items()
+        if name in _RESOLVED_FIELDS
     }
     return dataclasses.replace(joined, **kept)
 
 
 def _is_described(cluster: Cluster) -> bool:
-    """Return whether a cluster still has the sites of a description, or else its links and speeds."""
+    """Return whether a cluster still has the sites of a description, or else its
+    links and speeds.
+    """
     if cluster.origin is None:
         return False
     original = cluster.origin.cluster
@@ -205,7 +224,9 @@ def _settings_of(cluster: Cluster | nx.Graph | Mapping | str | None) -> MergedSe
 
 
 def _changed_fields(instance: Cluster | LinkModel, original: Any) -> dict[str, Any]:
-    """Return the fields of a dataclass that differ from those of another instance, or from the defaults of its class."""
+    """Return the fields of a dataclass that differ from those of another instance, or from the
+    defaults of its class.
+    """
     values = {
         field.name: getattr(instance, field.name)
         for field in dataclasses.fields(instance)

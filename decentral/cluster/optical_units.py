@@ -1,4 +1,7 @@
-"""Optical processing units (OPUs) in a cluster. An OPU is a device that serves workers and holds no copy of the model."""
+"""Optical processing units (OPUs) in a cluster.
+
+An OPU is a device that serves workers and holds no copy of the model.
+"""
 
 from __future__ import annotations
 
@@ -21,25 +24,31 @@ DEFAULT_DEVICE = "LightOn OPU Gen-3"
 
 @dataclasses.dataclass(frozen=True)
 class OpticalUnitNode:
-    """An optical processing unit (OPU) of a cluster, with the workers that it serves and its link to them.
+    """An optical processing unit (OPU) of a cluster, with the workers that it serves and
+    its link to them.
 
-    The link carries one message at a time in each direction, in order of arrival. The OPU processes one request at a time.
+    The link carries one message at a time in each direction, in order of arrival. The OPU processes
+    one request at a time.
 
     Args:
         name: The name shown in tables and charts.
         device: A key of ``decentral.cluster.OPTICAL_UNITS``, or a prefix that matches only one key.
         serves: The indices of the workers that use this OPU, without duplicates.
         latency_s: The one-way latency of the link in seconds.
-        bandwidth_bytes_per_s: The bandwidth of the link in each direction. The default is that of the device's own interface.
-        frames_per_s: The frame rate of your own OPU, for every size of a projection. It replaces the rates of ``device``.
+        bandwidth_bytes_per_s: The bandwidth of the link in each direction. The default is that of
+            the device's own interface.
+        frames_per_s: The frame rate of your own OPU, for every size of a projection. It replaces
+            the rates of ``device``.
         max_inputs: Its number of mirrors, if that differs from the one of ``device``.
         max_outputs: The same for its number of camera pixels.
         power_w: The same for its power in watts.
-        site: The index of its site in a network of sites. The default is the site of the first worker that it serves. A request
-            from another site also takes the latency and the narrowest bandwidth of its route.
+        site: The index of its site in a network of sites. The default is the site of the first
+            worker that it serves. A request from another site also takes the latency and the
+            narrowest bandwidth of its route.
 
     Raises:
-        InvalidInput: ``serves`` is empty or has duplicates, the device is unknown, or the latency or bandwidth is out of range.
+        InvalidInput: ``serves`` is empty or has duplicates, the device is unknown, or the latency
+            or bandwidth is out of range.
     """
 
     name: str
@@ -62,18 +71,23 @@ class OpticalUnitNode:
             )
         device = optical_unit(self.device)
         rate = self.bandwidth_bytes_per_s
-        serves = sorted(check_integer("cluster.optical_units.serves", worker, 0) for worker in self.serves)
+        serves = sorted(
+            check_integer("cluster.optical_units.serves", worker, 0) for worker in self.serves
+        )
         if not serves or len(set(serves)) < len(serves):
             message = (
-                f"The optical processing unit '{self.name}' {'lists a worker twice' if serves else 'serves no worker'}. List at "
-                "least one worker in its setting 'serves', without duplicates."
+                f"The optical processing unit '{self.name}' "
+                f"{'lists a worker twice' if serves else 'serves no worker'}. List at least one "
+                "worker in its setting 'serves', without duplicates."
             )
             raise Conflict("cluster.optical_units", message, self.serves)
         checked = {
             "name": str(self.name),
             "device": device.name,
             "serves": tuple(serves),
-            "latency_s": check_number("cluster.optical_units.latency_s", self.latency_s, 0, math.inf),
+            "latency_s": check_number(
+                "cluster.optical_units.latency_s", self.latency_s, 0, math.inf
+            ),
             "bandwidth_bytes_per_s": check_rate(
                 "cluster.optical_units.bandwidth_bytes_per_s",
                 device.link_bytes_per_s if rate is None else rate,
@@ -94,7 +108,9 @@ class OpticalUnitNode:
 
     @property
     def hardware(self) -> OpticalDevice:
-        """The specifications of this optical processing unit, which are those of its ``device`` unless it has its own."""
+        """The specifications of this optical processing unit, which are those of its ``device``
+        unless it has its own.
+        """
         device = optical_unit(self.device)
         device = dataclasses.replace(device, power_w=self.power_w or device.power_w)
         if self.frames_per_s is None:
@@ -117,8 +133,9 @@ class OpticalUnitNode:
 def optical_units_from(given: Any, devices: int | Sequence[int]) -> tuple[OpticalUnitNode, ...]:
     """Create the optical processing units (OPUs) of a cluster, and assign the workers to them.
 
-    A dict describes one OPU or several identical ones. Its keys are the arguments of :class:`OpticalUnitNode` except ``site``,
-    and all are optional. By default, one LightOn OPU Gen-3 serves all workers. One of the following keys changes this:
+    A dict describes one OPU or several identical ones. Its keys are the arguments of
+    :class:`OpticalUnitNode` except ``site``, and all are optional. By default, one LightOn OPU
+    Gen-3 serves all workers. One of the following keys changes this:
 
     - ``serves`` lists the workers of one OPU.
     - ``count`` divides the cluster's devices among this many OPUs.
@@ -128,10 +145,12 @@ def optical_units_from(given: Any, devices: int | Sequence[int]) -> tuple[Optica
 
     Args:
         given: A dict as above, an :class:`OpticalUnitNode`, or a list of these.
-        devices: The number of devices of each worker, or the number of workers if each has one device.
+        devices: The number of devices of each worker, or the number of workers if
+            each has one device.
 
     Raises:
-        InvalidInput: A key or its value is invalid, a worker does not exist, or two OPUs have the same name.
+        InvalidInput: A key or its value is invalid, a worker does not exist, or two OPUs
+            have the same name.
     """
     devices = [1] * devices if isinstance(devices, int) else devices
     units: list[OpticalUnitNode] = []
@@ -146,20 +165,24 @@ def optical_units_from(given: Any, devices: int | Sequence[int]) -> tuple[Optica
             )
             units += build(np.cumsum(devices), len(units), **entry)
         else:
-            allowed = "an OpticalUnitNode, or a table with the key device and optional keys such as count"
+            allowed = (
+                "an OpticalUnitNode, or a table with the key device and optional keys such as count"
+            )
             raise InvalidInput("cluster.optical_units", entry, allowed)
     name_counts = Counter(unit.name for unit in units)
     for unit in units:
         if name_counts[unit.name] > 1:
             raise Conflict(
                 "cluster.optical_units",
-                f"Two optical processing units have the name '{unit.name}'. Give them different names.",
+                f"Two optical processing units have the name '{unit.name}'. Give them "
+                "different names.",
             )
         if unit.serves[-1] >= len(devices):
             raise Conflict(
                 "cluster.optical_units",
-                f"The optical processing unit '{unit.name}' serves worker {unit.serves[-1]}, but there are "
-                f"only workers 0 to {len(devices) - 1}. Correct the list of workers in its setting 'serves'.",
+                f"The optical processing unit '{unit.name}' serves worker {unit.serves[-1]}, but "
+                f"there are only workers 0 to {len(devices) - 1}. Correct the list of workers in "
+                "its setting 'serves'.",
             )
     return tuple(units)
 
@@ -167,10 +190,15 @@ def optical_units_from(given: Any, devices: int | Sequence[int]) -> tuple[Optica
 def units_at_sites(
     given: Any, counts: Sequence[int], links: TableLinks, devices: Sequence[int]
 ) -> tuple[OpticalUnitNode, ...]:
-    """Create ``counts[site]`` OPUs of the kind that the table ``given`` describes, each for its nearest workers."""
+    """Create ``counts[site]`` OPUs of the kind that the table ``given`` describes, each for its
+    nearest workers.
+    """
     table = given or {}
     if not isinstance(table, Mapping) or table.keys() & {"serves", "count", "devices_per_unit"}:
-        message = "The sites have optical_units, and each worker uses the nearest. Give one table that describes only the device."
+        message = (
+            "The sites have optical_units, and each worker uses the nearest. Give one table that "
+            "describes only the device."
+        )
         raise Conflict("cluster.optical_units", message)
     nearest = _nearest_sites(links, links.site_of(np.arange(len(devices))), np.flatnonzero(counts))
     units = []
@@ -185,7 +213,10 @@ def units_at_sites(
 
 
 def _nearest_sites(links: TableLinks, sites: np.ndarray, candidates: np.ndarray) -> np.ndarray:
-    """Return the candidate with the shortest round trip from each site. Ties are broken by hops and then by names."""
+    """Return the candidate with the shortest round trip from each site.
+
+    Ties are broken by hops and then by names.
+    """
     is_remote = ~np.isin(sites, candidates)
     origins, destinations = np.meshgrid(sites[is_remote], candidates, indexing="ij")
     outward = origins.ravel(), destinations.ravel()
@@ -193,9 +224,14 @@ def _nearest_sites(links: TableLinks, sites: np.ndarray, candidates: np.ndarray)
     round_trip_s = between_sites.base(*outward)[0] + between_sites.base(*outward[::-1])[0]
     keys = [round_trip_s.round(9)]
     if between_sites.routing is not None:
-        keys += [between_sites.routing.routes(*outward).getnnz(axis=1), np.array(links.sites)[destinations]]
+        keys += [
+            between_sites.routing.routes(*outward).getnnz(axis=1),
+            np.array(links.sites)[destinations],
+        ]
     nearest = sites.copy()
-    nearest[is_remote] = candidates[np.lexsort([key.reshape(origins.shape) for key in reversed(keys)])[:, 0]]
+    nearest[is_remote] = candidates[
+        np.lexsort([key.reshape(origins.shape) for key in reversed(keys)])[:, 0]
+    ]
     return nearest
 
 
@@ -217,12 +253,14 @@ def _units_of_table(
 ) -> list[OpticalUnitNode]:
     """Create the OPUs of one table, given the workers' cumulative numbers of devices.
 
-    :func:`optical_units_from` describes the keys. Unnamed OPUs are numbered from ``first_number`` on.
+    :func:`optical_units_from` describes the keys. Unnamed OPUs are numbered from
+    ``first_number`` on.
     """
     if [serves, count, devices_per_unit].count(None) < 2:
         message = (
-            "An entry sets more than one of the keys serves, count and devices_per_unit, which are alternative ways to assign "
-            "workers to optical processing units. Keep only one of these keys."
+            "An entry sets more than one of the keys serves, count and devices_per_unit, which are "
+            "alternative ways to assign workers to optical processing units. Keep only "
+            "one of these keys."
         )
         raise Conflict("cluster.optical_units", message)
     if serves is not None:
@@ -253,16 +291,23 @@ def _units_of_table(
     ]
 
 
-def _served_workers(device_ends: np.ndarray, count: int | None, devices_per_unit: int | None) -> list[range]:
+def _served_workers(
+    device_ends: np.ndarray, count: int | None, devices_per_unit: int | None
+) -> list[range]:
     """Divide the devices among the OPUs, and return the workers that own each OPU's devices.
 
-    ``device_ends`` holds the workers' cumulative numbers of devices, and ``count`` is the number of OPUs.
+    ``device_ends`` holds the workers' cumulative numbers of devices, and ``count`` is
+    the number of OPUs.
     """
     n_devices = int(device_ends[-1])
     if devices_per_unit is not None:
-        devices_per_unit = check_integer("cluster.optical_units.devices_per_unit", devices_per_unit, 1)
+        devices_per_unit = check_integer(
+            "cluster.optical_units.devices_per_unit", devices_per_unit, 1
+        )
         count = math.ceil(n_devices / devices_per_unit)
-    count = check_integer("cluster.optical_units.count", 1 if count is None else count, 1, MOST_UNITS)
+    count = check_integer(
+        "cluster.optical_units.count", 1 if count is None else count, 1, MOST_UNITS
+    )
     # OPU k gets the devices from borders[k] up to borders[k + 1], and at least one.
     unit_indices = np.arange(count + 1)
     if devices_per_unit:

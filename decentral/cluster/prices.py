@@ -1,4 +1,6 @@
-"""The prices of a cluster's devices and traffic, and the factors that give its energy and emissions."""
+"""The prices of a cluster's devices and traffic, and the factors that give its
+energy and emissions.
+"""
 
 from __future__ import annotations
 
@@ -16,12 +18,14 @@ class Prices:
         devices: The number of devices of each worker.
         sites: The site of each worker.
         device_hour: The price of one hour of one device, or None if it is not known.
-        traffic_gb: The price of 1e9 bytes that a worker sends to another site, or None if it is not known.
+        traffic_gb: The price of 1e9 bytes that a worker sends to another site, or None if
+            it is not known.
         opu_hour: The price of one hour of one optical processing unit, or None if it is not known.
         kg_co2_per_kwh: The carbon intensity of the grid, or None if it is not known.
-        pue: The power usage effectiveness, which is the facility's energy divided by that of its computers.
-        load_power_w: The watts of a device under load, including its share of the node. The default is 1.22
-            times its thermal design power.
+        pue: The power usage effectiveness, which is the facility's energy divided by that
+            of its computers.
+        load_power_w: The watts of a device under load, including its share of the node. The default
+            is 1.22 times its thermal design power.
     """
 
     devices: tuple[int, ...] = ()
@@ -34,7 +38,9 @@ class Prices:
     load_power_w: float | None = None
 
     def of_one_worker(self, worker: int, devices: int) -> Prices:
-        """Return the prices of a cluster that has only one worker, with ``devices`` devices at the site of ``worker``."""
+        """Return the prices of a cluster that has only one worker, with ``devices`` devices at
+        the site of ``worker``.
+        """
         return dataclasses.replace(
             self,
             devices=(devices,),
@@ -44,7 +50,10 @@ class Prices:
         )
 
     def of_devices(self, seconds: float) -> float | None:
-        """Return the price of renting all devices for ``seconds``, or None if it is not known. Outages are paid for too."""
+        """Return the price of renting all devices for ``seconds``, or None if it is not known.
+
+        Outages are paid for too.
+        """
         if self.device_hour is None:
             return None
         return float(np.dot(self.devices, self.device_hour)) * seconds / 3600
@@ -52,15 +61,18 @@ class Prices:
     def of_traffic(
         self, sent_bytes: float, routes: Sequence[np.ndarray] | None = None, server_site: int = 0
     ) -> float | None:
-        """Return the price of the traffic between sites (such as data centers), or None if it is not known.
+        """Return the price of the traffic between sites (such as data centers), or None if
+        it is not known.
 
         Args:
             sent_bytes: The bytes that all workers and servers send, within and between sites.
-            routes: The distribution of ``sent_bytes`` over the directed links, as three arrays ``(source, target, weight)``. Each
-                link carries a share that is proportional to its weight. With n workers, the indices from n on denote servers. By
-                default, the bytes travel around a ring that visits each site once, as in an all-reduce.
-            server_site: The site of the servers. A server pays the same price per byte as the first worker at that site. If the
-                site has no worker, the highest price of any worker applies.
+            routes: The distribution of ``sent_bytes`` over the directed links, as three arrays
+                ``(source, target, weight)``. Each link carries a share that is proportional to its
+                weight. With n workers, the indices from n on denote servers. By default, the bytes
+                travel around a ring that visits each site once, as in an all-reduce.
+            server_site: The site of the servers. A server pays the same price per byte as the first
+                worker at that site. If the site has no worker, the highest price of
+                any worker applies.
         """
         if self.traffic_gb is None:
             return None

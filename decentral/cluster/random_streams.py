@@ -1,10 +1,13 @@
-"""Counter-based random streams, whose values do not depend on the order in which they are requested.
+"""Counter-based random streams, whose values do not depend on the order in which
+they are requested.
 
-A draw is a pure function of (seed, purpose, entity, index), where an entity is a worker, an edge or a link. Two algorithms that
-run on the same workers therefore see the same k-th compute time of worker i and the same k-th Poisson tick of edge e, and adding
-a worker changes no other draw. The generator is Philox4x64-10 (Salmon, Moraes, Dror, Shaw: Parallel random numbers, as easy as
-1, 2, 3; SC 2011), with the key (seed, purpose) and the counter (index // 4, entity). Each block gives four draws. Random values
-inside compiled JAX code, such as mini-batches, noise and initial parameters, follow the same rule with JAX's own generator.
+A draw is a pure function of (seed, purpose, entity, index), where an entity is a worker, an edge or
+a link. Two algorithms that run on the same workers therefore see the same k-th compute time of
+worker i and the same k-th Poisson tick of edge e, and adding a worker changes no other draw. The
+generator is Philox4x64-10 (Salmon, Moraes, Dror, Shaw: Parallel random numbers, as easy as 1, 2, 3;
+SC 2011), with the key (seed, purpose) and the counter (index // 4, entity). Each block gives four
+draws. Random values inside compiled JAX code, such as mini-batches, noise and initial parameters,
+follow the same rule with JAX's own generator.
 """
 
 from __future__ import annotations
@@ -22,7 +25,8 @@ LONGEST_S = 9.2e9
 
 
 class Purpose(IntEnum):
-    """The identifiers of the independent random streams of a simulation, such as those of compute times and message losses.
+    """The identifiers of the independent random streams of a simulation, such as those of compute
+    times and message losses.
 
     The values seed the streams, so renumbering them would change every result.
     """
@@ -128,13 +132,15 @@ def _draw(seed, purpose, runs, out):
 def uniforms(seed, purpose, entity, first, draws):
     """Return consecutive uniform draws from one counter-based random stream.
 
-    The same arguments always give the same values, regardless of which other draws have been requested.
+    The same arguments always give the same values, regardless of which other draws
+    have been requested.
 
     Args:
         seed: The seed of the run, with ``0 <= seed < 2**63``.
-        purpose: The :class:`Purpose` of the stream, which says what the numbers are used for, such as compute times.
-        entity: Two integers that identify the owner of the stream. They are ``(i, i)`` for worker i, and ``(i, j)`` for the edge
-            between workers i and j.
+        purpose: The :class:`Purpose` of the stream, which says what the numbers are used for, such
+            as compute times.
+        entity: Two integers that identify the owner of the stream. They are ``(i, i)`` for worker
+            i, and ``(i, j)`` for the edge between workers i and j.
         first: The index of the first draw.
         draws: The number of draws.
 
@@ -154,21 +160,24 @@ def poisson_ticks(
 ) -> tuple[np.ndarray, np.ndarray]:
     """Return the tick times of independent Poisson clocks up to a horizon.
 
-    The waiting times of clock c are ``-log(1 - u_k) / rate_c``, where ``u_k`` is the k-th draw of its random stream. Changing the
-    rate of a clock therefore only rescales its tick times.
+    The waiting times of clock c are ``-log(1 - u_k) / rate_c``, where ``u_k`` is the k-th draw of
+    its random stream. Changing the rate of a clock therefore only rescales its tick times.
 
     Args:
         seed: The seed of the random streams.
-        purpose: The :class:`Purpose` of the random streams, which says what the clocks trigger, such as gradients or exchanges.
-        first: An integer for each clock, shape ``(clocks,)``. The pair ``(first[c], second[c])`` selects the random stream of
-            clock c. For example, the clock of the edge between workers i and j has the pair (i, j).
+        purpose: The :class:`Purpose` of the random streams, which says what the clocks trigger,
+            such as gradients or exchanges.
+        first: An integer for each clock, shape ``(clocks,)``. The pair ``(first[c], second[c])``
+            selects the random stream of clock c. For example, the clock of the edge between workers
+            i and j has the pair (i, j).
         second: The other integer of each clock's pair, shape ``(clocks,)``.
-        rates_per_s: The ticks per second of each clock, shape ``(clocks,)``. A clock of rate 0 never ticks.
+        rates_per_s: The ticks per second of each clock, shape ``(clocks,)``. A clock of
+            rate 0 never ticks.
         horizon_s: The latest time of a tick, in seconds.
 
     Returns:
-        A tuple ``(ticks_ns, clocks)`` of the times in int64 nanoseconds and the int32 indices of their clocks, both of shape
-        ``(ticks,)``. The ticks are sorted by clock, and then by time.
+        A tuple ``(ticks_ns, clocks)`` of the times in int64 nanoseconds and the int32 indices of
+        their clocks, both of shape ``(ticks,)``. The ticks are sorted by clock, and then by time.
 
     Raises:
         InvalidInput: The horizon does not fit in 64-bit nanoseconds.
@@ -182,8 +191,9 @@ def poisson_ticks(
 
 def _too_long(horizon_s: float) -> InvalidInput:
     message = (
-        f"The run would last {horizon_s:g} simulated seconds, but the limit is {LONGEST_S:g}. Stop earlier, or raise the rates "
-        "of gradients and exchanges so that the same work takes less simulated time."
+        f"The run would last {horizon_s:g} simulated seconds, but the limit is {LONGEST_S:g}. Stop "
+        "earlier, or raise the rates of gradients and exchanges so that the same work takes "
+        "less simulated time."
     )
     return Conflict("stop", message, horizon_s)
 
@@ -211,8 +221,8 @@ def _ticks(clocks, border_ns, ticks_ns, clock_of_tick):
     """Write the times and the clocks of the ticks up to ``border_ns``, and return their number.
 
     If the arrays fill up, the next call continues where this one stopped. For each Poisson clock,
-    ``clocks.drawn`` counts the waiting times drawn so far, and ``clocks.pending_s`` is their sum, the time of
-    its next tick. ``clocks.first`` and ``clocks.second`` identify its entity.
+    ``clocks.drawn`` counts the waiting times drawn so far, and ``clocks.pending_s`` is their sum,
+    the time of its next tick. ``clocks.first`` and ``clocks.second`` identify its entity.
     """
     n_written = 0
     for clock in range(clocks.drawn.size):
@@ -224,7 +234,9 @@ def _ticks(clocks, border_ns, ticks_ns, clock_of_tick):
         # A block holds four uniform draws. This placeholder only gives Numba its type.
         block = (0.0, 0.0, 0.0, 0.0)
         has_block = False
-        while n_drawn == 0 or (next_tick_s <= clocks.horizon_s and np.rint(next_tick_s * 1e9) <= border_ns):
+        while n_drawn == 0 or (
+            next_tick_s <= clocks.horizon_s and np.rint(next_tick_s * 1e9) <= border_ns
+        ):
             if n_drawn:  # Before the first draw, no tick is pending.
                 if n_written == ticks_ns.size:
                     clocks.pending_s[clock] = next_tick_s
@@ -236,7 +248,11 @@ def _ticks(clocks, border_ns, ticks_ns, clock_of_tick):
             # A clock may resume in the middle of a block, which is then generated again.
             if n_drawn % 4 == 0 or not has_block:
                 block = _four_uniforms(
-                    clocks.seed, clocks.purpose, clocks.first[clock], clocks.second[clock], n_drawn // 4
+                    clocks.seed,
+                    clocks.purpose,
+                    clocks.first[clock],
+                    clocks.second[clock],
+                    n_drawn // 4,
                 )
                 has_block = True
             # Add an exponential waiting time.
@@ -250,19 +266,25 @@ def _ticks(clocks, border_ns, ticks_ns, clock_of_tick):
 class PoissonClocks:
     """A set of independent Poisson clocks whose ticks are generated incrementally.
 
-    The ticks are bitwise identical to those of :func:`poisson_ticks`, which generates them all at once.
+    The ticks are bitwise identical to those of :func:`poisson_ticks`, which generates
+    them all at once.
 
     Args:
         seed: The seed of the random streams.
-        purpose: The :class:`Purpose` of the random streams, which says what the clocks trigger, such as gradients or exchanges.
-        first: An integer for each clock, shape ``(clocks,)``. The pair ``(first[c], second[c])`` selects the random stream of
-            clock c. For example, the clock of the edge between workers i and j has the pair (i, j).
+        purpose: The :class:`Purpose` of the random streams, which says what the clocks trigger,
+            such as gradients or exchanges.
+        first: An integer for each clock, shape ``(clocks,)``. The pair ``(first[c], second[c])``
+            selects the random stream of clock c. For example, the clock of the edge between workers
+            i and j has the pair (i, j).
         second: The other integer of each clock's pair, shape ``(clocks,)``.
-        rates_per_s: The ticks per second of each clock, shape ``(clocks,)``. A clock of rate 0 never ticks.
+        rates_per_s: The ticks per second of each clock, shape ``(clocks,)``. A clock of
+            rate 0 never ticks.
         horizon_s: The latest time of a tick, in seconds. It may be infinite.
     """
 
-    def __init__(self, seed: int, purpose: Purpose, first, second, rates_per_s, horizon_s: float) -> None:
+    def __init__(
+        self, seed: int, purpose: Purpose, first, second, rates_per_s, horizon_s: float
+    ) -> None:
         first, second = (np.ascontiguousarray(entity, np.int64) for entity in (first, second))
         rates = np.ascontiguousarray(rates_per_s, np.float64)
         pending_s = np.zeros(len(rates))
@@ -272,16 +294,19 @@ class PoissonClocks:
         )
 
     def until(self, border_ns: int, expected: float = 0.0) -> tuple[np.ndarray, np.ndarray]:
-        """Advance the clocks to the time ``border_ns`` (inclusive), and return their ticks since the previous call.
+        """Advance the clocks to the time ``border_ns`` (inclusive), and return their ticks since
+        the previous call.
 
         Args:
-            border_ns: The end of the interval in nanoseconds. Tick times are rounded to nanoseconds before they are compared with
-                it.
-            expected: An estimate of the number of ticks, which is used only to preallocate the result.
+            border_ns: The end of the interval in nanoseconds. Tick times are rounded to nanoseconds
+                before they are compared with it.
+            expected: An estimate of the number of ticks, which is used only to
+                preallocate the result.
 
         Returns:
-            A tuple ``(ticks_ns, clocks)`` of the times in int64 nanoseconds and the int32 indices of their clocks, both of shape
-            ``(ticks,)``. The ticks are sorted by clock, and then by time.
+            A tuple ``(ticks_ns, clocks)`` of the times in int64 nanoseconds and the int32 indices
+            of their clocks, both of shape ``(ticks,)``. The ticks are sorted by clock,
+            and then by time.
 
         Raises:
             InvalidInput: ``border_ns`` does not fit in 64 bits.

@@ -15,32 +15,34 @@ _GOLDEN_RATIO = (1 + 5**0.5) / 2
 class SaturationMonitor:
     """A monitor that detects overloaded links and NICs by sampling their backlogs during a run.
 
-    A resource's *backlog* is the number of messages that it has not transmitted completely. Its *threshold* is ``3 * sqrt(m)``,
-    where m is the number of messages sent through it so far. For comparison, a queue at exactly full load typically has a backlog
-    of ``sqrt(m)``.
+    A resource's *backlog* is the number of messages that it has not transmitted completely. Its
+    *threshold* is ``3 * sqrt(m)``, where m is the number of messages sent through it so far. For
+    comparison, a queue at exactly full load typically has a backlog of ``sqrt(m)``.
 
     A resource is *saturated* if all of the following hold:
 
     * In the second half of the run, the senders submitted more bytes per second than its capacity.
-    * Its backlog was larger throughout the last quarter of the run than at any sample of the first half.
-    * The growth is not a random fluctuation. Either the backlog grew from each sample to the next, or it ends above the
-      threshold.
-    * A link that uses the resource has more than one unfinished message. This excludes senders that wait for a reply before
-      they send again.
+    * Its backlog was larger throughout the last quarter of the run than at any sample
+      of the first half.
+    * The growth is not a random fluctuation. Either the backlog grew from each sample to the next,
+      or it ends above the threshold.
+    * A link that uses the resource has more than one unfinished message. This excludes senders that
+      wait for a reply before they send again.
 
-    These conditions miss overloads that end early, and overloads that are spread over so many links that no link holds two
-    messages. If ``pushes`` is true, a second test finds these. It marks a resource as saturated if all of the following hold at
-    any one sample:
+    These conditions miss overloads that end early, and overloads that are spread over so many links
+    that no link holds two messages. If ``pushes`` is true, a second test finds these. It marks a
+    resource as saturated if all of the following hold at any one sample:
 
-    * Since the start of the run, the senders have submitted more bytes per second than its capacity.
+    * Since the start of the run, the senders have submitted more bytes per second
+      than its capacity.
     * Its backlog is at a new maximum for at least the fifth time, and is above the threshold.
     * One of its senders has more than one unfinished message.
 
     Only one-sided messages suit the second test, which would mark the bounded bursts of a pipeline.
 
     Attributes:
-        next_sample_ns: The time of the next sample. Call :meth:`sample` once all events up to this time have been processed. The
-            last sample is at ``horizon_ns``.
+        next_sample_ns: The time of the next sample. Call :meth:`sample` once all events up to this
+            time have been processed. The last sample is at ``horizon_ns``.
     """
 
     def __init__(self, transport: Transport, n_workers: int, horizon_ns: int, pushes: bool) -> None:
@@ -48,9 +50,9 @@ class SaturationMonitor:
         self._n_workers = n_workers
         self._pushes = pushes
         n_resources = len(transport.table.capacity_bytes_per_s)
-        # Uneven intervals keep a periodic backlog from looking like a trend. Sample k is thus early by up to
-        # half an interval, by an amount that the multiples of the golden ratio make irregular. Without
-        # resources, only the sample at the horizon is taken.
+        # Uneven intervals keep a periodic backlog from looking like a trend. Sample k is thus early
+        # by up to half an interval, by an amount that the multiples of the golden ratio make
+        # irregular. Without resources, only the sample at the horizon is taken.
         early_samples = range(1, _SAMPLES) if n_resources else ()
         horizon_shares = [(k - (k * _GOLDEN_RATIO % 1) / 2) / _SAMPLES for k in early_samples]
         self._sample_times_ns = [*(int(horizon_ns * share) for share in horizon_shares), horizon_ns]
@@ -73,7 +75,9 @@ class SaturationMonitor:
         self._peak_backlog = np.zeros(n_resources)
 
     def sample(self) -> bool:
-        """Record the backlogs at ``next_sample_ns``, advance it, and return whether the run is over."""
+        """Record the backlogs at ``next_sample_ns``, advance it, and return whether
+        the run is over.
+        """
         self._n_samples += 1
         if len(self._backlog):
             self._sent, self._queued = self._transport.message_counts(self.next_sample_ns)
@@ -93,7 +97,9 @@ class SaturationMonitor:
         return False
 
     def _note_peaks(self) -> None:
-        """Apply the second test, and remember the load and backlog of the resources that it marks."""
+        """Apply the second test, and remember the load and backlog of the
+        resources that it marks.
+        """
         table = self._transport.table
         is_new_high = self._backlog > self._max_backlog
         self._max_backlog = np.maximum(self._max_backlog, self._backlog)
@@ -123,7 +129,8 @@ class SaturationMonitor:
         half_time_ns = self._sample_times_ns[_SAMPLES // 2 - 1]
         second_half_s = max(horizon_ns - half_time_ns, 1) / 1e9
         offered_bytes_per_s = (
-            table.sum_by_resource((self._sent - self._sent_at_half) * table.message_bytes) / second_half_s
+            table.sum_by_resource((self._sent - self._sent_at_half) * table.message_bytes)
+            / second_half_s
         )
         load = offered_bytes_per_s / table.capacity_bytes_per_s
         # These are the four conditions of the first test, in the order of the class docstring.
@@ -137,23 +144,28 @@ class SaturationMonitor:
             return self._warning_text(saturated, offered_bytes_per_s, self._backlog)
         # The first test found nothing, so report what the second one has marked.
         if self._peak_backlog.any():
-            return self._warning_text(self._peak_backlog > 0, self._peak_offered, self._peak_backlog)
+            return self._warning_text(
+                self._peak_backlog > 0, self._peak_offered, self._peak_backlog
+            )
         return None
 
     def _exceeds_threshold(self) -> np.ndarray:
         return self._backlog > 3 * np.sqrt(self._transport.table.sum_by_resource(self._sent))
 
     def _warning_text(self, saturated: np.ndarray, offered: np.ndarray, backlog: np.ndarray) -> str:
-        """Describe the worst saturated resource, given each resource's offered bytes/s and backlog."""
+        """Describe the worst saturated resource, given each resource's offered
+        bytes/s and backlog.
+        """
         table = self._transport.table
         load = offered / table.capacity_bytes_per_s
         worst = int(np.where(saturated, load, 0).argmax())
         name, remedy = self._describe(worst)
         others = int(saturated.sum()) - 1
         return (
-            f"{name} is saturated. It is offered {offered[worst]:.3g} bytes/s, which is {load[worst]:.3g} times its "
-            f"capacity of {table.capacity_bytes_per_s[worst]:.3g} bytes/s. Its queue has grown to "
-            f"{backlog[worst]:.0f} messages, so messages arrive later and later. "
+            f"{name} is saturated. It is offered {offered[worst]:.3g} bytes/s, which is "
+            f"{load[worst]:.3g} times its capacity of {table.capacity_bytes_per_s[worst]:.3g} "
+            f"bytes/s. Its queue has grown to {backlog[worst]:.0f} messages, so messages arrive "
+            "later and later. "
             + (f"Other saturated links and NICs: {others}. " if others else "")
             + f"Send fewer messages, compress them, or raise {remedy}."
         )
@@ -169,11 +181,13 @@ class SaturationMonitor:
                 f"The line from {source} to {target}",
                 "its edge's bandwidth or cluster.links.line_bytes_per_s",
             )
-        # Masks of the links for which the resource is the link itself, the sender's NIC or the receiver's
-        # NIC.
+        # Masks of the links for which the resource is the link itself, the sender's NIC or
+        # the receiver's NIC.
         as_link, outgoing, incoming = (table.resources[:, :3] == resource).T
         if as_link.any():
-            source, target = (self._name(int(ends[as_link][0])) for ends in (table.source, table.target))
+            source, target = (
+                self._name(int(ends[as_link][0])) for ends in (table.source, table.target)
+            )
             return (
                 f"The link from {source} to {target}",
                 "the link's bandwidth in cluster.links (or tcp_streams, if a TCP window limits it)",
@@ -186,7 +200,10 @@ class SaturationMonitor:
         else:
             kind = "half-duplex"
         shared = f" (shared with {len(users) - 1} more)" if len(users) > 1 else ""
-        return f"The {kind} NIC of {self._name(users[0])}{shared}", "the NIC's rate in cluster.links"
+        return (
+            f"The {kind} NIC of {self._name(users[0])}{shared}",
+            "the NIC's rate in cluster.links",
+        )
 
     def _name(self, rank: int) -> str:
         return f"worker {rank}" if rank < self._n_workers else f"server {rank - self._n_workers}"

@@ -1,9 +1,10 @@
 """Max-min fair sharing of links, NICs and lines, as in flow-level network simulators.
 
-:mod:`decentral.cluster.max_min` describes the model and computes the rates. It is compiled when the first message is sent.
+:mod:`decentral.cluster.max_min` describes the model and computes the rates. It is compiled when the
+first message is sent.
 
-``resources`` has the shape ``(links, 3 + hops)``. It holds the indices in ``capacity_bytes_per_s`` of each link, its
-sender's NIC, its receiver's NIC and the lines that it shares, or ``NO_RESOURCE``.
+``resources`` has the shape ``(links, 3 + hops)``. It holds the indices in ``capacity_bytes_per_s``
+of each link, its sender's NIC, its receiver's NIC and the lines that it shares, or ``NO_RESOURCE``.
 """
 
 from __future__ import annotations
@@ -27,9 +28,11 @@ def uncontended_bytes_per_s(resources: np.ndarray, capacity_bytes_per_s: np.ndar
 
 
 def _contended(resources: np.ndarray, capacity_bytes_per_s: np.ndarray) -> np.ndarray:
-    """Return each link's NICs and lines, with ``NO_RESOURCE`` where other links cannot slow it down.
+    """Return each link's NICs and lines, with ``NO_RESOURCE`` where other links
+    cannot slow it down.
 
-    That is so if a resource can serve all its links in full, or if they all share another one that is no faster.
+    That is so if a resource can serve all its links in full, or if they all share another one
+    that is no faster.
     """
     shared = resources[:, 1:]
     n_resources = len(capacity_bytes_per_s)
@@ -41,13 +44,17 @@ def _contended(resources: np.ndarray, capacity_bytes_per_s: np.ndarray) -> np.nd
     compared = shared[link, np.abs(column - 1)]
     demand = uncontended_bytes_per_s(resources, capacity_bytes_per_s)[link]
 
-    # These have one entry per resource. Its partner is the compared resource of any one of its links.
+    # These have one entry per resource. Its partner is the compared resource of any
+    # one of its links.
     peak_demand = np.bincount(resource, weights=demand, minlength=n_resources)
     n_links = np.bincount(resource, minlength=n_resources)
     partner = np.full(n_resources, NO_RESOURCE)
     partner[resource] = compared
-    # If no link leads elsewhere, all links of the resource share the partner, whichever link it was taken from.
-    n_links_elsewhere = np.bincount(resource, weights=compared != partner[resource], minlength=n_resources)
+    # If no link leads elsewhere, all links of the resource share the partner, whichever link
+    # it was taken from.
+    n_links_elsewhere = np.bincount(
+        resource, weights=compared != partner[resource], minlength=n_resources
+    )
     is_limited_by_partner = (
         (partner != NO_RESOURCE)
         & (n_links_elsewhere == 0)
@@ -67,7 +74,8 @@ def network_of(resources: np.ndarray, capacity_bytes_per_s: np.ndarray) -> Netwo
     return max_min.idle_network(limits, _contended(resources, capacity_bytes_per_s), capacities)
 
 
-# The kernels take plain tuples, whose types numba recognizes much faster than those of named tuples.
+# The kernels take plain tuples, whose types numba recognizes much faster than those
+# of named tuples.
 
 
 @kernel
@@ -87,10 +95,12 @@ def _finish(arrays, now_ns):
 
 @kernel
 def _advance(arrays, links, sizes_bytes, messages, sent_ns, until_ns, ends):
-    """Send messages at the times ``sent_ns``, advance to ``until_ns``, and return how many have ended.
+    """Send messages at the times ``sent_ns``, advance to ``until_ns``, and return how
+    many have ended.
 
-    ``arrays`` holds the fields of a ``Network``. Each ended message fills a row (message, time, substep) of
-    ``ends``, where the substep counts the earlier passes of the loop at the same instant.
+    ``arrays`` holds the fields of a ``Network``. Each ended message fills a row (message, time,
+    substep) of ``ends``, where the substep counts the earlier passes of the loop at
+    the same instant.
     """
     n_sent = n_ended = substep = 0
     previous_ns = -1
@@ -115,10 +125,12 @@ def _advance(arrays, links, sizes_bytes, messages, sent_ns, until_ns, ends):
 
 
 class FairSharing:
-    """A simulator of messages that share the bandwidth of links, NICs and lines max-min fairly, for use in an event loop.
+    """A simulator of messages that share the bandwidth of links, NICs and lines max-min fairly, for
+    use in an event loop.
 
-    Call :meth:`send` for each new message, then :meth:`next_finish_ns` before time advances, and :meth:`finish` at the time
-    that it returns. Times are integer nanoseconds and must not decrease. Latency is not included.
+    Call :meth:`send` for each new message, then :meth:`next_finish_ns` before time advances, and
+    :meth:`finish` at the time that it returns. Times are integer nanoseconds and must not decrease.
+    Latency is not included.
 
     Attributes:
         can_contend: Whether other links can ever slow a link down, shape ``(links,)``.
@@ -137,14 +149,18 @@ class FairSharing:
         self._finish_ns: int | None = NEVER  # None after a change
 
     def warm_up(self) -> None:
-        """Compile now if any link can contend, so that the first message is not delayed in real time."""
+        """Compile now if any link can contend, so that the first message is not
+        delayed in real time.
+        """
         if self.can_contend.any():
             trial = FairSharing(self._resources, self._capacity_bytes_per_s)
             trial.send(0, 1.0, "trial", 0)
             trial.finish(trial.next_finish_ns())
 
     def send(self, link: int, size_bytes: float, item: Any, now_ns: int) -> bool:
-        """Queue a message, identified by an ``item`` other than None, and return whether it starts now."""
+        """Queue a message, identified by an ``item`` other than None, and return
+        whether it starts now.
+        """
         message = self._store(item)
         return _send(self._arrays, link, float(size_bytes), message, now_ns)
 
@@ -160,7 +176,9 @@ class FairSharing:
         message = _finish(self._arrays, now_ns)
         while message != NONE:
             successor = self._successors[message]
-            finished.append((self._release(message), None if successor == NONE else self._items[successor]))
+            finished.append(
+                (self._release(message), None if successor == NONE else self._items[successor])
+            )
             message = self._next_finished[message]
         self._finish_ns = None
         return finished
@@ -175,8 +193,9 @@ class FairSharing:
     ) -> np.ndarray:
         """Send numbered messages at ascending times, and advance to ``until_ns`` inclusive.
 
-        The result has rows ``(number, finish_ns, substep)`` in order of time. Times are rounded, so an update of
-        the rates can end further transmissions at the same instant. ``substep`` counts the earlier updates.
+        The result has rows ``(number, finish_ns, substep)`` in order of time. Times are rounded, so
+        an update of the rates can end further transmissions at the same instant. ``substep`` counts
+        the earlier updates.
         """
         messages = np.array([self._store(number) for number in numbers.tolist()], np.int64)
         ends = np.empty((self.unfinished, 3), np.int64)

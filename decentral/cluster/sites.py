@@ -12,12 +12,20 @@ import numpy as np
 from decentral.cluster.inheritance import Table
 from decentral.cluster.lines import lines_of_edges
 from decentral.cluster.links import LINKS, LinkModel, link_numbers
-from decentral.cluster.measurements import MOST_SITES, read_bandwidths, read_latencies, warn_if_implausible
+from decentral.cluster.measurements import (
+    MOST_SITES,
+    read_bandwidths,
+    read_latencies,
+    warn_if_implausible,
+)
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, shown, suggest
 from decentral.topology.nodes import require_connected
 
 FIBER_KM_PER_S = 200_000.0
-"""The speed of light in optical fiber in km/s. It is two thirds of that in vacuum, because the refractive index is about 1.5."""
+"""The speed of light in optical fiber in km/s.
+
+It is two thirds of that in vacuum, because the refractive index is about 1.5.
+"""
 
 
 _READERS = {
@@ -32,9 +40,12 @@ def _kind_of(links: Table, tables: Table) -> Literal["nodes", "sites", "uniform"
     if "node_size" in links:
         return "nodes"
     tabular = any(
-        isinstance(links.get(key), dict | list) for key in ("latency_s", "bandwidth_bytes_per_s", "km")
+        isinstance(links.get(key), dict | list)
+        for key in ("latency_s", "bandwidth_bytes_per_s", "km")
     )
-    site_keys = {key for site in tables["sites"].values() for key, value in site.items() if value != {}}
+    site_keys = {
+        key for site in tables["sites"].values() for key, value in site.items() if value != {}
+    }
     if tabular or "line_bytes_per_s" in links or site_keys & {"nic_bytes_per_s", "optical_units"}:
         return "sites"
     # Edges between workers that differ only in their speed take no time, so they need no routes.
@@ -42,12 +53,15 @@ def _kind_of(links: Table, tables: Table) -> Literal["nodes", "sites", "uniform"
     return "sites" if "edges" in tables["graph"] and needs_routes else "uniform"
 
 
-def sites_and_links(tables: Table, user_keys: Sequence[str]) -> tuple[tuple[str, ...], Table | LinkModel]:
-    """Return the names of the sites, and the table ``[links]`` with its files and distances resolved.
+def sites_and_links(
+    tables: Table, user_keys: Sequence[str]
+) -> tuple[tuple[str, ...], Table | LinkModel]:
+    """Return the names of the sites, and the table ``[links]`` with its files and
+    distances resolved.
 
-    Links of the kind "sites" may name files of measurements or give distances, and those of the kind "table"
-    give a latency matrix. Implausible values of the former cause a warning if they are among ``user_keys``,
-    the dotted keys that the user wrote.
+    Links of the kind "sites" may name files of measurements or give distances, and those of the
+    kind "table" give a latency matrix. Implausible values of the former cause a warning if they are
+    among ``user_keys``, the dotted keys that the user wrote.
     """
     links = tables.get("links", {})
     graph = tables["graph"]
@@ -79,7 +93,12 @@ def sites_and_links(tables: Table, user_keys: Sequence[str]) -> tuple[tuple[str,
     sites = tuple(tables["sites"] if sites is None else sites)
     _check_sites(tables, links, sites)
     if links["kind"] in ("sites", "table"):
-        if graph or tables["sites"] or "line_bytes_per_s" in links or not all(map(str.isdecimal, sites)):
+        if (
+            graph
+            or tables["sites"]
+            or "line_bytes_per_s" in links
+            or not all(map(str.isdecimal, sites))
+        ):
             links["sites"] = sites
         if links.keys() & {"line_latency_s", "line_bytes_per_s"} and "lines" not in links:
             links |= _lines(links, graph, sites)
@@ -88,7 +107,10 @@ def sites_and_links(tables: Table, user_keys: Sequence[str]) -> tuple[tuple[str,
 
 
 def _lines(links: Table, graph: Table, sites: Sequence[str]) -> Table:
-    """Convert the values of the edges to those of lines. Without edges, every pair of sites has a line."""
+    """Convert the values of the edges to those of lines.
+
+    Without edges, every pair of sites has a line.
+    """
     if len(sites) == 1:
         return {"line_bytes_per_s": math.inf}
     directed = graph.get("directed", False)
@@ -97,10 +119,19 @@ def _lines(links: Table, graph: Table, sites: Sequence[str]) -> Table:
     else:
         edges = np.array(list(itertools.combinations(range(len(sites)), 2)))
     require_connected(
-        "graph.edges", len(sites), edges, "Add edges that connect all sites.", sites, directed=directed
+        "graph.edges",
+        len(sites),
+        edges,
+        "Add edges that connect all sites.",
+        sites,
+        directed=directed,
     )
-    rates = link_numbers("links.line_bytes_per_s", links.get("line_bytes_per_s", math.inf), (), (len(edges),))
-    ends, latency_s, rates = lines_of_edges(edges, links.get("line_latency_s", 0.0), rates, directed=directed)
+    rates = link_numbers(
+        "links.line_bytes_per_s", links.get("line_bytes_per_s", math.inf), (), (len(edges),)
+    )
+    ends, latency_s, rates = lines_of_edges(
+        edges, links.get("line_latency_s", 0.0), rates, directed=directed
+    )
     if "latency_s" in links:
         latency_s = np.asarray(links["latency_s"])[tuple(ends.T)]
     return {"lines": ends, "line_latency_s": latency_s, "line_bytes_per_s": rates}
@@ -116,7 +147,8 @@ def _site_nics(links: Table, described: Table, sites: Sequence[str]) -> Table:
     rates = np.where(np.isnan(own), general, own)
     if general.ndim and (rates != general).any():
         raise Conflict(
-            "links.nic_bytes_per_s", "This list differs from the NICs of the sites. Remove one of the two."
+            "links.nic_bytes_per_s",
+            "This list differs from the NICs of the sites. Remove one of the two.",
         )
     return {"site_nic_bytes_per_s": rates, "nic_bytes_per_s": math.inf}
 
@@ -126,7 +158,9 @@ def site_indices(key: str, given: Sequence[object], sites: Sequence[str]) -> lis
     index = {site: k for k, site in enumerate(sites)}
     for site in given:
         if isinstance(site, str) and site not in index:
-            raise InvalidInput(key, site, "one of the cluster's sites (graph.sites)", suggest(site, sites))
+            raise InvalidInput(
+                key, site, "one of the cluster's sites (graph.sites)", suggest(site, sites)
+            )
     return [
         index[site] if isinstance(site, str) else check_integer(key, site, 0, len(sites) - 1)
         for site in given
@@ -139,12 +173,18 @@ def _check_sites(tables: Table, links: Table, sites: Sequence[str]) -> None:
     for name in sorted(tables["sites"].keys() - set(sites)):
         site_indices(f"sites.{name}", [name], sites)
     for name, site in tables["sites"].items():
-        if site.keys() & {"nic_bytes_per_s", "optical_units"} and links["kind"] not in ("sites", "table"):
-            raise Conflict(f"sites.{name}", 'The NIC and the OPUs of a site need links.kind = "sites".')
+        if site.keys() & {"nic_bytes_per_s", "optical_units"} and links["kind"] not in (
+            "sites",
+            "table",
+        ):
+            raise Conflict(
+                f"sites.{name}", 'The NIC and the OPUs of a site need links.kind = "sites".'
+            )
     if links["kind"] == "nodes" and "node_size" in links and tables["sites"]:
         message = (
-            f"links.node_size = {links['node_size']} cannot be used in a cluster file that has a [sites] section. Remove it, and "
-            "describe the nodes (machines) within a site with hardware.node_size and hardware.node_bytes_per_s."
+            f"links.node_size = {links['node_size']} cannot be used in a cluster file that has a "
+            "[sites] section. Remove it, and describe the nodes (machines) within a site with "
+            "hardware.node_size and hardware.node_bytes_per_s."
         )
         raise Conflict("links.node_size", message, links["node_size"])
     edge_indices(graph, sites)
@@ -163,12 +203,14 @@ def _between_sites(
 
     ``described`` names the sites that have their own table in the file.
     """
-    # This replaces CSV files in `links` by matrices. The files may also supply the names of the sites.
+    # This replaces CSV files in `links` by matrices. The files may also supply the
+    # names of the sites.
     sites = _read_measurements(links, sites)
     if "km" in links and "latency_s" in links:
         message = (
-            "The latencies between sites must be given either directly (latency_s) or as the length of each edge (km), but the "
-            f"section [links] has the keys {sorted(links)}. Set only one of latency_s and km."
+            "The latencies between sites must be given either directly (latency_s) or as the "
+            f"length of each edge (km), but the section [links] has the keys {sorted(links)}. Set "
+            "only one of latency_s and km."
         )
         raise Conflict("links", message, sorted(links))
     if sites is None:
@@ -178,11 +220,16 @@ def _between_sites(
         sites = described if n_sites == len(described) else [str(k) for k in range(n_sites)]
     n = len(sites)
     if "km" in links and "edges" not in graph:
-        message = "links.km gives a length for each edge, but graph.edges is missing. List the edges as pairs of sites."
+        message = (
+            "links.km gives a length for each edge, but graph.edges is missing. List the edges "
+            "as pairs of sites."
+        )
         raise Conflict("graph.edges", message)
     per_edge = (len(graph.get("edges", ())),)
     if "km" in links:
-        links["latency_s"] = link_numbers("links.km", links.pop("km"), (), per_edge) / FIBER_KM_PER_S
+        links["latency_s"] = (
+            link_numbers("links.km", links.pop("km"), (), per_edge) / FIBER_KM_PER_S
+        )
     shapes = [(), (n, n), per_edge] if "edges" in graph else [(), (n, n)]
     latency = link_numbers("links.latency_s", links.pop("latency_s", 0.0), *shapes)
     if graph.get("edges") and latency.ndim < 2:
@@ -206,15 +253,18 @@ def _latency_matrix(latency: np.ndarray, sites: Sequence[str]) -> np.ndarray:
     """Return the latencies between all pairs of sites, from one number or a matrix."""
     if not 1 <= len(sites) <= MOST_SITES:
         raise InvalidInput(
-            "graph.sites", sites, f"the names of 1 to {MOST_SITES} sites, or a graph as the cluster's file"
+            "graph.sites",
+            sites,
+            f"the names of 1 to {MOST_SITES} sites, or a graph as the cluster's file",
         )
     if latency.ndim == 0:
         latency = latency * (1 - np.eye(len(sites)))
     if np.any(latency.diagonal()):
         diagonal = latency.diagonal().tolist()
         message = (
-            "This matrix gives the latencies between different sites (locations), so its diagonal must be 0, but the diagonal is "
-            f"{shown(diagonal)}. Set it to 0, and use links.same_latency_s for the latency between two workers at the same site."
+            "This matrix gives the latencies between different sites (locations), so its diagonal "
+            f"must be 0, but the diagonal is {shown(diagonal)}. Set it to 0, and use "
+            "links.same_latency_s for the latency between two workers at the same site."
         )
         raise Conflict("links.latency_s", message, diagonal)
     return latency

@@ -56,7 +56,9 @@ class Site:
 
 
 class Origin(NamedTuple):
-    """The settings from which a cluster was built, and that cluster before any changes by the user."""
+    """The settings from which a cluster was built, and that cluster before any
+    changes by the user.
+    """
 
     settings: MergedSettings
     cluster: Cluster
@@ -72,10 +74,11 @@ class _UnusedKeys(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class ClusterSpec:
-    """The contents of a cluster file or of a spec's ``[cluster]``, as :func:`read_cluster` returns them.
+    """The contents of a cluster file or of a spec's ``[cluster]``, as
+    :func:`read_cluster` returns them.
 
-    Here, a rank is the smallest unit that the links connect. On identical nodes, it is a device, and several ranks can form one
-    worker. On any other cluster, each rank is a worker.
+    Here, a rank is the smallest unit that the links connect. On identical nodes, it is a device,
+    and several ranks can form one worker. On any other cluster, each rank is a worker.
 
     Attributes:
         base: The settings that do not depend on the number of workers. Its links connect ranks.
@@ -84,7 +87,8 @@ class ClusterSpec:
         sites: The named locations of workers.
         graph_spec: The communication graph.
         settings: The tables and graphs that were read.
-        placement: The site of each worker, or an empty tuple if any number of workers is spread evenly.
+        placement: The site of each worker, or an empty tuple if any number of workers
+            is spread evenly.
         name: The name of the cluster.
         description: A sentence about the cluster.
         workers: The number of workers, if it is given.
@@ -128,7 +132,9 @@ class ClusterSpec:
 
     @property
     def has_nodes(self) -> bool:
-        """Whether the cluster consists of identical nodes, which can form workers of several sizes."""
+        """Whether the cluster consists of identical nodes, which can form workers
+        of several sizes.
+        """
         links = self.base.links
         return isinstance(links, NodeLinks) and links.placement is None and not self.sites
 
@@ -140,10 +146,11 @@ class ClusterSpec:
         return sum(self._devices_of(self._ranks()))
 
     def worker_counts(self) -> list[int]:
-        """List the numbers of equal workers into which the cluster can be divided, with the default first.
+        """List the numbers of equal workers into which the cluster can be divided, with
+        the default first.
 
-        For example, 2 nodes of 4 GPUs give ``[2, 1, 8, 4]``. The default is one worker per node, or one per
-        rank if there is a single node.
+        For example, 2 nodes of 4 GPUs give ``[2, 1, 8, 4]``. The default is one worker per node, or
+        one per rank if there is a single node.
 
         Raises:
             InvalidInput: The size of the cluster is not given, or its sizes contradict each other.
@@ -155,28 +162,37 @@ class ClusterSpec:
         if per_worker and ranks % per_worker:
             allowed = f"a divisor of the cluster's {ranks} devices"
             raise InvalidInput(
-                "cluster.hardware.devices_per_worker", per_worker, allowed, "Or set cluster.devices."
+                "cluster.hardware.devices_per_worker",
+                per_worker,
+                allowed,
+                "Or set cluster.devices.",
             )
         if per_worker:
             return [ranks // per_worker]
         nodes = math.ceil(ranks / self._node_size)
         small_divisors = [count for count in range(1, math.isqrt(ranks) + 1) if ranks % count == 0]
-        divisors = sorted({*small_divisors, *(ranks // count for count in small_divisors)}, reverse=True)
-        aligned_with_nodes = [count for count in divisors if nodes % count == 0 or count % nodes == 0]
+        divisors = sorted(
+            {*small_divisors, *(ranks // count for count in small_divisors)}, reverse=True
+        )
+        aligned_with_nodes = [
+            count for count in divisors if nodes % count == 0 or count % nodes == 0
+        ]
         return sorted(aligned_with_nodes, key=lambda count: count > nodes > 1)
 
     def cluster(self, workers: int | None = None, *, graph_used: bool = False) -> Cluster:
         """Return the cluster on which a number of workers run.
 
-        With ``model``, ``devices`` or ``workers`` in the description, the workers divide its devices among
-        them. Otherwise, the cluster grows or shrinks so that each worker is one rank.
+        With ``model``, ``devices`` or ``workers`` in the description, the workers divide its
+        devices among them. Otherwise, the cluster grows or shrinks so that each worker is one rank.
 
         Args:
             workers: The number of workers. The default is that of the description.
-            graph_used: Whether the run uses :meth:`graph`. If not, the keys of ``[graph]`` cause a warning.
+            graph_used: Whether the run uses :meth:`graph`. If not, the keys of ``[graph]``
+                cause a warning.
 
         Raises:
-            InvalidInput: The cluster cannot have this number of workers, or a site lacks a device or a price.
+            InvalidInput: The cluster cannot have this number of workers, or a site lacks a
+                device or a price.
         """
         if workers is None:
             is_grouped = self.job.model or self.default_site.devices_per_worker
@@ -185,12 +201,14 @@ class ClusterSpec:
         return dataclasses.replace(cluster, origin=Origin(self.settings, cluster))
 
     def cluster_of(self, topology: Topology | DirectedTopology) -> Cluster:
-        """Return the cluster of a topology's workers, which are placed at the sites whose names they have.
+        """Return the cluster of a topology's workers, which are placed at the sites whose
+        names they have.
 
         Numbers that name no site are placed in the order of their values.
 
         Raises:
-            InvalidInput: Another label names no site, or the cluster cannot have this number of workers.
+            InvalidInput: Another label names no site, or the cluster cannot have this
+                number of workers.
         """
         has_nodes = isinstance(topology.network, nx.Graph)
         placed = self
@@ -209,7 +227,10 @@ class ClusterSpec:
         named_sites = [site_of_name[name] for name in names if name in site_of_name]
         if "links.placement" in self.given:
             if len(named_sites) == n and not are_numbers and tuple(named_sites) != self.placement:
-                message = "The workers have the names of other sites than this list gives them. Remove it."
+                message = (
+                    "The workers have the names of other sites than this list gives "
+                    "them. Remove it."
+                )
                 raise Conflict("cluster.links.placement", message)
             return self.placement
         if len(named_sites) == n:
@@ -220,14 +241,17 @@ class ClusterSpec:
             if are_numbers:
                 return [sites[rank] for rank in np.argsort(np.argsort(list(map(int, names))))]
             site_of_name = dict(zip(self._worker_names(sites), sites, strict=True)) | site_of_name
-            if all(site.name.isdecimal() for site in self.sites) and not site_of_name.keys() >= set(names):
+            if all(site.name.isdecimal() for site in self.sites) and not site_of_name.keys() >= set(
+                names
+            ):
                 return sites
         for name in names:
             if name not in site_of_name:
                 raise Conflict(
                     "topology",
-                    f"The node {name} is not a site of {self.name} with one worker. Rename it, or list the site of each node "
-                    f"in cluster.links.placement. {suggest(name, site_of_name)}",
+                    f"The node {name} is not a site of {self.name} with one worker. Rename it, or "
+                    "list the site of each node in "
+                    f"cluster.links.placement. {suggest(name, site_of_name)}",
                 )
         return [site_of_name[name] for name in names]
 
@@ -254,7 +278,9 @@ class ClusterSpec:
         messages += self._site_warnings(links, optical_units, workers)
         return dataclasses.replace(
             self.base,
-            speeds=with_own_speeds(self.base.speeds, own_speeds) if any(own_speeds) else self.base.speeds,
+            speeds=with_own_speeds(self.base.speeds, own_speeds)
+            if any(own_speeds)
+            else self.base.speeds,
             links=self._with_local_rates(links, workers),
             faults=faults,
             server_nic_bytes_per_s=server_rate and server_rate * self.bandwidth_factor,
@@ -268,7 +294,8 @@ class ClusterSpec:
     def _with_device_speeds(self, cluster: Cluster, workers: int) -> Cluster:
         if self.derives_times or not (self.has_hardware or self.flops_per_gradient):
             return cluster
-        # The compute time is not derived from a model, but the devices still set the relative speeds.
+        # The compute time is not derived from a model, but the devices still set the
+        # relative speeds.
         flops_per_s = np.array([worker.flops_per_s for worker in self.hardware_of(workers)])
         if self.flops_per_gradient:
             compute = Constant(self.flops_per_gradient / float(flops_per_s.max()))
@@ -286,12 +313,20 @@ class ClusterSpec:
         return tuple(hardware[pair] for pair in placed)
 
     def measured_step(self, source: ClusterSpec) -> MeasuredStep:
-        """Return the calibration of this cluster's job, which was measured on the devices and links of ``source``."""
+        """Return the calibration of this cluster's job, which was measured on the devices and
+        links of ``source``.
+        """
         measured_devices = math.prod(
             dict(self.job.calibration).get(name, 1) for name in ("dp", "tp", "pp", "cp")
         )
-        if not source.has_nodes and measured_devices > source._devices_of(source.worker_counts()[0])[0]:
-            message = "The time between sites would count as computation. Measure a step on the devices of one worker."
+        if (
+            not source.has_nodes
+            and measured_devices > source._devices_of(source.worker_counts()[0])[0]
+        ):
+            message = (
+                "The time between sites would count as computation. Measure a step on the "
+                "devices of one worker."
+            )
             raise Conflict("cluster.calibration", message)
         site = (*source.sites, source.default_site)[0]
         settings = source.job.parallelism + self.job.calibration
@@ -300,7 +335,8 @@ class ClusterSpec:
     def graph(self, n: int | None = None) -> nx.Graph:
         """Return the communication graph of ``n`` workers, or of all ranks by default.
 
-        If the edges are listed, or each site of a latency matrix has one worker, the nodes are named after the sites.
+        If the edges are listed, or each site of a latency matrix has one worker, the nodes are
+        named after the sites.
 
         Raises:
             InvalidInput: The graph cannot have ``n`` workers.
@@ -310,15 +346,19 @@ class ClusterSpec:
         sites = self._site_indices(n).tolist() if self.sites else range(n)
         graph = self.graph_spec.build(sites, self._node_size if self.has_nodes else None)
         graph.name = self.name
-        if self.graph_spec.edges or (isinstance(self.base.links, TableLinks) and n == len(self.sites)):
+        if self.graph_spec.edges or (
+            isinstance(self.base.links, TableLinks) and n == len(self.sites)
+        ):
             return nx.relabel_nodes(graph, dict(enumerate(self._worker_names(sites))))
         return graph
 
     def topology(self, n: int | None = None, rate: float = 1.0) -> Topology:
-        """Return :meth:`graph` as a topology with ``rate`` exchanges per worker and unit of time."""
+        """Return :meth:`graph` as a topology with ``rate`` exchanges per worker
+        and unit of time.
+        """
         return Topology.from_graph(self.graph(n), rate=rate)
 
-    # -- sizes ---------------------------------------------------------------------------------------------
+    # -- sizes -------------------------------------------------------------------------------------
 
     @property
     def _node_size(self) -> int:
@@ -343,32 +383,45 @@ class ClusterSpec:
         elif ranks_from_devices and per_worker:
             ranks = ranks_from_devices
         else:
-            ranks = self._placed or self.workers or self.graph_spec.n or len(self.sites) or ranks_from_devices
+            ranks = (
+                self._placed
+                or self.workers
+                or self.graph_spec.n
+                or len(self.sites)
+                or ranks_from_devices
+            )
         if not ranks:
-            message = "The size of the cluster is not given. Set cluster.workers or cluster.devices."
+            message = (
+                "The size of the cluster is not given. Set cluster.workers or cluster.devices."
+            )
             raise Conflict("cluster.workers", message)
         return ranks
 
     def _ranks_per_worker(self, workers: int) -> int:
-        """Return the number of ranks in a worker, which is 1 unless the workers divide a cluster of nodes."""
+        """Return the number of ranks in a worker, which is 1 unless the workers divide a
+        cluster of nodes.
+        """
         per_worker = self.default_site.devices_per_worker
         if self.has_nodes and per_worker:
             if per_worker % self._node_size and self._node_size % per_worker:
                 allowed = (
-                    f"a divisor or a multiple of {self._node_size}, the devices of a node (links.node_size)"
+                    f"a divisor or a multiple of {self._node_size}, the devices of a "
+                    "node (links.node_size)"
                 )
                 raise InvalidInput("cluster.hardware.devices_per_worker", per_worker, allowed)
             return per_worker
         if not (self.has_nodes and (self.devices or self.graph_spec.n)):
             return 1
         valid_worker_counts = self.worker_counts()
-        # With a number of devices or a model, the workers must divide all ranks among them. Otherwise, they
-        # do so only if the description itself asks for this number of workers.
+        # With a number of devices or a model, the workers must divide all ranks among them.
+        # Otherwise, they do so only if the description itself asks for this number of workers.
         has_fixed_size = self.devices or self.job.model
         if has_fixed_size and workers not in valid_worker_counts:
             listed = ", ".join(map(str, sorted(valid_worker_counts)))
             allowed = f"a number of workers among which the devices divide evenly: {listed}"
-            raise InvalidInput("cluster.workers", workers, allowed, "Change it, or set cluster.devices.")
+            raise InvalidInput(
+                "cluster.workers", workers, allowed, "Change it, or set cluster.devices."
+            )
         if has_fixed_size or (workers == self.workers and workers in valid_worker_counts):
             return self._ranks() // workers
         return 1
@@ -378,7 +431,8 @@ class ClusterSpec:
             key = "cluster.workers" if workers == self.workers else "topology.n"
             raise Conflict(
                 "cluster.links.placement" if "links.placement" in self.given else key,
-                f"The run has {workers} workers, but the sites have {self._placed} workers in total. Make the two equal.",
+                f"The run has {workers} workers, but the sites have {self._placed} workers in "
+                "total. Make the two equal.",
                 workers,
             )
 
@@ -396,8 +450,8 @@ class ClusterSpec:
         if self.devices not in (None, used):
             raise Conflict(
                 "cluster.devices",
-                f"This key is {self.devices}, but {workers} workers of equal size have {used} devices. Make it "
-                "the number of workers times the devices per worker.",
+                f"This key is {self.devices}, but {workers} workers of equal size have {used} "
+                "devices. Make it the number of workers times the devices per worker.",
                 self.devices,
             )
 
@@ -408,7 +462,10 @@ class ClusterSpec:
         return [site.devices_per_worker or default for site in self._sites_of(workers)]
 
     def _site_indices(self, workers: int) -> np.ndarray:
-        """Return each worker's site. Without named sites, each node or else each worker counts as one."""
+        """Return each worker's site.
+
+        Without named sites, each node or else each worker counts as one.
+        """
         if self.placement:
             return np.array(self.placement)
         links = self._links_between(workers)
@@ -424,26 +481,34 @@ class ClusterSpec:
             return [self.default_site] * workers
         return [self.sites[index] for index in self._site_indices(workers)]
 
-    # -- parts ---------------------------------------------------------------------------------------------
+    # -- parts -------------------------------------------------------------------------------------
 
     def _hardware_at(self, site: Site, devices: int) -> Hardware:
         """Return the hardware of one worker, with the cluster's network and its factors applied."""
         hardware = site.hardware
         if hardware is None:
-            key = f"cluster.sites.{site.name}.device" if self.has_hardware else "cluster.hardware.device"
+            key = (
+                f"cluster.sites.{site.name}.device"
+                if self.has_hardware
+                else "cluster.hardware.device"
+            )
             raise Conflict(
-                key, "No device is given. Set this key to the name of a device in the hardware catalog."
+                key,
+                "No device is given. Set this key to the name of a device in the hardware catalog.",
             )
         links = self.base.links
         # This is the bandwidth of one device to the others in its node.
         intra_node_bytes_per_s = hardware.port_bytes_per_s
         if self.has_nodes and isinstance(links, NodeLinks):
-            # A node's traffic is limited both by its NIC and by the links of all its ranks together.
+            # A node's traffic is limited both by its NIC and by the links of all
+            # its ranks together.
             hardware = dataclasses.replace(
                 hardware,
                 node_size=self._node_size,
                 is_at_one_site=False,
-                node_bytes_per_s=min(links.nic_bytes_per_s, links.inter_bytes_per_s * self._node_size),
+                node_bytes_per_s=min(
+                    links.nic_bytes_per_s, links.inter_bytes_per_s * self._node_size
+                ),
                 latency_s=links.inter_latency_s,
                 bus_bytes_per_s=links.bus_bytes_per_s,
             )
@@ -452,7 +517,9 @@ class ClusterSpec:
                 intra_node_bytes_per_s = min(links.port_bytes_per_s, links.intra_bytes_per_s)
         # The cost model reads the bandwidth within a node from the device, as ring_bytes_per_s.
         ring_bytes_per_s = (
-            intra_node_bytes_per_s * self.bandwidth_factor if intra_node_bytes_per_s < math.inf else None
+            intra_node_bytes_per_s * self.bandwidth_factor
+            if intra_node_bytes_per_s < math.inf
+            else None
         )
         return dataclasses.replace(
             hardware,
@@ -473,8 +540,14 @@ class ClusterSpec:
         return scaled_links(links, "bytes_per_s", self.bandwidth_factor)
 
     def _with_local_rates(self, links: LinkModel, workers: int) -> LinkModel:
-        """Let the workers of one site reach each other at the rate of their hardware, unless the links give one."""
-        if not (isinstance(links, TableLinks) and self.derives_times and links.same_bytes_per_s == math.inf):
+        """Let the workers of one site reach each other at the rate of their hardware, unless
+        the links give one.
+        """
+        if not (
+            isinstance(links, TableLinks)
+            and self.derives_times
+            and links.same_bytes_per_s == math.inf
+        ):
             return links
         sites = self._site_indices(workers)
         if len(set(sites)) == workers or "links.same_bytes_per_s" in self.given:
@@ -489,14 +562,22 @@ class ClusterSpec:
             return units_at_sites(self.optical_units, counts, links, self._devices_of(workers))
         return optical_units_from(self.optical_units, self._devices_of(workers))
 
-    def _site_warnings(self, links: LinkModel, units: Sequence[OpticalUnitNode], workers: int) -> list[str]:
-        """Warn of OPUs that nobody uses, and of a limit per pair of workers that was probably meant for a line."""
+    def _site_warnings(
+        self, links: LinkModel, units: Sequence[OpticalUnitNode], workers: int
+    ) -> list[str]:
+        """Warn of OPUs that nobody uses, and of a limit per pair of workers that was probably
+        meant for a line.
+        """
         used = {unit.site for unit in units}
         idle = [
-            site.name for index, site in enumerate(self.sites) if site.optical_units and index not in used
+            site.name
+            for index, site in enumerate(self.sites)
+            if site.optical_units and index not in used
         ]
         messages = (
-            [f"The OPUs at {', '.join(idle)} are not used: every worker has a nearer one."] if idle else []
+            [f"The OPUs at {', '.join(idle)} are not used: every worker has a nearer one."]
+            if idle
+            else []
         )
         if not isinstance(links, TableLinks) or "links.bandwidth_bytes_per_s" not in self.given:
             return messages
@@ -507,13 +588,16 @@ class ClusterSpec:
         has_lines = links.shares_lines or "links.line_bytes_per_s" in self.given
         if not has_lines and len(set(self._site_indices(workers))) < workers:
             messages.append(
-                "cluster.links.bandwidth_bytes_per_s limits each pair of workers separately, and nothing limits their sum. The "
-                "rate that the workers of two sites share is links.line_bytes_per_s. Set it to inf if there is no such limit."
+                "cluster.links.bandwidth_bytes_per_s limits each pair of workers separately, and "
+                "nothing limits their sum. The rate that the workers of two sites share is "
+                "links.line_bytes_per_s. Set it to inf if there is no such limit."
             )
         return messages
 
     def _faults(self, workers: int) -> tuple[Faults, list[str]]:
-        """Return the faults with the outages of ``outage_trace`` added, and the warnings about that file."""
+        """Return the faults with the outages of ``outage_trace`` added, and the warnings
+        about that file.
+        """
         faults = self.base.faults
         if self.outage_trace is None:
             return faults, []
@@ -538,7 +622,8 @@ class ClusterSpec:
             elif values.count(None) < workers:
                 raise Conflict(
                     f"cluster.prices.{key}",
-                    f"Only some sites have this price. Give it for every site, or set prices.{key} as the default.",
+                    "Only some sites have this price. Give it for every site, or set "
+                    f"prices.{key} as the default.",
                 )
         return prices
 
@@ -559,11 +644,14 @@ class ClusterSpec:
     def _unused_rules(self, workers: int, graph_used: bool) -> list[_UnusedKeys]:
         """List the reasons why keys may have no effect. The first one that applies is reported.
 
-        Each rule has a condition, the glob patterns of the keys that are then unused, and the reason.
+        Each rule has a condition, the glob patterns of the keys that are then
+        unused, and the reason.
         """
         hardware_kinds = set(self.hardware_of(workers)) if self.has_hardware else set()
         occupied_sites = set(self._sites_of(workers))
-        shares_sites = self.base.links.n_sites > 1 and bool(self.sites) and len(occupied_sites) < workers
+        shares_sites = (
+            self.base.links.n_sites > 1 and bool(self.sites) and len(occupied_sites) < workers
+        )
         shares_nodes = self._ranks_per_worker(workers) < self._node_size
         uses_device_speeds = (
             self.flops_per_gradient or len({worker.flops_per_s for worker in hardware_kinds}) > 1
@@ -585,11 +673,18 @@ class ClusterSpec:
             "tokens",
             *device_detail_keys,
         ]
-        cost_keys += ["prices.pue", "prices.kg_co2_per_kwh", "prices.load_power_w", "prices.opu_hour"]
+        cost_keys += [
+            "prices.pue",
+            "prices.kg_co2_per_kwh",
+            "prices.load_power_w",
+            "prices.opu_hour",
+        ]
         if not uses_device_speeds:
             cost_keys += _hardware_keys("device", "peak*", "efficiency")
         return [
-            _UnusedKeys(self.workers != workers, ["workers"], f"the topology has {workers} workers"),
+            _UnusedKeys(
+                self.workers != workers, ["workers"], f"the topology has {workers} workers"
+            ),
             _UnusedKeys(
                 self.settings.graph is not None,
                 ["graph.kind", "graph.directed"],
@@ -610,11 +705,15 @@ class ClusterSpec:
                 f"none of the {workers} workers is at this site",
             ),
             _UnusedKeys(
-                self.has_nodes and not shares_nodes, ["links.intra_latency_s"], "no two workers share a node"
+                self.has_nodes and not shares_nodes,
+                ["links.intra_latency_s"],
+                "no two workers share a node",
             ),
             _UnusedKeys(not self.job.model, ["batch", "global_batch"], "cluster.model is not set"),
             _UnusedKeys(
-                not (self.job.model or self.derives_times), ["message_bits"], "cluster.model is not set"
+                not (self.job.model or self.derives_times),
+                ["message_bits"],
+                "cluster.model is not set",
             ),
             _UnusedKeys(
                 not self.derives_times,
@@ -622,22 +721,30 @@ class ClusterSpec:
                 "the time of a gradient is not derived from a model and the hardware",
             ),
             _UnusedKeys(
-                self.derives_times, ["flops_per_gradient"], "cluster.model determines the time of a gradient"
+                self.derives_times,
+                ["flops_per_gradient"],
+                "cluster.model determines the time of a gradient",
             ),
             _UnusedKeys(
-                # A standard deviation or shift in seconds is relative to the stated mean, which then matters.
-                self.derives_times and not any(key.endswith(("std_s", "shift_s")) for key in self.given),
+                # A standard deviation or shift in seconds is relative to the stated mean,
+                # which then matters.
+                self.derives_times
+                and not any(key.endswith(("std_s", "shift_s")) for key in self.given),
                 ["compute", "compute.mean_s"],
                 "cluster.model determines the time of a gradient",
             ),
-            _UnusedKeys(self.has_nodes, _hardware_keys("node_*"), "cluster.links describes the nodes"),
             _UnusedKeys(
-                not (shares_nodes or shares_sites) and all(worker.devices == 1 for worker in hardware_kinds),
+                self.has_nodes, _hardware_keys("node_*"), "cluster.links describes the nodes"
+            ),
+            _UnusedKeys(
+                not (shares_nodes or shares_sites)
+                and all(worker.devices == 1 for worker in hardware_kinds),
                 _hardware_keys("node_size", "scaleup_*"),
                 "every worker has one device",
             ),
             _UnusedKeys(
-                not shares_sites and all(worker.devices <= worker.node_size for worker in hardware_kinds),
+                not shares_sites
+                and all(worker.devices <= worker.node_size for worker in hardware_kinds),
                 _hardware_keys("node_bytes_per_s"),
                 "no worker spans several nodes",
             ),
@@ -658,7 +765,9 @@ def scaled_links(links: LinkModel, suffix: str, factor: float) -> LinkModel:
     if factor == 1:
         return links
     names = [field.name for field in dataclasses.fields(links) if field.name.endswith(suffix)]
-    changes = {name: as_tuples(np.multiply(getattr(links, name), factor).tolist()) for name in names}
+    changes = {
+        name: as_tuples(np.multiply(getattr(links, name), factor).tolist()) for name in names
+    }
     return dataclasses.replace(links, **changes)
 
 
@@ -671,7 +780,9 @@ def _grouped(links: NodeLinks, ranks: int, workers: int) -> LinkModel:
         common = {field.name: getattr(links, field.name) for field in dataclasses.fields(LinkModel)}
         common["bus_bytes_per_s"] *= nodes / workers
         nic_bytes_per_s = links.nic_bytes_per_s * nodes / workers
-        return Links(links.inter_latency_s, links.inter_bytes_per_s * ranks, nic_bytes_per_s, **common)
+        return Links(
+            links.inter_latency_s, links.inter_bytes_per_s * ranks, nic_bytes_per_s, **common
+        )
     return dataclasses.replace(
         links,
         node_size=workers // nodes,
@@ -683,7 +794,9 @@ def _grouped(links: NodeLinks, ranks: int, workers: int) -> LinkModel:
 
 def _link_warnings(links: LinkModel, workers: int) -> list[str]:
     """Return a warning if the links let a real model's messages travel at an unlimited rate."""
-    limits = [value for key, value in vars(links).items() if key.endswith(("bytes_per_s", "window_bytes"))]
+    limits = [
+        value for key, value in vars(links).items() if key.endswith(("bytes_per_s", "window_bytes"))
+    ]
     if not any(np.isfinite(limit).any() for limit in limits):
         return ["cluster.links has no bandwidth, so messages of any size take only the latency."]
     if (
@@ -691,5 +804,7 @@ def _link_warnings(links: LinkModel, workers: int) -> list[str]:
         and links.site_of(np.arange(workers)).any()
         and min(links.nic_bytes_per_s, links.inter_bytes_per_s, links.tcp_window_bytes) == math.inf
     ):
-        return ["cluster.links.nic_bytes_per_s is not set, so the bandwidth between nodes is unlimited."]
+        return [
+            "cluster.links.nic_bytes_per_s is not set, so the bandwidth between nodes is unlimited."
+        ]
     return []

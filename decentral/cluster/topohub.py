@@ -14,7 +14,8 @@ import networkx as nx
 
 from decentral.errors import InvalidInput, MissingExtra, did_you_mean, warn
 
-TOPOHUB_BYTES_PER_S = 1.25e9  # 10 Gb/s: the collection gives links and distances, but no bandwidths.
+# 10 Gb/s: the collection gives links and distances, but no bandwidths.
+TOPOHUB_BYTES_PER_S = 1.25e9
 
 
 def topohub_tables(key: str) -> dict[str, Any]:
@@ -23,9 +24,13 @@ def topohub_tables(key: str) -> dict[str, Any]:
         raise MissingExtra(f"The network topohub:{key}", "topohub", "networks")
     data = Path(str(resources.files("topohub"))) / "data"
     # Looking the key up among the existing files prevents it from naming a path outside the folder.
-    known = {path.relative_to(data).with_suffix("").as_posix(): path for path in data.rglob("*.json")}
+    known = {
+        path.relative_to(data).with_suffix("").as_posix(): path for path in data.rglob("*.json")
+    }
     if key not in known:
-        allowed = "topohub:GROUP/NAME, where GROUP/NAME is a network that the package topohub contains"
+        allowed = (
+            "topohub:GROUP/NAME, where GROUP/NAME is a network that the package topohub contains"
+        )
         near = did_you_mean(key, known)
         groups = ", ".join(sorted({name.partition("/")[0] for name in known}))
         raise InvalidInput(
@@ -48,20 +53,30 @@ def _from_node_link(name: str, data: Mapping[str, Any]) -> dict[str, Any]:
     largest = max(components, key=len)
     if len(components) > 1:
         warn(
-            f"The network {name} has {len(components)} components. Only the largest is used, which has {len(largest)} of "
-            f"{len(graph)} nodes."
+            f"The network {name} has {len(components)} components. Only the largest is used, which "
+            f"has {len(largest)} of {len(graph)} nodes."
         )
     names = [str(node.get("name") or node["id"]) for node in data["nodes"]]
     # Sites need unique names, so repeated names get the node's index.
     occurrences = Counter(names)
     names = [f"{label} ({k})" if occurrences[label] > 1 else label for k, label in enumerate(names)]
     site_of = {node: label for node, label in zip(graph, names, strict=True) if node in largest}
-    edges = [edge for edge in data["edges"] if edge["source"] in largest and edge["source"] != edge["target"]]
-    origin = "TopoHub (Jurkiewicz 2023, doi:10.1016/j.softx.2023.101540), from the installed package topohub"
+    edges = [
+        edge
+        for edge in data["edges"]
+        if edge["source"] in largest and edge["source"] != edge["target"]
+    ]
+    origin = (
+        "TopoHub (Jurkiewicz 2023, doi:10.1016/j.softx.2023.101540), from the "
+        "installed package topohub"
+    )
     source = f"read: {origin}"
     return {
         "name": name,
-        "description": f"{name.rpartition('/')[2]} of the TopoHub collection, distances along the network's links",
+        "description": (
+            f"{name.rpartition('/')[2]} of the TopoHub collection, distances along "
+            "the network's links"
+        ),
         "graph": {
             "kind": "sites",
             "sites": list(site_of.values()),
@@ -77,8 +92,13 @@ def _from_node_link(name: str, data: Mapping[str, Any]) -> dict[str, Any]:
         "sources": {
             "graph": {"sites": source, "coordinates": source, "edges": source},
             "links": {
-                "latency_s": f"derived: kilometers of {origin}, over 200,000 km/s (2/3 of c), along shortest paths",
-                "line_bytes_per_s": "assumed: 10 Gb/s on every link; the collection gives no bandwidths",
+                "latency_s": (
+                    f"derived: kilometers of {origin}, over 200,000 km/s (2/3 of c), "
+                    "along shortest paths"
+                ),
+                "line_bytes_per_s": (
+                    "assumed: 10 Gb/s on every link; the collection gives no bandwidths"
+                ),
                 "nic_bytes_per_s": "assumed: each worker has one NIC of 10 Gb/s",
             },
         },

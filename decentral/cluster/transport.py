@@ -1,6 +1,7 @@
 """The directed links of one run and the resources that they share.
 
-The simulator and live runs both take the delay and the loss of each message from the classes in this module.
+The simulator and live runs both take the delay and the loss of each message from the
+classes in this module.
 """
 
 from __future__ import annotations
@@ -23,7 +24,8 @@ from decentral.topology.directed import arcs_of
 _LOSS = int(Purpose.LOSS)
 _JITTER = int(Purpose.LINK_JITTER)
 _FIRST_PORT = 2**32
-"""The offset that is added to a worker's index to number its port, through which it reaches workers on the same node.
+"""The offset that is added to a worker's index to number its port, through which it reaches workers
+on the same node.
 
 Ports and NICs share one range of indices, and no NIC has an index this high.
 """
@@ -31,30 +33,39 @@ Ports and NICs share one range of indices, and no NIC has an index this high.
 
 @dataclass(frozen=True, eq=False)
 class LinkTable:
-    """A table of directed network links, with the latency of each link and the capacities that limit its messages.
+    """A table of directed network links, with the latency of each link and the capacities that
+    limit its messages.
 
     There are four kinds of resources:
 
-    - A link. Each row of the table is a separate link, even if another row has the same sender and receiver.
-    - One direction of a network interface (NIC), or both directions together if the NIC is half-duplex.
-    - A worker's port to the interconnect of its machine. Messages within a machine use these ports instead of the NICs.
-    - A line between two sites. A line that only one link crosses counts as a limit of that link instead.
+    - A link. Each row of the table is a separate link, even if another row has the same
+      sender and receiver.
+    - One direction of a network interface (NIC), or both directions together if the
+      NIC is half-duplex.
+    - A worker's port to the interconnect of its machine. Messages within a machine use these ports
+      instead of the NICs.
+    - A line between two sites. A line that only one link crosses counts as a limit of
+      that link instead.
 
     Attributes:
-        source: The index of the sending worker or server, shape ``(links,)``. The pair ``(source, target)`` also selects the
-            random streams for the link's latency, jitter and losses.
+        source: The index of the sending worker or server, shape ``(links,)``. The pair
+            ``(source, target)`` also selects the random streams for the link's latency,
+            jitter and losses.
         target: The index of the receiving worker or server, shape ``(links,)``.
         message_bytes: The size of a message, float64 of shape ``(links,)``.
-        latency_ns: The time from the last byte sent to the arrival, including the hosts' processing time and any handshake,
-            int64 of shape ``(links,)``.
-        empty_latency_ns: The latency of an empty message. It is ``latency_ns`` without the processing time that grows with the
-            size of a message.
-        transmission_ns: The mean time to transmit one message without contention, float64 of shape ``(links,)``.
-        resources: The resources that each link's messages use, int64 of shape ``(links, 3 + hops)``. The columns are the link
-            itself, the sender's NIC, the receiver's NIC and any shared lines. Each entry is an index in
-            ``capacity_bytes_per_s``. It is :data:`NO_RESOURCE` if the capacity is unlimited or the link's messages are empty.
+        latency_ns: The time from the last byte sent to the arrival, including the hosts' processing
+            time and any handshake, int64 of shape ``(links,)``.
+        empty_latency_ns: The latency of an empty message. It is ``latency_ns`` without the
+            processing time that grows with the size of a message.
+        transmission_ns: The mean time to transmit one message without contention, float64 of
+            shape ``(links,)``.
+        resources: The resources that each link's messages use, int64 of shape
+            ``(links, 3 + hops)``. The columns are the link itself, the sender's NIC, the receiver's
+            NIC and any shared lines. Each entry is an index in ``capacity_bytes_per_s``. It is
+            :data:`NO_RESOURCE` if the capacity is unlimited or the link's messages are empty.
         capacity_bytes_per_s: The capacity of each resource, float64 of shape ``(resources,)``.
-        line_of_resource: The line that sets each capacity, or -1 if none does, int64 of shape ``(resources,)``.
+        line_of_resource: The line that sets each capacity, or -1 if none does, int64 of
+            shape ``(resources,)``.
     """
 
     source: np.ndarray
@@ -71,9 +82,13 @@ class LinkTable:
         return len(self.source)
 
     def sum_by_resource(self, per_link: np.ndarray) -> np.ndarray:
-        """Sum a quantity of shape ``(links,)`` over the links that use each resource, giving the shape ``(resources,)``."""
+        """Sum a quantity of shape ``(links,)`` over the links that use each resource, giving the
+        shape ``(resources,)``.
+        """
         rows, columns = np.nonzero(self.resources != NO_RESOURCE)
-        return np.bincount(self.resources[rows, columns], per_link[rows], len(self.capacity_bytes_per_s))
+        return np.bincount(
+            self.resources[rows, columns], per_link[rows], len(self.capacity_bytes_per_s)
+        )
 
     @classmethod
     def between(
@@ -87,19 +102,23 @@ class LinkTable:
         places: np.ndarray | None = None,
         dedicated_nics: Mapping[int, float] | None = None,
     ) -> LinkTable:
-        """Create the table of the directed links from each worker in ``source`` to the corresponding worker in ``target``.
+        """Create the table of the directed links from each worker in ``source`` to the
+        corresponding worker in ``target``.
 
         Args:
             links: The cluster's link model, which gives the latencies and bandwidths.
-            source: The index of each link's sender, shape ``(links,)``. Servers are numbered after the workers.
+            source: The index of each link's sender, shape ``(links,)``. Servers are numbered
+                after the workers.
             target: The index of each link's receiver, shape ``(links,)``.
             message_bytes: The size of a message, either one number or one for each link.
             seed: The seed of the random latencies.
-            places: An array that locates each worker and server, which is needed only if there are servers. The link model knows
-                only workers, so ``places[k]`` is the index of a worker that stands in for worker or server k. The stand-in
-                determines the location and the capacity of the network interface (NIC).
-            dedicated_nics: A dict that gives some workers or servers a NIC of their own. It maps their indices to the capacities
-                in bytes per second. Such a NIC carries all messages of its owner, and replaces the NIC in the link model.
+            places: An array that locates each worker and server, which is needed only if there are
+                servers. The link model knows only workers, so ``places[k]`` is the index of a
+                worker that stands in for worker or server k. The stand-in determines the location
+                and the capacity of the network interface (NIC).
+            dedicated_nics: A dict that gives some workers or servers a NIC of their own. It maps
+                their indices to the capacities in bytes per second. Such a NIC carries all messages
+                of its owner, and replaces the NIC in the link model.
         """
         source = np.asarray(source, np.int64)
         target = np.asarray(target, np.int64)
@@ -112,7 +131,9 @@ class LinkTable:
         sender_nic = links.nic_of(source, origin)
         receiver_nic = links.nic_of(target, destination)
         # The columns are those of `resources`: the link, the sender's NIC and the receiver's NIC.
-        rates = np.stack([link_rates, links.nic_rates(origin)[0], links.nic_rates(destination)[1]], axis=1)
+        rates = np.stack(
+            [link_rates, links.nic_rates(origin)[0], links.nic_rates(destination)[1]], axis=1
+        )
         # Messages between the users of one NIC pass through their ports instead.
         is_local = sender_nic == receiver_nic
         rates[is_local, 1:] = links.port_rate()
@@ -128,7 +149,9 @@ class LinkTable:
         lines = np.broadcast_to(NO_RESOURCE, rates.shape)
         if links.shares_lines:
             # Empty messages cross no line.
-            rates, lines = _with_lines(links, origin, np.where(sizes > 0, destination, origin), rates)
+            rates, lines = _with_lines(
+                links, origin, np.where(sizes > 0, destination, origin), rates
+            )
 
         is_limited = np.isfinite(rates) & (sizes > 0)[:, None]
         resources, first_use = _number_resources(
@@ -149,9 +172,14 @@ class LinkTable:
 
     @classmethod
     def of_graph(
-        cls, links: LinkModel, topology: Topology | DirectedTopology, message_bytes: float, seed: int
+        cls,
+        links: LinkModel,
+        topology: Topology | DirectedTopology,
+        message_bytes: float,
+        seed: int,
     ) -> LinkTable:
-        """Create the table of the directed links along the edges of a graph, sorted by sender and then by receiver.
+        """Create the table of the directed links along the edges of a graph, sorted by sender and
+        then by receiver.
 
         Args:
             links: The cluster's link model, which gives the latencies and bandwidths.
@@ -170,7 +198,9 @@ def _clipped_ns(seconds: np.ndarray) -> np.ndarray:
 def _with_lines(
     links: LinkModel, source: np.ndarray, target: np.ndarray, rates: np.ndarray
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Extend rates of shape ``(links, 3)`` by the lines of each route, and also return the line that sets each rate."""
+    """Extend rates of shape ``(links, 3)`` by the lines of each route, and also return the line
+    that sets each rate.
+    """
     assert links.routing is not None
     capacities = links.routing.bytes_per_s
     rows, crossed = links.routing.routes(links.site_of(source), links.site_of(target)).nonzero()
@@ -189,7 +219,11 @@ def _with_lines(
 
 
 def _number_resources(
-    sender_nic: np.ndarray, receiver_nic: np.ndarray, lines: np.ndarray, is_limited: np.ndarray, duplex: str
+    sender_nic: np.ndarray,
+    receiver_nic: np.ndarray,
+    lines: np.ndarray,
+    is_limited: np.ndarray,
+    duplex: str,
 ) -> tuple[np.ndarray, np.ndarray]:
     """Return a link table's resources, and where each first occurs among the limited entries."""
     # The remainder modulo 4 distinguishes links, the two directions of NICs, and lines.
@@ -204,18 +238,25 @@ def _number_resources(
 
 
 class Link:
-    """One directed network link during a run, which draws the transmission time of each message and whether it is lost.
+    """One directed network link during a run, which draws the transmission time of each message and
+    whether it is lost.
 
-    The link's fixed properties, such as its sender, receiver and latency, come from one row of a :class:`LinkTable`.
+    The link's fixed properties, such as its sender, receiver and latency, come from one row of
+    a :class:`LinkTable`.
 
     Attributes:
         row: The index of that row.
-        is_limited: Whether the bandwidth is finite, either on the link itself or at a network interface at one of its ends.
-        can_contend: Whether messages on other links can slow this link down. If so, :attr:`Transport.sharing` simulates its
-            transmissions. Otherwise, its messages only wait for each other (see :meth:`enqueue`).
-        steady_transmission_ns: The transmission time without jitter and contention, in whole nanoseconds.
-        fixed_draw: The constant result of :meth:`draw` if the link has neither jitter nor losses, and otherwise None.
-        transmissions: The number of nonempty messages sent so far. It is counted only if ``is_limited`` is true.
+        is_limited: Whether the bandwidth is finite, either on the link itself or at a network
+            interface at one of its ends.
+        can_contend: Whether messages on other links can slow this link down. If so,
+            :attr:`Transport.sharing` simulates its transmissions. Otherwise, its messages only wait
+            for each other (see :meth:`enqueue`).
+        steady_transmission_ns: The transmission time without jitter and contention, in
+            whole nanoseconds.
+        fixed_draw: The constant result of :meth:`draw` if the link has neither jitter nor losses,
+            and otherwise None.
+        transmissions: The number of nonempty messages sent so far. It is counted only if
+            ``is_limited`` is true.
     """
 
     __slots__ = (
@@ -262,7 +303,9 @@ class Link:
         self.fixed_draw = None if is_random else (self.steady_transmission_ns, False)
 
     def draw(self) -> tuple[int, bool]:
-        """Draw the next message's transmission time in ns without contention, and whether it is lost."""
+        """Draw the next message's transmission time in ns without contention, and
+        whether it is lost.
+        """
         if self.fixed_draw is not None:
             return self.fixed_draw
         links = self._cluster.links
@@ -285,7 +328,9 @@ class Link:
         return self.message_bytes * transmission_ns / self.transmission_ns
 
     def enqueue(self, now_ns: int, transmission_ns: int) -> int:
-        """Queue a message on a link that cannot contend, and return when its transmission begins."""
+        """Queue a message on a link that cannot contend, and return when its
+        transmission begins.
+        """
         begin_ns = self._free_ns if self._free_ns > now_ns else now_ns
         self._free_ns = begin_ns + transmission_ns
         return begin_ns
@@ -309,7 +354,10 @@ class Transport:
         self._limited: dict[int, Link] = {}
 
     def open(self, source: int, target: int, channel: int = 0) -> Link | None:
-        """Return the link from ``source`` to ``target``, or None. ``channel`` selects a parallel one."""
+        """Return the link from ``source`` to ``target``, or None.
+
+        ``channel`` selects a parallel one.
+        """
         key = source << 32 | target
         place = int(self._keys.searchsorted(key)) + channel
         if place >= len(self._keys) or self._keys[place] != key:
@@ -326,7 +374,9 @@ class Transport:
         return link
 
     def message_counts(self, now_ns: int) -> tuple[np.ndarray, np.ndarray]:
-        """Return each link's numbers of sent and of unfinished messages, or 0 if it is unlimited."""
+        """Return each link's numbers of sent and of unfinished messages, or 0 if
+        it is unlimited.
+        """
         sent, queued = np.zeros((2, len(self.table)))
         rows = list(self._limited)
         links = self._limited.values()
@@ -341,34 +391,47 @@ class Transport:
 def finish_times_ns(
     table: LinkTable, links: ArrayLike, start_ns: ArrayLike = 0, size_bytes: ArrayLike | None = None
 ) -> np.ndarray:
-    """Return the time at which each of several messages has been fully transmitted, given that they share links and NICs.
+    """Return the time at which each of several messages has been fully transmitted, given that they
+    share links and NICs.
 
     The times do not include latency. To get the arrival times, add ``table.latency_ns[links]``.
 
-    Messages on the same link are transmitted in the order of their start times. Ties are broken by their order in ``links``.
+    Messages on the same link are transmitted in the order of their start times. Ties are broken by
+    their order in ``links``.
 
     Args:
         table: The table of the links, with their capacities and those of their NICs.
-        links: The index in ``table`` of each message's link, shape ``(messages,)``. Several messages may use the same link.
-        start_ns: The time at which each message is handed to its link, either one integer or one for each message.
-        size_bytes: The size of the messages, either one number or one for each. The default is ``table.message_bytes[links]``.
+        links: The index in ``table`` of each message's link, shape ``(messages,)``. Several
+            messages may use the same link.
+        start_ns: The time at which each message is handed to its link, either one integer or one
+            for each message.
+        size_bytes: The size of the messages, either one number or one for each. The default
+            is ``table.message_bytes[links]``.
 
     Returns:
-        The times in nanoseconds, as int64 of shape ``(messages,)``. They are clipped to the simulator's limit of 146 years.
+        The times in nanoseconds, as int64 of shape ``(messages,)``. They are clipped to the
+        simulator's limit of 146 years.
     """
     links = np.asarray(links, np.int64)
     start_ns = np.broadcast_to(np.asarray(start_ns, np.int64), links.shape)
-    sizes = np.broadcast_to(table.message_bytes[links] if size_bytes is None else size_bytes, links.shape)
-    used_links, link_of_message, messages_per_link = np.unique(links, return_inverse=True, return_counts=True)
+    sizes = np.broadcast_to(
+        table.message_bytes[links] if size_bytes is None else size_bytes, links.shape
+    )
+    used_links, link_of_message, messages_per_link = np.unique(
+        links, return_inverse=True, return_counts=True
+    )
     resources = table.resources[used_links]
     capacities = table.capacity_bytes_per_s
     alone_ns = 1e9 / uncontended_bytes_per_s(resources, capacities)[link_of_message] * sizes
     finish_ns = start_ns + np.rint(np.minimum(alone_ns, LONGEST_NS - start_ns)).astype(np.int64)
 
-    # Only messages that compete for a NIC or share a link need a simulation, in the order of their starts.
+    # Only messages that compete for a NIC or share a link need a simulation, in the order
+    # of their starts.
     sharing = FairSharing(resources, capacities)
     interacting = np.flatnonzero((sharing.can_contend | (messages_per_link > 1))[link_of_message])
     order = interacting[np.argsort(start_ns[interacting], kind="stable")]
-    finished, ends_ns, _ = sharing.advance(link_of_message[order], sizes[order], order, start_ns[order]).T
+    finished, ends_ns, _ = sharing.advance(
+        link_of_message[order], sizes[order], order, start_ns[order]
+    ).T
     finish_ns[finished] = ends_ns
     return np.minimum(finish_ns, LONGEST_NS)

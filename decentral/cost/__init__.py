@@ -1,8 +1,9 @@
 """Estimates of the step time, memory, energy and price of training on a real cluster.
 
-Use :func:`compare_methods` for the table of ``decentral cost``, and :func:`price` for one method. Both simulate
-the events that a run would execute. :func:`estimate` gives one synchronous step in closed form, without JAX.
-:func:`plan` converts the throughputs to the hours until a loss is reached.
+Use :func:`compare_methods` for the table of ``decentral cost``, and :func:`price` for one method.
+Both simulate the events that a run would execute. :func:`estimate` gives one synchronous step in
+closed form, without JAX. :func:`plan` converts the throughputs to the hours until a
+loss is reached.
 """
 
 import lazy_loader

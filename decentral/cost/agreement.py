@@ -10,8 +10,11 @@ from decentral.cost.throughput import Rates
 from decentral.protocol import Environment
 
 
-def gradients_to_agree(algorithm: Algorithm, environment: Environment, rates: Rates) -> float | None:
-    """Return the gradients per worker in which averaging divides the consensus distance by e, or None if that is not known.
+def gradients_to_agree(
+    algorithm: Algorithm, environment: Environment, rates: Rates
+) -> float | None:
+    """Return the gradients per worker in which averaging divides the consensus distance by e, or
+    None if that is not known.
 
     A method that averages all workers at once needs its period.
     """

@@ -1,7 +1,8 @@
 """The inverse question of ``decentral cost``: how much bandwidth does each method need?
 
-The *bandwidth* is the one-way rate of every line. Without lines, it is that of every node, or else of every worker. It replaces
-all other limits on the rate between them, except a TCP window. Latencies and the links within a node stay as they are.
+The *bandwidth* is the one-way rate of every line. Without lines, it is that of every node, or else
+of every worker. It replaces all other limits on the rate between them, except a TCP window.
+Latencies and the links within a node stay as they are.
 """
 
 from __future__ import annotations
@@ -24,7 +25,9 @@ BYTES_PER_S = tuple(10 ** (exponent / 2) / 8 for exponent in range(26, 7, -1))
 LOWEST_UTILIZATION = 0.05
 """The utilization below which a curve ends."""
 BISECTIONS = 6
-"""The number of times that the interval between two points of a curve is halved, which leaves 2%."""
+"""The number of times that the interval between two points of a curve is halved,
+which leaves 2%.
+"""
 _OTHER_LIMITS = ("bandwidth", "up", "down", "inter", "site_nic", "bus")
 
 
@@ -32,8 +35,9 @@ _OTHER_LIMITS = ("bandwidth", "up", "down", "inter", "site_nic", "bus")
 def needed_bandwidth(report: CostReport, target: float) -> Section:
     """Find the bandwidth at which each method reaches a utilization, at its number of workers.
 
-    The utilization is the share of the time that a method would compute if it kept its batch and made all its
-    exchanges. ACCO and asynchronous gossip, which give those up instead of waiting, thus compare with the others.
+    The utilization is the share of the time that a method would compute if it kept its batch and
+    made all its exchanges. ACCO and asynchronous gossip, which give those up instead of waiting,
+    thus compare with the others.
     """
     target = check_number("--utilization", target, LOWEST_UTILIZATION, 0.999)
     rows = {}
@@ -57,8 +61,9 @@ def needed_bandwidth(report: CostReport, target: float) -> Section:
         }
     part = "line" if report.methods.cluster.base.links.shares_lines else "node"
     title = (
-        f"The one-way bandwidth per {part} at which workers compute {target:.3g} of the time, if they keep their batch "
-        "and make all their exchanges. It is 0 if they do not use the network:"
+        f"The one-way bandwidth per {part} at which workers compute {target:.3g} of the time, if "
+        "they keep their batch and make all their exchanges. It is 0 if they do not "
+        "use the network:"
     )
     return Section(title, rows, values)
 
@@ -94,8 +99,12 @@ def _with_bandwidth(methods: Methods, bytes_per_s: float) -> Methods:
     return methods.with_cluster(base=base)
 
 
-def _crossing(utilization: Callable[[float], float], descending: list[float], target: float) -> float | None:
-    """Return the lowest bandwidth above which the target is met, 0 if it always is, or None if it never is."""
+def _crossing(
+    utilization: Callable[[float], float], descending: list[float], target: float
+) -> float | None:
+    """Return the lowest bandwidth above which the target is met, 0 if it always is, or
+    None if it never is.
+    """
     high = None
     for low in descending:
         if utilization(low) < target:

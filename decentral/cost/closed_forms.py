@@ -1,4 +1,7 @@
-"""The names of ``decentral.workload`` that users find in ``decentral.cost``. None of them needs JAX."""
+"""The names of ``decentral.workload`` that users find in ``decentral.cost``.
+
+None of them needs JAX.
+"""
 
 from decentral.workload.config import model_from as model_from
 from decentral.workload.models import LatentAttention as LatentAttention

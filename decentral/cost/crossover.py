@@ -17,7 +17,9 @@ from decentral.errors import Conflict
 SIZES = (3e9, 10e9, 30e9, 70e9, 175e9, 400e9, 1000e9)
 """The numbers of parameters that are priced, which lie within those of the validation."""
 BYTES_PER_PARAMETER = 64
-"""The memory that a cluster of nodes gets for a model, which is four times that of its training state."""
+"""The memory that a cluster of nodes gets for a model, which is four times that of
+its training state.
+"""
 ALGORITHMS = (
     {"kind": "all_reduce"},
     {"kind": "sgd", "name": "gpu", "feedback": {"kind": "dfa", "matrix": "shared_slice"}},
@@ -27,14 +29,20 @@ ALGORITHMS = (
 
 @explained_wait("Pricing models of several sizes.")
 def crossover(source: Source, overrides: Sequence[str]) -> Section:
-    """Compare the time and energy per token of DFA with those of backpropagation, for transformers of all ``SIZES``.
+    """Compare the time and energy per token of DFA with those of backpropagation, for transformers
+    of all ``SIZES``.
 
-    They keep the vocabulary and the sequence length of the cluster's model. A cluster of nodes grows with them.
+    They keep the vocabulary and the sequence length of the cluster's model. A cluster of nodes
+    grows with them.
     """
     tables = spec_tables(source) | {"algorithm": list(ALGORITHMS)}
     methods = Methods.read(tables, overrides, default_model="3b")
-    if not (methods.cluster.optical_units or any(site.optical_units for site in methods.cluster.sites)):
-        raise Conflict("cluster.optical_units", "There is no OPU. Describe one, or use the cluster opu_rack.")
+    if not (
+        methods.cluster.optical_units or any(site.optical_units for site in methods.cluster.sites)
+    ):
+        raise Conflict(
+            "cluster.optical_units", "There is no OPU. Describe one, or use the cluster opu_rack."
+        )
     rows = {}
     points = []
     caveats = []
@@ -74,12 +82,16 @@ def crossover(source: Source, overrides: Sequence[str]) -> Section:
             findings.append(f"in {quantity} {size_text}")
     if len({row["OPUs"] for row in rows.values()}) < len({row["GPUs"] for row in rows.values()}):
         caveats.append(
-            "The OPUs do not grow with the cluster. To add them, set optical_units.devices_per_unit."
+            "The OPUs do not grow with the cluster. To add them, "
+            "set optical_units.devices_per_unit."
         )
     notes = [
         f"DFA with OPUs beats backpropagation {', and '.join(findings)}, {_against_gpus(points)}.",
         *caveats,
-        "DFA's higher loss is not counted. Waiting GPUs draw power. The OPU is modeled, not measured.",
+        (
+            "DFA's higher loss is not counted. Waiting GPUs draw power. The OPU is "
+            "modeled, not measured."
+        ),
     ]
     title = (
         f"Backpropagation on {device_name} ({methods.cluster.name}), and relative to it, direct "
@@ -89,7 +101,9 @@ def crossover(source: Source, overrides: Sequence[str]) -> Section:
 
 
 def _against_gpus(points: Sequence[dict[str, float]]) -> str:
-    """Say where the OPUs themselves gain something, as opposed to DFA, by more than the table's last digit."""
+    """Say where the OPUs themselves gain something, as opposed to DFA, by more than the
+    table's last digit.
+    """
     gains = []
     for quantity in ("time", "energy"):
         sizes = [
@@ -126,7 +140,9 @@ def _with_size(methods: Methods, parameters: float) -> Methods:
 
 
 def _ratios(prices: dict[str, Any]) -> dict[str, float]:
-    """Return the time and, if the power is known, the energy per token of DFA over those of backpropagation."""
+    """Return the time and, if the power is known, the energy per token of DFA over those
+    of backpropagation.
+    """
     reference = prices["all_reduce"]
     ratios = {}
     for name, place in (("opu", "with OPU"), ("gpu", "on GPU")):
@@ -140,7 +156,9 @@ def _ratios(prices: dict[str, Any]) -> dict[str, float]:
 
 
 def _break_even_size(points: Sequence[dict[str, float]], key: str) -> float | None:
-    """Interpolate on logarithmic axes the size from which a ratio stays below 1, or return None if it does not."""
+    """Interpolate on logarithmic axes the size from which a ratio stays below 1, or return
+    None if it does not.
+    """
     log_sizes, log_ratios = np.log([(point["parameters"], point[key]) for point in points]).T
     if log_ratios[-1] >= 0:
         return None

@@ -1,7 +1,7 @@
 """The time that a training job loses to failures and checkpoints.
 
-The failures of each worker form a Poisson process with a mean time between failures of ``worker_mtbf_s`` seconds. All functions
-broadcast over arrays.
+The failures of each worker form a Poisson process with a mean time between failures of
+``worker_mtbf_s`` seconds. All functions broadcast over arrays.
 """
 
 from __future__ import annotations
@@ -16,11 +16,13 @@ CHECKPOINT_BYTES = 14
 """The size of a checkpoint in bytes per parameter: 2 for the parameter and 12 for Adam's state."""
 
 
-def checkpoint_interval_s(checkpoint_s: ArrayLike, worker_mtbf_s: ArrayLike, n: ArrayLike) -> np.ndarray:
+def checkpoint_interval_s(
+    checkpoint_s: ArrayLike, worker_mtbf_s: ArrayLike, n: ArrayLike
+) -> np.ndarray:
     """Return the optimal seconds of work between two checkpoints of a job with ``n`` workers.
 
-    This is the leading-order result for short checkpoints (Young 1974, Daly 2006). It is checked against the
-    third-party ``scr_ckpt_interval.py`` of https://github.com/LLNL/scr.
+    This is the leading-order result for short checkpoints (Young 1974, Daly 2006). It is checked
+    against the third-party ``scr_ckpt_interval.py`` of https://github.com/LLNL/scr.
     """
     checkpoint_s = check_numbers("checkpoint_s", checkpoint_s, 0)
     return np.sqrt(2 * checkpoint_s * _job_mtbf_s(worker_mtbf_s, n))
@@ -35,8 +37,9 @@ def synchronous_goodput(
 ) -> np.ndarray:
     """Return the share of useful time of a job that restarts from a checkpoint after a failure.
 
-    The formula is exact for memoryless failures, including those during a restart (Daly 2006; not checked
-    against the paper). ``interval_s`` is the useful work between checkpoints, and is optimal by default.
+    The formula is exact for memoryless failures, including those during a restart (Daly 2006; not
+    checked against the paper). ``interval_s`` is the useful work between checkpoints, and is
+    optimal by default.
     """
     mtbf_s = _job_mtbf_s(worker_mtbf_s, n)
     checkpoint_s = check_numbers("checkpoint_s", checkpoint_s, 0, above=interval_s is None)
@@ -46,7 +49,10 @@ def synchronous_goodput(
     interval_s = check_numbers("interval_s", interval_s, 0, above=True)
     with np.errstate(over="ignore"):  # A job that makes no progress has a goodput of 0.
         return (
-            interval_s / mtbf_s / np.exp(restart_s / mtbf_s) / np.expm1((interval_s + checkpoint_s) / mtbf_s)
+            interval_s
+            / mtbf_s
+            / np.exp(restart_s / mtbf_s)
+            / np.expm1((interval_s + checkpoint_s) / mtbf_s)
         )
 
 
@@ -68,7 +74,9 @@ def checkpoint_s(
 
 
 def restart_goodput(cluster: Cluster, parameters: float) -> float:
-    """Return the share of useful time under a cluster's ``failures``, with checkpoints of ``parameters``."""
+    """Return the share of useful time under a cluster's ``failures``, with checkpoints
+    of ``parameters``.
+    """
     failures = cluster.workload and cluster.workload.failures
     if not failures or not cluster.hardware:
         return 1.0
@@ -80,7 +88,9 @@ def restart_goodput(cluster: Cluster, parameters: float) -> float:
     )
     devices = sum(worker.devices for worker in cluster.hardware)
     return float(
-        synchronous_goodput(np.maximum(saving_s, 1.0), failures.restart_s, failures.device_mtbf_s, devices)
+        synchronous_goodput(
+            np.maximum(saving_s, 1.0), failures.restart_s, failures.device_mtbf_s, devices
+        )
     )
 
 

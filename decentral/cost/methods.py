@@ -1,7 +1,8 @@
-"""The methods of a spec on its cluster, each with a number of workers for which it fits into memory.
+"""The methods of a spec on its cluster, each with a number of workers for which it
+fits into memory.
 
-To *price* a method is to estimate its step time and traffic. The devices are fixed, so fewer workers are
-larger workers, with more memory each.
+To *price* a method is to estimate its step time and traffic. The devices are fixed, so fewer
+workers are larger workers, with more memory each.
 """
 
 from __future__ import annotations
@@ -47,7 +48,10 @@ DEFAULT_METHODS = ("all_reduce", "a2cid2", "acco", "diloco")
 
 
 def spec_tables(source: Source, algorithms: Sequence[str] = ()) -> dict[str, Any]:
-    """Read a spec, or make one for a cluster. ``algorithms`` selects tables by name and adds other kinds."""
+    """Read a spec, or make one for a cluster.
+
+    ``algorithms`` selects tables by name and adds other kinds.
+    """
     if isinstance(source, Mapping):
         tables = {"name": "spec"} | read_tables(source)
     elif isinstance(source, nx.Graph) or is_graph(source):
@@ -82,9 +86,14 @@ class Methods:
 
     @classmethod
     def read(
-        cls, tables: Mapping[str, Any], overrides: Sequence[str] = (), default_model: str | None = None
+        cls,
+        tables: Mapping[str, Any],
+        overrides: Sequence[str] = (),
+        default_model: str | None = None,
     ) -> Methods:
-        """Apply overrides of the form ``"key=value"`` to the tables of a spec, and validate them."""
+        """Apply overrides of the form ``"key=value"`` to the tables of a spec,
+        and validate them.
+        """
         defaults = {"algorithm": [{"kind": kind} for kind in DEFAULT_METHODS]}
         tables = with_embedded_graphs(read_tables(defaults | dict(tables), overrides=overrides))
         spec = validate(tables, str(tables["name"]), is_partial=True)
@@ -96,18 +105,23 @@ class Methods:
         if job.model is None and default_model:
             return cls.read(changed(tables, {"cluster.model": default_model}))
         if job.model is None and spec.problem is None:
-            raise Conflict("cluster.model", "There is no model to price. Name one, as in --model 7b.")
+            raise Conflict(
+                "cluster.model", "There is no model to price. Name one, as in --model 7b."
+            )
         if not cluster.derives_times:
             raise Conflict(
                 "cluster.hardware",
-                "Tokens/s and MFU need real devices instead of a compute time. Name a cluster of 'decentral list "
-                "networks', or name a model and a device, as in --model 1b --set cluster.hardware.device=H100-SXM5.",
+                "Tokens/s and MFU need real devices instead of a compute time. Name a cluster of "
+                "'decentral list networks', or name a model and a device, as in --model 1b "
+                "--set cluster.hardware.device=H100-SXM5.",
             )
         # The cluster sets a batch but no model, so the model is taken from the spec's problem.
         if job.model is None and (job.batch or job.global_batch):
             # Only the model is needed, so one worker stands in for a missing topology.
             with within_call(), precision(spec.dtype == "float64"):
-                model = workload_of(spec.problem_of(spec.seed, 1 if spec.topology is None else None))
+                model = workload_of(
+                    spec.problem_of(spec.seed, 1 if spec.topology is None else None)
+                )
             cluster = dataclasses.replace(cluster, job=dataclasses.replace(job, model=model))
         return cls(tables, spec, cluster)
 
@@ -140,8 +154,19 @@ class Methods:
     def keys_between_workers(self) -> list[str]:
         """The given settings of messages that the layout within a worker does not model."""
         links = self.cluster.base.links
-        names = ("tcp_window_bytes", "host_s_per_byte", "host_s_per_message", "duplex", "jitter", "handshake")
-        keys = [f"cluster.links.{name}" for name in names if getattr(links, name) != getattr(Links, name)]
+        names = (
+            "tcp_window_bytes",
+            "host_s_per_byte",
+            "host_s_per_message",
+            "duplex",
+            "jitter",
+            "handshake",
+        )
+        keys = [
+            f"cluster.links.{name}"
+            for name in names
+            if getattr(links, name) != getattr(Links, name)
+        ]
         if self.cluster.job.message_bits not in (None, self.cluster.job.value_bits):
             keys.append("cluster.message_bits")
         return keys
@@ -169,9 +194,12 @@ class Methods:
         # The problem of a pipeline determines its stages, even if another model is priced.
         algorithm: Any = spec.algorithms[name]
         is_pipeline = isinstance(algorithm, StageAlgorithm)
-        if is_pipeline:  # Only the table shows whether the user has chosen the number of micro-batches.
+        if is_pipeline:
+            # Only the table shows whether the user has chosen the number of micro-batches.
             table = self.table_of(name)
-            algorithm = {key: table[key] for key in ("kind", *settings_of(algorithm)) if key in table}
+            algorithm = {
+                key: table[key] for key in ("kind", *settings_of(algorithm)) if key in table
+            }
         needs_problem = self.cluster.job.model is None or (is_pipeline and "problem" in self.tables)
         # The step sizes of these methods are checked against the problem's curvature.
         needs_problem |= isinstance(algorithm, Accelerated) and "problem" in self.tables
@@ -205,11 +233,15 @@ class Methods:
         return max(fitting, key=tokens_per_s)
 
     def with_baseline(self) -> tuple[Methods, dict[str, Price | InvalidInput]]:
-        """Return the methods and their prices, with the best site alone if that beats all-reduce over all sites."""
+        """Return the methods and their prices, with the best site alone if that beats
+        all-reduce over all sites.
+        """
         prices = self.prices()
         with contextlib.suppress(InvalidInput):
             alone = self._best_site_alone()
-            everywhere = prices.get("all_reduce") or self._only_all_reduce().best_price("all_reduce")
+            everywhere = prices.get("all_reduce") or self._only_all_reduce().best_price(
+                "all_reduce"
+            )
             if not isinstance(everywhere, Price) or tokens_per_s(alone) > tokens_per_s(everywhere):
                 return self._with_site_alone(), prices | {ALONE: alone}
         return self, prices
@@ -228,11 +260,15 @@ class Methods:
 
     def _only_all_reduce(self) -> Methods:
         """Return plain all-reduce on the same cluster."""
-        tables = {key: table for key, table in self.tables.items() if key not in ("protocol", "tune")}
+        tables = {
+            key: table for key, table in self.tables.items() if key not in ("protocol", "tune")
+        }
         return self.read(tables | {"algorithm": [{"kind": "all_reduce"}]})
 
     def worker_counts(self, name: str) -> list[int]:
-        """List the numbers of workers that an algorithm can have, from the most to the least preferred."""
+        """List the numbers of workers that an algorithm can have, from the most to the
+        least preferred.
+        """
         if name == ALONE:
             return [1]
         if self.workers is not None:
@@ -246,17 +282,22 @@ class Methods:
         return [*fewer, *single, *more] or counts
 
     def _is_same_with_one_worker(self, name: str, workers: int) -> bool:
-        """Return whether one worker with all devices can stand in for ``workers`` workers of an algorithm.
+        """Return whether one worker with all devices can stand in for ``workers`` workers
+        of an algorithm.
 
-        A worker's devices run a plain all-reduce, without faults, unequal speeds or special message settings.
+        A worker's devices run a plain all-reduce, without faults, unequal speeds or special
+        message settings.
         """
         base = self.cluster.base
-        is_uniform = base.faults == Faults() and self.cluster.outage_trace is None and not base.unequal
+        is_uniform = (
+            base.faults == Faults() and self.cluster.outage_trace is None and not base.unequal
+        )
         is_plain_all_reduce = self.spec.protocol_of(name, workers, None) == AllReduce()
         return is_uniform and is_plain_all_reduce and not self.keys_between_workers
 
     def best_price(self, name: str) -> Price | InvalidInput:
-        """Price an algorithm with the most preferred number of workers that fits, or return why it cannot run.
+        """Price an algorithm with the most preferred number of workers that fits, or return
+        why it cannot run.
 
         A single worker also competes for methods whose updates it leaves unchanged (all-reduce).
         """
@@ -272,15 +313,19 @@ class Methods:
             except TooLarge as error:  # More workers would have even less memory each.
                 too_many = workers
                 errors.insert(0, error)
-            except InvalidInput as error:  # The batch, a fixed layout or the graph may suit another number.
+            except InvalidInput as error:
+                # The batch, a fixed layout or the graph may suit another number.
                 errors.append(error)
         if not prices:  # More memory would not help against a limit of the OPUs.
-            return next((error for error in errors if error.name == "cluster.optical_units"), errors[0])
+            return next(
+                (error for error in errors if error.name == "cluster.optical_units"), errors[0]
+            )
         fitting = [result for result in prices if on_devices(result)[0].memory.fits]
         return max(fitting or prices[:1], key=tokens_per_s)
 
     def prices(self) -> dict[str, Price | InvalidInput]:
-        """Price every algorithm, and issue the warnings about the cluster that apply to all of them.
+        """Price every algorithm, and issue the warnings about the cluster that
+        apply to all of them.
 
         Raises:
             InvalidInput: No algorithm can run, for a reason other than memory.
@@ -308,6 +353,8 @@ def on_devices(result: Price) -> tuple[WorkerStep, Performance]:
 
 
 def tokens_per_s(result: Price) -> float:
-    """Return the tokens per second of a method on real devices, or the samples if the model has no tokens."""
+    """Return the tokens per second of a method on real devices, or the samples if the
+    model has no tokens.
+    """
     _, achieved = on_devices(result)
     return achieved.tokens_per_s or achieved.samples_per_s

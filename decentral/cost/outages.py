@@ -1,4 +1,6 @@
-"""The rescaling of faults in time, so that a short simulation can measure their effect on throughput."""
+"""The rescaling of faults in time, so that a short simulation can measure their
+effect on throughput.
+"""
 
 from __future__ import annotations
 
@@ -9,15 +11,24 @@ from typing import NamedTuple
 from decentral.cluster import Faults
 
 ROUNDS_UP = 100
-"""The shortest mean uptime after rescaling, in rounds. An outage wastes one round, so the bias is 1%."""
+"""The shortest mean uptime after rescaling, in rounds.
+
+An outage wastes one round, so the bias is 1%.
+"""
 ROUNDS_DOWN = 8
 """The shortest mean downtime after rescaling, in rounds."""
 OUTAGES = 400
-"""The number of random outages that a throughput simulation should contain. Outages are rescaled in time to reach it."""
+"""The number of random outages that a throughput simulation should contain.
+
+Outages are rescaled in time to reach it.
+"""
 
 
 class RescaledFaults(NamedTuple):
-    """Faults that were sped up by ``factor``. The scheduled ones cover ``span_s``, which is 0 without any."""
+    """Faults that were sped up by ``factor``.
+
+    The scheduled ones cover ``span_s``, which is 0 without any.
+    """
 
     faults: Faults
     factor: float
@@ -49,27 +60,31 @@ def rescale_faults(
 ) -> RescaledFaults:
     """Make outages shorter and more frequent, so that ``horizon_s`` contains enough of them.
 
-    The share of downtime stays the same, and so does the throughput as long as an outage lasts many rounds.
-    ``round_s`` is the time between two messages of one of the ``n`` workers, and ``has_barriers`` says whether
-    they wait for each other.
+    The share of downtime stays the same, and so does the throughput as long as an outage lasts many
+    rounds. ``round_s`` is the time between two messages of one of the ``n`` workers, and
+    ``has_barriers`` says whether they wait for each other.
     """
     scheduled_span_s = _span_s(faults)
     notes = []
     if scheduled_span_s:
-        # Faults with fixed times are compressed toward the horizon, as far as the limit below allows.
+        # Faults with fixed times are compressed toward the horizon, as far as the
+        # limit below allows.
         speedup = scheduled_span_s / horizon_s
         notes.append(
-            f"The step time is the mean over the {scheduled_span_s:.6g} s that the scheduled faults cover."
+            f"The step time is the mean over the {scheduled_span_s:.6g} s that the "
+            "scheduled faults cover."
         )
     else:
         # The horizon should be 20 times as long as a random outage.
         speedup = 20 * faults.down_s / horizon_s
-        # With barriers, it should also contain OUTAGES of them. Without barriers, an outage shifts a worker's
-        # timing against the others for good, so more frequent outages would change the result.
+        # With barriers, it should also contain OUTAGES of them. Without barriers, an outage shifts
+        # a worker's timing against the others for good, so more frequent outages would
+        # change the result.
         if has_barriers and faults.down_s:
             crash_cycle_s = faults.crash_every_s + faults.down_s
             speedup = max(OUTAGES * crash_cycle_s / (n * horizon_s), speedup)
-        # An outage must still last ROUNDS_DOWN rounds, and the time between two of them ROUNDS_UP rounds.
+        # An outage must still last ROUNDS_DOWN rounds, and the time between two of them
+        # ROUNDS_UP rounds.
         speedup = min(speedup, faults.down_s / (ROUNDS_DOWN * round_s))
     speedup = min(speedup, mean_uptime_s(faults, n) / (ROUNDS_UP * round_s))
     if speedup <= 1:
@@ -84,6 +99,7 @@ def rescale_faults(
         ),
     )
     notes.append(
-        f"Outages were simulated {speedup:.3g} times as short and as frequent, which adds at most about 1%."
+        f"Outages were simulated {speedup:.3g} times as short and as frequent, which adds "
+        "at most about 1%."
     )
     return RescaledFaults(compressed_faults, speedup, scheduled_span_s / speedup, notes)

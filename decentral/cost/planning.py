@@ -1,4 +1,6 @@
-"""The hours in which each method reaches a loss, from its simulated throughput and from published evidence."""
+"""The hours in which each method reaches a loss, from its simulated throughput and from
+published evidence.
+"""
 
 from __future__ import annotations
 
@@ -34,9 +36,14 @@ from decentral.errors import Conflict, check_choice, check_number, checks_keywor
 DEFAULT_METHODS = ("all_reduce", "acco", "diloco", "muloco", "gossip", "a2cid2")
 """The methods that are compared if neither the user nor the spec names any."""
 SYNCHRONOUS = ("all_reduce", "acco", "gpipe", "1f1b")
-"""The methods that need the tokens of all-reduce at the same batch. ACCO's paper reports the same loss curves."""
+"""The methods that need the tokens of all-reduce at the same batch.
+
+ACCO's paper reports the same loss curves.
+"""
 SMALLEST_GAIN = 1.02
-"""The gain for which the search for a batch goes on, because simulated throughputs are accurate to about 2%."""
+"""The gain for which the search for a batch goes on, because simulated throughputs are
+accurate to about 2%.
+"""
 GIVEN_SOURCE = "your measurement"
 _NEUTRAL_KEYS = {"name", "kind", "local_steps", "accumulate"}
 _SHOWN_COLUMNS = (
@@ -56,8 +63,9 @@ class Forecast:
     Attributes:
         price: The throughput, at the chosen batch and number of workers.
         factor: The method's tokens over those of all-reduce, or None if it is not known.
-        batch_factors: The further factor on the tokens that the batch causes, shape ``(2, 2)``. Each row is one
-            law of the critical batch size, with the low and the high end of the range.
+        batch_factors: The further factor on the tokens that the batch causes, shape ``(2, 2)``.
+            Each row is one law of the critical batch size, with the low and the high
+            end of the range.
         plain_hours: The time for the tokens of the plan, without either factor.
     """
 
@@ -73,7 +81,9 @@ class Forecast:
         return self.plain_hours * self.batch_factors * ends
 
     def beats(self, other: Forecast) -> bool:
-        """Return whether both factors are known, and this method is faster over their whole ranges."""
+        """Return whether both factors are known, and this method is faster over
+        their whole ranges.
+        """
         is_known = self.factor is not None and other.factor is not None
         return is_known and bool(np.all(tie_ratio() * self.hours[:, 1] < other.hours[:, 0]))
 
@@ -92,27 +102,34 @@ def plan(
     overrides: Sequence[str] = (),
     factors: Mapping[str, float | Sequence[float]] | None = None,
 ) -> Plan:
-    """Estimate the hours in which methods reach the same loss on a cluster, as ``decentral plan`` does.
+    """Estimate the hours in which methods reach the same loss on a cluster, as
+    ``decentral plan`` does.
 
-    The loss is the one that all-reduce with AdamW reaches on ``cluster.tokens`` tokens at its best batch size.
-    The default is 20 tokens per parameter. Unless the spec fixes them, each method gets the batch, and DiLoCo and
-    MuLoCo the number of replicas, with the shortest time at the pessimistic end of the range. No model is trained.
+    The loss is the one that all-reduce with AdamW reaches on ``cluster.tokens`` tokens at its best
+    batch size. The default is 20 tokens per parameter. Unless the spec fixes them, each method gets
+    the batch, and DiLoCo and MuLoCo the number of replicas, with the shortest time at the
+    pessimistic end of the range. No model is trained.
 
     Args:
-        source: The name, path or contents of a spec, a graph or its file, or the name or path of a cluster.
-        algorithms: Names of the spec's algorithms, or other kinds. The default is those of the spec, or else
-            all-reduce, ACCO, DiLoCo, MuLoCo, gossip and A2CiD2. DiLoCo and MuLoCo default to 30 local steps.
+        source: The name, path or contents of a spec, a graph or its file, or the name or
+            path of a cluster.
+        algorithms: Names of the spec's algorithms, or other kinds. The default is those of the
+            spec, or else all-reduce, ACCO, DiLoCo, MuLoCo, gossip and A2CiD2. DiLoCo and MuLoCo
+            default to 30 local steps.
         overrides: Strings such as ``"cluster.model=7b"``, with the values in TOML syntax.
-        factors: Your own measurements, by the name of the method: the tokens that it needs over those of
-            all-reduce at the same batch, as a number or a range ``(low, high)``.
+        factors: Your own measurements, by the name of the method: the tokens that it needs over
+            those of all-reduce at the same batch, as a number or a range ``(low, high)``.
 
     Returns:
         The forecasts and the winner. Print them to get the table.
 
     Raises:
-        InvalidInput: The spec or a factor is invalid, the length of the training is unknown, or no method can run.
+        InvalidInput: The spec or a factor is invalid, the length of the training is unknown, or
+            no method can run.
     """
-    tables = {"algorithm": [{"kind": kind} for kind in DEFAULT_METHODS]} | spec_tables(source, algorithms)
+    tables = {"algorithm": [{"kind": kind} for kind in DEFAULT_METHODS]} | spec_tables(
+        source, algorithms
+    )
     published_steps = {"local_steps": evidence.PUBLISHED_LOCAL_STEPS}
     tables["algorithm"] = [
         published_steps | table if table.get("kind") in evidence.LOSSES else table
@@ -123,21 +140,28 @@ def plan(
     is_language_model = job.model is not None and bool(job.model.tokens_per_sample)
     if not (job.tokens or is_language_model):
         raise Conflict(
-            "cluster.tokens", "Set this key to the samples or tokens that all-reduce needs for the training."
+            "cluster.tokens",
+            "Set this key to the samples or tokens that all-reduce needs for the training.",
         )
     measured = {
         check_choice("--factor", name, methods.spec.algorithm_names()): _measured_factor(factor)
         for name, factor in (factors or {}).items()
     }
-    tokens = job.tokens or evidence.TOKENS_PER_PARAMETER * float(methods.cluster.job.model.active_parameters)
+    tokens = job.tokens or evidence.TOKENS_PER_PARAMETER * float(
+        methods.cluster.job.model.active_parameters
+    )
     methods, results = methods.with_baseline()
     search = _Search(methods, tokens, measured, is_language_model)
     forecasts = {
-        name: search.best(name, result) for name, result in results.items() if isinstance(result, Price)
+        name: search.best(name, result)
+        for name, result in results.items()
+        if isinstance(result, Price)
     }
     results |= {name: forecast.price for name, forecast in forecasts.items()}
     # A larger batch can make all sites the better baseline after all.
-    if forecasts.keys() >= {ALONE, "all_reduce"} and _rank(forecasts["all_reduce"]) < _rank(forecasts[ALONE]):
+    if forecasts.keys() >= {ALONE, "all_reduce"} and _rank(forecasts["all_reduce"]) < _rank(
+        forecasts[ALONE]
+    ):
         del forecasts[ALONE], results[ALONE]
     return Plan(CostReport(methods, results), tokens, forecasts)
 
@@ -150,7 +174,10 @@ def _measured_factor(factor: float | Sequence[float]) -> TokenFactor:
 
 @dataclass(frozen=True)
 class _Search:
-    """The choice of each method's batch and replicas. The evidence applies only to language models."""
+    """The choice of each method's batch and replicas.
+
+    The evidence applies only to language models.
+    """
 
     methods: Methods
     tokens: float
@@ -158,15 +185,21 @@ class _Search:
     is_language_model: bool
 
     def best(self, name: str, default: Price) -> Forecast:
-        """Return the best forecast of a method, given its price with the default batch and workers."""
+        """Return the best forecast of a method, given its price with the default
+        batch and workers.
+        """
         start = self._forecast(name, default)
         if _has_replicas(start.factor):
-            counts = [count for count in self.methods.worker_counts(name) if 1 < count <= default.workers]
+            counts = [
+                count for count in self.methods.worker_counts(name) if 1 < count <= default.workers
+            ]
             choices = [self.methods.with_cluster(workers=count) for count in counts]
         else:
             choices = [self.methods]
         devices = on_devices(default)[1].devices
-        forecasts = [forecast for methods in choices for forecast in self._by_batch(name, methods, devices)]
+        forecasts = [
+            forecast for methods in choices for forecast in self._by_batch(name, methods, devices)
+        ]
         return min([start, *forecasts], key=_rank)
 
     def _by_batch(self, name: str, methods: Methods, devices: int) -> Iterator[Forecast]:
@@ -185,7 +218,10 @@ class _Search:
                 if not isinstance(result, Price):
                     break
                 forecast = self._forecast(name, result)
-                if previous is not None and SMALLEST_GAIN * forecast.hours.min() > previous.hours.min():
+                if (
+                    previous is not None
+                    and SMALLEST_GAIN * forecast.hours.min() > previous.hours.min()
+                ):
                     break
                 yield forecast
                 previous = forecast
@@ -196,9 +232,12 @@ class _Search:
         batch_factors = np.ones((2, 2))
         if self.is_language_model:
             batch = tokens_per_s(result) * result.update_s
-            # Published runs of DiLoCo prefer larger batches. At best, only that of one replica matters.
+            # Published runs of DiLoCo prefer larger batches. At best, only that of one
+            # replica matters.
             batches = (batch / result.workers if _has_replicas(factor) else batch, batch)
-            batch_factors = np.stack([evidence.batch_factors(size, self.tokens) for size in batches], axis=1)
+            batch_factors = np.stack(
+                [evidence.batch_factors(size, self.tokens) for size in batches], axis=1
+            )
         return Forecast(result, factor, batch_factors, self.tokens / tokens_per_s(result) / 3600)
 
     def _published_factor(self, name: str, result: Price) -> TokenFactor | None:
@@ -224,9 +263,16 @@ def _has_replicas(factor: TokenFactor | None) -> bool:
 
 
 def _rank(forecast: Forecast) -> tuple[bool, bool, float, float]:
-    """Order forecasts by whether they surely fit into memory and make their exchanges, and then by their times."""
+    """Order forecasts by whether they surely fit into memory and make their exchanges, and
+    then by their times.
+    """
     step, _ = on_devices(forecast.price)
-    return not step.memory.fits, forecast.price.is_starved, forecast.hours.max(), forecast.hours.min()
+    return (
+        not step.memory.fits,
+        forecast.price.is_starved,
+        forecast.hours.max(),
+        forecast.hours.min(),
+    )
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -235,7 +281,8 @@ class Plan:
 
     Attributes:
         report: The cost of each method at its chosen settings, or the reason why it cannot run.
-        tokens: The tokens or samples with which all-reduce reaches the target loss at its best batch size.
+        tokens: The tokens or samples with which all-reduce reaches the target loss at its
+            best batch size.
         forecasts: The hours of the methods that can run, by name.
     """
 
@@ -246,7 +293,11 @@ class Plan:
     @property
     def _known(self) -> dict[str, Forecast]:
         """The forecasts of the methods that take part in the verdict and have a known factor."""
-        return {name: self.forecasts[name] for name in self.report.competitors if self.forecasts[name].factor}
+        return {
+            name: self.forecasts[name]
+            for name in self.report.competitors
+            if self.forecasts[name].factor
+        }
 
     @property
     def contenders(self) -> list[str]:
@@ -260,22 +311,28 @@ class Plan:
 
     @property
     def winner(self) -> str | None:
-        """The method that beats all others with a known factor, or None. It needs at least one such rival."""
+        """The method that beats all others with a known factor, or None.
+
+        It needs at least one such rival.
+        """
         return self.contenders[0] if len(self.contenders) == 1 < len(self._known) else None
 
     @property
     def safest(self) -> str | None:
         """The method whose time has the lowest upper bound, or None if none has one."""
         most_hours = {
-            name: forecast.hours.max() for name, forecast in self._known.items() if forecast.is_bounded
+            name: forecast.hours.max()
+            for name, forecast in self._known.items()
+            if forecast.is_bounded
         }
         return min(most_hours, key=most_hours.__getitem__, default=None)
 
     def break_even(self, name: str, rival: str | None = None) -> float | None:
-        """Return the factor below which a method beats a rival over its whole range, or None without a rival.
+        """Return the factor below which a method beats a rival over its whole range, or None
+        without a rival.
 
-        The factor is the method's tokens over those of all-reduce at the method's batch. The default rival is
-        :attr:`safest`.
+        The factor is the method's tokens over those of all-reduce at the method's batch. The
+        default rival is :attr:`safest`.
         """
         rival = rival or self.safest
         if rival is None:
@@ -285,11 +342,16 @@ class Plan:
         return float(np.min(self.forecasts[rival].hours[:, 0] / hours_at_factor_1))
 
     def data(self) -> dict[str, Any]:
-        """Return the forecasts and the costs as plain data for JSON. Unknown and unbounded values are None."""
+        """Return the forecasts and the costs as plain data for JSON.
+
+        Unknown and unbounded values are None.
+        """
         data = self.report.data()
         for name, forecast in self.forecasts.items():
             values = data["algorithms"][name]
-            values["fewest_hours"] = None if forecast.factor is None else float(forecast.hours.min())
+            values["fewest_hours"] = (
+                None if forecast.factor is None else float(forecast.hours.min())
+            )
             values["most_hours"] = float(forecast.hours.max()) if forecast.is_bounded else None
             values["break_even"] = self.break_even(name)
             values["notes"] = [*self._notes_on(name), *values["notes"]]
@@ -300,20 +362,28 @@ class Plan:
         }
 
     def table(self, format: CostFormat = "text", *, why: bool = False) -> str:
-        """Return the table, the verdict and the notes. The arguments are those of :meth:`CostReport.table`."""
+        """Return the table, the verdict and the notes.
+
+        The arguments are those of :meth:`CostReport.table`.
+        """
         if check_choice("format", format, FORMATS) == "csv":
             data = self.data()
             return as_csv(data["algorithms"], data["notes"])
         title = (
-            f"{self.report.title()} The target is the loss that all-reduce reaches on {format_number(self.tokens)} "
-            "tokens or samples at its best batch size, and the factor is the multiple of those that a method needs. "
-            "It includes the effect of the batch, which comes on top of the limits in the verdict."
+            f"{self.report.title()} The target is the loss that all-reduce reaches on "
+            f"{format_number(self.tokens)} tokens or samples at its best batch size, and the "
+            "factor is the multiple of those that a method needs. It includes the effect of the "
+            "batch, which comes on top of the limits in the verdict."
         )
         rows = {name: self._row(name) for name in self.report.results}
         findings = list(self._verdict())
         if why:
-            findings += [f"{name}: {note}" for name in self.forecasts for note in self._notes_on(name)]
-        return formatted([Section(title, rows, {}, notes=findings)], self.report.notes(why=why), format)
+            findings += [
+                f"{name}: {note}" for name in self.forecasts for note in self._notes_on(name)
+            ]
+        return formatted(
+            [Section(title, rows, {}, notes=findings)], self.report.notes(why=why), format
+        )
 
     def __repr__(self) -> str:
         return self.table()
@@ -328,7 +398,9 @@ class Plan:
             hours = f"{format_number(forecast.plain_hours, '')} x factor"
             return row | {"factor": "unknown", "hours": hours, "evidence": "not validated"}
         mark = self.report.evidence(name)
-        if mark != "not validated" and (self._extrapolations(name) or forecast.price.misses_exchanges):
+        if mark != "not validated" and (
+            self._extrapolations(name) or forecast.price.misses_exchanges
+        ):
             mark = "extrapolated"
         if mark == SIMILAR and forecast.factor.source == GIVEN_SOURCE:
             mark = "assumed"
@@ -339,7 +411,9 @@ class Plan:
         }
 
     def _verdict(self) -> Iterator[str]:
-        """Compare :attr:`safest` with every other method, so that no wide range hides the gaps between the others."""
+        """Compare :attr:`safest` with every other method, so that no wide range hides the gaps
+        between the others.
+        """
         safest = self.safest
         if safest is None:
             yield "The evidence bounds the tokens of no method."
@@ -379,10 +453,15 @@ class Plan:
             and not 0.25 < relative_length < 4,
         }
         assert forecast.factor is not None
-        return [*forecast.factor.extrapolations, *(remark for remark, holds in conditions.items() if holds)]
+        return [
+            *forecast.factor.extrapolations,
+            *(remark for remark, holds in conditions.items() if holds),
+        ]
 
     def _notes_on(self, name: str) -> Iterator[str]:
-        """Yield the source of a method's factor, and how to measure it unless the time is bounded."""
+        """Yield the source of a method's factor, and how to measure it unless the
+        time is bounded.
+        """
         forecast = self.forecasts[name]
         factor = forecast.factor
         if factor is not None:
@@ -392,8 +471,8 @@ class Plan:
                 yield f"Extrapolated to {', and to '.join(extrapolations)}."
         if not forecast.is_bounded:
             yield (
-                "Measure its tokens over those of all-reduce with decentral compare, at this batch and these exchanges "
-                f"per update, and pass the ratio as --factor {name}=X."
+                "Measure its tokens over those of all-reduce with decentral compare, at this batch "
+                f"and these exchanges per update, and pass the ratio as --factor {name}=X."
             )
 
 

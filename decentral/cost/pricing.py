@@ -1,4 +1,6 @@
-"""The long-run throughput and traffic of an algorithm on a cluster, from the events that a run would execute."""
+"""The long-run throughput and traffic of an algorithm on a cluster, from the events that a
+run would execute.
+"""
 
 from __future__ import annotations
 
@@ -55,14 +57,17 @@ from decentral.workload.timing import with_learning_rates
 MOST_COMPLETE = 256
 """The largest number of workers for which asynchronous gossip defaults to the complete graph."""
 SERVER_LIMIT = 0.9
-"""The share of the throughput with an unlimited server below which the server counts as the bottleneck."""
+"""The share of the throughput with an unlimited server below which the server counts
+as the bottleneck.
+"""
 ENOUGH_EXCHANGES = 0.8
 """The share of the requested exchanges below which the links count as saturated."""
 
 
 @dataclass(frozen=True, eq=False)
 class Price:
-    """The long-run mean time and traffic per step of an algorithm on a cluster, as returned by :func:`price`.
+    """The long-run mean time and traffic per step of an algorithm on a cluster, as returned
+    by :func:`price`.
 
     A step is the time in which the cluster applies one gradient per worker.
 
@@ -70,29 +75,36 @@ class Price:
         step_s: The seconds per step, including waiting and faults.
         fault_free_step_s: The seconds per step on the same cluster without faults and failures.
         compute_s: The seconds per step if no worker ever had to wait.
-        performance: The tokens/s, MFU, memory, power and price, or None if the cluster has no hardware.
-        sent_bytes: The bytes that a worker sends per step, including its share of what servers send, and what its
-            stages send to each other.
-        between_sites_bytes: The part of ``sent_bytes`` that goes to another site or node. In a cluster of identical nodes,
-            it also includes what the nodes of one worker send to each other.
-        traffic_money: The price of that traffic in one step of all workers, or None if it is not known.
-        exchanges: The pairwise exchanges, pushes or synchronizations of a worker per step. It is None for a
-            single pipeline or device. Asynchronous gossip on slow links has fewer exchanges, not longer steps.
-        fewest_exchanges: The same for the worker that has the fewest. It equals ``exchanges`` if the workers
-            differ only by chance.
-        graph: The name of the graph on which workers communicate. It is "all" for an all-reduce, and "server" or
-            "pipeline" for methods that have one.
+        performance: The tokens/s, MFU, memory, power and price, or None if the cluster
+            has no hardware.
+        sent_bytes: The bytes that a worker sends per step, including its share of what servers
+            send, and what its stages send to each other.
+        between_sites_bytes: The part of ``sent_bytes`` that goes to another site or node. In a
+            cluster of identical nodes, it also includes what the nodes of one worker
+            send to each other.
+        traffic_money: The price of that traffic in one step of all workers, or None if
+            it is not known.
+        exchanges: The pairwise exchanges, pushes or synchronizations of a worker per step. It is
+            None for a single pipeline or device. Asynchronous gossip on slow links has fewer
+            exchanges, not longer steps.
+        fewest_exchanges: The same for the worker that has the fewest. It equals ``exchanges`` if
+            the workers differ only by chance.
+        graph: The name of the graph on which workers communicate. It is "all" for an all-reduce,
+            and "server" or "pipeline" for methods that have one.
         requested_exchanges: The pairwise exchanges per step that the protocol asks for, or 0.
-        exchange_share: The share of them that the workers make. If they never wait for one, it is at most the share at
-            the graph's bottleneck, which is ``chi_1`` with the requested rates over ``chi_1`` with those that the links carry.
-        requested_step_s: The seconds per step of workers that slow down until they make all those exchanges, or until
-            ACCO's batch no longer grows.
-        steps_to_agree: The updates in which averaging alone divides the consensus distance by e, in the long run. With the
-            constants of :attr:`Environment.delayed <decentral.Environment.delayed>`, it is ``chi_1`` for gossip and
-            ``sqrt(chi_1 chi_2)`` for A2CiD2 and DADAO with their default momentum. It is the period of a method that
-            averages all workers, and None for other methods.
-        gradients_per_update: The gradients that each worker contributes to one update of the global model or of
-            the pipelines, or 1 if every worker updates its own model. In ACCO, slow links increase this number.
+        exchange_share: The share of them that the workers make. If they never wait for one, it is
+            at most the share at the graph's bottleneck, which is ``chi_1`` with the requested rates
+            over ``chi_1`` with those that the links carry.
+        requested_step_s: The seconds per step of workers that slow down until they make all those
+            exchanges, or until ACCO's batch no longer grows.
+        steps_to_agree: The updates in which averaging alone divides the consensus distance by e, in
+            the long run. With the constants of
+            :attr:`Environment.delayed <decentral.Environment.delayed>`, it is ``chi_1`` for gossip
+            and ``sqrt(chi_1 chi_2)`` for A2CiD2 and DADAO with their default momentum. It is the
+            period of a method that averages all workers, and None for other methods.
+        gradients_per_update: The gradients that each worker contributes to one update of the global
+            model or of the pipelines, or 1 if every worker updates its own model. In ACCO, slow
+            links increase this number.
         protocol: The protocol that was simulated.
         environment: The graph, the cluster and the sizes that were simulated.
         notes: Sentences about approximations and warnings of the protocol.
@@ -129,7 +141,9 @@ class Price:
 
     @property
     def update_batch(self) -> float | None:
-        """The sequences or samples that all workers process per update, or None if the cluster has no hardware."""
+        """The sequences or samples that all workers process per update, or None if the cluster
+        has no hardware.
+        """
         return self.performance and self.performance.samples_per_s * self.update_s
 
     @property
@@ -141,8 +155,11 @@ class Price:
     def goodput(self) -> float:
         """The achieved throughput, divided by that of workers that never wait or fail."""
         busy_s = self.compute_s
-        if self.performance is not None:  # As in a run, the slowdown by overlapped messages is not waiting.
-            busy_s = max(busy_s, 1 / self.environment.cluster_or_default.gradient_rate(self.workers))
+        if self.performance is not None:
+            # As in a run, the slowdown by overlapped messages is not waiting.
+            busy_s = max(
+                busy_s, 1 / self.environment.cluster_or_default.gradient_rate(self.workers)
+            )
         return busy_s / self.step_s
 
     @property
@@ -152,7 +169,9 @@ class Price:
 
     @property
     def is_starved(self) -> bool:
-        """Whether the workers make less than half of those exchanges, so that their throughput wins no verdict."""
+        """Whether the workers make less than half of those exchanges, so that their throughput
+        wins no verdict.
+        """
         return self.exchange_share < 0.5
 
 
@@ -170,37 +189,45 @@ def price(
     message_bits: float | None = None,
     seed: int = 0,
 ) -> Price:
-    """Estimate the throughput and the traffic of an algorithm, by simulating only the timing of its events.
+    """Estimate the throughput and the traffic of an algorithm, by simulating only the
+    timing of its events.
 
-    No gradient is computed. The result is typically within 2% of a long run of :func:`~decentral.simulate`.
+    No gradient is computed. The result is typically within 2% of a long run
+    of :func:`~decentral.simulate`.
 
     Args:
-        algorithm: An algorithm, its name or its table. It needs no learning rate. Unless there is a problem, a pipeline
-            whose name or table omits ``accumulate`` divides the batch of an update into the best number of micro-batches.
-        cluster: A ``Cluster``, a graph or its file, or the name, path or contents of a cluster file.
+        algorithm: An algorithm, its name or its table. It needs no learning rate. Unless there is a
+            problem, a pipeline whose name or table omits ``accumulate`` divides the batch of an
+            update into the best number of micro-batches.
+        cluster: A ``Cluster``, a graph or its file, or the name, path or contents
+            of a cluster file.
         protocol: The protocol. The default is the algorithm's own.
-        topology: The communication graph. By default, it follows the edges of the cluster's network. Without edges, it is
-            a ring, except for pipelines and asynchronous gossip.
-            Gossip gets the exponential graph if the number of workers is a power of two, and otherwise the
-            complete graph of up to 256 workers.
+        topology: The communication graph. By default, it follows the edges of the cluster's
+            network. Without edges, it is a ring, except for pipelines and asynchronous gossip.
+            Gossip gets the exponential graph if the number of workers is a power of two, and
+            otherwise the complete graph of up to 256 workers.
         workers: The number of workers, unless the topology or the cluster's hardware gives it.
         problem: The problem to price if the cluster names no model.
-        stages: The stages of each pipeline if there is no problem. By default, all workers form one pipeline.
+        stages: The stages of each pipeline if there is no problem. By default, all workers
+            form one pipeline.
         parameters: The size of the model, for a cluster with explicit compute times.
-        message_bits: The bits of an uncompressed value in a message, which override those of the cluster.
+        message_bits: The bits of an uncompressed value in a message, which override
+            those of the cluster.
         seed: The seed of the events, and of random speeds and latencies.
 
     Returns:
         The means per step, and on real devices the tokens/s, the MFU and the memory.
 
     Raises:
-        InvalidInput: The model or the number of workers is missing, the model does not fit into memory, or the
-            algorithm, protocol, topology and cluster are incompatible.
+        InvalidInput: The model or the number of workers is missing, the model does not fit into
+            memory, or the algorithm, protocol, topology and cluster are incompatible.
 
     Example:
         >>> from decentral import Cluster, cost
         >>> cluster = Cluster(links={"nic_bytes_per_s": 1e8})  # A gradient takes 1 s.
-        >>> result = cost.price({"kind": "diloco", "local_steps": 100}, cluster, workers=4, parameters=1e9)
+        >>> result = cost.price(
+        ...     {"kind": "diloco", "local_steps": 100}, cluster, workers=4, parameters=1e9
+        ... )
         >>> print(f"{result.step_s:.2f} s and {result.sent_bytes / 1e6:.0f} MB per step")
         1.30 s and 30 MB per step
     """
@@ -217,18 +244,26 @@ def price(
         workers = workers or graph.n
     given_cluster = cluster
     cluster = as_cluster(cluster, graph or workers) or Cluster()
-    workers = check_integer("workers", workers or len(cluster.hardware) or workers_of_network(given_cluster))
+    workers = check_integer(
+        "workers", workers or len(cluster.hardware) or workers_of_network(given_cluster)
+    )
     cluster = _with_model_size(cluster, parameters, message_bits)
     if problem is None and cluster.compute.needs_problem:
-        raise Conflict("cluster.compute", "This compute time is that of a problem. Pass the problem too.")
+        raise Conflict(
+            "cluster.compute", "This compute time is that of a problem. Pass the problem too."
+        )
     protocol = protocol_for(algorithm, workers, cluster, protocol)
     if isinstance(protocol, Recorded):
-        raise InvalidInput("protocol", "recorded", "a protocol that simulates its event times on the cluster")
+        raise InvalidInput(
+            "protocol", "recorded", "a protocol that simulates its event times on the cluster"
+        )
     if topology is None:
         graph = _default_graph(protocol, workers, cluster.links)
     graph = graph or as_topology(topology, seed, workers)
     if graph.n != workers:
-        message = f"The topology has {graph.n} workers, but there are {workers}. Make the two equal."
+        message = (
+            f"The topology has {graph.n} workers, but there are {workers}. Make the two equal."
+        )
         raise Conflict("topology.n", message, got=graph.n)
     stages = stages_with_cuts(algorithm, stages, workers)
     if isinstance(protocol, Pipeline) and not has_micro_batches and problem is None:
@@ -245,16 +280,23 @@ def price(
         result = _with_bottleneck(result, protocol, graph)
     notes = [*(str(warning) for warning in caught), *result.notes]
     if problem is None and isinstance(algorithm, Accelerated):
-        notes.append("This method needs a strongly convex problem, so it cannot train a neural network.")
+        notes.append(
+            "This method needs a strongly convex problem, so it cannot train a neural network."
+        )
     return dataclasses.replace(result, notes=tuple(dict.fromkeys(notes)))
 
 
 def _with_bottleneck(result: Price, protocol: Protocol, graph: Topology) -> Price:
-    """Judge the exchanges by the slowest edges, because fast edges within a site can fill the mean."""
+    """Judge the exchanges by the slowest edges, because fast edges within a site
+    can fill the mean.
+    """
     environment = result.environment
     requested = graph.with_total_rate(result.requested_exchanges * graph.n / 2)
     links = EdgeLinks(
-        environment.cluster_or_default.links, graph, environment.costs.message_bytes, environment.seed
+        environment.cluster_or_default.links,
+        graph,
+        environment.costs.message_bytes,
+        environment.seed,
     )
     busiest_s = float((links.busy_s @ requested.edge_rates).max(initial=0))
     carried = environment.undirected
@@ -272,7 +314,9 @@ def _with_bottleneck(result: Price, protocol: Protocol, graph: Topology) -> Pric
 
 
 def _with_update_batch(cluster: Cluster, algorithm: Algorithm, pipelines: int) -> Cluster:
-    """Fix the default batch of an update, so that it does not grow with the number of micro-batches."""
+    """Fix the default batch of an update, so that it does not grow with the number
+    of micro-batches.
+    """
     job = cluster.workload or Job()
     if job.batch or job.global_batch or not cluster.hardware:
         return cluster
@@ -288,7 +332,9 @@ def _with_best_micro_batches(
     cluster: Cluster,
     stages: int | None,
 ) -> Algorithm:
-    """Choose the number of micro-batches that fits into memory and has the shortest update in closed form."""
+    """Choose the number of micro-batches that fits into memory and has the shortest
+    update in closed form.
+    """
     batch = (cluster.workload or Job()).global_batch or 0
     if not cluster.hardware or "accumulate" not in settings_of(algorithm):
         return algorithm
@@ -314,7 +360,9 @@ def _with_best_micro_batches(
     return best
 
 
-def _with_model_size(cluster: Cluster, parameters: float | None, message_bits: float | None) -> Cluster:
+def _with_model_size(
+    cluster: Cluster, parameters: float | None, message_bits: float | None
+) -> Cluster:
     """Return a cluster whose messages are those of a model of the given size and precision."""
     job = cluster.workload or Job()
     if parameters is not None:
@@ -325,7 +373,9 @@ def _with_model_size(cluster: Cluster, parameters: float | None, message_bits: f
         parameters = check_number("parameters", parameters, above=True)
         job = dataclasses.replace(job, model=Measured(parameters, forward_flops=1.0))
     if message_bits is not None:
-        job = dataclasses.replace(job, message_bits=check_number("message_bits", message_bits, above=True))
+        job = dataclasses.replace(
+            job, message_bits=check_number("message_bits", message_bits, above=True)
+        )
     return dataclasses.replace(cluster, workload=job)
 
 
@@ -339,7 +389,9 @@ def _default_graph(protocol: Protocol, workers: int, links: LinkModel) -> Topolo
         and (workers <= links.n_sites or len(links.lines) < math.perm(links.n_sites, 2))
     ):
         sites = links.for_workers(workers).site_of(np.arange(workers))
-        return Topology.from_graph(workers_along(nx.Graph(list(links.lines)), sites.tolist()), "network")
+        return Topology.from_graph(
+            workers_along(nx.Graph(list(links.lines)), sites.tolist()), "network"
+        )
     if traits_of(protocol).gossips_asynchronously:
         if workers.bit_count() == 1:
             return named("exponential", n=workers)
@@ -365,44 +417,53 @@ def _measured_price(protocol: Protocol, environment: Environment, algorithm: Alg
     # A gain of about 3% or less is not worth a note.
     if fault_free.gradients < 0.97 * rates.gradients:
         notes.append(
-            "Faults shorten the step, because they relieve a bottleneck or stagger the workers' messages. "
-            "A short run may not reach this long-run value."
+            "Faults shorten the step, because they relieve a bottleneck or stagger the workers' "
+            "messages. A short run may not reach this long-run value."
         )
-    # The random compute times of a finite trace can be shorter than their mean, so that mean bounds the step
-    # from below. Device failures (cluster.failures) are not simulated, and enter as a factor.
+    # The random compute times of a finite trace can be shorter than their mean, so that mean bounds
+    # the step from below. Device failures (cluster.failures) are not simulated, and
+    # enter as a factor.
     compute_s = _compute_s(environment)
     if environment.costs.stages:  # The last stage may be the largest, but reconstructs nothing.
         compute_s = min(compute_s, 1 / rates.gradients)
     step_s = max(1 / rates.gradients, compute_s) / _share_without_failures(environment)
     sent_bytes = rates.sent_bytes / rates.gradients
     worker_step = environment.worker_step
-    # Exchanges are reported only if there are replicas to exchange with. A single worker or pipeline has
-    # none, unless a synchronous method all-reduces among a worker's own devices.
+    # Exchanges are reported only if there are replicas to exchange with. A single worker or
+    # pipeline has none, unless a synchronous method all-reduces among a worker's own devices.
     reduces_within_worker = rates.updates and any(worker.devices > 1 for worker in cluster.hardware)
     is_one_worker_or_pipeline = workers in (1, len(environment.costs.stages))
     has_no_peers = is_one_worker_or_pipeline and not reduces_within_worker
     requested_exchanges = 0.0
     if isinstance(protocol, ClusterProtocol):
         requested_exchanges = protocol.exchange_rate(requirements)
-    gradients_per_update = rates.gradients * events_per_update / rates.updates if rates.updates else 1.0
+    gradients_per_update = (
+        rates.gradients * events_per_update / rates.updates if rates.updates else 1.0
+    )
     if environment.costs.stages:
         gradients_per_update = events_per_update / len(environment.costs.stages)
     if isinstance(protocol, AllReduce) and workers > 1 and cluster.faults.crash_every_s < math.inf:
         hit_share = 1 - math.exp(-workers * step_s / cluster.faults.crash_every_s)
         notes.append(
-            f"The other workers are assumed to finish a step in which one crashes. If they discard it, as in torchft, "
-            f"up to {hit_share:.1%} of the steps are lost as well. To price restarts, use cluster.failures."
+            "The other workers are assumed to finish a step in which one crashes. If they discard "
+            f"it, as in torchft, up to {hit_share:.1%} of the steps are lost as well. To price "
+            "restarts, use cluster.failures."
         )
     if environment.has_server and fault_free.gradients * compute_s < SERVER_LIMIT:
         unlimited = dataclasses.replace(cluster, faults=Faults(), server_nic_bytes_per_s=math.inf)
-        ideal = measure(protocol, dataclasses.replace(environment, cluster=unlimited), environment.seed)
+        ideal = measure(
+            protocol, dataclasses.replace(environment, cluster=unlimited), environment.seed
+        )
         if fault_free.gradients < SERVER_LIMIT * ideal.gradients:
             notes.append(
-                "The link of one server limits this method. With cluster.server_nic_bytes_per_s = inf, as for many "
-                f"servers, it is {ideal.gradients / fault_free.gradients:.2g} times as fast."
+                "The link of one server limits this method. With cluster.server_nic_bytes_per_s = "
+                "inf, as for many servers, it is "
+                f"{ideal.gradients / fault_free.gradients:.2g} times as fast."
             )
     between_sites_bytes = sent_bytes * rates.between_sites
-    traffic_money = cluster.prices.of_traffic(workers * sent_bytes, rates.routes, cluster.server_site)
+    traffic_money = cluster.prices.of_traffic(
+        workers * sent_bytes, rates.routes, cluster.server_site
+    )
     if worker_step is not None:
         between_sites_bytes += worker_step.between_sites_bytes
         if traffic_money is not None:
@@ -442,7 +503,9 @@ def _measured_price(protocol: Protocol, environment: Environment, algorithm: Alg
 def _compute_s(environment: Environment) -> float:
     """Return the seconds per step of workers that never wait."""
     cluster = environment.cluster_or_default
-    gradients_per_s = float((1 / cluster.gradient_s(environment.topology.n, environment.seed)).mean())
+    gradients_per_s = float(
+        (1 / cluster.gradient_s(environment.topology.n, environment.seed)).mean()
+    )
     step = environment.worker_step
     if step is not None:
         mean_speed = gradients_per_s * cluster.compute.mean_s
@@ -452,14 +515,16 @@ def _compute_s(environment: Environment) -> float:
 
 
 def _share_without_failures(environment: Environment) -> float:
-    """Return the share of the throughput that remains under ``cluster.failures``, which no trace contains."""
+    """Return the share of the throughput that remains under ``cluster.failures``, which
+    no trace contains.
+    """
     cluster = environment.cluster_or_default
     failures = (cluster.workload or Job()).failures
     if failures is None or environment.worker_step is None:
         return 1.0
     requirements = environment.requirements
-    # These communication patterns are all-reduces of gradients and pipelines. Like methods that prescribe
-    # their mixing weights or rounds, they cannot go on without a worker.
+    # These communication patterns are all-reduces of gradients and pipelines. Like methods that
+    # prescribe their mixing weights or rounds, they cannot go on without a worker.
     is_one_job = {"gradient", "batches", "stages", "feedback"} & set(requirements.patterns)
     needs_all_workers = is_one_job or requirements.fixed_weights or requirements.exact_rounds
     if environment.has_server or not needs_all_workers:
@@ -467,8 +532,12 @@ def _share_without_failures(environment: Environment) -> float:
         uptime_s = failures.device_mtbf_s / max(worker.devices for worker in cluster.hardware)
         return uptime_s / (uptime_s + failures.restart_s)
     # Every failure restarts the whole job from its last checkpoint.
-    share = restart_goodput(cluster, float(environment.worker_step.estimate.model.trainable_parameters))
+    share = restart_goodput(
+        cluster, float(environment.worker_step.estimate.model.trainable_parameters)
+    )
     if share < 1e-9:
-        message = "Devices fail faster than the job can restart and save a checkpoint. Increase this key."
+        message = (
+            "Devices fail faster than the job can restart and save a checkpoint. Increase this key."
+        )
         raise Conflict("cluster.failures.device_mtbf_s", message)
     return share

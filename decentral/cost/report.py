@@ -27,17 +27,20 @@ from decentral.workload.step.worker import worker_step
 
 CostFormat = Literal["text", "latex", "markdown", "csv"]
 FORMATS = get_args(CostFormat)
-MORE_NOTES = "For the layouts, the assumptions and the sources, add --why (in Python, call table(why=True))."
+MORE_NOTES = (
+    "For the layouts, the assumptions and the sources, add --why (in Python, call table(why=True))."
+)
 _LEGEND = (
-    "A worker is a group of GPUs, and the method runs between workers. If each worker updates its own model, "
-    "the batch is that of one local step of all workers together. The steps to agree are the updates in which averaging "
-    "divides the consensus distance by e, or the period of a method that averages all workers. "
-    "MFU is the share of the GPUs' 16-bit peak that the model's own FLOPs "
-    "use. Within a worker, dp, tp and pp are the degrees of data, tensor and pipeline parallelism. "
-    "The memory includes Adam's state wherever a method's optimizer is the default, plain SGD. "
-    "A larger batch or a slower agreement may need more tokens. decentral plan counts those where evidence exists. "
-    f'All values are projections. The evidence is "{SIMILAR}" if the model was tested on published runs like this one, and '
-    '"extrapolated" if those had another device or size, or if the network takes over a fifth of the time.'
+    "A worker is a group of GPUs, and the method runs between workers. If each worker updates its "
+    "own model, the batch is that of one local step of all workers together. The steps to agree "
+    "are the updates in which averaging divides the consensus distance by e, or the period of a "
+    "method that averages all workers. MFU is the share of the GPUs' 16-bit peak that the model's "
+    "own FLOPs use. Within a worker, dp, tp and pp are the degrees of data, tensor and pipeline "
+    "parallelism. The memory includes Adam's state wherever a method's optimizer is the default, "
+    "plain SGD. A larger batch or a slower agreement may need more tokens. decentral plan counts "
+    f'those where evidence exists. All values are projections. The evidence is "{SIMILAR}" if the '
+    'model was tested on published runs like this one, and "extrapolated" if those had another '
+    "device or size, or if the network takes over a fifth of the time."
 )
 _TOTALS = {
     "hours": "hours",
@@ -61,7 +64,9 @@ class Section(NamedTuple):
     notes: Sequence[str] = ()
 
 
-def formatted(sections: Sequence[Section], notes: Sequence[str], format: CostFormat = "text") -> str:
+def formatted(
+    sections: Sequence[Section], notes: Sequence[str], format: CostFormat = "text"
+) -> str:
     """Return tables with their titles, followed by notes. In LaTeX, the sentences are comments."""
     comment = "% " if format == "latex" else ""
 
@@ -76,10 +81,14 @@ def formatted(sections: Sequence[Section], notes: Sequence[str], format: CostFor
 
 
 def as_csv(values_by_method: Mapping[str, Mapping[str, Any]], general_notes: Sequence[str]) -> str:
-    """Return the unrounded values of each method that are not nested, with all its notes in the last column."""
+    """Return the unrounded values of each method that are not nested, with all its notes in
+    the last column.
+    """
     rows = {}
     for name, values in values_by_method.items():
-        rows[name] = {key: value for key, value in values.items() if not isinstance(value, dict | list)}
+        rows[name] = {
+            key: value for key, value in values.items() if not isinstance(value, dict | list)
+        }
         rows[name]["notes"] = " ".join([*values["notes"], *general_notes])
     return comparison_table(rows, "csv", first="method")
 
@@ -88,24 +97,27 @@ def as_csv(values_by_method: Mapping[str, Mapping[str, Any]], general_notes: Seq
 def compare_methods(
     source: Source, *, algorithms: Sequence[str] = (), overrides: Sequence[str] = ()
 ) -> CostReport:
-    """Estimate the tokens/s, MFU and memory of training methods on real devices, as ``decentral cost`` does.
+    """Estimate the tokens/s, MFU and memory of training methods on real devices, as
+    ``decentral cost`` does.
 
-    Unless the spec fixes them, each method gets one worker per node, or fewer if it needs more memory, and the
-    fastest layout that fits. A method that cannot run gets a row and a note with the reason. If the best site alone beats
-    all-reduce over all sites, it gets the row ``"one_site_alone"``.
+    Unless the spec fixes them, each method gets one worker per node, or fewer if it needs more
+    memory, and the fastest layout that fits. A method that cannot run gets a row and a note with
+    the reason. If the best site alone beats all-reduce over all sites, it gets the
+    row ``"one_site_alone"``.
 
     Args:
-        source: The name, path or contents of a spec, a graph or its file, or the name or path of a cluster. A spec needs no
-            ``[problem]``, ``[topology]`` or ``[stop]``.
-        algorithms: Names of the spec's algorithms, or other kinds. The default is those of the spec, or else
-            all-reduce, A2CiD2, ACCO and DiLoCo.
+        source: The name, path or contents of a spec, a graph or its file, or the name or path of a
+            cluster. A spec needs no ``[problem]``, ``[topology]`` or ``[stop]``.
+        algorithms: Names of the spec's algorithms, or other kinds. The default is those of the
+            spec, or else all-reduce, A2CiD2, ACCO and DiLoCo.
         overrides: Strings such as ``"cluster.model=7b"``, with the values in TOML syntax.
 
     Returns:
         The estimates. Print them to get the table.
 
     Raises:
-        InvalidInput: The spec is invalid, has no model or no devices, or no method can run on the cluster.
+        InvalidInput: The spec is invalid, has no model or no devices, or no method can
+            run on the cluster.
     """
     methods = Methods.read(spec_tables(source, algorithms), overrides)
     return CostReport(*methods.with_baseline())
@@ -121,7 +133,9 @@ def row_of(result: Price | InvalidInput) -> dict[str, str]:
         "graph": result.graph,
         f"{step.unit}/s": format_number(tokens_per_s(result), ""),
         "MFU": f"{achieved.mfu:.1%}",
-        "memory per GPU": f"{achieved.memory_bytes / 1e9:.1f} of {achieved.memory_capacity_bytes / 1e9:.0f} GB",
+        "memory per GPU": (
+            f"{achieved.memory_bytes / 1e9:.1f} of {achieved.memory_capacity_bytes / 1e9:.0f} GB"
+        ),
         "batch per update": f"{result.update_batch:,.0f}",
         "update time": format_number(result.update_s, "seconds"),
     }
@@ -133,13 +147,20 @@ def row_of(result: Price | InvalidInput) -> dict[str, str]:
 
 def tie(names: Sequence[str]) -> str:
     """Say that no method of several is clearly the fastest."""
-    return f"It is a tie between {', '.join(names[:-1])} and {names[-1]}, within the model's error of {tie_ratio() - 1:.0%}."
+    return (
+        f"It is a tie between {', '.join(names[:-1])} and {names[-1]}, within the model's error "
+        f"of {tie_ratio() - 1:.0%}."
+    )
 
 
 def faster_unless(name: str, limits: Mapping[str, float]) -> str:
-    """Say that a method is faster than each of its rivals, unless its tokens exceed that rival's limit."""
+    """Say that a method is faster than each of its rivals, unless its tokens exceed
+    that rival's limit.
+    """
     rival, *others = limits
-    verdict = f"{name} is faster than {rival} unless it needs over {limits[rival]:.3g} times the tokens"
+    verdict = (
+        f"{name} is faster than {rival} unless it needs over {limits[rival]:.3g} times the tokens"
+    )
     further = ", ".join(f"{limits[other]:.3g} times against {other}" for other in others)
     return f"{verdict} ({further})." if others else f"{verdict}."
 
@@ -164,10 +185,13 @@ class CostReport:
     def parts_s(self) -> dict[str, dict[str, float]]:
         """Return the seconds of each method's step by cause, for the same batch.
 
-        The parts add up to the step time. If a method's batch is smaller than the largest one, as for the half-steps
-        of ACCO, they add up to the time that it needs for the largest batch.
+        The parts add up to the step time. If a method's batch is smaller than the largest one, as
+        for the half-steps of ACCO, they add up to the time that it needs for the largest batch.
         """
-        batches = {name: on_devices(result)[0].batch * result.workers for name, result in self.prices.items()}
+        batches = {
+            name: on_devices(result)[0].batch * result.workers
+            for name, result in self.prices.items()
+        }
         parts_s = {}
         for name, result in self.prices.items():
             steps = max(batches.values()) / batches[name]
@@ -178,7 +202,10 @@ class CostReport:
         """Return all results as plain data for JSON. Unknown values are None."""
         algorithms: dict[str, Any] = {}
         for name, error in self.results.items():
-            algorithms[name] = {"fits": False if isinstance(error, TooLarge) else None, "notes": [str(error)]}
+            algorithms[name] = {
+                "fits": False if isinstance(error, TooLarge) else None,
+                "notes": [str(error)],
+            }
         for name, result in self.prices.items():
             step, achieved = on_devices(result)
             estimate = step.estimate
@@ -199,11 +226,15 @@ class CostReport:
                 "mfu_by_convention": {
                     convention: float(mfu * achieved.samples_per_s / estimate.samples_per_s)
                     * result.environment.requirements.gradients_per_batch
-                    * float(estimate.machine.devices * estimate.machine.peak_flops / step.peak_flops)
+                    * float(
+                        estimate.machine.devices * estimate.machine.peak_flops / step.peak_flops
+                    )
                     for convention, mfu in estimate.conventions().items()
                 },
                 "parts_s": _parts_s(result),
-                "memory_parts_bytes": {part: float(size) for part, size in step.memory.parts.items()},
+                "memory_parts_bytes": {
+                    part: float(size) for part, size in step.memory.parts.items()
+                },
                 "totals": self._totals(result),
                 "evidence": self.evidence(name),
                 "notes": [*self._warnings_on(name), *self._remarks_on(name)],
@@ -214,18 +245,25 @@ class CostReport:
             "algorithms": algorithms,
         }
 
-    def table(self, format: CostFormat = "text", more: Sequence[Section] = (), *, why: bool = False) -> str:
-        """Return the table of throughputs, the verdict, and the notes that could change the choice of a method.
+    def table(
+        self, format: CostFormat = "text", more: Sequence[Section] = (), *, why: bool = False
+    ) -> str:
+        """Return the table of throughputs, the verdict, and the notes that could change the
+        choice of a method.
 
         Args:
-            format: ``"text"``, ``"latex"`` (with the notes as comments), ``"markdown"`` or ``"csv"``
-                (with unrounded values, and the notes in a column).
+            format: ``"text"``, ``"latex"`` (with the notes as comments), ``"markdown"`` or
+                ``"csv"`` (with unrounded values, and the notes in a column).
             more: Further tables, which come before the notes.
             why: Whether to add the layouts, the energy, and all assumptions and sources.
         """
         if check_choice("format", format, FORMATS) == "csv":
-            further = [comparison_table(section.rows, "csv", first=section.first) for section in more]
-            return "\n".join([as_csv(self.data()["algorithms"], list(self.general_notes())), *further])
+            further = [
+                comparison_table(section.rows, "csv", first=section.first) for section in more
+            ]
+            return "\n".join(
+                [as_csv(self.data()["algorithms"], list(self.general_notes())), *further]
+            )
         rows = {name: row_of(result) for name, result in self.results.items()}
         for name, result in self.prices.items():
             totals = self._totals(result)
@@ -246,7 +284,9 @@ class CostReport:
         return self.table()
 
     def verdict(self) -> Iterator[str]:
-        """Yield sentences that say which method is the fastest, and how many more tokens it could afford."""
+        """Yield sentences that say which method is the fastest, and how many more tokens
+        it could afford.
+        """
         rates = {
             name: tokens_per_s(self.prices[name])
             for name in self.competitors
@@ -256,7 +296,9 @@ class CostReport:
             return
         fastest = max(rates, key=rates.__getitem__)
         gaps = {
-            name: rates[fastest] / rate for name, rate in rates.items() if tie_ratio() * rate < rates[fastest]
+            name: rates[fastest] / rate
+            for name, rate in rates.items()
+            if tie_ratio() * rate < rates[fastest]
         }
         tied = [name for name in rates if name not in gaps]
         if len(tied) > 1:
@@ -267,7 +309,9 @@ class CostReport:
             yield f"{fastest} has no rival, for the reasons in the notes."
 
     def lead(self, name: str, limits: Mapping[str, float]) -> str:
-        """Say by how much a method leads, but not over all-reduce if one site alone is the better baseline."""
+        """Say by how much a method leads, but not over all-reduce if one site alone is the
+        better baseline.
+        """
         if name == ALONE:
             leads = [f"{limit:.3g} times as fast as {rival}" for rival, limit in limits.items()]
             return f"{ALONE} is {', '.join(leads)}."
@@ -281,7 +325,9 @@ class CostReport:
 
     @property
     def competitors(self) -> list[str]:
-        """The methods in a verdict, which can train a neural network and make at least half of their exchanges."""
+        """The methods in a verdict, which can train a neural network and make at least half of
+        their exchanges.
+        """
         algorithms = self.methods.spec.algorithms
         return [
             name
@@ -290,7 +336,9 @@ class CostReport:
         ]
 
     def evidence(self, name: str) -> str:
-        """Return "similar validated", "calibrated", "extrapolated", "assumed" or "not validated" for a method that can run."""
+        """Return "similar validated", "calibrated", "extrapolated", "assumed" or "not validated"
+        for a method that can run.
+        """
         result = self.prices[name]
         return evidence_of(
             self.methods.spec.algorithms[name], result.environment, on_devices(result)[1].waiting
@@ -326,10 +374,15 @@ class CostReport:
         hardware = " and ".join(f"{count:,} x {name}" for name, count in devices.items())
         unit = f"sequences of {step.sequence:,.0f} tokens" if step.sequence else "samples"
         parameters = format_number(float(step.estimate.model.parameters))
-        return f"A model of {parameters} parameters on {hardware} ({cluster_name}). The batch counts {unit}."
+        return (
+            f"A model of {parameters} parameters on {hardware} ({cluster_name}). The "
+            f"batch counts {unit}."
+        )
 
     def _totals(self, result: Price) -> dict[str, float | None]:
-        """Return the time, energy and price of ``cluster.tokens`` tokens or samples, or of a billion."""
+        """Return the time, energy and price of ``cluster.tokens`` tokens or samples,
+        or of a billion.
+        """
         step, achieved = on_devices(result)
         steps = (self.methods.cluster.job.tokens or 1e9) / (step.tokens * result.workers)
         seconds = steps * result.step_s
@@ -339,8 +392,14 @@ class CostReport:
     def _totals_row(self, result: Price, keys: Iterable[str]) -> dict[str, str]:
         step, _ = on_devices(result)
         totals = self._totals(result)
-        headings = _TOTALS | {"hours": f"hours for {format_number(totals['tokens'] or 0)} {step.unit}"}
-        return {headings[key]: format_number(total) for key in keys if (total := totals[key]) is not None}
+        headings = _TOTALS | {
+            "hours": f"hours for {format_number(totals['tokens'] or 0)} {step.unit}"
+        }
+        return {
+            headings[key]: format_number(total)
+            for key in keys
+            if (total := totals[key]) is not None
+        }
 
     def _warnings_on(self, name: str) -> Iterator[str]:
         """Yield the caveats that could change whether a method is chosen."""
@@ -356,18 +415,26 @@ class CostReport:
             yield f"Messages between the nodes of one worker ignore {', '.join(ignored_keys)}."
         rate = format_number(tokens_per_s(result) * result.step_s / result.requested_step_s, "")
         if result.misses_exchanges:
-            consequence = "it is left out of the verdict" if result.is_starved else "it will need more tokens"
+            consequence = (
+                "it is left out of the verdict" if result.is_starved else "it will need more tokens"
+            )
             yield (
-                f"At the bottleneck, workers achieve {100 * result.exchange_share:.2g}% of the exchanges per step that the "
-                f"method asks for, so {consequence}. Slowed down to make them all, it reaches {rate} {step.unit}/s."
+                f"At the bottleneck, workers achieve {100 * result.exchange_share:.2g}% of the "
+                f"exchanges per step that the method asks for, so {consequence}. Slowed down to "
+                f"make them all, it reaches {rate} {step.unit}/s."
             )
         if _outgrows_batch(result):
             yield (
-                f"Slow links make its batch {format_number(result.requested_step_s / result.step_s, '')} times as large, so its "
-                f"throughput does not rank it. With the batch that it asks for, it reaches {rate} {step.unit}/s."
+                "Slow links make its batch "
+                f"{format_number(result.requested_step_s / result.step_s, '')} times as large, so "
+                "its throughput does not rank it. With the batch that it asks for, it reaches "
+                f"{rate} {step.unit}/s."
             )
         elif isinstance(result.protocol, Overlapped) and result.gradients_per_update > 3:
-            yield "Slow links enlarge its batch, so it may need many more tokens. decentral plan takes that into account."
+            yield (
+                "Slow links enlarge its batch, so it may need many more tokens. decentral plan "
+                "takes that into account."
+            )
         if step.estimate.method.is_reversible:
             yield "The model is assumed to be reversible."
         if result.useful_share < 0.999:
@@ -380,31 +447,47 @@ class CostReport:
             yield from self._all_reduce_notes(result)
 
     def _remarks_on(self, name: str) -> Iterator[str]:
-        """Yield the further notes on a method, such as how well published measurements support its estimate."""
+        """Yield the further notes on a method, such as how well published measurements
+        support its estimate.
+        """
         result = self.prices.get(name)
         if result is None:
             return
         step, _ = on_devices(result)
         safe_memory_share = MARGINAL[0]
         if step.memory.total_bytes > safe_memory_share * step.memory.available_bytes:
-            yield "The spare memory is smaller than the error of the estimate, so a real job may run out of memory."
+            yield (
+                "The spare memory is smaller than the error of the estimate, so a real job may "
+                "run out of memory."
+            )
         if result.gradients_per_update > 1.05 and step.stages == 1:
-            yield f"One update of the model combines {result.gradients_per_update:,.1f} batches of {step.batch:g} per worker."
+            yield (
+                f"One update of the model combines {result.gradients_per_update:,.1f} batches of "
+                f"{step.batch:g} per worker."
+            )
         if step.stages > 1:
             yield (
-                f"The workers are the {step.stages} stages of a pipeline, with algorithm.accumulate = "
-                f"{result.gradients_per_update * step.stages:.0f} batches of {step.batch:g} per update."
+                f"The workers are the {step.stages} stages of a pipeline, with "
+                f"algorithm.accumulate = {result.gradients_per_update * step.stages:.0f} batches "
+                f"of {step.batch:g} per update."
             )
         if _communication_share(result) <= EXPOSED and name != ALONE:
             yield from self._all_reduce_notes(result)
         yield from map(
             str,
-            trusts_of(self.methods.spec.algorithms[name], result.environment, on_devices(result)[1].waiting),
+            trusts_of(
+                self.methods.spec.algorithms[name],
+                result.environment,
+                on_devices(result)[1].waiting,
+            ),
         )
 
     def _all_reduce_notes(self, result: Price) -> Iterator[str]:
-        # An algorithm lists its patterns with the preferred one first. These three run as an all-reduce.
-        if {"gradient", "batches", "average"}.intersection(result.environment.requirements.patterns[:1]):
+        # An algorithm lists its patterns with the preferred one first. These three run
+        # as an all-reduce.
+        if {"gradient", "batches", "average"}.intersection(
+            result.environment.requirements.patterns[:1]
+        ):
             cluster, _ = self.methods.placed(self.methods.workers)
             caveat = all_reduce_caveat(cluster.links, len(cluster.hardware))
             if caveat:
@@ -421,7 +504,10 @@ class CostReport:
             yield "The batch size is not given. Fix it with --set cluster.global_batch=N."
         yield from self._calibration_notes()
         if not job.calibration:
-            yield "To calibrate the compute times, give one measured step of your job as cluster.calibration."
+            yield (
+                "To calibrate the compute times, give one measured step of your job "
+                "as cluster.calibration."
+            )
 
     def _calibration_notes(self) -> Iterator[str]:
         measured = self.methods.cluster.job.measured_step
@@ -431,14 +517,18 @@ class CostReport:
         step, _ = on_devices(next(iter(self.prices.values())))
         yield (
             f"Your step of {dict(measured.settings)['step_s']:g} s on {hardware.device.name} "
-            f"({hardware.port_bytes_per_s / 1e9:.3g} GB/s within a node, {hardware.node_bytes_per_s / 1e9:.3g} GB/s between "
-            f"nodes) implies {step.estimate.machine.speed:.2f} times the predicted speed of computation. All rows assume "
-            "that ratio. The links and the overlap of communication with computation were not measured."
+            f"({hardware.port_bytes_per_s / 1e9:.3g} GB/s within a node, "
+            f"{hardware.node_bytes_per_s / 1e9:.3g} GB/s between nodes) implies "
+            f"{step.estimate.machine.speed:.2f} times the predicted speed of computation. All rows "
+            "assume that ratio. The links and the overlap of communication with computation "
+            "were not measured."
         )
 
 
 def _outgrows_batch(result: Price) -> bool:
-    """Return whether a method makes less than half of its all-reduces, and accumulates gradients instead."""
+    """Return whether a method makes less than half of its all-reduces, and accumulates
+    gradients instead.
+    """
     return isinstance(result.protocol, Overlapped) and result.requested_step_s > 2 * result.step_s
 
 
@@ -454,7 +544,9 @@ def _parts_s(result: Price) -> dict[str, float]:
     share = step.estimate.method.stage_flops_share
     parts = {part: float(seconds) / share for part, seconds in step.estimate.parts.items()}
     parts["bubble"] = parts.get("bubble", 0.0) + step.step_s * (step.stages - 1 / share)
-    parts["stragglers"] = parts.get("stragglers", 0.0) + result.compute_s - step.step_s * step.stages
+    parts["stragglers"] = (
+        parts.get("stragglers", 0.0) + result.compute_s - step.step_s * step.stages
+    )
     undisturbed_s = min(result.fault_free_step_s, result.step_s)
     parts["optical" if step.uses_opus else "between workers"] = undisturbed_s - result.compute_s
     parts["failures"] = result.step_s - undisturbed_s
@@ -462,11 +554,18 @@ def _parts_s(result: Price) -> dict[str, float]:
 
 
 def _optical_note(result: Price) -> str:
-    """Name the bottleneck of a method with OPUs, and what it needs to match backpropagation on the same GPUs."""
+    """Name the bottleneck of a method with OPUs, and what it needs to match backpropagation
+    on the same GPUs.
+    """
     step, _ = on_devices(result)
     cluster = result.environment.cluster_or_default
     method = dataclasses.replace(step.estimate.method, gradient_share=1.0)
-    backpropagation = worker_step(cluster, cluster.workload or Job(), step.estimate.model, step.batch, method)
+    backpropagation = worker_step(
+        cluster, cluster.workload or Job(), step.estimate.model, step.batch, method
+    )
     balance = optical_balance(result.environment, backpropagation.step_s)
     assert balance is not None
-    return f"{balance.description} The same method without OPUs may be faster than both. The OPU is modeled, not measured."
+    return (
+        f"{balance.description} The same method without OPUs may be faster than both. The OPU is "
+        "modeled, not measured."
+    )

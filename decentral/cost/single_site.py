@@ -15,7 +15,9 @@ ALONE = "one_site_alone"
 
 
 def single_sites(cluster: Cluster, seed: int) -> Iterator[tuple[str, Cluster]]:
-    """Yield the name of each kind of site with a cluster of one worker, which has all its devices or one node."""
+    """Yield the name of each kind of site with a cluster of one worker, which has all its
+    devices or one node.
+    """
     n = len(cluster.hardware)
     workers = np.arange(n)
     # Without sites in the links, each worker is one.
@@ -59,7 +61,8 @@ def _as_one_worker(cluster: Cluster, members: np.ndarray, seed: int) -> Hardware
     s_per_byte = float(communicator_of(cluster.links, members, seed).s_per_byte)
     if round(s_per_byte * worker.local_bytes_per_s, 6) <= 1:
         return joined
-    # The links between the site's workers are slower than their hardware, so they take the place of its network.
+    # The links between the site's workers are slower than their hardware, so they take the
+    # place of its network.
     return dataclasses.replace(
         joined, node_size=min(worker.node_size, worker.devices), node_bytes_per_s=1 / s_per_byte
     )

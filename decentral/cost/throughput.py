@@ -1,8 +1,9 @@
 """The long-run rates of gradients and messages of a protocol, measured on a short trace.
 
-Three techniques make a short trace sufficient. Events are counted under a Hann window, so that neither the start of the run nor
-an unfinished last round biases the rates. The known availability of the workers serves as a control variate for random crashes.
-Consecutive local steps are merged into one event, so that long rounds cost no more than short ones.
+Three techniques make a short trace sufficient. Events are counted under a Hann window, so that
+neither the start of the run nor an unfinished last round biases the rates. The known availability
+of the workers serves as a control variate for random crashes. Consecutive local steps are merged
+into one event, so that long rounds cost no more than short ones.
 
 A round lasts from one message of a worker to its next, and the *horizon* is the simulated duration.
 *Scheduled* faults have fixed times, unlike random crashes.
@@ -35,24 +36,30 @@ from decentral.trace.ops import EXCHANGE, has_collectives
 from decentral.trace.trace import Trace
 
 WORKER_ROUNDS = 12_000
-"""The number of communication rounds, summed over the workers, that are simulated to measure throughput with random timing.
+"""The number of communication rounds, summed over the workers, that are simulated to measure
+throughput with random timing.
 
 A round is the time between two messages of a worker.
 """
 FEWEST_ROUNDS = 12
-"""The fewest rounds per worker. With 12, a Hann window has an error of about 0.1% on a periodic trace."""
+"""The fewest rounds per worker.
+
+With 12, a Hann window has an error of about 0.1% on a periodic trace.
+"""
 MOST_ROUNDS = 1500
 # At these sizes, a trace is no longer extended, even if it has few rounds.
 MOST_EVENTS = 200_000
 MOST_GRADIENTS = 4_000_000
 LONGEST_HORIZON_S = LONGEST_NS / 2e9
 SHORTEST_UPTIME = 0.2
-"""The shortest allowed mean time between crashes, as a multiple of the mean compute time of a gradient.
+"""The shortest allowed mean time between crashes, as a multiple of the mean compute
+time of a gradient.
 
 With more frequent crashes, less than 1% of the gradients of mean duration would finish.
 """
 BATCHES = 16
-"""The number of parts into which a trace is divided to estimate the standard error of its throughput.
+"""The number of parts into which a trace is divided to estimate the standard error
+of its throughput.
 
 Each part must contain at least 20 communication rounds.
 """
@@ -63,7 +70,8 @@ MOST_EXTENSION = 8
 
 
 class Rates(NamedTuple):
-    """The long-run rates of gradients and messages in a timing simulation, per worker and simulated second.
+    """The long-run rates of gradients and messages in a timing simulation, per worker and
+    simulated second.
 
     Attributes:
         gradients: The rate of gradients that are applied to a model.
@@ -73,8 +81,9 @@ class Rates(NamedTuple):
         sent_bytes: The rate of sent bytes, including the worker's share of what servers send.
         updates: The rate of updates of the global model, or 0 if every worker has its own model.
         between_sites: The share of the bytes that leaves a site or node.
-        routes: The distribution of the traffic over the links, from :func:`~decentral.analysis.link_load.traffic_routes`, or None
-            if the cluster has neither sites nor prices.
+        routes: The distribution of the traffic over the links, from
+            :func:`~decentral.analysis.link_load.traffic_routes`, or None if the cluster has neither
+            sites nor prices.
         round_s: The mean time between two communications of a worker, in seconds.
         horizon_s: The length of the simulation in simulated seconds.
         notes: Sentences about approximations and about warnings of the protocol.
@@ -114,7 +123,9 @@ class _MergedSteps(ComputeModel):
 
 
 class _Simulation(NamedTuple):
-    """A trace with its rounds per worker, the relative error of its throughput and the protocol's warnings."""
+    """A trace with its rounds per worker, the relative error of its throughput and the
+    protocol's warnings.
+    """
 
     trace: Trace
     horizon_s: float
@@ -128,7 +139,8 @@ def measure(
 ) -> Rates:
     """Measure the rates of a protocol by simulating only the timing of its events.
 
-    A cluster with faults needs ``fault_free``, its rates without them, to choose the simulated duration.
+    A cluster with faults needs ``fault_free``, its rates without them, to choose the
+    simulated duration.
     """
     _check_uptime(environment)
     n = environment.topology.n
@@ -137,7 +149,8 @@ def measure(
     notes = []
     has_scheduled_faults = False
     if fault_free is None:
-        # This first guess ignores communication. A time unit is the mean time of one gradient event.
+        # This first guess ignores communication. A time unit is the mean time of
+        # one gradient event.
         horizon_s = FEWEST_ROUNDS * _local_steps(protocol, environment) * environment.time_unit_s
     else:
         environment, horizon_s, rescaled = _with_rescaled_faults(
@@ -146,7 +159,9 @@ def measure(
         has_scheduled_faults = bool(rescaled.span_s)
         notes += rescaled.notes
 
-    simulation = _simulate_enough(protocol, environment, seed, horizon_s, target_rounds, has_scheduled_faults)
+    simulation = _simulate_enough(
+        protocol, environment, seed, horizon_s, target_rounds, has_scheduled_faults
+    )
     _check_progress(simulation)
     notes += _notes_on(simulation, has_scheduled_faults)
     # The weighted sum of a quantity over the events is its rate per worker and second.
@@ -155,8 +170,9 @@ def measure(
     if overload > 1:
         weights /= overload
         notes.append(
-            f"The workers send {overload:.3g} times as much as the busiest link or NIC carries. The step time is that of "
-            "workers that slow down to this limit. In a simulated run they do not, and their messages queue without bound."
+            f"The workers send {overload:.3g} times as much as the busiest link or NIC carries. "
+            "The step time is that of workers that slow down to this limit. In a simulated run "
+            "they do not, and their messages queue without bound."
         )
 
     trace = simulation.trace
@@ -170,7 +186,8 @@ def measure(
     return Rates(
         gradients=steps_per_event * float(weights @ trace.gradients_of_events),
         exchanges=exchanges,
-        fewest_exchanges=exchanges * _fewest_over_mean(trace, exchanges_of_events, is_poisson=is_poisson),
+        fewest_exchanges=exchanges
+        * _fewest_over_mean(trace, exchanges_of_events, is_poisson=is_poisson),
         graph=_graph_name(trace, environment),
         sent_bytes=float(weights @ bytes_of_events(trace, environment)),
         updates=n * float(weights @ is_update),
@@ -187,8 +204,8 @@ def _check_uptime(environment: Environment) -> None:
     gradient_s = environment.cluster_or_default.compute.mean_s
     if crash_every_s < SHORTEST_UPTIME * gradient_s:
         message = (
-            f"A worker crashes every {crash_every_s:.3g} s, too often to finish a gradient that takes "
-            f"{gradient_s:.3g} s. Increase cluster.faults.crash_every_s."
+            f"A worker crashes every {crash_every_s:.3g} s, too often to finish a gradient that "
+            f"takes {gradient_s:.3g} s. Increase cluster.faults.crash_every_s."
         )
         raise Conflict("cluster.faults.crash_every_s", message, got=crash_every_s)
 
@@ -205,9 +222,12 @@ def _target_rounds(protocol: Protocol, environment: Environment, seed: int) -> f
     if environment.costs.stages:
         # The trace must cover many meetings of the replicas, whose waits also take long to settle.
         stages = len(environment.costs.stages)
-        batches_per_meeting = setting_of(protocol, "gossip_every") or environment.requirements.local_steps
+        batches_per_meeting = (
+            setting_of(protocol, "gossip_every") or environment.requirements.local_steps
+        )
         rounds = FEWEST_ROUNDS * max(batches_per_meeting / stages, 1 if n == stages else 5)
-    # The rounds before the first delayed average is due never wait, so they must be a small part of the trace.
+    # The rounds before the first delayed average is due never wait, so they must be a small
+    # part of the trace.
     rounds_in_flight = environment.requirements.delay_steps // _local_steps(protocol, environment)
     cycle = len(environment.costs.message_shares)
     return max(rounds, 3 * FEWEST_ROUNDS * rounds_in_flight, FEWEST_ROUNDS * cycle)
@@ -218,7 +238,8 @@ def _with_rescaled_faults(
 ) -> tuple[Environment, float, RescaledFaults]:
     """Return an environment whose faults suit a short trace, its horizon, and the rescaling."""
     round_s = fault_free.round_s
-    # On the same horizon both runs draw the same compute times, so their ratio is precise even with few faults.
+    # On the same horizon both runs draw the same compute times, so their ratio is precise even
+    # with few faults.
     horizon_s = fault_free.horizon_s
     # That horizon is therefore kept unless it falls well short of the wanted number of rounds.
     if horizon_s < 0.7 * rounds * round_s:
@@ -229,7 +250,8 @@ def _with_rescaled_faults(
     # Scheduled faults determine the horizon by the time that they span.
     if rescaled.span_s:
         horizon_s = max(rescaled.span_s, FEWEST_ROUNDS * round_s)
-    # Downloads shrink with the outages, so that they take the same share of the time and of the traffic.
+    # Downloads shrink with the outages, so that they take the same share of the time
+    # and of the traffic.
     state_bytes = round(environment.costs.state_bytes / rescaled.factor)
     costs = dataclasses.replace(environment.costs, state_bytes=state_bytes)
     environment = dataclasses.replace(with_faults(environment, rescaled.faults), costs=costs)
@@ -258,11 +280,13 @@ def _simulate_enough(
         error = 0.0 if has_scheduled_faults else _standard_error(trace, rounds)
         simulation = _Simulation(trace, horizon_s, rounds, error, messages)
         allowed_growth = _allowed_growth(simulation, environment.cluster_or_default.faults)
-        # The size of a trace is capped. The margins 1.5, 0.7 and 1.3 avoid simulating again for a small gain.
+        # The size of a trace is capped. The margins 1.5, 0.7 and 1.3 avoid simulating again
+        # for a small gain.
         if has_scheduled_faults or allowed_growth < 1.5 or horizon_s >= LONGEST_HORIZON_S:
             return simulation
         if rounds < 0.7 * target_rounds:
-            # A first round may be much longer than the trace so far, so growth is cautious until there are two.
+            # A first round may be much longer than the trace so far, so growth is cautious
+            # until there are two.
             growth = target_rounds / rounds if rounds >= 2 else 4
         elif error > 1.3 * STANDARD_ERROR and not was_extended_for_precision:
             # The error falls with the square root of the horizon.
@@ -285,10 +309,16 @@ def _allowed_growth(simulation: _Simulation, faults: Faults) -> float:
 def _check_progress(simulation: _Simulation) -> None:
     horizon_s = simulation.horizon_s
     if not simulation.trace.gradients_of_events.any():
-        message = f"No gradient was applied in {horizon_s:.3g} simulated seconds. Check the compute times, links and faults."
+        message = (
+            f"No gradient was applied in {horizon_s:.3g} simulated seconds. Check the compute "
+            "times, links and faults."
+        )
         raise Conflict("cluster", message)
     if simulation.trace.n_workers > 1 and not simulation.rounds and horizon_s >= LONGEST_HORIZON_S:
-        message = f"No message arrived in {horizon_s:.3g} simulated seconds. Check the latencies and bandwidths (in bytes/s)."
+        message = (
+            f"No message arrived in {horizon_s:.3g} simulated seconds. Check the latencies and "
+            "bandwidths (in bytes/s)."
+        )
         raise Conflict("cluster.links", message)
 
 
@@ -300,10 +330,14 @@ def _notes_on(simulation: _Simulation, has_scheduled_faults: bool) -> Iterator[s
             "The throughput varies strongly over time, so the step time has a standard error of "
             f"{simulation.standard_error:.0%}."
         )
-    if simulation.trace.n_workers > 1 and simulation.rounds < FEWEST_ROUNDS / 2 and not has_scheduled_faults:
+    if (
+        simulation.trace.n_workers > 1
+        and simulation.rounds < FEWEST_ROUNDS / 2
+        and not has_scheduled_faults
+    ):
         yield (
-            f"A worker communicated only {simulation.rounds:.2g} times in {simulation.horizon_s:.3g} s, "
-            "so the traffic is approximate."
+            f"A worker communicated only {simulation.rounds:.2g} times in "
+            f"{simulation.horizon_s:.3g} s, so the traffic is approximate."
         )
 
 
@@ -330,7 +364,10 @@ def with_faults(environment: Environment, faults: Faults) -> Environment:
 
 
 def _hann(progress: np.ndarray) -> np.ndarray:
-    """Return the Hann window at positions ``progress`` in [0, 1], scaled to mean 1. It is 0 at both ends."""
+    """Return the Hann window at positions ``progress`` in [0, 1], scaled to mean 1.
+
+    It is 0 at both ends.
+    """
     return 1 - np.cos(2 * np.pi * progress)
 
 
@@ -347,7 +384,9 @@ def _standard_error(trace: Trace, rounds: float) -> float:
 
 def _batch_throughputs(trace: Trace) -> np.ndarray:
     """Return the gradients in each of ``BATCHES`` equal intervals, relative to their mean."""
-    counts, _ = np.histogram(trace.time_s, BATCHES, (0, trace.horizon_s), weights=trace.gradients_of_events)
+    counts, _ = np.histogram(
+        trace.time_s, BATCHES, (0, trace.horizon_s), weights=trace.gradients_of_events
+    )
     return counts / max(counts.mean(), 1)
 
 
@@ -364,7 +403,9 @@ def _local_steps(protocol: Protocol, environment: Environment) -> int:
     return setting_of(protocol, "local_steps") or environment.requirements.local_steps
 
 
-def _with_merged_steps(protocol: Protocol, environment: Environment) -> tuple[Protocol, Environment, int]:
+def _with_merged_steps(
+    protocol: Protocol, environment: Environment
+) -> tuple[Protocol, Environment, int]:
     """Merge consecutive local steps into one event, and also return the steps per event."""
     # Merging needs rounds with a fixed number of steps, which do not overlap with communication.
     if type(protocol) is Rounds:
@@ -378,8 +419,11 @@ def _with_merged_steps(protocol: Protocol, environment: Environment) -> tuple[Pr
         return protocol, environment, 1
     cluster = environment.cluster_or_default
     steps_per_round = _local_steps(protocol, environment)
-    # A crash loses a whole merged step. To limit this error, a merged step lasts at most 1% of the mean time between faults.
-    most_steps = 0.01 * mean_uptime_s(cluster.faults, environment.topology.n) / environment.time_unit_s
+    # A crash loses a whole merged step. To limit this error, a merged step lasts at most 1% of the
+    # mean time between faults.
+    most_steps = (
+        0.01 * mean_uptime_s(cluster.faults, environment.topology.n) / environment.time_unit_s
+    )
     delay_steps = environment.requirements.delay_steps
     most_steps = int(min(steps_per_round, max(most_steps, 1)))
     # Both a round and the delay of its result must remain whole numbers of events.
@@ -392,7 +436,9 @@ def _with_merged_steps(protocol: Protocol, environment: Environment) -> tuple[Pr
         return protocol, environment, 1
     environment = dataclasses.replace(
         environment,
-        cluster=dataclasses.replace(cluster, compute=_MergedSteps(cluster.compute, steps_per_event)),
+        cluster=dataclasses.replace(
+            cluster, compute=_MergedSteps(cluster.compute, steps_per_event)
+        ),
         requirements=dataclasses.replace(
             environment.requirements, delay_steps=delay_steps // steps_per_event
         ),
@@ -408,20 +454,22 @@ def _availability_correction(
 ) -> float:
     """Return the factor that corrects a throughput for more or fewer crashes than expected.
 
-    The trace has ``rounds`` rounds, and ``windowed`` says whether its events are weighted by the Hann window.
+    The trace has ``rounds`` rounds, and ``windowed`` says whether its events are weighted by
+    the Hann window.
     """
     if faults.crash_every_s == math.inf:
         return 1.0
     # The same seed reproduces the crashes of the trace. Scheduled outages need no correction.
     random_faults = dataclasses.replace(faults, down=())
     _, starts_ns, ends_ns = random_faults.outages(seed, trace.n_workers, trace.horizon_s)
-    # The starts and ends as fractions of the horizon, and then as fractions of the weight of the window.
+    # The starts and ends as fractions of the horizon, and then as fractions of the
+    # weight of the window.
     outages = np.minimum(np.array([starts_ns, ends_ns]) / 1e9 / trace.horizon_s, 1.0)
     starts, ends = _hann_integral(outages) if windowed else outages
     observed_uptime = max(1 - float((ends - starts).sum()) / trace.n_workers, 1e-9)
     expected_uptime = faults.crash_every_s / (faults.crash_every_s + faults.down_s)
-    # The throughput is proportional to uptime ** elasticity. This exponent is estimated from BATCHES parts of
-    # the trace, provided that each has at least 20 rounds.
+    # The throughput is proportional to uptime ** elasticity. This exponent is estimated from
+    # BATCHES parts of the trace, provided that each has at least 20 rounds.
     elasticity = 1.0
     if windowed and rounds >= 20 * BATCHES:
         elasticity = _uptime_elasticity(trace, *outages)
@@ -429,7 +477,8 @@ def _availability_correction(
 
 
 def _uptime_elasticity(trace: Trace, starts: np.ndarray, ends: np.ndarray) -> float:
-    """Estimate d log(throughput) / d log(uptime), which is below 1 if a server or link is the limit.
+    """Estimate d log(throughput) / d log(uptime), which is below 1 if a server or
+    link is the limit.
 
     The starts and ends of the outages are fractions of the horizon.
     """
@@ -459,16 +508,18 @@ def _exchanges_of_events(trace: Trace, environment: Environment) -> np.ndarray:
         # An all-reduce has one event "pool" for each replica but the first.
         replicas = trace.n_workers // len(environment.costs.stages)
         is_pool = where(trace, lambda op: op.instruction == "pool")
-        return messages * where(trace, lambda op: op.pattern == EXCHANGE.pattern) + is_pool * replicas / max(
-            replicas - 1, 1
-        )
+        return messages * where(
+            trace, lambda op: op.pattern == EXCHANGE.pattern
+        ) + is_pool * replicas / max(replicas - 1, 1)
     if is_group.any():
         return is_group * trace.n_workers
     return messages / 2 if environment.has_server else messages
 
 
 def _fewest_over_mean(trace: Trace, exchanges_of_events: np.ndarray, *, is_poisson: bool) -> float:
-    """Return the exchanges of the worker with the fewest over the mean, or 1 if they differ only by chance."""
+    """Return the exchanges of the worker with the fewest over the mean, or 1 if they
+    differ only by chance.
+    """
     counts = np.zeros(trace.n_workers)
     for code, op in enumerate(trace.ops):
         rows = (trace.op == code) & (exchanges_of_events > 0)
@@ -490,8 +541,14 @@ def _graph_name(trace: Trace, environment: Environment) -> str:
 
 
 def _overload(protocol: Protocol, environment: Environment, seed: int, horizon_s: float) -> float:
-    """Return the traffic that workers push into the busiest link or NIC, as a multiple of its bandwidth."""
-    if not isinstance(protocol, NodeProtocol) or protocol.pattern != "push" or environment.costs.stages:
+    """Return the traffic that workers push into the busiest link or NIC, as a multiple
+    of its bandwidth.
+    """
+    if (
+        not isinstance(protocol, NodeProtocol)
+        or protocol.pattern != "push"
+        or environment.costs.stages
+    ):
         return 0.0
     if environment.exchanges_overlap is False:  # With one exchange at a time, no queue grows.
         return 0.0

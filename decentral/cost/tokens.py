@@ -1,7 +1,7 @@
 """Published evidence on how many tokens a method needs to reach a given loss.
 
-The reference is data-parallel AdamW at its best batch size. All evidence is from dense language models that were
-trained on about 20 tokens per parameter.
+The reference is data-parallel AdamW at its best batch size. All evidence is from dense language
+models that were trained on about 20 tokens per parameter.
 """
 
 from __future__ import annotations
@@ -18,12 +18,17 @@ TOKENS_PER_PARAMETER = 20
 PUBLISHED_LOCAL_STEPS = 30
 """The local steps of all runs in ``LOSSES``."""
 BATCH_SOURCE = (
-    "the critical batch sizes of Bergsma et al. (arXiv:2505.13738) and Zhang et al. (arXiv:2410.21676)"
+    "the critical batch sizes of Bergsma et al. (arXiv:2505.13738) and Zhang et "
+    "al. (arXiv:2410.21676)"
 )
 BATCH_LAW_PARAMETERS = (85e6, 3.3e9)
-"""The sizes of the models to which the critical batch sizes were fitted (not checked against the papers)."""
+"""The sizes of the models to which the critical batch sizes were fitted (not checked
+against the papers).
+"""
 DATA_TERMS = ((410.7, 0.28), (2085, 0.366))
-"""The b and beta of the term b / tokens^beta of the loss, in Hoffmann et al. (2022) and in Besiroglu et al. (2024)."""
+"""The b and beta of the term b / tokens^beta of the loss, in Hoffmann et al. (2022) and in
+Besiroglu et al. (2024).
+"""
 
 # The final loss of the reference and of the method, by the number of parameters.
 _DILOCO = {  # With 1, 2, 4 and 8 replicas.
@@ -47,7 +52,9 @@ _MULOCO = {  # Data-parallel Muon, DiLoCo with 16 replicas, and MuLoCo with 16 r
 
 
 def _excess_losses(table: dict[float, tuple[float, ...]], column: int) -> dict[float, float]:
-    return {size: losses[column] - losses[0] for size, losses in table.items() if column < len(losses)}
+    return {
+        size: losses[column] - losses[0] for size, losses in table.items() if column < len(losses)
+    }
 
 
 LOSSES = {
@@ -55,10 +62,19 @@ LOSSES = {
     | {16: _excess_losses(_MULOCO, 2)},
     "muloco": {1: _excess_losses(_MULOCO, 1), 16: _excess_losses(_MULOCO, 3)},
 }
-"""The loss above that of the reference, by method, replicas and parameters. Muon stands for MuLoCo with one replica."""
+"""The loss above that of the reference, by method, replicas and parameters.
+
+Muon stands for MuLoCo with one replica.
+"""
 SOURCES = {
-    "diloco": "Charles et al. (arXiv:2503.09799, tables 4 and 5), and Thérien et al. (arXiv:2505.23725) for 16 replicas",
-    "muloco": "Thérien et al. (arXiv:2505.23725). It includes the gain of Muon, which all-reduce could use too",
+    "diloco": (
+        "Charles et al. (arXiv:2503.09799, tables 4 and 5), and Thérien et al. "
+        "(arXiv:2505.23725) for 16 replicas"
+    ),
+    "muloco": (
+        "Thérien et al. (arXiv:2505.23725). It includes the gain of Muon, which "
+        "all-reduce could use too"
+    ),
 }
 
 
@@ -79,11 +95,13 @@ class TokenFactor(NamedTuple):
 
 
 def batch_factors(batch: float, tokens: float) -> np.ndarray:
-    """Return the factor on the tokens with ``batch`` tokens per update, under each of two laws, shape ``(2,)``.
+    """Return the factor on the tokens with ``batch`` tokens per update, under each of two
+    laws, shape ``(2,)``.
 
-    A loss needs tokens in proportion to 1 + batch / critical batch (McCandlish et al., arXiv:1812.06162). The
-    factor is 1 up to the best batch. Zhang et al. report the batch that costs 20% more, which is a fifth of the
-    critical one. The constants of both laws are from third-party summaries.
+    A loss needs tokens in proportion to 1 + batch / critical batch (McCandlish et al.,
+    arXiv:1812.06162). The factor is 1 up to the best batch. Zhang et al. report the batch that
+    costs 20% more, which is a fifth of the critical one. The constants of both laws are from
+    third-party summaries.
     """
     critical = np.array([2048 * 0.0471 * tokens**0.462, 5 * 512 * 22.91 * (tokens / 1e6) ** 0.47])
     best_batch = 2048 * 0.0306 * tokens**0.383  # Bergsma et al.
@@ -91,9 +109,11 @@ def batch_factors(batch: float, tokens: float) -> np.ndarray:
 
 
 def replica_factor(method: str, parameters: float, replicas: int, local_steps: int) -> TokenFactor:
-    """Return the range of a method's factor over the published runs that surround this size and these replicas.
+    """Return the range of a method's factor over the published runs that surround this size
+    and these replicas.
 
-    A difference in loss is converted to tokens with each of ``DATA_TERMS``, which were fitted to other data.
+    A difference in loss is converted to tokens with each of ``DATA_TERMS``, which were
+    fitted to other data.
     """
     table = LOSSES[method]
     factors = []
@@ -102,15 +122,22 @@ def replica_factor(method: str, parameters: float, replicas: int, local_steps: i
         excess_losses = table[published_replicas]
         extrapolations += outside(parameters, min(excess_losses), max(excess_losses))
         for size in _neighbors(excess_losses, parameters):
-            data_losses = [(b / (TOKENS_PER_PARAMETER * size) ** beta, beta) for b, beta in DATA_TERMS]
-            factors += [(1 - excess_losses[size] / loss) ** (-1 / beta) for loss, beta in data_losses]
+            data_losses = [
+                (b / (TOKENS_PER_PARAMETER * size) ** beta, beta) for b, beta in DATA_TERMS
+            ]
+            factors += [
+                (1 - excess_losses[size] / loss) ** (-1 / beta) for loss, beta in data_losses
+            ]
     low = min(factors)
-    # A loss that is slightly below that of the reference comes from single runs, and proves no gain.
+    # A loss that is slightly below that of the reference comes from single runs,
+    # and proves no gain.
     high = max(*factors, 1.0)
     # Both more replicas and more local steps raise the loss, by an unknown amount.
     if replicas > max(table) or local_steps > PUBLISHED_LOCAL_STEPS:
         high = math.inf
-        extrapolations.append(f"more than {max(table)} replicas or {PUBLISHED_LOCAL_STEPS} local steps")
+        extrapolations.append(
+            f"more than {max(table)} replicas or {PUBLISHED_LOCAL_STEPS} local steps"
+        )
     if local_steps < PUBLISHED_LOCAL_STEPS:
         low = min(low, 1.0)
         extrapolations.append(f"fewer than {PUBLISHED_LOCAL_STEPS} local steps")

@@ -1,7 +1,7 @@
 """The accuracy of cost estimates, from published measurements that were held out of the fit.
 
-``validation/validate_cost.py`` writes the errors to ``errors.json``. They are grouped by *regime*, which is a
-kind of training such as "dense, 16 bit".
+``validation/validate_cost.py`` writes the errors to ``errors.json``. They are grouped by *regime*,
+which is a kind of training such as "dense, 16 bit".
 """
 
 from __future__ import annotations
@@ -24,7 +24,9 @@ from decentral.workload.step.estimate import Estimate
 from decentral.workload.step.layout import FLOAT32
 
 SHARE = 0.8
-"""The intended coverage of a cost estimate's prediction interval, for measurements from sources that were not fitted."""
+"""The intended coverage of a cost estimate's prediction interval, for measurements from sources
+that were not fitted.
+"""
 SIMILAR = "similar validated"
 """The mark of a projection for which the cost model was validated in similar settings."""
 _NETWORK_PARTS = (
@@ -41,9 +43,10 @@ _DIRECTION = "The estimate omits overheads, so it is probably too fast."
 class Trust(NamedTuple):
     """The accuracy of the cost model on ``rows`` measurements from ``sources`` publications.
 
-    ``low`` and ``high`` bound an 80% prediction interval for measured / predicted in a new publication, and are
-    None with fewer than three publications. ``source`` names the publication if there is only one. A regime without
-    measurements ``is_extrapolated`` if only the size of its model, its device or its precision is new.
+    ``low`` and ``high`` bound an 80% prediction interval for measured / predicted in a new
+    publication, and are None with fewer than three publications. ``source`` names the publication
+    if there is only one. A regime without measurements ``is_extrapolated`` if only the size of its
+    model, its device or its precision is new.
     """
 
     regime: str
@@ -57,20 +60,24 @@ class Trust(NamedTuple):
     def __str__(self) -> str:
         if self.low is not None and self.high is not None:
             return (
-                f"{self.regime}: 80 % of the speeds of tuned training frameworks were within {100 * (self.low - 1):+.0f} to "
-                f"{100 * (self.high - 1):+.0f} % of the prediction ({self.rows} measurements from {self.sources} sources, "
-                "cross-validated by source). Research code is usually slower."
+                f"{self.regime}: 80 % of the speeds of tuned training frameworks were within "
+                f"{100 * (self.low - 1):+.0f} to {100 * (self.high - 1):+.0f} % of the prediction "
+                f"({self.rows} measurements from {self.sources} sources, cross-validated by "
+                "source). Research code is usually slower."
             )
         if self.sources:
             whose = f"one source ({self.source})" if self.source else f"{self.sources} sources"
             return (
-                f"{self.regime}: {self.rows} measurements from {whose}, too few for an interval. {_DIRECTION}"
+                f"{self.regime}: {self.rows} measurements from {whose}, too few for an "
+                f"interval. {_DIRECTION}"
             )
         return f"{self.regime}: not validated against any measurement. {_DIRECTION}"
 
 
 EXPOSED = 0.2
-"""The largest fraction of a step spent on communication between workers for which DDP's validation on fast networks applies."""
+"""The largest fraction of a step spent on communication between workers for which DDP's
+validation on fast networks applies.
+"""
 MEASURED_BY = {
     "sgd": "dense",
     "local_sgd": "low communication",
@@ -79,7 +86,10 @@ MEASURED_BY = {
     "alternating_ring": "gossip",
     "dpsgd": "gossip",
 }
-"""The family of measurements that validates each kind of algorithm. Other kinds have no measurements."""
+"""The family of measurements that validates each kind of algorithm.
+
+Other kinds have no measurements.
+"""
 MEASURED_ON = {
     "dense, 16 bit": ("A100-SXM4-40GB", "A100-SXM4-80GB", "H100-SXM5-80GB", "H200-SXM", "H800-SXM"),
     "dense, 16 bit, V100": ("V100-SXM2-32GB",),
@@ -87,7 +97,10 @@ MEASURED_ON = {
     "sparse": ("H100-SXM5-80GB", "H800-SXM", "B200-SXM", "B300-SXM", "GB200 (per GPU)"),
     "dense, TPU": ("TPU v4",),
 }
-"""The devices on which each validation regime was measured. An H800 is an H100 with less NVLink bandwidth."""
+"""The devices on which each validation regime was measured.
+
+An H800 is an H100 with less NVLink bandwidth.
+"""
 MEASURED_PARAMETERS = {
     "dense, 16 bit": (1.1e9, 1.01e12),
     "dense, 16 bit, V100": (12.8e9, 207e9),
@@ -116,7 +129,8 @@ def regime_of(device: str, precision: str, sparse: bool) -> str:
         regime = "dense, 8 bit"
     else:
         regime = "dense, 16 bit"
-    # If the group has no measurement on this device, return a name under which no errors are listed.
+    # If the group has no measurement on this device, return a name under which no
+    # errors are listed.
     return regime if device in MEASURED_ON[regime] else f"{regime} on {device}"
 
 
@@ -135,8 +149,8 @@ def known_errors() -> dict[str, dict[str, list[float]]]:
 def trust(regime: str) -> Trust:
     """Return the accuracy of the cost model in one regime.
 
-    It is an interval that holds the share ``SHARE`` of the ratios of measurement to prediction. Fewer than
-    three sources (publications) give no interval.
+    It is an interval that holds the share ``SHARE`` of the ratios of measurement to prediction.
+    Fewer than three sources (publications) give no interval.
     """
     errors_by_source = known_errors().get(regime, {})
     n_sources = len(errors_by_source)
@@ -147,18 +161,23 @@ def trust(regime: str) -> Trust:
     # The stored errors are log(predicted / measured).
     log_ratios = np.concatenate([-np.array(errors) for errors in errors_by_source.values()])
     # Every publication has the same total weight.
-    weights = np.concatenate([np.full(len(errors), 1 / len(errors)) for errors in errors_by_source.values()])
+    weights = np.concatenate(
+        [np.full(len(errors), 1 / len(errors)) for errors in errors_by_source.values()]
+    )
     # Weighted quantiles: each sorted ratio lies at the middle of its own weight.
     order = np.argsort(log_ratios)
     cumulative_weights = (np.cumsum(weights[order]) - weights[order] / 2) / n_sources
-    # The interval is widened, because a new publication may have a larger error than the known ones.
+    # The interval is widened, because a new publication may have a larger error
+    # than the known ones.
     tail = (1 - SHARE) / 2 * n_sources / (n_sources + 1)
     low, high = np.interp([tail, 1 - tail], cumulative_weights, log_ratios[order])
     return Trust(regime, n_sources, n_measurements, float(np.exp(low)), float(np.exp(high)))
 
 
 def tie_ratio() -> float:
-    """Return the ratio of two times that lies within the model's error: half the width of its best validated interval."""
+    """Return the ratio of two times that lies within the model's error: half the width of its
+    best validated interval.
+    """
     interval = trust("dense, 16 bit")
     assert interval.low is not None
     assert interval.high is not None
@@ -166,10 +185,13 @@ def tie_ratio() -> float:
 
 
 def _unmeasured_regime(estimate: Estimate, job: Job) -> str | None:
-    """Return the regime of a worker's own step if no measurement resembles it, and otherwise None."""
+    """Return the regime of a worker's own step if no measurement resembles it,
+    and otherwise None.
+    """
     model = estimate.model
     method = estimate.method
-    # Only a learned optimizer has its own cost, and feedback alignment does less work than backpropagation.
+    # Only a learned optimizer has its own cost, and feedback alignment does less work
+    # than backpropagation.
     if method.optimizer is not None or method.gradient_share < 1:
         return "learned optimizer" if method.optimizer else "feedback alignment"
     if not isinstance(model, Transformer):
@@ -184,7 +206,9 @@ def _unmeasured_regime(estimate: Estimate, job: Job) -> str | None:
 def _transformer_regime(estimate: Estimate) -> str:
     model = estimate.model
     assert isinstance(model, Transformer)
-    regime = regime_of(estimate.machine.device.name, estimate.layout.precision, model.moe is not None)
+    regime = regime_of(
+        estimate.machine.device.name, estimate.layout.precision, model.moe is not None
+    )
     smallest, largest = MEASURED_PARAMETERS.get(regime, (0, math.inf))
     if not smallest <= model.parameters <= largest:
         return f"{regime}, outside {format_number(smallest)} to {format_number(largest)} parameters"
@@ -192,19 +216,23 @@ def _transformer_regime(estimate: Estimate) -> str:
 
 
 def trust_of(kind: str, estimate: Estimate, exposed: float, job: Job) -> list[Trust]:
-    """Return the accuracy of a worker's own step, unless the user has set its speed, and of the time between workers.
+    """Return the accuracy of a worker's own step, unless the user has set its speed, and of the
+    time between workers.
 
-    ``kind`` is the kind of algorithm, and ``exposed`` is the share of the step that is spent on communication
-    between workers. In the results, ``regime`` is the label to print.
+    ``kind`` is the kind of algorithm, and ``exposed`` is the share of the step that is spent on
+    communication between workers. In the results, ``regime`` is the label to print.
     """
     step_trust = []
     if not (job.calibration or estimate.machine.efficiency):
         unmeasured_regime = _unmeasured_regime(estimate, job)
         regime = unmeasured_regime or _transformer_regime(estimate)
         label = f"A worker's own step ({regime})"
-        step_trust = [trust(regime)._replace(regime=label, is_extrapolated=unmeasured_regime is None)]
-    # The family of measurements that covers this kind of algorithm. "dense" stands for all-reduce SGD, whose
-    # communication is covered by the measurements of whole steps as long as its share is small.
+        step_trust = [
+            trust(regime)._replace(regime=label, is_extrapolated=unmeasured_regime is None)
+        ]
+    # The family of measurements that covers this kind of algorithm. "dense" stands for all-reduce
+    # SGD, whose communication is covered by the measurements of whole steps as long as
+    # its share is small.
     family = MEASURED_BY.get(kind, "")
     if family == "dense" and exposed <= EXPOSED:
         return step_trust
@@ -219,17 +247,24 @@ def trust_of(kind: str, estimate: Estimate, exposed: float, job: Job) -> list[Tr
 
 
 def trusts_of(algorithm: Algorithm, environment: Environment, waiting: float) -> list[Trust]:
-    """Apply :func:`trust_of` to a method on real devices whose workers wait for the share ``waiting`` of the time."""
+    """Apply :func:`trust_of` to a method on real devices whose workers wait for the share
+    ``waiting`` of the time.
+    """
     assert environment.worker_step is not None
     kinds = [kind for kind in MEASURED_BY if ALGORITHMS.get(kind) is type(algorithm)]
     kind = kinds[0] if kinds and not environment.has_server else ""
     return trust_of(
-        kind, environment.worker_step.estimate, waiting, environment.cluster_or_default.workload or Job()
+        kind,
+        environment.worker_step.estimate,
+        waiting,
+        environment.cluster_or_default.workload or Job(),
     )
 
 
 def evidence_of(algorithm: Algorithm, environment: Environment, waiting: float) -> str:
-    """Summarize the result of :func:`trusts_of` in a word or two, which describe the weakest part of an estimate."""
+    """Summarize the result of :func:`trusts_of` in a word or two, which describe the weakest
+    part of an estimate.
+    """
     assert environment.worker_step is not None
     estimate = environment.worker_step.estimate
     cluster = environment.cluster_or_default
@@ -249,4 +284,8 @@ def evidence_of(algorithm: Algorithm, environment: Environment, waiting: float) 
     has_same_hardware = all(
         dataclasses.replace(worker, devices=1) == measured.hardware for worker in cluster.hardware
     )
-    return "calibrated" if has_same_hardware and measured.model in (None, job.model) else "extrapolated"
+    return (
+        "calibrated"
+        if has_same_hardware and measured.model in (None, job.model)
+        else "extrapolated"
+    )

@@ -64,7 +64,9 @@ def why(report: CostReport) -> Section:
 
 
 def search(report: CostReport) -> Section:
-    """List the best layout of every method for each number of workers, ignoring the spec's own choices."""
+    """List the best layout of every method for each number of workers, ignoring the
+    spec's own choices.
+    """
     methods = report.methods
     job = methods.cluster.job
     unsearched_settings = tuple(
@@ -92,7 +94,9 @@ def search(report: CostReport) -> Section:
                     "layout": performance.layout,
                 }
                 json_values[name].append({"workers": workers, **dataclasses.asdict(performance)})
-    return Section("The fastest layout that fits, for each number of workers:", table_rows, json_values)
+    return Section(
+        "The fastest layout that fits, for each number of workers:", table_rows, json_values
+    )
 
 
 def against(report: CostReport, overrides: Sequence[str]) -> Section:
@@ -100,12 +104,16 @@ def against(report: CostReport, overrides: Sequence[str]) -> Section:
     methods = report.methods.with_overrides(overrides)
     changed_report = CostReport(methods, methods.prices())
     if len(changed_report.results) != len(report.results):
-        raise InvalidInput("--against", " ".join(overrides), "a change that keeps the number of algorithms")
+        raise InvalidInput(
+            "--against", " ".join(overrides), "a change that keeps the number of algorithms"
+        )
     table_rows = {name: row_of(result) for name, result in changed_report.results.items()}
     json_values = changed_report.data()["algorithms"]
     known_notes = report.notes()
     new_notes = [note for note in changed_report.notes() if note not in known_notes]
-    for before, (name, after) in zip(report.results.values(), changed_report.results.items(), strict=True):
+    for before, (name, after) in zip(
+        report.results.values(), changed_report.results.items(), strict=True
+    ):
         if isinstance(before, Price) and isinstance(after, Price):
             json_values[name]["speedup"] = tokens_per_s(after) / tokens_per_s(before)
             table_rows[name]["speedup"] = f"{json_values[name]['speedup']:.2f}"
@@ -132,7 +140,9 @@ def _current_value(methods: Methods, key: str) -> int:
         value = dict(value).get(part, 1) if isinstance(value, tuple) else getattr(value, part, None)
     is_integer = isinstance(value, int | float) and not isinstance(value, bool) and value % 1 == 0
     if not key.startswith(("cluster.model.", "cluster.parallelism.")) or not is_integer:
-        allowed = "an integer key of cluster.model or cluster.parallelism, such as cluster.model.layers"
+        allowed = (
+            "an integer key of cluster.model or cluster.parallelism, such as cluster.model.layers"
+        )
         raise InvalidInput("--most", key, allowed)
     methods.with_values({key: int(value)})  # This rejects an unknown key.
     return int(value)
@@ -172,23 +182,35 @@ def sensitivity(report: CostReport) -> Section:
             low = dataclasses.replace(report.methods, cluster=smaller[parameter])
             high_s = high.price_with(name, result.workers).step_s
             low_s = low.price_with(name, result.workers).step_s
-            # This is a central difference. The logarithm's base is the ratio of the two parameter values.
+            # This is a central difference. The logarithm's base is the ratio of the two
+            # parameter values.
             values[name][parameter] = math.log(high_s / low_s, SENSITIVITY_FACTOR**2)
-    rows = {name: {key: f"{slope:+z.2f}" for key, slope in slopes.items()} for name, slopes in values.items()}
-    return Section("The percent by which the step time changes if a parameter rises by 1%:", rows, values)
+    rows = {
+        name: {key: f"{slope:+z.2f}" for key, slope in slopes.items()}
+        for name, slopes in values.items()
+    }
+    return Section(
+        "The percent by which the step time changes if a parameter rises by 1%:", rows, values
+    )
 
 
 def _scaled_clusters(cluster: ClusterSpec, factor: float) -> dict[str, ClusterSpec]:
-    """Return one copy of a cluster per hardware parameter, in which that parameter is multiplied by a factor."""
+    """Return one copy of a cluster per hardware parameter, in which that parameter is
+    multiplied by a factor.
+    """
     return {
         "FLOP/s": _with_scaled_devices(cluster, factor, 1.0),
         "memory bandwidth": _with_scaled_devices(cluster, 1.0, factor),
-        "link bandwidth": dataclasses.replace(cluster, bandwidth_factor=cluster.bandwidth_factor * factor),
+        "link bandwidth": dataclasses.replace(
+            cluster, bandwidth_factor=cluster.bandwidth_factor * factor
+        ),
         "latency": dataclasses.replace(cluster, latency_factor=cluster.latency_factor * factor),
     }
 
 
-def _with_scaled_devices(cluster: ClusterSpec, flops_factor: float, memory_factor: float) -> ClusterSpec:
+def _with_scaled_devices(
+    cluster: ClusterSpec, flops_factor: float, memory_factor: float
+) -> ClusterSpec:
     def scaled(site: Site) -> Site:
         if site.hardware is None:
             return site

@@ -16,7 +16,9 @@ from decentral.data.shards import Shard
 SURVEYED_BATCHES = 128
 """The number of random micro-batches from which the distribution of their sizes is estimated."""
 SIZE_CLASS_RATIO = 1.5
-"""The ratio of sizes within which the cost of a micro-batch is taken to be proportional to its size."""
+"""The ratio of sizes within which the cost of a micro-batch is taken to be
+proportional to its size.
+"""
 
 
 class SizeClass(NamedTuple):
@@ -30,8 +32,9 @@ class SizeClass(NamedTuple):
 def size_classes(shards: Sequence[Shard], batch_size: int) -> list[SizeClass]:
     """Group random micro-batches of all workers by size, in ascending order.
 
-    A size is a number of array entries, and a *size class* is a bin on a logarithmic scale. Each result holds
-    the bin's largest batch, its fraction of all batches, and its mean size divided by its largest.
+    A size is a number of array entries, and a *size class* is a bin on a logarithmic scale. Each
+    result holds the bin's largest batch, its fraction of all batches, and its mean size
+    divided by its largest.
     """
     generator = np.random.default_rng(0)
     largest_batch: dict[int, PyTree] = {}
@@ -41,7 +44,9 @@ def size_classes(shards: Sequence[Shard], batch_size: int) -> list[SizeClass]:
         # Arrays have one shape, whereas a collate function may pad each micro-batch differently.
         shapes_may_vary = shard.dataset.array_bytes is None
         n_reads = batches_per_worker if shapes_may_vary else 1
-        sample_indices = generator.choice(len(shard), min(len(shard), n_reads * batch_size), replace=False)
+        sample_indices = generator.choice(
+            len(shard), min(len(shard), n_reads * batch_size), replace=False
+        )
         # np.resize repeats the samples of a shard that is too small.
         for indices in np.resize(sample_indices, (n_reads, batch_size)):
             batch = shard.read(indices)

@@ -1,6 +1,7 @@
 """The micro-batches of a worker's gradient, read on the host or gathered in a compiled program.
 
-A worker's ``stream`` is its random key for the whole run, and ``step`` counts its previous gradients.
+A worker's ``stream`` is its random key for the whole run, and ``step`` counts its
+previous gradients.
 """
 
 from __future__ import annotations
@@ -28,7 +29,9 @@ _AUGMENTATION_STREAM = 2**32 - 2
 
 @dataclass(frozen=True, eq=False)
 class BatchReader:
-    """The source of each gradient's micro-batches, and of the random key that the model receives."""
+    """The source of each gradient's micro-batches, and of the random key that
+    the model receives.
+    """
 
     data: Sequence[Shard]
     sampling: str
@@ -76,11 +79,15 @@ class BatchReader:
         shard_size = take(shards["count"], worker)
         # A full batch needs only the key, and ignores the drawn indices.
         sampling = "replacement" if self.is_full_batch else self.sampling
-        indices, _, key = _draws(sampling, self.batch_size, self.accumulate, stream, step, shard_size)
+        indices, _, key = _draws(
+            sampling, self.batch_size, self.accumulate, stream, step, shard_size
+        )
         if self.is_full_batch:
             # The whole padded shard is the only micro-batch.
             return jax.tree.map(lambda leaf: take(leaf, worker)[None], shards["samples"]), key
-        return jax.tree.map(lambda leaf: leaf.at[worker, indices].get(mode="clip"), shards["samples"]), key
+        return jax.tree.map(
+            lambda leaf: leaf.at[worker, indices].get(mode="clip"), shards["samples"]
+        ), key
 
 
 def model_key(stream: jax.Array, step: jax.Array) -> jax.Array:
@@ -94,12 +101,21 @@ def _step_key(stream: jax.Array, purpose: int, step: jax.Array) -> jax.Array:
 
 @partial(jax.jit, static_argnums=(0, 1, 2), inline=True)  # Every run traces it several times.
 def _draws(
-    sampling: str, batch_size: int, accumulate: int, stream: jax.Array, step: jax.Array, size: jax.Array
+    sampling: str,
+    batch_size: int,
+    accumulate: int,
+    stream: jax.Array,
+    step: jax.Array,
+    size: jax.Array,
 ) -> tuple[jax.Array, jax.Array, jax.Array]:
     """Draw the indices ``(accumulate, batch_size)``, the augmentation seeds and the model's key."""
     counts = jnp.asarray(step, jnp.uint32) * accumulate + jnp.arange(accumulate, dtype=jnp.uint32)
-    indices = jax.vmap(lambda count: batch_indices(sampling, batch_size, stream, count, size))(counts)
-    seeds = jax.random.bits(_step_key(stream, _AUGMENTATION_STREAM, step), (accumulate,), jnp.uint32)
+    indices = jax.vmap(lambda count: batch_indices(sampling, batch_size, stream, count, size))(
+        counts
+    )
+    seeds = jax.random.bits(
+        _step_key(stream, _AUGMENTATION_STREAM, step), (accumulate,), jnp.uint32
+    )
     return indices, seeds, model_key(stream, step)
 
 

@@ -1,7 +1,8 @@
 """Built-in data sets as NumPy arrays, and their partition among the workers. Nothing is downloaded.
 
-The functions of this module share three arguments. ``validation_fraction`` is the fraction of the samples that is held out for
-testing, ``scaling`` is one of ``SCALINGS``, and ``seed`` determines the generated data and the train/test split.
+The functions of this module share three arguments. ``validation_fraction`` is the fraction of the
+samples that is held out for testing, ``scaling`` is one of ``SCALINGS``, and ``seed`` determines
+the generated data and the train/test split.
 """
 
 from __future__ import annotations
@@ -30,7 +31,9 @@ from decentral.problem.checks import random_generator, scikit_datasets, scikit_t
 
 PixelScaling = Literal["standard", "range"]
 SCALINGS = get_args(PixelScaling)
-"""The ways to scale pixels: ``"standard"`` gives mean 0 and standard deviation 1, and ``"range"`` gives values from 0 to 1."""
+"""The ways to scale pixels: ``"standard"`` gives mean 0 and standard deviation 1, and
+``"range"`` gives values from 0 to 1.
+"""
 
 
 @dataclass(frozen=True, eq=False)
@@ -38,15 +41,18 @@ class DataSet:
     """A built-in data set with training and validation samples, held in NumPy arrays.
 
     Attributes:
-        train_features: Floating-point features ``(samples, ...)``, or int32 tokens ``(samples, length)``.
-        train_labels: The int32 labels ``(samples,)``. For tokens the shape is ``(samples, length)``, and -1 marks a position
-            that the loss ignores.
-        validation_features: The validation features, in the format of ``train_features``. There may be none.
+        train_features: Floating-point features ``(samples, ...)``, or int32
+            tokens ``(samples, length)``.
+        train_labels: The int32 labels ``(samples,)``. For tokens the shape is
+            ``(samples, length)``, and -1 marks a position that the loss ignores.
+        validation_features: The validation features, in the format of ``train_features``.
+            There may be none.
         validation_labels: The validation labels, in the format of ``train_labels``.
         classes: The number of classes.
         name: The name of the data set, which becomes part of the problem's name.
-        kinds: An optional group index for each training sample, of shape ``(samples,)``. Non-IID partitions normally split the
-            data among the workers by label. If this array is given, they split by group instead.
+        kinds: An optional group index for each training sample, of shape ``(samples,)``. Non-IID
+            partitions normally split the data among the workers by label. If this array is given,
+            they split by group instead.
         language: The Markov language from which the sequences were drawn, or None.
     """
 
@@ -61,7 +67,12 @@ class DataSet:
 
     @classmethod
     def of(
-        cls, features: np.ndarray, labels: np.ndarray, classes: int, validation_fraction: float, seed: int
+        cls,
+        features: np.ndarray,
+        labels: np.ndarray,
+        classes: int,
+        validation_fraction: float,
+        seed: int,
     ) -> DataSet:
         """Split labeled samples at random into a training and a validation set."""
         train, test = split(len(labels), validation_fraction, seed)
@@ -88,12 +99,17 @@ class DataSet:
     def partition_indices(
         self, n: int, kind: str, seed: int, alpha: float = 1.0, at_least: int = 1
     ) -> list[np.ndarray]:
-        """Return the indices of the training samples of ``n`` workers. The function ``partition`` describes the arguments."""
+        """Return the indices of the training samples of ``n`` workers.
+
+        The function ``partition`` describes the arguments.
+        """
         kinds = self.train_labels if self.kinds is None else self.kinds
         return partition(kinds, n, kind, random_generator(seed, "partition"), alpha, at_least)
 
     def partitioned(self, n: int, kind: str, seed: int, alpha: float = 1.0) -> list[Pair]:
-        """Split the training samples among ``n`` workers, and return one pair ``(features, labels)`` per worker."""
+        """Split the training samples among ``n`` workers, and return one pair
+        ``(features, labels)`` per worker.
+        """
         parts = self.partition_indices(n, kind, seed, alpha)
         return [(self.train_features[part], self.train_labels[part]) for part in parts]
 
@@ -102,16 +118,20 @@ class DataSet:
         return self.mapped(lambda x: x.astype(dtype, copy=False) if x.dtype.kind == "f" else x)
 
     def mapped(self, function: Callable[[np.ndarray], np.ndarray]) -> DataSet:
-        """Return a copy in which ``function`` has been applied to the training features and to the validation features."""
+        """Return a copy in which ``function`` has been applied to the training features and to
+        the validation features.
+        """
         train = function(self.train_features)
         test = function(self.validation_features)
         return replace(self, train_features=train, validation_features=test)
 
     def standardized(self, axis: int | None = None) -> DataSet:
-        """Return a copy in which each feature is centered and all features are divided by one common standard deviation.
+        """Return a copy in which each feature is centered and all features are divided by one
+        common standard deviation.
 
-        Both statistics come from the training set. Dividing each feature by its own standard deviation would amplify pixels
-        that are almost constant. ``axis=0`` does so, for features with different units.
+        Both statistics come from the training set. Dividing each feature by its own standard
+        deviation would amplify pixels that are almost constant. ``axis=0`` does so, for features
+        with different units.
         """
         mean = self.train_features.mean(axis=0)
         centered = self.mapped(lambda x: x - mean)
@@ -127,23 +147,31 @@ def split(total: int, validation_fraction: float, seed: int) -> tuple[np.ndarray
     return order[n_test:], order[:n_test]
 
 
-def digits(*, validation_fraction: float = 0.2, scaling: PixelScaling = "standard", seed: int = 0) -> DataSet:
-    """Load scikit-learn's 1,797 handwritten digits of shape ``(8, 8, 1)`` (Alpaydin and Kaynak 1998, UCI, CC BY 4.0)."""
+def digits(
+    *, validation_fraction: float = 0.2, scaling: PixelScaling = "standard", seed: int = 0
+) -> DataSet:
+    """Load scikit-learn's 1,797 handwritten digits of shape ``(8, 8, 1)`` (Alpaydin and Kaynak
+    1998, UCI, CC BY 4.0).
+    """
     table = scikit_table("digits.csv.gz")
-    dataset = DataSet.of(table[:, :-1].reshape(-1, 8, 8, 1), table[:, -1], 10, validation_fraction, seed)
+    dataset = DataSet.of(
+        table[:, :-1].reshape(-1, 8, 8, 1), table[:, -1], 10, validation_fraction, seed
+    )
     return _scaled(dataset, scaling, largest=16)
 
 
 def clusters(*, validation_fraction: float = 0.2, seed: int = 0) -> DataSet:
     """Generate a classification data set of 5,120 points with 16 features, in ten classes.
 
-    Each class consists of four Gaussian clusters. The centers are drawn from N(0, 2.4^2 I), and the points from
-    N(center, 1.2^2 I). The features are not standardized. A small MLP with tanh activations reaches 98% validation accuracy.
+    Each class consists of four Gaussian clusters. The centers are drawn from N(0, 2.4^2 I), and the
+    points from N(center, 1.2^2 I). The features are not standardized. A small MLP with tanh
+    activations reaches 98% validation accuracy.
     """
     rng = random_generator(seed, "clusters")
     center = rng.integers(40, size=5120)
-    # Do not standardize. Stale gradients harm training above a certain learning rate, which depends on the scale of the features.
-    # This scale gives the same threshold as in experiments with the pipeline-parallel method PETRA on other clustered data.
+    # Do not standardize. Stale gradients harm training above a certain learning rate, which depends
+    # on the scale of the features. This scale gives the same threshold as in experiments with the
+    # pipeline-parallel method PETRA on other clustered data.
     points = 2.4 * rng.normal(size=(40, 16))[center] + 1.2 * rng.normal(size=(5120, 16))
     return DataSet.of(points, center % 10, 10, validation_fraction, seed)
 
@@ -151,11 +179,12 @@ def clusters(*, validation_fraction: float = 0.2, seed: int = 0) -> DataSet:
 def mixture(*, validation_fraction: float = 0.2, seed: int = 0) -> DataSet:
     """Generate a classification data set of 32,000 points with 128 features, in four classes.
 
-    Each class is a mixture of eight Gaussians. The 32 centers are random unit vectors. The points around each center have a
-    standard deviation of 0.5 in every coordinate, so the classes overlap strongly.
+    Each class is a mixture of eight Gaussians. The 32 centers are random unit vectors. The points
+    around each center have a standard deviation of 0.5 in every coordinate, so the classes
+    overlap strongly.
 
-    This is a smaller version of the toy problem of Liu et al. (arXiv:2401.09135, notebook in google-deepmind/asyncdiloco). The
-    original has 512 features and 128,000 points.
+    This is a smaller version of the toy problem of Liu et al. (arXiv:2401.09135, notebook in
+    google-deepmind/asyncdiloco). The original has 512 features and 128,000 points.
     """
     rng = random_generator(seed, "mixture")
     centers = rng.normal(size=(32, 128))
@@ -168,26 +197,32 @@ def mixture(*, validation_fraction: float = 0.2, seed: int = 0) -> DataSet:
 def parity(*, validation_fraction: float = 0.2, seed: int = 0) -> DataSet:
     """Generate a classification data set of 5,000 vectors, each with 20 random signs.
 
-    The label of a vector is the parity of its first three signs. No linear model can learn this task.
+    The label of a vector is the parity of its first three signs. No linear model can
+    learn this task.
     """
     signs = random_generator(seed, "parity").choice([-1.0, 1.0], (5000, 20))
     return DataSet.of(signs, signs[:, :3].prod(1) < 0, 2, validation_fraction, seed)
 
 
 def teacher(*, validation_fraction: float = 0.2, seed: int = 0) -> DataSet:
-    """Generate 20,480 points with 16 features, which a random teacher network assigns to eight classes.
+    """Generate 20,480 points with 16 features, which a random teacher network assigns
+    to eight classes.
 
-    The points are drawn from N(0, I). The teacher has layers of 16, 32 and 8 units, a tanh hidden layer, and weights drawn from
-    N(0, 1 / fan_in). The label is the index of its largest output.
+    The points are drawn from N(0, I). The teacher has layers of 16, 32 and 8 units, a tanh hidden
+    layer, and weights drawn from N(0, 1 / fan_in). The label is the index of its largest output.
     """
     rng = random_generator(seed, "teacher")
     first = rng.normal(size=(16, 32)) / 4.0
     second = rng.normal(size=(32, 8)) / 32**0.5
     points = rng.normal(size=(20480, 16))
-    return DataSet.of(points, (np.tanh(points @ first) @ second).argmax(1), 8, validation_fraction, seed)
+    return DataSet.of(
+        points, (np.tanh(points @ first) @ second).argmax(1), 8, validation_fraction, seed
+    )
 
 
-def image_files(name: str, /, *, path: str | None = None, scaling: PixelScaling = "standard") -> DataSet:
+def image_files(
+    name: str, /, *, path: str | None = None, scaling: PixelScaling = "standard"
+) -> DataSet:
     """Load one of ``IMAGE_SETS`` in float32, with its test set as the validation set."""
     training, test = read_images(name, path)
     dataset = DataSet(*training, *test, IMAGE_SETS[name].classes)
@@ -200,9 +235,11 @@ def _scaled(pixels: DataSet, scaling: PixelScaling, largest: int) -> DataSet:
 
 
 DENSE = 1000
-"""The largest allowed ratio of a LIBSVM data set's dense size to its file size, for data sets above 1 GiB.
+"""The largest allowed ratio of a LIBSVM data set's dense size to its file size, for data
+sets above 1 GiB.
 
-The limit is needed because a single line with a feature index of two billion would otherwise exhaust the memory.
+The limit is needed because a single line with a feature index of two billion would otherwise
+exhaust the memory.
 """
 
 
@@ -216,7 +253,8 @@ def read_libsvm(path: str) -> Pair:
             raise ValueError("It has no samples, or a label or a feature is NaN or infinite.")
         if 8 * math.prod(features.shape) > max(2**30, DENSE * os.path.getsize(path)):
             raise ValueError(
-                f"{features.shape[0]} samples with {features.shape[1]:,} features each are too large for a dense array."
+                f"{features.shape[0]} samples with {features.shape[1]:,} features each are too "
+                "large for a dense array."
             )
     return features.toarray(), labels
 
@@ -224,31 +262,44 @@ def read_libsvm(path: str) -> Pair:
 def libsvm(*, path: str, validation_fraction: float = 0.2, seed: int = 0) -> DataSet:
     """Load a classification data set from a file in the LIBSVM (svmlight) format.
 
-    Each line has the form ``label index:value index:value ...``. The labels may be any numbers, and are mapped to 0, 1, ... in
-    increasing order. The features are made dense and standardized. The file may be compressed (``.gz`` or ``.bz2``).
+    Each line has the form ``label index:value index:value ...``. The labels may be any numbers, and
+    are mapped to 0, 1, ... in increasing order. The features are made dense and standardized. The
+    file may be compressed (``.gz`` or ``.bz2``).
     """
     return classified(*read_libsvm(path), path, validation_fraction, seed).standardized()
 
 
 def read_table(path: str, label: str | None) -> Pair:
-    """Return the features of a CSV table, and the text of its column ``label``, by default the last."""
-    with files.blaming(path, "problem.path", "a CSV table with a header, whose features are finite numbers"):
+    """Return the features of a CSV table, and the text of its column ``label``, by
+    default the last.
+    """
+    with files.blaming(
+        path, "problem.path", "a CSV table with a header, whose features are finite numbers"
+    ):
         header, *rows = read_rows(path, "problem.path")
         for row in rows:
-            if len(row) != len(header) or any(cell.lower() in ("", "nan", "na", "n/a") for cell in row):
+            if len(row) != len(header) or any(
+                cell.lower() in ("", "nan", "na", "n/a") for cell in row
+            ):
                 raise ValueError(f"The row {','.join(row)!r} needs {len(header)} values.")
         if len(rows) < 2 or len(header) < 2 or re.fullmatch(r"[-+\d.][-+\d.e]*", header[0]):
             raise ValueError("It needs a row of names, and at least two columns and two samples.")
         if not all(header):
-            raise ValueError("A column has no name. If it is an index, remove it (index=False in pandas).")
+            raise ValueError(
+                "A column has no name. If it is an index, remove it (index=False in pandas)."
+            )
         column = -1 if label is None else header.index(check_choice("problem.label", label, header))
         cells = np.array(rows, object)
         return np.asarray_chkfinite(np.delete(cells, column, 1), float), cells[:, column]
 
 
-def csv(*, path: str, label: str | None = None, validation_fraction: float = 0.2, seed: int = 0) -> DataSet:
+def csv(
+    *, path: str, label: str | None = None, validation_fraction: float = 0.2, seed: int = 0
+) -> DataSet:
     """Load a classification data set from a CSV table, and standardize each feature."""
-    return classified(*read_table(path, label), path, validation_fraction, seed).standardized(axis=0)
+    return classified(*read_table(path, label), path, validation_fraction, seed).standardized(
+        axis=0
+    )
 
 
 def classified(
@@ -268,7 +319,9 @@ def classified(
 
 
 DATA: dict[str, Callable[..., DataSet]] = {
-    **{build.__name__: build for build in (digits, clusters, mixture, parity, teacher, libsvm, csv)},
+    **{
+        build.__name__: build for build in (digits, clusters, mixture, parity, teacher, libsvm, csv)
+    },
     **{name: partial(image_files, name) for name in IMAGE_SETS},
 }
 """The function that loads or generates each built-in classification data set, by name."""
@@ -289,7 +342,8 @@ def labeled(
     for key, value in options.items():
         if value is not None and key not in accepted:
             message = (
-                f"The data set {data!r} does not use {key}, but it is set to {value!r}. Remove problem.{key}."
+                f"The data set {data!r} does not use {key}, but it is set to {value!r}. "
+                f"Remove problem.{key}."
             )
             raise Conflict(f"problem.{key}", message, got=value)
     if build in (libsvm, csv) and path is None:
@@ -304,7 +358,9 @@ def labeled(
 
 
 LARGEST = 2048
-"""The maximum number of contexts of a Markov language, whose stationary distribution is found with a dense linear solver."""
+"""The maximum number of contexts of a Markov language, whose stationary distribution is found
+with a dense linear solver.
+"""
 
 
 def markov(
@@ -320,9 +376,10 @@ def markov(
 ) -> DataSet:
     """Generate a next-token prediction data set from a random Markov language.
 
-    The features are ``length`` tokens, and the label at each position is the next token. The first ``order - 1`` labels are -1
-    (ignored), because their context is incomplete. The lowest possible expected loss is therefore the entropy rate. Non-IID
-    partitions treat the most frequent token of a sequence as its class.
+    The features are ``length`` tokens, and the label at each position is the next token. The first
+    ``order - 1`` labels are -1 (ignored), because their context is incomplete. The lowest possible
+    expected loss is therefore the entropy rate. Non-IID partitions treat the most frequent token of
+    a sequence as its class.
 
     The arguments are described in :func:`~decentral.problem.transformer`.
     """
@@ -332,7 +389,9 @@ def markov(
     check_integer("problem.length", length, order)
     check_integer("problem.sequences", sequences)
     check_integer("problem.validation_sequences", validation_sequences, 0)
-    concentration = check_number("problem.concentration", concentration, low=0.02, high=1e6, below=True)
+    concentration = check_number(
+        "problem.concentration", concentration, low=0.02, high=1e6, below=True
+    )
     if vocabulary**order > LARGEST:
         raise InvalidInput(
             "problem.order",
@@ -357,4 +416,6 @@ def markov(
     train_inputs = train[0]
     one_hot = train_inputs[..., None] == np.arange(vocabulary)  # (sequences, length, vocabulary)
     most_frequent_token = one_hot.sum(1).argmax(1)
-    return DataSet(*train, *test, vocabulary, name=data, kinds=most_frequent_token, language=language)
+    return DataSet(
+        *train, *test, vocabulary, name=data, kinds=most_frequent_token, language=language
+    )

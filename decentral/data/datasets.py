@@ -1,4 +1,7 @@
-"""Data sets that are read by index: arrays, and any object with a length and items. No data set is copied as a whole."""
+"""Data sets that are read by index: arrays, and any object with a length and items.
+
+No data set is copied as a whole.
+"""
 
 from __future__ import annotations
 
@@ -30,29 +33,43 @@ from decentral.problem.conversion import (
 )
 
 SCANNED_BYTES = 2**28
-"""The size in bytes up to which arrays are checked and hashed completely. Other data sets are only sampled."""
+"""The size in bytes up to which arrays are checked and hashed completely.
+
+Other data sets are only sampled.
+"""
 SPACED_SAMPLES = 64
-"""The number of evenly spaced samples that are checked and hashed in a data set that is not read completely."""
+"""The number of evenly spaced samples that are checked and hashed in a data set that is not
+read completely.
+"""
 PREFETCHED_BYTES = 2**26
-"""The size in bytes above which the batches of NumPy arrays, which may be memory-mapped, are prefetched."""
+"""The size in bytes above which the batches of NumPy arrays, which may be
+memory-mapped, are prefetched.
+"""
 _CHUNK_BYTES = 2**22
 _PADDING_ADVICE = "Pad or truncate all samples to one shape, or pass a collate function that does."
 _UNREADABLE = {
     "DatasetDict": "Select one split, such as data['train'].",
     "IterableDatasetDict": "Load the data set without streaming=True, and select one split.",
-    "IterableDataset": "A stream has no indices. Load it without streaming=True, or write its tokens to a file.",
-    "DataLoader": "Pass loader.dataset, with batch_size=loader.batch_size and collate=loader.collate_fn.",
+    "IterableDataset": (
+        "A stream has no indices. Load it without streaming=True, or write its tokens to a file."
+    ),
+    "DataLoader": (
+        "Pass loader.dataset, with batch_size=loader.batch_size and collate=loader.collate_fn."
+    ),
 }
 """The names of classes that users may mistake for a data set, with the advice for each."""
 
 
 class Dataset(abc.ABC):
-    """A collection of samples from which batches are read by index. Subclass it to read another storage format.
+    """A collection of samples from which batches are read by index.
+
+    Subclass it to read another storage format.
 
     Attributes:
-        tokens_per_sample: The number of tokens in each sample, or None if the samples are not token sequences of one length.
-        prefetch: Whether background threads read each worker's next batch during training. A subclass may set it if
-            :meth:`read` is thread-safe and uses no global random generator.
+        tokens_per_sample: The number of tokens in each sample, or None if the samples are not token
+            sequences of one length.
+        prefetch: Whether background threads read each worker's next batch during training. A
+            subclass may set it if :meth:`read` is thread-safe and uses no global random generator.
     """
 
     tokens_per_sample: int | None = None
@@ -70,19 +87,22 @@ class Dataset(abc.ABC):
             seed: The seed of any random augmentation. Equal indices and seeds give equal batches.
 
         Raises:
-            InvalidInput: One of these samples cannot be trained on, for example because it contains NaN.
+            InvalidInput: One of these samples cannot be trained on, for example because
+                it contains NaN.
         """
 
     @property
     def array_bytes(self) -> int | None:
-        """The size of the data set in bytes, or None if it is not stored as fixed arrays that could be copied to a device."""
+        """The size of the data set in bytes, or None if it is not stored as fixed arrays that
+        could be copied to a device.
+        """
         return None
 
     def digest(self) -> str:
         """Return a hash of the data set's length and samples, which identifies its contents.
 
-        A data set of arrays up to 256 MiB is hashed completely. For any other data set, only 64 evenly spaced samples are hashed,
-        so a change to the other samples goes unnoticed.
+        A data set of arrays up to 256 MiB is hashed completely. For any other data set, only 64
+        evenly spaced samples are hashed, so a change to the other samples goes unnoticed.
         """
         digest = hashlib.sha256(str(len(self)).encode())
         for batch in self._scan():
@@ -91,7 +111,9 @@ class Dataset(abc.ABC):
         return digest.hexdigest()
 
     def require_unchanged(self) -> None:
-        """Raise ``InvalidInput`` if the samples are known to have changed since the data set was created."""
+        """Raise ``InvalidInput`` if the samples are known to have changed since the data
+        set was created.
+        """
         return
 
     def _scan(self) -> Iterator[PyTree]:
@@ -106,7 +128,9 @@ class Dataset(abc.ABC):
             yield self.read(np.arange(first, min(first + step, count)))
 
     def _check_samples(self) -> None:
-        """Read all samples, or a selection from a large data set, so that bad values raise an error before a run starts."""
+        """Read all samples, or a selection from a large data set, so that bad values raise an
+        error before a run starts.
+        """
         for _ in self._scan():
             pass
 
@@ -118,7 +142,8 @@ def _spaced(size: int, most: int) -> np.ndarray:
 def _checked(name: str, batch: PyTree, indices: np.ndarray) -> PyTree:
     """Return a batch after checking that its values are finite and its integers fit int32.
 
-    ``indices`` holds the batch's positions in the data set, so that an error can name the faulty sample.
+    ``indices`` holds the batch's positions in the data set, so that an error can name
+    the faulty sample.
     """
 
     def check(column_name: str, leaf: np.ndarray) -> np.ndarray:
@@ -133,7 +158,9 @@ def _checked(name: str, batch: PyTree, indices: np.ndarray) -> PyTree:
         if not is_valid.all():
             first_invalid = tuple(np.argwhere(~is_valid)[0])
             has_sample_axis = leaf.shape[:1] == (len(indices),)
-            advice = f"Repair or remove sample {indices[first_invalid[0]]}." if has_sample_axis else ""
+            advice = (
+                f"Repair or remove sample {indices[first_invalid[0]]}." if has_sample_axis else ""
+            )
             raise InvalidInput(column_name, leaf[first_invalid].item(), allowed, advice)
         return leaf
 
@@ -166,14 +193,18 @@ class Arrays(Dataset):
         lengths = {tuple(leaf.shape[:1]) for leaf in jax.tree.leaves(columns)}
         if len(lengths) != 1 or lengths == {()}:
             shapes = jax.tree.map(lambda leaf: tuple(leaf.shape), columns)
-            raise InvalidInput(name, shapes, "arrays with the same number of samples along their first axis")
+            raise InvalidInput(
+                name, shapes, "arrays with the same number of samples along their first axis"
+            )
         ((self._length,),) = lengths
         self.prefetch = _should_prefetch(jax.tree.leaves(columns))
         self._initial_checksum = self._checksum()  # Reading the samples also checks them.
         self.tokens_per_sample = _token_count(self)
 
     def _checksum(self) -> int:
-        """Return a checksum of the samples that :meth:`digest` covers, which is fast enough for every run."""
+        """Return a checksum of the samples that :meth:`digest` covers, which is fast
+        enough for every run.
+        """
         checksum = 0
         for batch in self._scan():
             for leaf in jax.tree.leaves(batch):
@@ -183,8 +214,8 @@ class Arrays(Dataset):
     def require_unchanged(self) -> None:  # noqa: D102
         if self.array_bytes is not None and self._checksum() != self._initial_checksum:
             message = (
-                "The arrays were modified after the problem was created, so a run would mix old and new values. "
-                "Create the problem again, or give it copies of the arrays."
+                "The arrays were modified after the problem was created, so a run would mix old "
+                "and new values. Create the problem again, or give it copies of the arrays."
             )
             raise Conflict(self.name, message)
 
@@ -209,10 +240,14 @@ class Arrays(Dataset):
 
 
 def _should_prefetch(columns: list[Any]) -> bool:
-    """Return whether arrays are safe to read from threads, and slow enough to read that a thread saves time."""
+    """Return whether arrays are safe to read from threads, and slow enough to read that a
+    thread saves time.
+    """
     in_files = [column for column in columns if not isinstance(column, np.ndarray)]
     if in_files:
-        return all(type(column).__module__.partition(".")[0] in ("h5py", "zarr") for column in in_files)
+        return all(
+            type(column).__module__.partition(".")[0] in ("h5py", "zarr") for column in in_files
+        )
     return sum(column.nbytes for column in columns) > PREFETCHED_BYTES
 
 
@@ -226,7 +261,9 @@ def as_column(name: str, value: Any) -> Any:
 
 
 class Indexable(Dataset):
-    """A wrapper that reads batches from any object with ``__len__`` and ``__getitem__``, such as a PyTorch data set."""
+    """A wrapper that reads batches from any object with ``__len__`` and ``__getitem__``, such as
+    a PyTorch data set.
+    """
 
     def __init__(self, source: Any, name: str, collate: Callable | None) -> None:
         self.source = source
@@ -243,16 +280,22 @@ class Indexable(Dataset):
         with seeded_globally(seed):
             read_many = getattr(self.source, "__getitems__", None)
             index_list = indices.tolist()
-            samples = read_many(index_list) if read_many else [self.source[index] for index in index_list]
+            samples = (
+                read_many(index_list) if read_many else [self.source[index] for index in index_list]
+            )
             if self.collate is None:
-                return _checked(self.name, stack_records(self.name, samples, _PADDING_ADVICE), indices)
+                return _checked(
+                    self.name, stack_records(self.name, samples, _PADDING_ADVICE), indices
+                )
             batch = self.collate(samples)
         # PyTorch's default_collate returns the fields of tuples in a list.
         if isinstance(batch, list) and not isinstance(batch[0], list | int | float):
             batch = tuple(batch)
         # The arrays are copied, because a collate function may reuse its buffers.
         batch = map_columns(
-            lambda column_name, leaf: as_array(column_name, leaf, _PADDING_ADVICE).copy(), self.name, batch
+            lambda column_name, leaf: as_array(column_name, leaf, _PADDING_ADVICE).copy(),
+            self.name,
+            batch,
         )
         return _checked(self.name, batch, indices)
 
@@ -305,8 +348,8 @@ def holds_columns(data: Any, name: str) -> bool:
     allowed = "arrays, nested lists, Tokens, or an object with __len__ and __getitem__"
     if isinstance(data, str | os.PathLike):
         advice = (
-            "For a token file, pass decentral.problem.Tokens(path, sequence_length). For any other file, load its contents "
-            "and pass the arrays."
+            "For a token file, pass decentral.problem.Tokens(path, sequence_length). For any other "
+            "file, load its contents and pass the arrays."
         )
         raise InvalidInput(name, str(data), allowed, advice)
     for class_name, advice in _UNREADABLE.items():
@@ -317,7 +360,8 @@ def holds_columns(data: Any, name: str) -> bool:
             name, "DataFrame", allowed, "Pass the DataFrame's columns as a dictionary of arrays."
         )
     if isinstance(data, list):
-        # Lists of numbers are converted, since the array is far smaller. Lists of arrays would be copied, so they are not.
+        # Lists of numbers are converted, since the array is far smaller. Lists of arrays would be
+        # copied, so they are not.
         first_entry_leaves = jax.tree.leaves(data[:1])
         # is_columns recognizes a list like [inputs, labels].
         return is_columns(data) or all(
@@ -325,7 +369,9 @@ def holds_columns(data: Any, name: str) -> bool:
         )
     if isinstance(data, Mapping | tuple) or leading_shape(data):
         return True
-    if not isinstance(data, Dataset) and not (hasattr(data, "__len__") and hasattr(data, "__getitem__")):
+    if not isinstance(data, Dataset) and not (
+        hasattr(data, "__len__") and hasattr(data, "__getitem__")
+    ):
         raise InvalidInput(name, type(data).__name__, allowed)
     return False
 
@@ -335,8 +381,9 @@ def as_dataset(data: Any, name: str, collate: Callable | None = None) -> Dataset
     if collate is not None and (isinstance(data, Dataset) or not callable(collate)):
         raise Conflict(
             "problem.collate",
-            f"collate = {collate!r} cannot be used with data of type {type(data).__name__}. collate must be a function that "
-            "makes a batch from a list of samples, and must be omitted for a decentral Dataset such as Tokens.",
+            f"collate = {collate!r} cannot be used with data of type {type(data).__name__}. "
+            "collate must be a function that makes a batch from a list of samples, and must be "
+            "omitted for a decentral Dataset such as Tokens.",
             got=collate,
         )
     if isinstance(data, Dataset):
@@ -345,8 +392,8 @@ def as_dataset(data: Any, name: str, collate: Callable | None = None) -> Dataset
     if not holds_columns(data, name):
         return Indexable(data, name, collate)
     if collate is not None:
-        # collate takes single samples, so columns are read row by row. A list like [inputs, labels] becomes a
-        # tuple first, so that it is not mistaken for a list of samples.
+        # collate takes single samples, so columns are read row by row. A list like [inputs, labels]
+        # becomes a tuple first, so that it is not mistaken for a list of samples.
         if is_columns(data):
             data = tuple(data)
         samples = data if isinstance(data, list) else _Rows(data, name)
@@ -355,6 +402,8 @@ def as_dataset(data: Any, name: str, collate: Callable | None = None) -> Dataset
     if isinstance(columns, np.ndarray) and columns.ndim == 1 and columns.dtype.kind in "iu":
         advice = "For next-token prediction, pass decentral.problem.Tokens(array, sequence_length)."
         raise Conflict(
-            name, f"The data are a single sequence of {columns.dtype} instead of a set of samples. {advice}"
+            name,
+            f"The data are a single sequence of {columns.dtype} instead of a set of "
+            f"samples. {advice}",
         )
     return Arrays(columns, name)

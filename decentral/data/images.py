@@ -1,4 +1,6 @@
-"""MNIST, Fashion-MNIST, CIFAR-10 and CIFAR-100: where they are looked for, how they are read, and their download."""
+"""MNIST, Fashion-MNIST, CIFAR-10 and CIFAR-100: where they are looked for, how they are read,
+and their download.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,10 @@ from decentral.errors import Conflict
 Pair = tuple[np.ndarray, np.ndarray]
 """A tuple ``(features, labels)`` of NumPy arrays."""
 ROOTS = ("data", "~/data", "/usr/share/datasets")
-"""The folders in which data sets are looked for by default. The first is where they are downloaded to."""
+"""The folders in which data sets are looked for by default.
+
+The first is where they are downloaded to.
+"""
 
 
 class ImageSet(NamedTuple):
@@ -52,10 +57,18 @@ IMAGE_SETS = {
         _IDX_TEST,
         "https://storage.googleapis.com/cvdf-datasets/mnist",
         {
-            "train-images-idx3-ubyte.gz": "440fcabf73cc546fa21475e81ea370265605f56be210a4024d2ca8f203523609",
-            "train-labels-idx1-ubyte.gz": "3552534a0a558bbed6aed32b30c495cca23d567ec52cac8be1a0730e8010255c",
-            "t10k-images-idx3-ubyte.gz": "8d422c7b0a1c1c79245a5bcf07fe86e33eeafee792b84584aec276f5a2dbc4e6",
-            "t10k-labels-idx1-ubyte.gz": "f7ae60f92e00ec6debd23a6088c31dbd2371eca3ffa0defaefb259924204aec6",
+            "train-images-idx3-ubyte.gz": (
+                "440fcabf73cc546fa21475e81ea370265605f56be210a4024d2ca8f203523609"
+            ),
+            "train-labels-idx1-ubyte.gz": (
+                "3552534a0a558bbed6aed32b30c495cca23d567ec52cac8be1a0730e8010255c"
+            ),
+            "t10k-images-idx3-ubyte.gz": (
+                "8d422c7b0a1c1c79245a5bcf07fe86e33eeafee792b84584aec276f5a2dbc4e6"
+            ),
+            "t10k-labels-idx1-ubyte.gz": (
+                "f7ae60f92e00ec6debd23a6088c31dbd2371eca3ffa0defaefb259924204aec6"
+            ),
         },
     ),
     "fashion_mnist": ImageSet(
@@ -65,10 +78,18 @@ IMAGE_SETS = {
         _IDX_TEST,
         "http://fashion-mnist.s3-website.eu-central-1.amazonaws.com",
         {
-            "train-images-idx3-ubyte.gz": "3aede38d61863908ad78613f6a32ed271626dd12800ba2636569512369268a84",
-            "train-labels-idx1-ubyte.gz": "a04f17134ac03560a47e3764e11b92fc97de4d1bfaf8ba1a3aa29af54cc90845",
-            "t10k-images-idx3-ubyte.gz": "346e55b948d973a97e58d2351dde16a484bd415d4595297633bb08f03db6a073",
-            "t10k-labels-idx1-ubyte.gz": "67da17c76eaffca5446c3361aaab5c3cd6d1c2608764d35dfb1850b086bf8dd5",
+            "train-images-idx3-ubyte.gz": (
+                "3aede38d61863908ad78613f6a32ed271626dd12800ba2636569512369268a84"
+            ),
+            "train-labels-idx1-ubyte.gz": (
+                "a04f17134ac03560a47e3764e11b92fc97de4d1bfaf8ba1a3aa29af54cc90845"
+            ),
+            "t10k-images-idx3-ubyte.gz": (
+                "346e55b948d973a97e58d2351dde16a484bd415d4595297633bb08f03db6a073"
+            ),
+            "t10k-labels-idx1-ubyte.gz": (
+                "67da17c76eaffca5446c3361aaab5c3cd6d1c2608764d35dfb1850b086bf8dd5"
+            ),
         },
     ),
     "cifar10": ImageSet(
@@ -77,7 +98,11 @@ IMAGE_SETS = {
         tuple(f"data_batch_{number}.bin" for number in range(1, 6)),
         ("test_batch.bin",),
         "https://www.cs.toronto.edu/~kriz",
-        {"cifar-10-binary.tar.gz": "c4a38c50a1bc5f3a1c5537f2155ab9d68f9f25eb1ed8d9ddda3db29a59bca1dd"},
+        {
+            "cifar-10-binary.tar.gz": (
+                "c4a38c50a1bc5f3a1c5537f2155ab9d68f9f25eb1ed8d9ddda3db29a59bca1dd"
+            ),
+        },
     ),
     "cifar100": ImageSet(
         100,
@@ -85,14 +110,20 @@ IMAGE_SETS = {
         ("train.bin",),
         ("test.bin",),
         "https://www.cs.toronto.edu/~kriz",
-        {"cifar-100-binary.tar.gz": "58a81ae192c23a4be8b1804d68e518ed807d710a4eb253b1f2a199162a40d8ec"},
+        {
+            "cifar-100-binary.tar.gz": (
+                "58a81ae192c23a4be8b1804d68e518ed807d710a4eb253b1f2a199162a40d8ec"
+            ),
+        },
     ),
 }
 """The data sets by name."""
 
 
 def read_images(name: str, path: str | None) -> tuple[Pair, Pair]:
-    """Return the training and the test set, with uint8 images ``(samples, height, width, colors)`` and int32 labels."""
+    """Return the training and the test set, with uint8 images
+    ``(samples, height, width, colors)`` and int32 labels.
+    """
     image_set = IMAGE_SETS[name]
     folder = _folder(name, path)
     read = _read_idx_pair if image_set.test == _IDX_TEST else _read_cifar
@@ -100,10 +131,15 @@ def read_images(name: str, path: str | None) -> tuple[Pair, Pair]:
         read(folder, names, image_set.classes) for names in (image_set.training, image_set.test)
     )
     if training[0].shape[1:] != test[0].shape[1:]:
-        message = f"The training and test images in {folder} have the shapes {training[0].shape[1:]} and {test[0].shape[1:]}."
+        message = (
+            f"The training and test images in {folder} have the shapes {training[0].shape[1:]} "
+            f"and {test[0].shape[1:]}."
+        )
         raise Conflict("problem.path", f"{message} Use the files of one data set.", got=path)
     if max(training[1].max(), test[1].max()) >= image_set.classes:
-        raise Conflict("problem.path", f"The files in {folder} have more classes than {name}.", got=path)
+        raise Conflict(
+            "problem.path", f"The files in {folder} have more classes than {name}.", got=path
+        )
     return training, test
 
 
@@ -111,16 +147,24 @@ def _folder(name: str, path: str | None) -> Path:
     image_set = IMAGE_SETS[name]
     roots = [Path(root).expanduser() for root in (ROOTS if path is None else [path])]
     candidates = [root / folder for root in roots for folder in image_set.folders]
-    # MNIST and Fashion-MNIST have the same file names, so only a folder that the user has named may hold them directly.
+    # MNIST and Fashion-MNIST have the same file names, so only a folder that the user has named may
+    # hold them directly.
     if path is not None:
         candidates += roots
     for folder in candidates:
         if any(folder.glob(f"{image_set.test[0]}*")):
             return folder
-    command = f"decentral download {name}" if path is None else f"decentral download {name} --to {path}"
-    message = f"The data set {name} is not in {' or '.join(map(str, roots))}. To get it, run: {command}"
+    command = (
+        f"decentral download {name}" if path is None else f"decentral download {name} --to {path}"
+    )
+    message = (
+        f"The data set {name} is not in {' or '.join(map(str, roots))}. To get it, run: {command}"
+    )
     if name.startswith("cifar"):
-        message = f"Only the binary version of CIFAR is read, because torchvision's is pickled and could run code. {message}"
+        message = (
+            "Only the binary version of CIFAR is read, because torchvision's is pickled and could "
+            f"run code. {message}"
+        )
     raise Conflict("problem.path", message, got=path)
 
 
@@ -128,7 +172,8 @@ def _read_idx_pair(folder: Path, names: tuple[str, ...], classes: int) -> Pair:
     images, labels = (_read_idx(folder / name) for name in names)
     if images.ndim != 3 or labels.shape != images.shape[:1]:
         message = (
-            f"The images of shape {images.shape} in {folder} do not fit the labels of shape {labels.shape}."
+            f"The images of shape {images.shape} in {folder} do not fit the labels of "
+            f"shape {labels.shape}."
         )
         raise Conflict("problem.path", message)
     return images[..., None], labels.astype(np.int32)
@@ -178,7 +223,8 @@ def download(name: str, root: str, mirror: str | None = None) -> Path:
         target = folder.parent if is_archive else folder
         url = f"{(mirror or image_set.url).rstrip('/')}/{file}"
         advice = (
-            "The download failed: {error} Check the network and --to, or pass another address as --mirror."
+            "The download failed: {error} Check the network and --to, or pass another "
+            "address as --mirror."
         )
         with files.blaming(url, "download", "a reachable file with the published checksum", advice):
             path = pooch.retrieve(url, checksum, file, target)
@@ -188,7 +234,10 @@ def download(name: str, root: str, mirror: str | None = None) -> Path:
 
 
 def _extract(archive_path: str, folder: Path, names: tuple[str, ...]) -> None:
-    """Write the named files of an archive, each atomically. This also replaces any that were damaged."""
+    """Write the named files of an archive, each atomically.
+
+    This also replaces any that were damaged.
+    """
     folder.mkdir(exist_ok=True)
     with tarfile.open(archive_path) as archive:
         for member in archive:

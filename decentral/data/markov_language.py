@@ -10,12 +10,15 @@ from decentral.errors import Conflict
 
 
 class MarkovLanguage(NamedTuple):
-    """A synthetic language in which the distribution of each token depends only on the ``order`` preceding tokens (its context).
+    """A synthetic language in which the distribution of each token depends only on the ``order``
+    preceding tokens (its context).
 
     Attributes:
-        table: The probability of each token after each context, of shape ``(vocabulary,) * order + (vocabulary,)``.
+        table: The probability of each token after each context, of
+            shape ``(vocabulary,) * order + (vocabulary,)``.
         contexts: The stationary distribution of the contexts, of shape ``(vocabulary,) * order``.
-        entropy_rate: The entropy rate in nats per token, which is the lowest expected loss that any predictor can reach.
+        entropy_rate: The entropy rate in nats per token, which is the lowest expected loss that any
+            predictor can reach.
     """
 
     table: np.ndarray
@@ -24,19 +27,25 @@ class MarkovLanguage(NamedTuple):
 
     @classmethod
     def of(cls, table: np.ndarray) -> MarkovLanguage:
-        """Create a Markov language from its transition probabilities, and compute its stationary distribution and entropy rate.
+        """Create a Markov language from its transition probabilities, and compute its stationary
+        distribution and entropy rate.
 
-        ``table[a, ..., c, d]`` is the positive probability that token ``d`` follows the tokens ``a, ..., c``.
+        ``table[a, ..., c, d]`` is the positive probability that token ``d`` follows the
+        tokens ``a, ..., c``.
         """
         vocabulary = table.shape[-1]
         order = table.ndim - 1
         n_contexts = vocabulary**order
         token_probabilities = table.reshape(n_contexts, vocabulary)
-        # Token d leads from the context (a, b, ..., c) to the context (b, ..., c, d).
-        # A context's index is a number in base vocabulary, so this appends a digit and drops the oldest.
-        next_context = (vocabulary * np.arange(n_contexts)[:, None] + np.arange(vocabulary)) % n_contexts
+        # Token d leads from the context (a, b, ..., c) to the context (b, ..., c, d). A context's
+        # index is a number in base vocabulary, so this appends a digit and drops the oldest.
+        next_context = (
+            vocabulary * np.arange(n_contexts)[:, None] + np.arange(vocabulary)
+        ) % n_contexts
         transition_matrix = np.zeros((n_contexts, n_contexts))
-        np.add.at(transition_matrix, (np.arange(n_contexts)[:, None], next_context), token_probabilities)
+        np.add.at(
+            transition_matrix, (np.arange(n_contexts)[:, None], next_context), token_probabilities
+        )
         # Solve pi (P - I) = 0. One of these equations is redundant, and is replaced by sum(pi) = 1.
         system = transition_matrix.T - np.eye(n_contexts)
         system[-1] = 1.0
@@ -45,20 +54,25 @@ class MarkovLanguage(NamedTuple):
         except np.linalg.LinAlgError:
             raise Conflict(
                 "problem.concentration",
-                "The random Markov chain has no unique stationary distribution, because some contexts cannot be reached "
-                "from others. Use a larger concentration or another seed.",
+                "The random Markov chain has no unique stationary distribution, because some "
+                "contexts cannot be reached from others. Use a larger concentration "
+                "or another seed.",
             ) from None
         stationary /= stationary.sum()
         # Zero probabilities contribute no entropy, and are kept out of the logarithm.
         log_probabilities = np.log(np.where(token_probabilities > 0, token_probabilities, 1.0))
-        entropies = -np.where(token_probabilities > 0, token_probabilities * log_probabilities, 0.0).sum(1)
+        entropies = -np.where(
+            token_probabilities > 0, token_probabilities * log_probabilities, 0.0
+        ).sum(1)
         return cls(table, stationary.reshape(table.shape[:-1]), float(stationary @ entropies))
 
     def sequences(self, number: int, length: int, rng: np.random.Generator) -> np.ndarray:
-        """Draw ``number`` random sequences of ``length`` tokens from the language, as an int32 array ``(number, length)``.
+        """Draw ``number`` random sequences of ``length`` tokens from the language, as an int32
+        array ``(number, length)``.
 
-        In a Markov chain of order ``k``, each token depends on the ``k`` preceding tokens. The first ``k`` tokens of a sequence
-        are drawn from the stationary distribution, so ``length`` must be at least ``k``.
+        In a Markov chain of order ``k``, each token depends on the ``k`` preceding tokens. The
+        first ``k`` tokens of a sequence are drawn from the stationary distribution, so ``length``
+        must be at least ``k``.
         """
         vocabulary = self.table.shape[-1]
         order = self.table.ndim - 1

@@ -12,13 +12,20 @@ from decentral.problem.checks import check_workers
 PartitionKind = Literal["iid", "label", "dirichlet"]
 PARTITIONS = get_args(PartitionKind)
 DRAWS = 5_000
-"""The maximum number of attempts to draw Dirichlet proportions that give every worker enough samples (about one second)."""
+"""The maximum number of attempts to draw Dirichlet proportions that give every worker enough
+samples (about one second).
+"""
 
 
 def check_alpha(kind: str, alpha: float) -> None:
-    """Check that the Dirichlet concentration ``alpha`` is positive, and warn if it is set for another kind of partition."""
+    """Check that the Dirichlet concentration ``alpha`` is positive, and warn if it is set for
+    another kind of partition.
+    """
     if check_number("problem.alpha", alpha, above=True) != 1.0 and kind != "dirichlet":
-        warn(f"problem.alpha = {alpha!r} is not used, because it only applies to partition = 'dirichlet'.")
+        warn(
+            f"problem.alpha = {alpha!r} is not used, because it only applies to "
+            "partition = 'dirichlet'."
+        )
 
 
 def partition(
@@ -31,31 +38,35 @@ def partition(
 ) -> list[np.ndarray]:
     """Split the samples of a data set among the workers, in an IID or non-IID way.
 
-    The built-in problems, such as ``digits``, call this function to split their data. They pass their argument ``partition`` as
-    ``kind``.
+    The built-in problems, such as ``digits``, call this function to split their data. They pass
+    their argument ``partition`` as ``kind``.
 
     Args:
         labels: The class of each sample, of shape ``(samples,)``.
         n: The number of workers.
         kind: The kind of partition.
 
-            - ``"iid"`` shuffles the samples, and cuts them into parts whose sizes differ by at most one.
-            - ``"label"`` also cuts such parts, but first sorts the shuffled samples by label. Each worker then gets one or a few
-              classes.
-            - ``"dirichlet"`` divides each class among the workers in proportions drawn from Dirichlet(alpha, ..., alpha). The
-              parts have unequal sizes (Yurochkin et al., "Bayesian nonparametric federated learning of neural networks", 2019).
+            - ``"iid"`` shuffles the samples, and cuts them into parts whose sizes
+              differ by at most one.
+            - ``"label"`` also cuts such parts, but first sorts the shuffled samples by label. Each
+              worker then gets one or a few classes.
+            - ``"dirichlet"`` divides each class among the workers in proportions drawn from
+              Dirichlet(alpha, ..., alpha). The parts have unequal sizes (Yurochkin et al.,
+              "Bayesian nonparametric federated learning of neural networks", 2019).
 
         seed: The seed of the random split, or a NumPy generator.
-        alpha: The positive concentration parameter of ``"dirichlet"``. Small values give each worker few classes, and large
-            values approach an IID partition.
-        at_least: The minimum number of samples per worker for ``"dirichlet"``, a positive integer that is usually the batch size.
-            The proportions are redrawn up to 5,000 times until every worker has that many.
+        alpha: The positive concentration parameter of ``"dirichlet"``. Small values give each
+            worker few classes, and large values approach an IID partition.
+        at_least: The minimum number of samples per worker for ``"dirichlet"``, a positive integer
+            that is usually the batch size. The proportions are redrawn up to 5,000 times until
+            every worker has that many.
 
     Returns:
         A list with one array of sample indices per worker. Every index occurs exactly once.
 
     Raises:
-        InvalidInput: There are fewer samples than workers, or no Dirichlet draw gives every worker ``at_least`` samples.
+        InvalidInput: There are fewer samples than workers, or no Dirichlet draw gives every worker
+            ``at_least`` samples.
 
     Example:
         >>> import numpy as np
@@ -84,23 +95,30 @@ def partition(
 
 
 def _dirichlet_partition(
-    labels: np.ndarray, order: np.ndarray, n: int, alpha: float, at_least: int, rng: np.random.Generator
+    labels: np.ndarray,
+    order: np.ndarray,
+    n: int,
+    alpha: float,
+    at_least: int,
+    rng: np.random.Generator,
 ) -> list[np.ndarray]:
-    """Return the sample indices of ``n`` workers, dividing each class in Dirichlet(``alpha``) proportions.
+    """Return the sample indices of ``n`` workers, dividing each class in
+    Dirichlet(``alpha``) proportions.
 
-    ``order`` holds all indices, shuffled. The proportions are redrawn until every worker has ``at_least``
-    samples.
+    ``order`` holds all indices, shuffled. The proportions are redrawn until every worker has
+    ``at_least`` samples.
     """
     advice = "Use a smaller batch size (or a smaller at_least if you call partition directly)"
     if check_integer("at_least", at_least) > len(labels) // n:
         raise Conflict(
             "problem.batch_size",
-            f"Every worker needs at least {at_least} samples, but {len(labels)} samples among {n} workers allow at most "
-            f"{len(labels) // n}. {advice}, or use fewer workers.",
+            f"Every worker needs at least {at_least} samples, but {len(labels)} samples among {n} "
+            f"workers allow at most {len(labels) // n}. {advice}, or use fewer workers.",
             got=at_least,
         )
     class_indices = [order[labels[order] == label] for label in np.unique(labels)]
-    class_sizes = np.array([[len(indices)] for indices in class_indices])  # The shape is (classes, 1).
+    # The shape is (classes, 1).
+    class_sizes = np.array([[len(indices)] for indices in class_indices])
     worker_sizes = boundaries = np.zeros(n, int)  # These placeholders force a first draw.
     for _ in range(DRAWS):
         if worker_sizes.min() >= at_least:
@@ -111,13 +129,15 @@ def _dirichlet_partition(
         worker_sizes = np.diff(boundaries, axis=1, prepend=0, append=class_sizes).sum(0)
     check_workers(
         worker_sizes,
-        f"The Dirichlet proportions were drawn {DRAWS:,} times. Increase alpha, or use fewer workers.",
+        f"The Dirichlet proportions were drawn {DRAWS:,} times. Increase alpha, or "
+        "use fewer workers.",
     )
     if worker_sizes.min() < at_least:
         raise Conflict(
             "problem.batch_size",
-            f"Every worker needs at least {at_least} samples, but none of {DRAWS:,} Dirichlet partitions of {len(labels)} "
-            f"samples among {n} workers achieved this. {advice}, increase alpha, or use fewer workers.",
+            f"Every worker needs at least {at_least} samples, but none of {DRAWS:,} Dirichlet "
+            f"partitions of {len(labels)} samples among {n} workers achieved this. {advice}, "
+            "increase alpha, or use fewer workers.",
             got=at_least,
         )
     pieces_by_class = [

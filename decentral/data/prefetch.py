@@ -17,7 +17,9 @@ from decentral.data.datasets import Dataset
 CAPACITY_BYTES = 2**29
 """The limit on the host memory of one problem's prefetched batches."""
 LIFETIME_READS = 4096
-"""The number of other reads after which unused batches, such as those of a crashed worker, are dropped."""
+"""The number of other reads after which unused batches, such as those of a crashed
+worker, are dropped.
+"""
 
 
 @dataclass(frozen=True)
@@ -48,13 +50,18 @@ class _Pending(NamedTuple):
 
 
 class Prefetcher:
-    """A cache of batches that are read before they are needed. Each background thread ends after one request."""
+    """A cache of batches that are read before they are needed.
+
+    Each background thread ends after one request.
+    """
 
     _current_generation = 0
 
     @classmethod
     def invalidate_all(cls) -> None:
-        """Discard every prefetched batch, because the user may have changed the data since the last run."""
+        """Discard every prefetched batch, because the user may have changed the data
+        since the last run.
+        """
         # Cached programs hold prefetchers too, so a run cannot list those that it will use.
         cls._current_generation += 1
 

@@ -1,4 +1,7 @@
-"""Linear models on CSV and LIBSVM files, and on small real data sets that ship with scikit-learn. Nothing is downloaded."""
+"""Linear models on CSV and LIBSVM files, and on small real data sets that ship with scikit-learn.
+
+Nothing is downloaded.
+"""
 
 from __future__ import annotations
 
@@ -42,28 +45,38 @@ def breast_cancer(
 ) -> FiniteSum:
     """Create an L2-regularized logistic regression problem on the Wisconsin breast cancer data set.
 
-    There are 569 samples with 30 features. An intercept is added, so the parameters have shape ``(31,)``. The features are
-    standardized with the mean and standard deviation of the training set. The intercept is regularized like the other parameters,
-    so the strong convexity constant ``mu`` equals ``l2``. The labels are -1 (malignant) and 1 (benign).
+    There are 569 samples with 30 features. An intercept is added, so the parameters have shape
+    ``(31,)``. The features are standardized with the mean and standard deviation of the training
+    set. The intercept is regularized like the other parameters, so the strong convexity constant
+    ``mu`` equals ``l2``. The labels are -1 (malignant) and 1 (benign).
 
-    The data are from Street, Wolberg and Mangasarian (1993), UCI Machine Learning Repository, under CC BY 4.0.
+    The data are from Street, Wolberg and Mangasarian (1993), UCI Machine Learning Repository,
+    under CC BY 4.0.
 
     Args:
         n: The number of workers.
-        partition: The data split: ``"iid"``, or the non-IID ``"label"`` or ``"dirichlet"`` (see :func:`partition`).
-        alpha: The concentration parameter of the ``"dirichlet"`` partition. Smaller values give more heterogeneous data.
-        weights: ``"workers"`` weights all workers equally in the objective, and ``"samples"`` weights all samples equally.
-        validation_fraction: The fraction of the samples that is held out for testing, at least 0 and below 1.
+        partition: The data split: ``"iid"``, or the non-IID ``"label"`` or ``"dirichlet"``
+            (see :func:`partition`).
+        alpha: The concentration parameter of the ``"dirichlet"`` partition. Smaller values give
+            more heterogeneous data.
+        weights: ``"workers"`` weights all workers equally in the objective, and ``"samples"``
+            weights all samples equally.
+        validation_fraction: The fraction of the samples that is held out for testing, at
+            least 0 and below 1.
         l2: The nonnegative coefficient of the regularizer ``(l2 / 2) ||x||^2``.
-        l1: The coefficient of a further term ``l1 ||x||_1``, which needs an algorithm with a :class:`Proximal` step.
-        batch_size: The number of samples per gradient, drawn with replacement. None gives full gradients.
+        l1: The coefficient of a further term ``l1 ||x||_1``, which needs an algorithm with a
+            :class:`Proximal` step.
+        batch_size: The number of samples per gradient, drawn with replacement. None
+            gives full gradients.
         seed: The seed of the train/test split and of the partition.
-        dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is ``"float64"`` in a spec.
-        initial: The initial parameters: ``"zeros"``, ``"common"`` (one N(0, I) draw), ``"per_worker"`` (one draw per worker),
-            or an array ``(31,)``.
+        dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is
+            ``"float64"`` in a spec.
+        initial: The initial parameters: ``"zeros"``, ``"common"`` (one N(0, I) draw),
+            ``"per_worker"`` (one draw per worker), or an array ``(31,)``.
 
     Returns:
-        A convex problem with a known strong convexity constant ``mu``, smoothness constant ``L`` and minimizer ``optimum``.
+        A convex problem with a known strong convexity constant ``mu``, smoothness constant ``L``
+        and minimizer ``optimum``.
 
     Raises:
         InvalidInput: An argument is out of range, or the partition leaves a worker without samples.
@@ -104,28 +117,35 @@ def digits(
 ) -> FiniteSum:
     """Create a softmax regression problem on 1,797 handwritten digits of 8 x 8 pixels.
 
-    The parameters have shape ``(65, 10)``, for 64 pixels, an intercept and 10 classes. Each pixel is centered with its training
-    mean, and all pixels are divided by one common standard deviation.
+    The parameters have shape ``(65, 10)``, for 64 pixels, an intercept and 10 classes. Each pixel
+    is centered with its training mean, and all pixels are divided by one common standard deviation.
 
     The data are from Alpaydin and Kaynak (1998), UCI Machine Learning Repository, under CC BY 4.0.
 
     Args:
         n: The number of workers.
-        partition: The data split: ``"iid"``, or the non-IID ``"label"`` or ``"dirichlet"`` (see :func:`partition`).
-        alpha: The concentration parameter of the ``"dirichlet"`` partition. Smaller values give more heterogeneous data.
-        weights: ``"workers"`` weights all workers equally in the objective, and ``"samples"`` weights all samples equally.
-        validation_fraction: The fraction of the samples that is held out for testing, at least 0 and below 1.
+        partition: The data split: ``"iid"``, or the non-IID ``"label"`` or ``"dirichlet"``
+            (see :func:`partition`).
+        alpha: The concentration parameter of the ``"dirichlet"`` partition. Smaller values give
+            more heterogeneous data.
+        weights: ``"workers"`` weights all workers equally in the objective, and ``"samples"``
+            weights all samples equally.
+        validation_fraction: The fraction of the samples that is held out for testing, at
+            least 0 and below 1.
         l2: The nonnegative coefficient of the regularizer ``(l2 / 2) ||x||^2``.
-        l1: The coefficient of a further term ``l1 ||x||_1``, which needs an algorithm with a :class:`Proximal` step.
-        batch_size: The number of samples per gradient, drawn with replacement. None gives full gradients.
+        l1: The coefficient of a further term ``l1 ||x||_1``, which needs an algorithm with a
+            :class:`Proximal` step.
+        batch_size: The number of samples per gradient, drawn with replacement. None
+            gives full gradients.
         seed: The seed of the train/test split and of the partition.
-        dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is ``"float64"`` in a spec.
-        initial: The initial parameters: ``"zeros"``, ``"common"`` (one N(0, I) draw), ``"per_worker"`` (one draw per worker),
-            or an array ``(65, 10)``.
+        dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is
+            ``"float64"`` in a spec.
+        initial: The initial parameters: ``"zeros"``, ``"common"`` (one N(0, I) draw),
+            ``"per_worker"`` (one draw per worker), or an array ``(65, 10)``.
 
     Returns:
-        A convex problem with a known strong convexity constant ``mu`` and smoothness constant ``L``. Its minimizer ``optimum`` is
-        known if ``l2`` is positive.
+        A convex problem with a known strong convexity constant ``mu`` and smoothness constant
+        ``L``. Its minimizer ``optimum`` is known if ``l2`` is positive.
 
     Raises:
         InvalidInput: An argument is out of range, or the partition leaves a worker without samples.
@@ -170,40 +190,62 @@ def libsvm(
 ) -> FiniteSum:
     """Create a logistic regression or least-squares problem from a file in the LIBSVM format.
 
-    All samples are used for training, with their features as they are: nothing is scaled, and no intercept is added. The initial
-    parameters are zero. See :func:`logistic_from_arrays` and :func:`least_squares_from_arrays` for the objectives.
+    All samples are used for training, with their features as they are: nothing is scaled, and no
+    intercept is added. The initial parameters are zero. See :func:`logistic_from_arrays` and
+    :func:`least_squares_from_arrays` for the objectives.
 
     Args:
         n: The number of workers.
-        path: The file, which may be compressed (``.gz`` or ``.bz2``). Its features must fit into memory as a dense array.
-        loss: ``"logistic"``, for which the smaller of the two labels becomes -1 and the larger 1, or ``"least_squares"``.
-        partition: The data split: ``"iid"``, or the non-IID ``"label"`` or ``"dirichlet"`` (see :func:`partition`).
-        alpha: The concentration parameter of the ``"dirichlet"`` partition. Smaller values give more heterogeneous data.
-        weights: ``"workers"`` weights all workers equally in the objective, and ``"samples"`` weights all samples equally.
-        l2: The nonnegative coefficient of the regularizer ``(l2 / 2) ||x||^2`` of logistic regression.
-        l1: The coefficient of a further term ``l1 ||x||_1``, which needs an algorithm with a :class:`Proximal` step.
-        batch_size: The number of samples per gradient, drawn with replacement. None gives full gradients.
+        path: The file, which may be compressed (``.gz`` or ``.bz2``). Its features must fit into
+            memory as a dense array.
+        loss: ``"logistic"``, for which the smaller of the two labels becomes -1 and the larger 1,
+            or ``"least_squares"``.
+        partition: The data split: ``"iid"``, or the non-IID ``"label"`` or ``"dirichlet"``
+            (see :func:`partition`).
+        alpha: The concentration parameter of the ``"dirichlet"`` partition. Smaller values give
+            more heterogeneous data.
+        weights: ``"workers"`` weights all workers equally in the objective, and ``"samples"``
+            weights all samples equally.
+        l2: The nonnegative coefficient of the regularizer ``(l2 / 2) ||x||^2`` of
+            logistic regression.
+        l1: The coefficient of a further term ``l1 ||x||_1``, which needs an algorithm with a
+            :class:`Proximal` step.
+        batch_size: The number of samples per gradient, drawn with replacement. None
+            gives full gradients.
         seed: The seed of the partition.
-        dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is ``"float64"`` in a spec.
+        dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is
+            ``"float64"`` in a spec.
 
     Returns:
-        A convex problem. Its ``optimum`` is known if it is unique and there are at most 2,000 features.
+        A convex problem. Its ``optimum`` is known if it is unique and there are at
+        most 2,000 features.
 
     Raises:
-        InvalidInput: The file cannot be read, its labels do not suit the loss, or an argument is out of range.
+        InvalidInput: The file cannot be read, its labels do not suit the loss, or an argument
+            is out of range.
         MissingExtra: scikit-learn is not installed.
 
     References:
-        Chang, Lin: LIBSVM, ACM TIST 2011. The data sets are at https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/.
+        Chang, Lin: LIBSVM, ACM TIST 2011. The data sets are
+        at https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/.
     """
     check_choice("problem.loss", loss, get_args(LibsvmLoss))
     features, labels = sets.read_libsvm(path)
-    options = {"l1": l1, "batch_size": batch_size, "weights": weights, "dtype": dtype, "name": "libsvm"}
+    options = {
+        "l1": l1,
+        "batch_size": batch_size,
+        "weights": weights,
+        "dtype": dtype,
+        "name": "libsvm",
+    }
     build = least_squares_from_arrays
     if loss == "logistic":
         names, classes = np.unique(labels, return_inverse=True)
         if len(names) != 2:
-            message = f"Logistic regression needs 2 distinct labels, but {path} has {len(names)}. Set loss to 'least_squares'."
+            message = (
+                f"Logistic regression needs 2 distinct labels, but {path} has {len(names)}. Set "
+                "loss to 'least_squares'."
+            )
             raise Conflict("problem.loss", message, loss)
         labels = 2 * classes - 1
         build = partial(logistic_from_arrays, l2=l2)
@@ -228,29 +270,38 @@ def csv(
     seed: int = 0,
     dtype: str | None = None,
 ) -> FiniteSum:
-    """Create a softmax regression or least-squares problem from a CSV table with a header and one sample per row.
+    """Create a softmax regression or least-squares problem from a CSV table with a header and
+    one sample per row.
 
-    Each feature is standardized on the training samples, and an intercept is added. In a spec, ``problem = "table.csv"`` is
-    short for this problem. For a neural network, pass ``data="csv"`` and ``path`` to :func:`mlp`.
+    Each feature is standardized on the training samples, and an intercept is added. In a spec,
+    ``problem = "table.csv"`` is short for this problem. For a neural network, pass ``data="csv"``
+    and ``path`` to :func:`mlp`.
 
     Args:
         n: The number of workers.
         path: The file. All columns but the label must be numbers.
         label: The name of the column to predict, by default the last.
-        loss: ``"softmax"`` for classes, which are numbered in the order of their text, or ``"least_squares"`` for numbers.
-        partition: The data split: ``"iid"``, or the non-IID ``"label"`` or ``"dirichlet"`` (see :func:`partition`).
+        loss: ``"softmax"`` for classes, which are numbered in the order of their text, or
+            ``"least_squares"`` for numbers.
+        partition: The data split: ``"iid"``, or the non-IID ``"label"`` or ``"dirichlet"``
+            (see :func:`partition`).
         alpha: The concentration parameter of the ``"dirichlet"`` partition.
-        validation_fraction: The fraction of the samples that softmax regression holds out, by default 0.2.
+        validation_fraction: The fraction of the samples that softmax regression holds
+            out, by default 0.2.
         l2: The coefficient of its regularizer ``(l2 / 2) ||x||^2``, by default 0.001.
-        batch_size: The number of samples per gradient, drawn with replacement. None gives full gradients.
+        batch_size: The number of samples per gradient, drawn with replacement. None
+            gives full gradients.
         seed: The seed of the split and of the partition.
-        dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is ``"float64"`` in a spec.
+        dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is
+            ``"float64"`` in a spec.
 
     Returns:
-        A convex problem, whose parameters have the shape ``(features + 1, classes)`` or ``(features + 1,)``.
+        A convex problem, whose parameters have the shape ``(features + 1, classes)``
+        or ``(features + 1,)``.
 
     Raises:
-        InvalidInput: The file cannot be read, a value is missing, or the labels do not suit the loss.
+        InvalidInput: The file cannot be read, a value is missing, or the labels do
+            not suit the loss.
     """
     if check_choice("problem.loss", loss, get_args(TableLoss)) == "softmax":
         held_out = 0.2 if validation_fraction is None else validation_fraction
@@ -258,10 +309,14 @@ def csv(
             with_intercept
         )
         l2 = 1e-3 if l2 is None else l2
-        build = partial(softmax_from_arrays, classes=data.classes, l2=l2, validation=data.validation)
+        build = partial(
+            softmax_from_arrays, classes=data.classes, l2=l2, validation=data.validation
+        )
     elif l2 or validation_fraction:
         raise Conflict(
-            "problem.loss", "Least squares has neither l2 nor validation_fraction. Remove them.", loss
+            "problem.loss",
+            "Least squares has neither l2 nor validation_fraction. Remove them.",
+            loss,
         )
     else:
         features, labels = sets.read_table(path, label)
@@ -271,11 +326,16 @@ def csv(
         data = data.standardized(axis=0).mapped(with_intercept)
         build = least_squares_from_arrays
     return build(
-        *_partitioned(data, n, partition, alpha, seed), batch_size=batch_size, dtype=dtype, name="csv"
+        *_partitioned(data, n, partition, alpha, seed),
+        batch_size=batch_size,
+        dtype=dtype,
+        name="csv",
     )
 
 
-def _partitioned(data: sets.DataSet, n: int, kind: str, alpha: float, seed: int) -> tuple[list, list]:
+def _partitioned(
+    data: sets.DataSet, n: int, kind: str, alpha: float, seed: int
+) -> tuple[list, list]:
     """Return a list of the workers' features and a list of their labels."""
     parts = data.partitioned(n, check_choice("problem.partition", kind, PARTITIONS), seed, alpha)
     return [features for features, _ in parts], [labels for _, labels in parts]

@@ -1,4 +1,7 @@
-"""The partition of training data over the workers. A worker's shard is a data set and indices into it."""
+"""The partition of training data over the workers.
+
+A worker's shard is a data set and indices into it.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,9 @@ PARTITIONS = ("iid", "contiguous")
 MOST_SAMPLES = 2**31 - 1
 """The maximum number of samples in a data set, because samples are drawn with 32-bit indices."""
 STORED_PERMUTATION = 2**16
-"""The size of the largest data set whose IID partition is stored, which saves a compilation for each size of a batch."""
+"""The size of the largest data set whose IID partition is stored, which saves a compilation for
+each size of a batch.
+"""
 _PASS_N = "To partition one data set over the workers, pass their number as n=."
 
 
@@ -54,7 +59,9 @@ class Permuted:
 
 @dataclass(frozen=True, eq=False)
 class Shard:
-    """The training data of one worker, stored as a data set together with the indices of the worker's samples in it."""
+    """The training data of one worker, stored as a data set together with the indices of the
+    worker's samples in it.
+    """
 
     dataset: Dataset
     indices: np.ndarray | range | Permuted
@@ -67,7 +74,9 @@ class Shard:
         return len(self.indices)
 
     def indices_at(self, samples: np.ndarray) -> np.ndarray:
-        """Convert ``samples``, which number this worker's samples from 0, to indices into the underlying data set."""
+        """Convert ``samples``, which number this worker's samples from 0, to indices into the
+        underlying data set.
+        """
         if isinstance(self.indices, np.ndarray):
             return self.indices[samples]
         if isinstance(self.indices, range):
@@ -79,7 +88,10 @@ class Shard:
             return np.asarray(_permuted(self.indices.seed, positions, self.indices.size), np.int64)
 
     def read(self, samples: np.ndarray, seed: int = 0) -> PyTree:
-        """Return one batch with the worker's samples at the indices ``samples``. ``seed`` controls any random augmentation."""
+        """Return one batch with the worker's samples at the indices ``samples``.
+
+        ``seed`` controls any random augmentation.
+        """
         return self.dataset.read(self.indices_at(samples), seed)
 
 
@@ -94,7 +106,9 @@ def _permutation(seed: int, size: int) -> np.ndarray:
         return np.asarray(_permuted(seed, np.arange(size, dtype=np.uint32), size), np.int64)
 
 
-def make_shards(data: Any, n: int | None, partition: Any, seed: int, collate: Callable | None) -> list[Shard]:
+def make_shards(
+    data: Any, n: int | None, partition: Any, seed: int, collate: Callable | None
+) -> list[Shard]:
     """Return one shard per worker. The arguments are those of ``ModelProblem``."""
     if n is not None:
         n = check_integer("problem.n", n)
@@ -111,7 +125,9 @@ def make_shards(data: Any, n: int | None, partition: Any, seed: int, collate: Ca
     check_workers([len(shard) for shard in shards], "Give every worker data, or use fewer workers.")
     size = max(len(shard.dataset) for shard in shards)
     if size > MOST_SAMPLES:
-        raise Conflict("data", f"The data set has {size} samples, but at most {MOST_SAMPLES} are supported.")
+        raise Conflict(
+            "data", f"The data set has {size} samples, but at most {MOST_SAMPLES} are supported."
+        )
     return shards
 
 
@@ -131,7 +147,9 @@ def merged(shards: Sequence[Shard]) -> Shard:
     are_ranges = all(isinstance(part, range) and part.step == 1 for part in index_sets)
     if are_ranges and all(left.stop == right.start for left, right in pairwise(index_sets)):
         return Shard(dataset, range(index_sets[0].start, index_sets[-1].stop))
-    return Shard(dataset, np.concatenate([shard.indices_at(np.arange(len(shard))) for shard in shards]))
+    return Shard(
+        dataset, np.concatenate([shard.indices_at(np.arange(len(shard))) for shard in shards])
+    )
 
 
 class _Concatenated(Dataset):
@@ -153,7 +171,8 @@ class _Concatenated(Dataset):
         ]
         if len({tuple(leaf.shape[1:] for leaf in jax.tree.leaves(part)) for part in parts}) > 1:
             raise Conflict(
-                "data", "A pipeline needs the same shapes in every step, so pad all samples to one length."
+                "data",
+                "A pipeline needs the same shapes in every step, so pad all samples to one length.",
             )
         order = np.argsort(np.argsort(owners, kind="stable"))
         return jax.tree.map(lambda *leaves: np.concatenate(leaves)[order], *parts)
@@ -178,21 +197,31 @@ def _is_by_worker(data: Any, n: int | None, partition: Any) -> bool:
     # With n or partition, only a list can be split by worker, and not one like [inputs, labels].
     if not isinstance(data, list) or not data or is_columns(data):
         return False
-    if len(data) == 2 and leading_shape(data[0]) and leading_shape(data[0]) == leading_shape(data[1]):
-        advice = "For inputs and targets, pass the tuple (x, y). For the data of two workers, omit n."
+    if (
+        len(data) == 2
+        and leading_shape(data[0])
+        and leading_shape(data[0]) == leading_shape(data[1])
+    ):
+        advice = (
+            "For inputs and targets, pass the tuple (x, y). For the data of two workers, omit n."
+        )
         message = (
-            "A list of two arrays of the same shape could be inputs and targets, or the data of two workers."
+            "A list of two arrays of the same shape could be inputs and targets, or the "
+            "data of two workers."
         )
         raise Conflict("data", f"{message} {advice}")
     if partition is None and len(data) == n:
         return True
     # Reject entries that look like whole data sets or paths instead of samples.
-    if isinstance(data[0], Dataset | str) or (hasattr(data[0], "__getitem__") and _is_object(data[0])):
+    if isinstance(data[0], Dataset | str) or (
+        hasattr(data[0], "__getitem__") and _is_object(data[0])
+    ):
         raise Conflict(
             "data",
-            f"The arguments n and partition split a single data set among the workers, but data is a list of {len(data)} "
-            f"objects of type {type(data[0]).__name__}. Omit n and partition if each entry belongs to one worker. "
-            "To join several token files, use Tokens([paths], ...).",
+            "The arguments n and partition split a single data set among the workers, but data is "
+            f"a list of {len(data)} objects of type {type(data[0]).__name__}. Omit n and partition "
+            "if each entry belongs to one worker. To join several token files, use "
+            "Tokens([paths], ...).",
         )
     return False
 
@@ -217,11 +246,13 @@ def _data_of_workers(data: Any, n: int | None, collate: Callable | None) -> list
             raise InvalidInput("data", jax.tree.map(np.shape, columns), allowed, _PASS_N)
         n_workers = leading_shapes.pop()[0]
         return [jax.tree.map(itemgetter(worker), columns) for worker in range(n_workers)]
-    # An entry of vectors could be one token sequence, or a worker's data set of scalars. If the user has
-    # passed n or collate, it is read as a data set.
+    # An entry of vectors could be one token sequence, or a worker's data set of scalars. If the
+    # user has passed n or collate, it is read as a data set.
     vectors_are_datasets = n is not None or collate is not None
     if data and _is_sample(data[0], vectors_are_datasets):
-        raise Conflict("data", f"Expected {allowed}, but data is a list of {len(data)} samples. {_PASS_N}")
+        raise Conflict(
+            "data", f"Expected {allowed}, but data is a list of {len(data)} samples. {_PASS_N}"
+        )
     return data
 
 
@@ -229,7 +260,8 @@ def _as_datasets(data: list, collate: Callable | None) -> list[Dataset]:
     """Wrap each worker's data in a ``Dataset``, and check that their samples agree."""
     names = [f"data[{worker}]" for worker in range(len(data))]
     if collate is None and all(map(holds_columns, data, names)):
-        # All workers have one array per field (column). These are converted together, to align their dtypes.
+        # All workers have one array per field (column). These are converted together, to
+        # align their dtypes.
         columns_by_worker = [
             as_columns(name, part, as_column) for name, part in zip(names, data, strict=True)
         ]
@@ -245,14 +277,17 @@ def _as_datasets(data: list, collate: Callable | None) -> list[Dataset]:
         datasets = [as_dataset(part, name, collate) for name, part in zip(names, data, strict=True)]
     # A collate function may pad each batch differently, so its shapes are not compared.
     if collate is None:
-        _check_same_shapes([(name, part) for name, part in zip(names, datasets, strict=True) if len(part)])
+        _check_same_shapes(
+            [(name, part) for name, part in zip(names, datasets, strict=True) if len(part)]
+        )
     return datasets
 
 
 def _is_sample(entry: Any, vectors_are_datasets: bool) -> bool:
     """Guess whether an entry of the user's list is one sample instead of a worker's data.
 
-    Vectors alone count as a token sequence, or with ``vectors_are_datasets`` as a data set of scalars.
+    Vectors alone count as a token sequence, or with ``vectors_are_datasets`` as a
+    data set of scalars.
     """
     if leading_shape(entry) is None and not is_record(entry):
         return False
@@ -264,7 +299,9 @@ def _is_sample(entry: Any, vectors_are_datasets: bool) -> bool:
         ranks.append(None if shape is None else len(shape))
 
     map_columns(record_rank, "", fields)
-    return 0 in ranks or (not vectors_are_datasets and set(ranks) == {1} and leading_shape(entry) != (0,))
+    return 0 in ranks or (
+        not vectors_are_datasets and set(ranks) == {1} and leading_shape(entry) != (0,)
+    )
 
 
 def _check_same_shapes(datasets: Sequence[tuple[str, Dataset]]) -> None:
@@ -274,28 +311,40 @@ def _check_same_shapes(datasets: Sequence[tuple[str, Dataset]]) -> None:
     for name, shape in shapes[1:]:
         if shape != shapes[0][1]:
             message = (
-                f"This worker's samples have the shapes {shape}, but the first worker's have {shapes[0][1]}."
+                f"This worker's samples have the shapes {shape}, but the first worker's "
+                f"have {shapes[0][1]}."
             )
-            raise Conflict(name, f"{message} All workers need samples of the same shapes.", got=shape)
+            raise Conflict(
+                name, f"{message} All workers need samples of the same shapes.", got=shape
+            )
 
 
-def _parts(size: int, n: int | None, partition: Any, seed: int) -> Sequence[np.ndarray | range | Permuted]:
+def _parts(
+    size: int, n: int | None, partition: Any, seed: int
+) -> Sequence[np.ndarray | range | Permuted]:
     """Return each worker's indices into a data set of ``size`` samples."""
     if callable(partition):
         partition = partition(check_integer("problem.n", n))
     if partition is None or isinstance(partition, str):
         if partition in ("dirichlet", "label"):
             advice = (
-                f"To split by label, pass partition=decentral.problem.partition(labels, n, {partition!r})."
+                "To split by label, pass partition=decentral.problem.partition(labels, "
+                f"n, {partition!r})."
             )
             raise InvalidInput(
                 "problem.partition", partition, "'iid', 'contiguous' or lists of indices", advice
             )
-        kind = check_choice("problem.partition", "iid" if partition is None else partition, PARTITIONS)
+        kind = check_choice(
+            "problem.partition", "iid" if partition is None else partition, PARTITIONS
+        )
         n = check_integer("problem.n", n)
         ranges = [range(size * worker // n, size * (worker + 1) // n) for worker in range(n)]
         # For "iid", the ranges are positions in one random permutation of all samples.
-        return ranges if kind == "contiguous" else [Permuted(positions, size, seed) for positions in ranges]
+        return (
+            ranges
+            if kind == "contiguous"
+            else [Permuted(positions, size, seed) for positions in ranges]
+        )
     return _explicit_parts(size, n, partition)
 
 
@@ -316,9 +365,13 @@ def _explicit_parts(size: int, n: int | None, partition: Any) -> list[np.ndarray
     if n is not None and n != len(partition):
         raise Conflict(
             "problem.partition",
-            f"The partition has {len(partition)} entries, but there are n = {n} workers. Give one entry per worker, or omit n.",
+            f"The partition has {len(partition)} entries, but there are n = {n} workers. Give one "
+            "entry per worker, or omit n.",
         )
-    return [_indices(f"problem.partition[{worker}]", entry, size) for worker, entry in enumerate(partition)]
+    return [
+        _indices(f"problem.partition[{worker}]", entry, size)
+        for worker, entry in enumerate(partition)
+    ]
 
 
 def _indices(name: str, entry: Any, size: int) -> np.ndarray | range:
@@ -335,8 +388,9 @@ def _indices(name: str, entry: Any, size: int) -> np.ndarray | range:
         if array.ndim != 1 or (array.size and array.dtype.kind not in "iu"):
             raise Conflict(
                 name,
-                f"Each worker's entry in the partition must be a list of sample indices or a boolean mask of length {size}, "
-                f"but this entry is an array of {array.dtype} with shape {array.shape}.",
+                "Each worker's entry in the partition must be a list of sample indices or a "
+                f"boolean mask of length {size}, but this entry is an array of {array.dtype} with "
+                f"shape {array.shape}.",
             )
         indices = array.astype(np.int64)
         extremes = [array.min(), array.max()] if array.size else []

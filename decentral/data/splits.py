@@ -39,7 +39,7 @@ def training_size(samples: int, validation_fraction: float) -> int:
     if size < 1:
         raise Conflict(
             "problem.data",
-            f"The data have {samples} samples, and validation_fraction = {fraction:g} leaves none for training. "
-            "Use more data or a smaller fraction.",
+            f"The data have {samples} samples, and validation_fraction = {fraction:g} leaves none "
+            "for training. Use more data or a smaller fraction.",
         )
     return size

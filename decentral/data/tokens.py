@@ -19,36 +19,43 @@ DTYPES = ("uint8", "uint16", "uint32", "int16", "int32", "int64")
 _CHUNK_TOKENS = 2**22
 _HEADER_BYTES = 1024
 _HEADER_DTYPES = {20240520: "uint16", 20240801: "uint32"}
-"""The magic numbers of llm.c's files for GPT-2 and Llama 3. A header starts with three int32: magic, version and token count."""
+"""The magic numbers of llm.c's files for GPT-2 and Llama 3.
+
+A header starts with three int32: magic, version and token count.
+"""
 _ARCHIVES = (b"PK\x03\x04", b"PAR1", b"\x1f\x8b\x08", b"\x28\xb5\x2f\xfd", b"\x89HDF", b"ARROW1")
 """The first bytes of zip (.npz, .pt), Parquet, gzip, Zstandard, HDF5 and Arrow files."""
 _ALLOWED = "a file of raw tokens, a .npy file, or a file with llm.c's header"
 
 
 class Tokens(Dataset):
-    """A data set for next-token prediction that is cut from one long sequence of tokens, usually stored in a file.
+    """A data set for next-token prediction that is cut from one long sequence of tokens, usually
+    stored in a file.
 
-    Each sample consists of ``sequence_length`` consecutive tokens, and sample ``i`` starts at token ``i * sequence_length``. A
-    batch is a pair ``(inputs, targets)`` of int64 arrays with the shape ``(batch_size, sequence_length)``. The targets are the
-    inputs shifted by one token.
+    Each sample consists of ``sequence_length`` consecutive tokens, and sample ``i`` starts at token
+    ``i * sequence_length``. A batch is a pair ``(inputs, targets)`` of int64 arrays with the shape
+    ``(batch_size, sequence_length)``. The targets are the inputs shifted by one token.
 
-    Files are memory-mapped, so they need not fit in memory. A sample never spans two files, and the incomplete last sample of
-    each file is dropped.
+    Files are memory-mapped, so they need not fit in memory. A sample never spans two files, and the
+    incomplete last sample of each file is dropped.
 
     Args:
-        source: The path of a file, a list of paths, or a one-dimensional integer array. Three file formats are supported: raw
-            tokens without a header (as in nanoGPT), tokens after a header of 1,024 bytes (as in llm.c and modded-nanogpt), and
-            NumPy's ``.npy``.
+        source: The path of a file, a list of paths, or a one-dimensional integer array. Three file
+            formats are supported: raw tokens without a header (as in nanoGPT), tokens after a
+            header of 1,024 bytes (as in llm.c and modded-nanogpt), and NumPy's ``.npy``.
         sequence_length: The number of tokens in a sample.
-        dtype: The integer type of raw tokens. The default is ``"uint16"``, and ``"uint8"`` reads any text file as bytes. Arrays
-            and files with a header already specify their type, so they do not need this argument.
-        vocabulary_size: The number of distinct tokens that the model supports. If it is given, reading a token that is too large
-            raises an error. This check is recommended, because JAX itself raises no error for an index that is out of range.
+        dtype: The integer type of raw tokens. The default is ``"uint16"``, and ``"uint8"`` reads
+            any text file as bytes. Arrays and files with a header already specify their type, so
+            they do not need this argument.
+        vocabulary_size: The number of distinct tokens that the model supports. If it is given,
+            reading a token that is too large raises an error. This check is recommended, because
+            JAX itself raises no error for an index that is out of range.
 
     Raises:
-        InvalidInput: A file is missing, too short or of an unsupported format, or a token is outside the vocabulary. If there are
-            more than about 30 million tokens, the constructor checks only some of them. The error may then be raised later, when
-            a run reads the invalid token.
+        InvalidInput: A file is missing, too short or of an unsupported format, or a token is
+            outside the vocabulary. If there are more than about 30 million tokens, the constructor
+            checks only some of them. The error may then be raised later, when a run reads
+            the invalid token.
 
     Example:
         >>> import numpy as np
@@ -66,7 +73,9 @@ class Tokens(Dataset):
         *,
         vocabulary_size: int | None = None,
     ) -> None:
-        self.tokens_per_sample = self.sequence_length = check_integer("sequence_length", sequence_length)
+        self.tokens_per_sample = self.sequence_length = check_integer(
+            "sequence_length", sequence_length
+        )
         if vocabulary_size is not None:
             vocabulary_size = check_integer("vocabulary_size", vocabulary_size)
         self.vocabulary_size = vocabulary_size
@@ -85,10 +94,13 @@ class Tokens(Dataset):
         if not len(self):
             raise Conflict(
                 "source",
-                f"One sample needs sequence_length + 1 = {self.sequence_length + 1} consecutive tokens, but there are only "
-                f"{max(map(len, self._parts))}. Use more data or a shorter sequence_length.",
+                f"One sample needs sequence_length + 1 = {self.sequence_length + 1} consecutive "
+                f"tokens, but there are only {max(map(len, self._parts))}. Use more data or a "
+                "shorter sequence_length.",
             )
-        self.prefetch = isinstance(self._parts[0], _TokenFile) or self.array_bytes > PREFETCHED_BYTES
+        self.prefetch = (
+            isinstance(self._parts[0], _TokenFile) or self.array_bytes > PREFETCHED_BYTES
+        )
         self._check_samples()
 
     def __repr__(self) -> str:
@@ -101,13 +113,13 @@ class Tokens(Dataset):
         """Return a batch of token sequences and their next-token targets.
 
         Args:
-            indices: The indices of the samples, of shape ``(batch_size,)``. Each sample is ``sequence_length`` consecutive
-                tokens.
+            indices: The indices of the samples, of shape ``(batch_size,)``. Each sample is
+                ``sequence_length`` consecutive tokens.
             seed: This argument is ignored, because tokens are not augmented.
 
         Returns:
-            The int64 arrays ``(inputs, targets)``, each of shape ``(batch_size, sequence_length)``. The targets are the inputs
-            shifted by one token.
+            The int64 arrays ``(inputs, targets)``, each of shape ``(batch_size, sequence_length)``.
+            The targets are the inputs shifted by one token.
         """
         indices = np.asarray(indices, np.int64)
         length = self.sequence_length
@@ -118,20 +130,29 @@ class Tokens(Dataset):
         for owner in np.unique(owners):
             part = self._parts[owner]
             is_in_part = owners == owner
-            positions = (indices[is_in_part, None] - self._starts[owner]) * length + np.arange(length + 1)
+            positions = (indices[is_in_part, None] - self._starts[owner]) * length + np.arange(
+                length + 1
+            )
             windows[is_in_part] = tokens = part[positions]
             limit = self.vocabulary_size or 2**31
             if tokens.min() < 0 or int(tokens.max()) >= limit:
-                invalid = tuple(np.argwhere((windows[is_in_part] < 0) | (windows[is_in_part] >= limit))[0])
-                advice = (
-                    f"The invalid token is at position {positions[invalid]} of {getattr(part, 'path', 'the array')}. "
-                    "Check the tokenizer and dtype."
+                invalid = tuple(
+                    np.argwhere((windows[is_in_part] < 0) | (windows[is_in_part] >= limit))[0]
                 )
-                raise InvalidInput("source", int(tokens[invalid]), f"tokens from 0 to {limit - 1}", advice)
+                advice = (
+                    f"The invalid token is at position {positions[invalid]} of "
+                    f"{getattr(part, 'path', 'the array')}. Check the tokenizer and dtype."
+                )
+                raise InvalidInput(
+                    "source", int(tokens[invalid]), f"tokens from 0 to {limit - 1}", advice
+                )
         return windows[:, :-1].copy(), windows[:, 1:].copy()
 
     def largest_token(self) -> int:
-        """Return the largest token ID in the data. This reads all files once, a few megabytes at a time."""
+        """Return the largest token ID in the data.
+
+        This reads all files once, a few megabytes at a time.
+        """
         return max(
             int(part[first : first + _CHUNK_TOKENS].max())
             for part in self._parts
@@ -148,7 +169,8 @@ class Tokens(Dataset):
 class _TokenFile:
     """A file of tokens that can be indexed like a one-dimensional array.
 
-    The file is memory-mapped anew for every read, so that the process keeps neither its pages nor an open file descriptor.
+    The file is memory-mapped anew for every read, so that the process keeps neither its pages nor
+    an open file descriptor.
     """
 
     path: str
@@ -163,7 +185,9 @@ class _TokenFile:
         with files.blaming(
             self.path, "source", "a token file that stays in place during the run", "{error}."
         ):
-            return np.asarray(np.memmap(self.path, self.dtype, "r", self.offset, (self.count,)))[positions]
+            return np.asarray(np.memmap(self.path, self.dtype, "r", self.offset, (self.count,)))[
+                positions
+            ]
 
 
 def _check_dtype(dtype: DTypeLike) -> np.dtype:
@@ -177,7 +201,8 @@ def _check_sequence(tokens: Any, what: str) -> np.ndarray:
     if tokens.ndim != 1 or tokens.dtype.kind not in "iu":
         description = f"{what} holds {tokens.dtype} with the shape {tokens.shape}"
         raise Conflict(
-            "source", f"The tokens must be a one-dimensional sequence of integers, but {description}."
+            "source",
+            f"The tokens must be a one-dimensional sequence of integers, but {description}.",
         )
     return tokens
 
@@ -212,7 +237,8 @@ def _token_file(source: str | os.PathLike, dtype: np.dtype | None) -> _TokenFile
         offset_bytes = array.offset
         n_tokens = len(array)
     elif magic in _HEADER_DTYPES:
-        # An llm.c header begins with three int32 values: the magic number, the version and the token count.
+        # An llm.c header begins with three int32 values: the magic number, the version and
+        # the token count.
         stored_dtype = np.dtype(_HEADER_DTYPES[magic])
         offset_bytes = _HEADER_BYTES
         n_tokens = int.from_bytes(head[8:12], "little")
@@ -231,15 +257,22 @@ def _token_file(source: str | os.PathLike, dtype: np.dtype | None) -> _TokenFile
         offset_bytes = 0
         n_tokens, leftover_bytes = divmod(file_bytes, stored_dtype.itemsize)
         if leftover_bytes:
-            allowed = f"a file whose size is a multiple of {stored_dtype.itemsize} bytes, for tokens of {stored_dtype}"
+            allowed = (
+                f"a file whose size is a multiple of {stored_dtype.itemsize} bytes, for tokens "
+                f"of {stored_dtype}"
+            )
             raise InvalidInput(
                 "source",
                 path,
                 allowed,
-                f"It has {file_bytes} bytes. Check that dtype is correct and that the file is complete.",
+                f"It has {file_bytes} bytes. Check that dtype is correct and that the "
+                "file is complete.",
             )
     if dtype is not None and dtype != stored_dtype:
-        message = f"The header of {path} states that its tokens are {stored_dtype}, but dtype is {dtype.name!r}. Remove dtype."
+        message = (
+            f"The header of {path} states that its tokens are {stored_dtype}, but dtype is "
+            f"{dtype.name!r}. Remove dtype."
+        )
         raise Conflict("dtype", message, got=dtype.name)
     return _TokenFile(os.path.abspath(path), stored_dtype, offset_bytes, n_tokens)
 
@@ -253,7 +286,8 @@ def _check_is_uint16(path: str, head: bytes) -> None:
     if "\ufffd" not in text and all(letter >= " " or letter in "\t\n\r\f" for letter in text):
         raise Conflict(
             "dtype",
-            f"The file {path} looks like text, not uint16 tokens. Pass dtype='uint8' to train on its bytes. {otherwise}",
+            f"The file {path} looks like text, not uint16 tokens. Pass dtype='uint8' to train on "
+            f"its bytes. {otherwise}",
         )
     for wide in ("int64", "uint32"):
         values = np.frombuffer(head[: len(head) // 8 * 8], wide)
@@ -261,5 +295,6 @@ def _check_is_uint16(path: str, head: bytes) -> None:
         if values.min() >= 0 and values.max() < 2**19 and (values % 2**16).max() >= 8:
             raise Conflict(
                 "dtype",
-                f"The file {path} seems to hold integers wider than uint16. Pass dtype='{wide}'. {otherwise}",
+                f"The file {path} seems to hold integers wider than uint16. Pass "
+                f"dtype='{wide}'. {otherwise}",
             )

@@ -88,20 +88,24 @@ def has_several(problems: Sequence[Problem]) -> bool:
 
 @dataclass(frozen=True, eq=False)
 class RunLayout:
-    """Everything that an executor needs to know about a run in order to allocate its states and execute its events.
+    """Everything that an executor needs to know about a run in order to allocate its states and
+    execute its events.
 
-    It does not change during the run. Several attributes refer to the kinds of data that a run stores, by names such as
-    ``"worker"`` (a worker's state) and ``"message"`` (a message in flight).
+    It does not change during the run. Several attributes refer to the kinds of data that a run
+    stores, by names such as ``"worker"`` (a worker's state) and ``"message"`` (a
+    message in flight).
 
     Attributes:
         setup: The inputs of the run.
         start: The object that creates the initial states.
-        context: The arrays that events read, namely the hyperparameters, the random keys and the data.
+        context: The arrays that events read, namely the hyperparameters, the random
+            keys and the data.
         elements: The shapes and dtypes of one item of each kind of data, by name.
         sent: The sizes of messages on the wire.
         targets: The reference values of the metrics, such as the optimum.
         evaluator: The object that computes the metrics that need data.
-        positions: The function that gives ``ExecutionContext.position`` for each event of a trace, or None.
+        positions: The function that gives ``ExecutionContext.position`` for each event of
+            a trace, or None.
     """
 
     setup: _Inputs
@@ -161,7 +165,9 @@ class RunLayout:
     @property
     def state_banks(self) -> dict[str, int]:
         """The number of states in each bank, over all seeds."""
-        names = [name for name, _ in self.trace.banks] if self.trace.has_stages else self.holders.banks
+        names = (
+            [name for name, _ in self.trace.banks] if self.trace.has_stages else self.holders.banks
+        )
         return {name: self.trace.persistent[name] * self.n_seeds for name in names}
 
     @property
@@ -174,7 +180,9 @@ class RunLayout:
         return members if self.holders.kind == "worker" else None
 
     def among_model_states(self, members: np.ndarray | None) -> np.ndarray | None:
-        """Return the mask ``members`` if workers hold the evaluated non-trainable states, and otherwise None."""
+        """Return the mask ``members`` if workers hold the evaluated non-trainable states,
+        and otherwise None.
+        """
         return members if self.model_state_holder == "worker" else None
 
     @property
@@ -207,11 +215,13 @@ def model_state_of(state: PyTree) -> Any:
 
 
 class Executor(abc.ABC):
-    """The base class of executors, which hold the workers' states, apply events to them and compute their metrics.
+    """The base class of executors, which hold the workers' states, apply events to them and
+    compute their metrics.
 
     Attributes:
         name: The value of the argument ``executor`` that selects this class.
-        slots: The largest number of gradients, messages or activations in flight, for each kind of buffer.
+        slots: The largest number of gradients, messages or activations in flight, for
+            each kind of buffer.
     """
 
     name: ClassVar[str]
@@ -221,16 +231,21 @@ class Executor(abc.ABC):
         self.layout = layout
 
     @abc.abstractmethod
-    def plan_window(self, window: Window, trace: Trace, events: np.ndarray, is_first: bool) -> list[Piece]:
+    def plan_window(
+        self, window: Window, trace: Trace, events: np.ndarray, is_first: bool
+    ) -> list[Piece]:
         """Divide a window into steps for :meth:`advance`.
 
-        ``trace`` has the window's events with the objective's weights applied. ``events`` has the number of events before
-        each evaluation of the whole run.
+        ``trace`` has the window's events with the objective's weights applied. ``events`` has the
+        number of events before each evaluation of the whole run.
         """
 
     @abc.abstractmethod
     def allocate(self) -> None:
-        """Create the initial states. Raise :class:`~decentral.InvalidInput` first if the run would not fit into memory."""
+        """Create the initial states.
+
+        Raise :class:`~decentral.InvalidInput` first if the run would not fit into memory.
+        """
 
     @abc.abstractmethod
     def compile(self) -> None:
@@ -240,7 +255,8 @@ class Executor(abc.ABC):
     def advance(self, first: int, last: int, section: int, end: int) -> None:
         """Execute the waves ``first:last`` and complete the sections ``section:end``.
 
-        The devices may still be computing afterward, unless an evaluation or the end of the run follows.
+        The devices may still be computing afterward, unless an evaluation or the end of
+        the run follows.
         """
 
     @abc.abstractmethod
@@ -252,20 +268,27 @@ class Executor(abc.ABC):
 
     @abc.abstractmethod
     def measure(self, elapsed: np.ndarray, members: np.ndarray | None) -> dict[str, np.ndarray]:
-        """Compute the metrics of the current states, and return them by name as arrays with one value per seed.
+        """Compute the metrics of the current states, and return them by name as arrays with
+        one value per seed.
 
-        ``elapsed`` is the time since each model's last update. If the algorithm changes its state continuously between updates,
-        each model is evaluated as it would be after that time. ``members`` is a mask ``(seeds, workers)`` of the workers
-        that count, or None if no worker can fail.
+        ``elapsed`` is the time since each model's last update. If the algorithm changes its state
+        continuously between updates, each model is evaluated as it would be after that time.
+        ``members`` is a mask ``(seeds, workers)`` of the workers that count, or None if no
+        worker can fail.
         """
 
     def metric_names(self, elapsed: np.ndarray) -> Iterable[str]:
-        """Return the names of the metrics that :meth:`measure` computes from the workers' states."""
+        """Return the names of the metrics that :meth:`measure` computes from the
+        workers' states.
+        """
         return self.measure(elapsed, None)
 
     @abc.abstractmethod
     def states(self, select: Callable[[Any], Any] = whole_state, bank: str | None = None) -> Any:
-        """Return a part of each state of a bank, stacked on the host. The default is one per model."""
+        """Return a part of each state of a bank, stacked on the host.
+
+        The default is one per model.
+        """
 
     @abc.abstractmethod
     def priorities(self) -> np.ndarray:
@@ -273,7 +296,9 @@ class Executor(abc.ABC):
 
     @abc.abstractmethod
     def magnitudes(self) -> np.ndarray:
-        """Return the largest absolute value in each model's state, which is infinite if any value is not finite."""
+        """Return the largest absolute value in each model's state, which is infinite if any
+        value is not finite.
+        """
 
     @abc.abstractmethod
     def final(
@@ -281,13 +306,15 @@ class Executor(abc.ABC):
     ) -> tuple[Callable[[], Any] | None, Callable[[], FinalModels]]:
         """Return functions that fetch the final states (or None if too large) and the final models.
 
-        They do not keep this executor alive. ``models`` selects among the models of all seeds. ``elapsed`` and ``members``
-        are as in :meth:`measure`.
+        They do not keep this executor alive. ``models`` selects among the models of all seeds.
+        ``elapsed`` and ``members`` are as in :meth:`measure`.
         """
 
     @abc.abstractmethod
     def arrays(self) -> Mapping[str, np.ndarray]:
-        """Return all states, and all gradients and messages in flight, as named NumPy arrays for a checkpoint."""
+        """Return all states, and all gradients and messages in flight, as named NumPy arrays
+        for a checkpoint.
+        """
 
     @abc.abstractmethod
     def load(self, arrays: Mapping[str, np.ndarray], *, grow: bool) -> None:
@@ -296,7 +323,9 @@ class Executor(abc.ABC):
     @property
     @abc.abstractmethod
     def rounding(self) -> Any:
-        """The settings of this executor that affect floating-point rounding, such as its batch widths."""
+        """The settings of this executor that affect floating-point rounding, such as
+        its batch widths.
+        """
 
     @abc.abstractmethod
     def info(self) -> dict[str, Any]:
@@ -305,18 +334,23 @@ class Executor(abc.ABC):
     def model_states(self) -> Any:
         """Return the non-trainable states of a ``ModelProblem``, such as BatchNorm statistics.
 
-        The first axis of each leaf indexes the seeds, and the second the workers or servers that hold a state.
+        The first axis of each leaf indexes the seeds, and the second the workers or servers
+        that hold a state.
         """
         layout = self.layout
         return _by_seed(self.states(model_state_of, layout.model_state_bank), layout.n_seeds)
 
 
 def _by_seed(tree: PyTree, n_seeds: int) -> Any:
-    return jax.tree.map(lambda leaf: leaf.reshape(n_seeds, len(leaf) // n_seeds, *leaf.shape[1:]), tree)
+    return jax.tree.map(
+        lambda leaf: leaf.reshape(n_seeds, len(leaf) // n_seeds, *leaf.shape[1:]), tree
+    )
 
 
 def stored_array(arrays: Mapping[str, np.ndarray], name: str, dtype: np.dtype) -> np.ndarray:
-    """Return an array of a checkpoint, or raise :class:`InvalidInput` if it is missing or has another dtype."""
+    """Return an array of a checkpoint, or raise :class:`InvalidInput` if it is missing or
+    has another dtype.
+    """
     value = arrays.get(name)
     if value is not None and value.dtype == np.dtype(f"V{dtype.itemsize}"):
         value = value.view(dtype)  # An npz file stores types such as bfloat16 as raw bytes.
@@ -326,10 +360,12 @@ def stored_array(arrays: Mapping[str, np.ndarray], name: str, dtype: np.dtype) -
 
 
 def other_states() -> InvalidInput:
-    """Build the error that reports a checkpoint whose states have other shapes or dtypes than the run needs."""
+    """Build the error that reports a checkpoint whose states have other shapes or dtypes
+    than the run needs.
+    """
     message = (
-        "The checkpoint belongs to another run, because its states have other shapes or dtypes than this run needs. Use a "
-        "checkpoint of this run, or start a new run."
+        "The checkpoint belongs to another run, because its states have other shapes or dtypes "
+        "than this run needs. Use a checkpoint of this run, or start a new run."
     )
     return Conflict("checkpoint", message)
 
@@ -343,24 +379,31 @@ def cut_into_pieces(
 ) -> list[Piece]:
     """Divide a window into pieces of at most ``capacity`` waves and ``group_capacity`` sections.
 
-    No piece crosses an evaluation. The evaluations divide the window into segments. ``section_waves`` has the
-    first wave of each section, and ``segment_sections`` the first section of each segment. Both end with the total.
+    No piece crosses an evaluation. The evaluations divide the window into segments.
+    ``section_waves`` has the first wave of each section, and ``segment_sections`` the first section
+    of each segment. Both end with the total.
     """
     pieces = []
     n_evaluations = len(window.evaluations)
     for segment, (section, end_section) in enumerate(itertools.pairwise(segment_sections)):
-        # Only the last piece of a segment gets the index of the evaluation. The last segment has none (-1).
+        # Only the last piece of a segment gets the index of the evaluation. The last
+        # segment has none (-1).
         evaluation = window.first_evaluation + segment if segment < n_evaluations else -1
         wave = int(section_waves[section])
         while True:
-            # A piece has as many whole sections as fit. A section that does not fit is cut between its waves.
+            # A piece has as many whole sections as fit. A section that does not fit is cut
+            # between its waves.
             end_of_fitting = int(np.searchsorted(section_waves, wave + capacity, side="right")) - 1
             piece_end_section = min(end_of_fitting, section + group_capacity, end_section)
             if piece_end_section >= end_section:
-                pieces.append(Piece(wave, int(section_waves[end_section]), section, end_section, evaluation))
+                pieces.append(
+                    Piece(wave, int(section_waves[end_section]), section, end_section, evaluation)
+                )
                 break
             if piece_end_section > section:
-                piece = Piece(wave, int(section_waves[piece_end_section]), section, piece_end_section)
+                piece = Piece(
+                    wave, int(section_waves[piece_end_section]), section, piece_end_section
+                )
             else:
                 piece = Piece(wave, wave + capacity, section, section)
             pieces.append(piece)

@@ -22,12 +22,14 @@ EXECUTOR_CLASSES = Kinds(
 ExecutorName = Literal["auto", "batched", "sequential"]
 EXECUTORS = get_args(ExecutorName)
 LARGE_PARAMETERS = 2**18
-"""The number of parameters at or above which a model counts as large, so that the sequential executor is preferred.
+"""The number of parameters at or above which a model counts as large, so that the sequential
+executor is preferred.
 
 For such a model, batching saves no time, and stacking the workers' states costs memory.
 """
 LARGE_GOSSIP_PARAMETERS = 2**16
-"""The same for a model under asynchronous gossip on a CPU, where batching copies every state and message that it uses.
+"""The same for a model under asynchronous gossip on a CPU, where batching copies every state and
+message that it uses.
 
 ``make bench`` measures both executors on either side of these limits.
 """
@@ -35,13 +37,20 @@ MOST_FROZEN_PARAMETERS = 2**20
 
 
 def choose_executor(
-    requested: str, problems: Sequence[Problem], devices: Devices | None, is_asynchronous_gossip: bool
+    requested: str,
+    problems: Sequence[Problem],
+    devices: Devices | None,
+    is_asynchronous_gossip: bool,
 ) -> str:
-    """Return ``"batched"`` or ``"sequential"``. With ``"auto"``, small models are batched if possible."""
+    """Return ``"batched"`` or ``"sequential"``.
+
+    With ``"auto"``, small models are batched if possible.
+    """
     reason = _reason_against_batching(problems, devices)
     if check_choice("executor", requested, EXECUTORS) == "batched" and reason:
         message = (
-            f"The run cannot be batched, because {reason}. Use 'auto' or 'sequential' instead of 'batched'."
+            f"The run cannot be batched, because {reason}. Use 'auto' or 'sequential' "
+            "instead of 'batched'."
         )
         raise Conflict("executor", message, requested)
     if requested != "auto":
@@ -60,7 +69,8 @@ def choose_executor(
 
 
 def has_small_gradients(problems: Sequence[Problem], devices: Devices | None) -> bool:
-    """Return whether even the sequential executor keeps the data on the device, and compiles gradients into their events.
+    """Return whether even the sequential executor keeps the data on the device, and compiles
+    gradients into their events.
 
     The answer ignores the number of devices, so that results do not depend on it.
     """
@@ -74,7 +84,10 @@ def _is_large(problem: Problem) -> bool:
 
 
 def _reason_against_batching(problems: Sequence[Problem], devices: Devices | None) -> str:
-    """Return why the run cannot be batched, or an empty string if it can. There is one problem per seed."""
+    """Return why the run cannot be batched, or an empty string if it can.
+
+    There is one problem per seed.
+    """
     if is_jit_disabled():
         ranks.require_one_process("Debugging under jax.disable_jit()")
         return "jax.disable_jit() asks for the real values of each event"
@@ -88,7 +101,9 @@ def _reason_against_batching(problems: Sequence[Problem], devices: Devices | Non
 
 
 def _reason_against_tracing(problems: Sequence[Problem]) -> str:
-    """Return why one compiled program cannot compute all gradients, or an empty string if it can."""
+    """Return why one compiled program cannot compute all gradients, or an empty
+    string if it can.
+    """
     distinct = list({id(problem): problem for problem in problems}.values())
     for problem in distinct:
         if problem.untraceable_reason:

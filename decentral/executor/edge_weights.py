@@ -1,4 +1,6 @@
-"""A sparse table of the weights of pairwise exchanges, in which compiled JAX code can look up the weight of an edge."""
+"""A sparse table of the weights of pairwise exchanges, in which compiled JAX code can look up
+the weight of an edge.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +17,16 @@ from decentral._internal.arrays import to_device
 class EdgeWeights(NamedTuple):
     """The edge weights of all seeds, with one sparse row per worker.
 
-    The matrix is stored in compressed sparse row format, so that compiled code can look up a weight by binary search.
+    The matrix is stored in compressed sparse row format, so that compiled code can look up a weight
+    by binary search.
 
     Attributes:
         first: The position of each worker's first entry, int32 of shape ``(total_workers + 1,)``.
-        neighbor: The column of each entry, which is the neighbor's index within its seed, int32. Each row is sorted by it.
+        neighbor: The column of each entry, which is the neighbor's index within its seed, int32.
+            Each row is sorted by it.
         weight: The weight of each entry.
-        strides: The step lengths of the binary search, int32. They are descending powers of two, enough for the longest row.
+        strides: The step lengths of the binary search, int32. They are descending powers of two,
+            enough for the longest row.
     """
 
     first: jax.Array
@@ -33,8 +38,12 @@ class EdgeWeights(NamedTuple):
     def of(
         cls, n: int, edges: Sequence[np.ndarray], weights: Sequence[np.ndarray | None], dtype
     ) -> EdgeWeights:
-        """Build the matrix from each seed's edges ``(edges, 2)`` and weights, where None means 1."""
-        worker = np.concatenate([ends.ravel() + seed_index * n for seed_index, ends in enumerate(edges)])
+        """Build the matrix from each seed's edges ``(edges, 2)`` and weights,
+        where None means 1.
+        """
+        worker = np.concatenate(
+            [ends.ravel() + seed_index * n for seed_index, ends in enumerate(edges)]
+        )
         neighbor = np.concatenate([ends[:, ::-1].ravel() for ends in edges])
         values = [
             np.broadcast_to(1.0 if of_seed is None else of_seed, len(ends))
@@ -51,14 +60,18 @@ class EdgeWeights(NamedTuple):
         )
 
     def between(self, worker, neighbor) -> jax.Array:
-        """Return the weight of the edge between a worker and a neighbor, or 1 if there is no such edge.
+        """Return the weight of the edge between a worker and a neighbor, or 1 if there
+        is no such edge.
 
-        The two indices are counted differently. With n workers per seed, ``worker`` runs over all seeds, from 0 to
-        ``seeds * n - 1``. ``neighbor`` is counted within the same seed, from 0 to ``n - 1``.
+        The two indices are counted differently. With n workers per seed, ``worker`` runs over all
+        seeds, from 0 to ``seeds * n - 1``. ``neighbor`` is counted within the same seed,
+        from 0 to ``n - 1``.
         """
         position = self.first[worker]
         end = self.first[worker + 1]
         for stride in self.strides:
             probe = position + stride
-            position = jnp.where((probe < end) & (self.neighbor[probe] <= neighbor), probe, position)
+            position = jnp.where(
+                (probe < end) & (self.neighbor[probe] <= neighbor), probe, position
+            )
         return jnp.where(self.neighbor[position] == neighbor, self.weight[position], 1)

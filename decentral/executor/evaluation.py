@@ -1,9 +1,11 @@
-"""The metrics of the workers' states that need no data, and the models that an executor hands to the problem's evaluator.
+"""The metrics of the workers' states that need no data, and the models that an executor hands to
+the problem's evaluator.
 
-``docs/metrics.md`` defines the metrics. To add a distance for both executors, put it into :func:`distance_metrics`, and give it
-a direction and a title in :mod:`decentral._internal.metrics`.
+``docs/metrics.md`` defines the metrics. To add a distance for both executors, put it into
+:func:`distance_metrics`, and give it a direction and a title in :mod:`decentral._internal.metrics`.
 
-``members`` is a mask of the workers that are up, and ``recorded`` selects those that are evaluated individually.
+``members`` is a mask of the workers that are up, and ``recorded`` selects those that are
+evaluated individually.
 """
 
 from __future__ import annotations
@@ -48,7 +50,8 @@ class _Stacked:
     def distance_to(self, center: PyTree) -> Any:
         first = jax.tree.leaves(self.models)[0]
         if center is self.mean and len(first) == 1 and self.members is None:
-            # A single model is its own mean. For a deep pipeline, the sums over all tensors would take seconds to compile.
+            # A single model is its own mean. For a deep pipeline, the sums over all tensors would
+            # take seconds to compile.
             return jnp.zeros((), first.dtype)
         return _spread(self.models, center, self.members)
 
@@ -61,7 +64,8 @@ def distance_metrics(
 ) -> dict[str, Any]:
     """Return how far one seed's models are from each other and from the known optima.
 
-    ``stored`` has the models after their last updates, and ``flowed`` has them at the time of the evaluation.
+    ``stored`` has the models after their last updates, and ``flowed`` has them at the time
+    of the evaluation.
     """
     metrics = {
         "consensus_distance": flowed.distance_to(flowed.mean),
@@ -78,13 +82,18 @@ def distance_metrics(
     return metrics
 
 
-def model_view(algorithm: Algorithm, state: PyTree, elapsed: jax.Array) -> tuple[Any, Any, dict[str, Any]]:
+def model_view(
+    algorithm: Algorithm, state: PyTree, elapsed: jax.Array
+) -> tuple[Any, Any, dict[str, Any]]:
     """Return a state's stored and flowed parameters and its algorithm's metrics."""
     flowed = algorithm.eval_params(algorithm.flow(state, elapsed))
     metrics = algorithm.metrics(state)
     for name, value in metrics.items():
         if jnp.ndim(value):
-            advice = "Return its mean or its norm. To see whole arrays, read evaluation.states in a callback."
+            advice = (
+                "Return its mean or its norm. To see whole arrays, read "
+                "evaluation.states in a callback."
+            )
             raise InvalidInput(
                 f"algorithm.metrics[{name!r}]", f"the shape {jnp.shape(value)}", "a scalar", advice
             )
@@ -101,11 +110,14 @@ def over_workers(reported: dict[str, Any], members: Any) -> dict[str, Any]:
 
 
 @cached_per_call
-def state_recorder(program: Program, holder: str, state_bank: str | None, per_problem: bool, evaluate: bool):
+def state_recorder(
+    program: Program, holder: str, state_bank: str | None, per_problem: bool, evaluate: bool
+):
     """Return the compiled ``(banks, elapsed, context, targets) -> (metrics, models)``.
 
-    ``elapsed`` is the time since each model's last update. ``holder`` and ``state_bank`` have the models and their non-trainable
-    states. ``per_problem`` is true if each seed has its own optimum. The models are None unless ``evaluate`` is true.
+    ``elapsed`` is the time since each model's last update. ``holder`` and ``state_bank`` have the
+    models and their non-trainable states. ``per_problem`` is true if each seed has its own optimum.
+    The models are None unless ``evaluate`` is true.
     """
 
     def of_seed(stored, flowed, model_states, targets: Targets):
@@ -118,12 +130,16 @@ def state_recorder(program: Program, holder: str, state_bank: str | None, per_pr
         mean_state = jax.tree.map(partial(_mean_state, members=targets.state_members), model_states)
         if holder == "server":  # The global model uses the mean state.
             model_states = jax.tree.map(lambda leaf: leaf[None], mean_state)
-        selected = jax.tree.map(lambda leaf: leaf[targets.recorded], (flowed.models, members, model_states))
+        selected = jax.tree.map(
+            lambda leaf: leaf[targets.recorded], (flowed.models, members, model_states)
+        )
         workers, is_up, worker_states = selected
         return distances, Models(flowed.mean, workers, is_up, mean_state, worker_states)
 
     @jax.jit
-    def measure(banks, elapsed, context: ExecutionContext, targets: Targets) -> tuple[Metrics, Models | None]:
+    def measure(
+        banks, elapsed, context: ExecutionContext, targets: Targets
+    ) -> tuple[Metrics, Models | None]:
         n_models = elapsed.shape[0]
         states = held(program, context, banks, holder, n_models)
         n_seeds = len(context.keys) // program.n_workers
@@ -131,7 +147,9 @@ def state_recorder(program: Program, holder: str, state_bank: str | None, per_pr
         def estimates(state, elapsed, seed_index, model):
             return model_view(program.algorithm_of(context, seed_index, model), state, elapsed)
 
-        views = jax.vmap(estimates)(states, elapsed, *jnp.divmod(jnp.arange(n_models), n_models // n_seeds))
+        views = jax.vmap(estimates)(
+            states, elapsed, *jnp.divmod(jnp.arange(n_models), n_models // n_seeds)
+        )
         model_states = None
         if program.model_state is not None:
             model_states = (states if state_bank is None else banks[state_bank]).model_state
@@ -139,7 +157,9 @@ def state_recorder(program: Program, holder: str, state_bank: str | None, per_pr
             partial(_split, parts=n_seeds), (views, model_states)
         )
         target_axes = Targets(0, 0 if per_problem else None, 0, 0, 0)
-        metrics, models = jax.vmap(of_seed, (0, 0, 0, target_axes))(stored, flowed, model_states, targets)
+        metrics, models = jax.vmap(of_seed, (0, 0, 0, target_axes))(
+            stored, flowed, model_states, targets
+        )
         reported = {name: values.astype(elapsed.dtype) for name, values in reported.items()}
         metrics |= over_workers(reported, targets.members)
         metrics["finite"] = _are_finite(states, n_seeds)
@@ -156,7 +176,10 @@ def flowed_params(
     seed_indices: jax.Array,
     models: jax.Array,
 ) -> PyTree:
-    """Return the parameters of stacked states after a flow of ``elapsed``. ``models`` numbers the states within their seeds."""
+    """Return the parameters of stacked states after a flow of ``elapsed``.
+
+    ``models`` numbers the states within their seeds.
+    """
 
     def params_of(state, elapsed, seed_index, model):
         algorithm = program.algorithm_of(context, seed_index, model)
@@ -166,7 +189,9 @@ def flowed_params(
 
 
 def _mean_state(leaf: jax.Array, members: jax.Array | None) -> jax.Array:
-    """Average a floating-point array of the members' non-trainable states, and take any other from the first."""
+    """Average a floating-point array of the members' non-trainable states, and take any
+    other from the first.
+    """
     if jnp.issubdtype(leaf.dtype, jnp.floating):
         return jnp.average(leaf, 0, members).astype(leaf.dtype)
     return leaf[0 if members is None else members.argmax()]
@@ -174,26 +199,35 @@ def _mean_state(leaf: jax.Array, members: jax.Array | None) -> jax.Array:
 
 def _are_finite(states: PyTree, n_seeds: int) -> jax.Array:
     leaves = [leaf for leaf in jax.tree.leaves(states) if jnp.issubdtype(leaf.dtype, jnp.inexact)]
-    of_leaves = [jnp.isfinite(leaf).reshape(n_seeds, leaf.size // n_seeds).all(1) for leaf in leaves]
+    of_leaves = [
+        jnp.isfinite(leaf).reshape(n_seeds, leaf.size // n_seeds).all(1) for leaf in leaves
+    ]
     return jnp.stack(of_leaves).all(0)
 
 
 def held(program: Program, context: ExecutionContext, banks, holder: str, count: int):
     """Return the states of the ``count`` trained models of all seeds, stacked along the first axis.
 
-    A pipeline's state has one entry per kind of stage, whose second axis lists the stages of that kind.
+    A pipeline's state has one entry per kind of stage, whose second axis lists the
+    stages of that kind.
     """
     if holder != "stage":
         # If a seed has several servers, the first of them is selected.
         stride = len(jax.tree.leaves(banks[holder])[0]) // count
-        return banks[holder] if stride == 1 else jax.tree.map(lambda leaf: leaf[::stride], banks[holder])
+        return (
+            banks[holder]
+            if stride == 1
+            else jax.tree.map(lambda leaf: leaf[::stride], banks[holder])
+        )
     stages = {name: bank for name, bank in banks.items() if name.startswith("stage:")}
     return _pipeline_joiner(program.problem.stages, count)(context.model_state, stages)
 
 
 @cached_per_call
 def _pipeline_joiner(stages, count: int) -> Callable:
-    """Return the compiled function that assembles the states of ``count`` pipelines from the banks of their stages."""
+    """Return the compiled function that assembles the states of ``count`` pipelines from the
+    banks of their stages.
+    """
 
     @jax.jit
     def join(initial_model_states, banks):
@@ -223,6 +257,8 @@ def _mean(x, members):
 def _spread(x, center, members=None):
     """Return mean_i ||x_i - center||^2 for stacked pytrees."""
     parts = jax.tree.map(
-        lambda leaf, c: ((leaf - c) ** 2).reshape(leaf.shape[0], -1).sum(1).mean(where=members), x, center
+        lambda leaf, c: ((leaf - c) ** 2).reshape(leaf.shape[0], -1).sum(1).mean(where=members),
+        x,
+        center,
     )
     return sum(jax.tree.leaves(parts))

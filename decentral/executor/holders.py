@@ -13,7 +13,8 @@ class Holders(NamedTuple):
     """Where a run keeps its models.
 
     Attributes:
-        kind: The kind of node whose models are evaluated. The stages of a pipeline hold one model together.
+        kind: The kind of node whose models are evaluated. The stages of a pipeline hold
+            one model together.
         per_seed: The number of those models in each seed.
         is_served: Whether the workers have states of their own beside the servers' models.
     """
@@ -29,7 +30,9 @@ class Holders(NamedTuple):
             return cls("stage", trace.n_workers // program.problem.workers_per_model)
         if any(op.pattern == SYNC.pattern for op in trace.ops):
             return cls("server", 1, is_served=True)
-        return cls("server", 1) if "server" in program.used_banks() else cls("worker", trace.n_workers)
+        return (
+            cls("server", 1) if "server" in program.used_banks() else cls("worker", trace.n_workers)
+        )
 
     @property
     def banks(self) -> tuple[str, ...]:

@@ -1,8 +1,10 @@
-"""The computation of each event type (op), written for a single event. The executors batch these functions or loop over them.
+"""The computation of each event type (op), written for a single event.
 
-Each function, called an *instruction*, receives one :class:`Actor` per worker or server and one value per buffer slot. It returns
-the new value of each operand, or None for an operand that it does not write. Instructions use an algorithm only through its pure
-methods.
+The executors batch these functions or loop over them.
+
+Each function, called an *instruction*, receives one :class:`Actor` per worker or server and one
+value per buffer slot. It returns the new value of each operand, or None for an operand that it does
+not write. Instructions use an algorithm only through its pure methods.
 """
 
 from __future__ import annotations
@@ -34,9 +36,10 @@ from decentral.problem.stage_pass import pooled
 __all__ = ["INSTRUCTIONS"]
 
 FREE_GRADIENT = (
-    "A gradient from local.gradient would take no simulated time. Only the pattern 'dual_exchange' has one per message. "
-    "Return each point from query_point instead, and use the gradient in update. For several gradients of one batch, set "
-    "Requirements(gradients_per_batch=2, local_steps=2, exact_rounds=True)."
+    "A gradient from local.gradient would take no simulated time. Only the pattern 'dual_exchange' "
+    "has one per message. Return each point from query_point instead, and use the gradient in "
+    "update. For several gradients of one batch, set Requirements(gradients_per_batch=2, "
+    "local_steps=2, exact_rounds=True)."
 )
 
 
@@ -47,18 +50,23 @@ class Actor(NamedTuple):
 
     Attributes:
         state: The current state, or None if the event does not read it.
-        elapsed: The time since the state was last written, in the time unit of ``Algorithm.flow`` (the algorithm's continuous
-            dynamics between events).
-        count: The number of earlier events of this type on this state. It selects the random draws of the event.
+        elapsed: The time since the state was last written, in the time unit of ``Algorithm.flow``
+            (the algorithm's continuous dynamics between events).
+        count: The number of earlier events of this type on this state. It selects the random
+            draws of the event.
         algorithm: The algorithm with the hyperparameters of the worker's seed.
-        oracle: The function ``oracle(params, key, count)`` that returns a gradient of the worker's local objective. Its ``key``
-            comes from :meth:`stream`.
+        oracle: The function ``oracle(params, key, count)`` that returns a gradient of the worker's
+            local objective. Its ``key`` comes from :meth:`stream`.
         key: The worker's random key, derived from its seed and its index within the seed.
-        start: The initial state of the worker, to which it is reset after a failure, or None if no worker is ever reset.
+        start: The initial state of the worker, to which it is reset after a failure, or None if no
+            worker is ever reset.
         number: The index of the worker within its seed.
-        stage: In a pipeline, the ``StagePass`` that computes this stage's part of the model on the event's batch.
-        weight_to: A function that returns the weight of an exchange with a given worker, or None if all weights are 1.
-        neighbors: The worker's row of ``Environment.neighbors`` if messages are per neighbor, and otherwise None.
+        stage: In a pipeline, the ``StagePass`` that computes this stage's part of the model on
+            the event's batch.
+        weight_to: A function that returns the weight of an exchange with a given worker, or None if
+            all weights are 1.
+        neighbors: The worker's row of ``Environment.neighbors`` if messages are per neighbor,
+            and otherwise None.
         seed_key: A random key that all workers of the seed have, or None to use ``key``.
         periods: The periods of the parts of a message, as in ``Requirements``.
         is_flowed: Whether the executor has already advanced ``state`` by ``elapsed``.
@@ -102,7 +110,8 @@ class Actor(NamedTuple):
     def forked(self, purpose: Draw, index: int | jax.Array = 0) -> Actor:
         """Return a copy with independent random numbers.
 
-        Each event type counts its events from 0, so two types on one worker could otherwise draw the same numbers.
+        Each event type counts its events from 0, so two types on one worker could otherwise draw
+        the same numbers.
         """
         return self._replace(key=jax.random.fold_in(self.stream(purpose), index))
 
@@ -110,7 +119,8 @@ class Actor(NamedTuple):
 class Pair(NamedTuple):
     """The two messages that a worker needs to complete an exchange.
 
-    ``theirs`` is the partner's message or the server's reply, and ``mine`` is the message that the worker sent.
+    ``theirs`` is the partner's message or the server's reply, and ``mine`` is the message that
+    the worker sent.
     """
 
     theirs: PyTree
@@ -135,11 +145,16 @@ class Inbox(NamedTuple):
 
     @classmethod
     def empty(cls, actor: Actor, mine: PyTree) -> Inbox:
-        """Return an inbox in which nothing has arrived, so that it has the worker's own messages."""
+        """Return an inbox in which nothing has arrived, so that it has the
+        worker's own messages.
+        """
         return cls(mine, jnp.zeros(len(actor.neighbors), actor.elapsed.dtype))
 
     def at(self, index: Any, message: PyTree, weight: float | jax.Array) -> Inbox:
-        """Return a copy with a message and its weight at an index. An index out of range is ignored."""
+        """Return a copy with a message and its weight at an index.
+
+        An index out of range is ignored.
+        """
         return jax.tree.map(
             lambda rows, row: rows.at[index].set(row, mode="drop"),
             self,
@@ -161,7 +176,8 @@ class ActorLocal:
         if self._port is None:
             raise Conflict(
                 "algorithm",
-                "local.port needs Requirements(per_neighbor=True), which gives each neighbor its own message.",
+                "local.port needs Requirements(per_neighbor=True), which gives each neighbor "
+                "its own message.",
             )
         return self._port
 
@@ -169,18 +185,25 @@ class ActorLocal:
     def shared_key(self) -> jax.Array:
         actor = self._actor
         if not self._is_collective:
-            message = "local.shared_key exists only in a simulated 'average' or 'mix'. Otherwise, send a key in the message."
+            message = (
+                "local.shared_key exists only in a simulated 'average' or 'mix'. Otherwise, send a "
+                "key in the message."
+            )
             raise Conflict("algorithm", message)
         if actor.seed_key is not None:
             actor = actor._replace(key=actor.seed_key)
         return actor.draw(Draw.SHARED)
 
     def gradient(self, params):
-        return self._actor.oracle(params, self._actor.stream(Draw.MESSAGE_GRADIENT), self._actor.count)
+        return self._actor.oracle(
+            params, self._actor.stream(Draw.MESSAGE_GRADIENT), self._actor.count
+        )
 
 
 def gradient(worker: Actor) -> tuple[PyTree]:
-    """Compute a worker's local gradient and apply it at the same instant, and return the worker's new state."""
+    """Compute a worker's local gradient and apply it at the same instant, and return the
+    worker's new state.
+    """
     algorithm = worker.algorithm
     state = worker.readable()
     grad = worker.oracle(algorithm.query_point(state), worker.stream(Draw.GRADIENT), worker.count)
@@ -227,7 +250,9 @@ def apply_message(actor: Actor, state, theirs, mine):
 
 
 def exchange(first: Actor, second: Actor) -> tuple[PyTree, PyTree]:
-    """Execute an instantaneous pairwise exchange, in which both workers send and receive a message."""
+    """Execute an instantaneous pairwise exchange, in which both workers send and
+    receive a message.
+    """
     first_message, first_state = offer_message(first, second.number)
     second_message, second_state = offer_message(second, first.number)
     return apply_message(first, first_state, second_message, first_message), apply_message(
@@ -245,7 +270,9 @@ def gradient_commit(worker: Actor, point) -> tuple[PyTree, None]:
     """Compute the gradient at the saved ``point``, and apply it to the current state."""
     if isinstance(point, ModelTensors) and worker.algorithm.rule.is_live:
         return apply_live_gradient(worker, evaluate(worker, point)[1])
-    return apply_gradient(worker, evaluate(worker, with_current_model_state(point, worker.state))[1])
+    return apply_gradient(
+        worker, evaluate(worker, with_current_model_state(point, worker.state))[1]
+    )
 
 
 def apply_live_gradient(worker: Actor, grad) -> tuple[PyTree, None]:
@@ -254,15 +281,24 @@ def apply_live_gradient(worker: Actor, grad) -> tuple[PyTree, None]:
 
 
 def apply_gradient(worker: Actor, grad) -> tuple[PyTree, None]:
-    """Advance a worker's state to the current time, and update it with a gradient that has already been computed."""
+    """Advance a worker's state to the current time, and update it with a gradient that has
+    already been computed.
+    """
     return worker.algorithm.update(worker.flowed(), grad, worker.draw(Draw.UPDATE)), None
 
 
-def exchange_start(first: Actor, second: Actor, a: None, b: None) -> tuple[PyTree, PyTree, PyTree, PyTree]:
+def exchange_start(
+    first: Actor, second: Actor, a: None, b: None
+) -> tuple[PyTree, PyTree, PyTree, PyTree]:
     """Compute both messages of an exchange, which :func:`exchange_commit` later applies."""
     first_message, first_state = offer_message(first, second.number)
     second_message, second_state = offer_message(second, first.number)
-    return first_state, second_state, Pair(second_message, first_message), Pair(first_message, second_message)
+    return (
+        first_state,
+        second_state,
+        Pair(second_message, first_message),
+        Pair(first_message, second_message),
+    )
 
 
 def offer(worker: Actor, slot: None) -> tuple[PyTree, Pair]:
@@ -294,10 +330,11 @@ def send_to(worker: Actor, slot: None, receiver: Actor) -> tuple[PyTree, PyTree,
 
 
 def receive(worker: Actor, message) -> tuple[PyTree, None]:
-    """Apply a one-sided message, which gets no reply, to the current state of the worker that receives it.
+    """Apply a one-sided message, which gets no reply, to the current state of the worker
+    that receives it.
 
-    ``Algorithm.receive`` also expects the receiver's own message, as in a two-sided exchange. The receiver has sent none, so the
-    message that it would send now is used.
+    ``Algorithm.receive`` also expects the receiver's own message, as in a two-sided exchange. The
+    receiver has sent none, so the message that it would send now is used.
     """
     algorithm = worker.algorithm
     state = worker.flowed()
@@ -322,7 +359,8 @@ def pull(worker: Actor, server: Actor, slot: None) -> tuple[None, None, PyTree]:
 
 def evaluate(worker: Actor, point) -> tuple[None, PyTree]:
     """Compute a worker's stochastic gradient at the parameters ``point``, without applying it."""
-    # The gradient does not depend on the time of this event, so the executor may compute it at any moment before it is applied.
+    # The gradient does not depend on the time of this event, so the executor may compute it at any
+    # moment before it is applied.
     grad = worker.oracle(without_start(point), worker.stream(Draw.GRADIENT), worker.count)
     return None, with_start(grad, point)
 
@@ -336,7 +374,9 @@ def push(worker: Actor, server: Actor, grad) -> tuple[None, PyTree, None]:
 
 
 def sync(worker: Actor, server: Actor) -> tuple[PyTree, PyTree]:
-    """Send a worker's message to a server, and apply the server's reply to the worker, all at one instant."""
+    """Send a worker's message to a server, and apply the server's reply to the worker,
+    all at one instant.
+    """
     message, state = send_message(worker)
     served, reply = serve_message(worker, server, message)
     return apply_reply(worker, state, reply, message), served
@@ -345,7 +385,8 @@ def sync(worker: Actor, server: Actor) -> tuple[PyTree, PyTree]:
 def answer(worker: Actor, server: Actor, message, slot: None) -> tuple[None, PyTree, None, Pair]:
     """Apply a worker's message at the server, and compute the server's reply.
 
-    The reply is stored together with the worker's message, because ``Algorithm.receive`` needs both when the reply arrives.
+    The reply is stored together with the worker's message, because ``Algorithm.receive`` needs both
+    when the reply arrives.
     """
     served, reply = serve_message(worker, server, message)
     return None, served, None, Pair(reply, message)
@@ -366,11 +407,18 @@ def collect(worker: Actor, server: Actor, message, slot: None) -> tuple[None, Py
     """Add a message to a server that waits for a quorum, and keep it for :func:`respond`."""
     algorithm = server.algorithm
     state = server.flowed()
-    return None, algorithm.collect(state, algorithm.decode(message), worker.draw(Draw.SERVED)), None, message
+    return (
+        None,
+        algorithm.collect(state, algorithm.decode(message), worker.draw(Draw.SERVED)),
+        None,
+        message,
+    )
 
 
 def respond(worker: Actor, server: Actor, message, slot: None) -> tuple[None, PyTree, None, Pair]:
-    """Compute a server's reply to a worker's message, which the server received in an earlier event."""
+    """Compute a server's reply to a worker's message, which the server received in
+    an earlier event.
+    """
     algorithm = server.algorithm
     served, reply = algorithm.respond(server.flowed(), algorithm.decode(message))
     return None, served, None, Pair(reply, message)
@@ -384,9 +432,10 @@ def deliver(worker: Actor, server: Actor, message) -> tuple[None, PyTree, None]:
 def download(worker: Actor, server: Actor, slot: None) -> tuple[None, None, Pair]:
     """Prepare a copy of the server's model for an idle worker that has not requested it.
 
-    An algorithm can receive a server's model only as the reply to a message. This function therefore computes the message that
-    the worker would send now, and the server's reply to it. The server does not apply that message. When the reply arrives, the
-    algorithm treats the worker's earlier local steps as already sent, so they are not added to the server's model.
+    An algorithm can receive a server's model only as the reply to a message. This function
+    therefore computes the message that the worker would send now, and the server's reply to it. The
+    server does not apply that message. When the reply arrives, the algorithm treats the worker's
+    earlier local steps as already sent, so they are not added to the server's model.
     """
     algorithm = server.algorithm
     message, _ = send_message(worker)
@@ -411,7 +460,9 @@ def adopt(worker: Actor, server: Actor, pair: Pair) -> tuple[None, PyTree, None]
 
 
 def copy(worker: Actor, source: Actor) -> tuple[PyTree, None]:
-    """Replace the state of a worker that rejoins after a failure with the current state of its neighbor ``source``."""
+    """Replace the state of a worker that rejoins after a failure with the current state of its
+    neighbor ``source``.
+    """
     return source.flowed(), None
 
 
@@ -420,7 +471,7 @@ def reset(worker: Actor) -> tuple[PyTree]:
     return (worker.start,)
 
 
-# -- pipelines: one stage of a model at a time --------------------------------------------------------------------------
+# -- pipelines: one stage of a model at a time -----------------------------------------------------
 
 
 def forward(worker: Actor, stage: Actor, *slots) -> tuple[PyTree, ...]:
@@ -435,7 +486,9 @@ def forward(worker: Actor, stage: Actor, *slots) -> tuple[PyTree, ...]:
 
 def turn(worker: Actor, stage: Actor, activation, slot: None) -> tuple[PyTree, ...]:
     """Run both passes of the last stage, and write the gradient of its input."""
-    state, message = stage.algorithm.forward_backward(stage.stage, stage.state.algorithm, activation)
+    state, message = stage.algorithm.forward_backward(
+        stage.stage, stage.state.algorithm, activation
+    )
     return None, stage.stage.finish(state), None, stage.stage.send(message)
 
 
@@ -443,12 +496,20 @@ def backward(worker: Actor, stage: Actor, activation_gradient, stash, *slots) ->
     """Run a stage's backward pass, and write the gradient of its input unless it is the first."""
     received = stage.stage.receive(activation_gradient)
     state, message = stage.algorithm.backward(stage.stage, stage.state.algorithm, received, stash)
-    return (None, stage.stage.finish(state), None, None, *((stage.stage.send(message),) * len(slots)))
+    return (
+        None,
+        stage.stage.finish(state),
+        None,
+        None,
+        *((stage.stage.send(message),) * len(slots)),
+    )
 
 
 def error(worker: Actor, stage: Actor, activation, stash: None, slot: None) -> tuple[PyTree, ...]:
     """Run the last stage for feedback alignment, and write its stash and the output error."""
-    output_error, kept = stage.algorithm.forward_error(stage.stage, stage.state.algorithm, activation)
+    output_error, kept = stage.algorithm.forward_error(
+        stage.stage, stage.state.algorithm, activation
+    )
     return None, None, None, kept, stage.stage.send(output_error)
 
 
@@ -476,7 +537,9 @@ def report(worker: Actor, stage: Actor, joint) -> tuple[None, None, PyTree]:
 
 
 def step_stage(worker: Actor, stage: Actor, *joint) -> tuple[PyTree, ...]:
-    """Update a stage with the gradients that it has collected, and with the sums over all stages if there are any."""
+    """Update a stage with the gradients that it has collected, and with the sums over all stages
+    if there are any.
+    """
     state = stage.state.algorithm
     total, norm = stage.stage.joined(state.total, *joint) if joint else (state.total, None)
     state = stage.algorithm.step(state._replace(total=total), norm)
@@ -489,7 +552,9 @@ def exchange_stages(worker: Actor, first: Actor, second: Actor) -> tuple[None, P
 
 
 def exchanging_stage(stage: Actor, side) -> Actor:
-    """Give side 0 or 1 of an exchange its own random stream, since both stages have the key of the event's worker."""
+    """Give side 0 or 1 of an exchange its own random stream, since both stages have the key of
+    the event's worker.
+    """
     return stage.forked(Draw.STAGE_MESSAGE, 2 * stage.number + side)
 
 
@@ -507,7 +572,9 @@ STAGE_INSTRUCTIONS: dict[str, Callable] = {
     "step": step_stage,
     "joint_step": step_stage,
 }
-"""The function that computes each type of pipeline event, by the name of the op without the kind of stage."""
+"""The function that computes each type of pipeline event, by the name of the op without
+the kind of stage.
+"""
 
 INSTRUCTIONS: dict[str, Callable] = {
     "gradient": gradient,
@@ -535,22 +602,29 @@ INSTRUCTIONS: dict[str, Callable] = {
     "reset": reset,
     "deliver": deliver,
     "download": download,
-    **dict.fromkeys(("cancel", "drop", "abandon", "submit", "work", "hop", "request", "serve"), nothing),
+    **dict.fromkeys(
+        ("cancel", "drop", "abandon", "submit", "work", "hop", "request", "serve"), nothing
+    ),
     "load": pull,
     "upload": send,
     "discard": nothing,
 }
-"""The function that computes each event type, by name. Each returns every operand's new value, or None if it is unchanged."""
+"""The function that computes each event type, by name.
+
+Each returns every operand's new value, or None if it is unchanged.
+"""
 
 
-# -- group ops: all workers of a seed at once ------------------------------------------------------------------------
+# -- group ops: all workers of a seed at once ------------------------------------------------------
 
 
 def step(mean_gradient: Callable, server: Actor):
     """Update the global model with ``mean_gradient(params)``, the workers' weighted mean."""
     algorithm = server.algorithm
     state = server.flowed()
-    return algorithm.update(state, mean_gradient(algorithm.query_point(state)), server.draw(Draw.UPDATE))
+    return algorithm.update(
+        state, mean_gradient(algorithm.query_point(state)), server.draw(Draw.UPDATE)
+    )
 
 
 def reduce(mean_gradient: Callable, server: Actor, count: jax.Array, point):
@@ -562,7 +636,8 @@ def reduce(mean_gradient: Callable, server: Actor, count: jax.Array, point):
 
 
 def summand(actor: Actor, message):
-    """Decode a worker's message so that it can be added to the weighted sum of an all-reduce or a mixing step.
+    """Decode a worker's message so that it can be added to the weighted sum of an all-reduce
+    or a mixing step.
 
     Integer arrays are converted to floats, because the weights are fractions.
     """
@@ -571,7 +646,9 @@ def summand(actor: Actor, message):
 
 
 def contribute(actor: Actor) -> tuple[PyTree, PyTree]:
-    """Return a worker's decoded message for a weighted sum, or its messages by port, and its state after sending."""
+    """Return a worker's decoded message for a weighted sum, or its messages by port, and its
+    state after sending.
+    """
     send = partial(send_message, actor, is_collective=True)
     if actor.neighbors is None:
         message, state = send()
@@ -589,7 +666,8 @@ def contribute(actor: Actor) -> tuple[PyTree, PyTree]:
 
 
 def merge(actor: Actor, state, received, mine):
-    """Return a worker's state after it has received an :class:`Inbox`, or the weighted sum of an all-reduce or a mixing step.
+    """Return a worker's state after it has received an :class:`Inbox`, or the weighted sum of an
+    all-reduce or a mixing step.
 
     ``mine`` is the worker's own result of :func:`contribute`.
     """
@@ -616,8 +694,9 @@ def _due_parts(actor: Actor, mean, mine):
 def communicate(workers: Callable, combine: Callable, receives: jax.Array):
     """Execute an all-reduce or a mixing step, and return the new states of all workers.
 
-    ``workers(f, *arrays)`` maps ``f(actor, *values)`` over the workers. ``combine`` turns their stacked messages into the
-    sums or inboxes that they receive. Workers outside the mask ``receives`` only flow.
+    ``workers(f, *arrays)`` maps ``f(actor, *values)`` over the workers. ``combine`` turns their
+    stacked messages into the sums or inboxes that they receive. Workers outside the mask
+    ``receives`` only flow.
     """
 
     def take(actor, receives):

@@ -15,7 +15,9 @@ from decentral.problem.base import Problem
 from decentral.problem.stage_pass import WithLoss
 
 COPIES = 3
-"""The number of copies to allow for each stored array: the array itself, a temporary of a step or record, and a checkpoint."""
+"""The number of copies to allow for each stored array: the array itself, a temporary of a step
+or record, and a checkpoint.
+"""
 
 
 def check_banks(
@@ -25,24 +27,27 @@ def check_banks(
     labels = {bank: f"{count:,} {bank} states" for bank, count in states.items()}
     labels |= {bank: f"{count:,} {bank} buffers in flight" for bank, count in slots.items()}
     parts = {
-        labels[bank]: COPIES * count * element_bytes[bank] for bank, count in {**states, **slots}.items()
+        labels[bank]: COPIES * count * element_bytes[bank]
+        for bank, count in {**states, **slots}.items()
     }
     advice = (
-        "Use fewer workers or seeds, or smaller parameters. If messages pile up on slow links, send fewer of them, "
-        "raise the bandwidth or stop earlier."
+        "Use fewer workers or seeds, or smaller parameters. If messages pile up on slow links, "
+        "send fewer of them, raise the bandwidth or stop earlier."
     )
     require_memory(parts, advice)
     require_device_memory(sum(parts.values()))
 
 
 def require_device_memory(needed_bytes: float) -> None:
-    """Raise :class:`InvalidInput` unless the arrays of a batched run fit on JAX's default device."""
+    """Raise :class:`InvalidInput` unless the arrays of a batched run fit on
+    JAX's default device.
+    """
     free_bytes = free_device_bytes([default_device()], None)
     if needed_bytes > free_bytes:
         message = (
-            f"The batched executor needs about {needed_bytes / 2**30:.3g} GiB on the device, but only "
-            f"{free_bytes / 2**30:.3g} GiB are free there. Use fewer workers or seeds, or set executor to 'sequential', which "
-            "keeps states in host memory if they do not fit."
+            f"The batched executor needs about {needed_bytes / 2**30:.3g} GiB on the device, but "
+            f"only {free_bytes / 2**30:.3g} GiB are free there. Use fewer workers or seeds, or set "
+            "executor to 'sequential', which keeps states in host memory if they do not fit."
         )
         raise Conflict("memory", message)
 
@@ -55,4 +60,6 @@ def size_of(tree: Any) -> int:
 
 def parameters_of(problem: Problem) -> int:
     """Return the number of trainable parameters of a problem's model."""
-    return sum(leaf.size for leaf in jax.tree.leaves(jax.eval_shape(problem.initial, jax.random.key(0))))
+    return sum(
+        leaf.size for leaf in jax.tree.leaves(jax.eval_shape(problem.initial, jax.random.key(0)))
+    )

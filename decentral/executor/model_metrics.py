@@ -22,8 +22,12 @@ def log_of(state: TrainingState) -> BatchLog:
     return state.log
 
 
-def batch_metrics(layout: RunLayout, logs: BatchLog, members: np.ndarray | None) -> dict[str, np.ndarray]:
-    """Average the stacked logs of ``layout.log_bank`` over the workers that are up, for each seed."""
+def batch_metrics(
+    layout: RunLayout, logs: BatchLog, members: np.ndarray | None
+) -> dict[str, np.ndarray]:
+    """Average the stacked logs of ``layout.log_bank`` over the workers that are
+    up, for each seed.
+    """
     is_set = logs.is_set.reshape(layout.n_seeds, -1)
     if members is not None and "worker" in layout.holders.banks:
         is_set = is_set & members
@@ -36,24 +40,32 @@ def batch_metrics(layout: RunLayout, logs: BatchLog, members: np.ndarray | None)
     return metrics
 
 
-def alignments(layout: RunLayout, seed_index: int, params: PyTree, state: PyTree) -> dict[str, float]:
+def alignments(
+    layout: RunLayout, seed_index: int, params: PyTree, state: PyTree
+) -> dict[str, float]:
     """Return the cosine between each hidden layer's update by random feedback and its gradient.
 
-    The result is empty unless the run uses direct feedback alignment with random matrices, outside a
-    pipeline. ``seed_index`` is the index of the seed. The batch is the same in every evaluation.
+    The result is empty unless the run uses direct feedback alignment with random matrices, outside
+    a pipeline. ``seed_index`` is the index of the seed. The batch is the same in every evaluation.
     """
     feedback = stagewise_gradient(layout.context.algorithm)
-    if layout.context.feedback_keys is None or not feedback.is_random or layout.holders.kind == "stage":
+    if (
+        layout.context.feedback_keys is None
+        or not feedback.is_random
+        or layout.holders.kind == "stage"
+    ):
         return {}
     recorded_workers = np.asarray(layout.targets.recorded)[seed_index]
-    # Workers with private feedback matrices are averaged. Otherwise, the first worker stands for all.
+    # Workers with private feedback matrices are averaged. Otherwise, the first
+    # worker stands for all.
     if feedback.units != "private" or not len(recorded_workers):
         recorded_workers = [0]
     feedback_keys = layout.context.feedback_keys.reshape(layout.n_seeds, -1)[seed_index]
     batch = example_batch(layout.setup.problems[seed_index], AT_ONCE)
     layer_cosines = _alignment(feedback, layout.program.problem.stages)
     cosines = np.mean(
-        [layer_cosines(params, state, batch, feedback_keys[worker]) for worker in recorded_workers], axis=0
+        [layer_cosines(params, state, batch, feedback_keys[worker]) for worker in recorded_workers],
+        axis=0,
     )
     return {f"alignment_{layer}": cosine for layer, cosine in enumerate(cosines)}
 

@@ -33,22 +33,29 @@ class ExecutionContext(NamedTuple):
     of workers in all seeds together.
 
     Attributes:
-        algorithm: The algorithm. The leaves that ``Program.per_seed`` lists have a leading seed axis.
+        algorithm: The algorithm. The leaves that ``Program.per_seed`` lists have a
+            leading seed axis.
         shards: The problem's data, with one shard per index of the first axis.
         shard_of: The shard of each worker, int32 of shape ``(total_workers,)``.
         keys: The JAX random key of each worker, shape ``(total_workers,)``.
-        gradient_scale: The factor by which each worker's gradients are multiplied, shape ``(total_workers,)``, or None.
-        start: The initial states of the workers, to which they are reset after a failure, or None if no worker is ever reset.
-        feedback_keys: For direct feedback alignment, the JAX key of each worker's random projection of the output error, shape
-            ``(total_workers,)``, or None if the algorithm uses no such projection.
-        exchange_weights: The edge weights that ``Algorithm.receive`` gets in pairwise exchanges, or None if they are all 1.
-        step_scale: The factor by which the steps of each worker's optimizer are multiplied, shape ``(total_workers,)``, or None.
-        neighbors: The rows of ``Environment.neighbors``, shape ``(total_workers, ports)``, or None without ports.
+        gradient_scale: The factor by which each worker's gradients are multiplied, shape
+            ``(total_workers,)``, or None.
+        start: The initial states of the workers, to which they are reset after a failure, or None
+            if no worker is ever reset.
+        feedback_keys: For direct feedback alignment, the JAX key of each worker's random projection
+            of the output error, shape ``(total_workers,)``, or None if the algorithm uses no
+            such projection.
+        exchange_weights: The edge weights that ``Algorithm.receive`` gets in pairwise exchanges, or
+            None if they are all 1.
+        step_scale: The factor by which the steps of each worker's optimizer are multiplied, shape
+            ``(total_workers,)``, or None.
+        neighbors: The rows of ``Environment.neighbors``, shape ``(total_workers, ports)``, or
+            None without ports.
         model_state: The initial non-trainable state of a model, with a leading seed axis, or None.
-        position: The progress of the run at the current event, in the unit of its learning-rate schedules, or None if they
-            count updates. It is the last array of the context.
-        gradient: A function that replaces the problem's gradient oracle, or None. The sequential executor sets it while JAX
-            traces the computation of an event.
+        position: The progress of the run at the current event, in the unit of its learning-rate
+            schedules, or None if they count updates. It is the last array of the context.
+        gradient: A function that replaces the problem's gradient oracle, or None. The sequential
+            executor sets it while JAX traces the computation of an event.
     """
 
     algorithm: Any
@@ -68,9 +75,11 @@ class ExecutionContext(NamedTuple):
 
 @dataclass(frozen=True)
 class Program:
-    """The static configuration of a run, which determines the code that JAX compiles to execute its events.
+    """The static configuration of a run, which determines the code that JAX compiles to
+    execute its events.
 
-    The configuration is hashable, so that the runs of one call share their compiled code if their configurations are equal.
+    The configuration is hashable, so that the runs of one call share their compiled code if their
+    configurations are equal.
 
     A run may simulate several seeds at once.
 
@@ -78,13 +87,15 @@ class Program:
         problem: The problem, which supplies ``gradient(params, shards, shard, key, count)``.
         ops: The event types (ops) of the trace.
         occurs: The names of the ops that occur in the trace. The other ops are not compiled.
-        per_seed: The indices of the algorithm's leaves that differ between seeds, and are therefore gathered for each event.
+        per_seed: The indices of the algorithm's leaves that differ between seeds, and are therefore
+            gathered for each event.
         n_workers: The number of workers in one seed.
-        persistent: The names of the state arrays that last for the whole run (workers, servers and pipeline stages), as opposed
-            to those for gradients and messages in transit.
-        model_state: The rule for averaging a model's non-trainable state, such as BatchNorm statistics, or None if the problem is
-            not a ``ModelProblem``.
-        readers: The problems of all seeds, if they differ and the stages of a model read their data from Python.
+        persistent: The names of the state arrays that last for the whole run (workers, servers and
+            pipeline stages), as opposed to those for gradients and messages in transit.
+        model_state: The rule for averaging a model's non-trainable state, such as BatchNorm
+            statistics, or None if the problem is not a ``ModelProblem``.
+        readers: The problems of all seeds, if they differ and the stages of a model read their
+            data from Python.
         periods: The periods of the parts of a message, as in ``Requirements``.
         gradients_per_batch: The number of consecutive gradients that use the same mini-batch.
     """
@@ -102,16 +113,22 @@ class Program:
 
     def used_banks(self) -> set[str]:
         """Return the kinds of data that at least one event uses."""
-        return {operand.bank for op in self.ops if op.name in self.occurs for operand in op.operands}
+        return {
+            operand.bank for op in self.ops if op.name in self.occurs for operand in op.operands
+        }
 
     def algorithm_of(self, context: ExecutionContext, seed_index, worker, kind: str = "") -> Any:
-        """Return the algorithm of a seed's worker, for whole models or one ``kind`` of stage, with any model state."""
+        """Return the algorithm of a seed's worker, for whole models or one ``kind`` of stage,
+        with any model state.
+        """
         leaves, structure = jax.tree.flatten(context.algorithm)
         for k in self.per_seed:
             leaves[k] = take(leaves[k], seed_index)
         algorithm = of_worker(structure.unflatten(leaves), worker)
         if context.step_scale is not None:
-            algorithm = with_step_scale(algorithm, context.step_scale[seed_index * self.n_workers + worker])
+            algorithm = with_step_scale(
+                algorithm, context.step_scale[seed_index * self.n_workers + worker]
+            )
         if context.position is not None:
             algorithm = at_position(algorithm, context.position)
         if self.model_state is None:
@@ -120,12 +137,21 @@ class Program:
         return self.model_state.wrap(algorithm, take(context.model_state, seed_index))
 
     def actor(
-        self, context: ExecutionContext, state, worker, elapsed, count, kind: str = "", seed_index=None
+        self,
+        context: ExecutionContext,
+        state,
+        worker,
+        elapsed,
+        count,
+        kind: str = "",
+        seed_index=None,
     ) -> Actor:
-        """Return an event's participant: a state with its algorithm, and the gradient oracle and key of ``worker``.
+        """Return an event's participant: a state with its algorithm, and the gradient oracle and
+        key of ``worker``.
 
-        ``elapsed`` is the time since the state's last write, and ``count`` the number of earlier such events on it. ``kind``
-        is that of a pipeline stage, or empty. The hyperparameters are those of ``seed_index``, by default the worker's.
+        ``elapsed`` is the time since the state's last write, and ``count`` the number of earlier
+        such events on it. ``kind`` is that of a pipeline stage, or empty. The hyperparameters are
+        those of ``seed_index``, by default the worker's.
         """
         own_seed_index = worker // self.n_workers
         if seed_index is None:
@@ -135,9 +161,18 @@ class Program:
         oracle = self._oracle(context, algorithm, worker)
         reset_state = take(context.start, worker)
         actor = Actor(
-            state, elapsed, count, algorithm, oracle, take(context.keys, worker), reset_state, worker_in_seed
+            state,
+            elapsed,
+            count,
+            algorithm,
+            oracle,
+            take(context.keys, worker),
+            reset_state,
+            worker_in_seed,
         )
-        actor = actor._replace(seed_key=take(context.keys, seed_index * self.n_workers), periods=self.periods)
+        actor = actor._replace(
+            seed_key=take(context.keys, seed_index * self.n_workers), periods=self.periods
+        )
         if context.neighbors is not None:
             actor = actor._replace(neighbors=context.neighbors[worker])
         if context.exchange_weights is not None:
@@ -146,14 +181,24 @@ class Program:
             return actor
         # A pipeline stage also needs the means to compute its part of the model on a batch.
         batch_reader = partial(
-            read_batches, self.readers or [self.problem], context.shards, take(context.shard_of, worker)
+            read_batches,
+            self.readers or [self.problem],
+            context.shards,
+            take(context.shard_of, worker),
         )
         stage_index = worker_in_seed % self.problem.workers_per_model
         feedback_key = take(context.feedback_keys, worker)
         gradient_key = actor.stream(Draw.GRADIENT)
         return actor._replace(
             stage=StagePass(
-                self.problem, kind, stage_index, state, batch_reader, gradient_key, count, feedback_key
+                self.problem,
+                kind,
+                stage_index,
+                state,
+                batch_reader,
+                gradient_key,
+                count,
+                feedback_key,
             )
         )
 
@@ -198,21 +243,27 @@ class Program:
     ) -> tuple:
         """Compute one event, and return each operand's new value, or None if it is not written.
 
-        The arguments from ``states`` to ``count`` have one item per operand. The states of ``flowed_bank`` have already been
-        advanced by ``elapsed``. Results are cast to the dtypes of their bank in ``shapes``.
+        The arguments from ``states`` to ``count`` have one item per operand. The states of
+        ``flowed_bank`` have already been advanced by ``elapsed``. Results are cast to the dtypes of
+        their bank in ``shapes``.
         """
         arguments = []
         for k, (operand, state) in enumerate(zip(op.operands, states, strict=True)):
             if operand.bank in self.persistent:
-                # A server or a stage has no data or random key of its own, and uses those of the event's worker.
+                # A server or a stage has no data or random key of its own, and uses those of
+                # the event's worker.
                 worker = operands[k] if operand.bank == "worker" else operands[0]
                 actor = self.actor(context, state, worker, elapsed[k], count[k], op.kind)
                 arguments.append(actor._replace(is_flowed=operand.bank == flowed_bank))
             else:
                 arguments.append(state)
-        instruction = STAGE_INSTRUCTIONS[op.instruction] if op.is_of_pipeline else INSTRUCTIONS[op.name]
+        instruction = (
+            STAGE_INSTRUCTIONS[op.instruction] if op.is_of_pipeline else INSTRUCTIONS[op.name]
+        )
         return tuple(
-            as_stored(value, shapes[operand.bank], op.name, operand.bank) if operand.writes else None
+            as_stored(value, shapes[operand.bank], op.name, operand.bank)
+            if operand.writes
+            else None
             for operand, value in zip(op.operands, instruction(*arguments), strict=True)
         )
 
@@ -226,35 +277,48 @@ class Program:
 
 
 def stack_algorithms(algorithms: Sequence[Algorithm], dtype) -> tuple[Algorithm, tuple[int, ...]]:
-    """Return one pytree for all seeds, and the indices of the leaves that differ and thus have a seed axis."""
+    """Return one pytree for all seeds, and the indices of the leaves that differ and thus
+    have a seed axis.
+    """
     structure = jax.tree.structure(algorithms[0])
     for other in map(jax.tree.structure, algorithms):
         if other != structure:
             message = (
-                f"The algorithms of all seeds need the same class and static fields, but {other} differs from {structure}. "
-                "Vary only numeric hyperparameters between seeds, or run the algorithms separately."
+                f"The algorithms of all seeds need the same class and static fields, but {other} "
+                f"differs from {structure}. Vary only numeric hyperparameters between seeds, or "
+                "run the algorithms separately."
             )
             raise Conflict("algorithm", message, other)
-    # A scalar is broadcast if another seed has an array in its place, such as one step size per edge.
+    # A scalar is broadcast if another seed has an array in its place, such as one
+    # step size per edge.
     stacked_leaves = []
     for values in zip(*map(jax.tree.leaves, algorithms), strict=True):
         arrays = [as_hyperparameter(value, dtype) for value in values]
         stacked_leaves.append(np.stack(np.broadcast_arrays(*arrays)))
-    per_seed = tuple(k for k, by_seed in enumerate(stacked_leaves) if (by_seed != by_seed[:1]).any())
+    per_seed = tuple(
+        k for k, by_seed in enumerate(stacked_leaves) if (by_seed != by_seed[:1]).any()
+    )
     leaves = [by_seed if k in per_seed else by_seed[0] for k, by_seed in enumerate(stacked_leaves)]
     return jax.tree.unflatten(structure, jax.device_put(leaves)), per_seed
 
 
 def as_hyperparameter(value: Any, dtype: DTypeLike) -> np.ndarray:
-    """Convert a leaf of an algorithm to the run's dtype, unless it is an array of indices or a mask."""
+    """Convert a leaf of an algorithm to the run's dtype, unless it is an array of
+    indices or a mask.
+    """
     array = np.asarray(value)
     return array if array.ndim and array.dtype.kind in "biu" else array.astype(dtype)
 
 
 def of_first_worker(algorithm: Any, dtype: DTypeLike) -> Any:
-    """Return an algorithm with which shapes can be traced outside of a run. Its arrays have the dtypes of a run."""
+    """Return an algorithm with which shapes can be traced outside of a run.
+
+    Its arrays have the dtypes of a run.
+    """
     converted = jax.tree.map(
-        lambda leaf: to_device(as_hyperparameter(leaf, dtype)) if isinstance(leaf, np.ndarray) else leaf,
+        lambda leaf: (
+            to_device(as_hyperparameter(leaf, dtype)) if isinstance(leaf, np.ndarray) else leaf
+        ),
         algorithm,
     )
     return of_worker(converted, 0)

@@ -80,7 +80,9 @@ class Start:
         return starts_differ(self.problems, self.initial)
 
     def points_of(self, seed_index: int, root: jax.Array, workers: Sequence[int]) -> Iterator[Any]:
-        """Yield the initial parameters of some workers of one seed, only once if they are all equal."""
+        """Yield the initial parameters of some workers of one seed, only once if
+        they are all equal.
+        """
         problem = self.problems[seed_index]
         keys = worker_keys([root], self.trace.n_workers)
         for worker in workers if self.differs_by_worker else [0]:
@@ -95,7 +97,9 @@ class Start:
                 yield _drawn_point(problem, key)
 
     def starting_points(self, roots: Sequence[jax.Array]) -> PyTree:
-        """Return the initial parameters of all workers, with leaves of shape ``(total_workers, ...)``."""
+        """Return the initial parameters of all workers, with leaves of
+        shape ``(total_workers, ...)``.
+        """
         n_workers = self.trace.n_workers
         points_by_seed = []
         for root, problem in zip(roots, self.problems, strict=True):
@@ -115,8 +119,8 @@ class Start:
     def states_at(self, params: PyTree, context: ExecutionContext) -> PyTree:
         """Return the stacked initial states of all models. This works under ``jax.jit``.
 
-        If the run is ``served``, there is one stack for ``"worker"`` and one for ``"server"``. Servers start from the
-        parameters of the first worker.
+        If the run is ``served``, there is one stack for ``"worker"`` and one for ``"server"``.
+        Servers start from the parameters of the first worker.
         """
         servers = self.trace.persistent["server"] if self.holders.is_served else 0
         return _starter(self.program, self.holders.per_seed, servers)(params, context)
@@ -132,7 +136,9 @@ def _drawn_point(problem: Problem, key: jax.Array) -> PyTree:
 
 
 def starts_differ(problems: Sequence[Problem], initial: PyTree) -> bool:
-    """Return whether each worker has its own initial parameters, from ``initial`` or else from the problem."""
+    """Return whether each worker has its own initial parameters, from ``initial`` or else
+    from the problem.
+    """
     if initial is None:
         return any(problem.initial_per_worker for problem in problems)
     shapes = jax.eval_shape(problems[0].initial, jax.random.key(0))
@@ -143,7 +149,8 @@ def starts_differ(problems: Sequence[Problem], initial: PyTree) -> bool:
 def initial_state(algorithm: Algorithm, name: str, params: PyTree, key: jax.Array) -> PyTree:
     """Return the initial state of one worker or server, given its parameters and its random key.
 
-    ``name`` is the method of the algorithm that creates the state, ``"init"`` for a worker or ``"init_server"`` for a server.
+    ``name`` is the method of the algorithm that creates the state, ``"init"`` for a worker or
+    ``"init_server"`` for a server.
     """
     state = getattr(algorithm, name)(params, jax.random.fold_in(key, int(Draw.INITIAL_STATE)))
     return own_noise(state, jax.random.fold_in(key, int(Draw.OPTIMIZER_NOISE)))
@@ -174,7 +181,8 @@ def checked_states(given: PyTree, like: PyTree) -> PyTree:
             "states",
             given_shapes,
             f"states of the shapes {shapes}",
-            "These are the shapes that the algorithm's init method returns, stacked over all workers.",
+            "These are the shapes that the algorithm's init method returns, stacked "
+            "over all workers.",
         )
     check_storable("states", given, expected, "Use the dtypes that the algorithm's init returns.")
     return jax.tree.map(lambda leaf, value: np.asarray(value, leaf.dtype), expected, given)
@@ -184,28 +192,33 @@ def checked_states(given: PyTree, like: PyTree) -> PyTree:
 def _starter(program: Program, models: int, servers: int) -> Callable:
     """Return a compiled function from the stacked parameters of all workers to the initial states.
 
-    ``models`` and ``servers`` are numbers per seed. Without servers there is one state per model. With them,
-    the result has the states of all workers and of all servers.
+    ``models`` and ``servers`` are numbers per seed. Without servers there is one state per model.
+    With them, the result has the states of all workers and of all servers.
     """
     n_workers = program.n_workers
 
     def states_at(params: PyTree, context: ExecutionContext) -> PyTree:
         def initialized(init_method: str, workers: slice | np.ndarray, keys: jax.Array) -> PyTree:
-            """Return one stacked state for each of ``workers``, created from that worker's parameters."""
+            """Return one stacked state for each of ``workers``, created from that
+            worker's parameters.
+            """
 
             def start(params, key, worker):
                 algorithm = program.algorithm_of(context, *divmod(worker, n_workers))
                 return initial_state(algorithm, init_method, params, key)
 
             worker_params = jax.tree.map(lambda leaf: leaf[workers], params)
-            return jax.vmap(start)(worker_params, keys, np.arange(len(context.keys), dtype=np.int32)[workers])
+            return jax.vmap(start)(
+                worker_params, keys, np.arange(len(context.keys), dtype=np.int32)[workers]
+            )
 
         # A model that several workers share starts from the first of them.
         workers = slice(None) if servers else slice(None, None, n_workers // models)
         states = initialized("init", workers, context.keys[workers])
         if not servers:
             return states
-        # Each server starts from the first worker of its seed, and derives its key from that worker's.
+        # Each server starts from the first worker of its seed, and derives its key
+        # from that worker's.
         first_workers = np.repeat(np.arange(0, len(context.keys), n_workers), servers)
         index_in_seed = np.arange(len(first_workers)) % servers
         keys = jax.vmap(server_key)(context.keys[first_workers], index_in_seed)

@@ -16,7 +16,9 @@ from decentral.trace.trace import Trace
 
 
 class Targets(NamedTuple):
-    """The workers to evaluate, the known optima, and the masks of the workers whose models and states count."""
+    """The workers to evaluate, the known optima, and the masks of the workers whose models
+    and states count.
+    """
 
     recorded: Any
     optimum: PyTree
@@ -25,9 +27,11 @@ class Targets(NamedTuple):
     state_members: Any = None
 
     def among(self, members: np.ndarray | None) -> Targets:
-        """Restrict the metrics to the workers in the mask ``members``, of shape ``(seeds, workers)``.
+        """Restrict the metrics to the workers in the mask ``members``, of
+        shape ``(seeds, workers)``.
 
-        A worker that was to be evaluated individually but is down is replaced by one that is up, if there are enough.
+        A worker that was to be evaluated individually but is down is replaced by one that is up, if
+        there are enough.
         """
         if members is None:
             return self
@@ -46,10 +50,11 @@ def targets_of(
     workers: int,
     rates: np.ndarray | None,
 ) -> Targets:
-    """Collect the reference values, and draw up to ``workers`` of each seed's ``models`` to evaluate.
+    """Collect the reference values, and draw up to ``workers`` of each seed's
+    ``models`` to evaluate.
 
-    If relative gradient ``rates`` are given, they define the weighted optimum. ``per_problem`` is true if the
-    seeds have different problems.
+    If relative gradient ``rates`` are given, they define the weighted optimum. ``per_problem`` is
+    true if the seeds have different problems.
     """
     dtype = problems[0].dtype
     evaluated_models = []
@@ -62,9 +67,11 @@ def targets_of(
     distinct_problems = problems if per_problem else problems[:1]
     weighted_optimum = None
     if rates is not None:
-        # This is the minimizer of the objective in which each worker counts in proportion to its rate.
+        # This is the minimizer of the objective in which each worker counts in
+        # proportion to its rate.
         optima = [
-            problem.weighted_optimum(seed_rates) for problem, seed_rates in zip(problems, rates, strict=True)
+            problem.weighted_optimum(seed_rates)
+            for problem, seed_rates in zip(problems, rates, strict=True)
         ]
         weighted_optimum = over_seeds(optima, True, dtype)
     return Targets(

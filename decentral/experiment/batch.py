@@ -1,9 +1,10 @@
 """Execution of the runs of a sweep, either one at a time or batched in one simulation.
 
-Runs can be batched if they differ only in numeric values. Each run gets an ordinary run folder, and the manifest of a failed
-run contains the error.
+Runs can be batched if they differ only in numeric values. Each run gets an ordinary run folder, and
+the manifest of a failed run contains the error.
 
-``together`` merges setups into one simulation, and ``outcomes`` splits that simulation into one part per setup again.
+``together`` merges setups into one simulation, and ``outcomes`` splits that simulation into one
+part per setup again.
 """
 
 from __future__ import annotations
@@ -51,21 +52,34 @@ def run_alone(spec: Spec, folder: Path, command_line: list[str] | None = None) -
     try:
         with keeping_warnings(captured, aloud=False), precision_of(spec):
             if not _resumed(folder, spec):
-                run(spec, out=folder, overwrite=True, command_line=command_line, plot=False, progress=False)
+                run(
+                    spec,
+                    out=folder,
+                    overwrite=True,
+                    command_line=command_line,
+                    plot=False,
+                    progress=False,
+                )
     except Exception as error:
-        if status_of(folder)[0] != "failed":  # The run failed before it could record the error itself.
-            write_failure(folder, spec, described(error), command_line, captured.get("warnings", ()))
+        if status_of(folder)[0] != "failed":
+            # The run failed before it could record the error itself.
+            write_failure(
+                folder, spec, described(error), command_line, captured.get("warnings", ())
+            )
 
 
 def _resumed(folder: Path, spec: Spec) -> bool:
     """Try to finish an interrupted run of ``spec``, and return whether that was possible."""
     try:
         manifest = folders.read_manifest(folder)
-        unfinished = manifest.get("status") in ("running", "interrupted") and "merged_with" not in manifest
+        unfinished = (
+            manifest.get("status") in ("running", "interrupted") and "merged_with" not in manifest
+        )
         if not unfinished or manifest.get("source_hash") != source_hash(spec):
             return False
         resume(folder, plot=False, progress=False)
-    except InvalidInput:  # The run is missing, never started, is damaged, or comes from another installation.
+    except InvalidInput:
+        # The run is missing, never started, is damaged, or comes from another installation.
         return False
     return True
 
@@ -82,7 +96,11 @@ def write_failure(
         manifest = folders.read_manifest(folder)
     except InvalidInput:
         manifest = new_manifest(
-            spec.name, command_line, device=False, source_hash=source_hash(spec), warnings=list(warnings)
+            spec.name,
+            command_line,
+            device=False,
+            source_hash=source_hash(spec),
+            warnings=list(warnings),
         )
         folders.create(folder, spec.name, manifest, overwrite=True)
         folders.tidy(folder)
@@ -91,11 +109,15 @@ def write_failure(
 
 @public_call()
 def run_together(
-    specs: Mapping[str, Spec], runs: Path, missing: Sequence[str], command_line: list[str] | None = None
+    specs: Mapping[str, Spec],
+    runs: Path,
+    missing: Sequence[str],
+    command_line: list[str] | None = None,
 ) -> None:
     """Compute the runs in ``specs``, batched where possible, and write the ``missing`` ones.
 
-    A batch is always computed in full, because leaving runs out would change the rounding of the others.
+    A batch is always computed in full, because leaving runs out would change the
+    rounding of the others.
     """
     batch_errors = _run_merged(specs, runs, missing, command_line) if len(specs) > 1 else {}
     for run_id in missing:
@@ -110,8 +132,8 @@ def _warn_of_failed_batch(folder: Path, error: str) -> None:
     """Store a warning in the manifest, from which the sweep's main process will show it."""
     manifest = folders.read_manifest(folder)
     manifest["warnings"].append(
-        "This run was computed alone, which is slower and can change the last digits, because computing it together with "
-        f"others failed: {error}"
+        "This run was computed alone, which is slower and can change the last digits, because "
+        f"computing it together with others failed: {error}"
     )
     RunWriter(folder, manifest).update()
 
@@ -121,7 +143,8 @@ def _run_merged(
 ) -> dict[str, str]:
     """Compute and write the runs that can be batched, and return error messages by run id.
 
-    A run gets no folder if it fails or cannot be batched with another. The caller then computes it alone.
+    A run gets no folder if it fails or cannot be batched with another. The caller then
+    computes it alone.
 
     ``runs`` is the parent of the run folders. A batch is computed as a whole, but only the runs in
     ``missing`` are written.
@@ -154,9 +177,15 @@ def _run_merged(
                 for run_id in results:
                     if run_id not in missing:
                         continue
-                    manifests[run_id]["merged_with"] = [other for other in batch_ids if other != run_id]
+                    manifests[run_id]["merged_with"] = [
+                        other for other in batch_ids if other != run_id
+                    ]
                     _write_member(
-                        runs / run_id, manifests[run_id], experiments[run_id], setups[run_id], results[run_id]
+                        runs / run_id,
+                        manifests[run_id],
+                        experiments[run_id],
+                        setups[run_id],
+                        results[run_id],
                     )
                 remove_batch_checkpoints(runs.parent, batch_ids[0])
             except Exception as error:
@@ -175,11 +204,14 @@ def remove_batch_checkpoints(sweep_folder: Path, first_id: str) -> None:
 
 
 def _run_batch(
-    setups: Mapping[str, Sequence[Setup]], manifests: Mapping[str, dict[str, Any]], checkpoint_folder: Path
+    setups: Mapping[str, Sequence[Setup]],
+    manifests: Mapping[str, dict[str, Any]],
+    checkpoint_folder: Path,
 ) -> dict[str, list[Result]]:
     """Run one simulation per algorithm, and return the results of the runs that stayed finite.
 
-    ``setups`` has one setup per algorithm for each run id. Warnings are added to the runs' ``manifests``.
+    ``setups`` has one setup per algorithm for each run id. Warnings are added to the
+    runs' ``manifests``.
     """
     folders.no_link(checkpoint_folder / "checkpoint").mkdir(parents=True, exist_ok=True)
     checkpoints = Checkpoints(checkpoint_folder, run_id=" ".join(setups))
@@ -191,11 +223,13 @@ def _run_batch(
         try:
             checkpoints.restore(simulation)
         except InvalidInput:
-            # The checkpoint is damaged, and a part of it may have been loaded, so the batch starts again.
+            # The checkpoint is damaged, and a part of it may have been loaded, so the
+            # batch starts again.
             simulation = together(batch, batch[0].name)
         with collected_warnings():  # Each run gets its own below.
             run_with_checkpoints(simulation, checkpoints)
-        # The runs split the wall time evenly, except for "timeline", the generation of their own events.
+        # The runs split the wall time evenly, except for "timeline", the generation of
+        # their own events.
         wall_s_per_run = {stage: value / len(batch) for stage, value in simulation.wall_s.items()}
         for run_id, outcome in zip(setups, outcomes(simulation, batch), strict=True):
             run_wall_s = wall_s_per_run | {"timeline": outcome.setup.events_wall_s}

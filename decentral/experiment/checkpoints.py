@@ -28,15 +28,18 @@ _MOST_GROWTH = 8
 class Checkpoints:
     """The checkpoint files from which a run can be resumed, one per algorithm.
 
-    Checkpoints are written every ``every_s`` seconds of wall time. For large states the interval grows, so that writing takes at
-    most a tenth of the time.
+    Checkpoints are written every ``every_s`` seconds of wall time. For large states the interval
+    grows, so that writing takes at most a tenth of the time.
 
-    The clocks of several ranks disagree, and waiting for each other after every step would be slow. Rank 0
-    therefore predicts the step at which the next checkpoint is due, and the ranks consult its clock only then.
+    The clocks of several ranks disagree, and waiting for each other after every step would be slow.
+    Rank 0 therefore predicts the step at which the next checkpoint is due, and the ranks consult
+    its clock only then.
     """
 
     def __init__(self, folder: Path, run_id: str, every_s: float = CHECKPOINT_EVERY_S) -> None:
-        """Keep the files in ``folder / "checkpoint"``, and accept only those that were written with this ``run_id``."""
+        """Keep the files in ``folder / "checkpoint"``, and accept only those that were written
+        with this ``run_id``.
+        """
         self.folder = folder
         self._run_id = run_id
         self.every_s = every_s
@@ -48,12 +51,18 @@ class Checkpoints:
         cls, folder: Path, manifest: Mapping[str, Any], every_s: float = CHECKPOINT_EVERY_S
     ) -> Checkpoints:
         """Return the checkpoints of the run that a manifest describes."""
-        # The hash of a spec's text changes during tuning, and only a meta-training has no other hash.
+        # The hash of a spec's text changes during tuning, and only a meta-training
+        # has no other hash.
         settings_hash = manifest.get("source_hash") or manifest.get("spec_hash")
-        return cls(folder, f"{manifest.get('start')} {settings_hash} {manifest.get('flags')}", every_s)
+        return cls(
+            folder, f"{manifest.get('start')} {settings_hash} {manifest.get('flags')}", every_s
+        )
 
     def after_step(self, simulation: Simulation) -> None:
-        """Write a checkpoint if one is due or if the simulation has finished. All ranks must call this."""
+        """Write a checkpoint if one is due or if the simulation has finished.
+
+        All ranks must call this.
+        """
         self._steps += 1
         if simulation.done:
             self.write(simulation)
@@ -85,7 +94,9 @@ class Checkpoints:
         wall = {f"wall_{stage}": np.array(value) for stage, value in simulation.wall_s.items()}
         owner = {"owner": np.array(self._owner(simulation))}
         write_checkpoint(
-            self.folder, f"checkpoint/{simulation.name}", LazyArrays.merge(simulation.snapshot(), wall, owner)
+            self.folder,
+            f"checkpoint/{simulation.name}",
+            LazyArrays.merge(simulation.snapshot(), wall, owner),
         )
         ended_s = time.perf_counter()
         self.due_s = ended_s + max(self.every_s, 10 * (ended_s - began_s))
@@ -97,12 +108,14 @@ class Checkpoints:
             return False
         arrays = read_checkpoint(path)
         if str(arrays.get("owner")) != self._owner(simulation):
-            raise damaged_checkpoint(path, "it names another algorithm, other settings or another start time")
+            raise damaged_checkpoint(
+                path, "it names another algorithm, other settings or another start time"
+            )
         # There are two executors, the sequential and the batched one.
         if ranks.count() > 1 and not is_sequential(arrays):
             message = (
-                f"The batched executor wrote {path}, and it cannot use several ranks. Resume the run in a single "
-                "process, or start a new run."
+                f"The batched executor wrote {path}, and it cannot use several ranks. Resume the "
+                "run in a single process, or start a new run."
             )
             raise Conflict("checkpoint", message, got=str(path))
         try:
@@ -130,7 +143,10 @@ def run_with_checkpoints(
     after_step: Callable[[], None] = lambda: None,
     on_sigterm: Callable[[], None] = lambda: None,
 ) -> Result:
-    """Run a simulation to its end. After SIGTERM, finish the current step, write a checkpoint and raise ``Terminated``."""
+    """Run a simulation to its end.
+
+    After SIGTERM, finish the current step, write a checkpoint and raise ``Terminated``.
+    """
     with postponing_sigterm(on_sigterm) as has_arrived:
 
         def save() -> None:

@@ -1,4 +1,6 @@
-"""The entry point ``compare``, which tunes and runs several algorithms that are given as Python objects."""
+"""The entry point ``compare``, which tunes and runs several algorithms that are given
+as Python objects.
+"""
 
 from __future__ import annotations
 
@@ -82,61 +84,74 @@ def compare(
     progress: bool | None = None,
     callback: Callback | Sequence[Callback] = (),
 ) -> Comparison:
-    """Run several algorithms on one problem, graph and cluster, after tuning their hyperparameters if ``tune`` is given.
+    """Run several algorithms on one problem, graph and cluster, after tuning their hyperparameters
+    if ``tune`` is given.
 
-    This is :func:`decentral.run` for Python objects. All algorithms use the same random streams, so their results can be compared
-    seed by seed. Tuning uses other seeds than the reported runs.
+    This is :func:`decentral.run` for Python objects. All algorithms use the same random streams, so
+    their results can be compared seed by seed. Tuning uses other seeds than the reported runs.
 
     Args:
         problem: The objective and the workers' data.
-        topology: The communication graph, as a networkx graph, a name such as ``"ring"``, or a :class:`Topology`. A list of
-            names, or a dictionary from labels to graphs of equal size, gives each algorithm one result per graph, such as
-            ``"gossip, ring"``.
-        algorithms: A list of algorithms, or a dictionary from labels to algorithms. A pair ``(algorithm, protocol)`` gives an
-            algorithm its own protocol. In a list, algorithms are named as in a spec, such as ``"a2cid2"`` or ``"local_sgd"``.
-        protocol: The protocol of the algorithms that are not paired with one. The default is each algorithm's own.
+        topology: The communication graph, as a networkx graph, a name such as ``"ring"``, or a
+            :class:`Topology`. A list of names, or a dictionary from labels to graphs of equal size,
+            gives each algorithm one result per graph, such as ``"gossip, ring"``.
+        algorithms: A list of algorithms, or a dictionary from labels to algorithms. A pair
+            ``(algorithm, protocol)`` gives an algorithm its own protocol. In a list, algorithms are
+            named as in a spec, such as ``"a2cid2"`` or ``"local_sgd"``.
+        protocol: The protocol of the algorithms that are not paired with one. The default is each
+            algorithm's own.
         cluster: The simulated machines, with their compute times, links and failures.
-        stop: The end of each run, as a number of simulated seconds or a condition such as :class:`StopAtTokens`.
-        tune: The values to try for each hyperparameter, such as ``{"learning_rate": [1e-3, 3e-3, 1e-2]}``.
+        stop: The end of each run, as a number of simulated seconds or a condition such
+            as :class:`StopAtTokens`.
+        tune: The values to try for each hyperparameter, such
+            as ``{"learning_rate": [1e-3, 3e-3, 1e-2]}``.
 
-            - A key applies to every algorithm that has this setting. ``"optimizer.b1"`` and ``"protocol.local_steps"`` reach
-              nested settings, and ``"diloco.outer_learning_rate"`` applies only to the algorithm with that label.
-            - The keys ``seeds`` (3 by default), ``metric``, ``target``, ``direction`` and ``trials`` configure the search, as in
-              the ``[tune]`` table of a spec (:doc:`/many_runs`). Without ``trials``, all tuned algorithms need equally many
-              combinations.
-            - Give a tuned optimizer as ``"adamw"``, ``optax.adamw`` or a dictionary. The arguments of a finished transformation,
-              such as ``optax.adamw(1e-3)``, cannot be changed.
+            - A key applies to every algorithm that has this setting. ``"optimizer.b1"`` and
+              ``"protocol.local_steps"`` reach nested settings, and ``"diloco.outer_learning_rate"``
+              applies only to the algorithm with that label.
+            - The keys ``seeds`` (3 by default), ``metric``, ``target``, ``direction`` and
+              ``trials`` configure the search, as in the ``[tune]`` table of a spec
+              (:doc:`/many_runs`). Without ``trials``, all tuned algorithms need equally
+              many combinations.
+            - Give a tuned optimizer as ``"adamw"``, ``optax.adamw`` or a dictionary. The arguments
+              of a finished transformation, such as ``optax.adamw(1e-3)``, cannot be changed.
         record: A :class:`Record`, which specifies when metrics are evaluated and what is kept.
         initial: The initial parameters. The default is the problem's.
         seeds: The list of random seeds, or an integer k for the seeds 0 to k - 1.
         constants: ``"assumed"`` or ``"realized"``, as in :func:`simulate`.
-        out: A run folder for the results and figures, which :func:`decentral.load` can read. By default nothing is written. If
-            the same call has written to this folder before, its finished trials and algorithms are reused, and the rest
-            continues from its checkpoints. The algorithms and the loss are recognized by their traced programs.
+        out: A run folder for the results and figures, which :func:`decentral.load` can read. By
+            default nothing is written. If the same call has written to this folder before, its
+            finished trials and algorithms are reused, and the rest continues from its checkpoints.
+            The algorithms and the loss are recognized by their traced programs.
         overwrite: Whether to replace an existing run folder.
-        resume: Whether to reuse the folder's work also if JAX cannot trace the problem, as for a PyTorch module. With True, you
-            state that its code has not changed.
+        resume: Whether to reuse the folder's work also if JAX cannot trace the problem, as for a
+            PyTorch module. With True, you state that its code has not changed.
         devices: The JAX devices over which the workers are spread, as in :func:`simulate`.
         executor: ``"auto"``, ``"batched"`` or ``"sequential"``, as in :func:`simulate`.
-        progress: Whether to show progress bars. By default, long runs show them in terminals and notebooks.
-        callback: A function, or a list of functions, that receives an :class:`~decentral.Evaluation` whenever metrics are
-            recorded.
+        progress: Whether to show progress bars. By default, long runs show them in
+            terminals and notebooks.
+        callback: A function, or a list of functions, that receives an
+            :class:`~decentral.Evaluation` whenever metrics are recorded.
 
     Returns:
-        A :class:`~decentral.Comparison` with one result per algorithm. Its table shows the tuned values, which are also in each
-        result's ``info["tuned"]``.
+        A :class:`~decentral.Comparison` with one result per algorithm. Its table shows the tuned
+        values, which are also in each result's ``info["tuned"]``.
 
     Raises:
-        InvalidInput: An argument is invalid, two arguments are incompatible, or ``out`` holds anything but this call.
+        InvalidInput: An argument is invalid, two arguments are incompatible, or ``out`` holds
+            anything but this call.
 
     Warns:
-        RunWarning: An algorithm diverged, or has another of the faults that :func:`simulate` warns of. The others still run.
+        RunWarning: An algorithm diverged, or has another of the faults that :func:`simulate` warns
+            of. The others still run.
 
     Example:
         >>> import decentral
         >>> problem = decentral.problem.quadratic(n=8, d=3, heterogeneity=1.0)
         >>> methods = [decentral.Gossip(), decentral.A2CiD2()]
-        >>> comparison = decentral.compare(problem, "ring", methods, stop=50.0, tune={"learning_rate": [0.001, 0.1, 3.0]})
+        >>> comparison = decentral.compare(
+        ...     problem, "ring", methods, stop=50.0, tune={"learning_rate": [0.001, 0.1, 3.0]}
+        ... )
         >>> comparison["a2cid2"].info["tuned"]
         {'optimizer.learning_rate': 0.1}
         >>> figure = comparison.plot("suboptimality")
@@ -156,7 +171,9 @@ def compare(
     )
     labeled_algorithms = _labeled(algorithms)
     shown = (
-        labeled_algorithms if isinstance(algorithms, Mapping) else _titles(labeled_algorithms.values(), tune)
+        labeled_algorithms
+        if isinstance(algorithms, Mapping)
+        else _titles(labeled_algorithms.values(), tune)
     )
     titles = {
         label + suffix: title + suffix
@@ -189,9 +206,14 @@ def compare(
     first_problem, _ = experiment.problem_at(0)
     with precision(first_problem.dtype == np.float64):
         return run_experiment(
-            dataclasses.replace(experiment, methods=tuple(itertools.chain(*methods.values())), tune=search),
+            dataclasses.replace(
+                experiment, methods=tuple(itertools.chain(*methods.values())), tune=search
+            ),
             None if out is None else Destination(out, overwrite, trusts_code=resume),
-            {"kind": folders.SAVED, "titles": {name: titles[label] for label, name in file_names.items()}},
+            {
+                "kind": folders.SAVED,
+                "titles": {name: titles[label] for label, name in file_names.items()},
+            },
             progress=progress,
             callbacks=as_callbacks(callback),
         )
@@ -217,13 +239,16 @@ def _labeled_graphs(topology: Any) -> dict[str, Any]:
 def _labeled(algorithms: Any) -> dict[str, Any]:
     """Return the entries of ``algorithms`` by their labels.
 
-    The algorithms of a list are labeled by their kind, and repetitions are numbered, as in "gossip (2)".
+    The algorithms of a list are labeled by their kind, and repetitions are numbered, as
+    in "gossip (2)".
     """
     if isinstance(algorithms, Algorithm | str):
         algorithms = [algorithms]
     if not isinstance(algorithms, Sequence | Mapping) or not algorithms:
         raise InvalidInput(
-            "algorithms", algorithms, "a list of algorithms, or a dictionary from labels to algorithms"
+            "algorithms",
+            algorithms,
+            "a list of algorithms, or a dictionary from labels to algorithms",
         )
     if isinstance(algorithms, Mapping):
         return {str(label): entry for label, entry in algorithms.items()}
@@ -239,20 +264,32 @@ def _numbered(labels: Sequence[str]) -> Iterator[str]:
 
 
 def _titles(entries: Iterable[object], tune: object) -> Iterator[str]:
-    """Name the algorithms of one kind by the settings in which they differ, unless tuning replaces these."""
-    grid = flat({str(key): values for key, values in tune.items()}) if isinstance(tune, Mapping) else ()
+    """Name the algorithms of one kind by the settings in which they differ, unless
+    tuning replaces these.
+    """
+    grid = (
+        flat({str(key): values for key, values in tune.items()})
+        if isinstance(tune, Mapping)
+        else ()
+    )
     tuned = {SHORT.get(key, key).rpartition(".")[2] for key, _ in grid}
     described = list(map(_kind_and_settings, entries))
     titles = []
     for kind, settings in described:
         rivals = [other for other_kind, other in described if other_kind == kind]
-        differing = [key for key in settings if any(other.get(key) != settings[key] for other in rivals)]
-        titles.append(with_settings(kind, {key: settings[key] for key in differing if key not in tuned}))
+        differing = [
+            key for key in settings if any(other.get(key) != settings[key] for other in rivals)
+        ]
+        titles.append(
+            with_settings(kind, {key: settings[key] for key in differing if key not in tuned})
+        )
     return _numbered(titles)
 
 
 def _kind_and_settings(entry: object) -> tuple[str, dict[str, str]]:
-    """Return the kind of an algorithm, and those of its settings that have a short and stable text."""
+    """Return the kind of an algorithm, and those of its settings that have a short
+    and stable text.
+    """
     given, protocol = _with_protocol(entry)
     with collected_warnings():  # The comparison builds the algorithm again.
         algorithm = as_algorithm(given, "algorithms")
@@ -289,11 +326,14 @@ def _with_protocol(entry: Any) -> Sequence[Any]:
 def _as_tune(tune: Mapping, methods: Mapping[str, Sequence[Method]]) -> Tune:
     """Convert the argument ``tune`` to a search in which each algorithm has its own lists.
 
-    ``tune`` mixes options of the search with lists of values to try. The key of a list is ``SETTING`` for all
-    algorithms, or ``LABEL.SETTING`` for one. ``methods`` holds each label's algorithm on every graph.
+    ``tune`` mixes options of the search with lists of values to try. The key of a list is
+    ``SETTING`` for all algorithms, or ``LABEL.SETTING`` for one. ``methods`` holds each label's
+    algorithm on every graph.
     """
     if not isinstance(tune, Mapping) or tune.keys() <= set(_SEARCH_OPTIONS):
-        raise InvalidInput("tune", tune, "the values to try, such as {'learning_rate': [0.001, 0.01, 0.1]}")
+        raise InvalidInput(
+            "tune", tune, "the values to try, such as {'learning_rate': [0.001, 0.01, 0.1]}"
+        )
     options = {key: value for key, value in tune.items() if key in _SEARCH_OPTIONS}
     shared_lists = {}
     single_algorithm_lists = {}
@@ -307,7 +347,9 @@ def _as_tune(tune: Mapping, methods: Mapping[str, Sequence[Method]]) -> Tune:
             label for label in addressed_labels if has_setting(methods[label][0], full_keys[label])
         ] or addressed_labels
         # A list for a single algorithm overrides a list for all of them.
-        lists = single_algorithm_lists if named_algorithm(short_key, list(methods)) else shared_lists
+        lists = (
+            single_algorithm_lists if named_algorithm(short_key, list(methods)) else shared_lists
+        )
         for label in tuned_labels:
             _reject_tuned_function(methods[label][0], full_keys[label])
             for method in methods[label]:
@@ -316,25 +358,31 @@ def _as_tune(tune: Mapping, methods: Mapping[str, Sequence[Method]]) -> Tune:
 
 
 def _reject_tuned_function(method: Method, key: str) -> None:
-    """Reject tuning a learning rate that is a function, which an optimizer stores as the rate 1 with a schedule."""
+    """Reject tuning a learning rate that is a function, which an optimizer stores as the rate 1
+    with a schedule.
+    """
     owner, _, setting = key.rpartition(".")
     optimizer = optimizers_of(method.algorithm).get(owner)
     if setting != "learning_rate" or optimizer is None or optimizer.arguments.get(setting) != 1.0:
         return
     if callable(getattr(optimizer.arguments.get("schedule"), "kind", None)):
-        message = "The learning rate is a function. To tune a factor of it, pass it as schedule, and leave learning_rate unset."
+        message = (
+            "The learning rate is a function. To tune a factor of it, pass it as schedule, and "
+            "leave learning_rate unset."
+        )
         raise Conflict(f"tune.{key}", message)
 
 
 def _full_key(method: Method, key: str) -> str:
     """Return the dotted key of a setting, which may belong to the optimizer.
 
-    For example, ``learning_rate`` may become ``optimizer.learning_rate``. An unknown key is returned
-    unchanged.
+    For example, ``learning_rate`` may become ``optimizer.learning_rate``. An unknown key is
+    returned unchanged.
     """
     if has_setting(method, key) or key.startswith("protocol."):
         return key
-    # An outer optimizer whose learning rate is still unset takes precedence over the workers' optimizer.
+    # An outer optimizer whose learning rate is still unset takes precedence over the
+    # workers' optimizer.
     outer = value_of(method, "outer_optimizer")
     if key == "learning_rate" and isinstance(outer, Optimizer) and outer.needs_learning_rate:
         return "outer_optimizer.learning_rate"
@@ -346,12 +394,17 @@ def _full_key(method: Method, key: str) -> str:
 
 
 def _plain_values(key: str, values: Any) -> Any:
-    """Convert arrays and ranges to lists, and reject values that a table and ``tuning.json`` cannot hold."""
+    """Convert arrays and ranges to lists, and reject values that a table and
+    ``tuning.json`` cannot hold.
+    """
 
     def as_list(value: Any) -> Any:
         if isinstance(value, range) or hasattr(value, "__array__"):
             return np.asarray(value).tolist()
-        advice = "Describe an optimizer or a compressor by a dictionary, such as {'kind': 'adamw', 'learning_rate': 0.001}."
+        advice = (
+            "Describe an optimizer or a compressor by a dictionary, such as {'kind': 'adamw', "
+            "'learning_rate': 0.001}."
+        )
         raise InvalidInput(key, value, "numbers, names or dictionaries", advice)
 
     return json.loads(json.dumps(values, default=as_list))

@@ -1,4 +1,6 @@
-"""An experiment, which is what ``compare`` and ``run`` execute, and its checks before a run folder is created."""
+"""An experiment, which is what ``compare`` and ``run`` execute, and its checks before a run
+folder is created.
+"""
 
 from __future__ import annotations
 
@@ -35,9 +37,11 @@ class Experiment(Inputs):
 
     Attributes:
         tune: The search for hyperparameters, or None.
-        tables: The tables of the spec that has built the objects, or None if the user has passed them.
-        with_settings: The function that gives a method new values for dotted keys. A spec builds the method again
-            from its table, because an object no longer shows which of its settings are defaults.
+        tables: The tables of the spec that has built the objects, or None if the user
+            has passed them.
+        with_settings: The function that gives a method new values for dotted keys. A spec builds
+            the method again from its table, because an object no longer shows which of its
+            settings are defaults.
     """
 
     tune: Tune | None = None
@@ -60,7 +64,9 @@ class Experiment(Inputs):
         return {} if self.tune is None else self.tune.grids(list(self.by_name))
 
     def stated_value(self, name: str, key: str) -> Any:
-        """Return the value that the user has given a method's setting, which is None if a spec leaves it out."""
+        """Return the value that the user has given a method's setting, which is None if a
+        spec leaves it out.
+        """
         if self.tables is None:
             return value_of(self.by_name[name], key)
         value = self.tables["algorithm"][list(self.by_name).index(name)]
@@ -70,11 +76,15 @@ class Experiment(Inputs):
 
     def at(self, values: Mapping[str, Mapping[str, Any]]) -> Experiment:
         """Return a copy with new hyperparameters, given as ``{method: {dotted key: value}}``."""
-        changed = {name: self.with_settings(self.by_name[name], point) for name, point in values.items()}
+        changed = {
+            name: self.with_settings(self.by_name[name], point) for name, point in values.items()
+        }
         return self.with_methods(list((self.by_name | changed).values()))
 
     def with_measurement(self, measured_s: float | None) -> Experiment:
-        """Return a copy with a measured gradient time, if the cluster takes one, so that it is not measured again."""
+        """Return a copy with a measured gradient time, if the cluster takes one, so that it is
+        not measured again.
+        """
         if self.cluster is None or not isinstance(self.cluster.compute, MeasuredTime):
             return self
         compute = dataclasses.replace(self.cluster.compute, measured_s=measured_s)
@@ -86,7 +96,9 @@ class Experiment(Inputs):
         )
 
     def as_dict(self) -> dict[str, Any]:
-        """Return the spec with the tuned values, or else a description from which the run cannot be repeated."""
+        """Return the spec with the tuned values, or else a description from which the run
+        cannot be repeated.
+        """
         if self.tables is None:
             topology, _ = self.topology_at(0)
             problem, _ = self.problem_at(0)
@@ -105,9 +117,15 @@ class Experiment(Inputs):
 
 
 def checked_setups(
-    experiment: Experiment, *, may_stream: bool = False, dry: bool = False, check_unused: bool = True
+    experiment: Experiment,
+    *,
+    may_stream: bool = False,
+    dry: bool = False,
+    check_unused: bool = True,
 ) -> list[Setup]:
-    """Return the result of ``setups_of``, after also raising the errors that a simulation would meet only later."""
+    """Return the result of ``setups_of``, after also raising the errors that a simulation would
+    meet only later.
+    """
     experiment.call_all({"": [partial(_check_size, experiment, may_stream)]})
     setups = setups_of(experiment, may_stream=may_stream, dry=dry, check_unused=check_unused)
     problem, _ = experiment.problem_at(0)
@@ -128,13 +146,16 @@ def _check_size(experiment: Experiment, may_stream: bool) -> None:
     times_need_problem = cluster is not None and (cluster.hardware or cluster.compute.needs_problem)
     if not isinstance(stop, Stop) or times_need_problem:
         return  # The number of events depends on the problem, and is checked with it.
-    pair = named("path", n=2)  # Its event rates per worker are a lower bound on those of the real graph.
+    # Its event rates per worker are a lower bound on those of the real graph.
+    pair = named("path", n=2)
     for method in experiment.methods:
         try:
             requirements = method.algorithm.requirements(Environment(pair))
             environment = method.protocol.environment(pair, requirements, cluster, StepCosts())
         except InvalidInput:
-            continue  # The protocol may need more than two workers. Real errors are reported with the real graph.
+            # The protocol may need more than two workers. Real errors are reported
+            # with the real graph.
+            continue
         check_memory(
             method.protocol,
             stop,
@@ -157,17 +178,25 @@ def _check_metrics(experiment: Experiment, setup: Setup) -> None:
     # The metrics of pipelines and of runs on several devices are checked later.
     if metric is None or experiment.devices is not None or problem.workers_per_model > 1:
         return
-    is_usual_target = metric == "loss" or (metric == "suboptimality" and problem.optimal_value is not None)
+    is_usual_target = metric == "loss" or (
+        metric == "suboptimality" and problem.optimal_value is not None
+    )
     if tune is None and record.evaluate and is_usual_target:
-        return  # The usual targets are certain to be recorded, and a trial simulation takes a second or two.
+        # The usual targets are certain to be recorded, and a trial simulation takes
+        # a second or two.
+        return
     has_unequal_speeds = environment.cluster is not None and environment.cluster.unequal
 
     def recorded_names() -> tuple[str, ...]:
         """Return the names of the metrics, from a simulation without events."""
-        empty_trace = Trace.from_arrays([], [], np.zeros((0, 2), int), n_workers=experiment.n_workers)
+        empty_trace = Trace.from_arrays(
+            [], [], np.zeros((0, 2), int), n_workers=experiment.n_workers
+        )
         plain_record = Record(evaluate=record.evaluate, gradient_norm=record.gradient_norm)
         return Simulation(
-            replay_setup(empty_trace, problem, algorithm, environment=environment, record=plain_record)
+            replay_setup(
+                empty_trace, problem, algorithm, environment=environment, record=plain_record
+            )
         ).metric_names()
 
     # The key holds what decides which metrics exist, so that similar runs share one simulation.

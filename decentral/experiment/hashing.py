@@ -39,14 +39,23 @@ def source_hash(spec: Spec, *, with_methods: bool = True) -> str:
         experiment = dataclasses.replace(experiment, methods=(), tune=None)
     cluster = _canonical(experiment.cluster)  # This is [kind, arguments].
     if spec.cluster is not None and spec.cluster.file:
-        # The kind is left out for a cluster file, so that the hashes in existing run folders stay valid.
+        # The kind is left out for a cluster file, so that the hashes in existing run
+        # folders stay valid.
         cluster[0] = None
     settings = [cluster, experiment.stop, experiment.record, experiment.tune, experiment.devices]
     settings += _method_settings(experiment)
     if spec.executor not in (None, "auto"):  # The executors round differently.
         settings.append(spec.executor)
     canonical = _canonical(
-        [spec.name, spec.seed, spec.seeds, spec.topology, spec.problem, *settings, *code_of(spec.as_dict())]
+        [
+            spec.name,
+            spec.seed,
+            spec.seeds,
+            spec.topology,
+            spec.problem,
+            *settings,
+            *code_of(spec.as_dict()),
+        ]
     )
     return hash_of(json.dumps(canonical, sort_keys=True, default=str).encode())
 
@@ -58,7 +67,8 @@ def canonical_methods(experiment: Experiment) -> list:
 
 def _method_settings(experiment: Experiment) -> list:
     return [
-        [method.name, method.algorithm, method.protocol, method.constants] for method in experiment.methods
+        [method.name, method.algorithm, method.protocol, method.constants]
+        for method in experiment.methods
     ]
 
 
@@ -111,7 +121,9 @@ def _registered_kind(cls: type) -> str | None:
         for kind, registered in kinds.items():
             if registered is cls:
                 return kind
-    is_users = cls.__module__.partition(".")[0] != "decentral" and "kind" not in cls.__dataclass_fields__  # type: ignore[attr-defined]
+    is_users = (
+        cls.__module__.partition(".")[0] != "decentral" and "kind" not in cls.__dataclass_fields__
+    )  # type: ignore[attr-defined]
     return cls.__name__ if is_users else None
 
 
@@ -132,7 +144,8 @@ def _defaults(build: Callable) -> dict[str, Any]:
         for category, kinds in REGISTRIES.items()
         for kind, registered in kinds.items()
     }
-    # If `build` is the dataclass of a TOML table, such as ring_topology, use the defaults of the function behind it (ring).
+    # If `build` is the dataclass of a TOML table, such as ring_topology, use the defaults of the
+    # function behind it (ring).
     factory = factories.get(build.__name__)
     # ``named`` has the defaults of the arguments that all topologies share.
     functions = (build,) if factory is None else (named, factory)

@@ -55,7 +55,10 @@ def call_hash(
         if trials is not None:
             untuned = [method for method in experiment.methods if method.name not in trials]
             if untuned:
-                batches = [[setup] for setup in with_events(checked_setups(experiment.with_methods(untuned)))]
+                batches = [
+                    [setup]
+                    for setup in with_events(checked_setups(experiment.with_methods(untuned)))
+                ]
             batches += [batch for first_round in trials.values() for batch in first_round.batches]
         parts += [_program_hash(batch[0]) for batch in batches]
     for setup in (setup for batch in batches for setup in batch):
@@ -73,18 +76,26 @@ def call_hash(
 
 
 def grids_of(experiment: Experiment) -> dict[str, dict[str, list]]:
-    """Return the grid of every method as the manifest stores it. That of an untuned method is empty."""
+    """Return the grid of every method as the manifest stores it.
+
+    That of an untuned method is empty.
+    """
     grids = {name: {} for name in experiment.by_name} | experiment.grids()
     return json.loads(json.dumps(grids, default=repr))
 
 
-def has_grown(experiment: Experiment, manifest: Mapping[str, Any], earlier: Mapping[str, Any]) -> bool:
-    """Return whether a call differs from that of an earlier manifest only by further methods or values in its grids."""
+def has_grown(
+    experiment: Experiment, manifest: Mapping[str, Any], earlier: Mapping[str, Any]
+) -> bool:
+    """Return whether a call differs from that of an earlier manifest only by further methods or
+    values in its grids.
+    """
     grids = grids_of(experiment)
     earlier_grids = earlier.get("grids", grids)
     if earlier_grids == grids:
         return False
-    manifest = {**manifest, "titles": earlier.get("titles", {})}  # A further method may change the titles.
+    # A further method may change the titles.
+    manifest = {**manifest, "titles": earlier.get("titles", {})}
     earlier_lists = {}
     for name, grid in earlier_grids.items():
         if name not in grids or grid.keys() != grids[name].keys():
@@ -93,7 +104,9 @@ def has_grown(experiment: Experiment, manifest: Mapping[str, Any], earlier: Mapp
             if any(value not in grids[name][key] for value in values):
                 return False
             given = experiment.grids()[name][key]
-            earlier_lists[f"{name}.{key}"] = [given[grids[name][key].index(value)] for value in values]
+            earlier_lists[f"{name}.{key}"] = [
+                given[grids[name][key].index(value)] for value in values
+            ]
     part = experiment.with_methods([experiment.by_name[name] for name in earlier_grids])
     with collected_warnings():
         if experiment.tune is not None and earlier_lists:
@@ -148,7 +161,9 @@ def _scores_hash(problem: Problem) -> str:
 
 
 def _program_hash(setup: Setup) -> str:
-    """Hash the traced code of an algorithm: its initial state, every kind of event that occurs, and its metrics."""
+    """Hash the traced code of an algorithm: its initial state, every kind of event that occurs,
+    and its metrics.
+    """
     layout = layout_of(setup)
     program = layout.program
     worker = np.int32(0)
@@ -167,7 +182,9 @@ def _program_hash(setup: Setup) -> str:
             workers, times, counts = ([value] * len(states) for value in (worker, elapsed, count))
             if op != RESET:  # It only copies the initial state.
                 results.append(
-                    program.apply(op, layout.elements, context, tuple(states), workers, times, counts)
+                    program.apply(
+                        op, layout.elements, context, tuple(states), workers, times, counts
+                    )
                 )
         return results + [_group_event(op, actor, count) for op in program.active_groups()]
 
@@ -177,7 +194,9 @@ def _program_hash(setup: Setup) -> str:
 
 
 def _group_event(op: Op, actor: instructions.Actor, count: jax.Array) -> Any:
-    """Return one worker's part of an all-reduce or a mixing step, in which its own message stands for the others."""
+    """Return one worker's part of an all-reduce or a mixing step, in which its own message
+    stands for the others.
+    """
     if op == REDUCE:
         return instructions.reduce(
             lambda point: point, actor, count, actor.algorithm.query_point(actor.state)

@@ -1,4 +1,6 @@
-"""Find the input files that a spec names and hash their contents, so that a change of the data is noticed."""
+"""Find the input files that a spec names and hash their contents, so that a change of the
+data is noticed.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,10 @@ from decentral.cluster.graph_files import is_graph
 from decentral.errors import Conflict, InvalidInput, shown
 
 HASHED_BYTES = 2**28
-"""Files up to this size are hashed completely. Reading a token file of many gigabytes would delay every start by minutes."""
+"""Files up to this size are hashed completely.
+
+Reading a token file of many gigabytes would delay every start by minutes.
+"""
 _BLOCKS = 1024
 _BLOCK_BYTES = 2**14
 
@@ -34,7 +39,8 @@ def input_hashes(tables: Mapping[str, Any]) -> dict[str, str]:
         if os.path.isfile(path):
             # The code that uses the file reports what is wrong with it.
             with contextlib.suppress(InvalidInput):
-                # The new key is arbitrary, because all strings in the settings are searched for paths.
+                # The new key is arbitrary, because all strings in the settings are
+                # searched for paths.
                 settings[f"files of {table}"] = read_cluster(path).paths
     return hashes_under("", settings)
 
@@ -65,8 +71,8 @@ def require_same_inputs(tables: Mapping[str, Any], before: Mapping[str, str]) ->
     if changed:
         raise Conflict(
             "input_hashes",
-            f"The input files {shown(changed)} were changed, added or removed after the run started. Restore them, or start "
-            "a new run.",
+            f"The input files {shown(changed)} were changed, added or removed after the run "
+            "started. Restore them, or start a new run.",
             got=changed,
         )
 
@@ -76,7 +82,8 @@ def _paths(key: str, value: Any) -> Iterator[str]:
 
     ``key`` is the name of the setting. It helps to decide whether a string is meant as a path.
     """
-    if isinstance(value, Mapping) and not is_graph(value):  # An embedded graph no longer needs its file.
+    if isinstance(value, Mapping) and not is_graph(value):
+        # An embedded graph no longer needs its file.
         for item_key, item in value.items():
             yield from _paths(str(item_key), item)
     elif isinstance(value, list | tuple):
@@ -86,7 +93,9 @@ def _paths(key: str, value: Any) -> Iterator[str]:
         if os.path.isfile(value):
             yield value
         # A word such as "digits" is not a path merely because a folder has that name.
-        elif (key.endswith(("path", "dir", "directory", "folder")) or "/" in value) and os.path.isdir(value):
+        elif (
+            key.endswith(("path", "dir", "directory", "folder")) or "/" in value
+        ) and os.path.isdir(value):
             visible_entries = (
                 os.path.join(value, name) for name in sorted(os.listdir(value)) if name[0] != "."
             )

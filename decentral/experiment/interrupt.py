@@ -20,7 +20,10 @@ from decentral.ranks import watchdog
 STATUS = 130
 """The exit status after Ctrl-C, by the convention of shells."""
 GRACE_S = 5.0
-"""The seconds after Ctrl-C until the process is killed. Compilation or a long step cannot be interrupted otherwise."""
+"""The seconds after Ctrl-C until the process is killed.
+
+Compilation or a long step cannot be interrupted otherwise.
+"""
 _resume_hints: list[list[str]] = []
 
 
@@ -31,7 +34,9 @@ class Terminated(Interrupted):
 
 
 class _Sigterm:
-    """The handler of SIGTERM, whose ``action`` raises ``Terminated`` unless that has been postponed."""
+    """The handler of SIGTERM, whose ``action`` raises ``Terminated`` unless that
+    has been postponed.
+    """
 
     def __init__(self) -> None:
         self.action: Callable[[], None] = _terminate
@@ -39,7 +44,8 @@ class _Sigterm:
         self._pid = os.getpid()
 
     def __call__(self, number: int, frame: object) -> None:
-        if os.getpid() != self._pid:  # A forked child, such as a data loader, has inherited the handler.
+        if os.getpid() != self._pid:
+            # A forked child, such as a data loader, has inherited the handler.
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
         if not self.has_arrived:  # A scheduler may signal both the process and its group.
@@ -53,7 +59,9 @@ def _terminate() -> None:
 
 @contextlib.contextmanager
 def postponing_sigterm(on_arrival: Callable[[], None]) -> Iterator[Callable[[], bool]]:
-    """Let SIGTERM only call ``on_arrival`` until the block ends, and yield a function that tells whether it has arrived."""
+    """Let SIGTERM only call ``on_arrival`` until the block ends, and yield a function that tells
+    whether it has arrived.
+    """
     handler = signal.getsignal(signal.SIGTERM)
     if not isinstance(handler, _Sigterm):
         yield lambda: False
@@ -72,7 +80,8 @@ def interruptible() -> Iterator[Callable[[str], None]]:
     """Make Ctrl-C reliable, and yield a function that sets the hint on how to resume.
 
     Python discards a ``KeyboardInterrupt`` inside some of JAX's callbacks, so it is raised again.
-    Once a hint is set, Ctrl-C raises ``Interrupted`` with the latest one, and SIGTERM raises ``Terminated``.
+    Once a hint is set, Ctrl-C raises ``Interrupted`` with the latest one, and SIGTERM
+    raises ``Terminated``.
     """
     previous_hook = sys.unraisablehook
     hints: list[str] = []
@@ -97,7 +106,8 @@ def interruptible() -> Iterator[Callable[[str], None]]:
             previous_hook(dropped)
 
     sys.unraisablehook = on_unraisable
-    # The thread that handles Ctrl-C (see `listening`) reads the hints of all open blocks from this list.
+    # The thread that handles Ctrl-C (see `listening`) reads the hints of all open
+    # blocks from this list.
     _resume_hints.append(hints)
     try:
         # In a job with several ranks, the watchdog ends the process, so it needs the hint too.
@@ -144,8 +154,8 @@ def listening() -> Iterator[threading.Event]:
     # This is skipped on Windows, and in background jobs of a shell, which ignore SIGINT.
     if hasattr(signal, "sigwait") and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGUSR1, signal.default_int_handler)
-        # SIGINT is blocked everywhere, so only the waiting thread receives it. Child processes inherit the mask, and exit
-        # with their parent.
+        # SIGINT is blocked everywhere, so only the waiting thread receives it. Child processes
+        # inherit the mask, and exit with their parent.
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
         threading.Thread(target=wait, daemon=True).start()
     try:

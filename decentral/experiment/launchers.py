@@ -1,8 +1,10 @@
-"""Launchers, which run the tasks of a sweep in this process, in local worker processes, on Dask or on SLURM.
+"""Launchers, which run the tasks of a sweep in this process, in local worker processes, on
+Dask or on SLURM.
 
-A launcher is any object with a method ``submit(function, *arguments)`` that returns a future, as in ``concurrent.futures``, Dask
-and submitit. The command line creates launchers by name. An exception inside a task is returned as a message, so an exception
-from the future itself means that the worker process has died.
+A launcher is any object with a method ``submit(function, *arguments)`` that returns a future, as in
+``concurrent.futures``, Dask and submitit. The command line creates launchers by name. An exception
+inside a task is returned as a message, so an exception from the future itself means that the worker
+process has died.
 """
 
 from __future__ import annotations
@@ -44,11 +46,16 @@ __all__ = ["Launcher"]
 FORMS = "inline, spawn:4, dask:tcp://HOST:8786, submitit?timeout_min=60&jobs=8"
 ONE_THREAD = {
     **{f"{library}_NUM_THREADS": "1" for library in ("OMP", "OPENBLAS", "MKL", "NUMBA")},
-    "NPROC": "1",  # XLA reads the number of cores from this variable. Its threading flags have no effect.
+    # XLA reads the number of cores from this variable. Its threading flags have no effect.
+    "NPROC": "1",
     "MPLBACKEND": "Agg",
-    "XLA_PYTHON_CLIENT_PREALLOCATE": "false",  # The first process would otherwise reserve 75% of a GPU's memory.
+    # The first process would otherwise reserve 75% of a GPU's memory.
+    "XLA_PYTHON_CLIENT_PREALLOCATE": "false",
 }
-"""The default environment variables of a worker process that shares its machine with others. Existing values are kept."""
+"""The default environment variables of a worker process that shares its machine with others.
+
+Existing values are kept.
+"""
 SAME = ("decentral", "jax", "jaxlib", "numpy")
 """The packages whose versions must be the same in the caller and in all workers."""
 TRIES = 3
@@ -60,13 +67,17 @@ CONNECT_TIMEOUT_S = 10
 """The timeout for connecting to a Dask scheduler, in seconds."""
 _JOB_FOLDER_PREFIX = "decentral-"
 _CHECKPOINT_GRACE_S = 20.0
-"""The time that local workers get to write checkpoints after SIGTERM. By default, SLURM kills a job after 30 s."""
+"""The time that local workers get to write checkpoints after SIGTERM.
+
+By default, SLURM kills a job after 30 s.
+"""
 
 
 class Launcher(Protocol):
     """The interface of an object that runs the tasks of a sweep in other processes.
 
-    Examples are a ``ProcessPoolExecutor`` with the start method ``spawn``, a Dask ``Client`` and submitit's ``AutoExecutor``.
+    Examples are a ``ProcessPoolExecutor`` with the start method ``spawn``, a Dask ``Client`` and
+    submitit's ``AutoExecutor``.
     """
 
     def submit(self, function: Callable, /, *arguments: Any) -> Any:
@@ -77,7 +88,8 @@ class Launcher(Protocol):
             *arguments: The positional arguments of the call.
 
         Returns:
-            A future with the methods ``done()``, ``result()`` and ``cancel()``, as in ``concurrent.futures``.
+            A future with the methods ``done()``, ``result()`` and ``cancel()``, as
+            in ``concurrent.futures``.
         """
         ...
 
@@ -112,11 +124,15 @@ def run_tasks(
                 try:
                     result = future.result()
                 except Exception as error:
-                    tries[key] += 1 + getattr(error, "allowed_failures", 0)  # Dask's own retries count too.
+                    # Dask's own retries count too.
+                    tries[key] += 1 + getattr(error, "allowed_failures", 0)
                     if tries[key] < TRIES:
                         tasks[key] = arguments
                         continue
-                    message = f"The worker process died {tries[key]} times, possibly because it ran out of memory ({error})."
+                    message = (
+                        f"The worker process died {tries[key]} times, possibly because it ran out "
+                        f"of memory ({error})."
+                    )
                     result = TaskResult(error=message, died=True)
                 yield key, result
             if not finished:
@@ -131,7 +147,12 @@ def submit(launcher: Launcher, function: str, *arguments: Any) -> Any:
     """Submit a call of ``"module:name"``, and return the future of its ``TaskResult``."""
     inline = isinstance(launcher, _Inline)
     # The unique id keeps Dask from returning the cached result of an identical earlier task.
-    caller = {"imports": modules(), "versions": _versions(), "id": uuid.uuid4().hex, "inline": inline}
+    caller = {
+        "imports": modules(),
+        "versions": _versions(),
+        "id": uuid.uuid4().hex,
+        "inline": inline,
+    }
     if not inline:
         arguments = tuple(map(pack, arguments))
     try:
@@ -139,13 +160,16 @@ def submit(launcher: Launcher, function: str, *arguments: Any) -> Any:
             return launcher.submit(perform, caller, function, *arguments)
     except Exception as error:
         advice = "Finished runs are kept. Repeat the command, if necessary with another launcher."
-        raise RunFailed(f"The launcher does not accept any more tasks ({error}). {advice}") from error
+        raise RunFailed(
+            f"The launcher does not accept any more tasks ({error}). {advice}"
+        ) from error
 
 
 def perform(caller: dict[str, Any], function: str, *arguments: Any) -> TaskResult:
     """Run a task in a worker, after checking its versions and importing the caller's plug-ins.
 
-    ``caller`` describes the process that submitted the task, and ``function`` has the form ``"module:name"``.
+    ``caller`` describes the process that submitted the task, and ``function`` has the
+    form ``"module:name"``.
     """
     try:
         # The variables that limit the number of threads must be set before JAX is imported.
@@ -157,8 +181,9 @@ def perform(caller: dict[str, Any], function: str, *arguments: Any) -> TaskResul
         versions = _versions()
         if versions != caller["versions"]:
             raise RunFailed(
-                f"The worker on {platform.node()} has the versions {versions}, but the process that submitted the task has "
-                f"{caller['versions']}. Install the same versions on all machines."
+                f"The worker on {platform.node()} has the versions {versions}, but the process "
+                f"that submitted the task has {caller['versions']}. Install the same versions "
+                "on all machines."
             )
         with contextlib.suppress(InvalidInput):  # A worker can do without the cache.
             enable_compilation_cache()
@@ -179,7 +204,7 @@ def _versions() -> dict[str, str]:
     return versions
 
 
-# -- launchers by name -------------------------------------------------------------------------------------------------
+# -- launchers by name -----------------------------------------------------------------------------
 
 
 @contextlib.contextmanager
@@ -262,7 +287,8 @@ class _LocalWorkers:
         """Run a task in an idle worker process, or start a new process if none is idle."""
         import loky
 
-        # A process's number selects its GPU. If its last task has an exception, the process has died.
+        # A process's number selects its GPU. If its last task has an exception, the
+        # process has died.
         busy_numbers = set()
         for worker, task in self._last_task.items():
             if not task.done():
@@ -270,7 +296,8 @@ class _LocalWorkers:
             elif not task.exception():
                 with contextlib.suppress(BrokenProcessPool):  # The worker died while it was idle.
                     return self._submit_to(worker, function, *arguments)
-        # By default loky restarts a worker that has grown by 300 MB, which would discard its compiled programs.
+        # By default loky restarts a worker that has grown by 300 MB, which would discard its
+        # compiled programs.
         environment = {"LOKY_MAX_MEMORY_LEAK_SIZE": str(sys.maxsize)}
         if sys.flags.ignore_environment:  # loky does not pass on -E.
             environment |= {"PYTHONPATH": "", "PYTHONHOME": ""}
@@ -298,7 +325,8 @@ class _LocalWorkers:
 
     def close(self) -> None:
         """Stop all workers and wait for them. Those that are still running a task are killed."""
-        # Busy workers come first, so that none of them survives a second Ctrl-C while an idle one exits.
+        # Busy workers come first, so that none of them survives a second Ctrl-C while
+        # an idle one exits.
         for worker, task in sorted(self._last_task.items(), key=lambda item: item[1].done()):
             worker.shutdown(kill_workers=not task.done())
 
@@ -326,7 +354,9 @@ def _dask(address: str) -> Iterator[Any]:
         client = distributed.Client(address, timeout=CONNECT_TIMEOUT_S, set_as_default=False)
     except (OSError, ValueError) as error:
         allowed = "the address of a running Dask scheduler"
-        raise InvalidInput("launcher", f"dask:{address}", allowed, f"Connecting failed: {error}") from error
+        raise InvalidInput(
+            "launcher", f"dask:{address}", allowed, f"Connecting failed: {error}"
+        ) from error
     with client:
         yield client
 
@@ -334,11 +364,14 @@ def _dask(address: str) -> Iterator[Any]:
 def _submitit(arguments: dict[str, Any], folder: Path) -> Any:
     """Return a submitit executor with the given options, whose files go into a new subfolder."""
     submitit = _installed("submitit", "The submitit launcher")
-    # submitit unpickles result files whose names can be guessed, so it must not use a directory that existed before.
+    # submitit unpickles result files whose names can be guessed, so it must not use a directory
+    # that existed before.
     job_folder = folder.absolute() / f"{_JOB_FOLDER_PREFIX}{uuid.uuid4().hex}"
     # -P keeps the working directory out of sys.path, even if SLURM does not export PYTHONSAFEPATH.
     python_command = f"{shlex.quote(sys.executable)} -P"
-    expects_slurm = "cluster" not in arguments and any(key.startswith("slurm_") for key in arguments)
+    expects_slurm = "cluster" not in arguments and any(
+        key.startswith("slurm_") for key in arguments
+    )
     try:
         launcher = submitit.AutoExecutor(
             str(job_folder), cluster=arguments.pop("cluster", None), slurm_python=python_command
@@ -351,14 +384,16 @@ def _submitit(arguments: dict[str, Any], folder: Path) -> Any:
         ) from None
     if expects_slurm and launcher.cluster != "slurm":
         warn(
-            "The launcher has SLURM options, but SLURM's commands were not found, so the jobs run on this machine. If that is "
-            "intended, add cluster=local to the launcher's options."
+            "The launcher has SLURM options, but SLURM's commands were not found, so the jobs run "
+            "on this machine. If that is intended, add cluster=local to the launcher's options."
         )
     return launcher
 
 
 def remove_job_files(folder: Path) -> None:
-    """Remove the randomly named subfolders that submitit launchers have created, and the folder if that empties it."""
+    """Remove the randomly named subfolders that submitit launchers have created, and the folder
+    if that empties it.
+    """
     if folder.is_symlink():
         return
     for job_folder in folder.glob(_JOB_FOLDER_PREFIX + "[0-9a-f]" * len(uuid.uuid4().hex)):

@@ -1,4 +1,6 @@
-"""The files that a run from a spec writes beside its results: its inputs at the start, and its figures at the end."""
+"""The files that a run from a spec writes beside its results: its inputs at the start, and its
+figures at the end.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +44,9 @@ def write_inputs(writer: RunWriter, experiment: Experiment, setups: Sequence[Set
     text = _resolved_toml(experiment, setups)
     writer.manifest.setdefault("steps", {setup.name: _step_size_origin(setup) for setup in setups})
     # The user's code may have imported and configured PyTorch since the manifest was created.
-    writer.update(spec_hash=hash_of(text), arithmetic=arithmetic_settings(), **manifest_events(setups))
+    writer.update(
+        spec_hash=hash_of(text), arithmetic=arithmetic_settings(), **manifest_events(setups)
+    )
     writer.write_spec(text)
     write_traces(writer, setups)
 
@@ -86,10 +90,14 @@ def write_figures(results: Comparison) -> list[Path]:
     run = RunFolder(results.folder)
     paths = []
     try:
-        paths.append(save_figure(overview_figure(results, run.name), folders.claim(run.path, "overview.png")))
+        paths.append(
+            save_figure(overview_figure(results, run.name), folders.claim(run.path, "overview.png"))
+        )
         if run.tuning:
             paths.append(
-                plot_tuning(run.tuning, folders.claim(run.path, "tuning.png"), run.manifest.get("titles"))
+                plot_tuning(
+                    run.tuning, folders.claim(run.path, "tuning.png"), run.manifest.get("titles")
+                )
             )
     except Conflict as error:  # The results are complete, so the run has not failed.
         warn(f"A figure was not saved. {error}")

@@ -1,6 +1,7 @@
 """Serialization of task arguments, including the user's own classes, for worker processes.
 
-Packed values travel only from a caller to the processes that it starts. They are never read from a run folder.
+Packed values travel only from a caller to the processes that it starts. They are never read
+from a run folder.
 """
 
 from __future__ import annotations
@@ -52,8 +53,9 @@ def pack(value: Any) -> Any:
     except (pickle.PicklingError, TypeError, AttributeError, ValueError, RuntimeError) as error:
         raise Conflict(
             "task argument",
-            f"An object of type {type(value).__name__} cannot be pickled for a worker process ({error}). "
-            "If it stores open files, locks or connections, create them inside the methods that use them instead.",
+            f"An object of type {type(value).__name__} cannot be pickled for a worker process "
+            f"({error}). If it stores open files, locks or connections, create them inside the "
+            "methods that use them instead.",
         ) from error
     homes = {name: home_of(name) for name in sorted(pickler.modules - {"__main__"})}
     return Packed(file.getvalue(), {name: home for name, home in homes.items() if home})

@@ -1,4 +1,6 @@
-"""The classes and functions that a spec can name with ``kind``, and the decorator that adds your own."""
+"""The classes and functions that a spec can name with ``kind``, and the decorator
+that adds your own.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,10 @@ REGISTRIES: dict[str, MutableMapping[str, Any]] = {
     "devices": DEVICES,
     "algorithm": ALGORITHMS,
 }
-"""For each table of a spec, the class or function of each ``kind``. Its arguments are the other keys of the table."""
+"""For each table of a spec, the class or function of each ``kind``.
+
+Its arguments are the other keys of the table.
+"""
 DEFAULT_KINDS = {
     "record": "uniform",
     "cluster": "uniform",
@@ -41,27 +46,31 @@ Thing = TypeVar("Thing", bound=Callable[..., Any])
 
 
 def register(category: str, name: str | None = None) -> Callable[[Thing], Thing]:
-    """Return a decorator that registers your class or function, so that TOML run configurations (specs) can select it by name.
+    """Return a decorator that registers your class or function, so that TOML run configurations
+    (specs) can select it by name.
 
-    In a spec, the arguments of your class or function become keys of the TOML table that selects it. To run such a spec from the
-    command line, name the module that contains the registration, as in ``--import my_module``.
+    In a spec, the arguments of your class or function become keys of the TOML table that selects
+    it. To run such a spec from the command line, name the module that contains the registration, as
+    in ``--import my_module``.
 
     Args:
         category: The kind of component, which determines what you must decorate:
 
             - For ``"algorithm"`` and ``"protocol"``, a frozen dataclass.
-            - For ``"topology"``, a function of the number of workers ``n`` that returns an undirected networkx graph.
+            - For ``"topology"``, a function of the number of workers ``n`` that returns an
+              undirected networkx graph.
             - For ``"problem"``, a function of ``n`` that returns a :class:`decentral.Problem`.
-            - For ``"optimizer"``, a function of ``learning_rate`` that returns an ``optax.GradientTransformation``.
-        name: The name under which a spec selects the component, as in ``kind = "NAME"``. The default is the name of the class or
-            function.
+            - For ``"optimizer"``, a function of ``learning_rate`` that returns
+              an ``optax.GradientTransformation``.
+        name: The name under which a spec selects the component, as in ``kind = "NAME"``. The
+            default is the name of the class or function.
 
     Returns:
         A decorator that returns the class or function unchanged.
 
     Raises:
-        InvalidInput: The category is unknown, a built-in component has the same name, or an algorithm or protocol is not a
-            dataclass.
+        InvalidInput: The category is unknown, a built-in component has the same name, or an
+            algorithm or protocol is not a dataclass.
 
     Example:
         A spec can now contain ``topology = { kind = "kite", n = 6, tail = 3 }``.
@@ -92,8 +101,8 @@ def register(category: str, name: str | None = None) -> Callable[[Thing], Thing]
         if category in ("algorithm", "protocol") and not has_fields:
             raise Conflict(
                 "register",
-                f"The {category} {kind!r} must be a frozen dataclass, because its fields identify a run. "
-                "Decorate it with @dataclasses.dataclass(frozen=True).",
+                f"The {category} {kind!r} must be a frozen dataclass, because its fields identify "
+                "a run. Decorate it with @dataclasses.dataclass(frozen=True).",
                 got=kind,
             )
         registry[kind] = component

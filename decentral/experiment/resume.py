@@ -1,8 +1,9 @@
 """Resuming an interrupted run from its checkpoints, and extending a finished run to a later stop.
 
-A result's ``place`` is its location in a run folder, if it has one, and its ``session`` holds the parts that exist only in
-memory. The manifest's list ``extended`` has one entry per extension, which describes the shorter run. ``starts_extension`` is
-true if a finished run gets a later stop now, and false if an interrupted run or extension is resumed.
+A result's ``place`` is its location in a run folder, if it has one, and its ``session`` holds the
+parts that exist only in memory. The manifest's list ``extended`` has one entry per extension, which
+describes the shorter run. ``starts_extension`` is true if a finished run gets a later stop now, and
+false if an interrupted run or extension is resumed.
 """
 
 from __future__ import annotations
@@ -46,7 +47,13 @@ from decentral.results.comparison import Comparison
 from decentral.results.provenance import provenance
 from decentral.results.result import Callback, Result, RunFolder
 from decentral.results.sweep import Sweep, is_sweep
-from decentral.results.writer import RunWriter, keeping_warnings, locked_for_job, mark_resumed, require_shared
+from decentral.results.writer import (
+    RunWriter,
+    keeping_warnings,
+    locked_for_job,
+    mark_resumed,
+    require_shared,
+)
 from decentral.simulation.api import run_setup
 from decentral.simulation.budgets import resolved_stop
 from decentral.simulation.driver import as_callbacks
@@ -72,34 +79,40 @@ def resume(
 ) -> Any:
     """Finish an interrupted run, or extend a finished run to a later stop.
 
-    The final models equal those of an uninterrupted run bit for bit. The simulated clock and all counters continue.
+    The final models equal those of an uninterrupted run bit for bit. The simulated clock and all
+    counters continue.
 
     When a finished run is extended:
 
-    * The metrics that were already recorded are kept, and new ones are recorded at the same interval.
+    * The metrics that were already recorded are kept, and new ones are recorded at
+      the same interval.
     * Hyperparameters are not tuned again, and learning rate schedules keep their original length.
-    * The simulation normally continues from the final state. If it cannot do so exactly, for example because that state was not
-      kept, it starts again from the beginning and issues a :class:`~decentral.errors.RestartWarning`. A result of
-      ``resume_from`` may have changed its hyperparameters, so it is never computed again, and the call fails instead.
+    * The simulation normally continues from the final state. If it cannot do so exactly, for
+      example because that state was not kept, it starts again from the beginning and issues a
+      :class:`~decentral.errors.RestartWarning`. A result of ``resume_from`` may have changed its
+      hyperparameters, so it is never computed again, and the call fails instead.
 
     Args:
-        run: A run folder, the return value of :func:`decentral.run`, or a result of :func:`decentral.simulate`. A folder is
-            updated in place, with all its algorithms.
-        stop: The new end of a finished run, counted from the beginning of the run. It is a number of simulated seconds, or a
-            stopping criterion of the same kind as the original one.
-        progress: Whether to show progress bars. By default, long runs show them in terminals and notebooks.
-        callback: A function, or a list of functions, that receives every new :class:`~decentral.Evaluation`.
-        log: The names of loggers that append to the logs in the run folder, such as ``"csv"``. The loggers of the original run
-            are not remembered, so name them again.
+        run: A run folder, the return value of :func:`decentral.run`, or a result of
+            :func:`decentral.simulate`. A folder is updated in place, with all its algorithms.
+        stop: The new end of a finished run, counted from the beginning of the run. It is a number
+            of simulated seconds, or a stopping criterion of the same kind as the original one.
+        progress: Whether to show progress bars. By default, long runs show them in
+            terminals and notebooks.
+        callback: A function, or a list of functions, that receives every
+            new :class:`~decentral.Evaluation`.
+        log: The names of loggers that append to the logs in the run folder, such as ``"csv"``. The
+            loggers of the original run are not remembered, so name them again.
         plot: Whether to draw the figures of a run folder.
         checkpoint_every_s: The wall time between checkpoints in a run folder, in seconds.
 
     Returns:
-        A :class:`~decentral.Result` if ``run`` is a ``Result``. Otherwise a :class:`~decentral.Comparison`, which has one result
-        per algorithm.
+        A :class:`~decentral.Result` if ``run`` is a ``Result``. Otherwise a
+        :class:`~decentral.Comparison`, which has one result per algorithm.
 
     Raises:
-        InvalidInput: The run cannot be continued, and nothing has been written. There are three possible causes:
+        InvalidInput: The run cannot be continued, and nothing has been written. There are three
+            possible causes:
 
             * The run has finished, and no later ``stop`` was given.
             * A checkpoint is damaged.
@@ -109,7 +122,9 @@ def resume(
     Example:
         >>> import decentral
         >>> quadratic = decentral.problem.quadratic(n=16, d=5)
-        >>> short = decentral.simulate(quadratic, decentral.topology.named("ring", n=16), decentral.Gossip(), stop=200.0)
+        >>> short = decentral.simulate(
+        ...     quadratic, decentral.topology.named("ring", n=16), decentral.Gossip(), stop=200.0
+        ... )
         >>> float(decentral.resume(short, stop=300.0).metrics["time_s"][0, -1])
         300.0
     """
@@ -121,15 +136,16 @@ def resume(
         if log:
             raise Conflict(
                 "log",
-                f"log={log} writes to the run folder, but this result has none. Pass a logger from decentral.loggers as "
-                "callback= instead.",
+                f"log={log} writes to the run folder, but this result has none. Pass a logger from "
+                "decentral.loggers as callback= instead.",
                 got=log,
             )
         return _extend_in_memory(run, stop, progress, callbacks)
     path = _folder_of(run)
     _require_resumable(path, stop)
     with interruptible() as set_resume_hint, locked_for_job(path):
-        _require_resumable(path, stop)  # Another process may have changed the run before it was locked.
+        # Another process may have changed the run before it was locked.
+        _require_resumable(path, stop)
         manifest = folders.read_manifest(path)
         writer = RunWriter(path, manifest)
         with (
@@ -145,7 +161,8 @@ def resume(
                 spec = _extend(writer, spec, stop)
 
             experiment = _as_executed(spec.experiment(), manifest)
-            # If tuning was interrupted, the setups and simulations can be built only after it has finished.
+            # If tuning was interrupted, the setups and simulations can be built only after
+            # it has finished.
             trials = None
             setups = []
             simulations = None
@@ -167,7 +184,9 @@ def resume(
                 writer.update()
                 loggers.claim_files(log, path)
                 if trials is not None:
-                    experiment = tuned(experiment, trials, partial_tuning or {}, writer, progress=progress)
+                    experiment = tuned(
+                        experiment, trials, partial_tuning or {}, writer, progress=progress
+                    )
                     setups = runnable_setups(experiment)
                 _update_inputs(writer, experiment, setups, just_tuned=trials is not None)
                 if simulations is None:
@@ -195,7 +214,8 @@ def _prepare_folder(writer: RunWriter, setups: Sequence[Setup], *, starts_extens
     if starts_extension:
         with files.blaming(writer.path, "DIR", "a folder that can be written", "{error}."):
             ranks.on_first(lambda: folders.prepare_extension(writer.path), "the extension of a run")
-        # The first manifest that mentions the extension must have everything that is needed to resume it.
+        # The first manifest that mentions the extension must have everything that is
+        # needed to resume it.
         writer.manifest |= manifest_events(setups)
 
 
@@ -228,21 +248,28 @@ def _extend_in_memory(
     if not setup.problems:
         raise Conflict(
             "run",
-            "A pickled result does not store its problem. Repeat the call of decentral.simulate with a later stop and "
-            "resume_from=result.",
+            "A pickled result does not store its problem. Repeat the call of decentral.simulate "
+            "with a later stop and resume_from=result.",
         )
     _require_later(stop, setup.given_stop)
     assert stop is not None
     # The stop may be a budget of data, which becomes a number of gradients. `setup.given` and
     # `setup.given_stop` are the algorithm and the stop as the user gave them.
-    protocol_stop = resolved_stop(stop, setup.problems, setup.given, setup.protocol, setup.environments[0])
+    protocol_stop = resolved_stop(
+        stop, setup.problems, setup.given, setup.protocol, setup.environments[0]
+    )
     setup = dataclasses.replace(setup, stop=protocol_stop, given_stop=stop, name=result.name)
     # The longer run must still fit into memory.
     setup = dataclasses.replace(setup, size=setup.checked_size())
-    may_restart = "earlier_segments" not in result.info  # Its beginning may have had other hyperparameters.
+    # Its beginning may have had other hyperparameters.
+    may_restart = "earlier_segments" not in result.info
     with precision(setup.problems[0].dtype == "float64"):
         return run_setup(
-            setup, progress=progress, callback=callbacks, resume_from=result, may_restart=may_restart
+            setup,
+            progress=progress,
+            callback=callbacks,
+            resume_from=result,
+            may_restart=may_restart,
         )
 
 
@@ -255,11 +282,15 @@ def _folder_of(run: Result | Comparison | str | os.PathLike) -> Path:
         raise InvalidInput(
             "run",
             run,
-            "the path of a run folder, the results of one run folder, or a result of decentral.simulate",
+            "the path of a run folder, the results of one run folder, or a result "
+            "of decentral.simulate",
         )
     require_shared(Path(folder))
     if is_sweep(Path(folder)):
-        message = f"{folder} holds a sweep, not a single run. To continue it, repeat the same decentral sweep command."
+        message = (
+            f"{folder} holds a sweep, not a single run. To continue it, repeat the same "
+            "decentral sweep command."
+        )
         raise Conflict("DIR", message, got=str(folder))
     return folders.require_run(folder)
 
@@ -276,12 +307,14 @@ def _require_resumable(path: Path, stop: AnyStop | None) -> None:
         raise conflict(f"{path} holds a live run, which cannot be resumed. Start it again.")
     if manifest.get("kind") == folders.SAVED:
         raise conflict(
-            f"{path} holds results of Python objects, so it has no spec to resume from. To finish it, repeat the call that "
-            "wrote it. To extend a result, call "
-            f"decentral.simulate with a later stop and resume_from=decentral.load({str(path)!r})[NAME]."
+            f"{path} holds results of Python objects, so it has no spec to resume from. To finish "
+            "it, repeat the call that wrote it. To extend a result, call decentral.simulate with a "
+            f"later stop and resume_from=decentral.load({str(path)!r})[NAME]."
         )
     if "kind" in manifest:  # The manifest of an ordinary run has no kind.
-        raise conflict(f"{path} holds a {manifest['kind']}, but this function resumes only simulated runs.")
+        raise conflict(
+            f"{path} holds a {manifest['kind']}, but this function resumes only simulated runs."
+        )
     if is_finished and stop is None:
         raise conflict(
             f"The run in {path} has already finished. To extend it, give a later stop with "
@@ -289,26 +322,29 @@ def _require_resumable(path: Path, stop: AnyStop | None) -> None:
         )
     if stop is not None and not is_finished:
         raise conflict(
-            f"The run in {path} cannot be extended because it has not finished."
-            f"{folders.before_extension_advice(path, manifest)} To finish it, run: decentral resume {quoted(path)}"
+            f"The run in {path} cannot be extended because it has not "
+            f"finished.{folders.before_extension_advice(path, manifest)} To finish it, run: "
+            f"decentral resume {quoted(path)}"
         )
     # The runs of a sweep are in SWEEP/runs/ID.
     if stop is not None and is_sweep(path.resolve().parent.parent):
         raise conflict(
-            f"The run in {path} cannot be extended because it belongs to a sweep, which identifies its runs by their specs. "
-            "Repeat the sweep with a later stop, or extend a copy of this folder."
+            f"The run in {path} cannot be extended because it belongs to a sweep, which identifies "
+            "its runs by their specs. Repeat the sweep with a later stop, or extend a "
+            "copy of this folder."
         )
     if not (path / "spec.toml").is_file() and not (path / "tuning.json").is_file():
         raise conflict(
-            f"The run in {path} was interrupted before it wrote spec.toml, so there is nothing to resume. Start it again "
-            "with 'decentral run SPEC --out DIR --overwrite'."
+            f"The run in {path} was interrupted before it wrote spec.toml, so there is nothing to "
+            "resume. Start it again with 'decentral run SPEC --out DIR --overwrite'."
         )
 
 
 def _unchanged_spec(writer: RunWriter) -> tuple[Spec, dict[str, Any] | None]:
     """Load a run's spec, after checking that its precision, inputs and code are unchanged.
 
-    The second result holds the contents of ``tuning.json`` if tuning was interrupted, and is None otherwise.
+    The second result holds the contents of ``tuning.json`` if tuning was interrupted, and
+    is None otherwise.
     """
     path = writer.path
     manifest = writer.manifest
@@ -322,7 +358,9 @@ def _unchanged_spec(writer: RunWriter) -> tuple[Spec, dict[str, Any] | None]:
             got=x64_now,
         )
     # While a run that has grown is tuned, the file is still that of the smaller run.
-    if (path / "spec.toml").is_file() and ("spec_hash" in manifest or not (path / "tuning.json").is_file()):
+    if (path / "spec.toml").is_file() and (
+        "spec_hash" in manifest or not (path / "tuning.json").is_file()
+    ):
         spec = _load_unedited_spec(path, manifest)
         tuning = None
     else:
@@ -334,7 +372,8 @@ def _unchanged_spec(writer: RunWriter) -> tuple[Spec, dict[str, Any] | None]:
     if fingerprints(spec).get("code_hash") != manifest.get("code_hash"):
         raise Conflict(
             "--import",
-            f"A module that the spec imports has been edited since the run started. {_RESTORE_ADVICE}",
+            "A module that the spec imports has been edited since the run "
+            f"started. {_RESTORE_ADVICE}",
         )
     return spec, tuning
 
@@ -344,11 +383,15 @@ def _load_unedited_spec(path: Path, manifest: Mapping[str, Any]) -> Spec:
     text_hash = hash_of(folders.read_spec(path).encode())
     with files.blaming(path / "manifest.json", "manifest", advice=folders.DAMAGED):
         latest_extension = (manifest.get("extended") or [{}])[-1]
-        # An extension can be killed after it has written the manifest and before it has written the spec.
-        has_old_stop = manifest.get("status") != "finished" and text_hash == latest_extension.get("spec_hash")
+        # An extension can be killed after it has written the manifest and before it has
+        # written the spec.
+        has_old_stop = manifest.get("status") != "finished" and text_hash == latest_extension.get(
+            "spec_hash"
+        )
     if not has_old_stop and text_hash != manifest.get("spec_hash"):
         raise Conflict(
-            "spec.toml", f"The spec in {path} has been edited since the run started. {_RESTORE_ADVICE}"
+            "spec.toml",
+            f"The spec in {path} has been edited since the run started. {_RESTORE_ADVICE}",
         )
     spec = load_spec(path / "spec.toml")
     if has_old_stop:
@@ -375,7 +418,8 @@ def _extend(writer: RunWriter, spec: Spec, stop: AnyStop) -> Spec:
     _require_later(stop, experiment.stop)
     tables = spec.as_dict()
     results = RunFolder(writer.path).results
-    # The longer run keeps the evaluation times of the shorter one, so the manifest must remember them.
+    # The longer run keeps the evaluation times of the shorter one, so the manifest
+    # must remember them.
     with files.blaming(writer.path / "summary.json", "summary", advice=folders.DAMAGED):
         shorter_runs = {
             name: {
@@ -386,15 +430,18 @@ def _extend(writer: RunWriter, spec: Spec, stop: AnyStop) -> Spec:
             for name in spec.algorithm_names()
         }
     for name in shorter_runs:
-        # Step sizes are in spec.toml if all seeds share them. Otherwise they are derived again, and the run restarts.
+        # Step sizes are in spec.toml if all seeds share them. Otherwise they are derived again, and
+        # the run restarts.
         seeds_share_step_sizes = isinstance(results[name].info.get("hyper_parameters"), dict)
         is_derived_from_events = experiment.by_name[name].constants == "realized"
         if is_derived_from_events and seeds_share_step_sizes:
             warn(
-                f"{name}: the extension keeps the step sizes in spec.toml, which follow from the events of the shorter run. "
-                "A new run with the later stop would derive its own."
+                f"{name}: the extension keeps the step sizes in spec.toml, which follow from the "
+                "events of the shorter run. A new run with the later stop would derive its own."
             )
-    stop_kind = next(stop_kind for stop_kind, stop_class in STOPS.items() if isinstance(stop, stop_class))
+    stop_kind = next(
+        stop_kind for stop_kind, stop_class in STOPS.items() if isinstance(stop, stop_class)
+    )
     new_stop = {"kind": stop_kind, **dataclasses.asdict(stop)}
     longer_spec = validate(tables | {"stop": new_stop}, str(writer.path))
     extension = {
@@ -411,7 +458,9 @@ def _extend(writer: RunWriter, spec: Spec, stop: AnyStop) -> Spec:
 
 
 def _as_executed(experiment: Experiment, manifest: Mapping[str, Any]) -> Experiment:
-    """Keep the sequential executor for a run that has used several ranks, even if one process would batch it."""
+    """Keep the sequential executor for a run that has used several ranks, even if one
+    process would batch it.
+    """
     starts = [manifest, *manifest.get("resumed", [])]
     if any(isinstance(start, dict) and "ranks" in start for start in starts):
         return dataclasses.replace(experiment, executor="sequential")
@@ -442,18 +491,22 @@ def _setups(writer: RunWriter, experiment: Experiment, *, starts_extension: bool
     if hashes != manifest.get("trace_hash"):
         raise Conflict(
             "trace_hash",
-            "The run cannot be resumed, because the installed packages now generate other events than when the run was "
-            f"started. Start a new run, or reinstall the original versions: {manifest.get('versions')}.",
+            "The run cannot be resumed, because the installed packages now generate other events "
+            "than when the run was started. Start a new run, or reinstall the original "
+            f"versions: {manifest.get('versions')}.",
             got=hashes,
         )
     return setups
 
 
-def _restored(writer: RunWriter, setups: Sequence[Setup], *, starts_extension: bool) -> Iterator[Simulation]:
+def _restored(
+    writer: RunWriter, setups: Sequence[Setup], *, starts_extension: bool
+) -> Iterator[Simulation]:
     """Restore the simulations on demand, from checkpoints or from a shorter run's final states.
 
-    The files are checked and the first simulation is restored immediately, so that a damaged run is rejected
-    before its folder is changed. A simulation with neither kind of file starts from the beginning.
+    The files are checked and the first simulation is restored immediately, so that a damaged run is
+    rejected before its folder is changed. A simulation with neither kind of file starts
+    from the beginning.
     """
     path = writer.path
     checkpoints = Checkpoints.of_run(path, writer.manifest)
@@ -472,7 +525,9 @@ def _restored(writer: RunWriter, setups: Sequence[Setup], *, starts_extension: b
         if writer.manifest.get("extended"):
             file = path / f"final_{setup.name}.npz"
             continue_from(simulation, read_checkpoint(file) if file.is_file() else None)
-            earlier_wall_s: Mapping[str, float] = writer.manifest.get("wall_s", {}).get(setup.name, {})
+            earlier_wall_s: Mapping[str, float] = writer.manifest.get("wall_s", {}).get(
+                setup.name, {}
+            )
             simulation.wall_s = {
                 stage: seconds + earlier_wall_s.get(stage, 0.0)
                 for stage, seconds in simulation.wall_s.items()

@@ -49,7 +49,8 @@ METRICS_EVERY_S = 2.0
 
 
 class EventSource(Protocol):
-    """The interface of an object that measures a run's events on real processes, instead of simulating them.
+    """The interface of an object that measures a run's events on real processes, instead of
+    simulating them.
 
     ``decentral.live.Processes`` implements it.
     """
@@ -73,7 +74,8 @@ class EventSource(Protocol):
 class Destination:
     """The run folder and what is written to it. The fields are arguments of :func:`run`.
 
-    ``trusts_code`` says whether a call may continue an earlier one although part of its code cannot be traced.
+    ``trusts_code`` says whether a call may continue an earlier one although part of its code
+    cannot be traced.
     """
 
     out: str | Path | None
@@ -102,42 +104,50 @@ def run(
     checkpoint_every_s: float = CHECKPOINT_EVERY_S,
     **overrides: Any,
 ) -> Comparison:
-    """Run every algorithm of an experiment and write the results to a run folder, as the command ``decentral run`` does.
+    """Run every algorithm of an experiment and write the results to a run folder, as the command
+    ``decentral run`` does.
 
-    The experiment is described by a spec with a problem, a topology and the algorithms. All algorithms use the same random
-    streams, so their results can be compared seed by seed.
+    The experiment is described by a spec with a problem, a topology and the algorithms. All
+    algorithms use the same random streams, so their results can be compared seed by seed.
 
     Args:
-        spec: The path of a TOML file, the name of a packaged experiment, or a mapping with the contents of such a file. A
-            ``Spec`` object is also accepted, but cannot be combined with ``seeds``, ``smoke`` or ``**overrides``.
-        out: The run folder. The default is ``runs/NAME-001``, or the next unused number. If the same call has written
-            to this folder before, its finished trials and algorithms are reused, and the rest continues from its checkpoints.
-            The call may add algorithms, and values to the lists of its search.
+        spec: The path of a TOML file, the name of a packaged experiment, or a mapping with the
+            contents of such a file. A ``Spec`` object is also accepted, but cannot be combined with
+            ``seeds``, ``smoke`` or ``**overrides``.
+        out: The run folder. The default is ``runs/NAME-001``, or the next unused number. If the
+            same call has written to this folder before, its finished trials and algorithms are
+            reused, and the rest continues from its checkpoints. The call may add algorithms, and
+            values to the lists of its search.
         overwrite: Whether to replace an existing run folder.
         seeds: The number of seeds, which overrides the one in the spec.
-        smoke: Whether to run the small test version of the experiment, which the spec's ``[smoke]`` table defines.
-            ``**overrides`` takes precedence over that table.
-        live: Pass ``decentral.live.Processes()`` to run the workers as real processes instead of simulating them, as the
-            command ``decentral live`` does.
-        progress: Whether to show progress bars. By default, long runs show them in terminals and notebooks.
+        smoke: Whether to run the small test version of the experiment, which the spec's ``[smoke]``
+            table defines. ``**overrides`` takes precedence over that table.
+        live: Pass ``decentral.live.Processes()`` to run the workers as real processes instead of
+            simulating them, as the command ``decentral live`` does.
+        progress: Whether to show progress bars. By default, long runs show them in
+            terminals and notebooks.
         command_line: The command to record in the run folder's ``manifest.json``.
-        callback: A function, or a list of functions, that receives an :class:`~decentral.Evaluation` whenever metrics are
-            recorded. :mod:`decentral.loggers` has callbacks for CSV, TensorBoard and Weights & Biases.
+        callback: A function, or a list of functions, that receives an
+            :class:`~decentral.Evaluation` whenever metrics are recorded. :mod:`decentral.loggers`
+            has callbacks for CSV, TensorBoard and Weights & Biases.
         log: Loggers that write to the run folder: ``"csv"``, ``"tensorboard"`` or ``"wandb"``. See
             :func:`decentral.loggers.from_name`.
         plot: Whether to draw ``overview.png``, and ``tuning.png`` if the run was tuned.
         checkpoint_every_s: The wall time between checkpoints, in seconds.
-        **overrides: New values for keys of the spec. A mapping such as ``topology={"n": 64}`` is merged into the spec's table.
-            Dotted keys are passed as ``**{"algorithm.a2cid2.eta": 0.1}``.
+        **overrides: New values for keys of the spec. A mapping such as ``topology={"n": 64}`` is
+            merged into the spec's table. Dotted keys are passed
+            as ``**{"algorithm.a2cid2.eta": 0.1}``.
 
     Returns:
-        A :class:`~decentral.Comparison` with one result per algorithm. Its attribute ``folder`` is the run folder, which
-        :func:`decentral.load` can read later.
+        A :class:`~decentral.Comparison` with one result per algorithm. Its attribute ``folder`` is
+        the run folder, which :func:`decentral.load` can read later.
 
     Raises:
-        InvalidInput: The spec or the folder is invalid. Most faults are found before anything is written. If the run folder has
-            been created already, the run is marked as failed in its ``manifest.json``.
-        RunFailed: The run could not finish. The metrics that were recorded before the failure are in the folder.
+        InvalidInput: The spec or the folder is invalid. Most faults are found before anything is
+            written. If the run folder has been created already, the run is marked as failed in
+            its ``manifest.json``.
+        RunFailed: The run could not finish. The metrics that were recorded before the failure
+            are in the folder.
 
     Example:
         >>> import decentral
@@ -151,8 +161,8 @@ def run(
         if overrides or smoke or seeds is not None:
             raise Conflict(
                 "spec",
-                "A validated Spec object cannot be combined with seeds=, smoke= or overrides. Pass the spec as a file, a "
-                "name or a mapping instead.",
+                "A validated Spec object cannot be combined with seeds=, smoke= or overrides. Pass "
+                "the spec as a file, a name or a mapping instead.",
             )
     else:
         where = "spec" if isinstance(spec, Mapping) else str(spec)
@@ -203,7 +213,8 @@ def run_experiment(
         if earlier is not None and "measured_s" in earlier:
             experiment = experiment.with_measurement(earlier["measured_s"])
 
-        # Nothing is written until the input is known to be valid, as far as that can be known before tuning.
+        # Nothing is written until the input is known to be valid, as far as that can be
+        # known before tuning.
         trials = None
         setups = []
         simulations = None
@@ -226,7 +237,9 @@ def run_experiment(
         elif destination is not None and earlier is not None:
             if earlier["status"] == "finished":
                 return load(str(destination.out))
-            manifest |= {key: earlier[key] for key in earlier.keys() - {"warnings", "warning_kinds", "log"}}
+            manifest |= {
+                key: earlier[key] for key in earlier.keys() - {"warnings", "warning_kinds", "log"}
+            }
             warn_of_inexact_resumption(earlier)
             mark_resumed(manifest)
         if trials is None and live is None:
@@ -236,7 +249,10 @@ def run_experiment(
         if destination is not None:
             writer = stack.enter_context(
                 RunWriter.create(
-                    destination.out, manifest, overwrite=destination.overwrite, exists=earlier is not None
+                    destination.out,
+                    manifest,
+                    overwrite=destination.overwrite,
+                    exists=earlier is not None,
                 )
             )
             stack.enter_context(explaining_failures(writer))
@@ -263,14 +279,18 @@ def run_experiment(
             if earlier is not None:
                 simulations = map(partial(_restored, writer), simulations)
         checkpoint_every_s = None if destination is None else destination.checkpoint_every_s
-        results = execute(writer, simulations, checkpoint_every_s, progress=progress, callbacks=callbacks)
+        results = execute(
+            writer, simulations, checkpoint_every_s, progress=progress, callbacks=callbacks
+        )
     if writer is None or destination is None:
         return Comparison([titled(result, manifest) for result in results])
     return stored(results, writer.path, plot=destination.plot)
 
 
 def _earlier_manifest(destination: Destination) -> dict[str, Any] | None:
-    """Return the manifest of a call that this one may repeat, or else None after checking that the folder is free."""
+    """Return the manifest of a call that this one may repeat, or else None after checking that
+    the folder is free.
+    """
     out = destination.out
     if out is not None and not destination.overwrite and Path(out, "manifest.json").is_file():
         with contextlib.suppress(InvalidInput):
@@ -282,26 +302,34 @@ def _earlier_manifest(destination: Destination) -> dict[str, Any] | None:
 
 
 def _require_reusable(
-    experiment: Experiment, destination: Destination, manifest: Mapping[str, Any], earlier: Mapping[str, Any]
+    experiment: Experiment,
+    destination: Destination,
+    manifest: Mapping[str, Any],
+    earlier: Mapping[str, Any],
 ) -> None:
     advice = "Choose another folder, or add --overwrite (overwrite=True in Python)."
     is_same = manifest.get("call_hash") == earlier["call_hash"]
     if "live" in manifest or not (is_same or has_grown(experiment, manifest, earlier)):
         message = (
-            f"The folder {destination.out} holds a run with other inputs, code or package versions. {advice}"
+            f"The folder {destination.out} holds a run with other inputs, code or package "
+            f"versions. {advice}"
         )
         raise Conflict("--out", message, str(destination.out))
     reason = experiment.problem_at(0)[0].untraceable_reason
     if reason and not destination.trusts_code:
         message = (
-            f"The folder {destination.out} holds an earlier call, but an edit of the problem would go unnoticed, because "
-            f"{reason}. If you have changed nothing, pass resume=True. Otherwise choose another folder, or pass overwrite=True."
+            f"The folder {destination.out} holds an earlier call, but an edit of the problem would "
+            f"go unnoticed, because {reason}. If you have changed nothing, pass resume=True. "
+            "Otherwise choose another folder, or pass overwrite=True."
         )
         raise Conflict("resume", message)
 
 
 def _remove_outdated(path: Path) -> None:
-    """Remove the files that describe a run as a whole. Its trials, metrics and final states remain."""
+    """Remove the files that describe a run as a whole.
+
+    Its trials, metrics and final states remain.
+    """
     for pattern in ("checkpoint/*", "overview.png", "tuning.png", "report.html"):
         folders.remove(path, pattern)
 
@@ -335,7 +363,8 @@ def runnable_setups(experiment: Experiment, live: EventSource | None = None) -> 
     """Return the setup of each algorithm, with its events unless the run is live."""
     if live is None:
         return with_events(checked_setups(experiment, may_stream=experiment.devices is None))
-    # Without a cluster the times are those of the real machines, so it is not known which settings matter.
+    # Without a cluster the times are those of the real machines, so it is not known which
+    # settings matter.
     setups = checked_setups(experiment, check_unused=experiment.cluster is not None)
     live.check(setups)
     return setups
@@ -363,12 +392,19 @@ def explaining_failures(writer: RunWriter) -> Iterator[None]:
     try:
         yield
     except (OSError, MemoryError, jax.errors.JaxRuntimeError) as error:
-        advice = how_to_continue(writer, "To continue once the cause, such as a full disk, is fixed")
+        advice = how_to_continue(
+            writer, "To continue once the cause, such as a full disk, is fixed"
+        )
         raise RunFailed(f"{type(error).__name__}: {error}\n{advice}") from error
     except Diverged as error:
         writer.manifest["diverged"] = True
-        where = f"The metrics recorded so far are in {writer.path / 'metrics.npz'}. Resuming this run would fail in the same way."
-        error.args = (f"{error}\n{where}{folders.before_extension_advice(writer.path, writer.manifest)}",)
+        where = (
+            f"The metrics recorded so far are in {writer.path / 'metrics.npz'}. Resuming this run "
+            "would fail in the same way."
+        )
+        error.args = (
+            f"{error}\n{where}{folders.before_extension_advice(writer.path, writer.manifest)}",
+        )
         raise
 
 
@@ -382,7 +418,9 @@ def execute(
 ) -> list[Result]:
     """Run the simulations in turn, and write their results if there is a run folder."""
     if writer is None:
-        return run_all(simulations, partial(run_interruptibly, progress=progress, callback=callbacks))
+        return run_all(
+            simulations, partial(run_interruptibly, progress=progress, callback=callbacks)
+        )
     checkpoints = None
     if checkpoint_every_s is not None:
         checkpoints = Checkpoints.of_run(writer.path, writer.manifest, checkpoint_every_s)
@@ -393,7 +431,9 @@ def execute(
 
 
 def _store(writer: RunWriter, result: Result) -> Result:
-    """Write a result, and release its checkpoint, because a stored run is extended from its folder."""
+    """Write a result, and release its checkpoint, because a stored run is extended
+    from its folder.
+    """
     assert result.session is not None
     writer.write_result(result, result.session.setup.record.final)
     dict(result.info)  # Its deferred entries are then computed only once.
@@ -408,7 +448,9 @@ def _run_one(
     callbacks: Sequence[Callback],
     simulation: Simulation,
 ) -> Result:
-    """Run one simulation with checkpoints, and keep its stored metrics up to date, also if it fails."""
+    """Run one simulation with checkpoints, and keep its stored metrics up to date,
+    also if it fails.
+    """
     outcome = RunOutcome(simulation)  # This view reads the metrics that have been recorded so far.
     written_evaluations = 0
     next_write_s = 0.0
@@ -431,7 +473,9 @@ def _run_one(
 
     try:
         if checkpoints is None:
-            return run_to_end(simulation, progress=progress, callback=callbacks, after_step=after_step)
+            return run_to_end(
+                simulation, progress=progress, callback=callbacks, after_step=after_step
+            )
         return run_with_checkpoints(
             simulation,
             checkpoints,
@@ -451,7 +495,8 @@ def _run_one(
 def stored(results: Sequence[Result], path: Path, *, plot: bool) -> Comparison:
     """Attach the results to their run folder, and draw its figures if ``plot`` is set."""
     folder = RunFolder(path)
-    folder.require_current()  # This reads the manifest, so that later changes to the folder are noticed.
+    # This reads the manifest, so that later changes to the folder are noticed.
+    folder.require_current()
     placed = [dataclasses.replace(result, place=Place(folder, result.name)) for result in results]
     comparison = Comparison([titled(result, folder.manifest) for result in placed], path)
     if plot and ranks.is_first():

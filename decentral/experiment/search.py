@@ -1,4 +1,5 @@
-"""Bayesian optimization over a hyperparameter grid, for tuning with fewer trials than the grid has points.
+"""Bayesian optimization over a hyperparameter grid, for tuning with fewer trials than the
+grid has points.
 
 The search is deterministic, and does not depend on the scale or the offset of the results.
 """
@@ -21,7 +22,9 @@ INITIAL_TRIALS = 2 * BATCH_SIZE
 With fewer, the search often stays near a poor local optimum.
 """
 _LENGTH_SCALE = 0.35
-"""The length scale of the Gaussian process, as a fraction of the number of values of a hyperparameter."""
+"""The length scale of the Gaussian process, as a fraction of the number of values of
+a hyperparameter.
+"""
 _NOISE_VARIANCE = 0.03
 """The noise variance of the Gaussian process, relative to the variance of all results."""
 
@@ -34,14 +37,20 @@ def initial_points(shape: Sequence[int], start: Index, count: int) -> list[Index
 
 
 def next_batch(
-    shape: Sequence[int], tried: Sequence[Index], losses: Sequence[float], count: int, *, is_last: bool
+    shape: Sequence[int],
+    tried: Sequence[Index],
+    losses: Sequence[float],
+    count: int,
+    *,
+    is_last: bool,
 ) -> list[Index]:
     """Return the untried points with the smallest lower confidence bound of the loss.
 
-    Each choice lowers the uncertainty around it before the next (GP-BUCB: Desautels, Krause and Burdick,
-    JMLR 2014). The last batch explores less. A failed trial has an infinite loss.
+    Each choice lowers the uncertainty around it before the next (GP-BUCB: Desautels, Krause and
+    Burdick, JMLR 2014). The last batch explores less. A failed trial has an infinite loss.
 
-    ``shape`` has the number of values of each hyperparameter, and a point is a tuple of indices into them.
+    ``shape`` has the number of values of each hyperparameter, and a point is a tuple of
+    indices into them.
     """
     grid = np.indices(shape).reshape(len(shape), -1).T  # The shape is (points, hyperparameters).
     visited_rows = [int(np.ravel_multi_index(index, shape)) for index in tried]
@@ -54,10 +63,12 @@ def next_batch(
     mean = None
     for _ in range(min(count, len(grid) - len(visited_rows))):
         # Compute the posterior of a Gaussian process with unit prior variance at every point.
-        covariance = _covariance(coordinates[visited_rows], coordinates)  # The shape is (visited, points).
+        # The shape is (visited, points).
+        covariance = _covariance(coordinates[visited_rows], coordinates)
         noisy_gram = covariance[:, visited_rows] + _NOISE_VARIANCE * np.eye(len(visited_rows))
         weights = np.linalg.solve(noisy_gram, covariance)
-        if mean is None:  # The points of this batch have no results yet, so they change only the variance.
+        if mean is None:
+            # The points of this batch have no results yet, so they change only the variance.
             mean = scores @ weights
         variance = np.maximum(1 - (covariance * weights).sum(0), 0)
         lower_bound = mean - exploration * np.sqrt(variance)

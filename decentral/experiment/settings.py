@@ -1,4 +1,6 @@
-"""The settings of a method by dotted key, such as ``optimizer.learning_rate``, which tuning reads and replaces."""
+"""The settings of a method by dotted key, such as ``optimizer.learning_rate``, which tuning
+reads and replaces.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,9 @@ from decentral.simulation.tables import as_protocol
 
 
 def has_setting(method: Method, key: str) -> bool:
-    """Return whether a dotted key starts with an argument of the algorithm, or names one of the protocol."""
+    """Return whether a dotted key starts with an argument of the algorithm, or names one
+    of the protocol.
+    """
     first, _, rest = key.partition(".")
     if first == "protocol":
         return not rest or rest in _settings(method.protocol)
@@ -38,7 +42,9 @@ def with_settings(method: Method, values: Mapping[str, Any]) -> Method:
     where = f"tune.{method.name}"
     protocol = as_protocol(values.get("protocol", method.protocol))
     protocol = _replaced(protocol, _below("protocol", values), f"{where}.protocol")
-    algorithm_values = {key: value for key, value in values.items() if key.partition(".")[0] != "protocol"}
+    algorithm_values = {
+        key: value for key, value in values.items() if key.partition(".")[0] != "protocol"
+    }
     return dataclasses.replace(
         method,
         algorithm=_replaced(method.algorithm, algorithm_values, where),
@@ -49,7 +55,9 @@ def with_settings(method: Method, values: Mapping[str, Any]) -> Method:
 
 
 def _settings(component: Any) -> Mapping[str, Any]:
-    """Return the arguments of an algorithm, a protocol, a compressor, an optimizer or a schedule."""
+    """Return the arguments of an algorithm, a protocol, a compressor, an
+    optimizer or a schedule.
+    """
     if isinstance(component, Optimizer | LearningRateSchedule):
         return {"kind": component.kind, **component.arguments}
     if dataclasses.is_dataclass(component):
@@ -64,7 +72,9 @@ def _settings(component: Any) -> Mapping[str, Any]:
 def _below(name: str, values: Mapping[str, Any]) -> dict[str, Any]:
     """Return the entries whose dotted keys start with ``name``, without that part."""
     prefix = f"{name}."
-    return {key.removeprefix(prefix): value for key, value in values.items() if key.startswith(prefix)}
+    return {
+        key.removeprefix(prefix): value for key, value in values.items() if key.startswith(prefix)
+    }
 
 
 def _replaced(component: Any, values: Mapping[str, Any], where: str) -> Any:
@@ -84,10 +94,13 @@ def _replaced(component: Any, values: Mapping[str, Any], where: str) -> Any:
     for name in top_level_names:
         if not settings:
             raise Conflict(
-                f"{where}.{name}", f"{where} is {component!r}, which has no settings. Tune it as a whole."
+                f"{where}.{name}",
+                f"{where} is {component!r}, which has no settings. Tune it as a whole.",
             )
         if name not in settings and not accepts_new_keys:
-            message = f"{type(component).__name__} has no argument {name}. {suggest(name, settings)}"
+            message = (
+                f"{type(component).__name__} has no argument {name}. {suggest(name, settings)}"
+            )
             raise Conflict(f"{where}.{name}", message)
         # The key "a" replaces a setting as a whole, and keys such as "a.b" then change its parts.
         child = as_tuples(values[name]) if name in values else settings.get(name)
@@ -102,7 +115,8 @@ def _tunable_optimizer(value: Any, where: str) -> Optimizer:
     if isinstance(optimizer.kind, optax.GradientTransformation):
         raise Conflict(
             where,
-            "An optax transformation such as optax.adamw(1e-3) does not reveal its arguments, so they cannot be tuned. Pass "
-            "optax.adamw without calling it, or a dictionary such as {'kind': 'adamw', 'weight_decay': 0.1}.",
+            "An optax transformation such as optax.adamw(1e-3) does not reveal its arguments, so "
+            "they cannot be tuned. Pass optax.adamw without calling it, or a dictionary such as "
+            "{'kind': 'adamw', 'weight_decay': 0.1}.",
         )
     return optimizer

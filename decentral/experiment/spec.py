@@ -1,7 +1,9 @@
-"""Loading and validation of specs, the TOML files that describe a run. All problems are reported in one message.
+"""Loading and validation of specs, the TOML files that describe a run.
 
-``attempt(function, errors)`` calls a function, and appends its error messages to a list instead of raising.
-``dict.fromkeys(errors)`` drops repeated messages.
+All problems are reported in one message.
+
+``attempt(function, errors)`` calls a function, and appends its error messages to a list instead of
+raising. ``dict.fromkeys(errors)`` drops repeated messages.
 """
 
 from __future__ import annotations
@@ -61,8 +63,9 @@ OPTIONAL = ("protocol", "cluster", "tune", "devices")
 class Spec:
     """The validated configuration of a run (a spec), as read from a TOML file.
 
-    Each TOML table is stored as a frozen dataclass. The field ``kind`` of this dataclass selects a class or function, such as
-    ``"ring"`` for the topology. The other fields are the arguments of that class or function.
+    Each TOML table is stored as a frozen dataclass. The field ``kind`` of this dataclass selects a
+    class or function, such as ``"ring"`` for the topology. The other fields are the arguments of
+    that class or function.
 
     Attributes:
         name: The name of the run, which is used in the default name of its output folder.
@@ -70,17 +73,19 @@ class Spec:
         problem: The table of the optimization problem.
         stop: The table of the stopping criterion.
         algorithm: One table per algorithm. Each may have its own protocol.
-        protocol: The table of the protocol for the algorithms that do not have their own. If it has no ``kind``, it is a
-            dictionary of changes to each algorithm's default protocol.
+        protocol: The table of the protocol for the algorithms that do not have their own. If it has
+            no ``kind``, it is a dictionary of changes to each algorithm's default protocol.
         record: The table of the logging options.
         cluster: The table of the cluster, or None if the spec does not describe the hardware.
-        tune: The table of the tuning settings, or None if nothing is tuned. A tuned hyperparameter needs no value in the
-            algorithm's own table.
-        devices: The table that distributes the simulation over JAX devices, or None to use one device.
+        tune: The table of the tuning settings, or None if nothing is tuned. A tuned hyperparameter
+            needs no value in the algorithm's own table.
+        devices: The table that distributes the simulation over JAX devices, or None
+            to use one device.
         seed: The first seed.
         seeds: The number of seeds.
-        executor: The way in which the simulated events are executed. It is ``"auto"``, ``"batched"`` or ``"sequential"``, as in
-            :func:`decentral.simulate`. None means ``"auto"``.
+        executor: The way in which the simulated events are executed. It is ``"auto"``,
+            ``"batched"`` or ``"sequential"``, as in :func:`decentral.simulate`. None
+            means ``"auto"``.
     """
 
     name: str
@@ -121,14 +126,18 @@ class Spec:
         modules = needed(tables)
         return {"import": modules} | tables if modules else tables
 
-    # -- from tables to objects ----------------------------------------------------------------------------------------
+    # -- from tables to objects --------------------------------------------------------------------
 
     def experiment(self, cache: Cache | None = None) -> Experiment:
-        """Build the objects that the tables describe. Specs with the same ``cache`` share their graphs and problems."""
+        """Build the objects that the tables describe.
+
+        Specs with the same ``cache`` share their graphs and problems.
+        """
         cache = cache or Cache()
 
         def shared_table(category: str, table: Any) -> dict[str, Any]:
-            # The cache recognizes a table by its identity, so equal tables must become one object. The order of sites matters.
+            # The cache recognizes a table by its identity, so equal tables must become one object.
+            # The order of sites matters.
             arguments = arguments_of(category, table)
             key = category, json.dumps(arguments, sort_keys=category != "cluster", default=str)
             return cache.get(key, lambda: arguments)[0]
@@ -191,7 +200,8 @@ class Spec:
     def protocols(self) -> dict[str, Protocol]:
         """Return each algorithm's protocol: its own, the spec's, or else its default."""
         return {
-            name: self.protocol_of(name, self.topology.n, self._cluster) for name in self.algorithm_names()
+            name: self.protocol_of(name, self.topology.n, self._cluster)
+            for name in self.algorithm_names()
         }
 
     def topology_of(self, seed: int) -> Topology | DirectedTopology:
@@ -200,7 +210,9 @@ class Spec:
         return as_topology(arguments_of("topology", self.topology), seed, cluster=cluster)
 
     def problem_of(self, seed: int, workers: int | None = None) -> Problem:
-        """Build the optimization problem for one seed, by default for the workers of the topology."""
+        """Build the optimization problem for one seed, by default for the workers
+        of the topology.
+        """
         return build_object("problem", self.problem, seed, workers or self.topology.n)
 
     def protocol_of(self, name: str, workers: int, cluster: Cluster | None) -> Protocol:
@@ -210,7 +222,9 @@ class Spec:
         return protocol_for(self.algorithms[name], workers, cluster, *choices)
 
     def _given_protocol(self, table: Any) -> Any:
-        """Return the protocol of a validated table, or the table itself if it only changes settings."""
+        """Return the protocol of a validated table, or the table itself if it only
+        changes settings.
+        """
         return table if isinstance(table, Mapping) else build_object("protocol", table)
 
 
@@ -232,13 +246,13 @@ def load_spec(
 def validate(tables: Mapping[str, Any], where: str = "spec", *, is_partial: bool = False) -> Spec:
     """Check a spec's tables without loading data, and raise all their errors together.
 
-    ``where`` names the spec in errors. A partial spec serves only for cost estimates, and needs no problem,
-    stop or topology.
+    ``where`` names the spec in errors. A partial spec serves only for cost estimates, and needs no
+    problem, stop or topology.
     """
     if "pes" in tables:
         message = (
-            "A spec with a [pes] table describes meta-training of a learned optimizer, not a simulation. "
-            "Run it with 'decentral meta-train SPEC'."
+            "A spec with a [pes] table describes meta-training of a learned optimizer, not a "
+            "simulation. Run it with 'decentral meta-train SPEC'."
         )
         raise InvalidInputs(where, [str(Conflict("pes", message))])
     errors: list[str] = []
@@ -257,11 +271,14 @@ def validate(tables: Mapping[str, Any], where: str = "spec", *, is_partial: bool
     ]
     attempt(lambda: check_name("name", tables.get("name")), errors)
     seed, seeds = _read_seeds(tables, errors)
-    # Omitted optional tables become None. The algorithms are a list of tables, and are read separately.
+    # Omitted optional tables become None. The algorithms are a list of tables, and are
+    # read separately.
     validated: dict[str, Any] = dict.fromkeys(_omitted_tables(tables, is_partial))
     for category in REGISTRIES:
         if category != "algorithm" and category not in validated:
-            validated[category] = read_table(category, tables.get(category, {}), category, errors, seed)
+            validated[category] = read_table(
+                category, tables.get(category, {}), category, errors, seed
+            )
     if validated["topology"] is not None or not is_network(tables.get("topology")):
         with collected_warnings():
             _check_cluster(tables.get("cluster"), validated, errors)
@@ -302,7 +319,10 @@ def _read_seeds(tables: Mapping[str, Any], problems: list[str]) -> tuple[int, in
     seed = attempt(lambda: check_integer("seed", tables.get("seed", 0), 0), problems)
     seeds = attempt(lambda: check_integer("seeds", tables.get("seeds", 1)), problems)
     if seed is not None and seeds is not None and seed + seeds > 2**31:
-        message = f"The last seed would be {seed + seeds - 1}, but seeds cannot exceed 2**31 - 1. Reduce seed or seeds."
+        message = (
+            f"The last seed would be {seed + seeds - 1}, but seeds cannot exceed 2**31 - 1. "
+            "Reduce seed or seeds."
+        )
         problems.append(str(Conflict("seeds", message, got=seeds)))
     return seed or 0, seeds or 1
 
@@ -326,7 +346,9 @@ def _check_cluster(source: Any, validated: Mapping[str, Any], problems: list[str
         reported_keys = {problem.partition(":")[0] for problem in problems}
         further: list[str] = []
         attempt(lambda: read_cluster(source), further)
-        problems += [problem for problem in further if problem.partition(":")[0] not in reported_keys]
+        problems += [
+            problem for problem in further if problem.partition(":")[0] not in reported_keys
+        ]
 
 
 def _conflicts(spec: Spec) -> list[str]:
@@ -338,22 +360,23 @@ def _conflicts(spec: Spec) -> list[str]:
         for name, algorithm in spec.algorithms.items()
         if algorithm.feedback is not None
     }
-    # Feedback methods replace backpropagation. These are the names of the algorithms with a random one.
+    # Feedback methods replace backpropagation. These are the names of the algorithms
+    # with a random one.
     with_random = [name for name, feedback in feedbacks.items() if feedback.is_random]
     if with_random and not any(feedback.kind == "shallow" for feedback in feedbacks.values()):
         kind = spec.algorithm[spec.algorithm_names().index(with_random[0])].kind
         message = (
-            f"The algorithm {with_random[0]!r} trains with random feedback instead of backpropagation, so the spec must also "
-            "contain a baseline in which only the last layer learns. "
-            "The baseline is required because that layer alone may account for most of the accuracy. "
-            'Add an [[algorithm]] table with name = "shallow", '
-            f'kind = "{kind}", feedback = {{ kind = "shallow" }} and the other keys of {with_random[0]!r}.'
+            f"The algorithm {with_random[0]!r} trains with random feedback instead of "
+            "backpropagation, so the spec must also contain a baseline in which only the last "
+            "layer learns. The baseline is required because that layer alone may account for most "
+            f'of the accuracy. Add an [[algorithm]] table with name = "shallow", kind = "{kind}", '
+            f'feedback = {{ kind = "shallow" }} and the other keys of {with_random[0]!r}.'
         )
         conflicts.append(Conflict("algorithm", message))
     if tune is not None and spec.seed + spec.seeds + tune.seeds > 2**31:
         message = (
-            f"The {tune.seeds} tuning seeds are numbered after the run's own seeds, and the last one would exceed the largest "
-            "possible seed, 2**31 - 1. Reduce seed or tune.seeds."
+            f"The {tune.seeds} tuning seeds are numbered after the run's own seeds, and the last "
+            "one would exceed the largest possible seed, 2**31 - 1. Reduce seed or tune.seeds."
         )
         conflicts.append(Conflict("tune.seeds", message, got=tune.seeds))
     errors = list(map(str, conflicts))
@@ -366,7 +389,9 @@ def _conflicts(spec: Spec) -> list[str]:
 
 
 def _plain(value: Any) -> Any:
-    """Convert dataclasses and tuples to dictionaries and lists for TOML, omitting the entries that are None."""
+    """Convert dataclasses and tuples to dictionaries and lists for TOML, omitting the
+    entries that are None.
+    """
     if dataclasses.is_dataclass(value):
         value = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
     if isinstance(value, Mapping):

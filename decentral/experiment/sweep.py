@@ -1,14 +1,17 @@
 """Sweeps, which run one spec with many different settings and keep all runs in one folder.
 
-A run is identified by the hash of its spec. Repeating a sweep therefore computes only the missing runs, and a larger sweep adds
-to the existing ones. Small runs with the same structure are assigned to groups, which are determined from the full list of runs
-and stored in ``sweep.json``. One task computes a group as a single batched simulation (:mod:`decentral.experiment.batch`),
-and writes a run folder for each of its runs.
+A run is identified by the hash of its spec. Repeating a sweep therefore computes only the missing
+runs, and a larger sweep adds to the existing ones. Small runs with the same structure are assigned
+to groups, which are determined from the full list of runs and stored in ``sweep.json``. One task
+computes a group as a single batched simulation (:mod:`decentral.experiment.batch`), and writes a
+run folder for each of its runs.
 
-In ``sweep.json``, a run has an ``id``, a ``group``, and under ``set`` its changes to the spec ``source``.
+In ``sweep.json``, a run has an ``id``, a ``group``, and under ``set`` its changes to the
+spec ``source``.
 
-A plan's ``record`` is the new contents of that file, ``before`` is the old contents or None, and ``todo``
-lists the ids of the runs to compute. ``at_once`` is the maximum number of tasks that are submitted at a time.
+A plan's ``record`` is the new contents of that file, ``before`` is the old contents or None, and
+``todo`` lists the ids of the runs to compute. ``at_once`` is the maximum number of tasks that are
+submitted at a time.
 """
 
 from __future__ import annotations
@@ -52,22 +55,25 @@ def sweep(
 
     If one run fails, it is marked as failed and the other runs continue.
 
-    The results do not depend on where the runs are computed (see ``launcher``) or on whether the sweep is interrupted. They are
-    bitwise reproducible if JAX uses one thread. For runs in the calling process, set the environment variable ``NPROC=1`` to
-    limit JAX to one thread.
+    The results do not depend on where the runs are computed (see ``launcher``) or on whether the
+    sweep is interrupted. They are bitwise reproducible if JAX uses one thread. For runs in the
+    calling process, set the environment variable ``NPROC=1`` to limit JAX to one thread.
 
     Args:
-        source: The spec, given as the path of a TOML file, the name of a packaged experiment, or a mapping with the spec's
-            tables.
-        axes: The values to try for each dotted key of the spec, such as ``{"topology.n": [8, 16]}``. Several lists form a grid of
-            all combinations. A single value is also accepted.
-        points: An explicit list of settings, each of which maps dotted keys to values. Each is combined with every combination of
-            values in ``axes``.
+        source: The spec, given as the path of a TOML file, the name of a packaged experiment, or a
+            mapping with the spec's tables.
+        axes: The values to try for each dotted key of the spec, such as
+            ``{"topology.n": [8, 16]}``. Several lists form a grid of all combinations. A single
+            value is also accepted.
+        points: An explicit list of settings, each of which maps dotted keys to values. Each is
+            combined with every combination of values in ``axes``.
         seeds: The number of seeds of each run, which overrides the one in the spec.
-        smoke: Whether to sweep the small test version of the experiment, which the spec's ``[smoke]`` table defines.
+        smoke: Whether to sweep the small test version of the experiment, which the spec's
+            ``[smoke]`` table defines.
         out: The sweep folder. The default is ``runs/NAME-sweep``.
-        launcher: The launcher that computes the runs. It is ``"inline"`` (this process), ``"spawn:4"`` (four local processes),
-            ``"dask:tcp://HOST:8786"``, ``"submitit?timeout_min=60&jobs=8"`` (SLURM), or any object whose
+        launcher: The launcher that computes the runs. It is ``"inline"`` (this process),
+            ``"spawn:4"`` (four local processes), ``"dask:tcp://HOST:8786"``,
+            ``"submitit?timeout_min=60&jobs=8"`` (SLURM), or any object whose
             ``submit(function, *arguments)`` returns a future, such as a Dask ``Client``.
         retry: Whether to repeat the runs that failed earlier.
         progress: Whether to show a progress bar.
@@ -76,9 +82,11 @@ def sweep(
         A :class:`~decentral.Sweep` with all runs in the folder, including the failed ones.
 
     Raises:
-        InvalidInput: A setting is invalid, or the folder holds something other than this sweep. Nothing was run or written.
+        InvalidInput: A setting is invalid, or the folder holds something other than this sweep.
+            Nothing was run or written.
         RunFailed: The launcher does not accept any more tasks.
-        Interrupted: Ctrl-C was pressed. Finished runs are kept, and repeating the call continues the sweep.
+        Interrupted: Ctrl-C was pressed. Finished runs are kept, and repeating the call
+            continues the sweep.
 
     Example:
         >>> import decentral
@@ -101,7 +109,9 @@ def sweep(
     return run_plan(plan, launcher=launcher, progress=progress)
 
 
-def run_plan(plan: SweepPlan, *, launcher: str | Launcher = "inline", progress: bool = False) -> Sweep:
+def run_plan(
+    plan: SweepPlan, *, launcher: str | Launcher = "inline", progress: bool = False
+) -> Sweep:
     """Compute the missing runs of a plan, and return the sweep with all runs in its folder."""
     folder = plan.folder
     lists_same_runs = plan.before and plan.record["runs"] == plan.before["runs"]
@@ -109,7 +119,10 @@ def run_plan(plan: SweepPlan, *, launcher: str | Launcher = "inline", progress: 
         return Sweep.load(folder)  # This also works in a read-only folder.
     if launcher != "inline":
         _require_importable_plugins(plan, launcher)
-    with interruptible() as resume_hint, launcher_from(launcher, folder / "jobs") as (workers, at_once):
+    with (
+        interruptible() as resume_hint,
+        launcher_from(launcher, folder / "jobs") as (workers, at_once),
+    ):
         resume_hint(_REPEAT)
         try:
             folders.no_link(folder / "runs").mkdir(parents=True, exist_ok=True)
@@ -122,7 +135,8 @@ def run_plan(plan: SweepPlan, *, launcher: str | Launcher = "inline", progress: 
             _compute_and_report(plan, workers, at_once, resume_hint, progress)
             _remove_checkpoints(plan)
     completed = Sweep.load(folder)
-    if not completed.having("failed"):  # Otherwise the job logs are kept, because they may show the cause.
+    if not completed.having("failed"):
+        # Otherwise the job logs are kept, because they may show the cause.
         remove_job_files(folder / "jobs")
     return completed
 
@@ -142,14 +156,19 @@ def _require_importable_plugins(plan: SweepPlan, launcher: str | Launcher) -> No
     if in_script:
         raise Conflict(
             "launcher",
-            f"The worker processes of {launcher!r} cannot import {', '.join(sorted(in_script))} from a script or notebook. Move "
-            "the definition into a module and import that, or use the launcher 'inline'.",
+            f"The worker processes of {launcher!r} cannot import {', '.join(sorted(in_script))} "
+            "from a script or notebook. Move the definition into a module and import that, or use "
+            "the launcher 'inline'.",
             got=launcher,
         )
 
 
 def _compute_and_report(
-    plan: SweepPlan, launcher: Launcher, at_once: float, resume_hint: Callable[[str], None], progress: bool
+    plan: SweepPlan,
+    launcher: Launcher,
+    at_once: float,
+    resume_hint: Callable[[str], None],
+    progress: bool,
 ) -> None:
     """Compute the runs, and show the progress, warnings and failure of each as it ends."""
     total = len(plan.specs)
@@ -181,7 +200,8 @@ def _write_record(plan: SweepPlan) -> None:
     current = read(plan.folder) if is_sweep(plan.folder) else None
     if current != plan.before:
         message = (
-            f"Another process changed the sweep in {plan.folder} while this one was starting. Try again."
+            f"Another process changed the sweep in {plan.folder} while this one was "
+            "starting. Try again."
         )
         raise Conflict("--out", message, got=str(plan.folder))
     folders.write_json(plan.folder / FILE, plan.record)
@@ -193,8 +213,8 @@ def _write_record(plan: SweepPlan) -> None:
 def _computed(plan: SweepPlan, launcher: Launcher, at_once: float) -> Iterator[dict[str, Any]]:
     """Submit the groups, and yield each run's entry in ``sweep.json`` once it has ended.
 
-    If the process of a group dies, its missing runs are submitted again one by one. Any other run that is
-    still missing is recorded as failed.
+    If the process of a group dies, its missing runs are submitted again one by one. Any other run
+    that is still missing is recorded as failed.
     """
     folder = plan.folder
     runs = plan.record["runs"]
@@ -228,7 +248,8 @@ def run_group(sweep_dir: str, group: int) -> None:
     """Compute and write the unfinished runs of one group. Launchers execute this task."""
     ranks.require_one_process("A task of a sweep")
     folder = Path(sweep_dir)
-    # The lock is needed because a scheduler may consider a slow worker dead and start its task a second time.
+    # The lock is needed because a scheduler may consider a slow worker dead and start its
+    # task a second time.
     with (
         interruptible() as resume_hint,
         folders.exclusive(folder, what="a group", lock=f"group_{group}", wait=True),
@@ -236,7 +257,12 @@ def run_group(sweep_dir: str, group: int) -> None:
         resume_hint(_REPEAT)
         record = read(folder)
         points = {run["id"]: run["set"] for run in record["runs"] if run["group"] == group}
-        missing = [run_id for run_id in points if status_of(folder / "runs" / run_id)[0] == "missing"]
+        missing = [
+            run_id for run_id in points if status_of(folder / "runs" / run_id)[0] == "missing"
+        ]
         if missing:
-            specs = {run_id: validate(changed(record["source"], point)) for run_id, point in points.items()}
+            specs = {
+                run_id: validate(changed(record["source"], point))
+                for run_id, point in points.items()
+            }
             run_together(specs, folder / "runs", missing, record["provenance"].get("command_line"))

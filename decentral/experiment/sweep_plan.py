@@ -2,8 +2,8 @@
 
 A *run group* is a set of runs that one task computes.
 
-``tables`` is the base spec as plain TOML data, and the *sweep record* is the contents of ``sweep.json``. It stores
-that spec under ``source``, and the point of each run under ``set``.
+``tables`` is the base spec as plain TOML data, and the *sweep record* is the contents of
+``sweep.json``. It stores that spec under ``source``, and the point of each run under ``set``.
 """
 
 from __future__ import annotations
@@ -22,7 +22,14 @@ from decentral._internal.config.grid import Point, points_of
 from decentral._internal.config.overrides import changed, check_not_tuned, read_tables
 from decentral.analysis.tables import comparison_table
 from decentral.cluster import MeasuredTime
-from decentral.errors import WARNING_KINDS, Conflict, InvalidInput, InvalidInputs, warn, without_numbers
+from decentral.errors import (
+    WARNING_KINDS,
+    Conflict,
+    InvalidInput,
+    InvalidInputs,
+    warn,
+    without_numbers,
+)
 from decentral.experiment.batch import precision_of
 from decentral.experiment.experiment import Experiment, checked_setups
 from decentral.experiment.hashing import source_hash
@@ -35,9 +42,15 @@ from decentral.simulation.memory import Size
 
 ID_DIGITS = 12
 GROUP_RUNS = 16
-"""The maximum number of runs in a group. It limits the work that is lost if a process dies and that cannot be parallelized."""
+"""The maximum number of runs in a group.
+
+It limits the work that is lost if a process dies and that cannot be parallelized.
+"""
 GROUP_EVENTS = 4e6
-"""The maximum expected number of events in a group. Beyond it, batching saves only a small fraction of the total time."""
+"""The maximum expected number of events in a group.
+
+Beyond it, batching saves only a small fraction of the total time.
+"""
 GROUP_BYTES = 2**29
 """The maximum expected memory of a group, in bytes."""
 SHOWN = 10
@@ -52,13 +65,14 @@ class SweepPlan:
         folder: The sweep folder.
         record: The new contents of ``sweep.json``.
         before: The current contents of ``sweep.json``, or None if the file does not exist.
-        specs: The spec of each requested run, by id and in order. ``record`` may also list runs from earlier requests.
-        sizes: The expected number of events and the expected memory, by run id and then by algorithm. Only new and unfinished
-            runs are included.
+        specs: The spec of each requested run, by id and in order. ``record`` may also list runs
+            from earlier requests.
+        sizes: The expected number of events and the expected memory, by run id and then by
+            algorithm. Only new and unfinished runs are included.
         status: The status of each run, by id: ``"finished"``, ``"failed"`` or ``"missing"``.
         todo: The ids of the runs that will be computed.
-        warned: The warning messages that were already shown, by warning class. Numbers are removed from the messages, so that a
-            warning which differs only in a number is not shown again.
+        warned: The warning messages that were already shown, by warning class. Numbers are removed
+            from the messages, so that a warning which differs only in a number is not shown again.
     """
 
     folder: Path
@@ -92,8 +106,9 @@ class SweepPlan:
         statuses = list(self.status.values())
         caveat = ", not counting tuning" if any(spec.tune for spec in self.specs.values()) else ""
         return comparison_table(rows, first="run") + (
-            f"{len(statuses)} runs: {statuses.count('finished')} finished, {statuses.count('failed')} failed, "
-            f"{len(self.todo)} to do ({events_to_do:,.0f} expected events{caveat})\n"
+            f"{len(statuses)} runs: {statuses.count('finished')} finished, "
+            f"{statuses.count('failed')} failed, {len(self.todo)} to do ({events_to_do:,.0f} "
+            f"expected events{caveat})\n"
         )
 
 
@@ -121,8 +136,14 @@ def plan_sweep(
     folder = Path(out) if out is not None else Path("runs") / f"{tables.get('name')}-sweep"
     earlier_record = _record_of(folder, tables)
     current = provenance(command_line, device=False)
-    if earlier_record and earlier_record["provenance"].get("package_hash") != current["package_hash"]:
-        message = f"The sweep in {folder} was computed by other sources of decentral or its libraries. Choose another folder."
+    if (
+        earlier_record
+        and earlier_record["provenance"].get("package_hash") != current["package_hash"]
+    ):
+        message = (
+            f"The sweep in {folder} was computed by other sources of decentral or its libraries. "
+            "Choose another folder."
+        )
         raise Conflict("--out", message, str(folder))
     earlier_runs = earlier_record["runs"] if earlier_record else []
     earlier_groups = {run["id"]: run["group"] for run in earlier_runs}
@@ -130,7 +151,9 @@ def plan_sweep(
     name_in_errors = "spec" if isinstance(source, Mapping) else str(source)
     runs = _check_runs(tables, requested_points, folder, earlier_groups, name_in_errors)
     _warn_of_measurements(runs.specs)
-    new_specs = {run_id: spec for run_id, spec in runs.specs.items() if run_id not in earlier_groups}
+    new_specs = {
+        run_id: spec for run_id, spec in runs.specs.items() if run_id not in earlier_groups
+    }
     new_groups = _groups(new_specs, runs.sizes, earlier_groups)
 
     record = {
@@ -142,7 +165,9 @@ def plan_sweep(
     }
     to_compute = ("missing", "failed") if retry else ("missing",)
     todo = tuple(run_id for run_id, status in runs.status.items() if status in to_compute)
-    return SweepPlan(folder, record, earlier_record, runs.specs, runs.sizes, runs.status, todo, runs.warned)
+    return SweepPlan(
+        folder, record, earlier_record, runs.specs, runs.sizes, runs.status, todo, runs.warned
+    )
 
 
 @dataclass
@@ -157,7 +182,11 @@ class _CheckedRuns:
 
 
 def _check_runs(
-    tables: Mapping[str, Any], points: Sequence[Point], folder: Path, earlier_ids: Container[str], where: str
+    tables: Mapping[str, Any],
+    points: Sequence[Point],
+    folder: Path,
+    earlier_ids: Container[str],
+    where: str,
 ) -> _CheckedRuns:
     """Validate the spec at every point, and estimate the sizes of new and unfinished runs.
 
@@ -191,11 +220,14 @@ def _check_runs(
 
 
 def _sizes(experiment: Experiment) -> dict[str, Size]:
-    """Return the expected events and memory of each algorithm, with the first value of each tuned hyperparameter."""
+    """Return the expected events and memory of each algorithm, with the first value of each
+    tuned hyperparameter.
+    """
     # As in a single run, events are streamed except during tuning and on several devices.
     may_stream = experiment.devices is None and experiment.tune is None
     first = {
-        name: {key: values[0] for key, values in grid.items()} for name, grid in experiment.grids().items()
+        name: {key: values[0] for key, values in grid.items()}
+        for name, grid in experiment.grids().items()
     }
     setups = checked_setups(experiment.at(first), may_stream=may_stream, dry=True)
     return {setup.name: setup.size for setup in setups if setup.size}
@@ -217,7 +249,8 @@ def _run_entries(
     earlier_runs: Sequence[dict[str, Any]], points: Mapping[str, Point], new_groups: dict[str, int]
 ) -> list[dict[str, Any]]:
     """Return the runs for ``sweep.json``: the earlier ones, followed by the new ones."""
-    # If the same settings now have another hash, because an input file or the user's code has changed, the old run is replaced.
+    # If the same settings now have another hash, because an input file or the user's code has
+    # changed, the old run is replaced.
     new_settings = {_point_key(points[run_id]) for run_id in new_groups}
     entries = {run["id"]: run for run in earlier_runs if _point_key(run["set"]) not in new_settings}
     groups = {run["id"]: run["group"] for run in earlier_runs} | new_groups
@@ -233,8 +266,9 @@ def _warn_of_measurements(specs: Mapping[str, Spec]) -> None:
     computes = [cluster.compute for cluster in clusters if cluster]
     if sum(isinstance(compute, MeasuredTime) and compute.needs_problem for compute in computes) > 1:
         warn(
-            "The runs of this sweep measure the time of a gradient separately, so their simulated times differ by timing "
-            "noise. To avoid this, do one run first, and copy cluster.compute.measured_s from its spec.toml."
+            "The runs of this sweep measure the time of a gradient separately, so their simulated "
+            "times differ by timing noise. To avoid this, do one run first, and copy "
+            "cluster.compute.measured_s from its spec.toml."
         )
 
 
@@ -253,20 +287,27 @@ def show_warnings(
     """Show a run's warnings, unless ``warned`` has them already with other numbers."""
     for text in manifest.get("warnings", []):
         category = WARNING_KINDS.get(str(manifest.get("warning_kinds", {}).get(text)), UserWarning)
-        # Each class has its own limit, so that many warnings of a class that the user has filtered out cannot hide the others.
+        # Each class has its own limit, so that many warnings of a class that the user has filtered
+        # out cannot hide the others.
         shown = warned.setdefault(category, set())
         if without_numbers(text) not in shown and len(shown) <= SHOWN:
-            more = "Further warnings are not shown. They are listed in the manifest.json of each run."
+            more = (
+                "Further warnings are not shown. They are listed in the manifest.json of each run."
+            )
             message = f"run {run_id} ({label_of(point)}): {text}" if len(shown) < SHOWN else more
             warn(category(message))
             shown.add(without_numbers(text))
 
 
 def _record_of(folder: Path, tables: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Return a folder's ``sweep.json``, whose spec must equal ``tables``, or None for an unused folder."""
+    """Return a folder's ``sweep.json``, whose spec must equal ``tables``, or None for
+    an unused folder.
+    """
     if not is_sweep(folder):
         if os.path.exists(folder) and (not folder.is_dir() or any(folder.iterdir())):
-            message = f"{folder} already exists and does not hold a sweep. Choose a new or empty folder."
+            message = (
+                f"{folder} already exists and does not hold a sweep. Choose a new or empty folder."
+            )
             raise Conflict("--out", message, got=str(folder))
         return None
     record = read(folder)
@@ -277,19 +318,22 @@ def _record_of(folder: Path, tables: Mapping[str, Any]) -> dict[str, Any] | None
     if differing:
         raise Conflict(
             "--out",
-            f"{folder} holds a sweep whose spec differs from this one in {', '.join(differing)}. Choose another folder, or keep "
-            "the original spec and change its keys with --set.",
+            f"{folder} holds a sweep whose spec differs from this one in {', '.join(differing)}. "
+            "Choose another folder, or keep the original spec and change its keys with --set.",
             got=str(folder),
         )
     return record
 
 
 def _groups(
-    specs: Mapping[str, Spec], sizes: Mapping[str, Mapping[str, Size]], earlier_groups: Mapping[str, int]
+    specs: Mapping[str, Spec],
+    sizes: Mapping[str, Mapping[str, Size]],
+    earlier_groups: Mapping[str, int],
 ) -> dict[str, int]:
     """Assign new runs to groups that can be batched, and return each run's group number by its id.
 
-    Each run takes a share of its group's capacity, by the tightest of the limits on runs, events and memory.
+    Each run takes a share of its group's capacity, by the tightest of the limits on runs,
+    events and memory.
     """
     groups: dict[str, int] = {}
     open_groups: dict[str, int] = {}  # The newest group of each batching key.
@@ -324,5 +368,11 @@ def _shape_of(spec: Spec) -> str | None:
         )
         for method in spec.experiment().methods
     ]
-    same = [spec.topology.n, tables["problem"], tables["stop"], tables["record"], spec.cluster is None]
+    same = [
+        spec.topology.n,
+        tables["problem"],
+        tables["stop"],
+        tables["record"],
+        spec.cluster is None,
+    ]
     return json.dumps([same, algorithms], sort_keys=True)

@@ -1,8 +1,9 @@
-"""The validation of single tables of a spec, and the construction of the objects that they describe.
+"""The validation of single tables of a spec, and the construction of the objects
+that they describe.
 
-A table's *category* is its role, such as ``"topology"``. Its keys are the arguments of the function or class
-that its ``kind`` names, so nothing is declared twice. A validated table is a frozen dataclass.
-Error messages are appended to a list ``problems``, so that all can be reported together.
+A table's *category* is its role, such as ``"topology"``. Its keys are the arguments of the function
+or class that its ``kind`` names, so nothing is declared twice. A validated table is a frozen
+dataclass. Error messages are appended to a list ``problems``, so that all can be reported together.
 """
 
 from __future__ import annotations
@@ -18,7 +19,13 @@ from decentral._internal.config import schema as grammar
 from decentral._internal.config.kinds import made
 from decentral._internal.config.overrides import algorithm_names, algorithm_tables
 from decentral.algorithm import ALGORITHMS
-from decentral.algorithm.base import NAMED_METHODS, OPTIMIZERS, as_algorithm, expand_method, method_name
+from decentral.algorithm.base import (
+    NAMED_METHODS,
+    OPTIMIZERS,
+    as_algorithm,
+    expand_method,
+    method_name,
+)
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.keys import KEYS as CLUSTER_KEYS
 from decentral.cluster.network import as_cluster
@@ -47,9 +54,14 @@ TYPES: dict[str, dict[str, Any]] = {
     "topology": {"seed": int, "cluster": None, "rate": None, "rates": None},
     "record": {"states": None},  # A run folder does not store intermediate states.
 }
-"""The types that replace the annotations of some arguments in a spec. None marks an argument that a spec cannot set."""
+"""The types that replace the annotations of some arguments in a spec.
+
+None marks an argument that a spec cannot set.
+"""
 CHEAP_N = 1024
-"""The largest number of workers for which validation builds the graph, to report its errors together with all others."""
+"""The largest number of workers for which validation builds the graph, to report its errors
+together with all others.
+"""
 
 
 def read_algorithm_tables(tables: Any, problems: list[str]) -> tuple[Any, ...]:
@@ -58,7 +70,8 @@ def read_algorithm_tables(tables: Any, problems: list[str]) -> tuple[Any, ...]:
     if not isinstance(tables, list) or not tables:
         kinds = ", ".join(sorted(ALGORITHMS))
         problems.append(
-            f"algorithm: The spec needs at least one [[algorithm]] table, whose kind is one of {kinds}."
+            "algorithm: The spec needs at least one [[algorithm]] table, whose kind "
+            f"is one of {kinds}."
         )
         return ()
     validated = []
@@ -68,7 +81,8 @@ def read_algorithm_tables(tables: Any, problems: list[str]) -> tuple[Any, ...]:
         validated.append(read_table(key, table, "algorithm", problems))
         if isinstance(label, str):
             attempt(partial(check_name, "algorithm.name", label), problems)
-    # An override with a misspelled name, such as algorithm.gosip.X, shows up as an unknown sub-table.
+    # An override with a misspelled name, such as algorithm.gosip.X, shows up as an
+    # unknown sub-table.
     problems += misspelled_names({"algorithm": tables}, algorithm_names({"algorithm": tables}))
     # The names are used in file names, and some file systems are case-insensitive.
     names = [name.lower() for name in algorithm_names({"algorithm": tables})]
@@ -90,12 +104,20 @@ def misspelled_names(tables: Mapping[str, Any], names: Sequence[str]) -> Iterato
         kind = table.get("kind")
         if not isinstance(kind, str) or kind not in ALGORITHMS:
             continue
-        known = {field.name for field in dataclasses.fields(table_type("algorithm", kind, ALGORITHMS[kind]))}
+        known = {
+            field.name
+            for field in dataclasses.fields(table_type("algorithm", kind, ALGORITHMS[kind]))
+        }
         for key, value in table.items():
-            if key not in known and isinstance(value, Mapping) and difflib.get_close_matches(str(key), names):
+            if (
+                key not in known
+                and isinstance(value, Mapping)
+                and difflib.get_close_matches(str(key), names)
+            ):
                 yield (
-                    f"algorithm.{key}: No algorithm is named {key!r}, so {shown(value)} cannot be applied. Write algorithm.X "
-                    f"to set a key of all algorithms, or algorithm.NAME.X for one. {suggest(str(key), names)}"
+                    f"algorithm.{key}: No algorithm is named {key!r}, so {shown(value)} cannot be "
+                    "applied. Write algorithm.X to set a key of all algorithms, or "
+                    f"algorithm.NAME.X for one. {suggest(str(key), names)}"
                 )
 
 
@@ -118,16 +140,21 @@ def read_table(key: str, table: Any, category: str, problems: list[str], seed: i
         problems.append(str(InvalidInput(key, table, allowed)))
         return None
     if category == "protocol" and "kind" not in table:
-        return dict(table)  # These settings are checked once the protocol that they change is known.
+        # These settings are checked once the protocol that they change is known.
+        return dict(table)
     if category == "algorithm" and method_name(table):
         # A named method is a preset, which stands for another kind with certain settings.
         table = {"name": table["kind"]} | expand_method(table)
     kinds = REGISTRIES[category]
     kind = table.get("kind", DEFAULT_KINDS.get(category))
     if not isinstance(kind, str) or kind not in kinds:
-        complaint = "This key is missing" if kind is None else f"got {kind!r}, which is not a known kind"
+        complaint = (
+            "This key is missing" if kind is None else f"got {kind!r}, which is not a known kind"
+        )
         valid_kinds = [*kinds, *NAMED_METHODS] if category == "algorithm" else kinds
-        problems.append(f"{key}.kind: {complaint}. {suggest('' if kind is None else str(kind), valid_kinds)}")
+        problems.append(
+            f"{key}.kind: {complaint}. {suggest('' if kind is None else str(kind), valid_kinds)}"
+        )
         return None
 
     def check_values(validated: Any) -> Any:
@@ -144,7 +171,8 @@ def read_table(key: str, table: Any, category: str, problems: list[str], seed: i
         name = name.removeprefix(f"{category}.")
         return key if name in (category, "graph") else f"{key}.{name}"
 
-    # The schema is the dataclass of this kind. grammar.read fills it in, and then calls check_values.
+    # The schema is the dataclass of this kind. grammar.read fills it in, and then
+    # calls check_values.
     schema = table_type(category, kind, kinds[kind])
     return grammar.read(key, {**table, "kind": kind}, schema, check_values, problems, dotted_key)
 
@@ -159,12 +187,16 @@ def _with_read_protocol(key: str, table: Any, problems: list[str]) -> Any:
 def _is_cheap(category: str, table: Any) -> bool:
     """Return whether a table's object is built during validation, to find its errors early."""
     if category == "topology":
-        return table.kind != "network" and table.n <= CHEAP_N  # A network is built with its cluster.
+        # A network is built with its cluster.
+        return table.kind != "network" and table.n <= CHEAP_N
     return category not in ("problem", "cluster")
 
 
 def build_object(category: str, table: Any, seed: int = 0, n: int = 0) -> Any:
-    """Build the object of a validated table, if any. Only a problem needs the number of workers ``n``."""
+    """Build the object of a validated table, if any.
+
+    Only a problem needs the number of workers ``n``.
+    """
     if table is None:
         return None
     arguments = arguments_of(category, table)
@@ -176,7 +208,8 @@ def build_object(category: str, table: Any, seed: int = 0, n: int = 0) -> Any:
         return as_algorithm(arguments)
     if hasattr(table, "seed"):
         arguments.setdefault("seed", seed)
-    # This calls the function that the kind names. No base class is needed, as the input is always a table.
+    # This calls the function that the kind names. No base class is needed, as the input
+    # is always a table.
     return made(category, arguments, REGISTRIES[category], base=())
 
 
@@ -205,4 +238,6 @@ def default_dtype(build: Callable) -> str | None:
     """Return "float64" for a built-in problem whose dtype would follow JAX's x64 mode."""
     parameter = inspect.signature(build).parameters.get("dtype")
     is_built_in = getattr(build, "__module__", "").startswith("decentral.")
-    return "float64" if is_built_in and parameter is not None and parameter.default is None else None
+    return (
+        "float64" if is_built_in and parameter is not None and parameter.default is None else None
+    )

@@ -1,4 +1,6 @@
-"""The ``[tune]`` table of a spec: the hyperparameter grids and the metric that selects the best trial."""
+"""The ``[tune]`` table of a spec: the hyperparameter grids and the metric that
+selects the best trial.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,13 @@ from typing import TYPE_CHECKING, Any
 
 from decentral._internal.config.grid import Point, points
 from decentral._internal.config.overrides import addressed, flat, named_algorithm
-from decentral._internal.metrics import DECIDING, DIRECTIONS, Direction, require_direction, require_recorded
+from decentral._internal.metrics import (
+    DECIDING,
+    DIRECTIONS,
+    Direction,
+    require_direction,
+    require_recorded,
+)
 from decentral.errors import Conflict, InvalidInput, check_choice, check_integer
 
 if TYPE_CHECKING:
@@ -25,26 +33,33 @@ LARGEST_SEARCH_GRID = 50_000
 class Tune:
     """The hyperparameter search that precedes a run.
 
-    Every tuned algorithm gets the same number of trials. By default, all combinations of its listed values are tried.
+    Every tuned algorithm gets the same number of trials. By default, all combinations of its listed
+    values are tried.
 
     Args:
-        algorithm: A list of values to try for each hyperparameter. A key such as ``optimizer.learning_rate`` applies to all
-            algorithms. With an algorithm's name in front, as in ``gossip.optimizer.learning_rate``, it applies only to that
-            algorithm and takes precedence. An algorithm without a list is not tuned.
-        seeds: The number of tuning seeds. They differ from the seeds of the final run, so the reported results never use a tuning
-            seed.
-        metric: The metric whose final value, averaged over the tuning seeds, selects the best trial. The default is
-            ``record.target_metric`` if that is set. Otherwise, it is the first of these metrics that the run records: the
-            suboptimality, the validation loss, the loss.
-        target: An optional target value of the metric. If it is given, the best trial is the one that reaches it in the fewest
-            simulated seconds.
-        direction: ``"below"`` if a lower metric is better, and ``"above"`` otherwise. It is required for your own metrics.
-        trials: The number of trials per algorithm. Set it to search with Bayesian optimization instead of trying all
-            combinations. The algorithms may then have different numbers of combinations, and each list of numbers must be
-            increasing or decreasing. Trials are chosen eight at a time. The first trial uses the hyperparameter values in the
-            algorithm's own settings. Where such a value is not in the list to try, the middle of the list is used.
-        problem: Keys of the problem's table that have other values in the trials. For example, ``validation_fraction = 0.1``
-            tunes an ``image_classifier`` on held-out training images, so that only the final run sees the test set.
+        algorithm: A list of values to try for each hyperparameter. A key such as
+            ``optimizer.learning_rate`` applies to all algorithms. With an algorithm's name in
+            front, as in ``gossip.optimizer.learning_rate``, it applies only to that algorithm and
+            takes precedence. An algorithm without a list is not tuned.
+        seeds: The number of tuning seeds. They differ from the seeds of the final run, so the
+            reported results never use a tuning seed.
+        metric: The metric whose final value, averaged over the tuning seeds, selects the best
+            trial. The default is ``record.target_metric`` if that is set. Otherwise, it is the
+            first of these metrics that the run records: the suboptimality, the
+            validation loss, the loss.
+        target: An optional target value of the metric. If it is given, the best trial is the one
+            that reaches it in the fewest simulated seconds.
+        direction: ``"below"`` if a lower metric is better, and ``"above"`` otherwise. It is
+            required for your own metrics.
+        trials: The number of trials per algorithm. Set it to search with Bayesian optimization
+            instead of trying all combinations. The algorithms may then have different numbers of
+            combinations, and each list of numbers must be increasing or decreasing. Trials are
+            chosen eight at a time. The first trial uses the hyperparameter values in the
+            algorithm's own settings. Where such a value is not in the list to try, the middle of
+            the list is used.
+        problem: Keys of the problem's table that have other values in the trials. For example,
+            ``validation_fraction = 0.1`` tunes an ``image_classifier`` on held-out training images,
+            so that only the final run sees the test set.
     """
 
     algorithm: dict[str, Any]
@@ -65,23 +80,28 @@ class Tune:
             check_choice("tune.direction", self.direction, DIRECTIONS)
         if not isinstance(self.algorithm, Mapping) or not self.algorithm:
             advice = (
-                "Add a list to the [tune] table, e.g. algorithm.optimizer.learning_rate = [0.05, 0.1, 0.2]."
+                "Add a list to the [tune] table, e.g. algorithm.optimizer.learning_rate = "
+                "[0.05, 0.1, 0.2]."
             )
             raise InvalidInput(
-                "tune.algorithm", self.algorithm, "a table with a list of values for each tuned key", advice
+                "tune.algorithm",
+                self.algorithm,
+                "a table with a list of values for each tuned key",
+                advice,
             )
 
     def grids(self, names: Sequence[str]) -> dict[str, dict[str, list]]:
         """Return the hyperparameter values to try, as ``{algorithm name: {key: list of values}}``.
 
-        A key is a dotted path such as ``"optimizer.learning_rate"``. Algorithms that are not tuned are omitted.
+        A key is a dotted path such as ``"optimizer.learning_rate"``. Algorithms that are not
+        tuned are omitted.
 
         Args:
             names: The names of the spec's algorithms.
 
         Raises:
-            InvalidInput: An entry is not a list, repeats a value or names an unknown algorithm, or the grids are too large or
-                would give the algorithms different numbers of trials.
+            InvalidInput: An entry is not a list, repeats a value or names an unknown algorithm, or
+                the grids are too large or would give the algorithms different numbers of trials.
         """
         shared_lists = []
         single_algorithm_lists = []
@@ -98,7 +118,8 @@ class Tune:
             lists = single_algorithm_lists if named_algorithm(key, names) else shared_lists
             lists.append((algorithm_names, setting, list(values)))
         grids: dict[str, dict[str, list]] = {name: {} for name in names}
-        # Lists for a single algorithm are applied last, so they override the lists for all algorithms.
+        # Lists for a single algorithm are applied last, so they override the lists
+        # for all algorithms.
         for algorithm_names, key, values in shared_lists + single_algorithm_lists:
             for name in algorithm_names:
                 grids[name][key] = values
@@ -107,14 +128,19 @@ class Tune:
         return grids
 
     def points_to_check(self, names: Sequence[str]) -> Iterator[tuple[str, Point]]:
-        """Yield the name of each tuned algorithm with points that together contain all values of its grid."""
+        """Yield the name of each tuned algorithm with points that together contain all
+        values of its grid.
+        """
         for name, grid in self.grids(names).items():
             if self.trials is None:  # Without a limit on trials, the full grid is tried.
                 to_check = points(grid)
             else:
-                # A Bayesian search tries few of the combinations, so each value is checked in only one of them.
+                # A Bayesian search tries few of the combinations, so each value is checked in
+                # only one of them.
                 base_point = {key: values[0] for key, values in grid.items()}
-                to_check = [base_point | {key: value} for key, values in grid.items() for value in values]
+                to_check = [
+                    base_point | {key: value} for key, values in grid.items() for value in values
+                ]
             for point in to_check:
                 yield name, point
 
@@ -124,8 +150,13 @@ class Tune:
         if any(values.count(value) > 1 for value in values):
             raise InvalidInput(full_key, list(values), "a list without repeated values")
         if self.trials is not None and not _is_ordered(values):
-            advice = "Sort the list. With tune.trials, the search assumes that neighboring values give similar results."
-            raise InvalidInput(full_key, list(values), "numbers in increasing or decreasing order", advice)
+            advice = (
+                "Sort the list. With tune.trials, the search assumes that neighboring values give "
+                "similar results."
+            )
+            raise InvalidInput(
+                full_key, list(values), "numbers in increasing or decreasing order", advice
+            )
 
     def _check_sizes(self, grids: Mapping[str, Mapping[str, list]]) -> None:
         trials = {name: math.prod(map(len, grid.values())) for name, grid in grids.items()}
@@ -134,16 +165,17 @@ class Tune:
             if largest > LARGEST_SEARCH_GRID:
                 raise Conflict(
                     "tune.algorithm",
-                    f"The grid of one algorithm has {largest:,} combinations, but the search supports at most "
-                    f"{LARGEST_SEARCH_GRID:,}. Use fewer keys or shorter lists.",
+                    f"The grid of one algorithm has {largest:,} combinations, but the search "
+                    f"supports at most {LARGEST_SEARCH_GRID:,}. Use fewer keys or shorter lists.",
                     got=largest,
                 )
         elif len(set(trials.values())) > 1 or max(trials.values()) > MOST_TRIALS:
             counts = ", ".join(f"{count:,} for {name}" for name, count in trials.items())
             raise Conflict(
                 "tune.algorithm",
-                f"Every tuned algorithm must have the same number of trials, at most {MOST_TRIALS:,}. With the listed values, "
-                f"the trial count is {counts}. Change the lists, or set tune.trials to search the grids with a fixed budget.",
+                "Every tuned algorithm must have the same number of trials, at most "
+                f"{MOST_TRIALS:,}. With the listed values, the trial count is {counts}. Change the "
+                "lists, or set tune.trials to search the grids with a fixed budget.",
             )
 
 

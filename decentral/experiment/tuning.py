@@ -2,12 +2,13 @@
 
 ``sign`` is 1 if a lower metric is better, and -1 otherwise.
 
-Trials that differ only in numeric values run in one simulation. On a given seed, they see the same mini-batches and
-compute times. Trials that differ in the structure of the algorithm, such as its compressor, run one after another.
+Trials that differ only in numeric values run in one simulation. On a given seed, they see the same
+mini-batches and compute times. Trials that differ in the structure of the algorithm, such as its
+compressor, run one after another.
 
-A search runs in *search rounds*, each of which tries several points. A finished trial is a dict with its point
-(``values``), its ``final`` metric per seed, and its ``score``, the mean of that metric or of the time to the
-target. The value of a failed seed is None, and so is the score then.
+A search runs in *search rounds*, each of which tries several points. A finished trial is a dict
+with its point (``values``), its ``final`` metric per seed, and its ``score``, the mean of that
+metric or of the time to the target. The value of a failed seed is None, and so is the score then.
 """
 
 from __future__ import annotations
@@ -31,7 +32,13 @@ from decentral.errors import Conflict, GridEdgeWarning, InvalidInput, RunFailed,
 from decentral.executor.batched.executor import BatchedExecutor
 from decentral.executor.batched.schedule import BatchShapes
 from decentral.experiment.experiment import Experiment, checked_setups
-from decentral.experiment.search import BATCH_SIZE, INITIAL_TRIALS, Index, initial_points, next_batch
+from decentral.experiment.search import (
+    BATCH_SIZE,
+    INITIAL_TRIALS,
+    Index,
+    initial_points,
+    next_batch,
+)
 from decentral.experiment.tune import Tune, deciding
 from decentral.problem import PROBLEMS
 from decentral.results import folder as folders
@@ -47,7 +54,9 @@ from decentral.simulation.tables import takes_seed
 
 
 class Trials(NamedTuple):
-    """One round of an algorithm's trials, in batches that each share a simulation, and the errors of the others by title."""
+    """One round of an algorithm's trials, in batches that each share a simulation, and the
+    errors of the others by title.
+    """
 
     points: list[Point]
     batches: list[list[Setup]]
@@ -99,11 +108,15 @@ def _trial_problems(experiment: Experiment) -> tuple[Any, ...]:
         return experiment.problems
     if not isinstance(experiment.problems[0], Mapping):
         message = (
-            "Only a problem that is given as a table, with the key 'kind', can be changed for the trials."
+            "Only a problem that is given as a table, with the key 'kind', can be "
+            "changed for the trials."
         )
         raise Conflict("tune.problem", message, changes)
-    # The cache knows problems by the identity of their table, so all rounds of trials must use the same one.
-    table = changed({"problem": experiment.problems[0]}, dict(flat({"problem": changes})), "tune")["problem"]
+    # The cache knows problems by the identity of their table, so all rounds of trials must
+    # use the same one.
+    table = changed({"problem": experiment.problems[0]}, dict(flat({"problem": changes})), "tune")[
+        "problem"
+    ]
     key = "trials", id(experiment.problems[0]), repr(changes)
     return (experiment.cache.get(key, lambda: table)[0],)
 
@@ -120,22 +133,32 @@ def _set_up(experiment: Experiment, trials: Mapping[str, list[Point]]) -> dict[s
     for name, trial_points in trials.items():
         trial_names = [_title(name, point) for point in trial_points]
         batching_keys = {
-            trial_name: kind_of(setups[trial_name]) for trial_name in trial_names if trial_name in setups
+            trial_name: kind_of(setups[trial_name])
+            for trial_name in trial_names
+            if trial_name in setups
         }
-        batches = [[setups[trial_name] for trial_name in group] for group in group_by_kind(batching_keys)]
+        batches = [
+            [setups[trial_name] for trial_name in group] for group in group_by_kind(batching_keys)
+        ]
         rounds[name] = Trials(
-            trial_points, batches, {title: errors[title] for title in trial_names if title in errors}
+            trial_points,
+            batches,
+            {title: errors[title] for title in trial_names if title in errors},
         )
         for batch in batches:
             n_seeds = len(batch) * len(of_trials.seeds)
             data_sets = n_seeds if takes_seed(of_trials.problems[0], PROBLEMS) else 1
-            batch[0].checked_size(n_seeds, data_sets)  # This rejects a batch that does not fit into memory.
+            # This rejects a batch that does not fit into memory.
+            batch[0].checked_size(n_seeds, data_sets)
     return rounds
 
 
 def _runnable(trials: Experiment) -> tuple[list[Setup], dict[str, InvalidInput]]:
-    """Return the setups of the trials that can run, with their events, and the errors of the others."""
-    with contextlib.suppress(InvalidInput):  # Together, trials with the same timing share their events.
+    """Return the setups of the trials that can run, with their events, and the
+    errors of the others.
+    """
+    # Together, trials with the same timing share their events.
+    with contextlib.suppress(InvalidInput):
         return with_events(checked_setups(trials), checks=()), {}
     setups = []
     errors = {}
@@ -192,7 +215,9 @@ def _next_points(
 
 
 def _point_at(grid: Mapping[str, list], index: Index) -> Point:
-    return {key: values[position] for (key, values), position in zip(grid.items(), index, strict=True)}
+    return {
+        key: values[position] for (key, values), position in zip(grid.items(), index, strict=True)
+    }
 
 
 def _order(trial: Mapping[str, Any], sign: int) -> tuple:
@@ -209,12 +234,15 @@ def trial_setups(experiment: Experiment, done: Iterable[str] = ()) -> dict[str, 
     if len(experiment.problems) > 1 or len(experiment.topologies) > 1:
         raise Conflict(
             "tune",
-            "Tuning runs further seeds, so it needs one problem and one graph instead of a list of them.",
+            "Tuning runs further seeds, so it needs one problem and one graph instead "
+            "of a list of them.",
         )
     to_check = _tune_of(experiment).points_to_check(list(experiment.by_name))
     experiment.call_all({"": [partial(experiment.at, {name: point}) for name, point in to_check]})
     # The sign has no effect as long as there are no results.
-    first_points = {name: _next_points(experiment, name, trials=[], sign=1) for name in experiment.grids()}
+    first_points = {
+        name: _next_points(experiment, name, trials=[], sign=1) for name in experiment.grids()
+    }
     first_rounds = _set_up(experiment, first_points)
     for trials in first_rounds.values():
         if not trials.batches:
@@ -225,7 +253,8 @@ def trial_setups(experiment: Experiment, done: Iterable[str] = ()) -> dict[str, 
         # Building one simulation reveals further invalid settings before the run folder is created.
         name, trials = next(iter(pending.items()))
         recorded_metrics = together(trials.batches[0], name).metric_names()
-        deciding(tune, experiment.record, recorded_metrics)  # This rejects an unknown tuning metric.
+        # This rejects an unknown tuning metric.
+        deciding(tune, experiment.record, recorded_metrics)
     return pending
 
 
@@ -239,8 +268,9 @@ def tuned(
 ) -> Experiment:
     """Tune the algorithms, and return the experiment with their best values.
 
-    ``trials`` has the first round of each algorithm that remains to be tuned. ``tuning.json`` is updated
-    after each batch of trials, so that an interrupted run can resume. ``done`` holds its earlier contents.
+    ``trials`` has the first round of each algorithm that remains to be tuned. ``tuning.json`` is
+    updated after each batch of trials, so that an interrupted run can resume. ``done`` holds its
+    earlier contents.
     """
     if trials:
         # If the gradient time was measured, all trials and the final run use the same measurement.
@@ -249,7 +279,8 @@ def tuned(
     tune = _tune_of(experiment)
     entries = dict(done.get("algorithms", {}))
     unfinished = dict(done.get("unfinished", {}))
-    # The grids may have grown, so finished searches are repeated, which takes no time for the trials that they have.
+    # The grids may have grown, so finished searches are repeated, which takes no time for the
+    # trials that they have.
     earlier_wall_s = {}
     for name in trials.keys() & entries.keys():
         entry = entries.pop(name)
@@ -266,7 +297,9 @@ def tuned(
     def save() -> None:
         if writer is not None and ranks.is_first():
             folders.write_json(writer.claim("tuning.json"), record)
-            writer.manifest["tuning_wall_s"] = {name: entry["wall_s"] for name, entry in entries.items()}
+            writer.manifest["tuning_wall_s"] = {
+                name: entry["wall_s"] for name, entry in entries.items()
+            }
 
     save()
     for name, first_round in trials.items():
@@ -275,9 +308,12 @@ def tuned(
             experiment, name, first_round, finished_trials, save, progress=progress
         )
         entries[name]["wall_s"] += earlier_wall_s.get(name, 0.0)
-        # A Bayesian search takes another path on a larger grid. Only trials of earlier searches include their values.
+        # A Bayesian search takes another path on a larger grid. Only trials of earlier searches
+        # include their values.
         results = [trial["result"] for trial in unfinished.pop(name).values()]
-        left_out = [trial for trial in results if "values" in trial and trial not in entries[name]["trials"]]
+        left_out = [
+            trial for trial in results if "values" in trial and trial not in entries[name]["trials"]
+        ]
         if left_out:
             entries[name]["earlier_trials"] = left_out
         save()
@@ -293,13 +329,19 @@ def _finished_trials(name: str, entry: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def with_choices(experiment: Experiment, record: Mapping[str, Any]) -> Experiment:
-    """Give the methods the chosen values of a ``tuning.json``, and the warnings about them, for their results."""
+    """Give the methods the chosen values of a ``tuning.json``, and the warnings about them,
+    for their results.
+    """
     methods = experiment.by_name
     for name, entry in record.get("algorithms", {}).items():
         if name in experiment.grids():
-            findings = _tuning_findings(experiment.grids()[name], entry, _tune_of(experiment).target)
+            findings = _tuning_findings(
+                experiment.grids()[name], entry, _tune_of(experiment).target
+            )
             warnings = (*methods[name].warnings, *named(name, findings))
-            methods[name] = dataclasses.replace(methods[name], tuned=entry["chosen"], warnings=warnings)
+            methods[name] = dataclasses.replace(
+                methods[name], tuned=entry["chosen"], warnings=warnings
+            )
             experiment = _with_tuned_target(experiment, entry)
     return experiment.with_methods(list(methods.values()))
 
@@ -308,7 +350,11 @@ def _with_tuned_target(experiment: Experiment, entry: Mapping[str, Any]) -> Expe
     """Report the time to the target of the search, unless ``record`` asks for another."""
     record = experiment.record
     target = _tune_of(experiment).target
-    if target is None or record.target is not None or record.target_metric not in (None, entry["metric"]):
+    if (
+        target is None
+        or record.target is not None
+        or record.target_metric not in (None, entry["metric"])
+    ):
         return experiment
     record = dataclasses.replace(
         record, target=target, target_metric=entry["metric"], target_direction=entry["direction"]
@@ -325,32 +371,44 @@ def _tuning_findings(
         yield f"every tried point of the tuning grid {failure} on at least one seed."
     for trial in entry["trials"]:
         if "error" in trial:
-            yield f"the trial with {trial['values']} could not run, and ranks last. {trial['error']}"
+            yield (
+                f"the trial with {trial['values']} could not run, and ranks last. {trial['error']}"
+            )
     chosen = entry["chosen"]
     if "earlier_trials" in entry:
         sign = 1 if entry["direction"] == "below" else -1
-        best = min([*entry["trials"], *entry["earlier_trials"]], key=lambda trial: _order(trial, sign))
+        best = min(
+            [*entry["trials"], *entry["earlier_trials"]], key=lambda trial: _order(trial, sign)
+        )
         if best["values"] != chosen:
             yield (
-                f"the search of the larger grid missed the better trial {best['values']} of the smaller one. Search again with "
-                "more tune.trials, in another folder."
+                f"the search of the larger grid missed the better trial {best['values']} of the "
+                "smaller one. Search again with more tune.trials, in another folder."
             )
     for trial in entry["trials"]:
-        if None in trial["final"] and "error" not in trial and _are_adjacent(grid, chosen, trial["values"]):
+        if (
+            None in trial["final"]
+            and "error" not in trial
+            and _are_adjacent(grid, chosen, trial["values"])
+        ):
             yield (
-                f"the best trial, {chosen}, is next to {trial['values']}, which diverged, so it may be unstable on other "
-                "seeds. Tune again with more tune.seeds, or without these two values."
+                f"the best trial, {chosen}, is next to {trial['values']}, which diverged, so it "
+                "may be unstable on other seeds. Tune again with more tune.seeds, or without "
+                "these two values."
             )
             break
     for key, extreme in on_edge(grid, chosen).items():
         yield GridEdgeWarning(
-            f"the best {key}, {chosen[key]:g}, is the {extreme} value that was tried, so the optimum may be outside the "
-            "grid. Extend its list in tune before you draw conclusions from this run."
+            f"the best {key}, {chosen[key]:g}, is the {extreme} value that was tried, so the "
+            "optimum may be outside the grid. Extend its list in tune before you draw "
+            "conclusions from this run."
         )
 
 
 def _are_adjacent(grid: Mapping[str, list], first: Point, second: Point) -> bool:
-    """Return whether two points differ in one number, at most fourfold and with no other value of the grid in between."""
+    """Return whether two points differ in one number, at most fourfold and with no other value
+    of the grid in between.
+    """
     keys = [key for key in grid if first[key] != second[key]]
     if len(keys) != 1 or not all(isinstance(value, int | float) for value in grid[keys[0]]):
         return False
@@ -363,7 +421,9 @@ def _title(name: str, point: Mapping[str, Any]) -> str:
     return f"{name} ({', '.join(f'{key} = {value}' for key, value in point.items())})"
 
 
-def _measure(outcome: RunOutcome, metric: str, target: float | None, side: Direction) -> dict[str, Any]:
+def _measure(
+    outcome: RunOutcome, metric: str, target: float | None, side: Direction
+) -> dict[str, Any]:
     """Return a trial's final metric and time to target per seed, and its mean ``score``.
 
     A missing value, as after divergence, is None, and so is a mean that would include it.
@@ -396,7 +456,8 @@ def tune_algorithm(
 ) -> dict[str, Any]:
     """Run an algorithm's trials, choose the best, and return its entry in ``tuning.json``.
 
-    ``first`` is the first round of trials. ``finished`` has the results so far by title, and ``save`` is called when it grows.
+    ``first`` is the first round of trials. ``finished`` has the results so far by title, and
+    ``save`` is called when it grows.
     """
     began_s = time.perf_counter()
     trials, metric, direction = _run_trials(
@@ -406,8 +467,8 @@ def tune_algorithm(
     best = min(trials, key=lambda trial: _order(trial, sign))
     if all(value is None for value in best["final"]) and not experiment.survives_divergence:
         raise RunFailed(
-            f"{name}: tuning failed because all {len(trials)} hyperparameter combinations that were tried diverged. "
-            "Try smaller step sizes."
+            f"{name}: tuning failed because all {len(trials)} hyperparameter combinations that "
+            "were tried diverged. Try smaller step sizes."
         )
     chosen = best["values"]
     edges = on_edge(experiment.grids()[name], chosen)
@@ -435,8 +496,8 @@ def _run_trials(
     failed_result = {"final": [None] * tune.seeds, "score": None}
     if tune.target is not None:
         failed_result["time_to_target_s"] = [None] * tune.seeds
-    # The batches of a Bayesian search reuse the array shapes of the first, and so its compiled program,
-    # because compiling takes longer than running.
+    # The batches of a Bayesian search reuse the array shapes of the first, and so its compiled
+    # program, because compiling takes longer than running.
     is_full_grid = tune.trials is None
     compiled_shapes = None if is_full_grid else BatchShapes()
     trials: list[dict[str, Any]] = []
@@ -452,14 +513,20 @@ def _run_trials(
                 run_to_end(simulation, progress=progress)
             for outcome in outcomes(simulation, batch):
                 measured = _measure(outcome, metric, tune.target, direction)
-                finished[outcome.setup.name] = {"metric": metric, "direction": direction, "result": measured}
+                finished[outcome.setup.name] = {
+                    "metric": metric,
+                    "direction": direction,
+                    "result": measured,
+                }
             save()
             if compiled_shapes is not None and isinstance(simulation.executor, BatchedExecutor):
                 compiled_shapes = simulation.executor.shapes
         for point in current_round.points:
             error = current_round.errors.get(_title(name, point))
             result = (
-                failed_result | {"error": str(error)} if error else finished[_title(name, point)]["result"]
+                failed_result | {"error": str(error)}
+                if error
+                else finished[_title(name, point)]["result"]
             )
             trials.append({"values": point, **result})
         first_result = next(iter(finished.values()))

@@ -1,7 +1,8 @@
-"""Live runs, which execute a simulation's algorithm on real processes, record their trace and return its replay.
+"""Live runs, which execute a simulation's algorithm on real processes, record their trace and
+return its replay.
 
-``Kept`` holds the checksums and final states that the processes logged for one seed. The algorithm's time unit is the mean
-time per gradient.
+``Kept`` holds the checksums and final states that the processes logged for one seed. The
+algorithm's time unit is the mean time per gradient.
 """
 
 from __future__ import annotations
@@ -28,7 +29,14 @@ from decentral._internal.progress import bar
 from decentral.algorithm import Algorithm
 from decentral.algorithm.base import as_algorithm
 from decentral.cluster import Cluster
-from decentral.errors import Conflict, InvalidInput, MissingExtra, RunFailed, check_number, collected_warnings
+from decentral.errors import (
+    Conflict,
+    InvalidInput,
+    MissingExtra,
+    RunFailed,
+    check_number,
+    collected_warnings,
+)
 from decentral.experiment.launchers import Launcher, launcher_from, submit
 from decentral.live.coordinator import Caller
 from decentral.live.job import Job
@@ -94,51 +102,65 @@ def live(
     processes: Processes | None = None,
     progress: bool = False,
 ) -> Result:
-    """Run an algorithm on real processes, one per worker, which compute and send messages concurrently.
+    """Run an algorithm on real processes, one per worker, which compute and send
+    messages concurrently.
 
-    The processes log their events, such as gradients and messages. This log is called the trace of the run. Afterwards, the
-    simulator replays the trace to compute the metrics. To check that the replay reproduces the states that the processes really
-    held, call :func:`verify` on the result.
+    The processes log their events, such as gradients and messages. This log is called the trace of
+    the run. Afterwards, the simulator replays the trace to compute the metrics. To check that the
+    replay reproduces the states that the processes really held, call :func:`verify` on the result.
 
-    This function returns its result in memory. To save a run folder, use ``decentral.run(spec, live=Processes())``.
+    This function returns its result in memory. To save a run folder,
+    use ``decentral.run(spec, live=Processes())``.
 
     Args:
         problem: The objective, or one objective per seed.
         topology: The communication graph, or one graph per seed.
-        algorithm: The algorithm. Its class does not have to be importable, so it may be defined in a notebook.
-        protocol: The protocol: ``Rendezvous``, ``Poisson``, ``Mailbox``, ``Server``, ``Federated``, ``Rounds``,
-            ``AllReduce``, or your own :class:`~decentral.NodeProtocol`. The default is the algorithm's own. Without a cluster,
-            ``Rendezvous`` replaces a default of ``Poisson``, which needs the time of a gradient in advance.
-        cluster: The cluster to emulate. Its compute times and message delays are emulated with sleeps, and its faults are
-            injected. With None, no delays or faults are added.
-        stop: The length of the run: wall-clock seconds, a :class:`StopAtTime` or a :class:`StopAtGradients`.
+        algorithm: The algorithm. Its class does not have to be importable, so it may be
+            defined in a notebook.
+        protocol: The protocol: ``Rendezvous``, ``Poisson``, ``Mailbox``, ``Server``, ``Federated``,
+            ``Rounds``, ``AllReduce``, or your own :class:`~decentral.NodeProtocol`. The default is
+            the algorithm's own. Without a cluster, ``Rendezvous`` replaces a default of
+            ``Poisson``, which needs the time of a gradient in advance.
+        cluster: The cluster to emulate. Its compute times and message delays are emulated with
+            sleeps, and its faults are injected. With None, no delays or faults are added.
+        stop: The length of the run: wall-clock seconds, a :class:`StopAtTime` or
+            a :class:`StopAtGradients`.
         record: A ``Record``, which specifies when metrics are evaluated and what is kept.
         seeds: The number of seeds, or a list of seeds. They run one after another.
         name: The name of the result.
-        processes: A :class:`Processes` object, which specifies where the processes start. By default they run on this machine.
+        processes: A :class:`Processes` object, which specifies where the processes start. By
+            default they run on this machine.
         progress: Whether to show progress bars.
 
     Returns:
         A result like that of :func:`decentral.simulate`, with the measured events as its trace.
 
     Raises:
-        InvalidInput: The arguments are inconsistent, or use a feature that only the simulator has. Nothing has been run.
+        InvalidInput: The arguments are inconsistent, or use a feature that only the simulator has.
+            Nothing has been run.
         MissingExtra: The optional dependencies ``decentral[live]`` are not installed.
-        RunFailed: A process did not start or raised an error, or a process that the algorithm depends on was lost.
+        RunFailed: A process did not start or raised an error, or a process that the algorithm
+            depends on was lost.
         Diverged: A state became NaN or infinite.
 
     Example:
         >>> import decentral
         >>> from decentral.live import live, verify
         >>> digits = decentral.problem.digits(n=2)
-        >>> result = live(digits, decentral.topology.named("path", n=2), decentral.Gossip(), stop=2.0)
+        >>> result = live(
+        ...     digits, decentral.topology.named("path", n=2), decentral.Gossip(), stop=2.0
+        ... )
         >>> bool(verify(result))
         True
     """
     ranks.require_one_process("A live run")
     processes = processes or Processes()
     logged_states = {}
-    if protocol is None and cluster is None and as_algorithm(algorithm).default_protocol(2) == Poisson():
+    if (
+        protocol is None
+        and cluster is None
+        and as_algorithm(algorithm).default_protocol(2) == Poisson()
+    ):
         # Poisson clocks need the time of a gradient in advance, which only a cluster states.
         protocol = Rendezvous()
     setup = setup_of(
@@ -161,30 +183,36 @@ def live(
     # The setup now has the measured events, and their replay gives the metrics.
     (result,) = with_target([run_to_end(Simulation(setup), progress=progress)], setup.record)
     assert result.session is not None
-    return dataclasses.replace(result, session=dataclasses.replace(result.session, kept=logged_states))
+    return dataclasses.replace(
+        result, session=dataclasses.replace(result.session, kept=logged_states)
+    )
 
 
 @dataclass(frozen=True)
 class Processes:
-    """The settings that determine where the processes of a live run start and how they connect to each other.
+    """The settings that determine where the processes of a live run start and how they
+    connect to each other.
 
     A live run executes an algorithm with one real process per worker instead of simulating it.
 
     Args:
-        launcher: The launcher that starts the processes: ``"spawn"`` for this machine, ``"dask:tcp://HOST:8786"``,
-            ``"submitit?timeout_min=60"`` for SLURM, or a launcher object as in :func:`decentral.sweep`. It must be able to run
-            all processes at the same time.
-        listen: The address, ``HOST`` or ``HOST:PORT``, at which the processes reach this machine. The default accepts only
-            local connections.
-        folder: The folder for the logs of the processes, which all machines must be able to access. The default is the run
-            folder or a temporary folder.
-        wait_s: The timeout in seconds for all processes to start. For a run that stops after a number of gradients, it is also
-            the longest allowed wait for the next gradient.
-        clock_error: An artificial error in the speed of the processes' clocks, as a fraction from 0 to 0.5. With 0.1, some clocks
-            run 10% fast and others 10% slow. Use it to test that a run tolerates clock drift.
+        launcher: The launcher that starts the processes: ``"spawn"`` for this machine,
+            ``"dask:tcp://HOST:8786"``, ``"submitit?timeout_min=60"`` for SLURM, or a launcher
+            object as in :func:`decentral.sweep`. It must be able to run all processes
+            at the same time.
+        listen: The address, ``HOST`` or ``HOST:PORT``, at which the processes reach this machine.
+            The default accepts only local connections.
+        folder: The folder for the logs of the processes, which all machines must be able to access.
+            The default is the run folder or a temporary folder.
+        wait_s: The timeout in seconds for all processes to start. For a run that stops after a
+            number of gradients, it is also the longest allowed wait for the next gradient.
+        clock_error: An artificial error in the speed of the processes' clocks, as a fraction from 0
+            to 0.5. With 0.1, some clocks run 10% fast and others 10% slow. Use it to test that a
+            run tolerates clock drift.
 
     Raises:
-        InvalidInput: The launcher is ``"inline"``, or ``wait_s`` or ``clock_error`` is out of range.
+        InvalidInput: The launcher is ``"inline"``, or ``wait_s`` or ``clock_error``
+            is out of range.
         MissingExtra: The optional dependencies ``decentral[live]`` are not installed.
     """
 
@@ -198,7 +226,9 @@ class Processes:
         require_live_extra()
         if self.launcher == "inline":
             raise InvalidInput(
-                "launcher", "inline", "a launcher that starts one process per worker: spawn, dask or submitit"
+                "launcher",
+                "inline",
+                "a launcher that starts one process per worker: spawn, dask or submitit",
             )
         check_number("wait_s", self.wait_s, 0, math.inf, above=True)
         check_number("clock_error", self.clock_error, 0, 0.5)
@@ -216,14 +246,16 @@ class Processes:
             check_protocol(protocol)
 
     def check(self, setups: Sequence[Setup]) -> None:
-        """Check, before any process is started, that the given runs can be executed on real processes.
+        """Check, before any process is started, that the given runs can be executed
+        on real processes.
 
         Args:
-            setups: The runs, one per algorithm. A ``Setup`` bundles the problem, algorithm, protocol and other inputs of a run.
+            setups: The runs, one per algorithm. A ``Setup`` bundles the problem, algorithm,
+                protocol and other inputs of a run.
 
         Raises:
-            InvalidInput: A run uses a feature that only the simulator has, this machine has too little memory for the processes,
-                or it cannot listen on the address ``listen``.
+            InvalidInput: A run uses a feature that only the simulator has, this machine has too
+                little memory for the processes, or it cannot listen on the address ``listen``.
         """
         for setup in setups:
             check_setup(setup)
@@ -232,14 +264,17 @@ class Processes:
         if str(self.launcher).startswith("spawn") and n > max_processes:
             raise Conflict(
                 "topology.n",
-                f"A live run needs one process for each of the {n} workers, but the memory of this machine holds only "
-                f"{max_processes:.0f} processes. Use fewer workers, more machines (--launcher), or the simulator.",
+                f"A live run needs one process for each of the {n} workers, but the memory of this "
+                f"machine holds only {max_processes:.0f} processes. Use fewer workers, more "
+                "machines (--launcher), or the simulator.",
                 n,
             )
         Wire(new_key(), self.listen).close()
 
     def describe(self) -> dict[str, Any]:
-        """Return ``launcher`` and ``clock_error`` as a dictionary, which is stored in ``manifest.json`` in the run folder."""
+        """Return ``launcher`` and ``clock_error`` as a dictionary, which is stored in
+        ``manifest.json`` in the run folder.
+        """
         return {"launcher": str(self.launcher), "clock_error": self.clock_error}
 
     def with_events(self, setups: Sequence[Setup], folder: Path, *, progress: bool) -> list[Setup]:
@@ -248,16 +283,18 @@ class Processes:
         Two files are written for each algorithm, where ``NAME`` is the algorithm's name:
 
         * ``trace_NAME.npz`` holds the measured events, such as gradients and messages.
-        * ``states_NAME.npz`` holds checksums of the workers' states during the run, and their final states. :func:`verify` uses
-          this file to check the run.
+        * ``states_NAME.npz`` holds checksums of the workers' states during the run, and their final
+          states. :func:`verify` uses this file to check the run.
 
         Args:
-            setups: The runs, one per algorithm. A ``Setup`` bundles the problem, algorithm, protocol and other inputs of a run.
+            setups: The runs, one per algorithm. A ``Setup`` bundles the problem, algorithm,
+                protocol and other inputs of a run.
             folder: The run folder.
             progress: Whether to show progress bars.
 
         Returns:
-            A copy of each setup that includes the measured events, so that the simulator can replay them.
+            A copy of each setup that includes the measured events, so that the simulator
+            can replay them.
         """
 
         def keep(name: str, trace: Trace, kept: dict[int, Kept]) -> None:
@@ -270,21 +307,30 @@ class Processes:
         return processes.run(setups, keep, progress=progress)
 
     def run(
-        self, setups: Sequence[Setup], keep: Callable[[str, Trace, dict[int, Kept]], Any], *, progress: bool
+        self,
+        setups: Sequence[Setup],
+        keep: Callable[[str, Trace, dict[int, Kept]], Any],
+        *,
+        progress: bool,
     ) -> list[Setup]:
-        """Execute runs on real processes, one after another, and measure their events, such as gradients and messages.
+        """Execute runs on real processes, one after another, and measure their events, such as
+        gradients and messages.
 
-        The measurements are passed to the callback ``keep``. To save them in a run folder instead, use :meth:`with_events`.
+        The measurements are passed to the callback ``keep``. To save them in a run folder instead,
+        use :meth:`with_events`.
 
         Args:
-            setups: The runs, one per algorithm. A ``Setup`` bundles the problem, algorithm, protocol and other inputs of a run.
-            keep: A function ``keep(name, trace, states)`` that is called after each run. ``name`` is the algorithm's name, and
-                ``trace`` holds the measured events. ``states`` holds, for each seed, checksums of the workers' states during the
-                run and their final states.
+            setups: The runs, one per algorithm. A ``Setup`` bundles the problem, algorithm,
+                protocol and other inputs of a run.
+            keep: A function ``keep(name, trace, states)`` that is called after each run. ``name``
+                is the algorithm's name, and ``trace`` holds the measured events. ``states`` holds,
+                for each seed, checksums of the workers' states during the run and
+                their final states.
             progress: Whether to show progress bars.
 
         Returns:
-            A copy of each setup that includes the measured events, so that the simulator can replay them.
+            A copy of each setup that includes the measured events, so that the simulator
+            can replay them.
         """
         measured_setups = []
         with _logs(self.folder) as folder, launcher_from(self.launcher, folder) as (launcher, _):
@@ -299,7 +345,11 @@ class Processes:
                 wall_s = time.perf_counter() - began_s
                 keep(setup.name, trace, dict(zip(setup.seeds, logged_states, strict=True)))
                 measured = dataclasses.replace(
-                    setup, events=trace, environments=tuple(environments), events_wall_s=wall_s, is_live=True
+                    setup,
+                    events=trace,
+                    environments=tuple(environments),
+                    events_wall_s=wall_s,
+                    is_live=True,
                 )
                 measured_setups.append(diagnosed(measured, [no_gradients], noticed))
         return measured_setups
@@ -345,7 +395,9 @@ class Processes:
             def launch(node: int, attempt: int) -> Future:
                 """Start the process of a worker, or of the server if ``node`` is n."""
                 initial_state = initial_states[place_of(node, initial_states)]
-                return submit(launcher, "decentral.live.roles:take_part", job, node, attempt, initial_state)
+                return submit(
+                    launcher, "decentral.live.roles:take_part", job, node, attempt, initial_state
+                )
 
             # These are the settings and callbacks of the coordinator, which runs in this process.
             caller = Caller(
@@ -375,17 +427,22 @@ def _logs(parent: str | Path | None) -> Iterator[Path]:
 def _run_seeds(
     run_seed: Callable[..., tuple[Trace, Kept]], run: Setup, title: str
 ) -> tuple[list[Trace], list[Kept], list[Environment]]:
-    """Run every seed, and return the traces, the logged states and the environments with their unit of time.
+    """Run every seed, and return the traces, the logged states and the environments with
+    their unit of time.
 
-    ``run_seed(run, title, seed, problem, algorithm, environment)`` runs one seed on real processes. ``title``
-    labels its progress bar, which is hidden if it is empty.
+    ``run_seed(run, title, seed, problem, algorithm, environment)`` runs one seed on real processes.
+    ``title`` labels its progress bar, which is hidden if it is empty.
     """
     environments = list(run.environments)
-    # An emulated cluster specifies the mean time per gradient. Without one, this time is measured on the real processes.
+    # An emulated cluster specifies the mean time per gradient. Without one, this time is measured
+    # on the real processes.
     knows_time_unit = run.cluster is not None
     if not knows_time_unit and flows(run.problems[0], run.algorithms[0]):
-        # The state changes between events, which needs the unit in advance. A short run measures it.
-        trial = dataclasses.replace(run, stop=StopAtGradients(TRIAL_GRADIENTS * run.problems[0].n_workers))
+        # The state changes between events, which needs the unit in advance. A short
+        # run measures it.
+        trial = dataclasses.replace(
+            run, stop=StopAtGradients(TRIAL_GRADIENTS * run.problems[0].n_workers)
+        )
         trial_trace, _ = run_seed(
             trial, "", run.seeds[0], run.problems[0], run.algorithms[0], environments[0]
         )

@@ -1,4 +1,6 @@
-"""The list of states that the processes of a live run must have logged, according to the run's trace."""
+"""The list of states that the processes of a live run must have logged, according to
+the run's trace.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,10 @@ from typing import NamedTuple
 from decentral.trace.trace import Trace
 
 State = tuple[int, int]
-"""An event and the node whose state it wrote. Workers are nodes ``0 ... n - 1``, and the server is node ``n``."""
+"""An event and the node whose state it wrote.
+
+Workers are nodes ``0 ... n - 1``, and the server is node ``n``.
+"""
 
 
 class _Access(NamedTuple):
@@ -24,8 +29,9 @@ class _Access(NamedTuple):
 def required_states(trace: Trace, replicated: bool) -> dict[State, bool]:
     """Map each state that one seed writes, in order, to whether its log entry is optional.
 
-    An entry is optional after a collective, which a worker may not live to apply, unless a later event reads its result.
-    ``replicated`` means that every worker holds a copy of one global model, as in all-reduce.
+    An entry is optional after a collective, which a worker may not live to apply, unless a later
+    event reads its result. ``replicated`` means that every worker holds a copy of one global model,
+    as in all-reduce.
     """
     is_optional: dict[State, bool] = {}
     unread: dict[int, State] = {}
@@ -39,18 +45,22 @@ def required_states(trace: Trace, replicated: bool) -> dict[State, bool]:
 
 
 def _accesses(trace: Trace, replicated: bool) -> Iterator[_Access]:
-    """Yield every use of a state. With ``replicated``, each worker holds a copy of one global model."""
+    """Yield every use of a state.
+
+    With ``replicated``, each worker holds a copy of one global model.
+    """
     server = trace.n_workers
     for event, (op_index, operands) in enumerate(
         zip(trace.op.tolist(), trace.operands.tolist(), strict=True)
     ):
         op = trace.ops[op_index]
-        # A reduction of gradients updates only the server, unless the workers hold copies of its model.
+        # A reduction of gradients updates only the server, unless the workers hold
+        # copies of its model.
         updates_all_senders = op.is_group and (replicated or not op.is_reduction)
         if updates_all_senders:
-            # With a replicated model, the trace lists only the workers that contributed a gradient. A step
-            # does not count as reading a worker's last state, because the worker may have replaced it by
-            # another worker's copy, which the trace does not show.
+            # With a replicated model, the trace lists only the workers that contributed a gradient.
+            # A step does not count as reading a worker's last state, because the worker may have
+            # replaced it by another worker's copy, which the trace does not show.
             group = operands[len(op.operands) - 1]  # the last operand selects the participants
             senders = trace.groups.sender[trace.groups.start[group] : trace.groups.start[group + 1]]
             for worker in set(senders.tolist()):

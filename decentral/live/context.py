@@ -36,7 +36,8 @@ def decode_plain(value: Any) -> Any:
 class LiveContext(Context):
     """A :class:`~decentral.protocol.Context` whose actions really happen.
 
-    ``slots`` holds the tensors of each gradient and message in this process, by the unique name of its buffer.
+    ``slots`` holds the tensors of each gradient and message in this process, by the unique
+    name of its buffer.
     """
 
     is_live = True
@@ -45,15 +46,18 @@ class LiveContext(Context):
         super().__init__(process.shared, process.number)
         self._process = process
         self.slots: dict[Slot | None, Tensors] = {}
-        self._offered: dict[Slot, Tensors] = {}  # this worker's own messages of unfinished exchanges
+        # this worker's own messages of unfinished exchanges
+        self._offered: dict[Slot, Tensors] = {}
         self._senders: dict[Slot, int] = {}  # The origins of the gradients that wait for a step.
         self._recorded_ops = {op.name for op in self.protocol.ops(self.environment)}
         self._unrecorded_ops = {op.name for op in self.protocol.unrecorded_ops(self.environment)}
-        self._deferred_calls: deque[tuple[Callable, tuple]] = deque()  # run by settle(), after the handler
+        # run by settle(), after the handler
+        self._deferred_calls: deque[tuple[Callable, tuple]] = deque()
         self._start_requested_gradient: Callable[[], None] | None = None
         self._computes_at_own_model = False  # as opposed to a point in a slot
         self._gradient_started_ns = 0
-        self._called_ns: int | None = None  # when another process requested the call that is running
+        # when another process requested the call that is running
+        self._called_ns: int | None = None
 
     @property
     def now_ns(self) -> int:
@@ -70,7 +74,7 @@ class LiveContext(Context):
             self._gradient_started_ns = self.now_ns
             start()
 
-    # -- ops ---------------------------------------------------------------------------------------------------------
+    # -- ops ---------------------------------------------------------------------------------------
 
     def new_slot(self, bank: str) -> str:
         return self._process.new_slot()
@@ -87,16 +91,17 @@ class LiveContext(Context):
     ) -> None:
         if op.name not in self._recorded_ops and op.name not in self._unrecorded_ops:
             raise ProtocolError(
-                f"The op {op.name!r} is not among those that the protocol's ops() returns. "
-                "A protocol must declare every op (event type) that it executes, so add this one to ops()."
+                f"The op {op.name!r} is not among those that the protocol's ops() returns. A "
+                "protocol must declare every op (event type) that it executes, so add "
+                "this one to ops()."
             )
         self._execute(op, (a, b, c, d, e), took_ns=took_ns)
 
     def _execute(self, op: Op, operands: Sequence[Any], **fields: Any) -> None:
         """Compute and log one event. ``fields`` are added to its log entry.
 
-        An operand is a worker, the server or a slot. The event fills the slots that it opens, and frees
-        those that it closes.
+        An operand is a worker, the server or a slot. The event fills the slots that it opens, and
+        frees those that it closes.
         """
         logged_operands = []
         inputs = []
@@ -116,15 +121,16 @@ class LiveContext(Context):
 
         process = self._process
         is_recorded = op.name not in self._unrecorded_ops
-        # The gradient of an evaluate event has been computed by compute_at, in the worker's other thread.
+        # The gradient of an evaluate event has been computed by compute_at, in the
+        # worker's other thread.
         needs_kernel = op.name != EVALUATE.name and bool(parts_of(op))
         if needs_kernel:
             # This also logs and counts the event.
             outputs = process.do(op, logged_operands, *inputs, recorded=is_recorded, **fields)
             self.slots.update(zip(output_slots, outputs, strict=True))
             if op.name == PULL.name:
-                # A pull copies the global model, whose BatchNorm statistics and other model state lack the
-                # worker's gradients of the current step.
+                # A pull copies the global model, whose BatchNorm statistics and other model state
+                # lack the worker's gradients of the current step.
                 self._continue_model_state(int(operands[0]), output_slots[0])
         elif is_recorded:
             process.log(process.stamp(), op.name, *logged_operands, **fields)
@@ -132,7 +138,9 @@ class LiveContext(Context):
 
     def _continue_model_state(self, worker: int, point: Slot) -> None:
         """Give a pulled point the model state of the worker's last gradient of this step."""
-        self._senders = {slot: sender for slot, sender in self._senders.items() if slot in self.slots}
+        self._senders = {
+            slot: sender for slot, sender in self._senders.items() if slot in self.slots
+        }
         for slot, sender in reversed(self._senders.items()):
             if sender == worker:
                 self.slots[point] = self._process.kernels.with_model_state(
@@ -141,10 +149,16 @@ class LiveContext(Context):
                 return
 
     def step(
-        self, workers: Sequence[int], weights: Sequence[float], slots: Sequence[Slot], took_ns: int = 0
+        self,
+        workers: Sequence[int],
+        weights: Sequence[float],
+        slots: Sequence[Slot],
+        took_ns: int = 0,
     ) -> None:
         process = self._process
-        mean = process.kernels.mean_gradient(workers, weights, [self.slots.pop(slot) for slot in slots])
+        mean = process.kernels.mean_gradient(
+            workers, weights, [self.slots.pop(slot) for slot in slots]
+        )
         time_ns = process.stamp()
         table = ([-1] * len(workers), workers, weights)
         count = process.counts[STEP.name, 0]
@@ -154,14 +168,16 @@ class LiveContext(Context):
         process.counts[STEP.name, 0] += 1
         process.gradients += len(workers)
 
-    # -- scheduling --------------------------------------------------------------------------------------------------
+    # -- scheduling --------------------------------------------------------------------------------
 
     def notify(self, to: int, method: str, *arguments: Any) -> None:
         if to == self.rank:
             self.defer(getattr(self.node, method), *arguments)
         else:
             encoded = encode_plain(plain_copy(arguments))
-            self._process.send_to(to, "call", method=method, arguments=encoded, called_ns=self._origin_ns)
+            self._process.send_to(
+                to, "call", method=method, arguments=encoded, called_ns=self._origin_ns
+            )
 
     @property
     def _origin_ns(self) -> int:
@@ -169,10 +185,11 @@ class LiveContext(Context):
         return self.now_ns if self._called_ns is None else self._called_ns
 
     def run_call(self, method: str, arguments: Sequence[Any], called_ns: int) -> None:
-        """Call a method of the node, which another process has requested with ``notify`` at ``called_ns``.
+        """Call a method of the node, which another process has requested with ``notify``
+        at ``called_ns``.
 
-        A simulated ``notify`` takes no time. Its real delay is therefore counted in the transit time of the
-        messages that it triggers, where a calibration finds it.
+        A simulated ``notify`` takes no time. Its real delay is therefore counted in the transit
+        time of the messages that it triggers, where a calibration finds it.
         """
         self._called_ns = called_ns
         getattr(self.node, method)(*arguments)
@@ -198,7 +215,7 @@ class LiveContext(Context):
             )
         return self.now_ns if self.is_up else LONGEST_NS
 
-    # -- messages ----------------------------------------------------------------------------------------------------
+    # -- messages ----------------------------------------------------------------------------------
 
     def send(self, to: int, tag: Tag = None, *, model: bool = True) -> None:
         # A message to a process that is known to be dead would stay in flight forever.
@@ -225,7 +242,9 @@ class LiveContext(Context):
         empty: bool = False,
         on_departure: Callable[[Message], None] | None = None,
     ) -> Message:
-        """Send a slot's tensors over an emulated link. An ``empty`` message takes no transmission time.
+        """Send a slot's tensors over an emulated link.
+
+        An ``empty`` message takes no transmission time.
 
         ``on_departure(message)`` is called when the transmission begins, before the slot is read.
         """
@@ -235,7 +254,10 @@ class LiveContext(Context):
         message = Message(self.rank, slot, tag, self._origin_ns, is_lost)
 
         def post(route: dict) -> None:
-            """Really send the message. ``route`` has the timing with which the receiver delays it."""
+            """Really send the message.
+
+            ``route`` has the timing with which the receiver delays it.
+            """
             if on_departure is not None:
                 on_departure(message)
             # Even a lost message carries its tensors, because the receiver may hand it back.
@@ -243,7 +265,12 @@ class LiveContext(Context):
             # The receiver's process may have died or been replaced while the message was queued.
             if process.peers.get(link.target) == original_receiver:
                 process.send_to(
-                    link.target, "link", tensors, what="arrival", route=route, fields=_fields_of(message)
+                    link.target,
+                    "link",
+                    tensors,
+                    what="arrival",
+                    route=route,
+                    fields=_fields_of(message),
                 )
 
         process.links.send(
@@ -266,7 +293,7 @@ class LiveContext(Context):
                 self._senders[slot] = sender
         return Message(sender, slot, decode_plain(tag), sent_ns, lost)
 
-    # -- gradients ---------------------------------------------------------------------------------------------------
+    # -- gradients ---------------------------------------------------------------------------------
 
     def compute(self) -> None:
         if not self.is_up:
@@ -279,7 +306,9 @@ class LiveContext(Context):
         self.is_computing = False
         self.node.on_gradient_done()
 
-    def compute_at(self, slot: Slot, on_done: Callable[[int], None], index: int | None = None) -> None:
+    def compute_at(
+        self, slot: Slot, on_done: Callable[[int], None], index: int | None = None
+    ) -> None:
         def finish(gradient: Tensors, took_ns: int) -> None:
             self.is_computing = False
             self.slots[slot] = gradient
@@ -301,7 +330,10 @@ class LiveContext(Context):
         return self.now_ns - self._gradient_started_ns if had_begun else None
 
     def crash(self) -> None:
-        """Begin an outage. A gradient at the worker's own model is discarded, and restarts afterwards."""
+        """Begin an outage.
+
+        A gradient at the worker's own model is discarded, and restarts afterwards.
+        """
         interrupted = self.is_computing and self._computes_at_own_model
         if interrupted:
             self._process.lose_gradient()

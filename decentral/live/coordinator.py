@@ -2,7 +2,8 @@
 
 It starts the other processes, tracks which are alive, replaces those that die, and ends the run.
 
-``peers`` has the current process of each node, and a process's *life* is the identifier that tells it from its replacements.
+``peers`` has the current process of each node, and a process's *life* is the identifier that tells
+it from its replacements.
 """
 
 from __future__ import annotations
@@ -36,13 +37,15 @@ class Caller(NamedTuple):
 
     Attributes:
         nodes: The number of processes: one per worker, and one for the server if there is one.
-        launch: A function ``launch(node, attempt)`` that starts the process of a worker or the server, and returns a future.
-            If the process exits, the future's result holds its final state in ``value`` or its exception in ``error``. If the
-            process dies, the future raises an exception.
-        wait_s: The timeout in seconds for all processes to start. If the run stops after a number of gradients, it is also the
-            longest wait for the next gradient.
-        weigh: A function that takes a model average, described as ``(receivers, senders, weights)``, and returns its weights
-            adjusted to the weight of each worker in the objective.
+        launch: A function ``launch(node, attempt)`` that starts the process of a worker or the
+            server, and returns a future. If the process exits, the future's result holds its final
+            state in ``value`` or its exception in ``error``. If the process dies, the future
+            raises an exception.
+        wait_s: The timeout in seconds for all processes to start. If the run stops after a number
+            of gradients, it is also the longest wait for the next gradient.
+        weigh: A function that takes a model average, described as
+            ``(receivers, senders, weights)``, and returns its weights adjusted to the weight of
+            each worker in the objective.
         progress: A function that is called with the completed fraction of the run.
     """
 
@@ -54,9 +57,11 @@ class Caller(NamedTuple):
 
 
 class Coordinator(Process):
-    """The process that supervises a live run: it starts the workers, replaces those that die, and ends the run.
+    """The process that supervises a live run: it starts the workers, replaces those that die,
+    and ends the run.
 
-    This base class suffices for protocols in which the workers act on their own. Subclasses also tell the workers what to do.
+    This base class suffices for protocols in which the workers act on their own. Subclasses also
+    tell the workers what to do.
 
     Attributes:
         up: The workers that are alive and not in an outage.
@@ -99,13 +104,19 @@ class Coordinator(Process):
             raise
         finally:
             self._broadcast("stop")
-            for clean_up in (self.file.close, *(future.cancel for future in self._futures.values())):
+            for clean_up in (
+                self.file.close,
+                *(future.cancel for future in self._futures.values()),
+            ):
                 with contextlib.suppress(Exception):
                     clean_up()
         return self._final_states
 
     def lead(self) -> None:
-        """Handle messages until the run stops. Subclasses override this method to direct the workers."""
+        """Handle messages until the run stops.
+
+        Subclasses override this method to direct the workers.
+        """
         self.serve()
 
     def _launch_all(self) -> None:
@@ -120,7 +131,8 @@ class Coordinator(Process):
 
     def _start_all(self) -> None:
         self._broadcast("connect", peers=self._known())
-        time.sleep(BEAT_S)  # Let the handshakes finish, so that they do not delay the first messages.
+        # Let the handshakes finish, so that they do not delay the first messages.
+        time.sleep(BEAT_S)
         self.clock.start()
         self._running = True
         self._fraction_done = 0.0
@@ -139,7 +151,9 @@ class Coordinator(Process):
                 self._futures.pop(node).cancel()
 
     def _finish(self) -> None:
-        """Stop all processes, including those that are only now starting, and wait for their final states."""
+        """Stop all processes, including those that are only now starting, and wait for
+        their final states.
+        """
         self._stopping = True
         self._broadcast("stop")
         self._watchdog.tick(time.monotonic())
@@ -168,7 +182,8 @@ class Coordinator(Process):
             warn(
                 f"live: {self._name(node)} did not respond for {silent_s:.1f} s of a run of "
                 f"{self._watchdog.elapsed_s:.1f} s, so the measured times are not representative. "
-                "Check whether it was suspended, swapping or cut off from the network, and run again."
+                "Check whether it was suspended, swapping or cut off from the "
+                "network, and run again."
             )
 
     def _name(self, node: int) -> str:
@@ -182,7 +197,9 @@ class Coordinator(Process):
             self.send_to(node, what, **fields)
 
     def _ended(self) -> dict[int, str]:
-        """Remove the tasks that have ended, store their final states, and return why any were lost."""
+        """Remove the tasks that have ended, store their final states, and return
+        why any were lost.
+        """
         loss_reasons = {}
         for node in [node for node, future in self._futures.items() if future.done()]:
             try:
@@ -203,7 +220,9 @@ class Coordinator(Process):
         return loss_reasons
 
     def _unresponsive(self, now_s: float) -> dict[int, str]:
-        """Return what happened to the processes that are lost although their launcher has not reported it."""
+        """Return what happened to the processes that are lost although their launcher has
+        not reported it.
+        """
         lost = {}
         for node, last_message_s in self._last_message_s.items():
             silent_s = now_s - last_message_s
@@ -215,7 +234,9 @@ class Coordinator(Process):
         return lost
 
     def beat(self) -> None:
-        """Send heartbeats, replace lost processes, and end the run when its stop condition is met."""
+        """Send heartbeats, replace lost processes, and end the run when its stop
+        condition is met.
+        """
         now_s = time.monotonic()
         if self._running:
             self._watchdog.tick(now_s)
@@ -235,7 +256,8 @@ class Coordinator(Process):
         if isinstance(stop, StopAtTime):
             fraction = self.clock.now_ns() / 1e9 / stop.time_s
         else:
-            # The communication of the last round is over when the first gradient of the next one is reported.
+            # The communication of the last round is over when the first gradient of the next
+            # one is reported.
             extra_gradients = 1 if self.job.completes_rounds else 0
             fraction = self.gradients / (stop.gradients + extra_gradients)
         self.caller.progress(min(fraction, 1.0))
@@ -245,9 +267,14 @@ class Coordinator(Process):
             self._fraction_done = fraction
             self._last_progress_s = now_s
         elif now_s - self._last_progress_s > self.caller.wait_s:
-            started = f"all {self.caller.nodes} processes must run at the same time, but only {len(self.peers)} started"
+            started = (
+                f"all {self.caller.nodes} processes must run at the same time, but only "
+                f"{len(self.peers)} started"
+            )
             what = "no gradient was applied" if self._running else started
-            raise RunFailed(f"live: {what} in {self.caller.wait_s:g} s. To wait longer, use --wait SECONDS.")
+            raise RunFailed(
+                f"live: {what} in {self.caller.wait_s:g} s. To wait longer, use --wait SECONDS."
+            )
 
     def _is_replaceable(self, node: int) -> bool:
         # The replacement of an evicted worker would probably start behind the same broken link.
@@ -279,7 +306,9 @@ class Coordinator(Process):
         if node == self.job.n or self.peers.keys() == {node}:
             return True
         requirements = self.requirements
-        return bool(requirements.conserved_sum or requirements.fixed_weights or requirements.exact_rounds)
+        return bool(
+            requirements.conserved_sum or requirements.fixed_weights or requirements.exact_rounds
+        )
 
     def _remove(self, node: int) -> None:
         """Forget a lost process, log its death after its last event, and notify the others."""
@@ -323,8 +352,8 @@ class Coordinator(Process):
             self.post(address, "stop")
             return
         if self._running and node in self.peers:
-            # Dask restarts the task of a lost process by itself, so a second hello can be the first sign that
-            # the node's previous process has died.
+            # Dask restarts the task of a lost process by itself, so a second hello can be the first
+            # sign that the node's previous process has died.
             self._handle_loss(node, "died")
         if not self._is_replaceable(node):
             self.post(address, "stop")
@@ -336,15 +365,20 @@ class Coordinator(Process):
             self.send_to(node, "start", peers=self._known(), late=True)
 
     def on_beat(self, node: int, gradients: int) -> None:
-        """Handle a heartbeat, and add the newly applied gradients that it reports to the run's total."""
+        """Handle a heartbeat, and add the newly applied gradients that it reports to
+        the run's total.
+        """
         self.gradients += gradients
 
     def on_exit(self, node: int) -> None:
-        """Note that a process closes its inbox on purpose, and that its launcher will deliver its outcome."""
+        """Note that a process closes its inbox on purpose, and that its launcher will
+        deliver its outcome.
+        """
         self._exiting.add(node)
 
     def on_unreachable(self, node: int, peer: int) -> None:
-        """Remove one end of a broken link from the run, because the two would wait for each other forever.
+        """Remove one end of a broken link from the run, because the two would wait for
+        each other forever.
 
         The end that has had more broken links is removed, but never the server.
         """
@@ -358,7 +392,9 @@ class Coordinator(Process):
         self.send_to(evicted, "evict", reason=f"lost its connection to {self._name(other)}")
 
     def on_copy(self, worker: int, source: int, **asked: Any) -> None:
-        """Forward a request for a state, so that it cannot overtake earlier orders to ``source``."""
+        """Forward a request for a state, so that it cannot overtake earlier
+        orders to ``source``.
+        """
         self.send_to(source, "copy", worker=worker, **asked)
 
     def on_up(self, worker: int) -> None:

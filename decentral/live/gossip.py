@@ -1,11 +1,12 @@
-"""Synchronous gossip on real processes, in which a worker waits only for the messages that it needs.
+"""Synchronous gossip on real processes, in which a worker waits only for the
+messages that it needs.
 
-Tensors go directly from worker to worker. The coordinator tracks the step that each worker has reached, and
-decides which messages count after a fault, so that both ends of a link agree. A worker that has begun a mixing
-step finishes it even in an outage.
+Tensors go directly from worker to worker. The coordinator tracks the step that each worker has
+reached, and decides which messages count after a fault, so that both ends of a link agree. A worker
+that has begun a mixing step finishes it even in an outage.
 
-A round consists of local gradient steps and then ``requirements.mixings`` mixing steps, called *steps* here. They are numbered
-across rounds.
+A round consists of local gradient steps and then ``requirements.mixings`` mixing steps, called
+*steps* here. They are numbered across rounds.
 """
 
 from __future__ import annotations
@@ -41,7 +42,8 @@ class GossipWorker(Host, RoundsWorker):
     def do_gossip(self, step: int, count: int, targets: list[int]) -> None:
         """Send the message of a mixing step, and then report to the coordinator where it was lost.
 
-        ``count`` is the number of earlier ``mix`` events, which selects the random draws of the message.
+        ``count`` is the number of earlier ``mix`` events, which selects the random
+        draws of the message.
         """
         message = self._message(count)
         pending_targets = set(targets)
@@ -64,7 +66,10 @@ class GossipWorker(Host, RoundsWorker):
             if is_lost:
                 lost_targets.append(target)
             self.links.send(
-                link, transmission_ns, partial(post, target), on_transmitted=partial(on_transmitted, target)
+                link,
+                transmission_ns,
+                partial(post, target),
+                on_transmitted=partial(on_transmitted, target),
             )
         if not targets:
             self.report(lost_targets)
@@ -106,7 +111,9 @@ class _Position:
 
 @dataclass
 class _Step:
-    """The state of a mixing step that some worker has reached. A link is a pair ``(source, target)``.
+    """The state of a mixing step that some worker has reached.
+
+    A link is a pair ``(source, target)``.
 
     Attributes:
         links: The links of the step if there are no faults.
@@ -141,7 +148,8 @@ class _Step:
 class GossipLeader(Host, Coordinator):
     """The coordinator of ``Rounds`` for algorithms that mix with neighbors or exchange in pairs.
 
-    A worker that returns from an outage restores its state, and joins the first round that no worker has begun.
+    A worker that returns from an outage restores its state, and joins the first round that no
+    worker has begun.
     """
 
     node_protocol: Any = PairwiseExchanges()
@@ -149,34 +157,44 @@ class GossipLeader(Host, Coordinator):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         job = self.job
-        self._schedule: Any = self.protocol.schedule(job.environment.topology, self.requirements.mixing)
+        self._schedule: Any = self.protocol.schedule(
+            job.environment.topology, self.requirements.mixing
+        )
         self._is_pairwise = self.requirements.patterns[0] in ("exchange", "pairs")
         self._local_steps = self.protocol.local_steps or self.requirements.local_steps
         self._has_outages = any(job.outages_ns())
-        self._positions: dict[int, _Position] = {}  # the step and phase of each worker that takes part
+        # the step and phase of each worker that takes part
+        self._positions: dict[int, _Position] = {}
         self._steps: dict[int, _Step] = {}  # the steps in progress, by number
         self._oldest_step = 0  # the first step that some worker has yet to finish
         self._next_round_step = 0  # the first step of the first round that no worker has begun
         self._skipped_steps = 0  # finished steps for which no mix event was logged
         self._latest_order = [0] * job.n  # by worker; replies to earlier orders are ignored
         self._unreported = set(range(job.n))  # workers that have not yet reported being up or down
-        self._recovery: dict[int, str] = {}  # "keep", "reset" or "copy" for each worker that went down
+        # "keep", "reset" or "copy" for each worker that went down
+        self._recovery: dict[int, str] = {}
         self._restoring: set[int] = set()  # workers that are restoring their state
-        self._restore_from_step = [0] * job.n  # a worker may copy a state once all have reached this step
+        # a worker may copy a state once all have reached this step
+        self._restore_from_step = [0] * job.n
         random_pairs(job.seed, job.n, 0)  # This compiles the function before the clock starts.
 
     def _order(self, worker: int, what: str, **fields: Any) -> None:
         self._latest_order[worker] += 1
         self.send_to(worker, "order", order=self._latest_order[worker], what=what, **fields)
 
-    # -- messages from the workers ---------------------------------------------------------------------------
+    # -- messages from the workers -----------------------------------------------------------------
 
     def on_beat(self, node: int, gradients: int) -> None:
-        """Handle a heartbeat. Gradients before a ``mix`` event count only once their round is in the log."""
+        """Handle a heartbeat.
+
+        Gradients before a ``mix`` event count only once their round is in the log.
+        """
         super().on_beat(node, gradients if self._is_pairwise else 0)
 
     def on_report(self, worker: int, order: int, value: Any) -> None:
-        """Note that a worker has restored its state, computed its gradients or transmitted its messages."""
+        """Note that a worker has restored its state, computed its gradients or
+        transmitted its messages.
+        """
         if order != self._latest_order[worker]:
             return
         position = self._positions.get(worker)
@@ -197,7 +215,7 @@ class GossipLeader(Host, Coordinator):
                 self._steps[step].lost.add((source, worker))
                 self._steps[step].usable.discard((source, worker))
 
-    # -- membership ------------------------------------------------------------------------------------------
+    # -- membership --------------------------------------------------------------------------------
 
     def on_up(self, worker: int) -> None:
         """Note that a worker is up, so that it joins a later round."""
@@ -209,7 +227,9 @@ class GossipLeader(Host, Coordinator):
         super().on_down(worker)
         self._unreported.discard(worker)
         environment = self.job.environment
-        self._recovery.setdefault(worker, "copy" if environment.shares_state else environment.on_return)
+        self._recovery.setdefault(
+            worker, "copy" if environment.shares_state else environment.on_return
+        )
 
     def gone(self, worker: int) -> None:
         """Cancel all unused messages of a worker whose process is lost."""
@@ -227,8 +247,12 @@ class GossipLeader(Host, Coordinator):
 
     def _restore_returned(self) -> None:
         for worker in (self.up & self._recovery.keys()) - self._positions.keys() - self._restoring:
-            # A copy from a neighbor in an earlier round would have no place in a trace that is ordered by round.
-            if self._recovery[worker] != "copy" or self._oldest_step >= self._restore_from_step[worker]:
+            # A copy from a neighbor in an earlier round would have no place in a trace that is
+            # ordered by round.
+            if (
+                self._recovery[worker] != "copy"
+                or self._oldest_step >= self._restore_from_step[worker]
+            ):
                 self._restoring.add(worker)
                 self._order(worker, "restore", how=self._recovery.pop(worker), sources=None)
 
@@ -240,7 +264,7 @@ class GossipLeader(Host, Coordinator):
         if self._positions:
             self._next_round_step += self.requirements.mixings
 
-    # -- steps -----------------------------------------------------------------------------------------------
+    # -- steps -------------------------------------------------------------------------------------
 
     def settle(self) -> None:
         """Let every worker proceed as far as the latest message allows."""
@@ -257,7 +281,8 @@ class GossipLeader(Host, Coordinator):
     def _advance(self, worker: int) -> bool:
         """Move a worker to its next phase if it need not wait, and return whether it moved.
 
-        The phases are IDLE, COMPUTING, READY, SENDING and RECEIVING. Only the first step of a round computes.
+        The phases are IDLE, COMPUTING, READY, SENDING and RECEIVING. Only the first step of
+        a round computes.
         """
         position = self._positions[worker]
         went_down = worker in self._recovery
@@ -283,11 +308,15 @@ class GossipLeader(Host, Coordinator):
         return True
 
     def _new_step(self, number: int) -> _Step:
-        """Create a step with the directed links of its mixing matrix, or of its pairs of workers."""
+        """Create a step with the directed links of its mixing matrix, or of its
+        pairs of workers.
+        """
         schedule = self._schedule
         if not self._is_pairwise:
             mixing = Mixing.of(schedule, number % schedule.period)
-            return _Step(list(zip(mixing.source.tolist(), mixing.target.tolist(), strict=True)), mixing)
+            return _Step(
+                list(zip(mixing.source.tolist(), mixing.target.tolist(), strict=True)), mixing
+            )
         if schedule is None or self.requirements.patterns == ("pairs",):
             pairs = random_pairs(self.job.seed, self.job.n, number)
         else:
@@ -298,7 +327,9 @@ class GossipLeader(Host, Coordinator):
         return _Step(links, mixing=None)
 
     def _begin_step(self, worker: int, position: _Position) -> None:
-        """Order a worker to send its messages, or start its exchange if its partner is already waiting."""
+        """Order a worker to send its messages, or start its exchange if its partner is
+        already waiting.
+        """
         number = position.step
         if number not in self._steps:
             self._steps[number] = self._new_step(number)
@@ -315,13 +346,16 @@ class GossipLeader(Host, Coordinator):
                 self._exchanges.pair(*sorted((worker, partner)))
         else:
             position.phase = _Phase.SENDING
-            earlier_mix_events = number - self._skipped_steps  # selects the random draws of the message
+            # selects the random draws of the message
+            earlier_mix_events = number - self._skipped_steps
             self._order(worker, "gossip", step=number, count=earlier_mix_events, targets=targets)
 
     def _choose_links(self, worker: int, number: int) -> None:
-        """Decide which links a step uses, among those of which ``worker`` is the first end to reach it.
+        """Decide which links a step uses, among those of which ``worker`` is the first
+        end to reach it.
 
-        A link is used if its other end will reach the step too, and no network partition separates the ends.
+        A link is used if its other end will reach the step too, and no network partition
+        separates the ends.
         """
         step = self._steps[number]
         not_past = {other for other, position in self._positions.items() if position.step <= number}
@@ -342,9 +376,10 @@ class GossipLeader(Host, Coordinator):
             return False
         if any(worker in pair for pair in self._exchanges.in_progress.values()):
             return False
-        if step.mixing is not None:  # Otherwise the step is pairwise, and there is nothing left to apply.
-            # Under push-sum, the sender keeps the share of a target that goes down before it reaches the step.
-            # Its own weight is therefore unknown until all its targets have reached the step.
+        if step.mixing is not None:
+            # Otherwise the step is pairwise, and there is nothing left to apply. Under push-sum,
+            # the sender keeps the share of a target that goes down before it reaches the step. Its
+            # own weight is therefore unknown until all its targets have reached the step.
             may_keep_shares = step.mixing.push_sum and self._has_outages
             if may_keep_shares and not step.reached.issuperset(step.targets_of(worker)):
                 return False
@@ -360,7 +395,9 @@ class GossipLeader(Host, Coordinator):
 
     def _close_steps(self) -> None:
         """Log the steps that all workers have finished."""
-        end = min((position.step for position in self._positions.values()), default=self._next_round_step)
+        end = min(
+            (position.step for position in self._positions.values()), default=self._next_round_step
+        )
         for number in range(self._oldest_step, end):
             step = self._steps.pop(number, None)
             if step is not None and step.rows:
@@ -371,7 +408,9 @@ class GossipLeader(Host, Coordinator):
 
     def _log_mix(self, number: int, step: _Step) -> None:
         # A sender whose process was lost before it finished the step needs a row too.
-        rows = {sender: ([sender], [1.0]) for senders, _ in step.rows.values() for sender in senders}
+        rows = {
+            sender: ([sender], [1.0]) for senders, _ in step.rows.values() for sender in senders
+        }
         entries = [
             (receiver, sender, weight)
             for receiver, row in sorted((rows | step.rows).items())

@@ -1,6 +1,7 @@
 """The description of a live run that is sent to each process.
 
-This module must not import JAX, because a process reads its job before it configures the number of JAX threads.
+This module must not import JAX, because a process reads its job before it configures the
+number of JAX threads.
 """
 
 from __future__ import annotations
@@ -23,12 +24,15 @@ Tensors = list[np.ndarray]
 
 
 class Part(NamedTuple):
-    """The compiled code of an event up to its end, or up to an external call such as a PyTorch gradient.
+    """The compiled code of an event up to its end, or up to an external call such as a
+    PyTorch gradient.
 
     Attributes:
         code: The function, serialized with ``jax.export``.
-        inputs: The indices of its arguments among the event's arrays, to which each earlier part and call adds its results.
-        carried: The number of leading results that later parts need. The others are the arguments of the external call.
+        inputs: The indices of its arguments among the event's arrays, to which each earlier part
+            and call adds its results.
+        carried: The number of leading results that later parts need. The others are the arguments
+            of the external call.
     """
 
     code: bytes
@@ -42,7 +46,8 @@ class Function(NamedTuple):
     Attributes:
         parts: The compiled parts, with one external call between each two.
         shapes: The shape and the dtype of each array that the event reads.
-        results: For each state or buffer that it writes, the indices of its arrays among the results of the last part.
+        results: For each state or buffer that it writes, the indices of its arrays among the
+            results of the last part.
     """
 
     parts: list[Part]
@@ -57,9 +62,11 @@ class Code(NamedTuple):
 
     Attributes:
         functions: The function of each event type, by name.
-        calls: The external calls of each event type, by name. They are pickled together, so that they share one model.
+        calls: The external calls of each event type, by name. They are pickled together, so that
+            they share one model.
         constants: The data, random keys and hyperparameters that the functions take as arguments.
-        model_state: The positions of the model's non-trainable state among the arrays of a gradient.
+        model_state: The positions of the model's non-trainable state among the
+            arrays of a gradient.
         dtype: The dtype of the parameters.
         x64: Whether JAX's 64-bit mode was enabled during the export.
     """
@@ -74,7 +81,9 @@ class Code(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class Job:
-    """Everything that a process needs in order to take part in one seed of a live run. All processes get the same job.
+    """Everything that a process needs in order to take part in one seed of a live run.
+
+    All processes get the same job.
 
     Attributes:
         code: The serialized JAX functions that compute the gradients and the algorithm's updates.
@@ -112,7 +121,9 @@ class Job:
 
     @cached_property
     def cluster(self) -> Cluster:
-        """The cluster that the run emulates, or a default cluster with instantaneous links if none was given."""
+        """The cluster that the run emulates, or a default cluster with instantaneous links
+        if none was given.
+        """
         return self.environment.cluster_or_default
 
     @cached_property
@@ -123,15 +134,17 @@ class Job:
     def outages_ns(self) -> list[list[tuple[int, int]]]:
         """Return the outages of each worker as ``(start, end)`` pairs in nanoseconds.
 
-        If the run stops after a number of gradients, its duration is not known in advance. The outages are then drawn for 100
-        times the expected duration.
+        If the run stops after a number of gradients, its duration is not known in advance. The
+        outages are then drawn for 100 times the expected duration.
         """
         faults = self.cluster.faults
         if isinstance(self.stop, StopAtTime):
             span_s = self.stop.time_s
         else:
             span_s = 100 * self.stop.gradients / (self.n * self.environment.gradients_per_s)
-            span_s += sum(end - begin for begin, end in faults.all_down_s(self.n).tolist() if end < math.inf)
+            span_s += sum(
+                end - begin for begin, end in faults.all_down_s(self.n).tolist() if end < math.inf
+            )
         offsets, down_ns, up_ns = faults.outages(self.seed, self.n, span_s)
         intervals = list(zip(down_ns.tolist(), up_ns.tolist(), strict=True))
         return [intervals[offsets[worker] : offsets[worker + 1]] for worker in range(self.n)]

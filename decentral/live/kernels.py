@@ -1,8 +1,9 @@
 """Separately compiled functions (kernels) that compute each event type of a live run.
 
-The processes of the run and the replay that verifies it execute the same kernels. The kernels are serialized with ``jax.export``,
-so an algorithm that is defined in a notebook needs no module and no pickle. What JAX cannot trace, such as a PyTorch model,
-is pickled and runs between the compiled parts of a kernel.
+The processes of the run and the replay that verifies it execute the same kernels. The kernels are
+serialized with ``jax.export``, so an algorithm that is defined in a notebook needs no module and no
+pickle. What JAX cannot trace, such as a PyTorch model, is pickled and runs between the compiled
+parts of a kernel.
 
 ``elements`` maps each bank to the shapes of one entry.
 """
@@ -32,10 +33,17 @@ from decentral.trace.ops import EVALUATE, GRADIENT_COMMIT, PULL, PUSH, RESET, SE
 _DECODED = Operand("decoded", writes=False)
 DECODE = Op(
     "decode",
-    (Operand("worker", False, False), Operand("message", writes=False), Operand("decoded", reads=False)),
+    (
+        Operand("worker", False, False),
+        Operand("message", writes=False),
+        Operand("decoded", reads=False),
+    ),
 )
 COMBINE = Op("meet", (Operand("worker"), _DECODED, _DECODED))
-"""The op with which one worker applies the combined messages of a collective. It follows the worker's ``send`` op."""
+"""The op with which one worker applies the combined messages of a collective.
+
+It follows the worker's ``send`` op.
+"""
 APPLY_MEAN = Op("apply_mean", PUSH.operands)
 """The op that updates the global model with the mean gradient of a step."""
 _EXTERNAL_CALLS = threading.Lock()
@@ -54,7 +62,8 @@ def _combine(worker: Actor, theirs, mine):
     return worker.algorithm.receive(worker.state, theirs, mine, 1.0), None, None
 
 
-# The evaluate kernel computes a gradient in another thread, so the commit receives the gradient and not the query point.
+# The evaluate kernel computes a gradient in another thread, so the commit receives the gradient and
+# not the query point.
 _LIVE_INSTRUCTIONS = {
     DECODE.name: _decode,
     COMBINE.name: _combine,
@@ -82,19 +91,23 @@ def export(program: Program, context: ExecutionContext, elements: Mapping[str, P
         decode = program.algorithm_of(context._replace(gradient=None), 0, 0).decode
         dtype = program.problem.dtype
         decoded_shapes = jax.eval_shape(
-            lambda message: as_inexact(as_summand(decode(message), dtype), dtype), elements["message"]
+            lambda message: as_inexact(as_summand(decode(message), dtype), dtype),
+            elements["message"],
         )
         elements = {**elements, "decoded": decoded_shapes}
 
     kernels = {op.name: _traced(op, program, context, constants, elements) for op in ops}
     try:
         # A kernel is cut at each call that JAX cannot trace. The called functions are pickled.
-        pickled_calls = pack({name: [cut.callee for cut in kernel.cuts] for name, kernel in kernels.items()})
+        pickled_calls = pack(
+            {name: [cut.callee for cut in kernel.cuts] for name, kernel in kernels.items()}
+        )
     except Conflict as error:
         raise Conflict(
             "problem",
-            f"A live run sends the model and its data to every process, but they cannot be pickled ({error.__cause__}). "
-            "Create open files, locks and connections inside the methods that use them.",
+            "A live run sends the model and its data to every process, but they cannot be pickled "
+            f"({error.__cause__}). Create open files, locks and connections inside the "
+            "methods that use them.",
         ) from error
     return Code(
         functions={name: _serialized(kernel) for name, kernel in kernels.items()},
@@ -107,10 +120,18 @@ def export(program: Program, context: ExecutionContext, elements: Mapping[str, P
 
 
 def _traced(
-    op: Op, program: Program, context: ExecutionContext, constants: Tensors, elements: Mapping[str, PyTree]
+    op: Op,
+    program: Program,
+    context: ExecutionContext,
+    constants: Tensors,
+    elements: Mapping[str, PyTree],
 ) -> Kernel:
-    """Trace an op as a function of flat lists of arrays. ``constants`` are the arrays of ``context``."""
-    # The gradient function is not an array, so the kernel closes over it instead of taking it as an input.
+    """Trace an op as a function of flat lists of arrays.
+
+    ``constants`` are the arrays of ``context``.
+    """
+    # The gradient function is not an array, so the kernel closes over it instead of
+    # taking it as an input.
     context_arrays = context._replace(gradient=None)
 
     def unflattened(leaves: Sequence, like: PyTree) -> PyTree:
@@ -123,9 +144,14 @@ def _traced(
         remaining_inputs = iter(values)
         arguments = []
         for operand in op.operands:
-            argument = unflattened(next(remaining_inputs), elements[operand.bank]) if operand.reads else None
+            argument = (
+                unflattened(next(remaining_inputs), elements[operand.bank])
+                if operand.reads
+                else None
+            )
             if operand.bank in program.persistent:
-                # A worker or server is passed as an actor, which bundles its state and the algorithm.
+                # A worker or server is passed as an actor, which bundles its state
+                # and the algorithm.
                 argument = program.actor(traced_context, argument, worker, elapsed, count)
             arguments.append(argument)
         # An instruction is the function that implements an op. It returns one result per operand.
@@ -151,7 +177,9 @@ def _traced(
 def _serialized(kernel: Kernel) -> Function:
     def part(carried: Sequence[int], arguments: Sequence[int], *, is_last: bool) -> Part:
         call = kernel.call((*carried, *arguments), effects=is_last)
-        exported = jax.export.export(jax.jit(call.function))(*(kernel.input_shapes[k] for k in call.inputs))
+        exported = jax.export.export(jax.jit(call.function))(
+            *(kernel.input_shapes[k] for k in call.inputs)
+        )
         return Part(bytes(exported.serialize()), call.inputs, len(carried))
 
     parts = [part(cut.carried, cut.arguments, is_last=False) for cut in kernel.cuts]
@@ -167,7 +195,10 @@ def _loaded(function: bytes) -> Callable:
 
 
 class Kernels:
-    """The compiled kernels of one process. They are warmed up, so that no event waits for compilation."""
+    """The compiled kernels of one process.
+
+    They are warmed up, so that no event waits for compilation.
+    """
 
     def __init__(self, code: Code) -> None:
         # Otherwise an exchange would queue behind the gradient that another thread computes.
@@ -179,24 +210,30 @@ class Kernels:
             parts = itertools.chain(*(function.parts for function in code.functions.values()))
             self._compiled = {part.code: _loaded(part.code) for part in parts}
         for name, function in code.functions.items():
-            # A user's model may reject parameters that are all zero. Any other error recurs in the run.
+            # A user's model may reject parameters that are all zero. Any other error
+            # recurs in the run.
             with contextlib.suppress(Exception) if self._calls[name] else contextlib.nullcontext():
                 self._run(name, 0, 0.0, 0, [[np.zeros(*shape) for shape in function.shapes]])
 
     def __call__(
         self, op: Op, worker: int, count: int, *values: Tensors, elapsed: float = 0.0
     ) -> list[Tensors]:
-        """Run a kernel on the states and buffers that its op reads, and return those that it writes.
+        """Run a kernel on the states and buffers that its op reads, and return
+        those that it writes.
 
-        ``count`` is the worker's number of earlier events of this op, and selects the random draws. ``elapsed`` is the time
-        since the state was last written, in the algorithm's unit of time.
+        ``count`` is the worker's number of earlier events of this op, and selects the random draws.
+        ``elapsed`` is the time since the state was last written, in the algorithm's unit of time.
         """
         return self._run(op.name, worker, elapsed, count, list(values))
 
-    def _run(self, name: str, worker: int, elapsed: float, count: int, values: list) -> list[Tensors]:
-        """Run a kernel's compiled parts and the external calls between them, and return what it writes.
+    def _run(
+        self, name: str, worker: int, elapsed: float, count: int, values: list
+    ) -> list[Tensors]:
+        """Run a kernel's compiled parts and the external calls between them, and
+        return what it writes.
 
-        Each part selects its inputs by index from a list of arrays, to which earlier parts and calls append.
+        Each part selects its inputs by index from a list of arrays, to which earlier parts
+        and calls append.
         """
         function = self._code.functions[name]
         scalars = np.int32(worker), np.asarray(elapsed, self._code.dtype), np.uint32(count)
@@ -216,7 +253,9 @@ class Kernels:
         return [[np.asarray(results[k]) for k in indices] for indices in function.results]
 
     def with_model_state(self, value: Tensors, gradient: Tensors) -> Tensors:
-        """Return a point or a gradient with the model state that the forward pass of ``gradient`` has left."""
+        """Return a point or a gradient with the model state that the forward pass of
+        ``gradient`` has left.
+        """
         value = list(value)
         value[self._code.model_state] = gradient[self._code.model_state]
         return value
@@ -224,11 +263,15 @@ class Kernels:
     def mean_gradient(
         self, senders: Sequence[int], weights: Sequence[float], gradients: Sequence[Tensors]
     ) -> Tensors:
-        """Return the weighted sum of a step's gradients, in which each worker counts with its last model state."""
+        """Return the weighted sum of a step's gradients, in which each worker counts with its
+        last model state.
+        """
         last = dict(zip(senders, gradients, strict=True))
         pairs = zip(senders, gradients, strict=True)
         return weighted_sum(
-            senders, weights, [self.with_model_state(gradient, last[sender]) for sender, gradient in pairs]
+            senders,
+            weights,
+            [self.with_model_state(gradient, last[sender]) for sender, gradient in pairs],
         )
 
 
@@ -239,8 +282,9 @@ def _is_counter(tensor: np.ndarray) -> bool:
 def total(values: Iterable[Tensors]) -> Tensors:
     """Return the elementwise sum of several lists of tensors, adding the lists from left to right.
 
-    Because the order is fixed, an all-reduce that sums the tensors slice by slice gives the same bits as a sum of the whole
-    tensors. Integer tensors, which are the counters of a model, are combined by their maximum.
+    Because the order is fixed, an all-reduce that sums the tensors slice by slice gives the same
+    bits as a sum of the whole tensors. Integer tensors, which are the counters of a model, are
+    combined by their maximum.
     """
     with np.errstate(all="ignore"):  # The replay reports divergence.
         return [
@@ -249,11 +293,17 @@ def total(values: Iterable[Tensors]) -> Tensors:
         ]
 
 
-def weighted_sum(senders: Sequence[int], weights: Sequence[float], values: Sequence[Tensors]) -> Tensors:
-    """Return a weighted sum that rounds as real workers do: each sender's entries are added first."""
+def weighted_sum(
+    senders: Sequence[int], weights: Sequence[float], values: Sequence[Tensors]
+) -> Tensors:
+    """Return a weighted sum that rounds as real workers do: each sender's entries
+    are added first.
+    """
     entries = zip(senders, weights, values, strict=True)
     by_sender = itertools.groupby(entries, lambda entry: entry[0])
-    partial_sums = (total(_scaled(value, weight) for _, weight, value in group) for _, group in by_sender)
+    partial_sums = (
+        total(_scaled(value, weight) for _, weight, value in group) for _, group in by_sender
+    )
     return total(partial_sums)
 
 

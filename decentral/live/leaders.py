@@ -1,8 +1,8 @@
 """The coordinators that direct the workers of :mod:`decentral.live.rounds`.
 
-``ask`` sends orders and returns the replies by worker. A collective has two phases: in ``prepare`` the workers exchange their
-data, and in ``commit`` they apply the result. Its group table lists receivers, senders and weights. ``cause_ns`` is the current
-emulated time.
+``ask`` sends orders and returns the replies by worker. A collective has two phases: in ``prepare``
+the workers exchange their data, and in ``commit`` they apply the result. Its group table lists
+receivers, senders and weights. ``cause_ns`` is the current emulated time.
 """
 
 from __future__ import annotations
@@ -31,14 +31,17 @@ from decentral.trace.ops import (
 class Leader(Coordinator):
     """The coordinator of a synchronous live run, which directs the workers round by round.
 
-    It also decides how a worker recovers from an outage. If the algorithm needs the same state on all workers, the worker
-    copies an up-to-date state. Otherwise the worker follows its entry in ``returned``.
+    It also decides how a worker recovers from an outage. If the algorithm needs the same state on
+    all workers, the worker copies an up-to-date state. Otherwise the worker follows its entry
+    in ``returned``.
 
     Attributes:
         members: The workers that still take part in the current round.
-        current: The workers that are up to date, because they have applied the latest synchronization.
-        returned: The recovery method of each worker that went down. It is ``"keep"`` (keep the state), ``"reset"`` (return to
-            the initial state) or ``"copy"`` (copy a neighbor's state).
+        current: The workers that are up to date, because they have applied the
+            latest synchronization.
+        returned: The recovery method of each worker that went down. It is ``"keep"`` (keep the
+            state), ``"reset"`` (return to the initial state) or ``"copy"`` (copy a
+            neighbor's state).
         collectives: The number of completed collective operations.
     """
 
@@ -56,7 +59,10 @@ class Leader(Coordinator):
         self.collectives = 0
 
     def lead(self) -> None:
-        """Run rounds until the run stops. Each round includes all workers that are up and have a valid state."""
+        """Run rounds until the run stops.
+
+        Each round includes all workers that are up and have a valid state.
+        """
         self.serve(lambda: len(self.seen) == self.job.n)
         for number in itertools.count():
             self.serve(lambda: self.up)
@@ -73,16 +79,22 @@ class Leader(Coordinator):
         raise NotImplementedError
 
     def _restore(self) -> None:
-        """Restore the members that were down. One that fails to copy a common state leaves the round."""
+        """Restore the members that were down.
+
+        One that fails to copy a common state leaves the round.
+        """
         if not self.common_state:
             returning = self.members & self.returned.keys()
-            orders = {worker: {"how": self.returned[worker], "sources": None} for worker in returning}
+            orders = {
+                worker: {"how": self.returned[worker], "sources": None} for worker in returning
+            }
             for worker in self.ask("restore", orders):
                 del self.returned[worker]
             return
         if not self.current:
             raise RunFailed(
-                "live: every process that held the parameters has died, so the model is lost and the run cannot continue."
+                "live: every process that held the parameters has died, so the model is lost and "
+                "the run cannot continue."
             )
         order = {"how": "copy", "sources": sorted(self.current)}
         has_copied = self.ask("restore", dict.fromkeys(self.members - self.current, order))
@@ -95,7 +107,9 @@ class Leader(Coordinator):
         self.seen.add(worker)
 
     def on_down(self, worker: int) -> None:
-        """Remove a worker that has gone down from the current round, so that the others do not wait for it."""
+        """Remove a worker that has gone down from the current round, so that the others do
+        not wait for it.
+        """
         super().on_down(worker)
         self.seen.add(worker)
         self.members.discard(worker)
@@ -103,13 +117,18 @@ class Leader(Coordinator):
         self.returned.setdefault(worker, self.job.environment.on_return)
 
     def gone(self, worker: int) -> None:
-        """Note that a worker's process has died, so that its replacement must copy the state of another worker."""
+        """Note that a worker's process has died, so that its replacement must copy the state
+        of another worker.
+        """
         super().gone(worker)
         self.current.discard(worker)
         self.returned[worker] = "copy"
 
     def on_report(self, worker: int, order: int, value: Any) -> None:
-        """Store a worker's reply to the coordinator's latest command. Replies to older commands are ignored."""
+        """Store a worker's reply to the coordinator's latest command.
+
+        Replies to older commands are ignored.
+        """
         if order == self.order and worker in self.members:
             self.reports[worker] = value
 
@@ -130,7 +149,8 @@ class Leader(Coordinator):
     def prepare(self, what: str, order: Callable[[int, list[int]], dict]) -> list[int]:
         """Have the members exchange their data, again whenever one drops out, and return them.
 
-        ``order(worker, members)`` returns the arguments of a worker's order. No state changes before :meth:`commit`.
+        ``order(worker, members)`` returns the arguments of a worker's order. No state changes
+        before :meth:`commit`.
         """
         while True:
             members = sorted(self.members)
@@ -161,7 +181,8 @@ class Leader(Coordinator):
         if self.job.paced:
             extra_wait_s += self.job.environment.costs.optimizer_s
         self.sleep(
-            self.shared.partitions.healed_ns(began_ns, *members) + round(length_ns + extra_wait_s * 1e9)
+            self.shared.partitions.healed_ns(began_ns, *members)
+            + round(length_ns + extra_wait_s * 1e9)
         )
 
     def commit(
@@ -169,10 +190,13 @@ class Leader(Coordinator):
     ) -> None:
         """Log a prepared collective, and send each worker its ``fields`` for ``on_commit``.
 
-        ``table`` has the receivers, senders and weights. Only the ``peers`` that exchanged the data are notified.
+        ``table`` has the receivers, senders and weights. Only the ``peers`` that exchanged the
+        data are notified.
         """
         self.cause_ns = time_ns = self.stamp()
-        self.log(time_ns, op.name, *[0] * (len(op.operands) - 1), took_ns=time_ns - began_ns, table=table)
+        self.log(
+            time_ns, op.name, *[0] * (len(op.operands) - 1), took_ns=time_ns - began_ns, table=table
+        )
         self.current = {worker for worker in fields if self.peers.get(worker) == peers[worker]}
         for worker in self.current:
             self.send_to(worker, "commit", time_ns=time_ns, **fields[worker])
@@ -188,7 +212,9 @@ class RoundsLeader(Leader):
         requirements = self.requirements
         self.common_state = job.environment.shares_state
         kind = "gather" if requirements.gathered else self.protocol.collective
-        self.collective = Collective(job.environment, kind, job.environment.costs.message_bytes, job.seed)
+        self.collective = Collective(
+            job.environment, kind, job.environment.costs.message_bytes, job.seed
+        )
         self.queue = CollectiveQueue(
             requirements.delay_steps, self.protocol.local_steps or requirements.local_steps
         )
@@ -231,14 +257,21 @@ class RoundsLeader(Leader):
             self._commit_when_due(GATHER, members, began_ns, sent_ns, fields)
 
     def _weights(self, members: list[int]) -> list[float]:
-        """Return each member's weight in an average, which is proportional to its weight in the objective."""
+        """Return each member's weight in an average, which is proportional to its weight
+        in the objective.
+        """
         return self.caller.weigh(_uniform_table(members))
 
-    def _commit_when_due(self, op: Op, members: list[int], began_ns: int, sent_ns: int, fields: dict) -> None:
-        """Wait as the emulated cluster would for messages sent at ``sent_ns``, and then :meth:`commit`."""
+    def _commit_when_due(
+        self, op: Op, members: list[int], began_ns: int, sent_ns: int, fields: dict
+    ) -> None:
+        """Wait as the emulated cluster would for messages sent at ``sent_ns``, and
+        then :meth:`commit`.
+        """
         # A process that is replaced during the wait below must not receive the commit.
         peers = dict(self.peers)
-        # With delayed averaging, the collective that is due is an earlier round's, and the first rounds have none.
+        # With delayed averaging, the collective that is due is an earlier round's, and the first
+        # rounds have none.
         due_start_ns = self.queue.push_and_pop_due(sent_ns)
         if due_start_ns is not None:
             start_ns = self.shared.partitions.healed_ns(due_start_ns, *members)
@@ -272,14 +305,18 @@ class AllReduceLeader(Leader):
     def round(self, number: int) -> None:
         """Compute, average and apply gradients.
 
-        If ``protocol.first`` is set, the round waits for only that many workers, and discards the gradients
-        of the others.
+        If ``protocol.first`` is set, the round waits for only that many workers, and discards the
+        gradients of the others.
         """
         round_began_ns = self.cause_ns
         quorum = self.protocol.first or self.job.n
         # A worker's number of used gradients selects its next mini-batches.
-        orders = {worker: {"steps": self.steps[worker], "used": self.used[worker]} for worker in self.members}
-        # Each worker that finishes in time reports a list with the duration of each of its gradients.
+        orders = {
+            worker: {"steps": self.steps[worker], "used": self.used[worker]}
+            for worker in self.members
+        }
+        # Each worker that finishes in time reports a list with the duration of each
+        # of its gradients.
         durations_ns = self.ask("compute", orders, enough=lambda: len(self.reports) >= quorum)
         compute_end_ns = self.cause_ns
         # A WORK event records the time that a late worker spent on discarded gradients.
@@ -292,7 +329,11 @@ class AllReduceLeader(Leader):
 
         def reduce_order(worker: int, members: list[int]) -> dict:
             senders = gradient_senders(members)
-            return {"senders": sorted(set(senders)), "members": members, "weight": 1 / max(len(senders), 1)}
+            return {
+                "senders": sorted(set(senders)),
+                "members": members,
+                "weight": 1 / max(len(senders), 1),
+            }
 
         members = self.prepare("reduce", reduce_order)
         senders = gradient_senders(members)

@@ -1,8 +1,8 @@
 """The emulation of links and NICs in one process of a live run.
 
-A process knows only the messages that it sends or receives. It divides the bandwidth among these messages by max-min fairness, as
-the simulator does among all messages. A message arrives one latency after its emulated transmission has ended at both the sender
-and the receiver.
+A process knows only the messages that it sends or receives. It divides the bandwidth among these
+messages by max-min fairness, as the simulator does among all messages. A message arrives one
+latency after its emulated transmission has ended at both the sender and the receiver.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from decentral.live.process import Process
 class _Incoming:
     """A received message that is held back.
 
-    ``sent_ns`` and ``received_ns`` are the ends of its transmission in the sender's and in the receiver's emulation, once known.
+    ``sent_ns`` and ``received_ns`` are the ends of its transmission in the sender's and in the
+    receiver's emulation, once known.
     """
 
     sender: int
@@ -53,8 +54,9 @@ class EmulatedLinks:
     ) -> None:
         """Send a message over an emulated link. ``transmission_ns`` is None if it has no payload.
 
-        ``post(route)`` really sends it, with the timing that the receiver passes to :meth:`receive`. It is called at once, or
-        with ``at_departure`` when the transmission begins. ``on_transmitted`` is called when the transmission ends.
+        ``post(route)`` really sends it, with the timing that the receiver passes to
+        :meth:`receive`. It is called at once, or with ``at_departure`` when the transmission
+        begins. ``on_transmitted`` is called when the transmission ends.
         """
         process = self._process
         now_ns = self._process.cause_ns
@@ -83,8 +85,8 @@ class EmulatedLinks:
     ) -> None:
         """Send a message that shares bandwidth, and tell the receiver when its transmission ends.
 
-        ``post`` really sends the message: at once, or with ``at_departure`` when it leaves the link's queue.
-        ``link.row`` is the link's index in the table of all links.
+        ``post`` really sends the message: at once, or with ``at_departure`` when it leaves the
+        link's queue. ``link.row`` is the link's index in the table of all links.
         """
         process = self._process
         now_ns = process.cause_ns
@@ -92,7 +94,14 @@ class EmulatedLinks:
         size_bytes = link.size_bytes(transmission_ns)
 
         def post_message(time_ns: int) -> None:
-            post({"name": message_name, "row": link.row, "size_bytes": size_bytes, "start_ns": time_ns})
+            post(
+                {
+                    "name": message_name,
+                    "row": link.row,
+                    "size_bytes": size_bytes,
+                    "start_ns": time_ns,
+                }
+            )
 
         def on_finish(time_ns: int) -> None:
             process.send_to(link.target, "transmitted", name=message_name, time_ns=time_ns)
@@ -112,11 +121,14 @@ class EmulatedLinks:
         name = route["name"]
         row = route["row"]
         self._incoming[name] = _Incoming(sender, deliver, int(self._table.latency_ns[row]))
-        self._start(row, route["size_bytes"], route["start_ns"], None, partial(self._received, name))
+        self._start(
+            row, route["size_bytes"], route["start_ns"], None, partial(self._received, name)
+        )
 
     def transmitted(self, name: str, time_ns: int) -> None:
         """Note the sender's report that the transmission of a message has ended."""
-        # The message is unknown if it went to a process that has since died and that this process replaces.
+        # The message is unknown if it went to a process that has since died and that this
+        # process replaces.
         if name in self._incoming:
             self._incoming[name].sent_ns = time_ns
             self._deliver_if_finished(name)
@@ -135,13 +147,16 @@ class EmulatedLinks:
         message = self._incoming[name]
         if message.sent_ns is not None and message.received_ns is not None:
             del self._incoming[name]
-            self._process.at(max(message.sent_ns, message.received_ns) + message.latency_ns, message.deliver)
+            self._process.at(
+                max(message.sent_ns, message.received_ns) + message.latency_ns, message.deliver
+            )
 
     def _start(
         self, row: int, size_bytes: float, time_ns: int, begin: Callable | None, finish: Callable
     ) -> None:
         self._advance(time_ns)
-        # The notice of a message can arrive after later events have been emulated. It then starts correspondingly late.
+        # The notice of a message can arrive after later events have been emulated. It then starts
+        # correspondingly late.
         self._now_ns = max(self._now_ns, time_ns)
         if self._sharing.send(row, size_bytes, (begin, finish), self._now_ns) and begin is not None:
             begin(self._now_ns)

@@ -1,8 +1,8 @@
 """The conversion of the logs of a live run's processes into one trace.
 
-A *line* is a log entry of a node. It has ``checksums`` if it changed the node's state. A collective has one line with its
-``table`` of receivers, senders and weights, and workers log an ``APPLIED`` line when they apply it. A ``GONE`` line records the
-death of a process.
+A *line* is a log entry of a node. It has ``checksums`` if it changed the node's state. A collective
+has one line with its ``table`` of receivers, senders and weights, and workers log an ``APPLIED``
+line when they apply it. A ``GONE`` line records the death of a process.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ from decentral.trace.trace import Trace
 STUCK_S = 10.0
 """The stall threshold in seconds.
 
-A warning is issued if the time after the last gradient is longer than this, and also more than half of the run.
+A warning is issued if the time after the last gradient is longer than this, and also more than
+half of the run.
 """
 
 
@@ -42,7 +43,8 @@ class _LoggedState(NamedTuple):
 class _NumberedLog:
     """Log entries whose slots and collectives have numbers, as in a trace.
 
-    ``cut_at_ns`` is the time of the first entry that uses a slot which no entry has opened. The log ends there.
+    ``cut_at_ns`` is the time of the first entry that uses a slot which no entry has opened.
+    The log ends there.
     """
 
     events: list[Line] = dataclasses.field(default_factory=list)
@@ -54,10 +56,11 @@ class _NumberedLog:
 def merged(job: Job, ops: Sequence[Op], final: Mapping[int, Tensors]) -> tuple[Trace, Kept]:
     """Return a run's trace and logged states. The logical clocks put every event after its causes.
 
-    ``final`` has the final state of each surviving node. An incomplete log or a stall causes a warning.
+    ``final`` has the final state of each surviving node. An incomplete log or a stall
+    causes a warning.
     """
-    # Add the events that no process can log: the match of two offers to exchange, and the discarding of the
-    # slots of dead processes.
+    # Add the events that no process can log: the match of two offers to exchange, and the
+    # discarding of the slots of dead processes.
     lines = list(_matched(read_lines(job.folder)))
     lines = in_order([*lines, *_discards_after_deaths(lines, ops)])
     if MIX in ops:  # The run is synchronous gossip.
@@ -76,7 +79,8 @@ def merged(job: Job, ops: Sequence[Op], final: Mapping[int, Tensors]) -> tuple[T
         horizon_s = None
     trace = _trace_of(log, job, ops, horizon_s)
     if not isinstance(job.stop, StopAtTime):
-        # The processes continue until the stop signal reaches them, so the surplus events are cut off.
+        # The processes continue until the stop signal reaches them, so the surplus
+        # events are cut off.
         _, trace = trace.up_to(job.stop.gradients, completes_round=job.completes_rounds)
     _warn_if_stalled(trace)
     replicated = isinstance(job.protocol, AllReduce)
@@ -87,7 +91,8 @@ def _warn_if_stalled(trace: Trace) -> None:
     last_gradient_s = trace.time_s[trace.applied[0]].max(initial=0.0)
     if trace.horizon_s - last_gradient_s > max(last_gradient_s, STUCK_S):
         warn(
-            f"live: no gradient was applied after {last_gradient_s:.3g} s, but the run lasted {trace.horizon_s:g} s."
+            f"live: no gradient was applied after {last_gradient_s:.3g} s, but the run lasted "
+            f"{trace.horizon_s:g} s."
         )
 
 
@@ -98,7 +103,11 @@ def _numbered(lines: list[Line]) -> _NumberedLog:
     collective_event_by_time: dict[int, int] = {}
 
     def number_of(operand: int | str) -> int:
-        return slot_numbers.setdefault(operand, len(slot_numbers)) if isinstance(operand, str) else operand
+        return (
+            slot_numbers.setdefault(operand, len(slot_numbers))
+            if isinstance(operand, str)
+            else operand
+        )
 
     for line in lines:
         is_event = line["op"] in OPS
@@ -119,7 +128,9 @@ def _numbered(lines: list[Line]) -> _NumberedLog:
         if "checksums" in line:
             # An APPLIED line is not an event. It has the time stamp of its collective.
             event = (
-                collective_event_by_time[line["time_ns"]] if line["op"] == APPLIED else len(log.events) - 1
+                collective_event_by_time[line["time_ns"]]
+                if line["op"] == APPLIED
+                else len(log.events) - 1
             )
             log.states.append(_LoggedState(event, line["node"], line["checksums"]))
     return log
@@ -166,11 +177,13 @@ def _step_ends_ns(lines: list[Line]) -> dict[int, float]:
 def _ordered_by_step(lines: list[Line], n: int) -> tuple[list[Line], set[int]]:
     """Reorder the log of synchronous gossip so that all workers apply each step at the same time.
 
-    A step is recorded when its last worker finishes it. The events of workers that have gone on follow it, with a
-    ``lag_ns``. If the step was never completed, these events are left out, and their workers are returned too.
+    A step is recorded when its last worker finishes it. The events of workers that have gone on
+    follow it, with a ``lag_ns``. If the step was never completed, these events are left out, and
+    their workers are returned too.
     """
     step_end_ns = _step_ends_ns(lines)
-    # The earliest time of each worker's next event. It is infinite after a step that was never completed.
+    # The earliest time of each worker's next event. It is infinite after a step that was
+    # never completed.
     earliest_ns: list[float] = [0] * n
     dead_workers: set[int] = set()
     ordered = []
@@ -181,8 +194,8 @@ def _ordered_by_step(lines: list[Line], n: int) -> tuple[list[Line], set[int]]:
             if line["op"] == APPLIED:
                 appliers = {line["node"]}
             else:
-                # This is the step's own line. A dead worker logs no APPLIED line, but counts as having
-                # applied a step in which the others used its message.
+                # This is the step's own line. A dead worker logs no APPLIED line, but counts as
+                # having applied a step in which the others used its message.
                 receivers, *_ = line["table"]
                 appliers = dead_workers & set(receivers)
             for worker in appliers:
@@ -199,7 +212,9 @@ def _ordered_by_step(lines: list[Line], n: int) -> tuple[list[Line], set[int]]:
             if line["op"] == COPY.name:
                 # A copy must follow the last steps of both workers.
                 source = line["operands"][1]
-                earliest_ns[worker] = earliest_ns[source] = max(earliest_ns[worker], earliest_ns[source])
+                earliest_ns[worker] = earliest_ns[source] = max(
+                    earliest_ns[worker], earliest_ns[source]
+                )
             time_ns = max(line["time_ns"], earliest_ns[worker])
             lag_ns = time_ns - line["time_ns"]
         if time_ns < math.inf:
@@ -208,15 +223,20 @@ def _ordered_by_step(lines: list[Line], n: int) -> tuple[list[Line], set[int]]:
     return in_order(ordered), ahead_of_trace
 
 
-def _kept(states: list[_LoggedState], final: Mapping[int, Tensors], trace: Trace, replicated: bool) -> Kept:
+def _kept(
+    states: list[_LoggedState], final: Mapping[int, Tensors], trace: Trace, replicated: bool
+) -> Kept:
     """Collect the logged states, without those that were written after the end of the trace.
 
-    ``states`` is sorted by event. With ``replicated``, each worker holds a copy of one global model.
+    ``states`` is sorted by event. With ``replicated``, each worker holds a copy of
+    one global model.
     """
     n_events = len(trace)
     last_event = {state.node: state.event for state in states}
     # A final state counts only if the node's last write is within the trace.
-    final = {node: state for node, state in final.items() if last_event.get(node, n_events) < n_events}
+    final = {
+        node: state for node, state in final.items() if last_event.get(node, n_events) < n_events
+    }
     states = [state for state in states if state.event < n_events]
 
     max_tensors = max((len(state.checksums) for state in states), default=0)
@@ -233,25 +253,36 @@ def _kept(states: list[_LoggedState], final: Mapping[int, Tensors], trace: Trace
         checksums=checksums,
         final=final,
         unapplied=np.array(unapplied, np.int64).reshape(-1, 2),
-        unfinished=np.setdiff1d(nodes, np.array(list(final), np.int64)),  # nodes without a final state
+        # nodes without a final state
+        unfinished=np.setdiff1d(nodes, np.array(list(final), np.int64)),
     )
 
 
 def _matched(lines: list[Line]) -> Iterator[Line]:
-    """Insert a ``match`` after the second ``offer`` of each exchange. No worker knows which is second."""
+    """Insert a ``match`` after the second ``offer`` of each exchange.
+
+    No worker knows which is second.
+    """
     offered = set()
     for line in lines:
         yield line
         if line["op"] == OFFER.name:
             offered.add(line["operands"][1])
             if offered.issuperset(line["match"][2:]):
-                yield {"time_ns": line["time_ns"], "op": MATCH.name, "operands": line["match"], "took_ns": 0}
+                yield {
+                    "time_ns": line["time_ns"],
+                    "op": MATCH.name,
+                    "operands": line["match"],
+                    "took_ns": 0,
+                }
         elif line["op"] in OPS and OPS[line["op"]].closes_slots:
             offered.discard(line["operands"][1])
 
 
 def _discards_after_deaths(lines: list[Line], ops: Sequence[Op]) -> Iterator[Line]:
-    """Yield entries that discard the unfinished gradients and incoming messages of dead processes."""
+    """Yield entries that discard the unfinished gradients and incoming messages
+    of dead processes.
+    """
     deaths = [(line["operands"][0], line["time_ns"]) for line in lines if line["op"] == GONE]
     if not deaths:
         return
@@ -270,9 +301,12 @@ def _discards_after_deaths(lines: list[Line], ops: Sequence[Op]) -> Iterator[Lin
                 open_slots[slot] = discard_op_of[operand.bank], owner, line["time_ns"]
             elif operand.closes:
                 open_slots.pop(slot, None)
-    # A slot that was never closed is discarded at its owner's next death, but not before its last use.
+    # A slot that was never closed is discarded at its owner's next death, but not
+    # before its last use.
     for slot, (discard_op, owner, opened_ns) in open_slots.items():
-        later_deaths_ns = [died_ns for worker, died_ns in deaths if worker == owner and died_ns >= opened_ns]
+        later_deaths_ns = [
+            died_ns for worker, died_ns in deaths if worker == owner and died_ns >= opened_ns
+        ]
         if later_deaths_ns:
             time_ns = max(later_deaths_ns[0], last_used_ns[slot])
             yield {"time_ns": time_ns, "op": discard_op, "operands": [owner, slot], "took_ns": 0}

@@ -29,26 +29,32 @@ SILENT_S = 20.0
 LEASE_S = 15.0
 """The time in seconds for which a process may work after its latest message from the coordinator.
 
-It is shorter than ``SILENT_S``, so a process that is cut off has stopped by the time that it is replaced. See
-Gray and Cheriton, "Leases: an efficient fault-tolerant mechanism for distributed file cache consistency" (1989).
+It is shorter than ``SILENT_S``, so a process that is cut off has stopped by the time that it is
+replaced. See Gray and Cheriton, "Leases: an efficient fault-tolerant mechanism for distributed file
+cache consistency" (1989).
 """
 
 
 class Over(Exception):
-    """The exception that ends a process's event loop when the run has reached its stop condition."""
+    """The exception that ends a process's event loop when the run has reached
+    its stop condition.
+    """
 
 
 class Disconnected(Exception):
-    """The exception that ends a process which is cut off from the run. The run continues without it."""
+    """The exception that ends a process which is cut off from the run.
+
+    The run continues without it.
+    """
 
 
 class Clock:
     """A hybrid logical clock that counts nanoseconds since the start of a live run.
 
-    It follows the machine's clock, and jumps forward when a message carries a later time stamp. An effect therefore always has a
-    later time than its cause, however much the machines' clocks disagree. The clock reads 0 until it is started. See Lamport,
-    "Time, clocks, and the ordering of events in a distributed system" (1978), and Kulkarni et al., "Logical physical clocks"
-    (2014).
+    It follows the machine's clock, and jumps forward when a message carries a later time stamp. An
+    effect therefore always has a later time than its cause, however much the machines' clocks
+    disagree. The clock reads 0 until it is started. See Lamport, "Time, clocks, and the ordering of
+    events in a distributed system" (1978), and Kulkarni et al., "Logical physical clocks" (2014).
     """
 
     def __init__(self) -> None:
@@ -71,7 +77,9 @@ class Clock:
         return self._last_ns
 
     def advance_to(self, time_ns: int) -> None:
-        """Move the clock forward to ``time_ns``, a time stamp of another process, if the clock is behind it."""
+        """Move the clock forward to ``time_ns``, a time stamp of another process, if the
+        clock is behind it.
+        """
         self._ahead_ns += max(time_ns - self._physical_ns(), 0)
         self._last_ns = max(self._last_ns, time_ns)
 
@@ -81,7 +89,8 @@ class Peer(NamedTuple):
 
     Attributes:
         address: The address of the process's inbox, as ``HOST:PORT``.
-        life: A random ID that distinguishes the process from earlier, dead processes of the same worker.
+        life: A random ID that distinguishes the process from earlier, dead processes of
+            the same worker.
     """
 
     address: str
@@ -89,15 +98,16 @@ class Peer(NamedTuple):
 
 
 class Process:
-    """The base class of all processes of a live run: an event loop with a clock, timers, a log file and an inbox.
+    """The base class of all processes of a live run: an event loop with a clock, timers, a log
+    file and an inbox.
 
     Everything except gradient computation runs sequentially in one thread.
 
     Attributes:
         peers: The other processes that this process believes to be alive, by rank.
-        cause_ns: The start time for any emulated delay that begins now. It is the time of the timer that caused the current
-            action, possibly in another process. The actual time would be later, and would add the overhead of handling
-            messages to the delay.
+        cause_ns: The start time for any emulated delay that begins now. It is the time of the timer
+            that caused the current action, possibly in another process. The actual time would be
+            later, and would add the overhead of handling messages to the delay.
         finished: A queue of functions that other threads ask the event loop to call.
     """
 
@@ -113,7 +123,8 @@ class Process:
         self.peers: dict[int, Peer] = {}
         self.finished = queue.SimpleQueue[Callable[[], object]]()
         self.file = path_of(job.folder, number, self.life).open("x", buffering=1)  # the event log
-        self._timers: list[tuple[int, int, Callable[[], object]]] = []  # a heap of (time_ns, counter, call)
+        # a heap of (time_ns, counter, call)
+        self._timers: list[tuple[int, int, Callable[[], object]]] = []
         self._counter = itertools.count()  # numbers the slots, and breaks ties between timers
         self._next_beat_s = 0.0
 
@@ -127,7 +138,8 @@ class Process:
         """The data that all nodes share, such as the cluster and the links."""
         environment = self.job.environment
         if not self.job.paced:
-            # No cluster is emulated, so the protocol must add no artificial delay to an optimizer step.
+            # No cluster is emulated, so the protocol must add no artificial delay to
+            # an optimizer step.
             environment = dataclasses.replace(
                 environment, costs=dataclasses.replace(environment.costs, optimizer_s=0.0)
             )
@@ -140,9 +152,17 @@ class Process:
             raise Over
         return now_ns
 
-    def log(self, time_ns: int, op: str, *operands: int | str, took_ns: int = 0, **more: Any) -> None:
+    def log(
+        self, time_ns: int, op: str, *operands: int | str, took_ns: int = 0, **more: Any
+    ) -> None:
         """Append one event to the log. :data:`decentral.live.log.Line` lists the fields."""
-        line = {"node": self.number, "time_ns": time_ns, "op": op, "operands": operands, "took_ns": took_ns}
+        line = {
+            "node": self.number,
+            "time_ns": time_ns,
+            "op": op,
+            "operands": operands,
+            "took_ns": took_ns,
+        }
         self.file.write(json.dumps(line | more) + "\n")
 
     def new_slot(self) -> str:
@@ -156,18 +176,31 @@ class Process:
         )
 
     def send_to(self, to: int, what: str, /, tensors: Tensors | None = None, **fields: Any) -> None:
-        """Have the process ``to``, if it is alive, call its method ``on_<what>`` without emulated delay."""
+        """Have the process ``to``, if it is alive, call its method ``on_<what>``
+        without emulated delay.
+        """
         if to in self.peers:
             self.post(self.peers[to].address, what, tensors, **fields)
 
-    def post(self, address: str, what: str, /, tensors: Tensors | None = None, **fields: Any) -> None:
-        """Send a message to the inbox at ``address``, whose process need not take part in the run."""
-        header = {"what": what, "sender": self.number, "life": self.life, "tensors": tensors is not None}
+    def post(
+        self, address: str, what: str, /, tensors: Tensors | None = None, **fields: Any
+    ) -> None:
+        """Send a message to the inbox at ``address``, whose process need not take
+        part in the run.
+        """
+        header = {
+            "what": what,
+            "sender": self.number,
+            "life": self.life,
+            "tensors": tensors is not None,
+        }
         times = {"time_ns": self.clock.now_ns(), "cause_ns": self.cause_ns}
         self.wire.send(address, header | times | {"fields": fields}, tensors or ())
 
     def apart(self, *workers: int) -> bool:
-        """Return whether an emulated network partition currently separates any two of the given workers."""
+        """Return whether an emulated network partition currently separates any two of
+        the given workers.
+        """
         now_ns = self.clock.now_ns()
         return self.shared.partitions.healed_ns(now_ns, *workers) > now_ns
 
@@ -179,9 +212,12 @@ class Process:
                 self.beat()
             # The timers form a heap of tuples that start with the time.
             next_timer_ns = self._timers[0][0] if self._timers else self.job.horizon_ns
-            # Read the inbox first. Otherwise a process that keeps computing would never handle its messages.
-            # stamp() returns the current time, and raises Over at the end of the run (horizon_ns).
-            wait_s = min((next_timer_ns - self.stamp()) / 1e9, BEAT_S) if self.finished.empty() else 0.0
+            # Read the inbox first. Otherwise a process that keeps computing would never handle its
+            # messages. stamp() returns the current time, and raises Over at the end of the
+            # run (horizon_ns).
+            wait_s = (
+                min((next_timer_ns - self.stamp()) / 1e9, BEAT_S) if self.finished.empty() else 0.0
+            )
             message = self.wire.receive(wait_s)
             if message:
                 self.handle(*message)
@@ -203,13 +239,17 @@ class Process:
             self.settle()
 
     def settle(self) -> None:
-        """Run the actions that were deferred until the end of the current message handler or timer."""
+        """Run the actions that were deferred until the end of the current message
+        handler or timer.
+        """
 
     def gone(self, worker: int) -> None:
         """Handle the death of a worker's process."""
 
     def handle(self, header: dict[str, Any], tensors: Tensors) -> None:
-        """Advance the clock to a message's time stamp, and call the method that handles the message."""
+        """Advance the clock to a message's time stamp, and call the method that
+        handles the message.
+        """
         self.clock.advance_to(header["time_ns"])
         self.cause_ns = max(self.cause_ns, header["cause_ns"])
         fields = header["fields"]
@@ -219,7 +259,9 @@ class Process:
 
     def knows(self, header: dict[str, Any]) -> bool:
         """Return whether a message comes from a process that is known to be alive."""
-        return header["sender"] in self.peers and self.peers[header["sender"]].life == header["life"]
+        return (
+            header["sender"] in self.peers and self.peers[header["sender"]].life == header["life"]
+        )
 
     def beat(self) -> None:
         """Send a heartbeat, and check that the other processes still send theirs."""

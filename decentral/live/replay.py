@@ -1,10 +1,12 @@
-"""The exact replay of a live run, which executes one event at a time and compares the states with those that were logged.
+"""The exact replay of a live run, which executes one event at a time and compares the states with
+those that were logged.
 
-Each event needs the time since its worker's state last changed, and the counters of the random streams. Both are derived from the
-trace, as in the sequential executor.
+Each event needs the time since its worker's state last changed, and the counters of the random
+streams. Both are derived from the trace, as in the sequential executor.
 
-``elements`` holds the tensors of all states and buffers by place. ``kernels(op, worker, count, *inputs)`` returns what an op
-writes, and ``count`` selects its random draws.
+``elements`` holds the tensors of all states and buffers by place.
+``kernels(op, worker, count, *inputs)`` returns what an op writes, and ``count`` selects
+its random draws.
 """
 
 from __future__ import annotations
@@ -20,11 +22,14 @@ from decentral.trace.ops import EVALUATE, GRADIENT_COMMIT, MIX, PULL, RESET, SEN
 from decentral.trace.trace import Trace
 
 Elements = dict[tuple[str, int], Tensors]
-"""The tensors of each state and buffer, keyed by the name of its state array (such as ``"worker"``) and its index."""
+"""The tensors of each state and buffer, keyed by the name of its state array (such as
+``"worker"``) and its index.
+"""
 
 
 class Difference(NamedTuple):
-    """The location of the first mismatch between the logged states of a live run and the states of its replay.
+    """The location of the first mismatch between the logged states of a live run and the
+    states of its replay.
 
     Attributes:
         event: The index of the event after which the state was logged.
@@ -47,8 +52,8 @@ def first_difference(
 ) -> tuple[Difference | None, Elements]:
     """Replay one seed up to its first mismatch, if any, and return that and the states there.
 
-    Each row of ``kept`` has the checksums of a node's state after an event. A node's final state is also
-    compared byte for byte.
+    Each row of ``kept`` has the checksums of a node's state after an event. A node's final state is
+    also compared byte for byte.
     """
     replay = _Replay(code, initial, trace)
     next_event = 0
@@ -56,7 +61,9 @@ def first_difference(
     for row, (event, node) in enumerate(zip(kept.event.tolist(), kept.node.tolist(), strict=True)):
         next_event = replay.advance(next_event, event + 1)
         state = replay.elements[place_of(node, initial)]
-        unequal_tensor = _first_unequal(checksums(state), kept.checksums[row, : len(state)].tolist())
+        unequal_tensor = _first_unequal(
+            checksums(state), kept.checksums[row, : len(state)].tolist()
+        )
         if unequal_tensor is None and row == last_row[node] and node in kept.final:
             unequal_tensor = _first_unequal(_contents(state), _contents(kept.final[node]))
         if unequal_tensor is not None:
@@ -76,7 +83,9 @@ def _contents(state: Tensors) -> list[tuple[tuple[int, ...], bytes]]:
 
 
 class _Replay:
-    """The states and buffers of one seed, which the live run's own kernels advance event by event."""
+    """The states and buffers of one seed, which the live run's own kernels
+    advance event by event.
+    """
 
     def __init__(self, code: Code, initial: Elements, trace: Trace) -> None:
         self.kernels = Kernels(code)
@@ -100,7 +109,9 @@ class _Replay:
         """Execute an event that is not a collective. Its first operand is its worker."""
         elapsed_by_operand, count_by_operand = self.clock.tick(event)
         indices = self.clock.operands[event].tolist()
-        places = [(operand.bank, index) for operand, index in zip(op.operands, indices, strict=False)]
+        places = [
+            (operand.bank, index) for operand, index in zip(op.operands, indices, strict=False)
+        ]
         if op == RESET:
             self.elements[places[0]] = self.initial[places[0]]
             return
@@ -115,8 +126,11 @@ class _Replay:
             state, point = inputs
             (gradient,) = self.kernels(EVALUATE, worker, earlier_events, point)
             inputs = [state, gradient]
-        written_places = [place for place, operand in zip(places, op.operands, strict=True) if operand.writes]
-        # The first operand that is read is the state, whose time since its last write the kernel needs.
+        written_places = [
+            place for place, operand in zip(places, op.operands, strict=True) if operand.writes
+        ]
+        # The first operand that is read is the state, whose time since its last write
+        # the kernel needs.
         elapsed = elapsed_by_operand[read_positions[0]]
         results = self.kernels(op, worker, earlier_events, *inputs, elapsed=elapsed)
         self.elements.update(zip(written_places, results, strict=True))
@@ -130,7 +144,8 @@ class _Replay:
         gradients = []
         last_gradient: dict[int, Tensors] = {}
         for sender, batch_index in zip(group.sender, group.steps, strict=True):
-            # Model state, such as BatchNorm statistics, carries over from the sender's previous gradient.
+            # Model state, such as BatchNorm statistics, carries over from the sender's
+            # previous gradient.
             query_point = self.kernels.with_model_state(model, last_gradient.get(sender, model))
             (gradient,) = self.kernels(EVALUATE, sender, batch_index, query_point)
             last_gradient[sender] = gradient
@@ -146,10 +161,13 @@ class _Replay:
         states = {}
         messages = {}
         for worker in set(group.sender):
-            states[worker], encoded = self.kernels(SEND, worker, group.count, self.elements["worker", worker])
+            states[worker], encoded = self.kernels(
+                SEND, worker, group.count, self.elements["worker", worker]
+            )
             (messages[worker],) = self.kernels(DECODE, worker, 0, encoded)
         for worker, state in states.items():
-            # In a mixing step each worker has its own entries. In an average, all use the whole table.
+            # In a mixing step each worker has its own entries. In an average, all use
+            # the whole table.
             entries = table.receiver == worker if op == MIX else slice(None)
             senders = table.sender[entries].tolist()
             weights = table.weight[entries].tolist()

@@ -12,7 +12,15 @@ from decentral.live.job import Job, Tensors
 from decentral.live.process import Disconnected
 from decentral.live.wire import Wire, facing
 from decentral.live.worker import Holder
-from decentral.protocol import AllReduce, Environment, Federated, NodeProtocol, Protocol, Rendezvous, Rounds
+from decentral.protocol import (
+    AllReduce,
+    Environment,
+    Federated,
+    NodeProtocol,
+    Protocol,
+    Rendezvous,
+    Rounds,
+)
 from decentral.protocol.base import kind_of
 from decentral.protocol.context import COORDINATOR
 from decentral.protocol.node import GRADIENT_OPS, raise_in_node
@@ -30,8 +38,9 @@ class Roles(NamedTuple):
     """The process classes and the event types with which a live run implements one protocol.
 
     Attributes:
-        ops: The event types that can occur in the run. The first must be one that reads the state of a worker or the server,
-            because the initial states are obtained by setting up a simulation with one event of that type.
+        ops: The event types that can occur in the run. The first must be one that reads the state
+            of a worker or the server, because the initial states are obtained by setting up a
+            simulation with one event of that type.
         worker: The class of the worker processes.
         coordinator: The class of the process that supervises the run.
         server: The class of the server process, or None if the protocol has no server.
@@ -44,13 +53,18 @@ class Roles(NamedTuple):
 
 
 def check_protocol(protocol: Protocol) -> None:
-    """Raise an :class:`InvalidInput` if a protocol, or one of its settings, exists only in the simulator."""
+    """Raise an :class:`InvalidInput` if a protocol, or one of its settings, exists only
+    in the simulator.
+    """
     if isinstance(protocol, NodeProtocol):
         runs_live = protocol.runs_live
     else:
         runs_live = isinstance(protocol, Rounds | AllReduce)
     if not runs_live:
-        allowed = "poisson, rendezvous, mailbox, server, federated, rounds, all_reduce or your own NodeProtocol in a live run"
+        allowed = (
+            "poisson, rendezvous, mailbox, server, federated, rounds, all_reduce or your own "
+            "NodeProtocol in a live run"
+        )
         advice = "This protocol cannot run on real processes. Choose another one, or use simulate."
         raise InvalidInput("protocol", kind_of(type(protocol).__name__), allowed, advice)
     for protocol_class, names in SIMULATED_ONLY.items():
@@ -68,20 +82,32 @@ def check_protocol(protocol: Protocol) -> None:
                 )
     if isinstance(protocol, Rendezvous) and protocol.messages == "atomic":
         advice = (
-            "An atomic exchange updates both workers at the same instant, which two real processes cannot do."
+            "An atomic exchange updates both workers at the same instant, which two real "
+            "processes cannot do."
         )
-        raise InvalidInput("protocol.messages", "atomic", "'paired' or 'stale' in a live run", advice)
+        raise InvalidInput(
+            "protocol.messages", "atomic", "'paired' or 'stale' in a live run", advice
+        )
 
 
 _MEMBERSHIP_OPS = (ops.LEAVE, ops.JOIN, ops.FETCH)
 
 
 def _live_ops(simulated: tuple[ops.Op, ...]) -> tuple[ops.Op, ...]:
-    """Return the ops that real processes log. Ops on several workers' states are split or removed."""
-    replaced = {ops.EXCHANGE_START: (ops.OFFER, ops.MATCH), ops.SYNC: (), ops.RELAY: (), ops.ADOPT: ()}
+    """Return the ops that real processes log.
+
+    Ops on several workers' states are split or removed.
+    """
+    replaced = {
+        ops.EXCHANGE_START: (ops.OFFER, ops.MATCH),
+        ops.SYNC: (),
+        ops.RELAY: (),
+        ops.ADOPT: (),
+    }
     replaced |= {ops.DOWNLOAD: (), ops.DISCARD: ()}
     live_ops = [part for op in simulated for part in replaced.get(op, (op,))]
-    if any(op.is_of_workers for op in live_ops):  # A process that replaces a dead one needs a model.
+    if any(op.is_of_workers for op in live_ops):
+        # A process that replaces a dead one needs a model.
         live_ops += [ops.COPY, ops.RESET]
     live_ops += _MEMBERSHIP_OPS
     return tuple(sorted(dict.fromkeys(live_ops), key=lambda op: op.is_mark))
@@ -96,18 +122,23 @@ def roles_of(protocol: Protocol, environment: Environment) -> Roles:
         if max(ranks) > n:
             raise Conflict(
                 "protocol",
-                f"The protocol has {max(ranks) - n + 1} servers, but a live run supports at most one. Use simulate.",
+                f"The protocol has {max(ranks) - n + 1} servers, but a live run supports at most "
+                "one. Use simulate.",
             )
         coordinator = host.CoordinatorHost if COORDINATOR in ranks else Coordinator
         server = host.ServerHost if n in ranks else None
         return Roles(_live_ops(protocol.ops(environment)), host.WorkerHost, coordinator, server)
     if isinstance(protocol, AllReduce):
-        return Roles((ops.STEP, ops.WORK, *_MEMBERSHIP_OPS), rounds.AllReduceWorker, leaders.AllReduceLeader)
+        return Roles(
+            (ops.STEP, ops.WORK, *_MEMBERSHIP_OPS), rounds.AllReduceWorker, leaders.AllReduceLeader
+        )
     # The protocol is Rounds, whose processes depend on how the algorithm communicates.
     pattern = environment.requirements.patterns[0]
     if pattern == "average":
         average = ops.GATHER if environment.requirements.gathered else ops.AVERAGE
-        return Roles((average, *GRADIENT_OPS, *_MEMBERSHIP_OPS), rounds.RoundsWorker, leaders.RoundsLeader)
+        return Roles(
+            (average, *GRADIENT_OPS, *_MEMBERSHIP_OPS), rounds.RoundsWorker, leaders.RoundsLeader
+        )
     if pattern in ("exchange", "pairs"):
         gossip_ops = _live_ops(rounds.PairwiseExchanges().ops(environment))
     else:
@@ -118,7 +149,8 @@ def roles_of(protocol: Protocol, environment: Environment) -> Roles:
 def take_part(job: Job, node: int, attempt: int, state: Tensors) -> Tensors | Disconnected | None:
     """Run one worker or the server. This is the entry point of every launched process.
 
-    The result is the final state, None if no event wrote it, or the reason why the process was cut off.
+    The result is the final state, None if no event wrote it, or the reason why the
+    process was cut off.
     """
     roles = roles_of(job.protocol, job.environment)
     role = roles.server if node == job.n and roles.server else roles.worker

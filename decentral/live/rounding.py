@@ -13,7 +13,10 @@ from decentral.live.replay import Elements
 COUNTS = (*AXES, "messages")
 """Metrics that do not depend on rounding, and must therefore be exactly equal."""
 MACHINE_ENTRIES = ("waves", "devices", "problem_hash")
-"""Entries of an algorithm's summary that describe how the replay was executed. They are not compared."""
+"""Entries of an algorithm's summary that describe how the replay was executed.
+
+They are not compared.
+"""
 
 
 def summary_differences(
@@ -23,7 +26,8 @@ def summary_differences(
     if isinstance(stored, dict) and isinstance(replayed, dict):
         for key in replayed | stored:
             is_algorithm_summary = len(path) == 2  # The path is ("algorithms", NAME).
-            # These entries depend on the machine that ran the replay, or on what the processes noticed.
+            # These entries depend on the machine that ran the replay, or on what the
+            # processes noticed.
             if is_algorithm_summary and key in (*MACHINE_ENTRIES, "warnings"):
                 continue
             if key in stored and key in replayed:
@@ -46,7 +50,10 @@ def _agree(stored: object, replayed: object, tolerance: float) -> bool:
 
 
 def metric_difference(
-    stored: Mapping[str, np.ndarray], replayed: Mapping[str, np.ndarray], seed_index: int, dtype: np.dtype
+    stored: Mapping[str, np.ndarray],
+    replayed: Mapping[str, np.ndarray],
+    seed_index: int,
+    dtype: np.dtype,
 ) -> str | None:
     """Describe the first metric of a seed that differs by more than rounding, if any.
 
@@ -59,10 +66,14 @@ def metric_difference(
         if name not in replayed:
             return f"in the metric {name}, which the replay does not record"
         if stored[name].shape != replayed[name].shape:
-            return f"in the metric {name}: it has shape {stored[name].shape}, but the replay gives {replayed[name].shape}"
+            return (
+                f"in the metric {name}: it has shape {stored[name].shape}, but the replay "
+                f"gives {replayed[name].shape}"
+            )
         claimed = stored[name][seed_index]
         expected = replayed[name][seed_index]
-        # The number of threads changes the order of sums. A metric that decays to zero keeps the rounding error of its start.
+        # The number of threads changes the order of sums. A metric that decays to zero keeps the
+        # rounding error of its start.
         initial_magnitude = np.abs(np.nan_to_num(expected[:1], posinf=0.0, neginf=0.0)).sum()
         is_exact = name in COUNTS
         rtol = 0.0 if is_exact else math.sqrt(eps)
@@ -77,15 +88,17 @@ def metric_difference(
 
 def relative_error(fast: Elements, exact: Elements, seed_index: int, n_workers: int) -> float:
     """Return ``max|fast - exact| / max|exact|`` for one seed. ``fast`` holds all seeds."""
-    # Keys are (bank, index), such as ("worker", 3). Other banks hold buffers, which are not compared.
-    # In the fast replay, the indices run on across the seeds.
+    # Keys are (bank, index), such as ("worker", 3). Other banks hold buffers, which are not
+    # compared. In the fast replay, the indices run on across the seeds.
     offsets = {"worker": seed_index * n_workers, "server": seed_index}
     fast_parts = []
     exact_parts = []
     for (bank, index), exact_state in exact.items():
         if bank not in offsets or (bank, index + offsets[bank]) not in fast:
             continue
-        for fast_tensor, exact_tensor in zip(fast[bank, index + offsets[bank]], exact_state, strict=True):
+        for fast_tensor, exact_tensor in zip(
+            fast[bank, index + offsets[bank]], exact_state, strict=True
+        ):
             is_integer = fast_tensor.dtype.kind in "iub"
             if not is_integer:
                 fast_parts.append(fast_tensor.astype(float).ravel())

@@ -1,8 +1,9 @@
 """The workers of :class:`~decentral.Rounds` and :class:`~decentral.AllReduce` on real processes.
 
-The coordinator sends orders and waits for the workers' reports. Tensors go directly from worker to worker. Synchronization uses a
-two-phase commit: no worker changes its state until all have received their data. If a worker dies before that, the
-synchronization is repeated without it. Gossip needs no such barrier, and is in :mod:`decentral.live.gossip`.
+The coordinator sends orders and waits for the workers' reports. Tensors go directly from worker to
+worker. Synchronization uses a two-phase commit: no worker changes its state until all have received
+their data. If a worker dies before that, the synchronization is repeated without it. Gossip needs
+no such barrier, and is in :mod:`decentral.live.gossip`.
 """
 
 from __future__ import annotations
@@ -46,10 +47,16 @@ class PairwiseExchanges(NodeProtocol):
         }
 
     def links(self, environment: Environment, seed: int) -> LinkTable:
-        """Return the table of emulated links, with one link from every worker to every other worker."""
+        """Return the table of emulated links, with one link from every worker to
+        every other worker.
+        """
         source, target = np.nonzero(~np.eye(environment.topology.n, dtype=bool))
         return LinkTable.between(
-            environment.cluster_or_default.links, source, target, environment.costs.message_bytes, seed
+            environment.cluster_or_default.links,
+            source,
+            target,
+            environment.costs.message_bytes,
+            seed,
         )
 
     def ops(self, environment: Environment) -> tuple[Op, ...]:
@@ -71,12 +78,17 @@ class Member(Worker):
         self._expected: tuple[str, list[int], Callable] | None = None
 
     def come_back(self, how: str) -> None:
-        """Mark the worker as up after an outage. The coordinator restores its state at the start of the next round."""
+        """Mark the worker as up after an outage.
+
+        The coordinator restores its state at the start of the next round.
+        """
         self.steps_left = 0
         self.go_up()
 
     def on_order(self, _: int, order: int, what: str, **fields: Any) -> None:
-        """Execute a command from the coordinator, after canceling any unfinished work of the previous command."""
+        """Execute a command from the coordinator, after canceling any unfinished work of the
+        previous command.
+        """
         self.lose_gradient()
         self.order = order
         self.steps_left = 0
@@ -87,7 +99,10 @@ class Member(Worker):
         getattr(self, f"do_{what}")(**fields)
 
     def report(self, value: Any = None) -> None:
-        """Tell the coordinator that this worker has executed its latest command. ``value`` is the result, if any."""
+        """Tell the coordinator that this worker has executed its latest command.
+
+        ``value`` is the result, if any.
+        """
         self.send_to(COORDINATOR, "report", order=self.order, value=value)
 
     def do_restore(self, how: str, sources: list[int] | None) -> None:
@@ -95,7 +110,9 @@ class Member(Worker):
         self.restore(how, self.neighbors if sources is None else sources, self.report)
 
     def expect(self, kind: str, senders: list[int], then: Callable[[list], None]) -> None:
-        """Call ``then`` with the senders' tensors of this ``kind`` once all have arrived, without blocking."""
+        """Call ``then`` with the senders' tensors of this ``kind`` once all have arrived,
+        without blocking.
+        """
         self._expected = (kind, senders, then)
         arrived = self._parts[self.order, kind]
         if arrived.keys() >= set(senders):
@@ -104,7 +121,8 @@ class Member(Worker):
 
     def on_part(self, sender: int, tensors: Tensors | None, *, order: int, kind: str) -> None:
         """Store another worker's tensors, and proceed if they were the last ones expected."""
-        # The tensors may arrive before this worker gets the command itself, so they are stored under the command's number.
+        # The tensors may arrive before this worker gets the command itself, so they are stored
+        # under the command's number.
         self._parts[order, kind][sender] = tensors
         if self._expected is not None:
             self.expect(*self._expected)
@@ -121,7 +139,8 @@ class Member(Worker):
     ) -> None:
         """Sum the senders' contributions into each member's ``sum``, and report.
 
-        This is a reduce-scatter and an all-gather. A worker that is not a sender contributes None. ``like`` has the shapes.
+        This is a reduce-scatter and an all-gather. A worker that is not a sender contributes None.
+        ``like`` has the shapes.
         """
 
         def sum_own_slice(parts: list[Tensors]) -> None:
@@ -144,12 +163,15 @@ class Member(Worker):
             slices = [np.array_split(tensor.ravel(), len(members)) for tensor in contribution]
             for member, *pieces in zip(members, *slices, strict=True):
                 self.share(member, "term", pieces)
-        # expect() does not block. It calls its callback once the tensors of all these senders have arrived.
+        # expect() does not block. It calls its callback once the tensors of all these
+        # senders have arrived.
         self.expect("term", senders, sum_own_slice)
 
 
 class RoundsWorker(Member):
-    """A worker process of the ``Rounds`` protocol, which alternates between local steps and synchronization."""
+    """A worker process of the ``Rounds`` protocol, which alternates between local steps
+    and synchronization.
+    """
 
     received: dict[int, Tensors]
 
@@ -175,14 +197,22 @@ class RoundsWorker(Member):
         return message
 
     def do_average(self, collective_index: int, members: list[int], weight: float) -> None:
-        """Add this worker's message to an average. ``collective_index`` selects the message's random draws."""
+        """Add this worker's message to an average.
+
+        ``collective_index`` selects the message's random draws.
+        """
         self._message(collective_index)
         self.all_reduce(
-            weighted_sum([self.number], [weight], [self.sent_message]), members, members, self.sent_message
+            weighted_sum([self.number], [weight], [self.sent_message]),
+            members,
+            members,
+            self.sent_message,
         )
 
     def do_gather(self, collective_index: int, others: list[int]) -> None:
-        """Send this worker's message to the workers ``others``, and report when all of theirs have arrived."""
+        """Send this worker's message to the workers ``others``, and report when all of
+        theirs have arrived.
+        """
         message = self._message(collective_index)
         for other in others:
             self.share(other, "message", message)
@@ -197,22 +227,29 @@ class RoundsWorker(Member):
         self.expect("message", others, on_arrived)
 
     def combined(self, row: Row | None) -> Tensors:
-        """Return the state after mixing the received messages by ``row``, or after an all-reduce if it is None."""
+        """Return the state after mixing the received messages by ``row``, or after an
+        all-reduce if it is None.
+        """
         if row is not None:
             senders, weights = row
             received = self.received | {self.number: self.sent_message}
             self.sum = weighted_sum(senders, weights, [received[sender] for sender in senders])
-        return self.kernels(COMBINE, self.number, 0, self.after_sending, self.sum, self.sent_message)[0]
+        return self.kernels(
+            COMBINE, self.number, 0, self.after_sending, self.sum, self.sent_message
+        )[0]
 
     def on_commit(self, _: int, time_ns: int, senders_and_weights: Row | None = None) -> None:
-        """Apply the result of an average to this worker's state, now that the coordinator has confirmed it."""
+        """Apply the result of an average to this worker's state, now that the coordinator
+        has confirmed it.
+        """
         self.write(self.combined(senders_and_weights), time_ns, APPLIED)
 
 
 class AllReduceWorker(Member):
     """A worker of ``AllReduce``, which holds a copy of the global state.
 
-    All copies are identical, so the log describes a single model. It records the steps, but no gradients or copies.
+    All copies are identical, so the log describes a single model. It records the steps, but no
+    gradients or copies.
     """
 
     def abandon(self, slot: str) -> None:
@@ -226,15 +263,18 @@ class AllReduceWorker(Member):
         return self.state
 
     def take(self, state: Tensors, time_ns: int, source: int) -> None:
-        """Replace this worker's copy of the global state by the copy of another worker, without logging an event."""
+        """Replace this worker's copy of the global state by the copy of another worker, without
+        logging an event.
+        """
         self.state = state
         self.written_ns = 0
 
     def do_compute(self, steps: int, used: int) -> None:
-        """Compute ``steps`` gradients at the current parameters, and report their durations to the coordinator.
+        """Compute ``steps`` gradients at the current parameters, and report their durations to
+        the coordinator.
 
-        ``used`` is the number of gradients that this worker has contributed to earlier all-reduces. It determines which
-        mini-batches are drawn next.
+        ``used`` is the number of gradients that this worker has contributed to earlier all-reduces.
+        It determines which mini-batches are drawn next.
         """
         # Read the parameters from the state. The worker and the event count are given as 0.
         (self.point,) = self.kernels(PULL, 0, 0, self.state)

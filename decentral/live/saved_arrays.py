@@ -1,4 +1,6 @@
-"""The comparison of the models, checkpoint and link loads in a run folder with those of a replay."""
+"""The comparison of the models, checkpoint and link loads in a run folder with
+those of a replay.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +51,8 @@ def _model_differences(loaded: Result, replayed: Result, file: Path, eps: float)
         yield "the file is missing"
         return
     tensors, header = replayed.session.models().contents(replayed.seeds)
-    # The file is read directly because it also has the averages, which load() recomputes but other programs use.
+    # The file is read directly because it also has the averages, which load() recomputes but
+    # other programs use.
     yield from array_differences(load_file(file), tensors, eps)
     _, loaded_header = loaded.final_models.contents(loaded.seeds)
     if loaded_header != header:
@@ -68,12 +71,18 @@ def _split_checkpoint(result: Result) -> tuple[Arrays, Arrays]:
     """Return a checkpoint's states and metrics, without its version-dependent hashes."""
     arrays = result.checkpoint() or {}
     states = {key: array for key, array in arrays.items() if key.startswith("state_")}
-    metrics = {key: array for key, array in arrays.items() if not key.startswith(("state_", "fingerprint_"))}
+    metrics = {
+        key: array
+        for key, array in arrays.items()
+        if not key.startswith(("state_", "fingerprint_"))
+    }
     return states, metrics
 
 
 def _link_differences(loaded: Result, replayed: Result) -> Iterator[str]:
-    yield from array_differences(loaded.link_load() or {}, replayed.link_load() or {}, math.ulp(1.0))
+    yield from array_differences(
+        loaded.link_load() or {}, replayed.link_load() or {}, math.ulp(1.0)
+    )
 
 
 def array_differences(stored: Arrays, replayed: Arrays, eps: float) -> Iterator[str]:
@@ -90,7 +99,9 @@ def array_differences(stored: Arrays, replayed: Arrays, eps: float) -> Iterator[
 
 
 def _magnitude(array: np.ndarray) -> float:
-    """Return the largest finite absolute value of a floating-point array, and zero for any other array."""
+    """Return the largest finite absolute value of a floating-point array, and zero for
+    any other array.
+    """
     if not jnp.issubdtype(array.dtype, jnp.floating):
         return 0.0
     return float(np.abs(array[np.isfinite(array)]).max(initial=0.0))
@@ -103,4 +114,6 @@ def _agree(stored: np.ndarray, replayed: np.ndarray, tolerance: float) -> bool:
         return False
     if not jnp.issubdtype(replayed.dtype, jnp.floating):
         return np.array_equal(stored, replayed)
-    return np.allclose(stored.astype(float), replayed.astype(float), rtol=0, atol=tolerance, equal_nan=True)
+    return np.allclose(
+        stored.astype(float), replayed.astype(float), rtol=0, atol=tolerance, equal_nan=True
+    )

@@ -35,11 +35,14 @@ def at_start(
     ops: Sequence[Op], problem: Problem, algorithm: Algorithm, environment: Environment, seed: int
 ) -> tuple[Code, Elements, dict[str, PyTree]]:
     """Return the code of the ``ops``, the initial states, and the shapes of states and buffers."""
-    # Setting up a simulation requires events. The real ones are not known yet, so one event of the type ops[0] stands in.
+    # Setting up a simulation requires events. The real ones are not known yet, so one event of the
+    # type ops[0] stands in.
     trace = _one_event(ops, problem.n_workers, seed=seed)
     is_external = bool(problem.untraceable_reason)
     executor = "sequential" if is_external else "batched"
-    start = Simulation(replay_setup(trace, problem, algorithm, environment=environment, executor=executor))
+    start = Simulation(
+        replay_setup(trace, problem, algorithm, environment=environment, executor=executor)
+    )
     context = start.layout.context
     if is_external and stagewise_gradient(algorithm) is None:
         context = context._replace(gradient=start.layout.program.problem.portable_oracle())  # type: ignore[attr-defined]
@@ -51,7 +54,9 @@ def at_start(
 
 
 def states_of(simulation: Simulation) -> Elements:
-    """Return the current state of each worker and server of a simulation, as separate lists of arrays."""
+    """Return the current state of each worker and server of a simulation, as separate
+    lists of arrays.
+    """
     executor = simulation.executor
     states = {}
     for bank in ("worker", "server"):
@@ -63,7 +68,9 @@ def states_of(simulation: Simulation) -> Elements:
 
 
 def averaging_weights(objective_weights: np.ndarray | None, n: int, table: tuple) -> list[float]:
-    """Reweight an average ``(receivers, senders, coefficients)`` by the workers' objective weights."""
+    """Reweight an average ``(receivers, senders, coefficients)`` by the workers'
+    objective weights.
+    """
     _, _, coefficients = table
     if objective_weights is None:
         return coefficients

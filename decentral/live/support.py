@@ -26,11 +26,15 @@ from decentral.trace.trace import Trace
 def check_setup(run: Setup) -> None:
     """Reject a run that cannot be live, and warn if it would differ from its simulation."""
     if run.environments[0].requirements.needs_environment:
-        message = "Live runs do not support per_neighbor, periods or gradients_per_batch in an algorithm's requirements."
+        message = (
+            "Live runs do not support per_neighbor, periods or gradients_per_batch in an "
+            "algorithm's requirements."
+        )
         raise Conflict("algorithm", f"{message} Use the simulator.")
     if run_unit(run.algorithms[0]):
         message = (
-            "A live worker does not know the progress of the run. Use the unit 'updates', or the simulator."
+            "A live worker does not know the progress of the run. Use the unit 'updates', "
+            "or the simulator."
         )
         raise Conflict("optimizer.schedule.unit", message)
     _check_outages(run)
@@ -44,10 +48,15 @@ def check_setup(run: Setup) -> None:
 def _check_outages(run: Setup) -> None:
     environment = run.environments[0]
     has_outages = environment.cluster_or_default.faults.outage
-    if has_outages and isinstance(run.protocol, Federated) and run.protocol.downloads_on_return(environment):
+    if (
+        has_outages
+        and isinstance(run.protocol, Federated)
+        and run.protocol.downloads_on_return(environment)
+    ):
         warn(
-            f"live: a worker of {run.name} keeps its model after an outage, whereas a simulated one downloads the server's. "
-            "To make the two agree, set cluster.faults.on_return = 'keep'."
+            f"live: a worker of {run.name} keeps its model after an outage, whereas a simulated "
+            "one downloads the server's. To make the two agree, set "
+            "cluster.faults.on_return = 'keep'."
         )
 
 
@@ -56,8 +65,8 @@ def _check_settings(run: Setup) -> None:
     name = run.name
     algorithm = run.algorithms[0]
     reason = (
-        "needs the realized rates of gradients and exchanges, which are measured from the events. In a live run, these are "
-        "known only at the end."
+        "needs the realized rates of gradients and exchanges, which are measured from the events. "
+        "In a live run, these are known only at the end."
     )
     if run.constants != "assumed":
         message = f"constants = {run.constants!r} {reason} Set it to 'assumed'."
@@ -75,7 +84,8 @@ def _check_settings(run: Setup) -> None:
             "record.trace",
             False,
             "true",
-            "A live run must store its trace (the log of its events), because real events cannot be regenerated from a seed.",
+            "A live run must store its trace (the log of its events), because real events cannot "
+            "be regenerated from a seed.",
         )
 
 
@@ -84,21 +94,24 @@ def _check_environment(run: Setup) -> None:
     if environment.cluster is None:
         raise Conflict(
             "cluster",
-            "A live run on Poisson clocks needs a cluster. Its exchange rates are relative to the mean time per gradient, "
-            "so this time must be known in advance. Set it in cluster.compute. Alternatively, use "
-            "protocol.kind = 'rendezvous', which does not need this time in advance.",
+            "A live run on Poisson clocks needs a cluster. Its exchange rates are relative to the "
+            "mean time per gradient, so this time must be known in advance. Set it in "
+            "cluster.compute. Alternatively, use protocol.kind = 'rendezvous', which does not need "
+            "this time in advance.",
         )
     if environment.costs.service is not None:
         raise Conflict(
             "cluster.optical_units",
-            "Live runs do not support optical processing units. Remove them from the cluster, or use simulate.",
+            "Live runs do not support optical processing units. Remove them from the cluster, "
+            "or use simulate.",
         )
     has_groups = any(op.is_group for op in roles_of(run.protocol, environment).ops)
     if has_groups and flows(run.problems[0], run.algorithms[0]):
         message = (
-            f"The algorithm {run.name!r} has a continuous flow (its state keeps changing between events), so it cannot use "
-            "collective communication in a live run. A real worker would have to send its state before it knows when the "
-            "collective will end. Use pairwise exchanges, or use simulate."
+            f"The algorithm {run.name!r} has a continuous flow (its state keeps changing between "
+            "events), so it cannot use collective communication in a live run. A real worker would "
+            "have to send its state before it knows when the collective will end. Use pairwise "
+            "exchanges, or use simulate."
         )
         raise Conflict("algorithm", message, run.name)
 
@@ -111,7 +124,9 @@ def _check_faults_and_schedule(run: Setup) -> None:
     if isinstance(run.stop, StopAtTime):
         faults.outages(0, n, run.stop.time_s)
         if run.record.events is None:
-            empty = Trace.from_arrays([], [], np.zeros((0, 2)), n_workers=n, horizon_s=run.stop.time_s)
+            empty = Trace.from_arrays(
+                [], [], np.zeros((0, 2)), n_workers=n, horizon_s=run.stop.time_s
+            )
             run.record.schedule(empty)
 
 
@@ -128,8 +143,9 @@ def _check_lines(run: Setup) -> None:
     if (table.resources[:, 3:] != NO_RESOURCE).any():
         raise Conflict(
             "cluster.links",
-            f"In {run.name}, several pairs of workers share a line, which a live run cannot emulate. Give each site one "
-            "worker and communicate only along the edges, or use simulate.",
+            f"In {run.name}, several pairs of workers share a line, which a live run cannot "
+            "emulate. Give each site one worker and communicate only along the edges, "
+            "or use simulate.",
         )
 
 
@@ -139,6 +155,6 @@ def _warn_of_shared_nics(run: Setup) -> None:
     has_nics = isinstance(links, NodeLinks) and links.nic_bytes_per_s < np.inf
     if has_nics and 1 < len(set(links.site_of(np.arange(n)))) < n:
         warn(
-            "live: the workers of a node do not share its NIC, so each gets the full cluster.links.nic_bytes_per_s. "
-            "Use simulate to include their contention."
+            "live: the workers of a node do not share its NIC, so each gets the full "
+            "cluster.links.nic_bytes_per_s. Use simulate to include their contention."
         )

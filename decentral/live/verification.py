@@ -1,8 +1,8 @@
 """Verification of a live run: its states and its results are compared with a replay of its trace.
 
-A *claim* is what a run reported for one algorithm: its trace, its metrics and its logged states (``kept``).
-The *exact* replay runs the processes' own kernels and must give the same bits. The *fast* replay is an
-ordinary simulation, which gives the metrics.
+A *claim* is what a run reported for one algorithm: its trace, its metrics and its logged states
+(``kept``). The *exact* replay runs the processes' own kernels and must give the same bits. The
+*fast* replay is an ordinary simulation, which gives the metrics.
 """
 
 from __future__ import annotations
@@ -56,33 +56,43 @@ from decentral.simulation.weights import with_objective_weights, worker_weights
 from decentral.trace.trace import Trace
 
 FAR = 1e-2
-"""The relative distance between the final states of a live run and of its fast replay at which a warning is issued."""
+"""The relative distance between the final states of a live run and of its fast replay at which a
+warning is issued.
+"""
 SCOPE_OF_FOLDER = (
-    "The summary and any saved models, checkpoints and link loads agree with the replay up to rounding.\n"
-    "Not checked: that real processes produced the trace, and its durations and labels; wall times, tuning and the provenance in "
-    f"manifest.json; the checkpoints' hashes; {', '.join(MACHINE_ENTRIES)} in summary.json; images, reports and logs."
+    "The summary and any saved models, checkpoints and link loads agree with the replay "
+    "up to rounding.\n"
+    "Not checked: that real processes produced the trace, and its durations and labels; wall "
+    "times, tuning and the provenance in manifest.json; the checkpoints' hashes; "
+    f"{', '.join(MACHINE_ENTRIES)} in summary.json; images, reports and logs."
 )
-SCOPE_OF_STATES = "Not checked: that real processes produced the trace, and every result besides the states and the metrics."
+SCOPE_OF_STATES = (
+    "Not checked: that real processes produced the trace, and every result besides the states "
+    "and the metrics."
+)
 
 
 class Checked(NamedTuple):
     """The result of verifying a run on real processes (a live run), for one algorithm and one seed.
 
-    The logged events are replayed twice. The exact replay executes them one by one, and must reproduce the logged states bit for
-    bit. The fast replay is an ordinary simulation, and is used to check the stored metrics. It may round differently, so its
-    states need not match exactly.
+    The logged events are replayed twice. The exact replay executes them one by one, and must
+    reproduce the logged states bit for bit. The fast replay is an ordinary simulation, and is used
+    to check the stored metrics. It may round differently, so its states need not match exactly.
 
     Attributes:
         name: The name of the algorithm.
         seed: The seed.
         events: The number of logged events.
         states: The number of states that the processes logged.
-        difference: A description of the first state, metric or saved array that is missing or differs, or None if all agree.
-        rounding: The relative rounding error of the fast replay, ``max|fast - exact| / max|exact|`` over the entries of the final
-            states. It is None if the fast replay was skipped, which happens when the exact replay of this or another seed fails.
-        finals: The number of final states that the processes stored in full. For the other states, they logged only checksums.
-        unapplied: The number of updates that a worker never applied, because it died or stopped during a collective operation
-            such as an all-reduce.
+        difference: A description of the first state, metric or saved array that is missing or
+            differs, or None if all agree.
+        rounding: The relative rounding error of the fast replay, ``max|fast - exact| / max|exact|``
+            over the entries of the final states. It is None if the fast replay was skipped, which
+            happens when the exact replay of this or another seed fails.
+        finals: The number of final states that the processes stored in full. For the other states,
+            they logged only checksums.
+        unapplied: The number of updates that a worker never applied, because it died or stopped
+            during a collective operation such as an all-reduce.
     """
 
     name: str
@@ -97,25 +107,36 @@ class Checked(NamedTuple):
     def __str__(self) -> str:
         if self.difference is not None:
             return f"{self.name}, seed {self.seed}: DIFFERS {self.difference}"
-        text = f"{self.name}, seed {self.seed}: bitwise equal, {self.states:,} states over {self.events:,} events"
+        text = (
+            f"{self.name}, seed {self.seed}: bitwise equal, {self.states:,} states over "
+            f"{self.events:,} events"
+        )
         text += f" ({self.finals} stored in full"
         if self.unapplied:
-            text += f"; a process failure or the end of the run interrupted {self.unapplied} more updates"
+            text += (
+                "; a process failure or the end of the run interrupted "
+                f"{self.unapplied} more updates"
+            )
         text += ")"
         if self.rounding is None:
             return f"{text}; the metrics were not compared"
-        return f"{text}; the metrics agree; the relative error of the fast replay is {self.rounding:.1g}"
+        return (
+            f"{text}; the metrics agree; the relative error of the fast replay "
+            f"is {self.rounding:.1g}"
+        )
 
 
 @dataclass(frozen=True, repr=False)
 class Verification:
     """The outcome of :func:`verify`, which compares a live run with its replay.
 
-    The object is true in a boolean context if nothing is missing and nothing differs. Print it to see the details.
+    The object is true in a boolean context if nothing is missing and nothing differs. Print it to
+    see the details.
 
     Attributes:
         runs: The outcome for every seed of every algorithm that was replayed.
-        difference: A description of a difference that concerns the run folder as a whole, such as a missing file, or None.
+        difference: A description of a difference that concerns the run folder as a whole, such as a
+            missing file, or None.
         scope: A statement of what a successful verification does and does not cover.
     """
 
@@ -142,7 +163,8 @@ class _Claim(NamedTuple):
         setup: The inputs of the run, including its measured events.
         kept: The checksums and final states that the processes logged, with one item per seed.
         metrics: The stored metrics, by name.
-        may_diverge: Whether the run folder reports a divergence. If so, the stored metrics may end early.
+        may_diverge: Whether the run folder reports a divergence. If so, the stored
+            metrics may end early.
     """
 
     setup: Setup
@@ -152,7 +174,9 @@ class _Claim(NamedTuple):
 
 
 class _Mismatch(Exception):
-    """The error that reports that the files of a run folder are incomplete or contradict each other."""
+    """The error that reports that the files of a run folder are incomplete or
+    contradict each other.
+    """
 
 
 @public_call()
@@ -164,22 +188,28 @@ def verify(run: Result | str | os.PathLike, *, launcher: str | Launcher = "spawn
     * The processes have logged every state update.
     * Each logged state is bitwise equal to the state in the replay.
     * The run's metrics agree with those of the replay up to rounding.
-    * In the folder of a finished run, so do the summary, the saved models, the checkpoints and the link loads.
+    * In the folder of a finished run, so do the summary, the saved models, the checkpoints
+      and the link loads.
 
-    The printed outcome lists what a replay cannot check, such as wall times and the origin of the events.
+    The printed outcome lists what a replay cannot check, such as wall times and the
+    origin of the events.
 
-    Floating-point results depend on the processor, the version of JAX, ``XLA_FLAGS`` and the number of threads. The replay
-    therefore runs in a separate process that is started in the same way as the workers.
+    Floating-point results depend on the processor, the version of JAX, ``XLA_FLAGS`` and the number
+    of threads. The replay therefore runs in a separate process that is started in the same
+    way as the workers.
 
     Args:
-        run: The folder that ``decentral live`` wrote, or the result of :func:`~decentral.live.live`.
+        run: The folder that ``decentral live`` wrote, or the result
+            of :func:`~decentral.live.live`.
         launcher: The launcher that starts the replay process. See :class:`Processes`.
 
     Returns:
-        A ``Verification``, which is true if the run is complete and equal to its replay. Print it to see the first differences.
+        A ``Verification``, which is true if the run is complete and equal to its replay. Print it
+        to see the first differences.
 
     Raises:
-        InvalidInput: The run is not a live run, it was interrupted, or the files that describe it cannot be read.
+        InvalidInput: The run is not a live run, it was interrupted, or the files that describe
+            it cannot be read.
         MissingExtra: The optional dependencies ``decentral[live]`` are not installed.
         RunFailed: The logged events cannot be replayed.
     """
@@ -202,7 +232,8 @@ def _verify_result(run: Result, launcher: str | Launcher) -> Verification:
         difference = "because no states were logged for this seed"
         return Verification(
             tuple(
-                Checked(run.name, seed, events=0, states=0, difference=difference) for seed in unlogged_seeds
+                Checked(run.name, seed, events=0, states=0, difference=difference)
+                for seed in unlogged_seeds
             )
         )
     setup = dataclasses.replace(session.setup, name=run.name, events=session.trace)
@@ -215,7 +246,9 @@ def _verify_result(run: Result, launcher: str | Launcher) -> Verification:
 def _verify_folder(folder: RunFolder, launcher: str | Launcher) -> Verification:
     """Verify a saved live run, in the floating-point mode in which it ran."""
     if "live" not in folder.manifest:
-        reason = "was simulated. Only a live run can be verified; create one with decentral live SPEC."
+        reason = (
+            "was simulated. Only a live run can be verified; create one with decentral live SPEC."
+        )
         raise Conflict("DIR", f"The run in {folder.path} {reason}", str(folder.path))
     if not (folder.finished or folder.diverged):
         reason = "was interrupted. Only a live run that reached its end can be verified."
@@ -230,7 +263,9 @@ def _verify_folder(folder: RunFolder, launcher: str | Launcher) -> Verification:
             _check_folder(opened_launcher, folder, verdicts)
         except _Mismatch as mismatch:
             return Verification(tuple(verdicts), str(mismatch))
-    return Verification(tuple(verdicts), scope=SCOPE_OF_FOLDER if folder.finished else SCOPE_OF_STATES)
+    return Verification(
+        tuple(verdicts), scope=SCOPE_OF_FOLDER if folder.finished else SCOPE_OF_STATES
+    )
 
 
 @contextlib.contextmanager
@@ -244,11 +279,14 @@ def _replay_launcher(launcher: str | Launcher, parent: Path) -> Iterator[Launche
         shutil.rmtree(jobs, ignore_errors=True)
 
 
-# -- run folders --------------------------------------------------------------------------------------------------------
+# -- run folders -----------------------------------------------------------------------------------
 
 
 def _check_folder(launcher: Launcher, folder: RunFolder, runs: list[Checked]) -> None:
-    """Append each seed's verdict to ``runs``. Raise ``_Mismatch`` for a fault of the whole folder."""
+    """Append each seed's verdict to ``runs``.
+
+    Raise ``_Mismatch`` for a fault of the whole folder.
+    """
     spec = _checked_spec(folder)
     setups = checked_setups(with_choices(spec.experiment(), folder.tuning), check_unused=False)
     trace_hashes = _trace_hashes(folder, spec.algorithm_names())
@@ -271,7 +309,9 @@ def _check_folder(launcher: Launcher, folder: RunFolder, runs: list[Checked]) ->
     # All states and metrics agree, so the rest of the folder is checked next.
     extra_algorithms = [name for name in metrics if name not in replay_results]
     if extra_algorithms:
-        raise _Mismatch(f"metrics.npz has metrics of {extra_algorithms[0]}, which this run did not record.")
+        raise _Mismatch(
+            f"metrics.npz has metrics of {extra_algorithms[0]}, which this run did not record."
+        )
     if folder.diverged:
         if not replay_diverged or (folder.path / "summary.json").exists():
             raise _Mismatch(
@@ -281,7 +321,8 @@ def _check_folder(launcher: Launcher, folder: RunFolder, runs: list[Checked]) ->
     _check_summary(folder, spec, [claim.setup for claim in claims], list(replay_results.values()))
     # A difference in the saved models, checkpoint or link loads fails all seeds of its algorithm.
     differences = {
-        name: saved_difference(folder.results[name], result) for name, result in replay_results.items()
+        name: saved_difference(folder.results[name], result)
+        for name, result in replay_results.items()
     }
     runs[:] = [run._replace(difference=differences[run.name]) for run in runs]
 
@@ -291,7 +332,9 @@ def _checked_spec(folder: RunFolder) -> Spec:
     if is_sweep(folder.path):
         raise _Mismatch("it has a sweep.json, so loading it returns other runs than this one.")
     if "titles" in folder.manifest:
-        raise _Mismatch("manifest.json has titles, so loading it returns the results under other names.")
+        raise _Mismatch(
+            "manifest.json has titles, so loading it returns the results under other names."
+        )
     with _reading(folder.path / "spec.toml"):
         if hash_of(folder.spec_text.encode()) != folder.manifest.get("spec_hash"):
             raise _Mismatch("spec.toml does not have the hash that manifest.json records.")
@@ -301,12 +344,18 @@ def _checked_spec(folder: RunFolder) -> Spec:
 def _trace_hashes(folder: RunFolder, names: Sequence[str]) -> dict[str, list[str]]:
     """Return the manifest's hash of each seed's trace, by algorithm."""
     hashes = folder.manifest.get("trace_hash", {})
-    if set(hashes) != set(names) or not all(isinstance(seed_hashes, list) for seed_hashes in hashes.values()):
-        raise _Mismatch(f"manifest.json does not list the trace hashes of exactly the algorithms {names}.")
+    if set(hashes) != set(names) or not all(
+        isinstance(seed_hashes, list) for seed_hashes in hashes.values()
+    ):
+        raise _Mismatch(
+            f"manifest.json does not list the trace hashes of exactly the algorithms {names}."
+        )
     return hashes
 
 
-def _check_summary(folder: RunFolder, spec: Spec, setups: list[Setup], results: list[Result]) -> None:
+def _check_summary(
+    folder: RunFolder, spec: Spec, setups: list[Setup], results: list[Result]
+) -> None:
     """Compare ``manifest.json`` and ``summary.json`` with the results of the replay."""
     with _reading(folder.path / "summary.json"):
         stored_summary = folder.summary
@@ -314,11 +363,16 @@ def _check_summary(folder: RunFolder, spec: Spec, setups: list[Setup], results: 
     for key, value in expected_manifest.items():
         if folder.manifest.get(key) != value:
             raise _Mismatch(
-                f"manifest.json has {key} = {folder.manifest.get(key)!r}, but the replay gives {value!r}."
+                f"manifest.json has {key} = {folder.manifest.get(key)!r}, but the replay "
+                f"gives {value!r}."
             )
-    replayed_summary = folders.in_json(summary_of(expected_manifest, with_target(results, setups[0].record)))
+    replayed_summary = folders.in_json(
+        summary_of(expected_manifest, with_target(results, setups[0].record))
+    )
     tolerance = math.sqrt(np.finfo(setups[0].problems[0].dtype).eps)
-    difference = next(summary_differences(stored_summary, replayed_summary, tolerance, path=()), None)
+    difference = next(
+        summary_differences(stored_summary, replayed_summary, tolerance, path=()), None
+    )
     if difference:
         raise _Mismatch(difference)
 
@@ -345,7 +399,8 @@ def _read_claim(folder: RunFolder, setup: Setup, metrics: Mapping[str, np.ndarra
     stored_seeds = [seed_run.seed for seed_run in trace.seed_runs]
     if stored_seeds != seeds or trace.n_workers != n:
         raise _Mismatch(
-            f"{file.name} has the seeds {stored_seeds} and {trace.n_workers} workers, but the spec has {seeds} and {n}."
+            f"{file.name} has the seeds {stored_seeds} and {trace.n_workers} workers, but the spec "
+            f"has {seeds} and {n}."
         )
     if folder.manifest.get("trace", {}).get(name) != name:
         raise _Mismatch(f"manifest.json does not assign {file.name} to {name}.")
@@ -357,7 +412,8 @@ def _read_claim(folder: RunFolder, setup: Setup, metrics: Mapping[str, np.ndarra
     environments = setup.environments
     if setup.cluster is None:  # The unit of time was measured during the run.
         environments = tuple(
-            environment.with_time_unit(trace.seed_runs[0].unit_s or 1.0) for environment in environments
+            environment.with_time_unit(trace.seed_runs[0].unit_s or 1.0)
+            for environment in environments
         )
     return _Claim(
         dataclasses.replace(setup, events=trace, environments=environments, is_live=True),
@@ -367,7 +423,7 @@ def _read_claim(folder: RunFolder, setup: Setup, metrics: Mapping[str, np.ndarra
     )
 
 
-# -- one algorithm ------------------------------------------------------------------------------------------------------
+# -- one algorithm ---------------------------------------------------------------------------------
 
 
 def _check(
@@ -375,7 +431,8 @@ def _check(
 ) -> tuple[list[Checked], Result | None]:
     """Verify one algorithm's states with the exact replay, and its metrics with the fast one.
 
-    Return each seed's verdict and the fast replay's result, which is None if a state differs or the run diverged.
+    Return each seed's verdict and the fast replay's result, which is None if a state differs or
+    the run diverged.
     """
     verdicts = []
     exact_states = []
@@ -383,8 +440,15 @@ def _check(
         trace = claim.setup.trace.of_seed(seed_index)
         difference, final_states = _compare_states(launcher, claim, trace, seed_index)
         # The manifest lists one trace hash per seed. The slice is empty if that list is too short.
-        if difference is None and hashes is not None and [trace.hash] != hashes[seed_index : seed_index + 1]:
-            difference = "in its trace, which does not have the hash in the manifest, although all logged states are equal"
+        if (
+            difference is None
+            and hashes is not None
+            and [trace.hash] != hashes[seed_index : seed_index + 1]
+        ):
+            difference = (
+                "in its trace, which does not have the hash in the manifest, although all logged "
+                "states are equal"
+            )
         verdict = Checked(
             name=claim.setup.name,
             seed=trace.seed_runs[0].seed or 0,
@@ -404,7 +468,10 @@ def _check(
 def _check_metrics(
     claim: _Claim, state_verdicts: list[Checked], exact_states: list[Elements]
 ) -> tuple[list[Checked], Result | None]:
-    """Add the fast replay's findings to each seed's verdict. Also return its result, unless it diverged."""
+    """Add the fast replay's findings to each seed's verdict.
+
+    Also return its result, unless it diverged.
+    """
     verdicts = list(state_verdicts)
     # A run that diverged stored only its first n_points evaluations. Otherwise n_points is None.
     fast_replay, n_points = _fast_replay(claim)
@@ -419,42 +486,63 @@ def _check_metrics(
         rounding = relative_error(
             fast_states, exact_states[seed_index], seed_index, claim.setup.trace.n_workers
         )
-        difference = metric_difference(claim.metrics, replayed_metrics, seed_index, fast_replay.dtype)
+        difference = metric_difference(
+            claim.metrics, replayed_metrics, seed_index, fast_replay.dtype
+        )
         verdicts[seed_index] = verdict._replace(difference=difference, rounding=rounding)
         # The negation also catches NaN.
         if not rounding < FAR:
             warn(
-                f"{claim.setup.name}, seed {verdict.seed}: the fast replay ends with a relative error of {rounding:.1g}. "
-                "Rounding errors grow in this run, so its metrics only approximate those of the processes."
+                f"{claim.setup.name}, seed {verdict.seed}: the fast replay ends with a relative "
+                f"error of {rounding:.1g}. Rounding errors grow in this run, so its metrics only "
+                "approximate those of the processes."
             )
     if n_points is not None:
         return verdicts, None
-    # The summary is derived from the stored metrics, since a time to target can jump with the last bit of a loss.
-    return verdicts, dataclasses.replace(RunOutcome(fast_replay).result(), metrics=dict(claim.metrics))
+    # The summary is derived from the stored metrics, since a time to target can jump with the
+    # last bit of a loss.
+    return verdicts, dataclasses.replace(
+        RunOutcome(fast_replay).result(), metrics=dict(claim.metrics)
+    )
 
 
 def _fast_replay(claim: _Claim) -> tuple[Simulation, int | None]:
-    """Simulate the events. Also return the number of evaluation points before a divergence, if any."""
+    """Simulate the events.
+
+    Also return the number of evaluation points before a divergence, if any.
+    """
     fast = Simulation(claim.setup, tolerant=True)
     fast.warm_up()
     records = None
     while not fast.done:
         fast.step()
         if claim.may_diverge and records is None and fast.bad.any():
-            # The run ended here. If this step was an evaluation point, its non-finite metrics were not stored.
+            # The run ended here. If this step was an evaluation point, its non-finite metrics
+            # were not stored.
             was_evaluated = fast.pieces[fast.position - 1][-1] >= 0
             records = len(fast.recorded) - was_evaluated
     return fast, records
 
 
 def _exact_replay(
-    launcher: Launcher, name: str, seed: int, code: Code, initial: Elements, trace: Trace, kept: Kept
+    launcher: Launcher,
+    name: str,
+    seed: int,
+    code: Code,
+    initial: Elements,
+    trace: Trace,
+    kept: Kept,
 ) -> tuple[Difference | None, Elements]:
-    """Run ``first_difference`` through the launcher. ``name`` and ``seed`` identify the run in errors."""
+    """Run ``first_difference`` through the launcher.
+
+    ``name`` and ``seed`` identify the run in errors.
+    """
     tasks = {name: (code, initial, trace, kept)}
     ((_, outcome),) = run_tasks(launcher, 1, "decentral.live.replay:first_difference", tasks)
     if outcome.error is not None:
-        raise RunFailed(f"{name}, seed {seed}: the logged events cannot be replayed: {outcome.error}")
+        raise RunFailed(
+            f"{name}, seed {seed}: the logged events cannot be replayed: {outcome.error}"
+        )
     return outcome.value
 
 
@@ -478,13 +566,19 @@ def _compare_states(
             return log_fault.description, {}
         raise Conflict(
             "run",
-            f"No state changed in the run of {claim.setup.name}, seed {seed}, so there is nothing to verify. Use a longer run.",
+            f"No state changed in the run of {claim.setup.name}, seed {seed}, so there is nothing "
+            "to verify. Use a longer run.",
         )
     kernel_code, initial_states, shapes = at_start(
-        trace.ops, problem, claim.setup.algorithms[seed_index], claim.setup.environments[seed_index], seed
+        trace.ops,
+        problem,
+        claim.setup.algorithms[seed_index],
+        claim.setup.environments[seed_index],
+        seed,
     )
     if log_fault is not None:
-        # Replay anyway to look for an earlier difference, unless the log names a node without a state.
+        # Replay anyway to look for an earlier difference, unless the log names a node
+        # without a state.
         logged_nodes = np.unique(kept.node).tolist()
         if any(place_of(node, initial_states) not in initial_states for node in logged_nodes):
             return log_fault.description, {}
@@ -503,4 +597,7 @@ def _compare_states(
     event, node, tensor_index = difference
     bank, _ = place_of(node, initial_states)
     tensor_path, _ = jax.tree.leaves_with_path(shapes[bank])[tensor_index]
-    return f"{describe_state(trace, event, node)}, tensor state{jax.tree_util.keystr(tensor_path)}", states
+    return (
+        f"{describe_state(trace, event, node)}, tensor state{jax.tree_util.keystr(tensor_path)}",
+        states,
+    )

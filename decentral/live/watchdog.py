@@ -10,19 +10,22 @@ MIN_GAP_S = 1.0
 Shorter gaps are attributed to a busy machine.
 """
 MIN_GAP_SHARE = 0.2
-"""The shortest time without a message from a process that counts as unresponsive, as a fraction of the run's duration.
+"""The shortest time without a message from a process that counts as unresponsive, as a fraction of
+the run's duration.
 
 Shorter gaps are attributed to slow operations on a large model.
 """
 MAX_SILENT_SHARE = 0.5
-"""The fraction of a run for which a process may be unresponsive in total before it counts as frozen."""
+"""The fraction of a run for which a process may be unresponsive in total before it
+counts as frozen.
+"""
 
 
 class Watchdog:
     """A detector of frozen processes, based on the gaps between their messages.
 
-    A healthy process always sends heartbeats. Gaps are compared with the run's duration ``elapsed_s``, because a fixed timeout
-    would never expire in a short run.
+    A healthy process always sends heartbeats. Gaps are compared with the run's duration
+    ``elapsed_s``, because a fixed timeout would never expire in a short run.
     """
 
     def __init__(self, max_step_s: float) -> None:
@@ -33,20 +36,27 @@ class Watchdog:
         self._gaps_s = defaultdict[int, list[float]](list)
 
     def tick(self, now_s: float) -> None:
-        """Advance ``elapsed_s`` by at most ``max_step_s``, so that the observer's own stalls do not count."""
+        """Advance ``elapsed_s`` by at most ``max_step_s``, so that the observer's own
+        stalls do not count.
+        """
         if self._tick_s is not None:
             self.elapsed_s += min(now_s - self._tick_s, self._max_step_s)
         self._tick_s = now_s
 
     def note_message(self, node: int) -> None:
-        """Record that the process of rank ``node`` has just sent a message, and how long it was silent before."""
+        """Record that the process of rank ``node`` has just sent a message, and how long it
+        was silent before.
+        """
         gap_s = self.elapsed_s - self._last_message_s.get(node, self.elapsed_s)
         if gap_s >= MIN_GAP_S:
             self._gaps_s[node].append(gap_s)
         self._last_message_s[node] = self.elapsed_s
 
     def ended(self, node: int) -> None:
-        """Stop watching a process that has exited. The time since its last message counts as a gap."""
+        """Stop watching a process that has exited.
+
+        The time since its last message counts as a gap.
+        """
         self.note_message(node)
         del self._last_message_s[node]
 
@@ -59,7 +69,10 @@ class Watchdog:
         shortest_s = max(MIN_GAP_S, MIN_GAP_SHARE * self.elapsed_s)
         frozen_s = {}
         for node in sorted(self._last_message_s.keys() | self._gaps_s.keys()):
-            gaps_s = [*self._gaps_s[node], self.elapsed_s - self._last_message_s.get(node, self.elapsed_s)]
+            gaps_s = [
+                *self._gaps_s[node],
+                self.elapsed_s - self._last_message_s.get(node, self.elapsed_s),
+            ]
             silent_s = sum(gap_s for gap_s in gaps_s if gap_s >= shortest_s)
             if silent_s > MAX_SILENT_SHARE * self.elapsed_s:
                 frozen_s[node] = silent_s

@@ -1,6 +1,7 @@
 """Messaging between the processes of a live run over ZeroMQ.
 
-Messages consist of JSON and plain arrays. They are encrypted, and are accepted only from senders that have the run's key.
+Messages consist of JSON and plain arrays. They are encrypted, and are accepted only from senders
+that have the run's key.
 """
 
 from __future__ import annotations
@@ -18,18 +19,25 @@ import numpy as np
 
 from decentral.errors import InvalidInput
 
-# pyzmq is optional, so the functions import it: the names of the package must be importable without it.
+# pyzmq is optional, so the functions import it: the names of the package must be
+# importable without it.
 if TYPE_CHECKING:
     import zmq
 
 LINGER_MS = 200
 """The time in milliseconds that closing a socket waits for unsent messages."""
 FRAME_BYTES = 2**15
-"""Largest payload of one ZeroMQ frame. Longer messages are split, so this does not limit the size of a model."""
+"""Largest payload of one ZeroMQ frame.
+
+Longer messages are split, so this does not limit the size of a model.
+"""
 FRAME_OVERHEAD_BYTES = 64
 """Allowance for the nonce and authentication tag that encryption adds to a frame."""
 HANDSHAKE_MS = 5_000
-"""Time after which a peer that has not authenticated is disconnected. A legitimate peer reconnects automatically."""
+"""Time after which a peer that has not authenticated is disconnected.
+
+A legitimate peer reconnects automatically.
+"""
 
 
 def new_key() -> bytes:
@@ -40,7 +48,9 @@ def new_key() -> bytes:
 
 
 def facing(address: str) -> str:
-    """Return the IP address of the local network interface through which this machine reaches ``HOST:PORT``."""
+    """Return the IP address of the local network interface through which this machine
+    reaches ``HOST:PORT``.
+    """
     with socket.socket(type=socket.SOCK_DGRAM) as probe:
         probe.connect((address.partition(":")[0], 1))  # Connecting a UDP socket sends no packet.
         return probe.getsockname()[0]
@@ -49,7 +59,8 @@ def facing(address: str) -> str:
 class Wire:
     """One process's inbox and outgoing connections. Messages from one sender arrive in order.
 
-    ``listen`` is ``HOST:PORT``, or ``HOST`` for any free port. ``address`` is the resulting ``HOST:PORT``.
+    ``listen`` is ``HOST:PORT``, or ``HOST`` for any free port. ``address`` is the
+    resulting ``HOST:PORT``.
     """
 
     def __init__(self, key: bytes, listen: str) -> None:
@@ -61,10 +72,13 @@ class Wire:
         self._context = zmq.Context()
         self._authenticator = ThreadAuthenticator(self._context)
         self._authenticator.start()
-        self._authenticator.configure_curve_callback("*", self)  # callback() checks each sender's key
-        self._wake_receiver, self._wake_sender = socket.socketpair()  # lets threads interrupt receive()
+        # callback() checks each sender's key
+        self._authenticator.configure_curve_callback("*", self)
+        # lets threads interrupt receive()
+        self._wake_receiver, self._wake_sender = socket.socketpair()
         self._outboxes: dict[str, zmq.Socket] = {}  # by address
-        self._probes: dict[str, socket.socket] = {}  # connection attempts that test whether a peer lives
+        # connection attempts that test whether a peer lives
+        self._probes: dict[str, socket.socket] = {}
         self._inbox = self._socket(zmq.PULL)
         self._inbox.curve_server = True
         host, _, port = listen.partition(":")
@@ -75,7 +89,10 @@ class Wire:
             self._inbox.bind(f"tcp://{host}:{port or '*'}")
         except (zmq.ZMQError, OSError, ValueError) as error:
             self.close()
-            allowed = "HOST or HOST:PORT, where HOST is an address of this machine and PORT is a free port"
+            allowed = (
+                "HOST or HOST:PORT, where HOST is an address of this machine and "
+                "PORT is a free port"
+            )
             raise InvalidInput(
                 "listen", listen, allowed, f"Listening on this address failed: {error}."
             ) from None
@@ -89,8 +106,10 @@ class Wire:
         endpoint = self._context.socket(kind)
         endpoint.curve_secretkey = self._secret_key
         endpoint.curve_publickey = self._public_key
-        endpoint.hwm = 0  # With a bounded queue, two processes that send to each other could deadlock.
-        # ZeroMQ buffers a whole frame before it checks the key, so these limits bound the memory that an intruder can use.
+        # With a bounded queue, two processes that send to each other could deadlock.
+        endpoint.hwm = 0
+        # ZeroMQ buffers a whole frame before it checks the key, so these limits bound the memory
+        # that an intruder can use.
         endpoint.maxmsgsize = FRAME_BYTES + FRAME_OVERHEAD_BYTES
         endpoint.handshake_ivl = HANDSHAKE_MS
         return endpoint
@@ -108,7 +127,8 @@ class Wire:
     def is_closed(self, address: str) -> bool:
         """Return whether the host of ``address`` reports that its inbox no longer exists.
 
-        This does not block: each call starts a connection attempt, and returns the outcome of the previous one.
+        This does not block: each call starts a connection attempt, and returns the outcome of
+        the previous one.
         """
         error = 0
         if address in self._probes:
@@ -120,7 +140,9 @@ class Wire:
         return errno.ECONNREFUSED in (error, probe.connect_ex((host, int(port))))
 
     def forget(self, address: str) -> None:
-        """Close the connection to a dead process, and discard the messages that have not been sent to it yet."""
+        """Close the connection to a dead process, and discard the messages that have not
+        been sent to it yet.
+        """
         if address in self._outboxes:
             self._outboxes.pop(address).close(0)
 
@@ -132,12 +154,16 @@ class Wire:
         self.connect(address).send_multipart(frames)
 
     def receive(self, timeout_s: float) -> tuple[dict[str, Any], list[np.ndarray]] | None:
-        """Return the next message's header and arrays, or None at the timeout or after :meth:`wake`."""
+        """Return the next message's header and arrays, or None at the timeout or
+        after :meth:`wake`.
+        """
         import zmq
 
         if not self._inbox.get(zmq.EVENTS):
             # ZeroMQ's own poll counts in whole milliseconds.
-            readable, _, _ = select.select([self._inbox, self._wake_receiver], [], [], max(timeout_s, 0))
+            readable, _, _ = select.select(
+                [self._inbox, self._wake_receiver], [], [], max(timeout_s, 0)
+            )
             if self._wake_receiver in readable:
                 self._wake_receiver.recv(4096)  # Discard the bytes that wake() has sent.
             if not self._inbox.get(zmq.EVENTS):
@@ -148,7 +174,9 @@ class Wire:
         header, shapes = json.loads(data[:offset])
         arrays = []
         for dtype, shape in shapes:
-            arrays.append(np.frombuffer(data, dtype, math.prod(shape), offset).reshape(shape).copy())
+            arrays.append(
+                np.frombuffer(data, dtype, math.prod(shape), offset).reshape(shape).copy()
+            )
             offset += arrays[-1].nbytes
         return header, arrays
 

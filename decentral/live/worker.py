@@ -1,4 +1,5 @@
-"""The protocol-independent part of worker and server processes: events, gradients, emulated links, outages and recovery.
+"""The protocol-independent part of worker and server processes: events, gradients, emulated links,
+outages and recovery.
 
 ``cause_ns`` is the current emulated time, from which new delays are counted.
 """
@@ -25,22 +26,36 @@ from decentral.live.process import LEASE_S, SILENT_S, Disconnected, Over, Peer, 
 from decentral.live.wire import Wire
 from decentral.protocol.context import COORDINATOR
 from decentral.protocol.recovery import StateDownloads
-from decentral.trace.ops import ABANDON, COPY, EVALUATE, FETCH, GRADIENT_COMMIT, GRADIENT_START, RESET, Op
+from decentral.trace.ops import (
+    ABANDON,
+    COPY,
+    EVALUATE,
+    FETCH,
+    GRADIENT_COMMIT,
+    GRADIENT_START,
+    RESET,
+    Op,
+)
 
 PING_S = 2.0
 """The interval in seconds at which a process checks that its messages reach the other workers."""
 UNREACHABLE_S = SILENT_S + 5.0
-"""The wait in seconds for the answer to a ping. By then, the coordinator has noticed a peer that is lost."""
+"""The wait in seconds for the answer to a ping.
+
+By then, the coordinator has noticed a peer that is lost.
+"""
 
 
 class Holder(Process):
-    """The base class of the processes of a live run that hold model parameters: the workers and the server.
+    """The base class of the processes of a live run that hold model parameters: the
+    workers and the server.
 
     Attributes:
         state: The tensors of the algorithm's current state in this process.
-        written_ns: The time of the latest write to the state, or 0 if this process has not written it.
-        counts: The number of events so far, keyed by ``(event type name, worker)``. The count determines the random draws of the
-            next such event.
+        written_ns: The time of the latest write to the state, or 0 if this process
+            has not written it.
+        counts: The number of events so far, keyed by ``(event type name, worker)``. The count
+            determines the random draws of the next such event.
         gradients: The number of gradients that this process has applied since its last heartbeat.
     """
 
@@ -55,7 +70,8 @@ class Holder(Process):
         self.peers[COORDINATOR] = Peer(job.address, life="")
         self.transport = self.shared.transport
         self.links = EmulatedLinks(self, self.transport)
-        self._early_messages: list[tuple[dict[str, Any], Tensors]] = []  # from senders not yet announced
+        # from senders not yet announced
+        self._early_messages: list[tuple[dict[str, Any], Tensors]] = []
         self._lease_end_s = 0.0  # the process quits unless it hears from the coordinator by then
         self._next_ping_s = 0.0
         self._recent_receivers: set[int] = set()  # the peers to ping next
@@ -65,9 +81,14 @@ class Holder(Process):
         four_uniforms(0, 0, 0, 0, 0)  # This compiles the generator before the clock starts.
 
     def run(self, attempt: int) -> Tensors | None:
-        """Run this process until the live run ends. Return its final state, or None if no event updated the state."""
+        """Run this process until the live run ends.
+
+        Return its final state, or None if no event updated the state.
+        """
         self._lease_end_s = time.monotonic() + LEASE_S
-        self.send_to(COORDINATOR, "hello", address=self.wire.address, life=self.life, attempt=attempt)
+        self.send_to(
+            COORDINATOR, "hello", address=self.wire.address, life=self.life, attempt=attempt
+        )
         try:
             with self.file, contextlib.suppress(Over):
                 self.serve()
@@ -75,21 +96,26 @@ class Holder(Process):
             self.send_to(COORDINATOR, "exit")
         return self.state if self.written_ns else None
 
-    # -- membership --------------------------------------------------------------------------------------------------
+    # -- membership --------------------------------------------------------------------------------
 
     def stamp(self) -> int:
-        """Return the time stamp for an event, or raise ``Disconnected`` if the lease has expired."""
+        """Return the time stamp for an event, or raise ``Disconnected`` if the
+        lease has expired.
+        """
         self._check_lease()
         return super().stamp()
 
     def _check_lease(self) -> None:
         if time.monotonic() > self._lease_end_s:
-            raise Disconnected(f"had no contact with the coordinator ({self.job.address}) for {LEASE_S:g} s")
+            raise Disconnected(
+                f"had no contact with the coordinator ({self.job.address}) for {LEASE_S:g} s"
+            )
 
     def send_to(self, to: int, what: str, /, tensors: Tensors | None = None, **fields: Any) -> None:
         """Send a message, and remember to check that its receiver can be reached."""
         if tensors and self._is_remote:
-            # A lost host takes its file cache with it, but the replay needs the events behind these tensors.
+            # A lost host takes its file cache with it, but the replay needs the events
+            # behind these tensors.
             os.fsync(self.file.fileno())
         if to != COORDINATOR and what not in ("ping", "beat"):
             self._recent_receivers.add(to)
@@ -122,8 +148,10 @@ class Holder(Process):
 
     def handle(self, header: dict[str, Any], tensors: Tensors) -> None:
         """Handle a message, or queue it until the coordinator has announced its sender."""
-        self._check_lease()  # A process that wakes up must not act on the messages that have piled up.
-        # Any message counts as a heartbeat, because heartbeats wait in long queues on an overloaded machine.
+        # A process that wakes up must not act on the messages that have piled up.
+        self._check_lease()
+        # Any message counts as a heartbeat, because heartbeats wait in long queues on an
+        # overloaded machine.
         if header["sender"] == COORDINATOR:
             self._lease_end_s = time.monotonic() + LEASE_S
         elif self.knows(header):
@@ -157,7 +185,9 @@ class Holder(Process):
         self._handle_early()
 
     def on_joined(self, _: int, peers: list) -> None:
-        """Register processes that have joined the run, and handle the messages that they have already sent."""
+        """Register processes that have joined the run, and handle the messages that they
+        have already sent.
+        """
         self.peers |= {number: Peer(*peer) for number, *peer in peers}
         self._handle_early()
 
@@ -179,13 +209,17 @@ class Holder(Process):
         raise Over
 
     def begin(self, late: bool) -> None:
-        """Perform the first actions of this process when the run starts. Subclasses override this method."""
+        """Perform the first actions of this process when the run starts.
 
-    # -- events ------------------------------------------------------------------------------------------------------
+        Subclasses override this method.
+        """
+
+    # -- events ------------------------------------------------------------------------------------
 
     def elapsed(self, time_ns: int) -> float:
         """Return the time since the state was last written, in the algorithm's unit of time."""
-        # These are the same floating-point operations as in a replay, so that both give the same bits.
+        # These are the same floating-point operations as in a replay, so that both
+        # give the same bits.
         return (time_ns / 1e9 - self.written_ns / 1e9) / self.job.environment.time_unit_s
 
     def do(
@@ -193,18 +227,22 @@ class Holder(Process):
     ) -> list[Tensors]:
         """Execute and log an event on this process's state, and return the buffers that it writes.
 
-        ``operands`` are the worker and the slots, and ``values`` the buffers that the event reads. Without ``recorded``, the
-        event is logged only if it changes the state.
+        ``operands`` are the worker and the slots, and ``values`` the buffers that the event reads.
+        Without ``recorded``, the event is logged only if it changes the state.
 
         ``more`` holds further fields of the log entry.
         """
         worker = operands[0]
         time_ns = self.stamp()
         count = self.counts[op.name, worker]
-        outputs = self.kernels(op, worker, count, self.state, *values, elapsed=self.elapsed(time_ns))
+        outputs = self.kernels(
+            op, worker, count, self.state, *values, elapsed=self.elapsed(time_ns)
+        )
         self.counts[op.name, worker] += 1
         self.gradients += op.gradients
-        writes_state = any(operand.writes and operand.bank in ("worker", "server") for operand in op.operands)
+        writes_state = any(
+            operand.writes and operand.bank in ("worker", "server") for operand in op.operands
+        )
         if writes_state:
             new_state = outputs.pop(0)  # The state precedes the buffers.
             self.write(new_state, time_ns, op.name, *operands, **more)
@@ -212,27 +250,36 @@ class Holder(Process):
             self.log(time_ns, op.name, *operands, **more)
         return outputs
 
-    def write(self, state: Tensors, time_ns: int, op: str, *operands: int | str, **more: Any) -> None:
-        """Replace the state by the result of an event, and log the event with the checksums of the new state."""
+    def write(
+        self, state: Tensors, time_ns: int, op: str, *operands: int | str, **more: Any
+    ) -> None:
+        """Replace the state by the result of an event, and log the event with the checksums
+        of the new state.
+        """
         self.state = state
         self.written_ns = time_ns
         self.log(time_ns, op, *operands, checksums=checksums(state), **more)
 
-    # -- links -------------------------------------------------------------------------------------------------------
+    # -- links -------------------------------------------------------------------------------------
 
     def on_link(
         self, sender: int, what: str, route: dict, fields: dict, tensors: Tensors | None = None
     ) -> None:
         """Call ``on_<what>`` once the emulated link's delay has passed."""
-        self.links.receive(sender, route, partial(getattr(self, f"on_{what}"), sender, tensors, **fields))
+        self.links.receive(
+            sender, route, partial(getattr(self, f"on_{what}"), sender, tensors, **fields)
+        )
 
     def on_transmitted(self, sender: int, name: str, time_ns: int) -> None:
-        """Handle a sender's notice that the emulated transmission of its message ``name`` ended at ``time_ns``."""
+        """Handle a sender's notice that the emulated transmission of its message ``name``
+        ended at ``time_ns``.
+        """
         self.links.transmitted(name, time_ns)
 
 
 class Worker(Holder):
-    """A worker process of a live run, which computes gradients in a separate thread and emulates outages.
+    """A worker process of a live run, which computes gradients in a separate thread and
+    emulates outages.
 
     Subclasses override :meth:`proceed` to define what the worker does when it starts or recovers.
 
@@ -257,7 +304,8 @@ class Worker(Holder):
             self._durations_ns = itertools.repeat(0)
         self._outages_ns = job.outages_ns()[number]
         self._downloads = StateDownloads(job.environment, job.seed)
-        self.neighbors = self._downloads.neighbors_of(number).tolist()  # the sources of a copied state
+        # the sources of a copied state
+        self.neighbors = self._downloads.neighbors_of(number).tolist()
         self._sources: list[int] = []  # the workers left to ask for their state, while restoring
         self._after_restore: Callable[[bool], None] = lambda copied: None
 
@@ -269,22 +317,30 @@ class Worker(Holder):
             self._thread.shutdown(wait=False, cancel_futures=True)
 
     def proceed(self) -> None:
-        """Begin or resume work when the worker starts or recovers from an outage. Subclasses override this method."""
+        """Begin or resume work when the worker starts or recovers from an outage.
 
-    # -- gradients ---------------------------------------------------------------------------------------------------
+        Subclasses override this method.
+        """
 
-    def compute(self, slot: str, point: Tensors, count: int, then: Callable[[Tensors, int], None]) -> None:
+    # -- gradients ---------------------------------------------------------------------------------
+
+    def compute(
+        self, slot: str, point: Tensors, count: int, then: Callable[[Tensors, int], None]
+    ) -> None:
         """Start to compute a gradient at the parameters ``point`` in a background thread.
 
-        ``then(gradient, took_ns)`` is called once the gradient is ready and its emulated compute time has passed, unless the
-        computation has been canceled. ``slot`` is a name that identifies the computation, and ``count`` selects the mini-batch.
+        ``then(gradient, took_ns)`` is called once the gradient is ready and its emulated compute
+        time has passed, unless the computation has been canceled. ``slot`` is a name that
+        identifies the computation, and ``count`` selects the mini-batch.
         """
         began_ns = self.cause_ns
         due_ns = self.cause_ns + next(self._durations_ns)
         self.gradient = slot
 
         def on_computed(future: Future) -> None:
-            """Hand the result from the background thread to the event loop, which waits until it is due."""
+            """Hand the result from the background thread to the event loop, which waits
+            until it is due.
+            """
             self.finished.put(lambda: self.at(due_ns, deliver, future))
             self.wire.wake()
 
@@ -310,7 +366,9 @@ class Worker(Holder):
         self.compute(operands[1], point, self.counts[GRADIENT_COMMIT.name, self.number], commit)
 
     def lose_gradient(self) -> None:
-        """Cancel the gradient computation in progress, if there is one, and log an event that discards it."""
+        """Cancel the gradient computation in progress, if there is one, and log an event
+        that discards it.
+        """
         if self.gradient is not None:
             self.abandon(self.gradient)
             self.cancel_gradient()
@@ -321,15 +379,20 @@ class Worker(Holder):
         self._future.cancel()
 
     def abandon(self, slot: str) -> None:
-        """Log an event that discards an unfinished gradient. ``slot`` is the unique name of that gradient."""
+        """Log an event that discards an unfinished gradient.
+
+        ``slot`` is the unique name of that gradient.
+        """
         self.log(self.stamp(), ABANDON.name, self.number, slot)
 
-    # -- outages -----------------------------------------------------------------------------------------------------
+    # -- outages -----------------------------------------------------------------------------------
 
     def begin(self, late: bool) -> None:
-        """Schedule the cluster's outages as timers, and bring the worker up unless it starts in an outage.
+        """Schedule the cluster's outages as timers, and bring the worker up unless it
+        starts in an outage.
 
-        An outage does not end the process, because starting a new one would take longer than most outages.
+        An outage does not end the process, because starting a new one would take longer
+        than most outages.
         """
         self.stateless = late
         for down_ns, up_ns in self._outages_ns:
@@ -348,7 +411,10 @@ class Worker(Holder):
         self.send_to(COORDINATOR, "down")
 
     def interrupt(self) -> None:
-        """Cancel the work in progress because an outage has begun. By default, this discards the current gradient."""
+        """Cancel the work in progress because an outage has begun.
+
+        By default, this discards the current gradient.
+        """
         self.lose_gradient()
 
     def _end_outage(self) -> None:
@@ -360,7 +426,10 @@ class Worker(Holder):
         self.restore(how, self.neighbors, lambda copied: self.go_up())
 
     def go_up(self) -> None:
-        """Mark the worker as active, notify the coordinator and resume work. Do nothing during an outage."""
+        """Mark the worker as active, notify the coordinator and resume work.
+
+        Do nothing during an outage.
+        """
         if not self.in_outage and not self.up:
             self.up = True
             self.send_to(COORDINATOR, "up")
@@ -369,7 +438,8 @@ class Worker(Holder):
     def restore(self, how: str, sources: list[int], then: Callable[[bool], None]) -> None:
         """Restore the state after an outage, and call ``then(was_copied)``.
 
-        ``how`` is ``"keep"``, ``"reset"`` (to the initial state) or ``"copy"`` (from the first of ``sources`` that has a state).
+        ``how`` is ``"keep"``, ``"reset"`` (to the initial state) or ``"copy"`` (from the first of
+        ``sources`` that has a state).
         """
         self.stateless |= how == "reset"
         self._sources = list(sources) if how == "copy" else []
@@ -378,7 +448,9 @@ class Worker(Holder):
 
     def _ask_source(self) -> None:
         self._sources = [
-            source for source in self._sources if source in self.peers and not self.apart(self.number, source)
+            source
+            for source in self._sources
+            if source in self.peers and not self.apart(self.number, source)
         ]
         if self._sources:
             self._pending_request = self.new_slot()
@@ -405,13 +477,19 @@ class Worker(Holder):
         self.send_to(worker, "state", self.copy(time_ns), time_ns=time_ns, **asked)
 
     def copy(self, time_ns: int) -> Tensors | None:
-        """Return a copy of the state for another worker, or None if this worker is down or has no valid state."""
+        """Return a copy of the state for another worker, or None if this worker is down or
+        has no valid state.
+        """
         if not self.up or self.stateless or self._sources:
             return None
         return self.kernels(COPY, self.number, 0, self.state, elapsed=self.elapsed(time_ns))[0]
 
-    def on_state(self, source: int, time_ns: int, tensors: Tensors | None = None, **asked: Any) -> None:
-        """Hold back a state that was sent at ``time_ns`` until it has crossed an idle emulated link."""
+    def on_state(
+        self, source: int, time_ns: int, tensors: Tensors | None = None, **asked: Any
+    ) -> None:
+        """Hold back a state that was sent at ``time_ns`` until it has crossed an
+        idle emulated link.
+        """
         duration_ns = 0 if tensors is None else self._downloads.uncontended_ns(source, self.number)
         arrival_ns = max(time_ns + duration_ns, self.cause_ns)
         self.at(arrival_ns, self._receive_state, source, time_ns=time_ns, tensors=tensors, **asked)
@@ -419,10 +497,11 @@ class Worker(Holder):
     def _receive_state(
         self, source: int, request: str, written_ns: int, time_ns: int, tensors: Tensors | None
     ) -> None:
-        """Adopt the state that ``source`` sent at ``time_ns``, or ask the next source if it had none.
+        """Adopt the state that ``source`` sent at ``time_ns``, or ask the next
+        source if it had none.
 
-        ``written_ns`` is the time of this worker's last write before the request. If it has written its state
-        again since, the request is repeated. Replies to older requests are ignored.
+        ``written_ns`` is the time of this worker's last write before the request. If it has written
+        its state again since, the request is repeated. Replies to older requests are ignored.
         """
         # _sources lists the workers that are left to ask, and is empty unless a copy is awaited.
         if not self._sources or request != self._pending_request:

@@ -12,7 +12,10 @@ from numpy.typing import ArrayLike
 from decentral.plotting.style import STYLE, save_figure, styles
 
 WINDOW = 20
-"""The number of outer steps in the moving average. A single step's loss is noisy because episodes keep restarting."""
+"""The number of outer steps in the moving average.
+
+A single step's loss is noisy because episodes keep restarting.
+"""
 
 
 def plot_meta_loss(
@@ -20,11 +23,12 @@ def plot_meta_loss(
 ) -> Path:
     """Plot the progress of the meta-training of a learned optimizer, and save the figure.
 
-    The plot shows the meta-loss of each task against the outer step, which is one update of the optimizer's meta-parameters. Dots
-    show single outer steps, and lines show a moving average.
+    The plot shows the meta-loss of each task against the outer step, which is one update of the
+    optimizer's meta-parameters. Dots show single outer steps, and lines show a moving average.
 
     Args:
-        losses: The mean training loss of each task during each outer step, with shape ``(steps, tasks)``.
+        losses: The mean training loss of each task during each outer step, with
+            shape ``(steps, tasks)``.
         tasks: The names of the tasks.
         path: The PNG, PDF or SVG file to write.
         title: The title of the figure.
@@ -43,7 +47,9 @@ def plot_meta_loss(
         figure = Figure(figsize=(5.2, 3.4), layout="constrained")
         axes = figure.subplots()
         for label, series in zip(labels, losses.T, strict=True):
-            axes.plot(steps, series, ".", markersize=2, alpha=0.35, color=line_styles[label]["color"])
+            axes.plot(
+                steps, series, ".", markersize=2, alpha=0.35, color=line_styles[label]["color"]
+            )
             axes.plot(steps, moving_mean(series), label=label, **line_styles[label])
         axes.set_title(title)
         axes.set_xlabel("outer steps")
@@ -53,11 +59,20 @@ def plot_meta_loss(
 
 
 def task_labels(tasks: Sequence[str]) -> list[str]:
-    """Return a distinct label for each task. A name that occurs more than once gets its position as a suffix."""
-    return [name if tasks.count(name) == 1 else f"{name} ({place})" for place, name in enumerate(tasks, 1)]
+    """Return a distinct label for each task.
+
+    A name that occurs more than once gets its position as a suffix.
+    """
+    return [
+        name if tasks.count(name) == 1 else f"{name} ({place})"
+        for place, name in enumerate(tasks, 1)
+    ]
 
 
 def moving_mean(series: np.ndarray) -> np.ndarray:
     """Return the moving average over at most ``WINDOW`` values."""
-    # A running sum is avoided, because one non-finite value would make all later averages non-finite.
-    return np.array([series[max(0, end - WINDOW) : end].mean() for end in range(1, len(series) + 1)])
+    # A running sum is avoided, because one non-finite value would make all later
+    # averages non-finite.
+    return np.array(
+        [series[max(0, end - WINDOW) : end].mean() for end in range(1, len(series) + 1)]
+    )

@@ -1,4 +1,6 @@
-"""The entry points of meta-training: from tasks in Python, or from a spec with a run folder and checkpoints."""
+"""The entry points of meta-training: from tasks in Python, or from a spec with a run folder
+and checkpoints.
+"""
 
 from __future__ import annotations
 
@@ -46,39 +48,47 @@ def meta_train(
 ) -> MetaTrained:
     """Train a learned optimizer with persistent evolution strategies (PES).
 
-    A learned optimizer computes its updates with a small neural network. Meta-training fits the weights of this network, which
-    are called the meta-parameters.
+    A learned optimizer computes its updates with a small neural network. Meta-training fits the
+    weights of this network, which are called the meta-parameters.
 
-    PES estimates the gradient with respect to the meta-parameters (the meta-gradient) from episodes, which are short training
-    runs with the learned optimizer. Each episode runs twice, as an antithetic pair. A random perturbation is added to the
-    meta-parameters in one run, and subtracted in the other.
+    PES estimates the gradient with respect to the meta-parameters (the meta-gradient) from
+    episodes, which are short training runs with the learned optimizer. Each episode runs twice, as
+    an antithetic pair. A random perturbation is added to the meta-parameters in one run, and
+    subtracted in the other.
 
     To run a meta-training from a file and with checkpoints, use ``decentral meta-train SPEC``.
 
     Args:
-        tasks: One or more tasks on which the optimizer is trained, such as a :class:`ProblemTask`. They have equal weights.
-        pes: The settings of PES and of the AdamW optimizer that updates the meta-parameters. The default is ``PES()``.
+        tasks: One or more tasks on which the optimizer is trained, such as a :class:`ProblemTask`.
+            They have equal weights.
+        pes: The settings of PES and of the AdamW optimizer that updates the meta-parameters. The
+            default is ``PES()``.
         hidden: The number of units in each hidden layer of the learned optimizer's neural network.
         initial: The initial meta-parameters. By default they are random.
         seed: The seed of the initial meta-parameters, the perturbations and the episodes.
-        devices: The number of JAX devices among which the antithetic pairs are divided. The default is the largest available
-            number that divides the number of pairs.
+        devices: The number of JAX devices among which the antithetic pairs are divided. The default
+            is the largest available number that divides the number of pairs.
         progress: Whether to show a progress bar.
 
     Returns:
         The trained meta-parameters and the training history.
 
     Raises:
-        InvalidInput: There is no task, an episode is longer than a task allows, ``devices`` does not divide the number of
-            pairs, ``hidden`` or ``seed`` is out of range, or ``initial`` is not a ``MetaParameters``.
-        MetaTrainingFailed: A meta-gradient is NaN or infinite. The error holds the last valid meta-parameters.
+        InvalidInput: There is no task, an episode is longer than a task allows, ``devices`` does
+            not divide the number of pairs, ``hidden`` or ``seed`` is out of range, or ``initial``
+            is not a ``MetaParameters``.
+        MetaTrainingFailed: A meta-gradient is NaN or infinite. The error holds the last
+            valid meta-parameters.
 
     Example:
         >>> from decentral import Gossip, Optimizer, problem
         >>> from decentral.meta_training import PES, ProblemTask, meta_train
-        >>> teacher = problem.mlp(n=1, data="teacher", hidden=(16,), batch_size=64, parametrization="mup")
+        >>> teacher = problem.mlp(
+        ...     n=1, data="teacher", hidden=(16,), batch_size=64, parametrization="mup"
+        ... )
         >>> optimizer = Optimizer("learned", meta_parameters="hand_made", parametrization="mup")
-        >>> trained = meta_train(ProblemTask(teacher, optimizer), PES(outer_steps=20))  # Use more steps in practice.
+        >>> # Use more steps in practice.
+        >>> trained = meta_train(ProblemTask(teacher, optimizer), PES(outer_steps=20))
         >>> algorithm = Gossip(optimizer=optimizer.with_meta_parameters(trained.meta_parameters))
     """
     ranks.require_one_process("A meta-training")
@@ -100,15 +110,21 @@ def meta_train(
 
 
 def _run(
-    training: MetaTraining, progress: bool, after_step: Callable[[MetaTraining], None] = lambda training: None
+    training: MetaTraining,
+    progress: bool,
+    after_step: Callable[[MetaTraining], None] = lambda training: None,
 ) -> MetaTrained:
     """Run the remaining outer steps of a meta-training, and return its result."""
     total = training.pes.outer_steps
     done = len(training.losses)
-    with bar(shown=progress, total=total, initial=done, desc="meta-training", unit="step") as progress_bar:
+    with bar(
+        shown=progress, total=total, initial=done, desc="meta-training", unit="step"
+    ) as progress_bar:
         while not training.done:
             training.step()
-            progress_bar.set_postfix_str(f"meta-loss {training.losses[-1].mean():.3f}", refresh=False)
+            progress_bar.set_postfix_str(
+                f"meta-loss {training.losses[-1].mean():.3f}", refresh=False
+            )
             progress_bar.update()
             after_step(training)
     return training.result()
@@ -125,7 +141,10 @@ def run_meta_training(
     progress: bool = False,
     command_line: list[str] | None = None,
 ) -> MetaTrained:
-    """Run ``decentral meta-train``. After a failure, the folder has the last valid meta-parameters."""
+    """Run ``decentral meta-train``.
+
+    After a failure, the folder has the last valid meta-parameters.
+    """
     ranks.require_one_process("A meta-training")
     spec = load_meta_spec(source, overrides=overrides, smoke=smoke)
     folders.require_free(out, overwrite)
@@ -153,14 +172,17 @@ def resume_meta_training(folder: str | Path, *, progress: bool = False) -> MetaT
     manifest = folders.read_manifest(path)
     if manifest.get("status") == "finished":
         raise Conflict(
-            "DIR", f"The meta-training in {path} is already finished, so it cannot be resumed.", str(path)
+            "DIR",
+            f"The meta-training in {path} is already finished, so it cannot be resumed.",
+            str(path),
         )
     with interruptible() as set_interrupt_hint, folders.exclusive(path):
         set_interrupt_hint(f"To continue, run: decentral resume {quoted(path)}")
         if hash_of(folders.read_spec(path).encode()) != manifest.get("spec_hash"):
             raise Conflict(
                 "spec.toml",
-                "This file has changed since the meta-training started. Restore the original, or start a new meta-training.",
+                "This file has changed since the meta-training started. Restore the original, or "
+                "start a new meta-training.",
             )
         spec = load_meta_spec(path / "spec.toml")
         require_same_inputs(spec.as_dict(), manifest.get("input_hashes", {}))
@@ -174,14 +196,17 @@ def resume_meta_training(folder: str | Path, *, progress: bool = False) -> MetaT
             return _execute(writer, spec, training, progress)
 
 
-def _execute(writer: RunWriter, spec: MetaSpec, training: MetaTraining, progress: bool) -> MetaTrained:
+def _execute(
+    writer: RunWriter, spec: MetaSpec, training: MetaTraining, progress: bool
+) -> MetaTrained:
     """Train to the end and write the results. After an error or Ctrl-C, save the progress first."""
     # A MetaTraining has the methods that Checkpoints needs from a simulation.
     checkpoints: Any = Checkpoints.of_run(writer.path, writer.manifest)
     try:
         _run(training, progress, checkpoints.after_step)
     except BaseException:
-        with contextlib.suppress(OSError):  # On a full disk, the original error is the one to report.
+        # On a full disk, the original error is the one to report.
+        with contextlib.suppress(OSError):
             checkpoints.write(training)
         with contextlib.suppress(OSError):
             _write_results(writer, spec, training)

@@ -37,22 +37,27 @@ from decentral.results.folder import check_name
 
 @dataclasses.dataclass(frozen=True)
 class MetaSpec:
-    """The validated contents of a TOML file for ``decentral meta-train``, the command that trains a learned optimizer.
+    """The validated contents of a TOML file for ``decentral meta-train``, the command that trains a
+    learned optimizer.
 
     The file lists the tasks on which the optimizer is trained. There are two kinds:
 
-    - A task with ``kind = "problem"`` (the default) trains a model on a single worker. It has the keys ``problem`` and
-      ``optimizer``. The optional key ``seeds`` gives several data sets, one per random seed.
-    - A task with ``kind = "trace"`` trains a model in a simulated distributed run. It is written like an experiment for
-      ``decentral run``, with one algorithm that uses a learned optimizer. Its key ``steps`` divides the run into that many equal
-      parts. Meta-training treats each part as one training step, and measures the loss after it.
+    - A task with ``kind = "problem"`` (the default) trains a model on a single worker. It has the
+      keys ``problem`` and ``optimizer``. The optional key ``seeds`` gives several data sets, one
+      per random seed.
+    - A task with ``kind = "trace"`` trains a model in a simulated distributed run. It is written
+      like an experiment for ``decentral run``, with one algorithm that uses a learned optimizer.
+      Its key ``steps`` divides the run into that many equal parts. Meta-training treats each part
+      as one training step, and measures the loss after it.
 
     Attributes:
         name: The name of the output folder and of the trained optimizer's weights.
-        pes: The settings of the meta-training method, persistent evolution strategies (PES), and of its outer optimizer.
+        pes: The settings of the meta-training method, persistent evolution strategies (PES), and of
+            its outer optimizer.
         task: The tasks, each as the dict of one ``[[task]]`` table.
         hidden: The number of units in each hidden layer of the optimizer's neural network.
-        seed: The random seed of the meta-training. It is also the seed of every task that does not set its own.
+        seed: The random seed of the meta-training. It is also the seed of every task that does
+            not set its own.
     """
 
     name: str
@@ -83,12 +88,17 @@ class MetaSpec:
 def load_meta_spec(
     source: str | Path | Mapping[str, Any], *, overrides: Sequence[str] = (), smoke: bool = False
 ) -> MetaSpec:
-    """Read a spec, apply its ``[smoke]`` table and the overrides, and report all its problems at once."""
+    """Read a spec, apply its ``[smoke]`` table and the overrides, and report all its
+    problems at once.
+    """
     where = "spec" if isinstance(source, Mapping) else str(source)
     tables = read_tables(source, overrides=overrides, smoke=smoke, category="meta_trainings")
     for key in ("topology", "problem", "algorithm", "stop"):
         if key in tables:
-            advice = "a meta-training has this table only inside a [[task]]. To run an ordinary spec, use decentral run."
+            advice = (
+                "a meta-training has this table only inside a [[task]]. To run an ordinary spec, "
+                "use decentral run."
+            )
             raise InvalidInputs(where, [f"{key}: {advice}"])
     errors: list[str] = []
     # grammar.build creates an object from a table, and appends to the errors instead of raising.
@@ -97,7 +107,10 @@ def load_meta_spec(
     if isinstance(tasks, Mapping):
         tasks = [tasks]
     if not isinstance(tasks, list) or not tasks:
-        advice = 'Add a [[task]] table with problem = { kind = ... } and optimizer = { kind = "learned" }'
+        advice = (
+            "Add a [[task]] table with problem = { kind = ... } and optimizer = { "
+            'kind = "learned" }'
+        )
         errors.append(f"task: the spec has no task. {advice}.")
         tasks = []
     for number, table in enumerate(tasks):
@@ -118,8 +131,8 @@ def _task_problems(table: object) -> list[str]:
 def _run_of(table: Any, seed: int) -> Spec:
     """Validate a ``[[task]]`` table by converting it to the spec of an ordinary run.
 
-    A task of the kind ``"trace"`` describes a distributed run. One of the kind ``"problem"`` has only a
-    problem and an optimizer, and becomes a run of one worker.
+    A task of the kind ``"trace"`` describes a distributed run. One of the kind ``"problem"`` has
+    only a problem and an optimizer, and becomes a run of one worker.
     """
     if not isinstance(table, Mapping):
         raise InvalidInput(
@@ -130,10 +143,21 @@ def _run_of(table: Any, seed: int) -> Spec:
     tables = {key: item for key, item in table.items() if key not in ("kind", "name", "steps")}
     if check_choice("kind", table.get("kind", "problem"), ("problem", "trace")) == "trace":
         check_integer("steps", table.get("steps"))
-        allowed_keys = "topology", "problem", "algorithm", "protocol", "cluster", "stop", "seed", "seeds"
+        allowed_keys = (
+            "topology",
+            "problem",
+            "algorithm",
+            "protocol",
+            "cluster",
+            "stop",
+            "seed",
+            "seeds",
+        )
         check_keys("task", tables, allowed_keys, optional=("protocol", "cluster", "seed", "seeds"))
     else:
-        check_keys("task", tables, ("problem", "optimizer", "seed", "seeds"), optional=("seed", "seeds"))
+        check_keys(
+            "task", tables, ("problem", "optimizer", "seed", "seeds"), optional=("seed", "seeds")
+        )
         optimizer = tables.pop("optimizer")
         if not isinstance(optimizer, Mapping) or optimizer.get("kind") != "learned":
             raise InvalidInput(
@@ -142,9 +166,13 @@ def _run_of(table: Any, seed: int) -> Spec:
                 'a table { kind = "learned", ... }',
                 "Only a learned optimizer can be meta-trained.",
             )
-        # A spec requires an algorithm, a graph and a stop, although the task uses only the optimizer.
+        # A spec requires an algorithm, a graph and a stop, although the task uses
+        # only the optimizer.
         tables["algorithm"] = {"kind": "sgd", "name": "alone", "optimizer": optimizer}
-        tables |= {"topology": {"kind": "complete", "n": 1}, "stop": {"kind": "gradients", "gradients": 1}}
+        tables |= {
+            "topology": {"kind": "complete", "n": 1},
+            "stop": {"kind": "gradients", "gradients": 1},
+        }
     spec = validate({"seed": seed} | _with_placeholder_weights(tables) | {"name": "task"}, "task")
     if len(spec.algorithm) > 1:
         advice = "Write a separate [[task]] table for each algorithm."
@@ -153,7 +181,9 @@ def _run_of(table: Any, seed: int) -> Spec:
 
 
 def _with_placeholder_weights(table: Any) -> Any:
-    """Give every learned optimizer in a table placeholder weights, which an ordinary spec requires."""
+    """Give every learned optimizer in a table placeholder weights, which an
+    ordinary spec requires.
+    """
     if isinstance(table, list | tuple):
         return [_with_placeholder_weights(item) for item in table]
     if not isinstance(table, Mapping):
@@ -164,8 +194,9 @@ def _with_placeholder_weights(table: Any) -> Any:
     if "meta_parameters" in inner:
         raise Conflict(
             "optimizer.meta_parameters",
-            f"A task cannot set meta_parameters = {inner['meta_parameters']!r}, because the meta-training determines them. "
-            "Remove the key. To start from existing meta-parameters, call meta_train(..., initial=...) in Python.",
+            f"A task cannot set meta_parameters = {inner['meta_parameters']!r}, because the "
+            "meta-training determines them. Remove the key. To start from existing "
+            "meta-parameters, call meta_train(..., initial=...) in Python.",
             inner["meta_parameters"],
         )
     return inner | {"meta_parameters": HAND_MADE}

@@ -10,13 +10,14 @@ from decentral._internal.pytrees import PyTree
 
 
 class Task(Protocol):
-    """The interface of a meta-training task: a problem on which a learned optimizer is trained, one step at a time.
+    """The interface of a meta-training task: a problem on which a learned optimizer is trained,
+    one step at a time.
 
-    An episode is one training run on the task. :meth:`start` begins an episode, and :meth:`step` advances it and returns a loss.
-    Both methods must be pure functions.
+    An episode is one training run on the task. :meth:`start` begins an episode, and :meth:`step`
+    advances it and returns a loss. Both methods must be pure functions.
 
-    A task must be a pytree whose leaves include its arrays, such as the training data. JAX then passes these arrays to the
-    compiled program as arguments instead of embedding them as constants.
+    A task must be a pytree whose leaves include its arrays, such as the training data. JAX then
+    passes these arrays to the compiled program as arguments instead of embedding them as constants.
     """
 
     @property
@@ -26,11 +27,14 @@ class Task(Protocol):
 
     @property
     def max_steps(self) -> int | None:
-        """The largest number of steps in an episode (one inner training run on this task), or None if there is no limit."""
+        """The largest number of steps in an episode (one inner training run on this task), or
+        None if there is no limit.
+        """
         ...
 
     def start(self, meta: PyTree, key: jax.Array) -> PyTree:
-        """Return the initial state of an episode, which is one inner training run with the learned optimizer.
+        """Return the initial state of an episode, which is one inner training run with the
+        learned optimizer.
 
         Args:
             meta: The meta-parameters of the learned optimizer.
@@ -46,6 +50,7 @@ class Task(Protocol):
             state: The episode's state, from :meth:`start` or from the previous step.
 
         Returns:
-            The new state and the scalar loss of this step. Meta-training minimizes the mean of these losses.
+            The new state and the scalar loss of this step. Meta-training minimizes the mean
+            of these losses.
         """
         ...

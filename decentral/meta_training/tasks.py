@@ -1,4 +1,6 @@
-"""The built-in meta-training tasks: a single worker that trains a model, and a distributed run on a fixed trace."""
+"""The built-in meta-training tasks: a single worker that trains a model, and a distributed run
+on a fixed trace.
+"""
 
 from __future__ import annotations
 
@@ -29,18 +31,20 @@ from decentral.topology import Topology
 
 @pytree
 class ProblemTask:
-    """A meta-training task in which a single worker trains a problem's model with the learned optimizer.
+    """A meta-training task in which a single worker trains a problem's model with the
+    learned optimizer.
 
-    Each episode (inner training run) uses one of the data sets in ``shards``, drawn at random. The loss of a step is the loss on
-    its mini-batch before the update.
+    Each episode (inner training run) uses one of the data sets in ``shards``, drawn at random. The
+    loss of a step is the loss on its mini-batch before the update.
 
     Args:
         problem: The problem to train.
-        optimizer: An ``Optimizer("learned", ...)``. Its ``parametrization`` must match that of the problem's model, which is
-            either standard or µP (the maximal update parametrization). Its weights (meta-parameters) are only a placeholder,
-            which meta-training replaces.
-        shards: The data sets from which the episodes draw, stacked along a leading axis. By default, the data of each of the
-            problem's workers is one data set. Use ``decentral.problem.stack_shards`` to combine the data of several problems.
+        optimizer: An ``Optimizer("learned", ...)``. Its ``parametrization`` must match that of the
+            problem's model, which is either standard or µP (the maximal update parametrization).
+            Its weights (meta-parameters) are only a placeholder, which meta-training replaces.
+        shards: The data sets from which the episodes draw, stacked along a leading axis. By
+            default, the data of each of the problem's workers is one data set. Use
+            ``decentral.problem.stack_shards`` to combine the data of several problems.
         name: The name of the task in tables, files and messages. The default is the problem's name.
 
     Raises:
@@ -72,20 +76,23 @@ class ProblemTask:
         return self.optimizer.parametrization
 
     def start(self, meta: PyTree, key: jax.Array) -> PyTree:
-        """Start an episode (inner training run) with a freshly initialized model and a randomly chosen data set.
+        """Start an episode (inner training run) with a freshly initialized model and a randomly
+        chosen data set.
 
         Args:
             meta: The meta-parameters of the learned optimizer.
             key: The JAX key that determines the initialization, the data set and the mini-batches.
 
         Returns:
-            The episode's state, which is a tuple of the model's parameters, the optimizer's state, the index of the data set, the
-            key of the mini-batches, and the step count.
+            The episode's state, which is a tuple of the model's parameters, the optimizer's state,
+            the index of the data set, the key of the mini-batches, and the step count.
         """
         init_key, data_key, batch_key = jax.random.split(key, 3)
         params = self.problem.initial(init_key)
         optimizer_state = self.optimizer.with_meta_parameters(meta).transformation().init(params)
-        worker = jax.random.randint(data_key, (), 0, len(jax.tree.leaves(self.shards)[0]), jnp.int32)
+        worker = jax.random.randint(
+            data_key, (), 0, len(jax.tree.leaves(self.shards)[0]), jnp.int32
+        )
         return params, optimizer_state, worker, batch_key, jnp.zeros((), jnp.uint32)
 
     def step(self, meta: PyTree, state: PyTree) -> tuple[PyTree, jax.Array]:
@@ -107,15 +114,17 @@ class ProblemTask:
 
 @pytree
 class TraceTask:
-    """A meta-training task in which the workers of a distributed run train a model with the learned optimizer.
+    """A meta-training task in which the workers of a distributed run train a model with the
+    learned optimizer.
 
-    The run follows a fixed trace, which is a sequence of events such as gradients and exchanges. The trace is divided into chunks
-    of consecutive events, and one step of the task executes one chunk. The loss of the step is the mean mini-batch loss of all
-    workers' models at the end of the chunk. Each model is evaluated on the data of a randomly drawn worker, so this loss
-    estimates the global objective.
+    The run follows a fixed trace, which is a sequence of events such as gradients and exchanges.
+    The trace is divided into chunks of consecutive events, and one step of the task executes one
+    chunk. The loss of the step is the mean mini-batch loss of all workers' models at the end of the
+    chunk. Each model is evaluated on the data of a randomly drawn worker, so this loss estimates
+    the global objective.
 
-    Every episode (inner training run) has the same events, but its own initialization and mini-batches. Create the task with
-    :func:`trace_task`.
+    Every episode (inner training run) has the same events, but its own initialization and
+    mini-batches. Create the task with :func:`trace_task`.
 
     Args:
         name: The name of the task in tables and messages.
@@ -137,7 +146,9 @@ class TraceTask:
 
     @property
     def parametrization(self) -> str | None:
-        """The parametrization of the learned optimizers, which the trained meta-parameters record, or None if they differ."""
+        """The parametrization of the learned optimizers, which the trained meta-parameters
+        record, or None if they differ.
+        """
         nodes = jax.tree.leaves(self.unroll.algorithm, is_leaf=_is_learned)
         used = {node.parametrization for node in nodes if _is_learned(node)}
         return used.pop() if len(used) == 1 else None
@@ -150,12 +161,16 @@ class TraceTask:
             key: The JAX key that determines the initial model and the mini-batches.
 
         Returns:
-            The state of the run before its first event, and the number of steps taken so far, which is 0.
+            The state of the run before its first event, and the number of steps taken so
+            far, which is 0.
         """
         return self.unroll.start(self._algorithm(meta), key), jnp.zeros((), jnp.int32)
 
-    def step(self, meta: MetaParameters, state: tuple[Moment, jax.Array]) -> tuple[PyTree, jax.Array]:
-        """Advance the distributed training run by one step, which executes the next chunk of consecutive events.
+    def step(
+        self, meta: MetaParameters, state: tuple[Moment, jax.Array]
+    ) -> tuple[PyTree, jax.Array]:
+        """Advance the distributed training run by one step, which executes the next chunk of
+        consecutive events.
 
         Args:
             meta: The meta-parameters of the learned optimizer.
@@ -176,17 +191,28 @@ class TraceTask:
         objective_weights = problem.worker_weights(context.shards)
 
         def evaluate(params, key, seed_index):
-            """Return a model's loss on a mini-batch of a random worker of its seed (``seed_index``)."""
+            """Return a model's loss on a mini-batch of a random worker of its
+            seed (``seed_index``).
+            """
             key = jax.random.fold_in(jax.random.fold_in(key, int(Draw.META_LOSS)), step)
             worker_key, batch_key = jax.random.split(key)
             # The workers of all seeds are numbered consecutively.
-            worker = seed_index * n_workers + jax.random.randint(worker_key, (), 0, n_workers, jnp.int32)
+            worker = seed_index * n_workers + jax.random.randint(
+                worker_key, (), 0, n_workers, jnp.int32
+            )
             shard = context.shard_of[worker]
             batch_index = jnp.zeros((), jnp.uint32)
-            loss, _ = problem.value_and_gradient(params, context.shards, shard, batch_key, batch_index)
-            return loss if objective_weights is None else loss * objective_weights[shard].astype(loss.dtype)
+            loss, _ = problem.value_and_gradient(
+                params, context.shards, shard, batch_key, batch_index
+            )
+            return (
+                loss
+                if objective_weights is None
+                else loss * objective_weights[shard].astype(loss.dtype)
+            )
 
-        # Select one worker per model: every worker, or the first of each seed if they share a model.
+        # Select one worker per model: every worker, or the first of each seed if
+        # they share a model.
         workers_per_model = n_workers // simulation.layout.holders.per_seed
         model_owners = jnp.arange(0, len(context.keys), workers_per_model, jnp.int32)
         losses = jax.vmap(evaluate)(models, run_state.keys[model_owners], model_owners // n_workers)
@@ -194,7 +220,9 @@ class TraceTask:
         return (run_state, step + 1), losses.mean(where=is_up)
 
     def _algorithm(self, meta: MetaParameters) -> Algorithm:
-        """Return the run's algorithm with the given meta-parameters in all its learned optimizers."""
+        """Return the run's algorithm with the given meta-parameters in all its
+        learned optimizers.
+        """
         return jax.tree.map(
             lambda node: node.with_meta_parameters(meta) if _is_learned(node) else node,
             self.unroll.algorithm,
@@ -216,34 +244,44 @@ def trace_task(
 ) -> TraceTask:
     """Create a task that meta-trains a learned optimizer inside a distributed run.
 
-    The run is described by the same arguments as in :func:`decentral.simulate`. Its trace (the sequence of gradients and
-    messages) is simulated once and then reused. Every episode (inner training run) of the meta-training replays it with a newly
-    initialized model.
+    The run is described by the same arguments as in :func:`decentral.simulate`. Its trace (the
+    sequence of gradients and messages) is simulated once and then reused. Every episode (inner
+    training run) of the meta-training replays it with a newly initialized model.
 
     Args:
-        problem: A finite-sum problem, that is, a mean of losses over samples. Every worker must hold the whole model.
+        problem: A finite-sum problem, that is, a mean of losses over samples. Every worker must
+            hold the whole model.
         topology: The communication graph.
-        algorithm: An algorithm with one or more learned optimizers. Their meta-parameters (weights) are only placeholders, which
-            meta-training replaces.
+        algorithm: An algorithm with one or more learned optimizers. Their meta-parameters (weights)
+            are only placeholders, which meta-training replaces.
         protocol: The rule for when workers compute and communicate.
         cluster: The compute times, links and failures.
         stop: The length of the run: simulated seconds, a ``StopAtTime`` or a ``StopAtGradients``.
-        steps: The number of steps in the longest possible episode. The trace is divided into this many chunks of consecutive
-            events, and one step of an episode executes one chunk.
-        seeds: The number of seeds, or a list of seeds. Each seed gives an independent copy of the run with its own events.
+        steps: The number of steps in the longest possible episode. The trace is divided into this
+            many chunks of consecutive events, and one step of an episode executes one chunk.
+        seeds: The number of seeds, or a list of seeds. Each seed gives an independent copy of the
+            run with its own events.
         name: The name of the task. The default combines the names of the problem and the algorithm.
 
     Returns:
         The task, which can be passed to :func:`meta_train`.
 
     Raises:
-        InvalidInput: The algorithm has no learned optimizer, the problem is not a finite sum or splits the model over several
-            workers, or ``steps`` exceeds the number of events in the trace.
+        InvalidInput: The algorithm has no learned optimizer, the problem is not a finite sum or
+            splits the model over several workers, or ``steps`` exceeds the number of
+            events in the trace.
     """
-    if not isinstance(problem, Problem) or problem.samples_per_epoch is None or problem.workers_per_model > 1:
+    if (
+        not isinstance(problem, Problem)
+        or problem.samples_per_epoch is None
+        or problem.workers_per_model > 1
+    ):
         allowed = "a finite-sum problem in which every worker holds the whole model"
         raise InvalidInput(
-            "problem", getattr(problem, "name", problem), allowed, "Use a problem such as problem.mlp."
+            "problem",
+            getattr(problem, "name", problem),
+            allowed,
+            "Use a problem such as problem.mlp.",
         )
     check_integer("steps", steps)
     setup = setup_of(
@@ -261,7 +299,10 @@ def trace_task(
     if not any(map(_is_learned, jax.tree.leaves(setup.algorithms[0], is_leaf=_is_learned))):
         allowed = 'an algorithm with Optimizer("learned", ...) in it'
         raise InvalidInput(
-            "algorithm", type(algorithm).__name__, allowed, "Only a learned optimizer has meta-parameters."
+            "algorithm",
+            type(algorithm).__name__,
+            allowed,
+            "Only a learned optimizer has meta-parameters.",
         )
     events = len(setup.trace)
     if steps > events:
@@ -269,7 +310,8 @@ def trace_task(
             "steps",
             steps,
             f"at most {events}, the number of events in the simulated run",
-            "Each step of the task needs at least one event of the run. Use fewer steps, or lengthen the run with stop.",
+            "Each step of the task needs at least one event of the run. Use fewer steps, or "
+            "lengthen the run with stop.",
         )
     # Chunks of equal duration would have different numbers of events and would need padding.
     chunk_ends = np.linspace(0, events, steps + 1).round().astype(int)[1:]

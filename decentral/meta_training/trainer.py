@@ -1,7 +1,8 @@
 """The numerical part of meta-training with persistent evolution strategies (:class:`PES`).
 
-``meta`` holds the weights of the learned optimizer. :mod:`~decentral.meta_training.pes` describes episodes and their pairs. An
-*outer step* advances all episodes by a truncation window of ``truncation`` inner steps, and then updates ``meta``.
+``meta`` holds the weights of the learned optimizer. :mod:`~decentral.meta_training.pes` describes
+episodes and their pairs. An *outer step* advances all episodes by a truncation window of
+``truncation`` inner steps, and then updates ``meta``.
 """
 
 from __future__ import annotations
@@ -30,40 +31,48 @@ from decentral.optimizer.meta_parameters import MetaParameters
 
 @dataclasses.dataclass(frozen=True)
 class PES:
-    """The settings for meta-training a learned optimizer with persistent evolution strategies (PES).
+    """The settings for meta-training a learned optimizer with persistent evolution
+    strategies (PES).
 
-    Meta-training fits the weights of a learned optimizer, which are called the meta-parameters. PES estimates their gradient (the
-    meta-gradient) from episodes, which are training runs with the learned optimizer. Each episode runs twice, as an antithetic
-    pair. A random perturbation is added to the meta-parameters in one run, and subtracted in the other. Each training task has
+    Meta-training fits the weights of a learned optimizer, which are called the meta-parameters. PES
+    estimates their gradient (the meta-gradient) from episodes, which are training runs with the
+    learned optimizer. Each episode runs twice, as an antithetic pair. A random perturbation is
+    added to the meta-parameters in one run, and subtracted in the other. Each training task has
     ``perturbations / 2`` such pairs.
 
-    A step of an episode is called an inner step, and an update of the meta-parameters is called an outer step. One outer step
-    does the following:
+    A step of an episode is called an inner step, and an update of the meta-parameters is called an
+    outer step. One outer step does the following:
 
     - It advances all episodes by ``truncation`` inner steps.
     - It estimates the meta-gradient from the losses of these steps, and clips it.
     - It updates the meta-parameters with AdamW.
 
-    The length of each episode is drawn from a log-uniform distribution. The first episode of each pair is shortened by a random
-    number of up to ``truncation`` steps, so that the episodes do not all end together.
+    The length of each episode is drawn from a log-uniform distribution. The first episode of each
+    pair is shortened by a random number of up to ``truncation`` steps, so that the episodes do not
+    all end together.
 
-    The defaults are a scaled-down version of the settings of `µLO <https://arxiv.org/abs/2406.00153>`__. That paper uses 16
-    perturbations, a truncation of 50, episodes of 100 to 1,000 steps, 5,000 outer steps and 100 warmup steps.
+    The defaults are a scaled-down version of the settings of
+    `µLO <https://arxiv.org/abs/2406.00153>`__. That paper uses 16 perturbations, a truncation of
+    50, episodes of 100 to 1,000 steps, 5,000 outer steps and 100 warmup steps.
 
     Args:
         outer_steps: The number of updates of the meta-parameters.
         perturbations: The number of perturbations per task, which must be even.
         std: The standard deviation of the perturbations.
         truncation: The number of inner steps per outer step.
-        episode_steps: The shortest and the longest episode length in inner steps. Both must be at least ``truncation``.
+        episode_steps: The shortest and the longest episode length in inner steps. Both must be at
+            least ``truncation``.
         learning_rate: The learning rate of AdamW at the end of the warmup.
-        final_learning_rate: The learning rate at the end of the cosine decay that follows the warmup.
-        warmup_steps: The number of outer steps over which the learning rate rises from 0. It must be less than ``outer_steps``.
+        final_learning_rate: The learning rate at the end of the cosine decay that
+            follows the warmup.
+        warmup_steps: The number of outer steps over which the learning rate rises from 0. It must
+            be less than ``outer_steps``.
         clip: The largest norm of a meta-gradient. Larger ones are clipped before AdamW is applied.
         weight_decay: The weight decay of AdamW.
 
     Raises:
-        InvalidInput: ``perturbations`` is odd, an episode length is below ``truncation``, or a value is out of range.
+        InvalidInput: ``perturbations`` is odd, an episode length is below ``truncation``, or a
+            value is out of range.
     """
 
     outer_steps: int = 400
@@ -94,7 +103,8 @@ class PES:
                 "perturbations",
                 self.perturbations,
                 "an even number",
-                "Perturbations come in antithetic pairs: each is both added to and subtracted from the meta-parameters.",
+                "Perturbations come in antithetic pairs: each is both added to and subtracted from "
+                "the meta-parameters.",
             )
         lengths = self.episode_steps
         if isinstance(lengths, Sequence) and not isinstance(lengths, str):
@@ -105,30 +115,39 @@ class PES:
             or not self.truncation <= lengths[0] <= lengths[1]
         ):
             allowed = (
-                f"a pair (shortest, longest) of episode lengths, both at least truncation = {self.truncation}"
+                "a pair (shortest, longest) of episode lengths, both at least truncation "
+                f"= {self.truncation}"
             )
             raise InvalidInput("episode_steps", lengths, allowed, "For example, (50, 200).")
         object.__setattr__(self, "episode_steps", lengths)
 
     @property
     def pairs(self) -> int:
-        """The number of antithetic pairs (a perturbation and its negative) per task, which is half of ``perturbations``."""
+        """The number of antithetic pairs (a perturbation and its negative) per task, which is
+        half of ``perturbations``.
+        """
         return self.perturbations // 2
 
     def schedule(self) -> optax.Schedule:
-        """Return the learning rate schedule of the meta-training: a linear warmup followed by a cosine decay.
+        """Return the learning rate schedule of the meta-training: a linear warmup followed
+        by a cosine decay.
 
-        The schedule is a function of the outer step, which counts the updates of the learned optimizer's meta-parameters.
+        The schedule is a function of the outer step, which counts the updates of the learned
+        optimizer's meta-parameters.
         """
         return optax.warmup_cosine_decay_schedule(
             0.0, self.learning_rate, self.warmup_steps, self.outer_steps, self.final_learning_rate
         )
 
     def transformation(self) -> optax.GradientTransformation:
-        """Return the optax transformation that is applied to the meta-gradients: clipping followed by AdamW."""
-        # The released code of µLO clips after AdamW. That has no effect, as AdamW's updates are of the learning rate's size.
+        """Return the optax transformation that is applied to the meta-gradients: clipping
+        followed by AdamW.
+        """
+        # The released code of µLO clips after AdamW. That has no effect, as AdamW's updates are of
+        # the learning rate's size.
         return optax.chain(
-            optax.clip_by_global_norm(self.clip), optax.adamw(self.schedule(), weight_decay=self.weight_decay)
+            optax.clip_by_global_norm(self.clip),
+            optax.adamw(self.schedule(), weight_decay=self.weight_decay),
         )
 
 
@@ -136,8 +155,8 @@ class Episodes(NamedTuple):
     """The episodes in progress on one task. Every array has a leading axis with one entry per pair.
 
     Attributes:
-        ends: The current training states of the two copies, with the leading axes ``(pairs, 2)``. The copy that adds the
-            perturbation comes first.
+        ends: The current training states of the two copies, with the leading axes ``(pairs, 2)``.
+            The copy that adds the perturbation comes first.
         accumulated: The sum of all perturbations that were drawn during the current episode.
         number: The number of episodes that the pair has started.
         age: The number of steps that the current episode has completed.
@@ -154,7 +173,10 @@ class Episodes(NamedTuple):
 
 
 class MetaState(NamedTuple):
-    """The state between two outer steps. ``optimizer`` is AdamW's, and ``episodes`` has one entry per task."""
+    """The state between two outer steps.
+
+    ``optimizer`` is AdamW's, and ``episodes`` has one entry per task.
+    """
 
     meta: PyTree
     optimizer: PyTree
@@ -164,18 +186,21 @@ class MetaState(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class MetaTrained:
-    """The result of meta-training a learned optimizer: its trained meta-parameters and the training history.
+    """The result of meta-training a learned optimizer: its trained meta-parameters and the
+    training history.
 
     Attributes:
         meta_parameters: The trained weights of the learned optimizer.
-        history: A dictionary of arrays with one entry per outer step (update of the meta-parameters). The key ``"losses"`` holds
-            the mean training loss of each task, with shape ``(steps, tasks)``. ``"gradient_norm"`` and ``"learning_rate"`` have
+        history: A dictionary of arrays with one entry per outer step (update of the
+            meta-parameters). The key ``"losses"`` holds the mean training loss of each task, with
+            shape ``(steps, tasks)``. ``"gradient_norm"`` and ``"learning_rate"`` have
             shape ``(steps,)``.
         tasks: The names of the tasks.
-        wall_s: A dictionary with two wall-clock times in seconds. ``"compile"`` covers the compilation and the first outer step,
-            and ``"train"`` covers the remaining steps.
-        folder: The output folder if the meta-training was run from a spec (a TOML file of settings), and otherwise None. It
-            contains ``spec.toml``, ``manifest.json``, ``history.npz``, ``meta_parameters.npz`` and ``meta_loss.png``.
+        wall_s: A dictionary with two wall-clock times in seconds. ``"compile"`` covers the
+            compilation and the first outer step, and ``"train"`` covers the remaining steps.
+        folder: The output folder if the meta-training was run from a spec (a TOML file of
+            settings), and otherwise None. It contains ``spec.toml``, ``manifest.json``,
+            ``history.npz``, ``meta_parameters.npz`` and ``meta_loss.png``.
     """
 
     meta_parameters: MetaParameters
@@ -186,7 +211,8 @@ class MetaTrained:
 
 
 class MetaTrainingFailed(RunFailed):
-    """The error that stops the training of a learned optimizer if the gradient of its weights is NaN or infinite.
+    """The error that stops the training of a learned optimizer if the gradient of its weights is
+    NaN or infinite.
 
     Attributes:
         step: The number of the failed update of the weights (outer step), counted from 1.
@@ -200,9 +226,9 @@ class MetaTrainingFailed(RunFailed):
         else:
             subject = "the losses are finite, but the meta-gradient is"
         super().__init__(
-            f"outer step {step}: {subject} NaN or infinite. The meta-parameters of the previous step are kept. "
-            f"Try a smaller optimizer.step_multiplier to keep episodes stable, shorter episodes (pes.episode_steps), or a "
-            "smaller pes.learning_rate or pes.std."
+            f"outer step {step}: {subject} NaN or infinite. The meta-parameters of the previous "
+            "step are kept. Try a smaller optimizer.step_multiplier to keep episodes stable, "
+            "shorter episodes (pes.episode_steps), or a smaller pes.learning_rate or pes.std."
         )
         self.step = step
         self.so_far = so_far
@@ -219,14 +245,16 @@ class MetaTraining:
     ) -> None:
         _check_tasks(tasks, pes)
         if isinstance(meta, MetaParameters):
-            # Record the parametrization for which the weights are trained, if all tasks have the same.
+            # Record the parametrization for which the weights are trained, if all
+            # tasks have the same.
             used = {getattr(task, "parametrization", None) for task in tasks}
             meta = dataclasses.replace(meta, parametrization=used.pop() if len(used) == 1 else None)
         devices = _device_count(devices, pes.pairs)
         self.names = tuple(task.name for task in tasks)
         self.pes = pes
         self.devices = devices
-        # The pairs of episodes are divided among the devices. Everything else is copied to each device.
+        # The pairs of episodes are divided among the devices. Everything else is
+        # copied to each device.
         mesh = Mesh(np.array(jax.devices()[:devices]), ("pairs",))
         replicated = PartitionSpec()
         sharded = PartitionSpec("pairs")
@@ -254,7 +282,10 @@ class MetaTraining:
         return len(self.losses) >= self.pes.outer_steps
 
     def step(self) -> None:
-        """Run one outer step. If its meta-gradient is not finite, raise and leave the state unchanged."""
+        """Run one outer step.
+
+        If its meta-gradient is not finite, raise and leave the state unchanged.
+        """
         began = time.perf_counter()
         state, losses, norm = self._step(self._tasks, self.state)
         losses = np.asarray(losses)
@@ -265,15 +296,22 @@ class MetaTraining:
             by_task = dict(zip(self.names, losses.tolist(), strict=True))
             raise MetaTrainingFailed(len(self.losses) + 1, by_task, self.result())
         history = np.append(self.losses, losses[None], 0), np.append(self.gradient_norm, norm)
-        # Assign both without a call in between, so that Ctrl-C cannot leave the state and the history inconsistent.
+        # Assign both without a call in between, so that Ctrl-C cannot leave the state and the
+        # history inconsistent.
         self.state = state
         self.losses, self.gradient_norm = history
 
     def result(self) -> MetaTrained:
         """Return the current meta-parameters and the history so far."""
         rates = np.array(self.pes.schedule()(jnp.arange(len(self.losses))), np.float32)
-        history = {"losses": self.losses, "gradient_norm": self.gradient_norm, "learning_rate": rates}
-        return MetaTrained(jax.tree.map(np.asarray, self.state.meta), history, self.names, dict(self.wall_s))
+        history = {
+            "losses": self.losses,
+            "gradient_norm": self.gradient_norm,
+            "learning_rate": rates,
+        }
+        return MetaTrained(
+            jax.tree.map(np.asarray, self.state.meta), history, self.names, dict(self.wall_s)
+        )
 
     def snapshot(self) -> dict[str, np.ndarray]:
         """Return the state and the history as named arrays for a checkpoint."""
@@ -289,8 +327,9 @@ class MetaTraining:
             expected = unwrap_keys(leaf)
             if (restored[index].shape, restored[index].dtype) != (expected.shape, expected.dtype):
                 raise ValueError(
-                    f"The state array {index} has shape {restored[index].shape} and type {restored[index].dtype}, "
-                    f"but {expected.shape} and {expected.dtype} are expected."
+                    f"The state array {index} has shape {restored[index].shape} and type "
+                    f"{restored[index].dtype}, but {expected.shape} and "
+                    f"{expected.dtype} are expected."
                 )
             is_random_key = expected is not leaf  # Keys are stored as their raw data.
             if is_random_key:
@@ -331,12 +370,18 @@ class MetaTraining:
         """Shard the episodes over the devices, and replicate everything else."""
         return MetaState(*map(jax.device_put, state, self._shardings))
 
-    # -- compiled ------------------------------------------------------------------------------------------------------
+    # -- compiled ----------------------------------------------------------------------------------
 
-    def _stepped(self, tasks: tuple[Task, ...], state: MetaState) -> tuple[MetaState, jax.Array, jax.Array]:
-        gradient, losses, episodes = self._windows_on_devices(tasks, state.meta, state.step, state.episodes)
+    def _stepped(
+        self, tasks: tuple[Task, ...], state: MetaState
+    ) -> tuple[MetaState, jax.Array, jax.Array]:
+        gradient, losses, episodes = self._windows_on_devices(
+            tasks, state.meta, state.step, state.episodes
+        )
         # Losses in float64 give a float64 gradient, but the optimizer's state must keep its dtype.
-        gradient = jax.tree.map(lambda leaf, weight: leaf.astype(weight.dtype), gradient, state.meta)
+        gradient = jax.tree.map(
+            lambda leaf, weight: leaf.astype(weight.dtype), gradient, state.meta
+        )
         norm = jnp.sqrt(sum(jnp.vdot(leaf, leaf) for leaf in jax.tree.leaves(gradient)))
         updates, optimizer = self.pes.transformation().update(gradient, state.optimizer, state.meta)
         meta = optax.apply_updates(state.meta, updates)
@@ -345,7 +390,10 @@ class MetaTraining:
     def _windows(
         self, tasks: tuple[Task, ...], meta: PyTree, step: jax.Array, episodes: tuple[Episodes, ...]
     ) -> tuple[PyTree, jax.Array, tuple[Episodes, ...]]:
-        """Advance one device's episodes. The meta-gradient and the tasks' losses are means over devices."""
+        """Advance one device's episodes.
+
+        The meta-gradient and the tasks' losses are means over devices.
+        """
         window = _in_unit_batch(partial(self._window, meta, step))
         gradients, losses, episodes = zip(*map(window, tasks, episodes), strict=True)
         gradient = jax.tree.map(lambda *parts: jnp.mean(jnp.stack(parts), axis=0), *gradients)
@@ -355,16 +403,23 @@ class MetaTraining:
     def _window(
         self, meta: PyTree, step: jax.Array, task: Task, episodes: Episodes
     ) -> tuple[PyTree, jax.Array, Episodes]:
-        """Advance a task by ``pes.truncation`` steps. Return its meta-gradient, mean loss and episodes."""
+        """Advance a task by ``pes.truncation`` steps.
+
+        Return its meta-gradient, mean loss and episodes.
+        """
         std = self.pes.std
         perturbation = jax.vmap(lambda key: _perturbation(key, step, meta, std))(episodes.key)
         # Each leaf gets the leading axes (pairs, 2).
         perturbed_meta = jax.tree.map(
-            lambda weight, shift: jnp.stack([weight + shift, weight - shift], axis=1), meta, perturbation
+            lambda weight, shift: jnp.stack([weight + shift, weight - shift], axis=1),
+            meta,
+            perturbation,
         )
-        # At most one episode ends within a window, so the start of the next one is computed once and not at every step.
+        # At most one episode ends within a window, so the start of the next one is computed once
+        # and not at every step.
         length, age, start_key = jax.vmap(self._draw_episode)(episodes.key, episodes.number)
-        # The outer vmap is over the pairs, and the inner one over the two copies, which share their key.
+        # The outer vmap is over the pairs, and the inner one over the two copies, which
+        # share their key.
         start_states = jax.vmap(jax.vmap(task.start, in_axes=(0, None)))(perturbed_meta, start_key)
         next_episode = start_states, age, length
         step_all_copies = jax.vmap(jax.vmap(task.step))
@@ -395,7 +450,9 @@ class MetaTraining:
             Episodes(states, perturbation_sums, n_started, age, length, episodes.key),
         )
 
-    def _draw_episode(self, key: jax.Array, number: jax.Array) -> tuple[jax.Array, jax.Array, jax.Array]:
+    def _draw_episode(
+        self, key: jax.Array, number: jax.Array
+    ) -> tuple[jax.Array, jax.Array, jax.Array]:
         """Draw the log-uniform length, the initial age and the key of a pair's episode ``number``.
 
         Only the first episode has a random age, so that the pairs do not all restart together.
@@ -406,7 +463,8 @@ class MetaTraining:
         steps = (low * jnp.exp(share * np.float32(np.log((high + 1) / low)))).astype(jnp.int32)
         steps = jnp.minimum(steps, high)
         age = jax.random.randint(age_key, (), 0, self.pes.truncation, jnp.int32)
-        # Leave at least one window. Otherwise the episode would end in its first window and restart from the same state.
+        # Leave at least one window. Otherwise the episode would end in its first window and restart
+        # from the same state.
         age = jnp.minimum(age, steps - self.pes.truncation)
         return steps, jnp.where(number == 0, age, 0), start_key
 
@@ -423,20 +481,27 @@ def _check_tasks(tasks: Sequence[Task], pes: PES) -> None:
                 "For example, use ProblemTask(problem, optimizer).",
             )
         if task.max_steps is not None and task.max_steps < pes.episode_steps[1]:
-            allowed = f"lengths of at most {task.max_steps} steps, the limit of the task {task.name}"
-            advice = "Shorten the episodes (inner training runs), or create the task with more steps."
+            allowed = (
+                f"lengths of at most {task.max_steps} steps, the limit of the task {task.name}"
+            )
+            advice = (
+                "Shorten the episodes (inner training runs), or create the task with more steps."
+            )
             raise InvalidInput("episode_steps", list(pes.episode_steps), allowed, advice)
 
 
 def _device_count(requested: int | None, pairs: int) -> int:
-    """Return the number of devices among which the pairs are divided, by default the largest possible."""
+    """Return the number of devices among which the pairs are divided, by default the
+    largest possible.
+    """
     available = len(jax.devices())
     if requested is None:
         return max(count for count in range(1, available + 1) if pairs % count == 0)
     if check_integer("devices", requested) > available or pairs % requested:
         allowed = f"a divisor of {pairs} that is at most the number of JAX devices ({available})"
         advice = (
-            f"The {pairs} antithetic pairs (perturbations / 2) must be divided equally among the devices."
+            f"The {pairs} antithetic pairs (perturbations / 2) must be divided equally "
+            "among the devices."
         )
         raise InvalidInput("devices", requested, allowed, advice)
     return requested
@@ -445,7 +510,8 @@ def _device_count(requested: int | None, pairs: int) -> int:
 def _in_unit_batch(window: Callable) -> Callable:
     """Run a function inside a ``jax.vmap`` of size one.
 
-    This changes only the rounding. The packaged optimizers were trained with it, and should stay exactly reproducible.
+    This changes only the rounding. The packaged optimizers were trained with it, and should stay
+    exactly reproducible.
     """
 
     def batched(*arguments: PyTree) -> PyTree:
@@ -457,9 +523,12 @@ def _in_unit_batch(window: Callable) -> Callable:
 
 def _perturbation(key: jax.Array, step: jax.Array, meta: PyTree, std: float) -> PyTree:
     """Draw an independent N(0, std^2) perturbation for every element of the meta-parameters."""
-    flat, unravel = ravel_pytree(meta)  # Use a single draw, because random generators are slow to compile.
+    # Use a single draw, because random generators are slow to compile.
+    flat, unravel = ravel_pytree(meta)
     # Odd counters are used here, because the even ones generate the episodes.
-    return unravel(std * jax.random.normal(jax.random.fold_in(key, 2 * step + 1), flat.shape, flat.dtype))
+    return unravel(
+        std * jax.random.normal(jax.random.fold_in(key, 2 * step + 1), flat.shape, flat.dtype)
+    )
 
 
 def _blank(lead: tuple[int, ...], leaf: jax.Array | np.ndarray | jax.ShapeDtypeStruct) -> jax.Array:

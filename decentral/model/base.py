@@ -21,26 +21,38 @@ from decentral.problem.layouts import Layout
 
 
 class Model(abc.ABC):
-    """The interface through which a :class:`ModelProblem` trains and evaluates a model. Subclass it to support a new framework.
+    """The interface through which a :class:`ModelProblem` trains and evaluates a model.
 
-    A ``Model`` includes its loss function. Its methods receive the parameters and the non-trainable state as pytrees of JAX
-    arrays. They must neither modify these arrays nor keep references to them, because several workers may share an array and the
-    simulator reuses its memory.
+    Subclass it to support a new framework.
+
+    A ``Model`` includes its loss function. Its methods receive the parameters and the non-trainable
+    state as pytrees of JAX arrays. They must neither modify these arrays nor keep references to
+    them, because several workers may share an array and the simulator reuses its memory.
 
     Attributes:
-        dtype: The NumPy dtype of the trainable parameters, their gradients and the optimizer's state.
-        is_traceable: Whether JAX can trace the model, so that a simulation can compute gradients inside a compiled program.
-        state_paths: The dotted path in the model of each leaf of the state, if the state's own keys do not tell it.
+        dtype: The NumPy dtype of the trainable parameters, their gradients and the
+            optimizer's state.
+        is_traceable: Whether JAX can trace the model, so that a simulation can compute gradients
+            inside a compiled program.
+        state_paths: The dotted path in the model of each leaf of the state, if the state's own
+            keys do not tell it.
         frozen_parameters: The number of parameters that are not trained.
         draws_initial_params: Whether the initial parameters depend on a random key.
-        independent_samples: Whether the model is known to treat the samples of a batch independently.
-        parameter_names: For a PyTorch module, the name of each of the user's parameter objects by its identifier.
-        name_tree: For a Flax or Equinox model, the user's own pytree of parameters, with their names as its leaves.
-        used_parameters: For a PyTorch module, the names of the parameters that some backward pass has reached.
-        unused_parameters: For a PyTorch module, the names of the parameters that some backward pass has not reached.
+        independent_samples: Whether the model is known to treat the samples of a
+            batch independently.
+        parameter_names: For a PyTorch module, the name of each of the user's parameter objects
+            by its identifier.
+        name_tree: For a Flax or Equinox model, the user's own pytree of parameters, with their
+            names as its leaves.
+        used_parameters: For a PyTorch module, the names of the parameters that some backward
+            pass has reached.
+        unused_parameters: For a PyTorch module, the names of the parameters that some backward pass
+            has not reached.
         config: The contents of the model's Hugging Face ``config.json``, if it has one.
-        declares_stages: Whether the user has listed the model's stages, which are then checked when a problem is created.
-        roles: A pytree with each parameter tensor's role in the maximal update parametrization (µP), or None.
+        declares_stages: Whether the user has listed the model's stages, which are then checked when
+            a problem is created.
+        roles: A pytree with each parameter tensor's role in the maximal update
+            parametrization (µP), or None.
     """
 
     dtype: np.dtype
@@ -59,33 +71,48 @@ class Model(abc.ABC):
 
     @abc.abstractmethod
     def initial_params(self, key: jax.Array) -> PyTree:
-        """Return the trainable parameters at the start of a run, as a pytree of arrays. JAX may trace this method.
+        """Return the trainable parameters at the start of a run, as a pytree of arrays.
+
+        JAX may trace this method.
 
         Args:
-            key: The JAX random key for a random initialization. A model with fixed initial values ignores it.
+            key: The JAX random key for a random initialization. A model with fixed initial
+                values ignores it.
         """
 
     @abc.abstractmethod
     def initial_state(self) -> PyTree:
-        """Return the non-trainable state at the start of a run, such as BatchNorm statistics, or None if there is none."""
+        """Return the non-trainable state at the start of a run, such as BatchNorm statistics, or
+        None if there is none.
+        """
 
     @abc.abstractmethod
     def gradient(
-        self, params: PyTree, state: PyTree, batches: Sequence[PyTree], key: jax.Array, device: jax.Device
+        self,
+        params: PyTree,
+        state: PyTree,
+        batches: Sequence[PyTree],
+        key: jax.Array,
+        device: jax.Device,
     ) -> tuple[Any, PyTree, PyTree]:
-        """Run the model in training mode on one or more micro-batches, and return the mean loss, its gradient and the new state.
+        """Run the model in training mode on one or more micro-batches, and return the mean loss,
+        its gradient and the new state.
 
-        Each micro-batch counts in proportion to the weight of its loss. If all weights are zero, so are the loss and gradient.
+        Each micro-batch counts in proportion to the weight of its loss. If all weights are zero, so
+        are the loss and gradient.
 
         Args:
             params: The trainable parameters, on ``device``.
-            state: The non-trainable state, on ``device``. Each micro-batch sees the state that the previous one left.
+            state: The non-trainable state, on ``device``. Each micro-batch sees the state that the
+                previous one left.
             batches: The micro-batches, each a pytree of NumPy arrays.
-            key: The JAX random key of this gradient. Micro-batch ``k`` uses the key ``micro_batch_key(key, k)``.
+            key: The JAX random key of this gradient. Micro-batch ``k`` uses the
+                key ``micro_batch_key(key, k)``.
             device: The JAX device on which to compute.
 
         Returns:
-            The loss as a scalar of :attr:`dtype`, the gradient as a pytree like ``params``, and the new state.
+            The loss as a scalar of :attr:`dtype`, the gradient as a pytree like ``params``,
+            and the new state.
         """
 
     def packed_gradient(
@@ -97,9 +124,11 @@ class Model(abc.ABC):
         device: jax.Device,
         meanwhile: Callable[[], None] | None = None,
     ) -> tuple[Any, Packed, Packed]:
-        """Compute :meth:`gradient` for tensors in flat buffers, which is how the sequential executor stores them.
+        """Compute :meth:`gradient` for tensors in flat buffers, which is how the sequential
+        executor stores them.
 
-        The default copies the tensors out of the buffers and back. Override it to avoid that cost per tensor.
+        The default copies the tensors out of the buffers and back. Override it to avoid that
+        cost per tensor.
 
         Args:
             params: The buffers of the trainable parameters, on ``device``.
@@ -107,18 +136,24 @@ class Model(abc.ABC):
             batches: The micro-batches, each a pytree of NumPy arrays.
             key: The JAX random key of this gradient, which may be on the host.
             device: The JAX device on which to compute.
-            meanwhile: Optional work for the host. A model that has to wait for the device should call it first.
+            meanwhile: Optional work for the host. A model that has to wait for the device
+                should call it first.
 
         Returns:
             The loss, the gradient packed like ``params``, and the new state packed like ``state``.
         """
         key = jax.device_put(key, device)
-        loss, gradient, new_state = self.gradient(params.unpack(), state.unpack(), batches, key, device)
+        loss, gradient, new_state = self.gradient(
+            params.unpack(), state.unpack(), batches, key, device
+        )
         return loss, params.with_tensors(gradient), state.with_tensors(new_state)
 
     @abc.abstractmethod
-    def evaluate(self, params: PyTree, state: PyTree, batch: PyTree, device: jax.Device) -> Mapping[str, Any]:
-        """Return ``"loss"`` and any other metrics in evaluation mode, each as a ``WeightedMean`` over the batch.
+    def evaluate(
+        self, params: PyTree, state: PyTree, batch: PyTree, device: jax.Device
+    ) -> Mapping[str, Any]:
+        """Return ``"loss"`` and any other metrics in evaluation mode, each as a
+        ``WeightedMean`` over the batch.
 
         Args:
             params: The trainable parameters.
@@ -128,19 +163,23 @@ class Model(abc.ABC):
         """
 
     def for_evaluation(self, arrays: PyTree) -> PyTree:
-        """Convert ``arrays``, the parameters and the state, once for many calls of :meth:`evaluate`."""
+        """Convert ``arrays``, the parameters and the state, once for many calls
+        of :meth:`evaluate`.
+        """
         return arrays
 
     @abc.abstractmethod
     def check(self, batch: PyTree) -> None:
-        """Raise :class:`~decentral.InvalidInput` if the model cannot be trained on the problem's data.
+        """Raise :class:`~decentral.InvalidInput` if the model cannot be trained on
+        the problem's data.
 
         Args:
             batch: An example micro-batch of the training data, as a pytree of NumPy arrays.
         """
 
     def refresh(self, batch: PyTree) -> None:
-        """Forget what was traced or measured, because the user's functions may have been edited since.
+        """Forget what was traced or measured, because the user's functions may have
+        been edited since.
 
         Args:
             batch: An example micro-batch of the training data, as a pytree of NumPy arrays.
@@ -159,7 +198,8 @@ class Model(abc.ABC):
         """
 
     def free_bytes(self, device: jax.Device) -> float | None:
-        """Return the bytes that a framework with its own allocator can still allocate on the accelerator ``device``.
+        """Return the bytes that a framework with its own allocator can still allocate on the
+        accelerator ``device``.
 
         The result is None if :meth:`working_bytes` come from JAX's memory pool or from the host.
         """
@@ -167,14 +207,16 @@ class Model(abc.ABC):
 
     @abc.abstractmethod
     def operations(self, batch: PyTree) -> Operations:
-        """Return the FLOPs, the matrix products and the activations of the gradient on one micro-batch.
+        """Return the FLOPs, the matrix products and the activations of the gradient on
+        one micro-batch.
 
         Args:
             batch: An example micro-batch, as a pytree of NumPy arrays.
         """
 
     def stages(self, batch: PyTree) -> Stages | None:
-        """Return the model as a sequence of stages for pipelines and direct feedback alignment, or None if it has none.
+        """Return the model as a sequence of stages for pipelines and direct feedback alignment, or
+        None if it has none.
 
         Args:
             batch: An example micro-batch, as a pytree of NumPy arrays.
@@ -188,7 +230,8 @@ class Model(abc.ABC):
     def digest(self, batch: PyTree) -> str:
         """Return a hash that identifies the model.
 
-        The hash covers the forward and backward computation, the initial parameters and the initial non-trainable state.
+        The hash covers the forward and backward computation, the initial parameters and the initial
+        non-trainable state.
 
         The hash is the same in every Python process.
 
@@ -197,12 +240,17 @@ class Model(abc.ABC):
         """
 
     def conventional_layouts(self) -> PyTree:
-        """Return the layout that the framework's convention gives each parameter tensor. :meth:`outline` may overrule it."""
+        """Return the layout that the framework's convention gives each parameter tensor.
+
+        :meth:`outline` may overrule it.
+        """
         shapes = jax.eval_shape(self.initial_params, jax.random.key(0))
         return jax.tree.map(lambda leaf: Layout.conventional(leaf.shape), shapes)
 
     def observe(self, params: PyTree, batch: PyTree) -> Observation:
-        """Run the model in evaluation mode, and record how it uses its parameters. By default, nothing is recorded.
+        """Run the model in evaluation mode, and record how it uses its parameters.
+
+        By default, nothing is recorded.
 
         Args:
             params: The trainable parameters.
@@ -211,11 +259,16 @@ class Model(abc.ABC):
         return Observation()
 
     def outline(self, batch: PyTree) -> Observation:
-        """Return the result of :meth:`observe` on ``batch`` at the initial parameters. Its arrays may be mere shapes."""
+        """Return the result of :meth:`observe` on ``batch`` at the initial parameters.
+
+        Its arrays may be mere shapes.
+        """
         return self.observe(self.initial_params(jax.random.key(0)), batch)
 
     def named_activations(self, params: PyTree, batch: PyTree) -> Mapping[str, Any]:
-        """Return the outputs of the layers in order, for a coordinate check. Each is named after the layer's weight.
+        """Return the outputs of the layers in order, for a coordinate check.
+
+        Each is named after the layer's weight.
 
         Args:
             params: The trainable parameters.
@@ -232,8 +285,12 @@ class Model(abc.ABC):
         return outputs
 
     def scale_initial_params(self, factors: PyTree) -> None:
-        """Multiply each initial parameter tensor by its entry in the pytree ``factors``, as ``mup_base`` requires."""
-        raise InvalidInput("mup_base", type(self).__name__, "a model that implements scale_initial_params")
+        """Multiply each initial parameter tensor by its entry in the pytree ``factors``, as
+        ``mup_base`` requires.
+        """
+        raise InvalidInput(
+            "mup_base", type(self).__name__, "a model that implements scale_initial_params"
+        )
 
 
 def scaled(params: PyTree, factors: PyTree) -> PyTree:
@@ -249,8 +306,14 @@ def check_compute_dtype(value: DTypeLike | None) -> np.dtype | None:
     """Validate the precision of the passes. None stands for the parameters' dtype."""
     if value is None:
         return None
-    name = value if isinstance(value, str) else getattr(value, "__name__", str(value).removeprefix("torch."))
+    name = (
+        value
+        if isinstance(value, str)
+        else getattr(value, "__name__", str(value).removeprefix("torch."))
+    )
     if name not in ("bfloat16", "float32"):
-        advice = "float16 needs loss scaling, which is not implemented." if name == "float16" else ""
+        advice = (
+            "float16 needs loss scaling, which is not implemented." if name == "float16" else ""
+        )
         raise InvalidInput("problem.compute_dtype", value, "'bfloat16', 'float32' or None", advice)
     return jnp.dtype(name)

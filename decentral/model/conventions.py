@@ -1,4 +1,6 @@
-"""Conventions that all framework adapters share: the names of arrays, frozen parameters, and the default loss."""
+"""Conventions that all framework adapters share: the names of arrays, frozen parameters, and
+the default loss.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,9 @@ WRITE_A_LOSS = "Pass your own loss function as loss=."
 
 
 def argument_names(function: Callable) -> Mapping[str, inspect.Parameter]:
-    """Return a mapping from a function's argument names to their ``inspect.Parameter``, empty if it has no signature."""
+    """Return a mapping from a function's argument names to their ``inspect.Parameter``, empty if
+    it has no signature.
+    """
     try:
         return inspect.signature(function).parameters
     except (TypeError, ValueError):
@@ -29,7 +33,9 @@ def argument_names(function: Callable) -> Mapping[str, inspect.Parameter]:
 
 
 def accepted(function: Callable, **arguments: Any) -> dict[str, Any]:
-    """Return the subset of the given keyword arguments whose names appear in the signature of ``function``."""
+    """Return the subset of the given keyword arguments whose names appear in the signature
+    of ``function``.
+    """
     names = argument_names(function)
     return {name: value for name, value in arguments.items() if name in names}
 
@@ -41,15 +47,24 @@ def mode_arguments(train: bool) -> dict[str, bool]:
     return dict.fromkeys(training, train) | dict.fromkeys(evaluation, not train)
 
 
-# -- the default loss ------------------------------------------------------------------------------------------------------
+# -- the default loss ------------------------------------------------------------------------------
 
 
 def inputs_and_labels(batch: Any) -> tuple[Any, Any]:
     """Split a pair or a dict of ``x`` and ``y`` into inputs and integer labels."""
-    pair = (batch["x"], batch["y"]) if isinstance(batch, Mapping) and set(batch) == {"x", "y"} else batch
-    if isinstance(pair, tuple | list) and len(pair) == 2 and all(hasattr(part, "dtype") for part in pair):
+    pair = (
+        (batch["x"], batch["y"])
+        if isinstance(batch, Mapping) and set(batch) == {"x", "y"}
+        else batch
+    )
+    if (
+        isinstance(pair, tuple | list)
+        and len(pair) == 2
+        and all(hasattr(part, "dtype") for part in pair)
+    ):
         inputs, labels = pair
-        # For images with one label per pixel, the shapes do not determine which axis holds the classes.
+        # For images with one label per pixel, the shapes do not determine which axis
+        # holds the classes.
         is_text = labels.ndim == 2 and inputs.shape == labels.shape and "int" in str(inputs.dtype)
         if "int" in str(labels.dtype) and (labels.ndim == 1 or is_text):
             return inputs, labels
@@ -62,28 +77,33 @@ def inputs_and_labels(batch: Any) -> tuple[Any, Any]:
 
 
 def check_logits(logits: Any, labels: Any) -> None:
-    """Raise :class:`~decentral.InvalidInput` unless the logits have shape ``(*labels.shape, classes)`` with 2 or more classes."""
+    """Raise :class:`~decentral.InvalidInput` unless the logits have shape
+    ``(*labels.shape, classes)`` with 2 or more classes.
+    """
     shape: tuple = tuple(getattr(logits, "shape", ()))
     if shape[:-1] != tuple(labels.shape) or logits.shape[-1] < 2:
         raise Conflict(
             "loss",
-            f"The default loss needs logits of shape {[*labels.shape, 'classes']} with at least two classes, "
-            f"but the model returns {list(shape) if shape else type(logits).__name__}. {WRITE_A_LOSS}",
+            f"The default loss needs logits of shape {[*labels.shape, 'classes']} with at least "
+            "two classes, but the model returns "
+            f"{list(shape) if shape else type(logits).__name__}. {WRITE_A_LOSS}",
         )
 
 
 def classification_metrics(
     logits: jax.Array | np.ndarray, labels: jax.Array | np.ndarray
 ) -> dict[str, WeightedMean]:
-    """Return the standard metrics of a JAX classifier or language model, for use in an evaluation function.
+    """Return the standard metrics of a JAX classifier or language model, for use in an
+    evaluation function.
 
     Args:
         logits: An array ``(..., classes)``.
-        labels: An integer array ``(...)``. The label -100 is ignored. Any other that is out of range makes the loss NaN.
+        labels: An integer array ``(...)``. The label -100 is ignored. Any other that is out of
+            range makes the loss NaN.
 
     Returns:
-        The cross-entropy in nats as both ``"loss"`` and ``"log_perplexity"``, and the ``"accuracy"``. Each is a
-        :class:`WeightedMean` whose weight is the number of labels.
+        The cross-entropy in nats as both ``"loss"`` and ``"log_perplexity"``, and the
+        ``"accuracy"``. Each is a :class:`WeightedMean` whose weight is the number of labels.
 
     Raises:
         InvalidInput: The shapes do not match.
@@ -98,21 +118,27 @@ def classification_metrics(
     weight = is_labeled.sum(dtype=scores.dtype)
     loss = WeightedMean(share_of(losses.sum(where=is_labeled), weight), weight)
     correct = (logits.argmax(-1) == labels).sum(dtype=scores.dtype)
-    return {"loss": loss, "accuracy": WeightedMean(share_of(correct, weight), weight), LOG_PERPLEXITY: loss}
+    return {
+        "loss": loss,
+        "accuracy": WeightedMean(share_of(correct, weight), weight),
+        LOG_PERPLEXITY: loss,
+    }
 
 
-# -- arrays by name --------------------------------------------------------------------------------------------------------
+# -- arrays by name --------------------------------------------------------------------------------
 
 
 def named_leaves(tree: PyTree, is_leaf: Callable | None = None) -> dict[str, Any]:
-    """Return the leaves of a pytree as a flat dictionary, whose keys are dotted paths such as ``"layers.0.weight"``."""
+    """Return the leaves of a pytree as a flat dictionary, whose keys are dotted paths such
+    as ``"layers.0.weight"``.
+    """
     pairs = jax.tree.flatten_with_path(tree, is_leaf)[0]
     named = {jax.tree_util.keystr(path, simple=True, separator="."): leaf for path, leaf in pairs}
     if len(named) != len(pairs):
         raise Conflict(
             "model",
-            "Arrays are identified by dotted paths such as 'layers.0.weight', but two arrays of the model have the same path. "
-            "Rename one of them.",
+            "Arrays are identified by dotted paths such as 'layers.0.weight', but two arrays of "
+            "the model have the same path. Rename one of them.",
         )
     return named
 
@@ -136,12 +162,17 @@ def matching(option: str, patterns: str | Sequence[str] | None, names: Iterable[
     listed = patterns if isinstance(patterns, list | tuple | set) else [patterns]
     selected = set()
     for pattern in listed:
-        matches = [name for name in names if isinstance(pattern, str) and fnmatch.fnmatchcase(name, pattern)]
+        matches = [
+            name
+            for name in names
+            if isinstance(pattern, str) and fnmatch.fnmatchcase(name, pattern)
+        ]
         if not matches:
             raise InvalidInput(
                 option,
                 pattern,
-                "shell-style patterns that each match an array of the model, or a function that maps an array's name to a bool",
+                "shell-style patterns that each match an array of the model, or a function that "
+                "maps an array's name to a bool",
                 f"This value matches no array. The model's array names include {names[:8]}.",
             )
         selected.update(matches)
@@ -157,13 +188,15 @@ def named_model(
 ) -> JaxModel:
     """Create a model from named arrays, of which the patterns ``frozen`` are not trained.
 
-    ``run(params, state, batch, key, train)`` receives all parameters, and returns ``(loss or metrics, state)``.
+    ``run(params, state, batch, key, train)`` receives all parameters, and
+    returns ``(loss or metrics, state)``.
     """
     fixed = matching("frozen", frozen, params)
     if len(fixed) == len(params):
         raise Conflict(
             "model",
-            "The model has no trainable parameters. Make sure that frozen= does not select all of them.",
+            "The model has no trainable parameters. Make sure that frozen= does not "
+            "select all of them.",
         )
 
     def loss(trained, state, batch, key, others):
@@ -175,7 +208,8 @@ def named_model(
 
     return JaxModel(
         loss,
-        # Frozen parameters stay in this dict with the value None, so that a saved result lists the names of all parameters.
+        # Frozen parameters stay in this dict with the value None, so that a saved result lists the
+        # names of all parameters.
         {name: None if name in fixed else value for name, value in params.items()},
         state=dict(state) or None,
         frozen={name: params[name] for name in fixed},
@@ -184,20 +218,25 @@ def named_model(
     )
 
 
-def check_match(saved: Any, arrays: Mapping[str, Any], required: Iterable[str], advice: str = "") -> None:
+def check_match(
+    saved: Any, arrays: Mapping[str, Any], required: Iterable[str], advice: str = ""
+) -> None:
     """Check that ``saved`` arrays fit a model's ``arrays`` and include the ``required`` names."""
     use_same = "Pass a model with the architecture that was trained."
     if not isinstance(saved, Mapping):
         message = (
-            "The trained weights cannot be matched to this model by name, because the problem was not created with "
-            "from_torch, from_flax or from_equinox."
+            "The trained weights cannot be matched to this model by name, because the problem was "
+            "not created with from_torch, from_flax or from_equinox."
         )
-        raise Conflict("model", f"{message} Call Result.model() to get the trained weights instead.")
+        raise Conflict(
+            "model", f"{message} Call Result.model() to get the trained weights instead."
+        )
     for name, value in saved.items():
         if name not in arrays:
             raise Conflict(
                 "model",
-                f"The trained weights include {name}, but the given model has no such array. {use_same}",
+                f"The trained weights include {name}, but the given model has no such "
+                f"array. {use_same}",
             )
         if value is not None and np.shape(value) != tuple(arrays[name].shape):
             raise Conflict(
@@ -209,7 +248,10 @@ def check_match(saved: Any, arrays: Mapping[str, Any], required: Iterable[str], 
         if name not in saved:
             raise Conflict(
                 "model",
-                f"The given model has an array {name}, which the trained weights lack. {use_same} {advice}".rstrip(),
+                (
+                    f"The given model has an array {name}, which the trained weights lack. "
+                    f"{use_same} {advice}"
+                ).rstrip(),
             )
 
 
@@ -218,7 +260,9 @@ def loaded(saved: Any, arrays: Mapping[str, Any]) -> dict[str, jax.Array]:
     saved = {} if saved is None else saved
     check_match(saved, arrays, arrays)
     return {
-        name: jnp.asarray(value, arrays[name].dtype) for name, value in saved.items() if value is not None
+        name: jnp.asarray(value, arrays[name].dtype)
+        for name, value in saved.items()
+        if value is not None
     }
 
 
@@ -229,7 +273,9 @@ def check_function(
     if function is None:
         return
     try:
-        inspect.signature(function).bind(*arguments, **accepted(function, **dict.fromkeys(optional)))
+        inspect.signature(function).bind(
+            *arguments, **accepted(function, **dict.fromkeys(optional))
+        )
     except TypeError:
         raise InvalidInput(name, function, f"a function {name}({', '.join(arguments)})") from None
     except ValueError:  # Some built-in functions have no signature.

@@ -1,4 +1,6 @@
-"""Warnings about runs that treat a model differently than its user would expect from an ordinary training loop."""
+"""Warnings about runs that treat a model differently than its user would expect from an
+ordinary training loop.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,9 @@ if TYPE_CHECKING:
     from decentral.simulation.setup import Setup
 
 COST_RATIO = 3
-"""The ratio of evaluation cost to training cost at which a warning is issued, provided that evaluation is also slow."""
+"""The ratio of evaluation cost to training cost at which a warning is issued, provided that
+evaluation is also slow.
+"""
 _LEAST_PACE = 0.75
 """The share of their normal pace below which running statistics count as lagging."""
 _EXAMINED_EVENTS = 100_000
@@ -44,9 +48,14 @@ def slow_evaluation(setup: Setup) -> Iterator[str]:
         return
     # If any event involves a server, its single model takes the place of the workers' models.
     has_server_model = any(
-        operand.bank == "server" for op in events.ops if events.counts[op.name] for operand in op.operands
+        operand.bank == "server"
+        for op in events.ops
+        if events.counts[op.name]
+        for operand in op.operands
     )
-    worker_models = min(record.evaluated_workers(problem), 1 if has_server_model else problem.n_workers)
+    worker_models = min(
+        record.evaluated_workers(problem), 1 if has_server_model else problem.n_workers
+    )
     models = 1 + worker_models  # The average model is always evaluated.
     evaluated_samples = len(setup.seeds) * record.number * models * problem.samples_per_evaluation
     trained_samples = float(events.gradients_of_workers.sum()) * problem.samples_per_gradient
@@ -58,9 +67,9 @@ def slow_evaluation(setup: Setup) -> Iterator[str]:
     cost_ratio = evaluated_samples / (PASSES_PER_GRADIENT * trained_samples)
     yield (
         f"evaluation will take about {cost_ratio:,.0f} times as long as training, because "
-        f"{record.number} records evaluate {evaluated_samples:,} samples in total and the run trains on "
-        f"{trained_samples:,.0f}. Use fewer records, as in Record(count=10), or give the problem a smaller "
-        "eval_samples."
+        f"{record.number} records evaluate {evaluated_samples:,} samples in total and the run "
+        f"trains on {trained_samples:,.0f}. Use fewer records, as in Record(count=10), or give the "
+        "problem a smaller eval_samples."
     )
 
 
@@ -77,20 +86,24 @@ def _statistics_warnings(
 ) -> list[str]:
     messages = []
     leaves = jax.tree.leaves(model.initial_state())
-    statistics = [index for index, leaf in enumerate(leaves) if jnp.issubdtype(leaf.dtype, jnp.floating)]
+    statistics = [
+        index for index, leaf in enumerate(leaves) if jnp.issubdtype(leaf.dtype, jnp.floating)
+    ]
     pace = _pace_of_statistics(events) if any(map(rule.shares, statistics)) else 1.0
     if pace < _LEAST_PACE:
         messages.append(
-            f"running statistics advanced at about {pace:.0%} of their normal pace, because one-sided messages averaged "
-            "them with stale ones. To keep them out of messages, give the problem model_state='local'."
+            f"running statistics advanced at about {pace:.0%} of their normal pace, because "
+            "one-sided messages averaged them with stale ones. To keep them out of messages, give "
+            "the problem model_state='local'."
         )
     if statistics and any(
         isinstance(node, optax.contrib.ScheduleFreeState) for node in nodes_of(dict(elements))
     ):
         messages.append(
-            "a schedule-free optimizer is evaluated at other parameters than those at which the running statistics were "
-            "collected, which biases the metrics. Recompute the exported model's statistics with forward passes in "
-            "training mode, or use LayerNorm or GroupNorm."
+            "a schedule-free optimizer is evaluated at other parameters than those at which the "
+            "running statistics were collected, which biases the metrics. Recompute the exported "
+            "model's statistics with forward passes in training mode, or use "
+            "LayerNorm or GroupNorm."
         )
     return messages
 
@@ -107,8 +120,9 @@ def _optimizer_warnings(model: Model, algorithm: Algorithm) -> list[str]:
     unused = _stepped_without_gradient(optimizer.kind, model)
     if unused:
         messages.append(
-            f"weight decay or momentum acted on parameters that a batch did not use, such as {min(unused)}, whereas "
-            "torch.optim skips them. Freeze parameters that are never used with requires_grad_(False)."
+            "weight decay or momentum acted on parameters that a batch did not use, such as "
+            f"{min(unused)}, whereas torch.optim skips them. Freeze parameters that are never used "
+            "with requires_grad_(False)."
         )
     shapes = jax.eval_shape(model.initial_params, jax.random.key(0))
     grouped = {member.name for member in optimizer.kind.members}
@@ -118,8 +132,9 @@ def _optimizer_warnings(model: Model, algorithm: Algorithm) -> list[str]:
     moved = ungrouped & _moved_by_communication(algorithm, shapes)
     if moved:
         messages.append(
-            "compression or the outer optimizer can change parameters that are in no group of the torch.optim optimizer, "
-            f"such as {min(moved)}. Freeze them with requires_grad_(False) before you call from_torch."
+            "compression or the outer optimizer can change parameters that are in no group of the "
+            f"torch.optim optimizer, such as {min(moved)}. Freeze them with requires_grad_(False) "
+            "before you call from_torch."
         )
     return messages
 
@@ -127,8 +142,9 @@ def _optimizer_warnings(model: Model, algorithm: Algorithm) -> list[str]:
 def _pace_of_statistics(events: Trace | Stream) -> float:
     """Return the factor by which delayed one-sided messages slow the updates of running statistics.
 
-    Each worker counts its forward passes, and averages this count with every one that it receives. ``stale``
-    uses the sender's count when the message left, and ``fresh`` its count when the message arrives.
+    Each worker counts its forward passes, and averages this count with every one that it receives.
+    ``stale`` uses the sender's count when the message left, and ``fresh`` its count when the
+    message arrives.
     """
     if RECEIVE not in events.ops:
         return 1.0
@@ -138,10 +154,13 @@ def _pace_of_statistics(events: Trace | Stream) -> float:
     fresh = [0.0] * trace.total_workers
     in_flight: dict[tuple[int, int], tuple[int, float]] = {}
     examined = slice(_EXAMINED_EVENTS)
-    for code, operands in zip(trace.op[examined].tolist(), trace.operands[examined].tolist(), strict=True):
+    for code, operands in zip(
+        trace.op[examined].tolist(), trace.operands[examined].tolist(), strict=True
+    ):
         op = trace.ops[code]
         worker = operands[0]
-        message_key = (worker // trace.n_workers, operands[1])  # Each seed numbers its own messages.
+        # Each seed numbers its own messages.
+        message_key = (worker // trace.n_workers, operands[1])
         if op.name in (SEND.name, SEND_TO.name):
             in_flight[message_key] = (worker, stale[worker])
         elif op.name == RECEIVE.name and message_key in in_flight:
@@ -155,7 +174,9 @@ def _pace_of_statistics(events: Trace | Stream) -> float:
 
 
 def _stepped_without_gradient(groups: TorchGroups, model: Model) -> set[str]:
-    """Return the parameters for which a zero gradient had another effect than PyTorch's missing gradient."""
+    """Return the parameters for which a zero gradient had another effect than PyTorch's
+    missing gradient.
+    """
     names: set[str] = set()
     for group in groups.groups:
         settings = dict(group.settings)
@@ -178,6 +199,7 @@ def _moved_by_communication(algorithm: Algorithm, shapes: Mapping[str, Any]) -> 
     outer = algorithm.outer_optimizer.transformation()
     params = {name: jnp.ones((2,) * shape.ndim, shape.dtype) for name, shape in shapes.items()}
     zeros = optax.tree.zeros_like(params)
-    _, state = outer.update(zeros, outer.init(params), params)  # A warmup begins with a step of zero.
+    # A warmup begins with a step of zero.
+    _, state = outer.update(zeros, outer.init(params), params)
     steps, _ = outer.update(zeros, state, params)
     return {name for name, step in steps.items() if step.any()}

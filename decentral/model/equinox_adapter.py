@@ -24,7 +24,10 @@ def make_model(
     stages: Sequence | None = None,
     **options: Any,
 ) -> JaxModel:
-    """Wrap an Equinox model and its loss in a ``JaxModel``. :func:`~decentral.problem.from_equinox` describes the arguments."""
+    """Wrap an Equinox model and its loss in a ``JaxModel``.
+
+    :func:`~decentral.problem.from_equinox` describes the arguments.
+    """
     _check_model(model, state)
     arguments = ("model", "batch") if state is None else ("model", "state", "batch")
     conventions.check_function("loss", loss, *arguments, optional=("key",))
@@ -63,15 +66,16 @@ def make_model(
             return loss_or_metrics, named_leaves(new_state)
         if train:
             message = (
-                "The model has non-trainable state, so the loss function must return the pair (loss, state), "
-                f"but it returns {type(returned).__name__}."
+                "The model has non-trainable state, so the loss function must return the pair "
+                f"(loss, state), but it returns {type(returned).__name__}."
             )
             raise Conflict("loss", message)
         # An evaluation may omit the state from its result.
         return returned, state
 
     adapted = conventions.named_model(run, params, named_leaves(state), frozen, **options)
-    # These paths name each array of the state after its layer, so that the user's patterns can select it.
+    # These paths name each array of the state after its layer, so that the user's
+    # patterns can select it.
     adapted.state_paths = _state_paths(model, state)
     adapted.name_tree = eqx.filter(
         with_leaves(model, {name: name for name in params}, _is_index),
@@ -82,22 +86,32 @@ def make_model(
 
 def _check_model(model: object, state: object) -> None:
     if not isinstance(model, eqx.Module):
-        advice = "eqx.nn.make_with_state returns a pair. Pass its first part as the model, and its second part as state=."
+        advice = (
+            "eqx.nn.make_with_state returns a pair. Pass its first part as the model, and its "
+            "second part as state=."
+        )
         raise InvalidInput(
-            "model", type(model).__name__, "an equinox.Module", advice if isinstance(model, tuple) else ""
+            "model",
+            type(model).__name__,
+            "an equinox.Module",
+            advice if isinstance(model, tuple) else "",
         )
     is_stateful = any(map(_is_index, jax.tree.leaves(model, _is_index)))
     if not isinstance(state, eqx.nn.State) and (is_stateful or state is not None):
         advice = "Create the model with eqx.nn.make_with_state, and pass the state as state=."
         raise InvalidInput(
-            "state", type(state).__name__, "an eqx.nn.State for a model with stateful layers", advice
+            "state",
+            type(state).__name__,
+            "an eqx.nn.State for a model with stateful layers",
+            advice,
         )
 
 
 def load_into(model: Any, params: Any, state: Any) -> Any:
     """Return a copy of an Equinox model that holds the trained parameters ``params``.
 
-    If ``model`` is a pair ``(model, eqx.nn.State)``, the result is such a pair too, and also holds the trained ``state``.
+    If ``model`` is a pair ``(model, eqx.nn.State)``, the result is such a pair too, and also holds
+    the trained ``state``.
     """
     if isinstance(model, tuple):
         module, model_state = model
@@ -107,18 +121,26 @@ def load_into(model: Any, params: Any, state: Any) -> Any:
     if state:
         raise Conflict(
             "model",
-            "The trained model has non-trainable state, such as BatchNorm statistics, but no eqx.nn.State was given to load it "
-            "into. Call load_into((model, state)).",
+            "The trained model has non-trainable state, such as BatchNorm statistics, but no "
+            "eqx.nn.State was given to load it into. Call load_into((model, state)).",
         )
     return with_leaves(model, loaded(params, _parameters(model)), _is_index)
 
 
 def _state_paths(model: eqx.Module, state: Any) -> list[str]:
-    """Return, for the arrays of the state in the order of their names, the path of the ``StateIndex`` that refers to each."""
+    """Return, for the arrays of the state in the order of their names, the path of the
+    ``StateIndex`` that refers to each.
+    """
     names = sorted(named_leaves(state))
     labeled = with_leaves(state, {name: name for name in names})
-    indices = {path: node for path, node in named_leaves(model, _is_index).items() if _is_index(node)}
-    paths = {name: path for path, index in indices.items() for name in jax.tree.leaves(labeled.get(index))}
+    indices = {
+        path: node for path, node in named_leaves(model, _is_index).items() if _is_index(node)
+    }
+    paths = {
+        name: path
+        for path, index in indices.items()
+        for name in jax.tree.leaves(labeled.get(index))
+    }
     return [paths.get(name, name) for name in names]
 
 
@@ -127,15 +149,22 @@ def _is_index(node: Any) -> bool:
 
 
 def _parameters(model: eqx.Module) -> dict[str, jax.Array]:
-    """Return the parameters of an Equinox model, which are its floating-point arrays, by dotted name.
+    """Return the parameters of an Equinox model, which are its floating-point
+    arrays, by dotted name.
 
-    Arrays inside an ``eqx.nn.StateIndex`` are left out, because they are the initial state of a stateful layer.
+    Arrays inside an ``eqx.nn.StateIndex`` are left out, because they are the initial state of
+    a stateful layer.
     """
-    return {name: leaf for name, leaf in named_leaves(model, _is_index).items() if eqx.is_inexact_array(leaf)}
+    return {
+        name: leaf
+        for name, leaf in named_leaves(model, _is_index).items()
+        if eqx.is_inexact_array(leaf)
+    }
 
 
 def _default_metrics(model: Any, state: Any, batch: Any, key: jax.Array) -> tuple[dict, Any]:
-    """Return the cross-entropy and accuracy of an Equinox classifier on a batch as a dict, and the model's new state.
+    """Return the cross-entropy and accuracy of an Equinox classifier on a batch as a dict, and the
+    model's new state.
 
     The model takes a single sample, so it is mapped over the batch with ``jax.vmap``.
     """
@@ -151,9 +180,12 @@ def _default_metrics(model: Any, state: Any, batch: Any, key: jax.Array) -> tupl
 
     def apply(sample, key):
         keywords = conventions.accepted(model.__call__, key=key)
-        return (model(sample, **keywords), None) if state is None else model(sample, state, **keywords)
+        return (
+            (model(sample, **keywords), None) if state is None else model(sample, state, **keywords)
+        )
 
-    # BatchNorm averages over the named axis, so all samples return the same state, which is not stacked.
+    # BatchNorm averages over the named axis, so all samples return the same state,
+    # which is not stacked.
     batched = jax.vmap(apply, out_axes=(0, None), axis_name=next(iter(axis_names), "batch"))
     logits, new_state = batched(inputs, jax.random.split(key, len(inputs)))
     return conventions.classification_metrics(logits, labels), new_state

@@ -14,7 +14,10 @@ from decentral.model.named_stages import Layers
 
 
 class Reversible(eqx.nn.StatefulLayer):
-    """The Equinox form of :func:`decentral.problem.Reversible`. Like other Equinox layers, it takes one sample."""
+    """The Equinox form of :func:`decentral.problem.Reversible`.
+
+    Like other Equinox layers, it takes one sample.
+    """
 
     block: Callable
     axis: int = eqx.field(static=True)
@@ -29,7 +32,10 @@ class Reversible(eqx.nn.StatefulLayer):
         return bool(_instances(self.block, eqx.nn.StateIndex))
 
     def __call__(self, x: jax.Array, state: Any = None, *, key: jax.Array | None = None) -> Any:
-        """Map the halves ``(a, b)`` of the input to ``(b + block(a), a)``. Given a state, also return the new state."""
+        """Map the halves ``(a, b)`` of the input to ``(b + block(a), a)``.
+
+        Given a state, also return the new state.
+        """
         return self._coupled(x, state, key, inverse=False)
 
     def inverse(self, y: jax.Array, state: Any = None, *, key: jax.Array | None = None) -> Any:
@@ -49,26 +55,32 @@ class Reversible(eqx.nn.StatefulLayer):
 def model_layers(model: eqx.Module, stages: Any, assemble: Callable) -> Layers | None:
     """Return the listed layers of a model, those of an ``eqx.nn.Sequential``, or None.
 
-    ``assemble(params, state)`` returns the model in training mode and its ``eqx.nn.State``, given their arrays by name.
+    ``assemble(params, state)`` returns the model in training mode and its ``eqx.nn.State``, given
+    their arrays by name.
     """
-    # In a Sequential, these flags help to group the layers into stages. The user's own list needs none.
+    # In a Sequential, these flags help to group the layers into stages. The user's own
+    # list needs none.
     has_parameters = None
     if stages is not None:
         listed = layer_lists.listed_layers(stages, model)
     elif isinstance(model, eqx.nn.Sequential):
         listed = model.layers
-        has_parameters = [any(map(eqx.is_inexact_array, jax.tree.leaves(layer))) for layer in listed]
+        has_parameters = [
+            any(map(eqx.is_inexact_array, jax.tree.leaves(layer))) for layer in listed
+        ]
     else:
         return None
-    # Listed layers refer to the user's model. They are redirected to its copy in training mode here, and from
-    # there to the copy with the current arrays in apply.
+    # Listed layers refer to the user's model. They are redirected to its copy in training mode
+    # here, and from there to the copy with the current arrays in apply.
     template, _ = assemble({}, {})
     layers = layer_lists.moved(listed, model, template, eqx.Module)
     # Equinox layers take one sample. BatchNorm finds the batch through the name of the vmap axis.
     axis_name = next((layer.axis_name for layer in _instances(model, eqx.nn.BatchNorm)), "batch")
 
     def apply(index, params, state, x, key, inverse, train):
-        """Run layer ``index`` or its inverse on a batch, and return its output and the new state."""
+        """Run layer ``index`` or its inverse on a batch, and return its output
+        and the new state.
+        """
         instance, model_state = assemble(params, state, train)
         if stages is None:
             layer = instance.layers[index]
@@ -87,7 +99,9 @@ def model_layers(model: eqx.Module, stages: Any, assemble: Callable) -> Layers |
 
 
 def _call(layer: Callable, x: jax.Array, state: Any, key: jax.Array | None) -> tuple[Any, Any]:
-    """Apply a layer to one sample, with the state and the key if it takes them, and return the output and the state."""
+    """Apply a layer to one sample, with the state and the key if it takes them, and return the
+    output and the state.
+    """
     keywords = conventions.accepted(layer, key=key)
     if state is not None and "state" in conventions.argument_names(layer):
         return layer_lists.call_layer(layer, x, state=state, **keywords)
@@ -96,5 +110,7 @@ def _call(layer: Callable, x: jax.Array, state: Any, key: jax.Array | None) -> t
 
 def _instances(tree: Any, kind: type) -> list[Any]:
     return [
-        node for node in jax.tree.leaves(tree, lambda node: isinstance(node, kind)) if isinstance(node, kind)
+        node
+        for node in jax.tree.leaves(tree, lambda node: isinstance(node, kind))
+        if isinstance(node, kind)
     ]

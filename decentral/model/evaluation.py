@@ -1,8 +1,9 @@
-"""The evaluation of a model on fixed samples, in one compiled call where the model and the data allow it.
+"""The evaluation of a model on fixed samples, in one compiled call where the model and
+the data allow it.
 
-A *split*, such as the validation set, consists of weighted *sample sources*, each with samples of one shard. A *stack* holds
-batches of one shape along a leading axis, and a *metric column* holds one metric of all batches. In a job of several ranks, each
-evaluates its *share* of the batches.
+A *split*, such as the validation set, consists of weighted *sample sources*, each with samples of
+one shard. A *stack* holds batches of one shape along a leading axis, and a *metric column* holds
+one metric of all batches. In a job of several ranks, each evaluates its *share* of the batches.
 """
 
 from __future__ import annotations
@@ -33,16 +34,22 @@ PASSES_PER_GRADIENT = 3
 """The approximate cost of one gradient, in forward passes."""
 LONG_FLOPS = 1e13
 LONG_BATCHES = 20_000
-"""The number of FLOPs and the number of batches at which the evaluation of a run's metrics counts as slow.
+"""The number of FLOPs and the number of batches at which the evaluation of a run's
+metrics counts as slow.
 
 Either amount takes a minute or more for a typical model on a CPU.
 """
 ALL_TRAINING = "all_training"
-"""The name of the split that holds every training sample, on which the full gradient is computed."""
+"""The name of the split that holds every training sample, on which the full
+gradient is computed.
+"""
 
 
 class Source(NamedTuple):
-    """Evenly spaced samples of one data set. A metric is the weighted mean of its means on several sources."""
+    """Evenly spaced samples of one data set.
+
+    A metric is the weighted mean of its means on several sources.
+    """
 
     shard: Shard
     samples: int
@@ -59,7 +66,8 @@ class _Split(NamedTuple):
 
     Attributes:
         stacks: One pytree of arrays ``(batches, samples, ...)`` for each shape of a batch.
-        source_of: The source of each batch, or of each sample if the model treats its samples independently.
+        source_of: The source of each batch, or of each sample if the model treats its
+            samples independently.
         weights: The weight of each source.
     """
 
@@ -114,7 +122,9 @@ class ModelEvaluator(Evaluator):
         # Seeds that are computed together differ only in their data and initial parameters.
         evaluator.share_code_of(self.problems[0].batch_evaluator)
         device = jax.local_devices()[0]
-        evaluate = evaluator.traced_metrics if is_traced else partial(evaluator.metrics, device=device)
+        evaluate = (
+            evaluator.traced_metrics if is_traced else partial(evaluator.metrics, device=device)
+        )
         of_mean = evaluate(models.mean, models.mean_state, problem.evaluated_splits())
         if self.gradient_norm and not is_traced:
             of_mean["squared_gradient_norm"] = evaluator.squared_gradient_norm(
@@ -130,17 +140,21 @@ class ModelEvaluator(Evaluator):
         problem = self.problems[seed]
         evaluator = problem.batch_evaluator
         splits = problem.evaluated_splits(of_workers=is_worker)
-        metrics = evaluator.batchwise_metrics(params, state, splits, device, is_shared=not is_worker)
+        metrics = evaluator.batchwise_metrics(
+            params, state, splits, device, is_shared=not is_worker
+        )
         if self.gradient_norm and not is_worker and ranks.is_first():
-            metrics["squared_gradient_norm"] = evaluator.squared_gradient_norm(params, state, device)
+            metrics["squared_gradient_norm"] = evaluator.squared_gradient_norm(
+                params, state, device
+            )
         return metrics
 
 
 class BatchEvaluator:
     """The computation of a problem's metrics on ``"train"``, ``"validation"`` or ``ALL_TRAINING``.
 
-    With ``is_compiled``, the samples stay on the device and are evaluated in one call. ``derived`` computes
-    further metrics from the means on the validation set.
+    With ``is_compiled``, the samples stay on the device and are evaluated in one call. ``derived``
+    computes further metrics from the means on the validation set.
     """
 
     def __init__(
@@ -160,11 +174,13 @@ class BatchEvaluator:
         self.has_perplexity = has_perplexity
         self.derived = derived
         self._on_device: dict[tuple[str, Any], _Split] = {}
-        # The code is stored on the model, so that its problems share it and it is freed together with the model.
+        # The code is stored on the model, so that its problems share it and it is freed
+        # together with the model.
         jitted_means = jax.jit(partial(_means_of_splits, model), static_argnames="is_stacked")
         jitted_norm = jax.jit(partial(_squared_gradient_norm, model))
         jitted_batches = jax.jit(partial(_share_of_batches, model))
-        # If the model already has these functions, the new ones are dropped before they compile anything.
+        # If the model already has these functions, the new ones are dropped before they
+        # compile anything.
         cache = vars(model) if model.is_traceable else {}
         self._compiled_means, self._compiled_norm, self._compiled_batches = cache.setdefault(
             "_evaluation_code", (jitted_means, jitted_norm, jitted_batches)
@@ -185,7 +201,9 @@ class BatchEvaluator:
         *,
         is_stacked: bool = False,
     ) -> dict[str, Any]:
-        """Return the metrics of one model, or of the models along the first axis, as NumPy values."""
+        """Return the metrics of one model, or of the models along the first axis,
+        as NumPy values.
+        """
         if self.is_compiled:
             data, frozen = self._inputs(splits, device)
             means = self._compiled_means(params, state, data, frozen, is_stacked=is_stacked)
@@ -208,29 +226,38 @@ class BatchEvaluator:
         *,
         is_shared: bool = False,
     ) -> dict[str, Any]:
-        """Return the metrics of one model, by computing those of each batch and then combining them.
+        """Return the metrics of one model, by computing those of each batch and
+        then combining them.
 
-        With ``is_shared``, all ranks must pass the same model, and each evaluates a share of the batches. The
-        rounding does not depend on their number.
+        With ``is_shared``, all ranks must pass the same model, and each evaluates a share of the
+        batches. The rounding does not depend on their number.
         """
         share = _Share(ranks.rank(), ranks.count()) if is_shared else _Share(0, 1)
         evaluate = self._stacked_means if self.is_compiled else self._streamed_means
-        return self._fetched({split: evaluate(params, state, split, device, share) for split in splits})
+        return self._fetched(
+            {split: evaluate(params, state, split, device, share) for split in splits}
+        )
 
     def _fetched(self, means: Mapping[str, dict]) -> dict[str, Any]:
         with np.errstate(over="ignore"):
-            metrics = self._reported(jax.tree.map(lambda mean: np.asarray(mean, np.float64), means), np.exp)
+            metrics = self._reported(
+                jax.tree.map(lambda mean: np.asarray(mean, np.float64), means), np.exp
+            )
         return {name: np.asarray(value) for name, value in metrics.items()}
 
     def traced_metrics(
         self, params: PyTree, state: PyTree, splits: Sequence[str], *, is_stacked: bool = False
     ) -> dict[str, jax.Array]:
         """Return the same metrics as :meth:`metrics`, in a way that JAX can differentiate."""
-        means = self._compiled_means(params, state, *self._inputs(splits, None), is_stacked=is_stacked)
+        means = self._compiled_means(
+            params, state, *self._inputs(splits, None), is_stacked=is_stacked
+        )
         return self._reported(means, jnp.exp)
 
     def squared_gradient_norm(self, params: PyTree, state: PyTree, device: jax.Device) -> float:
-        """Return the squared norm of the gradient of the evaluation loss on all training samples."""
+        """Return the squared norm of the gradient of the evaluation loss on all
+        training samples.
+        """
         return float(self._compiled_norm(params, state, *self._inputs([ALL_TRAINING], device)))
 
     def _reported(self, means_of_splits: Mapping[str, dict], exp: Callable) -> dict[str, Any]:
@@ -269,7 +296,9 @@ class BatchEvaluator:
         data = splits[split]
         parts = jax.device_get(self._compiled_batches(params, state, data.stacks, frozen, share))
         parts = share.complete(parts)
-        columns = jax.tree.map(lambda *leaves: np.concatenate(leaves).ravel()[: len(data.source_of)], *parts)
+        columns = jax.tree.map(
+            lambda *leaves: np.concatenate(leaves).ravel()[: len(data.source_of)], *parts
+        )
         return _combined_quickly(columns, data.source_of, data.weights)
 
     def _streamed_means(
@@ -299,32 +328,46 @@ class BatchEvaluator:
             columns[name] = jax.tree.map(lambda *values: np.array(values, self.model.dtype), *means)
         return _combined_quickly(columns, np.array(source_of_batch, np.int32), self._weights(split))
 
-    def _inputs(self, splits: Sequence[str], device: jax.Device) -> tuple[dict[str, _Split], PyTree]:
+    def _inputs(
+        self, splits: Sequence[str], device: jax.Device
+    ) -> tuple[dict[str, _Split], PyTree]:
         """Return the samples of the splits and the model's frozen parameters on a device."""
         assert isinstance(self.model, JaxModel)
         with jax.core.eval_context():
             for split in splits:
                 if (split, device) not in self._on_device:
-                    self._on_device[split, device] = jax.device_put(self._stacked(self.model, split), device)
-            return {split: self._on_device[split, device] for split in splits}, self.model.frozen_on(device)
+                    self._on_device[split, device] = jax.device_put(
+                        self._stacked(self.model, split), device
+                    )
+            return {
+                split: self._on_device[split, device] for split in splits
+            }, self.model.frozen_on(device)
 
     def _stacked(self, model: JaxModel, split: str) -> _Split:
         """Read all samples of a split into stacks, and note the source of each sample or batch."""
         sources = self.sources[split]
         if model.independent_samples:
-            # The shapes then depend only on the total number of samples, so all partitions share the compiled code.
-            samples_by_source = [model.as_input(source.shard.read(source.indices)) for source in sources]
+            # The shapes then depend only on the total number of samples, so all partitions share
+            # the compiled code.
+            samples_by_source = [
+                model.as_input(source.shard.read(source.indices)) for source in sources
+            ]
             source_of = np.repeat(np.arange(len(sources)), [source.samples for source in sources])
-            # Indexing with this array (chunks, chunk size) cuts the samples into equal batches. The last
-            # sample is repeated to fill them.
+            # Indexing with this array (chunks, chunk size) cuts the samples into equal batches. The
+            # last sample is repeated to fill them.
             indices = chunk_indices(len(source_of))
-            stacks = [jax.tree.map(lambda *leaves: np.concatenate(leaves)[indices], *samples_by_source)]
+            stacks = [
+                jax.tree.map(lambda *leaves: np.concatenate(leaves)[indices], *samples_by_source)
+            ]
         else:
-            # Samples affect each other, so the batches stay intact. Each is listed with its source's index.
+            # Samples affect each other, so the batches stay intact. Each is listed with
+            # its source's index.
             by_shape: dict[tuple, list[tuple[int, PyTree]]] = {}
             for source_index, indices in self._batch_indices(split):
                 batch = sources[source_index].shard.read(indices)
-                by_shape.setdefault(signature(batch), []).append((source_index, model.as_input(batch)))
+                by_shape.setdefault(signature(batch), []).append(
+                    (source_index, model.as_input(batch))
+                )
             source_of = [source_index for group in by_shape.values() for source_index, _ in group]
             stacks = [
                 jax.tree.map(lambda *leaves: np.stack(leaves), *(batch for _, batch in group))
@@ -334,7 +377,12 @@ class BatchEvaluator:
 
 
 def _means_of_splits(
-    model: Any, params: PyTree, state: PyTree, splits: Mapping[str, _Split], frozen: PyTree, is_stacked: bool
+    model: Any,
+    params: PyTree,
+    state: PyTree,
+    splits: Mapping[str, _Split],
+    frozen: PyTree,
+    is_stacked: bool,
 ) -> dict[str, dict[str, jax.Array]]:
     def of_model(tensors: tuple[PyTree, PyTree]) -> dict[str, dict[str, jax.Array]]:
         return {name: _means(model, *tensors, split, frozen) for name, split in splits.items()}
@@ -348,7 +396,9 @@ def _means(
     # A gradient of the metrics recomputes the activations instead of storing them for all batches.
     of_batch = jax.checkpoint(partial(_batch_means, model, params, state, frozen))
     parts = [jax.lax.map(of_batch, stack) for stack in split.stacks]
-    columns = jax.tree.map(lambda *leaves: jnp.concatenate(leaves).ravel()[: len(split.source_of)], *parts)
+    columns = jax.tree.map(
+        lambda *leaves: jnp.concatenate(leaves).ravel()[: len(split.source_of)], *parts
+    )
     return _combined(columns, split.source_of, split.weights)
 
 
@@ -364,11 +414,15 @@ def _batch_means(
 def _share_of_batches(
     model: Any, params: PyTree, state: PyTree, stacks: list[PyTree], frozen: PyTree, share: _Share
 ) -> list[dict[str, WeightedMean]]:
-    """Return the stacked metrics of each stack's batches, with zeros for the batches of other ranks."""
+    """Return the stacked metrics of each stack's batches, with zeros for the
+    batches of other ranks.
+    """
 
     def stack_metrics(stack: PyTree) -> dict[str, WeightedMean]:
         def batch_metrics(index: jax.Array) -> dict[str, WeightedMean]:
-            return _batch_means(model, params, state, frozen, jax.tree.map(lambda leaf: leaf[index], stack))
+            return _batch_means(
+                model, params, state, frozen, jax.tree.map(lambda leaf: leaf[index], stack)
+            )
 
         def fill(index: jax.Array, columns: PyTree) -> PyTree:
             return jax.tree.map(
@@ -390,14 +444,19 @@ def _combined(
     source_of: jax.Array | np.ndarray,
     source_weights: jax.Array | np.ndarray,
 ) -> dict[str, jax.Array]:
-    """Return the weighted mean of each metric, first over each source's batches and then over the sources.
+    """Return the weighted mean of each metric, first over each source's batches and then
+    over the sources.
 
     A source whose batches have no weight in a metric is left out of that metric.
     """
     # Perplexities of batches combine by their geometric mean.
-    values = [jnp.log(mean.value) if name == "perplexity" else mean.value for name, mean in columns.items()]
+    values = [
+        jnp.log(mean.value) if name == "perplexity" else mean.value
+        for name, mean in columns.items()
+    ]
     weights = jnp.stack([mean.weight for mean in columns.values()])
-    # The numerators and the denominators, of shape (2, metrics, batches). Weightless values may be NaN.
+    # The numerators and the denominators, of shape (2, metrics, batches). Weightless
+    # values may be NaN.
     terms = jnp.stack([weights * jnp.where(weights == 0, 0, jnp.stack(values)), weights])
     if len(source_weights) > 1:
         # Replace the axis of batches with one of sources. source_of holds the source of each batch.

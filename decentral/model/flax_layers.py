@@ -41,12 +41,17 @@ class LinenReversible(linen.Module):
     axis: int = -1
 
     def __call__(self, x: jax.Array, train: bool | None = None) -> jax.Array:
-        """Map the halves ``(a, b)`` of the input to ``(b + block(a), a)``. The block receives ``train`` if it takes a mode."""
+        """Map the halves ``(a, b)`` of the input to ``(b + block(a), a)``.
+
+        The block receives ``train`` if it takes a mode.
+        """
         return layer_lists.coupled(_in_mode(self.block, train), x, self.axis, jnp.concatenate)
 
     def inverse(self, y: jax.Array, train: bool | None = None) -> jax.Array:
         """Reconstruct the input from the output."""
-        return layer_lists.coupled(_in_mode(self.block, train), y, self.axis, jnp.concatenate, inverse=True)
+        return layer_lists.coupled(
+            _in_mode(self.block, train), y, self.axis, jnp.concatenate, inverse=True
+        )
 
 
 def Reversible(block: Callable, axis: int | None = None) -> Any:
@@ -56,17 +61,22 @@ def Reversible(block: Callable, axis: int | None = None) -> Any:
 
 
 def _in_mode(layer: Callable, train: bool | None) -> Callable:
-    """Pass a layer the arguments that select the mode, except for those that its own attributes already fix."""
+    """Pass a layer the arguments that select the mode, except for those that its own
+    attributes already fix.
+    """
     if train is None:
         return layer
     accepted = conventions.accepted(layer, **conventions.mode_arguments(train))
     return partial(
-        layer, **{name: value for name, value in accepted.items() if getattr(layer, name, None) is None}
+        layer,
+        **{name: value for name, value in accepted.items() if getattr(layer, name, None) is None},
     )
 
 
 def _layer_runner(run: Callable, find: Callable, *, is_listed: bool) -> Callable:
-    """Return ``Layers.apply``, given the adapter's ``run`` and the function ``find(instance, index)`` that selects a layer."""
+    """Return ``Layers.apply``, given the adapter's ``run`` and the function
+    ``find(instance, index)`` that selects a layer.
+    """
 
     def apply(index, params, state, x, key, inverse, train):
         def output(instance, x, key, train):
@@ -74,7 +84,9 @@ def _layer_runner(run: Callable, find: Callable, *, is_listed: bool) -> Callable
             layer = layer.inverse if inverse else layer
             if not is_listed:  # A Sequential container passes no other arguments.
                 return layer_lists.call_layer(layer, x)
-            return layer_lists.call_layer(_in_mode(layer, train), x, **conventions.accepted(layer, key=key))
+            return layer_lists.call_layer(
+                _in_mode(layer, train), x, **conventions.accepted(layer, key=key)
+            )
 
         return run(params, state, x, key, train, output)
 
@@ -87,11 +99,16 @@ def nnx_layers(module: nnx.Module, stages: Any, run: Callable) -> Layers | None:
         if not isinstance(module, nnx.Sequential):
             return None
         has_parameters = [
-            isinstance(layer, nnx.Module) and bool(nnx.state(layer, nnx.Param)) for layer in module.layers
+            isinstance(layer, nnx.Module) and bool(nnx.state(layer, nnx.Param))
+            for layer in module.layers
         ]
-        return Layers(list(module.layers), _layer_runner(run, _member, is_listed=False), has_parameters)
+        return Layers(
+            list(module.layers), _layer_runner(run, _member, is_listed=False), has_parameters
+        )
     template = nnx.clone(module)
-    layers = layer_lists.moved(layer_lists.listed_layers(stages, module), module, template, nnx.Module)
+    layers = layer_lists.moved(
+        layer_lists.listed_layers(stages, module), module, template, nnx.Module
+    )
 
     def find(instance, index):
         return layer_lists.moved([layers[index]], template, instance, nnx.Module)[0]
@@ -99,11 +116,14 @@ def nnx_layers(module: nnx.Module, stages: Any, run: Callable) -> Layers | None:
     return Layers(layers, _layer_runner(run, find, is_listed=True))
 
 
-def linen_layers(module: linen.Module, variables: Mapping, stages: Any, run: Callable) -> Layers | None:
+def linen_layers(
+    module: linen.Module, variables: Mapping, stages: Any, run: Callable
+) -> Layers | None:
     """Return the listed layers of a Linen module, those of a ``linen.Sequential``, or None.
 
-    ``stages`` is the user's list or None, and ``run`` is the adapter's pure function of the whole module.
-    ``_layer_runner`` makes it run a single layer, given a function ``(instance, index) -> layer``.
+    ``stages`` is the user's list or None, and ``run`` is the adapter's pure function of the whole
+    module. ``_layer_runner`` makes it run a single layer, given a
+    function ``(instance, index) -> layer``.
     """
     if stages is None:
         if not isinstance(module, linen.Sequential):
@@ -114,14 +134,19 @@ def linen_layers(module: linen.Module, variables: Mapping, stages: Any, run: Cal
         ]
         return Layers(module.layers, _layer_runner(run, _member, is_listed=False), has_parameters)
     if not isinstance(stages, list | tuple):
-        raise InvalidInput("stages", stages, "a list of the model's layers, in the order of the forward pass")
-    # Linen creates new submodules whenever variables are bound, so the layers are looked up by name.
+        raise InvalidInput(
+            "stages", stages, "a list of the model's layers, in the order of the forward pass"
+        )
+    # Linen creates new submodules whenever variables are bound, so the layers are
+    # looked up by name.
     entries = _named_entries(module, stages)
 
     def bound_layers(instance):
         return layer_lists.listed_layers([_bound(instance, entry) for entry in entries], instance)
 
-    apply = _layer_runner(run, lambda instance, index: bound_layers(instance)[index], is_listed=True)
+    apply = _layer_runner(
+        run, lambda instance, index: bound_layers(instance)[index], is_listed=True
+    )
     return Layers(bound_layers(module.bind(variables)), apply)
 
 
@@ -130,7 +155,9 @@ def _member(container: Any, index: int) -> Any:
 
 
 def _named_entries(module: linen.Module, stages: Any) -> list[Any]:
-    """Replace a Linen module's own submodules and methods with their names, and name new modules as ``nn.compact`` does."""
+    """Replace a Linen module's own submodules and methods with their names, and name new modules
+    as ``nn.compact`` does.
+    """
     fields = {field.name: getattr(module, field.name) for field in dataclasses.fields(module)}
     path_by_id = {id(value): path for path, value in conventions.named_leaves(fields).items()}
     unnamed_per_class: Counter[str] = Counter()
@@ -144,7 +171,8 @@ def _named_entries(module: linen.Module, stages: Any) -> list[Any]:
             return path_by_id[id(entry)]
         if entry.name is not None:
             return entry
-        # Names such as Dense_0 and Dense_1 let a new module find the variables that nn.compact created.
+        # Names such as Dense_0 and Dense_1 let a new module find the variables that
+        # nn.compact created.
         class_name = str(type(entry).__name__)
         unnamed_per_class[class_name] += 1
         return entry.clone(name=f"{class_name}_{unnamed_per_class[class_name] - 1}")
@@ -153,7 +181,9 @@ def _named_entries(module: linen.Module, stages: Any) -> list[Any]:
 
 
 def _bound(instance: Any, entry: Any) -> Any:
-    """Connect a new Linen module, or a function ``(module, x)``, to the variables of a bound model."""
+    """Connect a new Linen module, or a function ``(module, x)``, to the variables
+    of a bound model.
+    """
     if isinstance(entry, linen.Module):
         return entry.clone(parent=instance.scope.push(entry.name, reuse=True), _deep_clone=True)
     required = [
@@ -167,7 +197,9 @@ def _bound(instance: Any, entry: Any) -> Any:
 
 
 def linen_for_evaluation(layer: Any) -> Any:
-    """Switch off dropout and batch statistics inside a ``linen.Sequential``, which cannot pass a mode to its layers."""
+    """Switch off dropout and batch statistics inside a ``linen.Sequential``, which cannot pass a
+    mode to its layers.
+    """
     if isinstance(layer, linen.Sequential):
         # A layer that occurs twice shares its parameters only as long as it is one object.
         switched_by_id = {id(member): linen_for_evaluation(member) for member in layer.layers}

@@ -26,10 +26,12 @@ class Operations:
 
     Attributes:
         flops: The FLOPs of the matrix products, convolutions and attention of both passes.
-        products: The matrix products of the forward pass, in order. Fused attention is not among them.
+        products: The matrix products of the forward pass, in order. Fused attention
+            is not among them.
         activations: The number of values that these products read and write, excluding weights.
         attention_flops: The forward FLOPs of fused attention, excluding masked scores.
-        redundant_flops: The part of ``flops`` that is due to masked or recomputed scores of fused attention.
+        redundant_flops: The part of ``flops`` that is due to masked or recomputed scores of
+            fused attention.
         unknown: The names of the operations whose cost is only a lower estimate.
         has_routing: Whether there is a top-k selection, as in a mixture of experts.
         has_convolution: Whether a JAX program has a convolution.
@@ -60,7 +62,9 @@ class Operations:
         self.has_routing |= other.has_routing
         self.has_convolution |= other.has_convolution
         for product in other.products:
-            self.products.append(product._replace(rows=rows * product.rows, calls=calls * product.calls))
+            self.products.append(
+                product._replace(rows=rows * product.rows, calls=calls * product.calls)
+            )
 
 
 def gradient_operations(jaxpr: Jaxpr, is_data: Sequence[bool]) -> Operations:
@@ -78,10 +82,12 @@ def gradient_operations(jaxpr: Jaxpr, is_data: Sequence[bool]) -> Operations:
 def count_operations(jaxpr: Jaxpr, is_data: Sequence[bool] = ()) -> Operations:
     """Count the FLOPs, the matrix products and the activations of a traced JAX program.
 
-    ``is_data`` has one flag for each of the program's last inputs, which tells whether it holds samples.
+    ``is_data`` has one flag for each of the program's last inputs, which tells whether
+    it holds samples.
     """
     total = Operations()
-    # The variables that depend on the samples. Those that a product reads or writes are its activations.
+    # The variables that depend on the samples. Those that a product reads or writes are
+    # its activations.
     data_dependent = {
         var for var, flag in zip(reversed(jaxpr.invars), reversed(is_data), strict=False) if flag
     }
@@ -104,7 +110,8 @@ def count_operations(jaxpr: Jaxpr, is_data: Sequence[bool] = ()) -> Operations:
             total.activations += _size(new_activations)
             counted_variables.update(variables)
         elif name in _OPAQUE_PRIMITIVES or "attention" in name or "matmul" in name:
-            # The inside of a custom kernel is not visible, so it gets a lower estimate from its size.
+            # The inside of a custom kernel is not visible, so it gets a lower
+            # estimate from its size.
             total.unknown.add(name)
             total.flops += UNKNOWN_FLOPS_PER_VALUE * _size(variables)
         else:
@@ -117,12 +124,17 @@ def _size(variables: Any) -> int:
 
 
 def scan_carries(equation: Any) -> range:
-    """Return the positions of a scan's carries, which follow its constants and precede the scanned arrays."""
-    # The scan's parameters describe this differently in each version of JAX. Only scanned arrays lose an axis in the body.
+    """Return the positions of a scan's carries, which follow its constants and precede
+    the scanned arrays.
+    """
+    # The scan's parameters describe this differently in each version of JAX. Only scanned arrays
+    # lose an axis in the body.
     (body,) = jaxprs_in_params(equation.params)
 
     def count_unscanned(outside: Sequence[Any], inside: Sequence[Any]) -> int:
-        return sum(outer.aval.ndim == inner.aval.ndim for outer, inner in zip(outside, inside, strict=True))
+        return sum(
+            outer.aval.ndim == inner.aval.ndim for outer, inner in zip(outside, inside, strict=True)
+        )
 
     first_scanned = count_unscanned(equation.invars, body.invars)
     return range(first_scanned - count_unscanned(equation.outvars, body.outvars), first_scanned)
@@ -135,23 +147,27 @@ def _add_bodies(total: Operations, equation: Any, reads_data: list[bool]) -> Non
     """
     name = equation.primitive.name
     options = equation.params
-    if name == "scan":  # A carry that starts as zeros depends on the samples from the second iteration on.
+    if name == "scan":
+        # A carry that starts as zeros depends on the samples from the second iteration on.
         for index in scan_carries(equation):
             reads_data[index] = any(reads_data)
     bodies = [count_operations(body, reads_data) for body in jaxprs_in_params(options)]
     if name == "cond":
         bodies = [max(bodies, key=lambda body: body.flops)]
     for body in bodies:
-        # Only a scan has a length. A while loop has an unknown number of iterations, and counts once.
+        # Only a scan has a length. A while loop has an unknown number of iterations,
+        # and counts once.
         total.add(body, calls=options.get("length", 1))
         if name == "while" and body.flops:
             total.unknown.add("while_loop")
 
 
 def _product(equation: Any, *, weights_first: bool) -> Product:
-    """Describe a matrix product or a convolution as a product ``(rows, inputs) @ (inputs, outputs)``.
+    """Describe a matrix product or a convolution as a
+    product ``(rows, inputs) @ (inputs, outputs)``.
 
-    ``weights_first`` means that the weights are the left operand, so a matrix product is transposed.
+    ``weights_first`` means that the weights are the left operand, so a matrix
+    product is transposed.
     """
     left, right = (var.aval for var in equation.invars[:2])
     result = equation.outvars[0].aval
@@ -159,7 +175,8 @@ def _product(equation: Any, *, weights_first: bool) -> Product:
     if not left.size or not right.size:
         return Product(0, 0, 0)
     if equation.primitive.name == "conv_general_dilated":
-        # The right operand is the kernel. Each output pixel is a row, whose inputs are its receptive field.
+        # The right operand is the kernel. Each output pixel is a row, whose inputs are its
+        # receptive field.
         output_channel_axis = options["dimension_numbers"].rhs_spec[0]
         output_channels = right.shape[output_channel_axis]
         # A transposed convolution does not multiply the zeros that it inserts.

@@ -42,14 +42,19 @@ _key_data = jax.jit(jax.random.key_data)
 
 
 class JaxModel(Model):
-    """A model that is given as pure JAX functions. The arguments are those of :func:`~decentral.problem.from_loss`.
+    """A model that is given as pure JAX functions.
+
+    The arguments are those of :func:`~decentral.problem.from_loss`.
 
     Attributes:
-        architecture: A description that determines the functions and the initialization, or None. It replaces the tracing that
-            would otherwise check and hash the model, which matters if there is one model per seed.
-        independent_samples: Whether the loss of a batch is the weighted mean of the losses of its single samples, and the model
-            has no state. Data sets of different sizes can then share compiled code.
-        evaluates_objective: Whether evaluation returns the training objective, from which no perplexity follows.
+        architecture: A description that determines the functions and the initialization, or None.
+            It replaces the tracing that would otherwise check and hash the model, which matters if
+            there is one model per seed.
+        independent_samples: Whether the loss of a batch is the weighted mean of the losses of its
+            single samples, and the model has no state. Data sets of different sizes can then
+            share compiled code.
+        evaluates_objective: Whether evaluation returns the training objective, from which no
+            perplexity follows.
     """
 
     is_traceable = True
@@ -96,7 +101,9 @@ class JaxModel(Model):
         dtype: DTypeLike | None,
         compute_dtype: DTypeLike | None,
     ) -> None:
-        """Store the initial parameters or the function that draws them, and infer the unset dtypes."""
+        """Store the initial parameters or the function that draws them, and infer
+        the unset dtypes.
+        """
         # An Equinox model is callable too, but only a plain function is a single leaf.
         self._draw = params if callable(params) and jax.tree.leaves(params) == [params] else None
         self.draws_initial_params = self._draw is not None
@@ -116,7 +123,8 @@ class JaxModel(Model):
         self._params = None if self._draw else _cast(arrays_or_shapes, self.dtype)
         if not all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(self._params)):
             raise Conflict(
-                "params", "The initial parameters contain NaN or infinity. All values must be finite."
+                "params",
+                "The initial parameters contain NaN or infinity. All values must be finite.",
             )
 
     def refresh(self, batch: PyTree) -> None:  # noqa: D102
@@ -133,7 +141,13 @@ class JaxModel(Model):
 
     def __getstate__(self) -> dict[str, Any]:
         # Compiled functions and devices belong to one process.
-        jitted = ("_jitted_gradient", "_jitted_packed", "traced_metrics", "_evaluation_code", "_observe")
+        jitted = (
+            "_jitted_gradient",
+            "_jitted_packed",
+            "traced_metrics",
+            "_evaluation_code",
+            "_observe",
+        )
         state = {name: value for name, value in vars(self).items() if name not in jitted}
         return state | {"_compiled": {}, "_frozen_on": {}}
 
@@ -153,13 +167,18 @@ class JaxModel(Model):
     def traced_gradient(
         self, params: PyTree, state: PyTree, batches: PyTree, key: jax.Array, frozen: PyTree
     ) -> tuple[jax.Array, PyTree, PyTree]:
-        """Return the mean loss over the micro-batches, its gradient and the new non-trainable state. JAX can trace this method.
+        """Return the mean loss over the micro-batches, its gradient and the new
+        non-trainable state.
+
+        JAX can trace this method.
 
         The first axis of every leaf of ``batches`` runs over the micro-batches.
         """
         n_micro_batches = len(jax.tree.leaves(batches)[0])
         if n_micro_batches == 1:
-            loss, gradient, state = self._batch_gradient(params, state, _first(batches), key, frozen)
+            loss, gradient, state = self._batch_gradient(
+                params, state, _first(batches), key, frozen
+            )
             return loss.value, gradient, state
 
         # Each micro-batch counts by the weight of its loss, such as its number of labeled tokens.
@@ -170,7 +189,9 @@ class JaxModel(Model):
                 params, state, batch, micro_batch_key(key, index), frozen
             )
             weighted_sums = jax.tree.map(
-                lambda so_far, new: so_far + loss.weight * new, weighted_sums, (loss.value, gradient)
+                lambda so_far, new: so_far + loss.weight * new,
+                weighted_sums,
+                (loss.value, gradient),
             )
             return (weighted_sums, total_weight + loss.weight, state), None
 
@@ -205,11 +226,18 @@ class JaxModel(Model):
         return WeightedMean(value, weight), gradient, state
 
     def loss_of_first(
-        self, params: PyTree, samples: PyTree, count: jax.Array, key: jax.Array, counts: Sequence[int]
+        self,
+        params: PyTree,
+        samples: PyTree,
+        count: jax.Array,
+        key: jax.Array,
+        counts: Sequence[int],
     ) -> jax.Array:
-        """Return the training loss of the first ``count`` samples, for a traced ``count`` among ``counts``.
+        """Return the training loss of the first ``count`` samples, for a traced ``count``
+        among ``counts``.
 
-        The remaining samples are padding. ``counts`` is not needed if the model has independent samples.
+        The remaining samples are padding. ``counts`` is not needed if the model has
+        independent samples.
         """
 
         def batch_loss(batch: PyTree, key: jax.Array) -> WeightedMean:
@@ -220,7 +248,9 @@ class JaxModel(Model):
             # Padding would affect the other samples, so each possible count gets its own branch.
             sizes = sorted(set(counts))
             branches = [
-                lambda size=size: batch_loss(jax.tree.map(lambda leaf: leaf[:size], samples), key).value
+                lambda size=size: (
+                    batch_loss(jax.tree.map(lambda leaf: leaf[:size], samples), key).value
+                )
                 for size in sizes
             ]
             index_of_count = jnp.sum(jnp.array(sizes) < count)
@@ -228,7 +258,9 @@ class JaxModel(Model):
 
         def sample_loss(index_and_sample: tuple[jax.Array, PyTree]) -> WeightedMean:
             index, sample = index_and_sample
-            return batch_loss(jax.tree.map(lambda leaf: leaf[None], sample), jax.random.fold_in(key, index))
+            return batch_loss(
+                jax.tree.map(lambda leaf: leaf[None], sample), jax.random.fold_in(key, index)
+            )
 
         # Independent samples are evaluated separately, so that the padding can get the weight zero.
         indices = jnp.arange(losses.sample_count(samples), dtype=jnp.int32)
@@ -236,7 +268,9 @@ class JaxModel(Model):
         weights = jnp.where(indices < count, sample_losses.weight, 0)
         return share_of(jnp.vdot(weights, sample_losses.value), weights.sum())
 
-    def _call(self, function: Callable, params: PyTree, state: PyTree, batch: PyTree, *rest: Any) -> Any:
+    def _call(
+        self, function: Callable, params: PyTree, state: PyTree, batch: PyTree, *rest: Any
+    ) -> Any:
         """Call a user's function in ``compute_dtype``.
 
         ``rest`` ends with the frozen parameters, which are dropped if the model has none.
@@ -248,29 +282,39 @@ class JaxModel(Model):
     def _training_loss(
         self, params: PyTree, state: PyTree, batch: PyTree, key: jax.Array, frozen: PyTree
     ) -> tuple[WeightedMean, PyTree]:
-        """Call the user's loss, check its results, and return the weighted loss and the new state."""
+        """Call the user's loss, check its results, and return the weighted loss
+        and the new state.
+        """
         returned = self._call(self._loss, params, state, batch, key, frozen)
         if not isinstance(returned, tuple | list) or len(returned) != 2:
             advice = "Even for a model without state, end the function with: return loss, state."
             raise Conflict(
                 "loss",
-                f"The loss function must return (loss, state), but it returns {_described(returned)}. {advice}",
+                "The loss function must return (loss, state), but it returns "
+                f"{_described(returned)}. {advice}",
             )
         loss, new_state = returned
-        # Evaluation reads this flag to weight its metrics alike. A plain loss is weighted by its samples.
+        # Evaluation reads this flag to weight its metrics alike. A plain loss is
+        # weighted by its samples.
         self._has_weighted_loss = isinstance(loss, WeightedMean)
         loss = losses.weighted(loss, losses.sample_count(batch))
-        if not _is_scalar(loss.value) or not jnp.issubdtype(jnp.result_type(loss.value), jnp.floating):
-            message = f"The loss must be a floating-point scalar, but it is {_described(loss.value)}."
+        if not _is_scalar(loss.value) or not jnp.issubdtype(
+            jnp.result_type(loss.value), jnp.floating
+        ):
+            message = (
+                f"The loss must be a floating-point scalar, but it is {_described(loss.value)}."
+            )
             raise Conflict("loss", f"{message} {losses.RETURN_A_MEAN}")
         has_state = jax.tree.leaves(new_state) or jax.tree.leaves(state)
         if has_state and jax.tree.map(jnp.shape, new_state) != jax.tree.map(jnp.shape, state):
             raise Conflict(
                 "state",
-                f"The loss receives the state {_described(state)}, but returns the state {_described(new_state)}. "
-                "Both must have the same structure and shapes. Pass the initial state as state=.",
+                f"The loss receives the state {_described(state)}, but returns the state "
+                f"{_described(new_state)}. Both must have the same structure and shapes. Pass the "
+                "initial state as state=.",
             )
-        # The state keeps its dtypes even if the loss computes in another precision. Keys cannot be cast.
+        # The state keeps its dtypes even if the loss computes in another precision.
+        # Keys cannot be cast.
         state_leaves = [
             value if is_key(old) else jnp.asarray(value, old.dtype)
             for value, old in zip(jax.tree.leaves(new_state), jax.tree.leaves(state), strict=True)
@@ -279,14 +323,18 @@ class JaxModel(Model):
 
     def _as_result(self, mean: WeightedMean) -> WeightedMean:
         if not _is_scalar(mean.weight):
-            raise InvalidInput("WeightedMean.weight", _described(mean.weight), "a nonnegative scalar")
+            raise InvalidInput(
+                "WeightedMean.weight", _described(mean.weight), "a nonnegative scalar"
+            )
         weight = jax.lax.stop_gradient(jnp.asarray(mean.weight, self.dtype))
         return WeightedMean(jnp.asarray(mean.value, self.dtype), weight)
 
     def _metrics(
         self, params: PyTree, state: PyTree, batch: PyTree, frozen: PyTree
     ) -> dict[str, WeightedMean]:
-        """Return the weighted metrics of a batch from ``evaluate``, or else only the training loss."""
+        """Return the weighted metrics of a batch from ``evaluate``, or else only
+        the training loss.
+        """
         if self._evaluate is None:
             return {"loss": self._training_loss(params, state, batch, jax.random.key(0), frozen)[0]}
         returned = self._call(self._evaluate, params, state, batch, frozen)
@@ -294,10 +342,13 @@ class JaxModel(Model):
         if "loss" not in metrics or not all(
             _is_scalar(losses.weighted(mean, 1).value) for mean in metrics.values()
         ):
-            expected = 'the mean loss of the batch, or a dictionary of batch means that includes "loss"'
+            expected = (
+                'the mean loss of the batch, or a dictionary of batch means that includes "loss"'
+            )
             raise Conflict(
                 "evaluate",
-                f"The evaluate function returns {_described(returned)}, but it must return {expected}.",
+                f"The evaluate function returns {_described(returned)}, but it must "
+                f"return {expected}.",
             )
         # A metric without its own weight counts by samples, or like a weighted training loss.
         weight = losses.sample_count(batch)
@@ -305,13 +356,17 @@ class JaxModel(Model):
             # The compiler removes everything but the weight from this second pass.
             weight = self._training_loss(params, state, batch, jax.random.key(0), frozen)[0].weight
         if not self.evaluates_objective:
-            # Unlike the training objective, an evaluation loss is taken to be a plain cross-entropy.
+            # Unlike the training objective, an evaluation loss is taken to be a
+            # plain cross-entropy.
             metrics.setdefault(losses.LOG_PERPLEXITY, metrics["loss"])
         return {
-            name: self._as_result(mean) for name, mean in losses.weighted_metrics(metrics, weight).items()
+            name: self._as_result(mean)
+            for name, mean in losses.weighted_metrics(metrics, weight).items()
         }
 
-    def _executable(self, function: Any, arguments: tuple, device: jax.Device) -> jax.stages.Compiled:
+    def _executable(
+        self, function: Any, arguments: tuple, device: jax.Device
+    ) -> jax.stages.Compiled:
         """Compile a jitted function for ``device``, once for both memory estimates and calls."""
         shapes = shapes_like((*arguments, self.frozen), make_single_device_sharding(device))
         leaves, structure = jax.tree.flatten(shapes)
@@ -320,8 +375,11 @@ class JaxModel(Model):
             self._compiled[key] = function.lower(*shapes).compile()
         return self._compiled[key]
 
-    def _run(self, function: Any, params: PyTree, state: PyTree, rest: tuple, device: jax.Device) -> Any:
-        # The parameters and the state always have the same shapes, and describing them at every call would be slow.
+    def _run(
+        self, function: Any, params: PyTree, state: PyTree, rest: tuple, device: jax.Device
+    ) -> Any:
+        # The parameters and the state always have the same shapes, and describing them at every
+        # call would be slow.
         leaves, structure = jax.tree.flatten(rest)
         key = function, device, structure, tuple((leaf.shape, leaf.dtype) for leaf in leaves)
         if key not in self._compiled:
@@ -335,7 +393,12 @@ class JaxModel(Model):
         return self._frozen_on[device]
 
     def gradient(  # noqa: D102
-        self, params: PyTree, state: PyTree, batches: Sequence[PyTree], key: jax.Array, device: jax.Device
+        self,
+        params: PyTree,
+        state: PyTree,
+        batches: Sequence[PyTree],
+        key: jax.Array,
+        device: jax.Device,
     ) -> tuple[Any, PyTree, PyTree]:
         inputs = (self._stacked(batches), jax.device_put(key, device))
         return self._run(self._jitted_gradient, params, state, inputs, device)
@@ -353,11 +416,14 @@ class JaxModel(Model):
         inputs = (self._stacked(batches), np.asarray(_key_data(key)))
         return self._run(self._jitted_packed, params, state, inputs, device)
 
-    def evaluate(self, params: PyTree, state: PyTree, batch: PyTree, device: jax.Device) -> Mapping[str, Any]:  # noqa: D102
+    def evaluate(  # noqa: D102
+        self, params: PyTree, state: PyTree, batch: PyTree, device: jax.Device
+    ) -> Mapping[str, Any]:
         return self._run(self.traced_metrics, params, state, (self.as_input(batch),), device)
 
     def as_input(self, batch: PyTree) -> PyTree:
-        """Return a batch with its floats cast to the parameters' dtype and its 64-bit integers cast to int32.
+        """Return a batch with its floats cast to the parameters' dtype and its 64-bit
+        integers cast to int32.
 
         The result does not depend on whether JAX's x64 mode is enabled.
         """
@@ -365,7 +431,11 @@ class JaxModel(Model):
         def converted(leaf: np.ndarray) -> np.ndarray:
             if jnp.issubdtype(leaf.dtype, jnp.floating):
                 return leaf.astype(self.dtype, copy=False)
-            return leaf.astype(np.int32) if leaf.dtype.kind in "iu" and leaf.dtype.itemsize > 4 else leaf
+            return (
+                leaf.astype(np.int32)
+                if leaf.dtype.kind in "iu" and leaf.dtype.itemsize > 4
+                else leaf
+            )
 
         return jax.tree.map(converted, batch)
 
@@ -374,7 +444,10 @@ class JaxModel(Model):
             return self.as_input(jax.tree.map(lambda *leaves: np.stack(leaves), *batches))
         except ValueError:
             shapes = [_described(batch) for batch in batches]
-            message = f"Accumulated micro-batches must have equal shapes, but they have {shapes}. Pad all samples to one length."
+            message = (
+                f"Accumulated micro-batches must have equal shapes, but they have {shapes}. Pad "
+                "all samples to one length."
+            )
             raise Conflict("data", message) from None
 
     def _abstract_arguments(self, batches: Sequence[PyTree]) -> tuple:
@@ -384,7 +457,9 @@ class JaxModel(Model):
         )
 
     def _gradient_jaxpr(self, batch: PyTree) -> ClosedJaxpr:
-        return self._jitted_gradient.trace(*self._abstract_arguments([batch]), shapes_like(self.frozen)).jaxpr
+        return self._jitted_gradient.trace(
+            *self._abstract_arguments([batch]), shapes_like(self.frozen)
+        ).jaxpr
 
     def check(self, batch: PyTree) -> None:  # noqa: D102
         if self.architecture is not None:
@@ -394,7 +469,9 @@ class JaxModel(Model):
             losses.warn_about_ignored_labels(batch)
 
     def _check_functions(self, batch: PyTree) -> None:
-        """Trace the user's functions to raise their errors early, and warn if ``evaluate`` is needed."""
+        """Trace the user's functions to raise their errors early, and warn if
+        ``evaluate`` is needed.
+        """
         params, state, batches, key = self._abstract_arguments([batch])
         # From here on, the batch is only the shapes and dtypes of one micro-batch.
         batch = jax.eval_shape(_first, batches)
@@ -404,14 +481,17 @@ class JaxModel(Model):
             self._gradient_jaxpr(zero_batch)
             self.traced_metrics.trace(params, state, batch, frozen)
             return
-        # The loss also serves for evaluation. Its traced program shows whether it has a training mode.
+        # The loss also serves for evaluation. Its traced program shows whether it has
+        # a training mode.
         traced_loss = Kernel(self._training_loss, params, state, batch, key, frozen)
-        uses_key = traced_loss.reads(argument=3)  # The arguments are (params, state, batch, key, frozen).
+        # The arguments are (params, state, batch, key, frozen).
+        uses_key = traced_loss.reads(argument=3)
         is_state_unchanged = traced_loss.forwards(result=1)  # The results are (loss, state).
         if uses_key or not is_state_unchanged:
             warn(
-                "The loss draws random numbers or updates a state, but no evaluate function was given. The model is therefore "
-                "evaluated in training mode, with dropout and batch statistics. Pass evaluate(params, state, batch)."
+                "The loss draws random numbers or updates a state, but no evaluate function was "
+                "given. The model is therefore evaluated in training mode, with dropout and batch "
+                "statistics. Pass evaluate(params, state, batch)."
             )
 
     def observe(self, params: PyTree, batch: PyTree) -> Observation:  # noqa: D102
@@ -443,24 +523,37 @@ class JaxModel(Model):
         arguments = (Packed.of(params, params), Packed.of(state, params), stacked, key_data)
         executable = self._executable(self._jitted_packed, arguments, device)
         analysis = executable.memory_analysis()
-        return 0.0 if analysis is None else float(analysis.temp_size_in_bytes + analysis.output_size_in_bytes)
+        return (
+            0.0
+            if analysis is None
+            else float(analysis.temp_size_in_bytes + analysis.output_size_in_bytes)
+        )
 
     def operations(self, batch: PyTree) -> Operations:  # noqa: D102
         # The last inputs are the batch, the key and the frozen parameters.
-        is_data = [True] * len(jax.tree.leaves(batch)) + [False] * (1 + len(jax.tree.leaves(self.frozen)))
+        is_data = [True] * len(jax.tree.leaves(batch)) + [False] * (
+            1 + len(jax.tree.leaves(self.frozen))
+        )
         return gradient_operations(self._gradient_jaxpr(batch).jaxpr, is_data)
 
     def digest(self, batch: PyTree) -> str:  # noqa: D102
-        programs = [] if self.architecture else [jax.make_jaxpr(self.initial_params)(jax.random.key(0))]
-        return self.computation_digest(batch) + _program_digest(programs, (self._params, self._state))
+        programs = (
+            [] if self.architecture else [jax.make_jaxpr(self.initial_params)(jax.random.key(0))]
+        )
+        return self.computation_digest(batch) + _program_digest(
+            programs, (self._params, self._state)
+        )
 
     def computation_digest(self, batch: PyTree) -> str:
         """Return a hash that identifies how the model computes its gradient and its metrics.
 
-        The hash covers the frozen parameters and the JAX programs that are traced for batches with the shapes of ``batch``.
+        The hash covers the frozen parameters and the JAX programs that are traced for batches with
+        the shapes of ``batch``.
         """
         if self.architecture is not None:
-            return f"{self.architecture} {self.dtype} {self.compute_dtype} {array_digest(self.frozen)}"
+            return (
+                f"{self.architecture} {self.dtype} {self.compute_dtype} {array_digest(self.frozen)}"
+            )
         params, state, batches, _ = self._abstract_arguments([batch])
         metrics = self.traced_metrics.trace(
             params, state, jax.eval_shape(_first, batches), shapes_like(self.frozen)
@@ -474,7 +567,8 @@ def _widest_dtype(params: PyTree) -> np.dtype:
     dtypes = [leaf.dtype for leaf in jax.tree.leaves(params)]
     if not dtypes or not all(jnp.issubdtype(dtype, jnp.floating) for dtype in dtypes):
         advice = (
-            "Move values that are not trained, such as counters, from params to the argument state or frozen."
+            "Move values that are not trained, such as counters, from params to the argument "
+            "state or frozen."
         )
         raise InvalidInput("params", sorted(set(map(str, dtypes))), "floating-point arrays", advice)
     return max(dtypes, key=lambda dtype: dtype.itemsize)
@@ -491,7 +585,9 @@ def _with_state_and_key(loss: Callable) -> Callable:
         parameters = inspect.signature(loss).parameters.values()
     except (TypeError, ValueError):
         return loss
-    if [parameter.kind for parameter in parameters] != [inspect.Parameter.POSITIONAL_OR_KEYWORD] * 2:
+    if [parameter.kind for parameter in parameters] != [
+        inspect.Parameter.POSITIONAL_OR_KEYWORD
+    ] * 2:
         return loss
 
     def stateless_loss(params, state, batch, key):
@@ -501,7 +597,9 @@ def _with_state_and_key(loss: Callable) -> Callable:
 
 
 def _check_signature(name: str, function: Any, arguments: tuple[str, ...], frozen: PyTree) -> None:
-    """Check that a function accepts ``arguments``, followed by the frozen parameters if there are any."""
+    """Check that a function accepts ``arguments``, followed by the frozen parameters
+    if there are any.
+    """
     arguments += () if frozen is None else ("frozen",)
     expected = f"a function {name}({', '.join(arguments)})"
     if not callable(function):
@@ -517,7 +615,8 @@ def _check_signature(name: str, function: Any, arguments: tuple[str, ...], froze
         if name == "loss":
             advice = " For a loss(params, sample) of one sample, use Problem.from_sample_loss."
         raise Conflict(
-            name, f"Expected {expected}, but the given function has the arguments {signature}.{advice}"
+            name,
+            f"Expected {expected}, but the given function has the arguments {signature}.{advice}",
         ) from None
 
 
@@ -527,9 +626,12 @@ def _as_array(leaf: Any) -> jax.Array | np.ndarray:
 
 
 def _cast(tree: PyTree, dtype: DTypeLike) -> PyTree:
-    """Return a pytree with all leaves converted to JAX arrays, and the floating-point ones cast to ``dtype``."""
+    """Return a pytree with all leaves converted to JAX arrays, and the floating-point ones
+    cast to ``dtype``.
+    """
     return jax.tree.map(
-        lambda leaf: jnp.asarray(leaf, dtype if jnp.issubdtype(leaf.dtype, jnp.floating) else None), tree
+        lambda leaf: jnp.asarray(leaf, dtype if jnp.issubdtype(leaf.dtype, jnp.floating) else None),
+        tree,
     )
 
 
@@ -542,10 +644,14 @@ def _first(tree: PyTree) -> PyTree:
 
 
 def _described(tree: PyTree) -> str:
-    """Describe a pytree by the dtypes and shapes of its leaves, such as ``{'mean': 'float32[3]'}``."""
+    """Describe a pytree by the dtypes and shapes of its leaves, such
+    as ``{'mean': 'float32[3]'}``.
+    """
 
     def described(leaf: Any) -> str:
         is_numeric = hasattr(leaf, "dtype") or isinstance(leaf, int | float)
-        return f"{jnp.result_type(leaf)}{list(jnp.shape(leaf))}" if is_numeric else type(leaf).__name__
+        return (
+            f"{jnp.result_type(leaf)}{list(jnp.shape(leaf))}" if is_numeric else type(leaf).__name__
+        )
 
     return str(jax.tree.map(described, tree))

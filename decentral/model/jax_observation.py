@@ -1,7 +1,8 @@
 """Observation of how a JAX function uses its parameters, by interpreting its jaxpr.
 
-A value's *parameter view* tells which parameter tensor it is, possibly transposed, sliced or cast. Activations have no
-view. *Stored axes* are those of the original tensor, and ``leaf`` is its index among the parameters.
+A value's *parameter view* tells which parameter tensor it is, possibly transposed, sliced or cast.
+Activations have no view. *Stored axes* are those of the original tensor, and ``leaf`` is its index
+among the parameters.
 """
 
 from __future__ import annotations
@@ -20,13 +21,24 @@ from decentral.model.flops import scan_carries
 from decentral.model.layouts import Attention, Observation, Use
 from decentral.problem.layouts import Layout
 
-_CALLS = ("jit", "pjit", "closed_call", "checkpoint", "remat2", "custom_jvp_call", "custom_vjp_call")
+_CALLS = (
+    "jit",
+    "pjit",
+    "closed_call",
+    "checkpoint",
+    "remat2",
+    "custom_jvp_call",
+    "custom_vjp_call",
+)
 _KEEP_AXES = ("convert_element_type", "copy", "rev", "slice", "split", "sharding_constraint")
 
 
 @dataclasses.dataclass(frozen=True)
 class _View:
-    """A value that is a rearranged parameter tensor. ``axes`` holds the stored axis behind each of its axes."""
+    """A value that is a rearranged parameter tensor.
+
+    ``axes`` holds the stored axis behind each of its axes.
+    """
 
     leaf: int
     shape: tuple[int, ...]
@@ -45,7 +57,10 @@ class _Value(NamedTuple):
 
 
 def observe(function: Callable[[PyTree], Any], params: PyTree) -> Observation:
-    """Run ``function(params)``, and record its uses of the parameters. Of a scan, the first iteration is recorded."""
+    """Run ``function(params)``, and record its uses of the parameters.
+
+    Of a scan, the first iteration is recorded.
+    """
     values = [
         _Value(array, _View(leaf, array.shape, tuple(range(array.ndim))))
         for leaf, array in enumerate(jax.tree.leaves(params))
@@ -61,12 +76,16 @@ class _Interpreter:
     def __init__(self) -> None:
         self.observation = Observation()
         self._candidate: Attention | None = None
-        """The last product if both its operands were activations, until a softmax confirms that it is attention."""
+        """The last product if both its operands were activations, until a softmax confirms that
+        it is attention.
+        """
 
     def run(self, program: Any, arguments: Sequence[_Value]) -> list[_Value]:
         jaxpr = getattr(program, "jaxpr", program)
         values = dict(zip(jaxpr.invars, arguments, strict=True))
-        values.update(zip(jaxpr.constvars, map(_Value, getattr(program, "consts", ())), strict=True))
+        values.update(
+            zip(jaxpr.constvars, map(_Value, getattr(program, "consts", ())), strict=True)
+        )
 
         def read(variable: Var | Literal) -> _Value:
             return _Value(variable.val) if isinstance(variable, core.Literal) else values[variable]
@@ -94,7 +113,8 @@ class _Interpreter:
             first_slices = [_first_slice(operand) for operand in operands[first_scanned:]]
             self.run(settings["jaxpr"], operands[:first_scanned] + first_slices)
             return list(map(_Value, results))
-        # Any other operation uses the parameters among its operands, and its results are activations.
+        # Any other operation uses the parameters among its operands, and its results
+        # are activations.
         uses = [
             _use(equation, position, operand.view, results[0])
             for position, operand in enumerate(operands)
@@ -105,7 +125,9 @@ class _Interpreter:
         self._track_scaling(name, arrays, results)
         return list(map(_Value, results))
 
-    def _track_attention(self, equation: JaxprEqn, arrays: list, results: list, uses: list[Use]) -> None:
+    def _track_attention(
+        self, equation: JaxprEqn, arrays: list, results: list, uses: list[Use]
+    ) -> None:
         """Record an attention when a softmax follows a batched product of two activations."""
         name = equation.primitive.name
         if name == "dot_general":
@@ -119,9 +141,13 @@ class _Interpreter:
                     position=len(self.observation.uses),
                     sizes=sizes,
                 )
-        elif name == "reduce_max" and self._candidate and arrays[0].size == self._candidate.sizes[-1]:
+        elif (
+            name == "reduce_max" and self._candidate and arrays[0].size == self._candidate.sizes[-1]
+        ):
             # A softmax begins with the maximum of its input.
-            self.observation.attentions.append(dataclasses.replace(self._candidate, scores=arrays[0]))
+            self.observation.attentions.append(
+                dataclasses.replace(self._candidate, scores=arrays[0])
+            )
             self._candidate = None
 
     def _track_scaling(self, name: str, arrays: list, results: list) -> None:
@@ -135,16 +161,22 @@ class _Interpreter:
 
 def _evaluate(equation: JaxprEqn, arrays: list) -> list:
     with equation.ctx.manager:
-        results = equation.primitive.bind(*arrays, **equation.primitive.get_bind_params(equation.params))
+        results = equation.primitive.bind(
+            *arrays, **equation.primitive.get_bind_params(equation.params)
+        )
     return results if equation.primitive.multiple_results else [results]
 
 
 def _first_slice(value: _Value) -> _Value:
-    return _Value(value.array[0], value.view and dataclasses.replace(value.view, axes=value.view.axes[1:]))
+    return _Value(
+        value.array[0], value.view and dataclasses.replace(value.view, axes=value.view.axes[1:])
+    )
 
 
 def _rearranged(equation: JaxprEqn, operands: list[_Value]) -> _View | None:
-    """Return the view that an operation produces if it only rearranges, casts or rescales a parameter."""
+    """Return the view that an operation produces if it only rearranges, casts or
+    rescales a parameter.
+    """
     name = equation.primitive.name
     tensors = [operand for operand in operands if jnp.ndim(operand.array)]
     view = tensors[0].view if len(tensors) == 1 else None
@@ -160,24 +192,28 @@ def _rearranged(equation: JaxprEqn, operands: list[_Value]) -> _View | None:
 def _use(equation: JaxprEqn, position: int, view: _View, output: Any) -> Use:
     """Describe what an operation does with the parameter that is its operand number ``position``.
 
-    The use is a ``"product"``, an embedding ``"lookup"`` or ``"other"``. Its layout tells which stored axes
-    are the layer's inputs (fan-in) and which are its outputs (fan-out).
+    The use is a ``"product"``, an embedding ``"lookup"`` or ``"other"``. Its layout tells which
+    stored axes are the layer's inputs (fan-in) and which are its outputs (fan-out).
     """
     name = equation.primitive.name
     dimension_numbers: Any = equation.params.get("dimension_numbers")
-    # For dot_general, these are (contracted axes, batch axes), each with one entry per operand. An outer
-    # product contracts no axes, so it is not a layer's product.
+    # For dot_general, these are (contracted axes, batch axes), each with one entry per operand. An
+    # outer product contracts no axes, so it is not a layer's product.
     if name == "dot_general" and dimension_numbers[0][position]:
-        contracted_axes, batch_axes = (axes_by_operand[position] for axes_by_operand in dimension_numbers)
+        contracted_axes, batch_axes = (
+            axes_by_operand[position] for axes_by_operand in dimension_numbers
+        )
         input_axes = tuple(sorted(view.stored(contracted_axes)))
         free_axes = tuple(sorted(view.others((*contracted_axes, *batch_axes))))
-        # Prefer the free axes after the inputs. An earlier one, as in (experts, inputs, outputs), runs over
-        # separate matrices, unless the weight is stored as (outputs, inputs).
+        # Prefer the free axes after the inputs. An earlier one, as in (experts, inputs, outputs),
+        # runs over separate matrices, unless the weight is stored as (outputs, inputs).
         output_axes = tuple(axis for axis in free_axes if axis > input_axes[0]) or free_axes
         return Use(view.leaf, "product", Layout(view.shape, input_axes, output_axes), output)
     if name == "conv_general_dilated" and position == 1:  # The parameter is the kernel.
         output_axis, input_axis, *window = view.stored(dimension_numbers.rhs_spec)
-        layout = Layout(view.shape, inputs=(input_axis,), outputs=(output_axis,), window=tuple(window))
+        layout = Layout(
+            view.shape, inputs=(input_axis,), outputs=(output_axis,), window=tuple(window)
+        )
         return Use(view.leaf, "product", layout, output)
     # The axes that the view has lost, as in a scan, are taken to run over layers.
     conventional = Layout.conventional(view.shape, stacked=len(view.shape) - len(view.axes))

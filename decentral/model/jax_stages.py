@@ -1,4 +1,6 @@
-"""Stages that JAX differentiates, and their connection to the parameters and the loss of a JAX model."""
+"""Stages that JAX differentiates, and their connection to the parameters and the
+loss of a JAX model.
+"""
 
 from __future__ import annotations
 
@@ -53,14 +55,17 @@ _UNSPLITTABLE = define_prng_impl(
     fold_in=lambda key, data: key,
     name="unsplittable",
 )
-"""A generator whose derived keys all equal their parent. Dropout masks then do not depend on how a program splits its key."""
+"""A generator whose derived keys all equal their parent.
+
+Dropout masks then do not depend on how a program splits its key.
+"""
 
 
 class JaxStage(AbstractStage):
     """A stage that is given as pure JAX functions.
 
-    Only stages with the same function may share a name. Unnamed stages are compared by their programs. The keyword
-    ``train`` of ``forward`` is True by default, and False in an evaluation.
+    Only stages with the same function may share a name. Unnamed stages are compared by their
+    programs. The keyword ``train`` of ``forward`` is True by default, and False in an evaluation.
     """
 
     def __init__(self, forward: Callable, inverse: Callable | None = None, name: str = "") -> None:
@@ -78,11 +83,15 @@ class JaxStage(AbstractStage):
 
     def backward(self, params, state, x, key, cotangent, auxiliary_weight) -> StageGradient:  # noqa: D102
         def differentiable(params, floating):
-            inputs = jax.tree.map(lambda fixed, varied: fixed if varied is None else varied, x, floating)
+            inputs = jax.tree.map(
+                lambda fixed, varied: fixed if varied is None else varied, x, floating
+            )
             y, auxiliary_loss, new_state = self.forward(params, state, inputs, key)
             return (floats(y), 1.0 * auxiliary_weight * auxiliary_loss), new_state
 
-        (_, auxiliary_loss), pull_back, new_state = jax.vjp(differentiable, params, floats(x), has_aux=True)
+        (_, auxiliary_loss), pull_back, new_state = jax.vjp(
+            differentiable, params, floats(x), has_aux=True
+        )
         gradient, input_gradient = pull_back((cotangent, jnp.ones_like(auxiliary_loss)))
         return StageGradient(gradient, input_gradient, new_state)
 
@@ -116,7 +125,9 @@ class JaxStage(AbstractStage):
 
 
 def output_error(loss: Callable, output: jax.Array, batch: PyTree) -> OutputError:
-    """Differentiate ``loss(output, batch)``, which returns a scalar or a ``WeightedMean``, with respect to the output."""
+    """Differentiate ``loss(output, batch)``, which returns a scalar or a ``WeightedMean``, with
+    respect to the output.
+    """
 
     def value_and_weight(output):
         mean = weighted(loss(output, batch), sample_count(batch))
@@ -124,16 +135,22 @@ def output_error(loss: Callable, output: jax.Array, batch: PyTree) -> OutputErro
 
     (value, weight), error = jax.value_and_grad(value_and_weight, has_aux=True)(output)
     value, error = zero_if_weightless((value, error), weight)
-    return OutputError(value, jnp.asarray(weight, jnp.promote_types(value.dtype, jnp.float32)), error)
+    return OutputError(
+        value, jnp.asarray(weight, jnp.promote_types(value.dtype, jnp.float32)), error
+    )
 
 
 def traced_stages(
-    model: JaxModel, functions: Sequence[JaxStage], batch: PyTree, output_loss: Callable | None = None
+    model: JaxModel,
+    functions: Sequence[JaxStage],
+    batch: PyTree,
+    output_loss: Callable | None = None,
 ) -> Stages:
-    """Turn functions of a model's whole parameters and whole state into its stages, and check them on a batch.
+    """Turn functions of a model's whole parameters and whole state into its stages, and check
+    them on a batch.
 
-    Tracing shows which arrays each function uses. The first function receives the entry of the batch, or else the whole batch,
-    with which the stages reproduce the model.
+    Tracing shows which arrays each function uses. The first function receives the entry of the
+    batch, or else the whole batch, with which the stages reproduce the model.
 
     ``output_loss(output, batch)`` defaults to the part of the model's loss after the last stage.
     """
@@ -156,12 +173,18 @@ def traced_stages(
 
 
 def _traced_stages(
-    model: JaxModel, functions: Sequence[JaxStage], batch: PyTree, entry: Any, output_loss: Callable | None
+    model: JaxModel,
+    functions: Sequence[JaxStage],
+    batch: PyTree,
+    entry: Any,
+    output_loss: Callable | None,
 ) -> Stages:
-    """Build and check the stages for the input ``batch[entry]``, or the whole batch if ``entry`` is None.
+    """Build and check the stages for the input ``batch[entry]``, or the whole batch if
+    ``entry`` is None.
 
-    Each of ``functions`` takes the whole model's parameters and state. Tracing it on shapes shows which
-    arrays belong to its stage. ``output_loss(output, batch)`` is the loss of the last stage's output.
+    Each of ``functions`` takes the whole model's parameters and state. Tracing it on shapes shows
+    which arrays belong to its stage. ``output_loss(output, batch)`` is the loss of the
+    last stage's output.
     """
 
     def cast(tree: PyTree) -> PyTree:
@@ -191,15 +214,20 @@ def _traced_stages(
             evaluated_through=partial(evaluated_through, model, batch),
         )
 
-    # The check runs the stages, and derives output_loss if it is None. They are therefore built twice.
+    # The check runs the stages, and derives output_loss if it is None. They are
+    # therefore built twice.
     unchecked = with_loss(output_loss)
     return with_loss(_checked_loss(model, unchecked, batch, output_loss))
 
 
 class _ModelPart(JaxStage):
-    """A function of a model's whole parameters and state, as a stage that takes only the arrays which it uses."""
+    """A function of a model's whole parameters and state, as a stage that takes only the
+    arrays which it uses.
+    """
 
-    def __init__(self, whole: JaxStage, params: PyTree, state: PyTree, x: PyTree, cast: Callable) -> None:
+    def __init__(
+        self, whole: JaxStage, params: PyTree, state: PyTree, x: PyTree, cast: Callable
+    ) -> None:
         """Wrap ``whole``, given the shapes of the model's arrays and of the stage's input ``x``.
 
         ``cast`` converts parameters to the dtype of the computation.
@@ -228,37 +256,46 @@ class _ModelPart(JaxStage):
     def _find_used_arrays(
         self, whole: JaxStage, params: PyTree, state: PyTree, x: PyTree, cast: Callable
     ) -> None:
-        """Trace the function to find its output shapes and the indices of the arrays that it uses."""
+        """Trace the function to find its output shapes and the indices of the
+        arrays that it uses.
+        """
 
         def traced(params, state, x, key):
             y, auxiliary_loss, new_state = whole.forward(cast(params), state, x, key)
             return new_state, y, auxiliary_loss
 
-        closed_jaxpr, shapes = jax.make_jaxpr(traced, return_shape=True)(params, state, x, key_shape())
+        closed_jaxpr, shapes = jax.make_jaxpr(traced, return_shape=True)(
+            params, state, x, key_shape()
+        )
         _, self.output_shapes, _ = shapes
         jaxpr = closed_jaxpr.jaxpr
         n_params = len(jax.tree.leaves(params))
         all_state_indices = range(len(jax.tree.leaves(state)))
-        # The inputs begin with (params, state), and the outputs with the state. An output is computed unless
-        # it is an array of the state that is merely passed through.
+        # The inputs begin with (params, state), and the outputs with the state. An output is
+        # computed unless it is an array of the state that is merely passed through.
         is_computed = [
             index not in all_state_indices or var is not jaxpr.invars[n_params + index]
             for index, var in enumerate(jaxpr.outvars)
         ]
-        # Dead-code elimination tells which inputs (the parameters, then the state) those outputs need.
+        # Dead-code elimination tells which inputs (the parameters, then the state)
+        # those outputs need.
         _, is_read = dce_jaxpr(jaxpr, is_computed)
         self.param_indices = tuple(index for index in range(n_params) if is_read[index])
         self.state_indices = tuple(
             index for index in all_state_indices if is_read[n_params + index] or is_computed[index]
         )
         # Frozen parameters appear as constants of the traced function.
-        self.has_frozen_parameters = not self.param_indices and any(map(is_float, closed_jaxpr.consts))
+        self.has_frozen_parameters = not self.param_indices and any(
+            map(is_float, closed_jaxpr.consts)
+        )
 
 
 def evaluated_output(
     stages: Stages, received: Callable, params: PyTree, state: PyTree, batch: PyTree
 ) -> jax.Array:
-    """Return the model's output in evaluation mode, with ``received`` applied to the activations between the stages."""
+    """Return the model's output in evaluation mode, with ``received`` applied to the activations
+    between the stages.
+    """
     x = stages.inputs(batch)
     for j, parts in enumerate(stages.parts(params, state)):
         x = received(x) if j else x
@@ -267,7 +304,9 @@ def evaluated_output(
     return x
 
 
-def evaluated_through(model: JaxModel, example: PyTree, stages: Stages, received: Callable) -> JaxModel:
+def evaluated_through(
+    model: JaxModel, example: PyTree, stages: Stages, received: Callable
+) -> JaxModel:
     """Return a copy of a model whose metrics continue from :func:`evaluated_output`."""
 
     def plain_metrics(params, state, batch, key):
@@ -291,7 +330,9 @@ def evaluated_through(model: JaxModel, example: PyTree, stages: Stages, received
 
 
 def _noisy_params(model: JaxModel) -> PyTree:
-    """Return the initial parameters with noise, because weights that are zero could hide a mistake."""
+    """Return the initial parameters with noise, because weights that are zero
+    could hide a mistake.
+    """
     generator = np.random.default_rng(0)
     return jax.tree.map(
         lambda leaf: (np.asarray(leaf) + generator.normal(0, 0.01, leaf.shape)).astype(leaf.dtype),
@@ -299,21 +340,27 @@ def _noisy_params(model: JaxModel) -> PyTree:
     )
 
 
-def _checked_loss(model: JaxModel, stages: Stages, batch: PyTree, output_loss: Callable | None) -> Callable:
-    """Compare the stages with the model on a batch, and return the loss as a function ``(output, batch)``.
+def _checked_loss(
+    model: JaxModel, stages: Stages, batch: PyTree, output_loss: Callable | None
+) -> Callable:
+    """Compare the stages with the model on a batch, and return the loss as a
+    function ``(output, batch)``.
 
-    Without ``output_loss``, this is the part of the model's loss that follows the last stage's output.
+    Without ``output_loss``, this is the part of the model's loss that follows the
+    last stage's output.
     """
     params = _noisy_params(model)
 
     def loss(params, state, batch, key):
-        return weighted(model._training_loss(params, state, batch, key, model.frozen)[0], sample_count(batch))
+        return weighted(
+            model._training_loss(params, state, batch, key, model.frozen)[0], sample_count(batch)
+        )
 
     state = model.initial_state()
     key = jax.random.key(0)
     jaxpr_text = str(jax.make_jaxpr(loss)(params, state, batch, key))
-    # With a key that splitting leaves unchanged, the stages and the model draw the same dropout masks.
-    # Rejection sampling, however, would never end without fresh keys.
+    # With a key that splitting leaves unchanged, the stages and the model draw the same dropout
+    # masks. Rejection sampling, however, would never end without fresh keys.
     may_use_rejection_sampling = "while[" in jaxpr_text or "random_gamma" in jaxpr_text
     if not may_use_rejection_sampling:
         key = jax.random.key(0, impl=_UNSPLITTABLE)
@@ -326,13 +373,18 @@ def _checked_loss(model: JaxModel, stages: Stages, batch: PyTree, output_loss: C
     if output_loss is None:
         # Cut the model's loss at the intermediate array whose value equals the last stage's output.
         tails, candidates = _output_candidates(loss, arguments, output_size)
-        output_loss = tails[_matching_index(_run(candidates, *arguments), activations[-1], tolerance)]
+        output_loss = tails[
+            _matching_index(_run(candidates, *arguments), activations[-1], tolerance)
+        ]
     with reporting_errors(
         "output_loss", "output_loss(output, batch) must return the mean loss, but it failed"
     ):
         staged_loss = _run(partial(output_error, output_loss), activations[-1], batch).loss
     model_loss, expected_state = _run(model._training_loss, *arguments, model.frozen)
-    advice = "List every step of the forward pass in stages, in order, including activation functions and skip connections."
+    advice = (
+        "List every step of the forward pass in stages, in order, including activation functions "
+        "and skip connections."
+    )
     check_same_loss(staged_loss + auxiliary_loss, model_loss.value, dtype, advice)
     warn_of_stale_state(model.initial_state(), new_state, expected_state)
     return output_loss
@@ -344,24 +396,29 @@ def _matching_index(candidates: Sequence[jax.Array], output: jax.Array, toleranc
     if not min(errors, default=np.inf) <= tolerance:
         raise Conflict(
             "stages",
-            "The stages do not reproduce the model's loss on a batch. List every step of the forward pass in stages, in "
-            "order. The loss must depend on the parameters only through the output of the last stage, so move a penalty "
-            "on the weights to the optimizer's weight decay.",
+            "The stages do not reproduce the model's loss on a batch. List every step of the "
+            "forward pass in stages, in order. The loss must depend on the parameters only through "
+            "the output of the last stage, so move a penalty on the weights to the "
+            "optimizer's weight decay.",
         )
     return int(np.argmin(errors))
 
 
-def _output_candidates(loss: Callable, arguments: tuple, size: int) -> tuple[list[Callable], Callable]:
-    """Find the intermediate arrays of ``loss(params, state, batch, key)`` that could be the model's output.
+def _output_candidates(
+    loss: Callable, arguments: tuple, size: int
+) -> tuple[list[Callable], Callable]:
+    """Find the intermediate arrays of ``loss(params, state, batch, key)`` that could be
+    the model's output.
 
-    A candidate has ``size`` entries, and the loss follows from it and the batch alone. The results are their *tails*,
-    the functions ``(output, batch) -> loss``, and the function that computes all candidates from ``arguments``.
+    A candidate has ``size`` entries, and the loss follows from it and the batch alone. The results
+    are their *tails*, the functions ``(output, batch) -> loss``, and the function that computes all
+    candidates from ``arguments``.
     """
     with jax.disable_jit():  # This inlines nested programs.
         # The lambda is a new function, so JAX cannot reuse an earlier trace that was not inlined.
-        closed_jaxpr, loss_shapes = jax.make_jaxpr(lambda *values: loss(*values), return_shape=True)(
-            *arguments
-        )
+        closed_jaxpr, loss_shapes = jax.make_jaxpr(
+            lambda *values: loss(*values), return_shape=True
+        )(*arguments)
     jaxpr = closed_jaxpr.jaxpr
     _params, _state, batch_inputs, _key = jax.tree.structure(arguments).unflatten(jaxpr.invars)
     batch_variables = jax.tree.leaves(batch_inputs)

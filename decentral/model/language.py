@@ -1,4 +1,6 @@
-"""The problem ``language_model``: a GPT-style transformer on the bytes of a text or on a token file."""
+"""The problem ``language_model``: a GPT-style transformer on the bytes of a text or
+on a token file.
+"""
 
 from __future__ import annotations
 
@@ -46,47 +48,60 @@ def language_model(
     eval_samples: int = 256,
     seed: int = 0,
 ) -> ModelProblem:
-    """Create a problem in which a GPT-style transformer predicts the next byte of a text, or the next token of a token file.
+    """Create a problem in which a GPT-style transformer predicts the next byte of a text, or the
+    next token of a token file.
 
-    The model is a :class:`CausalTransformer`. With ``width=512`` and ``layers=6``, it has 19 million parameters. Data files are
-    memory-mapped and never copied.
+    The model is a :class:`CausalTransformer`. With ``width=512`` and ``layers=6``, it has 19
+    million parameters. Data files are memory-mapped and never copied.
 
-    If ``data`` is omitted, the model is trained on about 0.4 MB of text from Python's reference manual (the pages that ``help()``
-    displays). This text differs between Python versions, and so do the resulting losses.
+    If ``data`` is omitted, the model is trained on about 0.4 MB of text from Python's reference
+    manual (the pages that ``help()`` displays). This text differs between Python versions, and so
+    do the resulting losses.
 
     Args:
         n: The number of workers.
-        data: The path of the training data. A ``.bin`` or ``.npy`` file is read as a sequence of tokens (:class:`Tokens` lists
-            the formats, such as those of nanoGPT and llm.c). Any other file is read as text, with one token per byte.
-        validation: The path of the validation data, in the same form. By default, the end of ``data`` is held out.
-        validation_fraction: The fraction of ``data`` that is held out if there is no ``validation`` file.
-        token_dtype: The integer type of the tokens in a file without a header. The default is ``"uint16"`` for ``.bin`` files and
-            ``"uint8"`` for text.
-        vocabulary_size: The number of different tokens. The default is 256 for text. For token files it is the largest token
-            plus one, which takes one pass over the files to find.
+        data: The path of the training data. A ``.bin`` or ``.npy`` file is read as a sequence of
+            tokens (:class:`Tokens` lists the formats, such as those of nanoGPT and llm.c). Any
+            other file is read as text, with one token per byte.
+        validation: The path of the validation data, in the same form. By default, the end of
+            ``data`` is held out.
+        validation_fraction: The fraction of ``data`` that is held out if there is no
+            ``validation`` file.
+        token_dtype: The integer type of the tokens in a file without a header. The default is
+            ``"uint16"`` for ``.bin`` files and ``"uint8"`` for text.
+        vocabulary_size: The number of different tokens. The default is 256 for text. For token
+            files it is the largest token plus one, which takes one pass over the files to find.
         sequence_length: The number of tokens in a sample.
         width: The size of the residual stream.
         layers: The number of transformer blocks.
         heads: The number of attention heads, which must divide ``width``.
         dropout: The dropout rate.
-        tie_embeddings: Whether the output layer uses the weights of the token embedding, as in GPT-2. A pipeline cannot
-            train tied weights, because two workers would hold them.
-        reversible: Whether the blocks are reversible, so that PETRA reconstructs their inputs instead of storing them.
-        parametrization: ``"standard"`` for GPT-2's initialization, or ``"mup"`` for the maximal update parametrization that
-            :func:`~decentral.problem.transformer` describes. The learned optimizer µLO needs ``"mup"``.
-        compute_dtype: ``"bfloat16"`` runs the forward and backward passes in that precision. The parameters stay float32.
+        tie_embeddings: Whether the output layer uses the weights of the token embedding, as in
+            GPT-2. A pipeline cannot train tied weights, because two workers would hold them.
+        reversible: Whether the blocks are reversible, so that PETRA reconstructs their inputs
+            instead of storing them.
+        parametrization: ``"standard"`` for GPT-2's initialization, or ``"mup"`` for the maximal
+            update parametrization that :func:`~decentral.problem.transformer` describes. The
+            learned optimizer µLO needs ``"mup"``.
+        compute_dtype: ``"bfloat16"`` runs the forward and backward passes in that precision. The
+            parameters stay float32.
         batch_size: The number of sequences in a micro-batch.
-        accumulate: The number of micro-batches whose gradients are averaged into one gradient (gradient accumulation).
-        partition: ``"iid"`` assigns the sequences to the workers at random. ``"contiguous"`` gives each worker one block of
-            the text, which is non-IID.
-        eval_samples: The maximum number of validation sequences to evaluate. They are chosen at even intervals.
-        seed: The seed of the partition. The initial parameters, batches and dropout depend on the seed of the run.
+        accumulate: The number of micro-batches whose gradients are averaged into one gradient
+            (gradient accumulation).
+        partition: ``"iid"`` assigns the sequences to the workers at random. ``"contiguous"`` gives
+            each worker one block of the text, which is non-IID.
+        eval_samples: The maximum number of validation sequences to evaluate. They are chosen
+            at even intervals.
+        seed: The seed of the partition. The initial parameters, batches and dropout depend on the
+            seed of the run.
 
     Returns:
-        The problem. Its metrics include ``validation_loss`` in nats per token and ``validation_perplexity``.
+        The problem. Its metrics include ``validation_loss`` in nats per token
+        and ``validation_perplexity``.
 
     Raises:
-        InvalidInput: An argument is out of range, a file cannot be read or is too short, or a token is outside the vocabulary.
+        InvalidInput: An argument is out of range, a file cannot be read or is too short, or a token
+            is outside the vocabulary.
 
     Example:
         >>> from decentral.problem import language_model
@@ -100,16 +115,19 @@ def language_model(
     if len({_holds_tokens(path, token_dtype) for path in sources.values()}) > 1:
         raise Conflict(
             "problem.validation",
-            f"One of problem.data and problem.validation ({validation}) is text, and the other is a token file. "
-            "Use two text files or two token files.",
+            f"One of problem.data and problem.validation ({validation}) is text, and the other is "
+            "a token file. Use two text files or two token files.",
             got=str(validation),
         )
     datasets = [
-        _tokens(name, path, sequence_length, token_dtype, vocabulary_size) for name, path in sources.items()
+        _tokens(name, path, sequence_length, token_dtype, vocabulary_size)
+        for name, path in sources.items()
     ]
     if vocabulary_size is None:
         is_text = not _holds_tokens(data, token_dtype)
-        vocabulary_size = BYTE_VALUES if is_text else 1 + max(tokens.largest_token() for tokens in datasets)
+        vocabulary_size = (
+            BYTE_VALUES if is_text else 1 + max(tokens.largest_token() for tokens in datasets)
+        )
     if validation is None:
         (tokens,) = datasets
         size = training_size(len(tokens), validation_fraction)
@@ -119,7 +137,15 @@ def language_model(
         training_set, validation_set = datasets
     linear = None if parametrization == "standard" else Linear(parametrization=parametrization)
     network = CausalTransformer(
-        vocabulary_size, sequence_length, width, layers, heads, dropout, tie_embeddings, reversible, linear
+        vocabulary_size,
+        sequence_length,
+        width,
+        layers,
+        heads,
+        dropout,
+        tie_embeddings,
+        reversible,
+        linear,
     )
     return ModelProblem(
         shared_model(network, compute_dtype=compute_dtype),
@@ -137,11 +163,17 @@ def language_model(
 
 
 def _holds_tokens(path: str | None, dtype: str | None) -> bool:
-    return path is not None and (dtype is not None or os.fspath(path).lower().endswith(_TOKEN_SUFFIXES))
+    return path is not None and (
+        dtype is not None or os.fspath(path).lower().endswith(_TOKEN_SUFFIXES)
+    )
 
 
 def _tokens(
-    name: str, path: str | None, sequence_length: int, dtype: str | None, vocabulary_size: int | None
+    name: str,
+    path: str | None,
+    sequence_length: int,
+    dtype: str | None,
+    vocabulary_size: int | None,
 ) -> Tokens:
     """Open a text or token file, or by default Python's manual. Errors blame ``name``."""
     if path is None and dtype is not None:
@@ -154,14 +186,19 @@ def _tokens(
         with files.reading(path, name, "a text file, or a .bin or .npy file of tokens") as file:
             if b"\0" in file.read(2**16):
                 advice = "This file is binary. If it holds raw tokens, set problem.token_dtype."
-                raise InvalidInput(name, str(path), "UTF-8 text, or a .bin or .npy file of tokens", advice)
+                raise InvalidInput(
+                    name, str(path), "UTF-8 text, or a .bin or .npy file of tokens", advice
+                )
         dtype = "uint8"  # Each byte of a text is one token.
     try:
         source = _python_manual() if path is None else path
         return Tokens(source, sequence_length, dtype, vocabulary_size=vocabulary_size)
     except InvalidInput as error:
-        # Reword the error so that it names the user's setting, for example ``problem.token_dtype`` instead of ``dtype``.
-        name = {"source": name, "dtype": "problem.token_dtype"}.get(error.name, f"problem.{error.name}")
+        # Reword the error so that it names the user's setting, for example ``problem.token_dtype``
+        # instead of ``dtype``.
+        name = {"source": name, "dtype": "problem.token_dtype"}.get(
+            error.name, f"problem.{error.name}"
+        )
         advice = error.advice.replace(" dtype", " token_dtype")
         if isinstance(error, Conflict):
             raise Conflict(name, advice, got=error.got) from None
@@ -178,6 +215,9 @@ def _python_manual() -> np.ndarray:
         raise Conflict(
             "problem.data", f"{message} Set problem.data to the path of a text or token file."
         ) from None
-    # Many topics contain other topics, so repeated paragraphs would leak training text into the validation set.
-    paragraphs = dict.fromkeys(part.strip() for name in sorted(topics) for part in topics[name].split("\n\n"))
+    # Many topics contain other topics, so repeated paragraphs would leak training text into
+    # the validation set.
+    paragraphs = dict.fromkeys(
+        part.strip() for name in sorted(topics) for part in topics[name].split("\n\n")
+    )
     return np.frombuffer("\n\n".join(paragraphs).encode(), np.uint8)

@@ -14,9 +14,13 @@ from decentral.errors import Conflict, InvalidInput
 
 
 def listed_layers(stages: Any, model: Any) -> list[Any]:
-    """Return the callables that the argument ``stages`` lists, with names looked up and nested lists expanded."""
+    """Return the callables that the argument ``stages`` lists, with names looked up and
+    nested lists expanded.
+    """
     if isinstance(stages, str | Mapping) or not isinstance(stages, Iterable):
-        raise InvalidInput("stages", stages, "a list of the model's layers, in the order of the forward pass")
+        raise InvalidInput(
+            "stages", stages, "a list of the model's layers, in the order of the forward pass"
+        )
     layers = []
     for entry in stages:
         layer = submodule(model, entry) if isinstance(entry, str) else entry
@@ -53,10 +57,12 @@ def is_normalization(layer: Any) -> bool:
 
 
 def stage_starts(layers: Sequence[Any], has_weights: Sequence[bool]) -> list[int]:
-    """Return the index of the first layer of each stage, if every stage has one of the layers with weights.
+    """Return the index of the first layer of each stage, if every stage has one of the
+    layers with weights.
 
-    Other layers join the stage before them, so that feedback arrives after the activation function. After a reversible layer,
-    they join the next stage instead, because the layer would lose its inverse.
+    Other layers join the stage before them, so that feedback arrives after the activation function.
+    After a reversible layer, they join the next stage instead, because the layer would
+    lose its inverse.
     """
     main = [j for j, flag in enumerate(has_weights) if flag]
     pairs = itertools.pairwise(main)
@@ -64,7 +70,10 @@ def stage_starts(layers: Sequence[Any], has_weights: Sequence[bool]) -> list[int
 
 
 def call_layer(layer: Callable, x: Any, **keywords: Any) -> Any:
-    """Apply a layer to activations. A tuple or a dictionary is unpacked if the layer has an argument for each entry."""
+    """Apply a layer to activations.
+
+    A tuple or a dictionary is unpacked if the layer has an argument for each entry.
+    """
     if isinstance(x, tuple | dict):
         positional = x if isinstance(x, tuple) else ()
         named = keywords | x if isinstance(x, dict) else keywords
@@ -78,10 +87,14 @@ def call_layer(layer: Callable, x: Any, **keywords: Any) -> Any:
     return layer(x, **keywords)
 
 
-def coupled(block: Callable, x: Any, axis: int, concatenate: Callable, *, inverse: bool = False) -> Any:
-    """Map a pair ``(a, b)``, or the halves of an array, to ``(b + block(a), a)``, or invert that map.
+def coupled(
+    block: Callable, x: Any, axis: int, concatenate: Callable, *, inverse: bool = False
+) -> Any:
+    """Map a pair ``(a, b)``, or the halves of an array, to ``(b + block(a), a)``, or
+    invert that map.
 
-    This is the additive coupling of a reversible network. ``concatenate`` is that of the framework of ``x``.
+    This is the additive coupling of a reversible network. ``concatenate`` is that of the
+    framework of ``x``.
     """
     is_pair = isinstance(x, tuple | list)
     if is_pair:
@@ -93,8 +106,8 @@ def coupled(block: Callable, x: Any, axis: int, concatenate: Callable, *, invers
         first = x[(*leading_slices, slice(half))]
         second = x[(*leading_slices, slice(half, None))]
     requirement = (
-        f"Reversible splits its input into two halves, here of the shapes {list(first.shape)} and {list(second.shape)}. "
-        "They must be equal, and the block must take and return that shape."
+        f"Reversible splits its input into two halves, here of the shapes {list(first.shape)} and "
+        f"{list(second.shape)}. They must be equal, and the block must take and return that shape."
     )
     try:
         residual = block(second if inverse else first)
@@ -106,11 +119,12 @@ def coupled(block: Callable, x: Any, axis: int, concatenate: Callable, *, invers
     return pair if is_pair else concatenate(pair, axis)
 
 
-# -- applying the user's layers to a copy of the model ---------------------------------------------------------------------
+# -- applying the user's layers to a copy of the model ---------------------------------------------
 
 
 def moved(layers: Sequence[Any], model: Any, copy: Any, module_type: type) -> list[Any]:
-    """Return layers that refer to the submodules and arrays of ``copy`` instead of those of ``model``.
+    """Return layers that refer to the submodules and arrays of ``copy`` instead of
+    those of ``model``.
 
     The parts of the two models are paired by walking through their attributes together.
     """
@@ -160,9 +174,14 @@ def _children(value: Any, module_type: type) -> Mapping[Any, Any]:
         return {"func": value.func, "args": value.args, "keywords": value.keywords}
     if not isinstance(value, types.FunctionType):
         return {}
-    children: dict[Any, Any] = {"__defaults__": value.__defaults__, "__kwdefaults__": value.__kwdefaults__}
+    children: dict[Any, Any] = {
+        "__defaults__": value.__defaults__,
+        "__kwdefaults__": value.__kwdefaults__,
+    }
     children |= {
-        name: value.__globals__[name] for name in _names(value.__code__) if name in value.__globals__
+        name: value.__globals__[name]
+        for name in _names(value.__code__)
+        if name in value.__globals__
     }
     for index, cell in enumerate(value.__closure__ or ()):
         with contextlib.suppress(ValueError):  # The variable has no value yet.
@@ -171,12 +190,16 @@ def _children(value: Any, module_type: type) -> Mapping[Any, Any]:
 
 
 def _names(code: types.CodeType) -> set[str]:
-    nested = [_names(constant) for constant in code.co_consts if isinstance(constant, types.CodeType)]
+    nested = [
+        _names(constant) for constant in code.co_consts if isinstance(constant, types.CodeType)
+    ]
     return set(code.co_names).union(*nested)
 
 
 def _with_children(value: Any, children: dict[Any, Any]) -> Any:
-    """Return a shallow copy of ``value`` that refers to ``children``, which are keyed as by ``_children``."""
+    """Return a shallow copy of ``value`` that refers to ``children``, which are keyed as
+    by ``_children``.
+    """
     if isinstance(value, dict):
         return children
     if type(value) in (list, tuple):
@@ -186,15 +209,18 @@ def _with_children(value: Any, children: dict[Any, Any]) -> Any:
     if isinstance(value, functools.partial):
         return functools.partial(children["func"], *children["args"], **children["keywords"])
     if isinstance(value, types.FunctionType):
-        # Integer keys are the closure's variables. The other keys name globals and default arguments.
+        # Integer keys are the closure's variables. The other keys name globals and
+        # default arguments.
         cells = tuple(
-            types.CellType(children.pop(index, None)) for index in range(len(value.__closure__ or ()))
+            types.CellType(children.pop(index, None))
+            for index in range(len(value.__closure__ or ()))
         )
         function = types.FunctionType(value.__code__, value.__globals__ | children, closure=cells)
         function.__defaults__ = children["__defaults__"]
         function.__kwdefaults__ = children["__kwdefaults__"]
         return function
-    # What remains is a module. Writing to its __dict__ bypasses __init__, and works even if it is frozen.
+    # What remains is a module. Writing to its __dict__ bypasses __init__, and works even
+    # if it is frozen.
     module = object.__new__(type(value))
     vars(module).update(children)
     return module

@@ -1,7 +1,8 @@
 """Which axes of a weight are its inputs and its outputs, as observed in a forward pass.
 
-Frameworks store the same layer differently. Computations that depend on a tensor's shape therefore work on its *standard form*,
-which is ``(inputs, outputs)`` for a matrix, ``(*window, inputs, outputs)`` for a convolution and ``(outputs,)`` for a bias.
+Frameworks store the same layer differently. Computations that depend on a tensor's shape therefore
+work on its *standard form*, which is ``(inputs, outputs)`` for a matrix,
+``(*window, inputs, outputs)`` for a convolution and ``(outputs,)`` for a bias.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ class Use:
     Attributes:
         leaf: The index of the tensor among the leaves of the parameters.
         kind: The operation. ``"product"`` includes convolutions, and ``"lookup"`` is an embedding.
-        layout: The layout that the operation implies, or the framework's convention if it implies none.
+        layout: The layout that the operation implies, or the framework's convention if
+            it implies none.
         output: The result of a product or a lookup.
     """
 
@@ -53,7 +55,9 @@ class Attention:
 
 @pytree
 class Scaling:
-    """A multiplication of an activation with ``size`` entries by the scalar ``factor``, after ``position`` uses of parameters."""
+    """A multiplication of an activation with ``size`` entries by the scalar ``factor``, after
+    ``position`` uses of parameters.
+    """
 
     factor: Any
     size: int
@@ -73,7 +77,9 @@ class Observation:
         self.scalings.append(Scaling(factor, size, len(self.uses)))
 
     def multiplier(self, first: int, last: int, sizes: Sequence[int]) -> float:
-        """Return the product of the positive scalars on activations of these sizes, from position ``first`` to ``last``."""
+        """Return the product of the positive scalars on activations of these sizes, from
+        position ``first`` to ``last``.
+        """
         return math.prod(
             float(scaling.factor)
             for scaling in self.scalings
@@ -90,7 +96,10 @@ def leaf_names(params: PyTree) -> list[str]:
 
 
 def observed_layouts(uses: Sequence[Use], conventional: PyTree) -> PyTree:
-    """Return the layout of each tensor, as its uses imply. Unused tensors keep the ``conventional`` axes."""
+    """Return the layout of each tensor, as its uses imply.
+
+    Unused tensors keep the ``conventional`` axes.
+    """
     layouts, structure = jax.tree.flatten(conventional)
     for leaf, use in _defining_uses(uses).items():
         layouts[leaf] = use.layout
@@ -117,7 +126,9 @@ def _as_vector(layout: Layout) -> Layout:
 
 
 def _ranked(layouts: Sequence[Layout], uses: Sequence[Use]) -> list[Layout]:
-    """Set each ``rank`` to the tensor's position when sorted by standard shape, and then by first use."""
+    """Set each ``rank`` to the tensor's position when sorted by standard shape, and
+    then by first use.
+    """
     used_leaves = [use.leaf for use in uses]
     by_first_use = dict.fromkeys([*used_leaves, *range(len(layouts))])  # Unused tensors come last.
     by_shape = sorted(by_first_use, key=lambda leaf: layouts[leaf].standard_shape)

@@ -1,4 +1,6 @@
-"""Losses and metrics that carry their weight, so that their means do not depend on how the data are batched."""
+"""Losses and metrics that carry their weight, so that their means do not depend on how the
+data are batched.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,10 @@ from decentral.errors import warn
 IGNORED_LABEL = -100
 """The label that the default loss and the accuracy ignore, as in PyTorch and Hugging Face."""
 LOG_PERPLEXITY = "log_perplexity"
-"""The name of the plain cross-entropy per labeled token among a batch's metrics. Its mean gives the perplexity."""
+"""The name of the plain cross-entropy per labeled token among a batch's metrics.
+
+Its mean gives the perplexity.
+"""
 RETURN_A_MEAN = "Return the mean over the batch, or decentral.problem.WeightedMean(mean, weight)."
 
 
@@ -24,13 +29,14 @@ RETURN_A_MEAN = "Return the mean over the batch, or decentral.problem.WeightedMe
 class WeightedMean:
     """The mean of a loss or a metric over one batch, together with the denominator of that mean.
 
-    Return it from a loss or an evaluation function in place of a scalar. Gradient accumulation and evaluation
-    then compute ``sum(weight * value) / sum(weight)`` over the batches.
+    Return it from a loss or an evaluation function in place of a scalar. Gradient accumulation and
+    evaluation then compute ``sum(weight * value) / sum(weight)`` over the batches.
 
     Attributes:
         value: The mean, as a JAX or PyTorch scalar.
-        weight: A nonnegative scalar, such as the number of labeled tokens. It is not differentiated. A batch of
-            weight zero contributes nothing, even if its value or gradient is NaN.
+        weight: A nonnegative scalar, such as the number of labeled tokens. It is not
+            differentiated. A batch of weight zero contributes nothing, even if its value or
+            gradient is NaN.
 
     Example:
         >>> from decentral.problem import WeightedMean
@@ -60,10 +66,15 @@ def sample_count(batch: PyTree) -> int:
 
 
 def warn_about_ignored_labels(batch: PyTree) -> None:
-    """Warn if a batch has ignored labels. The caller has found that the loss does not state its weight."""
-    if any(leaf.dtype.kind == "i" and (leaf == IGNORED_LABEL).any() for leaf in jax.tree.leaves(batch)):
+    """Warn if a batch has ignored labels.
+
+    The caller has found that the loss does not state its weight.
+    """
+    if any(
+        leaf.dtype.kind == "i" and (leaf == IGNORED_LABEL).any() for leaf in jax.tree.leaves(batch)
+    ):
         warn(
-            f"The data contain the ignored label {IGNORED_LABEL}, but the loss does not state how many labels it averages. "
-            "Accumulated gradients and metrics may therefore depend on the batch size. "
-            "Return decentral.problem.WeightedMean(loss, number_of_labels)."
+            f"The data contain the ignored label {IGNORED_LABEL}, but the loss does not state how "
+            "many labels it averages. Accumulated gradients and metrics may therefore depend on "
+            "the batch size. Return decentral.problem.WeightedMean(loss, number_of_labels)."
         )

@@ -1,11 +1,13 @@
-"""Conversion of an ordinary model to the maximal update parametrization (µP), by comparing it with a narrower copy.
+"""Conversion of an ordinary model to the maximal update parametrization (µP), by comparing it with
+a narrower copy.
 
-The forward pass is never changed. Where µP multiplies a tensor by a constant, the constant is folded into the tensor's initial
-value and into its updates, which is equivalent (Yang et al. 2022, "Tensor Programs V"). Trained weights therefore work in the
-original model.
+The forward pass is never changed. Where µP multiplies a tensor by a constant, the constant is
+folded into the tensor's initial value and into its updates, which is equivalent (Yang et al. 2022,
+"Tensor Programs V"). Trained weights therefore work in the original model.
 
-A *leaf* is the index of a parameter tensor. A *use* is an operation that reads one, and a *position* counts the
-uses in a forward pass. A *growth* is the ratio of a fan-in or fan-out to that of the narrower *base model*.
+A *leaf* is the index of a parameter tensor. A *use* is an operation that reads one, and a
+*position* counts the uses in a forward pass. A *growth* is the ratio of a fan-in or fan-out to that
+of the narrower *base model*.
 """
 
 from __future__ import annotations
@@ -31,10 +33,15 @@ _MUP_EXPONENTS = {"input": 0.0, "hidden": -0.5, "output": -1.0}
 """The power of the width to which the initial entries of a weight are proportional."""
 _MASKED = -1e3
 """The attention score below which a position counts as masked."""
-_ATTENTION_ADVICE = "For µP, divide attention scores by the head size instead of its root, or widen the model by adding heads."
+_ATTENTION_ADVICE = (
+    "For µP, divide attention scores by the head size instead of its root, or widen the model "
+    "by adding heads."
+)
 
 _Parts = dict[int, int | None]
-"""Tensors by leaf index, each with the axis whose first third is meant, or None for the whole tensor."""
+"""Tensors by leaf index, each with the axis whose first third is meant, or None for
+the whole tensor.
+"""
 
 
 def convert_to_mup(model: Model, base: Model, batch: PyTree) -> None:
@@ -66,8 +73,11 @@ class _Conversion:
         self.names = leaf_names(params)
         self.tensors, self.structure = jax.tree.flatten(jax.tree.map(np.asarray, params))
         self.wide = model.observe(params, batch)
-        # The uses of a tensor reveal its input and output axes. The framework's convention is the fallback.
-        self.layouts = jax.tree.leaves(observed_layouts(self.wide.uses, model.conventional_layouts()))
+        # The uses of a tensor reveal its input and output axes. The framework's convention
+        # is the fallback.
+        self.layouts = jax.tree.leaves(
+            observed_layouts(self.wide.uses, model.conventional_layouts())
+        )
         base_tensors = jax.tree.leaves(self.base_params)
         leaves_in_products = {use.leaf for use in self.wide.uses if use.kind == "product"}
         self.roles = [
@@ -78,7 +88,8 @@ class _Conversion:
         self._assign_kinds_by_position()
 
     def _assign_kinds_by_position(self) -> None:
-        """Relabel the inner layers whose fan-in equals that of the base model, so that they do not pass for input layers.
+        """Relabel the inner layers whose fan-in equals that of the base model, so that they do not
+        pass for input layers.
 
         This matters only to learned optimizers, which scale updates by the absolute fan-in.
         """
@@ -106,7 +117,9 @@ class _Conversion:
 
     def _scaled(self, parts: _Parts, scale: float) -> list[Role]:
         return [
-            dataclasses.replace(role, scale=scale, query_axis=parts[leaf]) if leaf in parts else role
+            dataclasses.replace(role, scale=scale, query_axis=parts[leaf])
+            if leaf in parts
+            else role
             for leaf, role in enumerate(self.roles)
         ]
 
@@ -119,7 +132,9 @@ class _Conversion:
 
     @cached_property
     def _narrow(self) -> Observation | None:
-        """The forward pass of the base model, or None after a warning if it cannot be compared with the model's."""
+        """The forward pass of the base model, or None after a warning if it cannot be compared
+        with the model's.
+        """
         try:
             narrow = self.base.observe(self.base_params, self.batch)
         except Exception as error:  # The user's loss may work at only one width.
@@ -128,49 +143,72 @@ class _Conversion:
             if len(narrow.attentions) == len(self.wide.attentions):
                 return narrow
             reason = "has another number of attention layers"
-        message = f"The attention scale and the output multiplier are not checked, because mup_base {reason}."
+        message = (
+            "The attention scale and the output multiplier are not checked, because "
+            f"mup_base {reason}."
+        )
         warn(f"{message} {_ATTENTION_ADVICE} Leave the logits unscaled.")
         return None
 
     def scale_attention(self) -> None:
-        """Make the attention scores proportional to 1 / head size instead of its root, by scaling the queries."""
+        """Make the attention scores proportional to 1 / head size instead of its root, by
+        scaling the queries.
+        """
         # _narrow is None if the base model's forward pass is not available for comparison.
         if not self.wide.attentions or self._narrow is None:
             return
-        for index, (wide, base) in enumerate(zip(self.wide.attentions, self._narrow.attentions, strict=True)):
+        for index, (wide, base) in enumerate(
+            zip(self.wide.attentions, self._narrow.attentions, strict=True)
+        ):
             if wide.head_size == base.head_size:
                 continue
             uses_since_queries, query_tensors = self._queries(index)
-            # These are the scalars that each model already applies between its queries and its softmax.
-            multiplier = self.wide.multiplier(wide.position - uses_since_queries, wide.position, wide.sizes)
+            # These are the scalars that each model already applies between its queries
+            # and its softmax.
+            multiplier = self.wide.multiplier(
+                wide.position - uses_since_queries, wide.position, wide.sizes
+            )
             base_multiplier = self._narrow.multiplier(
                 base.position - uses_since_queries, base.position, base.sizes
             )
-            # µP keeps the base model's multiplier at its head size, and shrinks it as 1 / head size.
+            # µP keeps the base model's multiplier at its head size, and shrinks it
+            # as 1 / head size.
             target_multiplier = base_multiplier * base.head_size / wide.head_size
             scale = round(target_multiplier / multiplier, 6)
-            if math.isclose(scale, 1, rel_tol=1e-2):  # The model already scales its scores as in µP.
+            if math.isclose(scale, 1, rel_tol=1e-2):
+                # The model already scales its scores as in µP.
                 continue
             if not query_tensors:
-                message = "The model is not in µP, because the weights of its attention queries could not be identified."
+                message = (
+                    "The model is not in µP, because the weights of its attention queries could "
+                    "not be identified."
+                )
                 warn(f"{message} {_ATTENTION_ADVICE}")
                 return
             self.roles = self._scaled(query_tensors, scale)
 
     def _queries(self, index: int) -> tuple[int, _Parts]:
-        """Return how many uses lie between an attention and its queries, and the tensors that compute them if they are found."""
+        """Return how many uses lie between an attention and its queries, and the tensors that
+        compute them if they are found.
+        """
         attention = self.wide.attentions[index]
         for position, parts in self._possible_queries(attention):
-            if self._is_proportional(parts, lambda observation: _scores(observation.attentions[index])):
+            if self._is_proportional(
+                parts, lambda observation: _scores(observation.attentions[index])
+            ):
                 return attention.position - position - 1, parts
         return 0, {}
 
     def _possible_queries(self, attention: Attention) -> Iterator[tuple[int, _Parts]]:
-        """Yield the last layers before an attention, and their first thirds in case they also compute keys and values."""
+        """Yield the last layers before an attention, and their first thirds in case they also
+        compute keys and values.
+        """
         uses = self.wide.uses[: attention.position]
         products = [position for position, use in enumerate(uses) if use.kind == "product"]
         fan_out = {position: uses[position].layout.fan_out for position in products[-3:]}
-        is_fused = {position: size == 3 * uses[position].layout.fan_in for position, size in fan_out.items()}
+        is_fused = {
+            position: size == 3 * uses[position].layout.fan_in for position, size in fan_out.items()
+        }
         for position in sorted(fan_out, key=lambda position: not is_fused[position]):
             biases = [
                 use.leaf
@@ -186,25 +224,27 @@ class _Conversion:
         return self.roles[use.leaf].kind == "vector" and self.roles[use.leaf].fan_out == length
 
     def scale_output(self) -> None:
-        """Account for an output layer that applies a multiplier itself, or that is tied to the embedding.
+        """Account for an output layer that applies a multiplier itself, or that is tied
+        to the embedding.
 
-        In µP, the multiplier of the logits is proportional to 1 / fan-in. The role ``"output"`` supplies that
-        factor, so the model's own multiplier must not supply it again. A tied weight has the role
-        ``"input"``, which does not supply it.
+        In µP, the multiplier of the logits is proportional to 1 / fan-in. The role ``"output"``
+        supplies that factor, so the model's own multiplier must not supply it again. A tied weight
+        has the role ``"input"``, which does not supply it.
         """
         position = _last_product(self.wide)
         if position is None:
             return
         use = self.wide.uses[position]
         role = self.roles[use.leaf]
-        # The last product reads a tied embedding in transposed form, so its inputs are the embedding's
-        # outputs.
+        # The last product reads a tied embedding in transposed form, so its inputs are the
+        # embedding's outputs.
         is_tied = role.kind == "input" and use.layout.inputs == self.layouts[use.leaf].outputs
         # These are the scalars that the model applies just before and after its last product.
         input_multiplier, logit_multiplier = _output_multipliers(self.wide)
         multiplier = input_multiplier * logit_multiplier
         relative_multiplier = 1.0  # The multiplier divided by that of the base model.
-        is_constant = False  # Whether the multiplier is known to stay the same while the fan-in grows.
+        # Whether the multiplier is known to stay the same while the fan-in grows.
+        is_constant = False
         if multiplier != 1 and self._narrow is not None:
             relative_multiplier = multiplier / math.prod(_output_multipliers(self._narrow))
             is_constant = relative_multiplier == 1 and role.input_growth != 1
@@ -215,25 +255,31 @@ class _Conversion:
             and not is_constant
         )
         if divides_by_fan_in:
-            # The layer is already in µP. Undo the shrinking of its initial weights, and give it a role
-            # without base sizes, so that nothing is scaled relative to the base model.
+            # The layer is already in µP. Undo the shrinking of its initial weights, and give it a
+            # role without base sizes, so that nothing is scaled relative to the base model.
             self.corrections[use.leaf] *= role.input_growth
             self.roles[use.leaf] = Role("output", role.fan_in, role.fan_out)
         elif role.kind == "output":
             # Cancel the dependence of the model's own multiplier on the width.
             whole_weight: _Parts = {use.leaf: None}  # None selects the whole tensor.
             self.roles = self._scaled(whole_weight, round(1 / relative_multiplier, 6))
-        elif is_tied and not math.isclose(relative_multiplier * role.output_growth, 1, rel_tol=1e-2):
-            # Scaling the shared weight would also scale the embedding, so the layer before it is scaled.
-            # The fan-in of the output layer grows as the embedding's outputs do.
+        elif is_tied and not math.isclose(
+            relative_multiplier * role.output_growth, 1, rel_tol=1e-2
+        ):
+            # Scaling the shared weight would also scale the embedding, so the layer before it is
+            # scaled. The fan-in of the output layer grows as the embedding's outputs do.
             self.roles = self._scaled(
                 self._normalization_before(position), 1 / relative_multiplier / role.output_growth
             )
 
     def _normalization_before(self, position: int) -> _Parts:
-        """Return the scale and the bias of the normalization before a tied output layer, which can take its multiplier."""
+        """Return the scale and the bias of the normalization before a tied output layer, which
+        can take its multiplier.
+        """
         *earlier, use = self.wide.uses[: position + 1]
-        vectors = [other.leaf for other in earlier[-2:] if self._is_vector(other, use.layout.fan_in)]
+        vectors = [
+            other.leaf for other in earlier[-2:] if self._is_vector(other, use.layout.fan_in)
+        ]
         layers = {self.names[leaf].rpartition(".")[0] for leaf in vectors}
         parts: _Parts = dict.fromkeys(vectors if len(layers) == 1 else vectors[-1:])
         if not self._is_proportional(
@@ -241,20 +287,24 @@ class _Conversion:
         ):
             raise Conflict(
                 "mup_base",
-                f"{self.names[use.leaf]} is both an input and an output weight, which µP scales differently. Untie them, "
-                "divide the logits by the width, or put a normalization layer directly before the output layer.",
+                f"{self.names[use.leaf]} is both an input and an output weight, which µP scales "
+                "differently. Untie them, divide the logits by the width, or put a normalization "
+                "layer directly before the output layer.",
             )
         return parts
 
 
 def _last_product(observation: Observation) -> int | None:
     return max(
-        (position for position, use in enumerate(observation.uses) if use.kind == "product"), default=None
+        (position for position, use in enumerate(observation.uses) if use.kind == "product"),
+        default=None,
     )
 
 
 def _output_multipliers(observation: Observation) -> tuple[float, float]:
-    """Return the scalars by which the model multiplies the inputs and the outputs of its last layer."""
+    """Return the scalars by which the model multiplies the inputs and the outputs
+    of its last layer.
+    """
     position = _last_product(observation) or 0
     use = observation.uses[position]
     inputs = use.output.size // use.layout.fan_out * use.layout.fan_in
@@ -302,14 +352,17 @@ def _role(layout: Layout, base_shape: tuple[int, ...], is_multiplied: bool) -> R
     return Role(kind, layout.fan_in, layout.fan_out, base.fan_in, base.fan_out)
 
 
-def _initial_factor(role: Role, tensor: jax.Array | np.ndarray, base_tensor: jax.Array | np.ndarray) -> float:
+def _initial_factor(
+    role: Role, tensor: jax.Array | np.ndarray, base_tensor: jax.Array | np.ndarray
+) -> float:
     """Return the factor that makes a weight's initial size depend on the width as µP prescribes."""
     growth = role.output_growth if role.kind == "input" else role.input_growth
     if role.kind == "vector" or growth == 1:
         return 1.0
     exponent = _STANDARD_EXPONENTS[role.kind]
     if _rms(tensor) and _rms(base_tensor):
-        # The sizes are random, so another rule, such as a constant standard deviation, needs significant evidence.
+        # The sizes are random, so another rule, such as a constant standard deviation, needs
+        # significant evidence.
         deviation = math.log(_rms(tensor) / _rms(base_tensor) / growth**exponent)
         if abs(deviation) > 3 * math.sqrt(0.5 / tensor.size + 0.5 / base_tensor.size):
             exponent = min(max(exponent + _nearest_half(deviation / math.log(growth)), -1.0), 0.0)

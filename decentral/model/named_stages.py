@@ -23,9 +23,10 @@ class Layers:
 
     Attributes:
         layers: The layers, which hold the initial arrays or none.
-        apply: The function ``(index, params, state, x, key, inverse, train) -> (y, state)`` that runs one layer or its inverse
-            on a batch, with all of the model's arrays.
-        has_parameters: For a ``Sequential`` container, whether each layer has parameters. None for the user's own list.
+        apply: The function ``(index, params, state, x, key, inverse, train) -> (y, state)`` that
+            runs one layer or its inverse on a batch, with all of the model's arrays.
+        has_parameters: For a ``Sequential`` container, whether each layer has parameters. None for
+            the user's own list.
     """
 
     layers: Sequence[Any]
@@ -42,10 +43,15 @@ def with_stages(model: JaxModel, layers: Layers | None) -> JaxModel:
         return layers.apply(index, params | model.frozen, state or {}, x, key, inverse, train)
 
     def forward(layer_indices, params, state, x, key, train=True):
-        """Run the layers of one stage. A model without state has None here, but {} in its layers."""
+        """Run the layers of one stage.
+
+        A model without state has None here, but {} in its layers.
+        """
         auxiliary_loss = 0.0
         for position, index in enumerate(layer_indices):
-            x, state = apply_layer(index, params, state, x, jax.random.fold_in(key, position), train=train)
+            x, state = apply_layer(
+                index, params, state, x, jax.random.fold_in(key, position), train=train
+            )
             if isinstance(x, StageOutput):
                 auxiliary_loss += jnp.mean(x.auxiliary_loss)
                 x = x.output
@@ -67,7 +73,10 @@ def with_stages(model: JaxModel, layers: Layers | None) -> JaxModel:
 
 
 def _stage_starts(layers: Layers) -> Sequence[int]:
-    """Return the index of each stage's first layer. In the user's own list, every layer is a stage."""
+    """Return the index of each stage's first layer.
+
+    In the user's own list, every layer is a stage.
+    """
     if layers.has_parameters is None:
         return range(len(layers.layers))
     pairs = zip(layers.layers, layers.has_parameters, strict=True)

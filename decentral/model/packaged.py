@@ -21,7 +21,10 @@ EVAL_BATCH_SIZE = 256
 
 @dataclasses.dataclass(frozen=True)
 class TrainingOptions:
-    """The arguments that all small built-in networks accept. They are described in :func:`~decentral.problem.mlp`."""
+    """The arguments that all small built-in networks accept.
+
+    They are described in :func:`~decentral.problem.mlp`.
+    """
 
     n: int
     partition: str
@@ -42,7 +45,9 @@ class TrainingOptions:
             check_integer("problem.batch_size", self.batch_size)
 
 
-def network_problem(kind: str, network: Network, dataset: DataSet, options: TrainingOptions) -> ModelProblem:
+def network_problem(
+    kind: str, network: Network, dataset: DataSet, options: TrainingOptions
+) -> ModelProblem:
     """Create the problem of training ``network`` on ``dataset``."""
     model = shared_model(network, dtype=options.dtype)
     dataset = dataset.astype(model.dtype)
@@ -72,7 +77,8 @@ def _data_and_partition(dataset: DataSet, options: TrainingOptions) -> tuple[Any
         return dataset.training, "shared"
     # Shuffling needs a full batch on every worker.
     at_least = options.batch_size if options.sampling == "shuffle" and options.batch_size else 1
-    # The partition is a function of the number of shards, because a pipeline has fewer shards than workers.
+    # The partition is a function of the number of shards, because a pipeline has fewer
+    # shards than workers.
     return dataset.training, functools.partial(
         dataset.partition_indices,
         kind=options.partition,

@@ -27,7 +27,8 @@ def local_state(model: Model, patterns: str | Sequence[str] | None) -> tuple[int
     if trained:
         raise Conflict(
             "problem.local",
-            f"The argument local selects the trainable parameter {trained[0]}, but only non-trainable state can stay on its "
-            "worker. Select only statistics, as in local=['*.running_*'].",
+            f"The argument local selects the trainable parameter {trained[0]}, but only "
+            "non-trainable state can stay on its worker. Select only statistics, as "
+            "in local=['*.running_*'].",
         )
     return tuple(index for index, name in enumerate(state_names) if name in local_names)

@@ -22,12 +22,17 @@ _OPTIONAL_ARGUMENTS = ("state", "key", "rng", "frozen", "train")
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class Stage:
-    """A layer or a block in plain JAX, with an initialization or an inverse. Calling it calls ``apply``.
+    """A layer or a block in plain JAX, with an initialization or an inverse.
+
+    Calling it calls ``apply``.
 
     Attributes:
-        init: The function ``key -> params``. It may be None for :func:`from_loss`, which receives the parameters.
-        apply: The forward pass ``(params, x) -> y`` on a batch. ``x`` and ``y`` are arrays or pytrees of arrays.
-        inverse: The function ``(params, y) -> x`` that inverts ``apply`` up to rounding, or None. It is tested on one batch.
+        init: The function ``key -> params``. It may be None for :func:`from_loss`, which
+            receives the parameters.
+        apply: The forward pass ``(params, x) -> y`` on a batch. ``x`` and ``y`` are arrays or
+            pytrees of arrays.
+        inverse: The function ``(params, y) -> x`` that inverts ``apply`` up to rounding, or None.
+            It is tested on one batch.
     """
 
     init: Callable[[jax.Array], PyTree] | None
@@ -40,14 +45,15 @@ class Stage:
 
 
 def reversible(branch: Callable, init: Callable[[jax.Array], PyTree] | None = None) -> Stage:
-    """Create the reversible residual block ``(x1, x2) -> (x2 + F(x1), x1)``, whose input a pipeline need not store.
+    """Create the reversible residual block ``(x1, x2) -> (x2 + F(x1), x1)``, whose input a
+    pipeline need not store.
 
-    The block takes a pair of arrays, or one array whose last axis holds the two halves. This form follows the code of PETRA
-    (Rivaud et al., ICLR 2025, https://arxiv.org/abs/2406.02052).
+    The block takes a pair of arrays, or one array whose last axis holds the two halves. This form
+    follows the code of PETRA (Rivaud et al., ICLR 2025, https://arxiv.org/abs/2406.02052).
 
     Args:
-        branch: The function ``F(params, x)``, which keeps the shape of ``x``. Like any stage of :func:`from_loss`, it may also
-            take a key and a state. The block has the same arguments.
+        branch: The function ``F(params, x)``, which keeps the shape of ``x``. Like any stage of
+            :func:`from_loss`, it may also take a key and a state. The block has the same arguments.
         init: The function ``key -> params``, which only :func:`from_stages` needs.
     """
     signature = inspect.signature(branch)
@@ -65,7 +71,11 @@ def reversible(branch: Callable, init: Callable[[jax.Array], PyTree] | None = No
         y = type(x)(halves) if is_pair else jnp.concatenate(halves, axis=-1)
         if is_inverse or not loss_and_state:
             return y
-        return StageOutput(y, *loss_and_state) if isinstance(returned, StageOutput) else (y, *loss_and_state)
+        return (
+            StageOutput(y, *loss_and_state)
+            if isinstance(returned, StageOutput)
+            else (y, *loss_and_state)
+        )
 
     apply: Any = partial(couple, False)
     inverse: Any = partial(couple, True)
@@ -79,12 +89,20 @@ def declare_stages(model: JaxModel, functions: Any, output_loss: Callable | None
     The stages are traced later, when ``model.find_stages`` is called with an example batch.
     """
     leaves = jax.tree.leaves(functions)
-    if not isinstance(functions, list | tuple | Mapping) or not leaves or not all(map(callable, leaves)):
-        raise InvalidInput("stages", functions, "a list or a dictionary of functions stage(params, x)")
+    if (
+        not isinstance(functions, list | tuple | Mapping)
+        or not leaves
+        or not all(map(callable, leaves))
+    ):
+        raise InvalidInput(
+            "stages", functions, "a list or a dictionary of functions stage(params, x)"
+        )
 
     def find_stages(batch: PyTree) -> Stages:
         params = jax.eval_shape(model.initial_params, key_shape())
-        stages = [_whole_model_stage(*pair, model.frozen) for pair in _with_paths(functions, params, ())]
+        stages = [
+            _whole_model_stage(*pair, model.frozen) for pair in _with_paths(functions, params, ())
+        ]
         return traced_stages(model, stages, batch, output_loss)
 
     model.find_stages = find_stages
@@ -94,8 +112,9 @@ def declare_stages(model: JaxModel, functions: Any, output_loss: Callable | None
 def _with_paths(functions: Any, params: PyTree, path: tuple) -> Iterator[tuple[Callable, tuple]]:
     """Pair each function with the path of its parameters.
 
-    ``functions`` is a stage function, or a nested list or dictionary of them, and ``path`` leads to the subtree ``params``.
-    A dictionary selects entries by name. A list selects those of a list by position, and otherwise passes on the whole subtree.
+    ``functions`` is a stage function, or a nested list or dictionary of them, and ``path`` leads to
+    the subtree ``params``. A dictionary selects entries by name. A list selects those of a list by
+    position, and otherwise passes on the whole subtree.
     """
     if callable(functions):
         yield functions, path
@@ -109,7 +128,9 @@ def _with_paths(functions: Any, params: PyTree, path: tuple) -> Iterator[tuple[C
     for function in functions:
         # A function of x alone consumes an entry only if there is exactly one entry per function.
         has_entry = (
-            not callable(function) or len(_data_arguments(function)) > 1 or len(positions) == len(functions)
+            not callable(function)
+            or len(_data_arguments(function)) > 1
+            or len(positions) == len(functions)
         )
         entry_path = next(unassigned, ()) if has_entry else ()
         yield from _with_paths(function, _entry(params, entry_path), (*path, *entry_path))
@@ -132,8 +153,8 @@ def _entry(tree: PyTree, path: tuple, default: PyTree = None) -> PyTree:
 def _whole_model_stage(function: Callable, path: tuple, frozen: PyTree) -> JaxStage:
     """Turn a user's stage function into a stage that takes the whole model's parameters and state.
 
-    The function receives the parameters at ``path``, or else the frozen ones there. It also receives the
-    state at ``path``, or else the whole state.
+    The function receives the parameters at ``path``, or else the frozen ones there. It also
+    receives the state at ``path``, or else the whole state.
     """
     stage = function if isinstance(function, Stage) else Stage(None, function)
 
@@ -155,7 +176,8 @@ def _whole_model_stage(function: Callable, path: tuple, frozen: PyTree) -> JaxSt
             return as_output(returned)._replace(state=state)
         # A stage with state returns (y, state) or (y, auxiliary loss, state).
         y, *auxiliary_losses, new_state = returned
-        # Write the stage's new state into the whole state. A pytree of leaf indices shows where it belongs.
+        # Write the stage's new state into the whole state. A pytree of leaf indices shows
+        # where it belongs.
         leaves, structure = jax.tree.flatten(state)
         indices = structure.unflatten(range(len(leaves)))
         stage_indices = jax.tree.leaves(_entry(indices, path, default=indices))
@@ -176,7 +198,9 @@ def call_stage(
     frozen: PyTree = None,
     train: bool = True,
 ) -> Any:
-    """Call ``function(params, x)`` or ``function(x)``, adding the optional arguments that its signature names."""
+    """Call ``function(params, x)`` or ``function(x)``, adding the optional arguments that its
+    signature names.
+    """
     values = dict(zip(_OPTIONAL_ARGUMENTS, (state, key, key, frozen, train), strict=True))
     values |= dict(zip(reversed(_data_arguments(function)), (x, params), strict=False))
     signature = inspect.signature(function)
@@ -192,7 +216,9 @@ def as_output(returned: Any) -> StageOutput:
 
 def _data_arguments(function: Callable) -> list[str]:
     """Return the names of the arguments for the parameters, if there is one, and for the input."""
-    parameters = inspect.signature(function.apply if isinstance(function, Stage) else function).parameters
+    parameters = inspect.signature(
+        function.apply if isinstance(function, Stage) else function
+    ).parameters
     names = [
         name
         for name, parameter in parameters.items()
@@ -201,7 +227,10 @@ def _data_arguments(function: Callable) -> list[str]:
         and name not in _OPTIONAL_ARGUMENTS
     ]
     if len(names) not in (1, 2):
-        advice = f"Further arguments need a default or one of the names {', '.join(_OPTIONAL_ARGUMENTS)}."
+        advice = (
+            "Further arguments need a default or one of the "
+            f"names {', '.join(_OPTIONAL_ARGUMENTS)}."
+        )
         raise InvalidInput(
             "stages", list(parameters), "functions with the arguments (params, x) or (x)", advice
         )

@@ -25,18 +25,23 @@ def from_stages(
     loss: Callable | None = None,
     **options: Any,
 ) -> ModelProblem:
-    """Create a problem from named layers that initialize themselves, without writing the loss of the whole model.
+    """Create a problem from named layers that initialize themselves, without writing the loss of
+    the whole model.
 
-    This is a shortcut for :func:`from_loss` with ``stages``, for layers without non-trainable state. The parameters are a list
-    with one entry per stage. A layer with dropout takes the arguments ``key`` and ``train``.
+    This is a shortcut for :func:`from_loss` with ``stages``, for layers without non-trainable
+    state. The parameters are a list with one entry per stage. A layer with dropout takes the
+    arguments ``key`` and ``train``.
 
     Args:
         definitions: The layers by name.
-        order: Their names from input to output, such as ``["stem", "block", "block", "head"]``. Each occurrence has its own
-            parameters.
-        data: The training data, whose batches are pairs ``(x, targets)``. See :class:`ModelProblem`.
-        loss: The function ``(output, targets) -> mean loss``. The default is the cross-entropy, and also reports the accuracy.
-        **options: The keyword arguments of :func:`from_loss`. Here, ``batch_size`` defaults to ``"full"``.
+        order: Their names from input to output, such as ``["stem", "block", "block", "head"]``.
+            Each occurrence has its own parameters.
+        data: The training data, whose batches are pairs ``(x, targets)``.
+            See :class:`ModelProblem`.
+        loss: The function ``(output, targets) -> mean loss``. The default is the cross-entropy, and
+            also reports the accuracy.
+        **options: The keyword arguments of :func:`from_loss`. Here, ``batch_size``
+            defaults to ``"full"``.
 
     Raises:
         InvalidInput: A name is unknown, or the stages do not fit together.
@@ -47,20 +52,28 @@ def from_stages(
         raise InvalidInput("definitions", stages, "at least one Stage, each with an init function")
 
     def init(key):
-        params = [initialize(jax.random.fold_in(key, j)) for j, initialize in enumerate(initializers)]
+        params = [
+            initialize(jax.random.fold_in(key, j)) for j, initialize in enumerate(initializers)
+        ]
         return jax.tree.map(jnp.asarray, params)
 
     def apply(params, x, key, *, train):
         total = 0.0
         for j, stage in enumerate(stages):
-            with reporting_errors(f"stages[{j}]", f"The stage {order[j]!r} failed for the input {shown(x)}"):
-                returned = call_stage(stage.apply, params[j], x, key=jax.random.fold_in(key, j), train=train)
+            with reporting_errors(
+                f"stages[{j}]", f"The stage {order[j]!r} failed for the input {shown(x)}"
+            ):
+                returned = call_stage(
+                    stage.apply, params[j], x, key=jax.random.fold_in(key, j), train=train
+                )
             x, auxiliary_loss, _ = as_output(returned)
             total += auxiliary_loss
         return x, total
 
     def metrics(output, batch):
-        return {"loss": loss(output, batch[1])} if loss else classification_metrics(output, batch[1])
+        return (
+            {"loss": loss(output, batch[1])} if loss else classification_metrics(output, batch[1])
+        )
 
     def output_loss(output, batch):
         return weighted(metrics(output, batch)["loss"], sample_count(batch))

@@ -1,4 +1,6 @@
-"""The view of a model as a sequence of stages, which pipelines and direct feedback alignment train."""
+"""The view of a model as a sequence of stages, which pipelines and direct feedback
+alignment train.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,8 @@ class StageOutput(NamedTuple):
 
     Attributes:
         output: The activations for the next stage, as a pytree of arrays.
-        auxiliary_loss: A scalar that is added to the training objective, such as the load-balancing loss of a router.
+        auxiliary_loss: A scalar that is added to the training objective, such as the load-balancing
+            loss of a router.
         state: The stage's new non-trainable state.
     """
 
@@ -47,7 +50,8 @@ class StageGradient(NamedTuple):
 
     Attributes:
         params: The gradient with respect to the stage's parameters.
-        inputs: The gradient with respect to its input, with None in place of integer and boolean arrays.
+        inputs: The gradient with respect to its input, with None in place of integer
+            and boolean arrays.
         state: The non-trainable state that the recomputed forward pass leaves.
     """
 
@@ -61,7 +65,8 @@ class OutputError(NamedTuple):
 
     Attributes:
         loss: The mean loss, without auxiliary losses.
-        weight: The weight of this mean, such as the number of labeled tokens. If it is 0, so are the loss and the error.
+        weight: The weight of this mean, such as the number of labeled tokens. If it is 0, so are
+            the loss and the error.
         error: The gradient of the loss with respect to the output.
     """
 
@@ -73,11 +78,12 @@ class OutputError(NamedTuple):
 class AbstractStage(abc.ABC):
     """A layer or a block of a model in any framework. It processes a whole batch in training mode.
 
-    The methods take the stage's own parameters and non-trainable state, and must be callable while JAX traces. Equal random keys
-    give equal dropout masks.
+    The methods take the stage's own parameters and non-trainable state, and must be callable while
+    JAX traces. Equal random keys give equal dropout masks.
 
     Attributes:
-        name: The name in traces and messages, or ``""``. Stages with different names do not share a compiled program.
+        name: The name in traces and messages, or ``""``. Stages with different names do not share a
+            compiled program.
         is_reversible: Whether the stage implements :meth:`inverse`.
         has_frozen_parameters: Whether the stage has parameters that are not trained.
     """
@@ -100,30 +106,43 @@ class AbstractStage(abc.ABC):
         cotangent: PyTree,
         auxiliary_weight: Any,
     ) -> StageGradient:
-        """Repeat the forward pass, and differentiate ``<cotangent, output> + auxiliary_weight * auxiliary_loss``.
+        """Repeat the forward pass, and
+        differentiate ``<cotangent, output> + auxiliary_weight * auxiliary_loss``.
 
         ``cotangent`` is like the output, with None in place of integer and boolean arrays.
         """
 
     def inverse(self, params: PyTree, state: PyTree, y: PyTree, key: jax.Array) -> PyTree:
         """Reconstruct the input of a reversible stage from its output ``y``."""
-        raise Conflict("stages", "This stage is not reversible, so the algorithm must store its inputs.")
+        raise Conflict(
+            "stages", "This stage is not reversible, so the algorithm must store its inputs."
+        )
 
     def parts(self, params: PyTree, state: PyTree) -> list[tuple[Any, PyTree, PyTree]]:
-        """Return the model's own stages that this one consists of, each with its parameters and its state."""
+        """Return the model's own stages that this one consists of, each with its
+        parameters and its state.
+        """
         return [(self, params, state)]
 
     @abc.abstractmethod
     def operations(self, params: PyTree, state: PyTree, x: PyTree) -> Operations:
-        """Return the operations of one forward and one backward pass. The arguments hold ``jax.ShapeDtypeStruct`` objects."""
+        """Return the operations of one forward and one backward pass.
+
+        The arguments hold ``jax.ShapeDtypeStruct`` objects.
+        """
 
     def program(self, params: PyTree, state: PyTree, x: PyTree) -> Hashable:
-        """Return a value that is equal only for stages that compute the same function of arguments with these shapes."""
+        """Return a value that is equal only for stages that compute the same function of
+        arguments with these shapes.
+        """
         return id(self)
 
 
 class _Group(AbstractStage):
-    """Consecutive stages that act as one. Its parameters, its state and its key are lists with one entry per member."""
+    """Consecutive stages that act as one.
+
+    Its parameters, its state and its key are lists with one entry per member.
+    """
 
     def __init__(self, members: Sequence[AbstractStage], inputs: Sequence[PyTree]) -> None:
         self._members = members
@@ -160,7 +179,11 @@ class _Group(AbstractStage):
         return y
 
     def parts(self, params, state):
-        return [part for j, member in enumerate(self._members) for part in member.parts(params[j], state[j])]
+        return [
+            part
+            for j, member in enumerate(self._members)
+            for part in member.parts(params[j], state[j])
+        ]
 
     def operations(self, params, state, x):
         total = Operations()
@@ -176,7 +199,9 @@ class _Group(AbstractStage):
 
 
 class _Cut(AbstractStage):
-    """A stage whose output, and the gradient that comes back for it, pass through the compressors of ``cuts``."""
+    """A stage whose output, and the gradient that comes back for it, pass through the
+    compressors of ``cuts``.
+    """
 
     def __init__(self, stage: AbstractStage, cuts: Cuts) -> None:
         self._stage = stage
@@ -211,7 +236,8 @@ class Partition:
 
     Attributes:
         shapes: The whole model's pytree, with ``jax.ShapeDtypeStruct`` leaves.
-        indices: For each stage, its own pytree, whose leaves are indices into the flattened ``shapes``.
+        indices: For each stage, its own pytree, whose leaves are indices into the
+            flattened ``shapes``.
     """
 
     shapes: PyTree
@@ -219,7 +245,9 @@ class Partition:
 
     @classmethod
     def of(cls, tree: PyTree, split: Callable[[PyTree], Sequence[PyTree]]) -> Partition:
-        """Create a partition from a function that rearranges the leaves of ``tree`` into one pytree per stage."""
+        """Create a partition from a function that rearranges the leaves of ``tree`` into one
+        pytree per stage.
+        """
         structure = jax.tree.structure(tree)
         return cls(shapes_like(tree), list(split(structure.unflatten(range(structure.num_leaves)))))
 
@@ -241,7 +269,9 @@ class Partition:
         for index, leaf in zip(jax.tree.leaves(self.indices), jax.tree.leaves(parts), strict=True):
             values[index] = values[index] + leaf if add and index in values else leaf
         values = dict(enumerate(jax.tree.leaves(rest))) | values
-        return jax.tree.structure(self.shapes).unflatten(values[index] for index in range(len(values)))
+        return jax.tree.structure(self.shapes).unflatten(
+            values[index] for index in range(len(values))
+        )
 
     @cached_property
     def tied(self) -> dict[int, jax.ShapeDtypeStruct]:
@@ -265,8 +295,8 @@ class Partition:
 class Stages:
     """A model as a sequence of stages, followed by a loss.
 
-    Stages that compute the same function, such as the blocks of a transformer, are of one *kind*. A pipeline compiles each kind
-    once.
+    Stages that compute the same function, such as the blocks of a transformer, are of one *kind*. A
+    pipeline compiles each kind once.
 
     Attributes:
         stages: The stages, from input to output.
@@ -275,14 +305,16 @@ class Stages:
         batch: An example batch, whose shapes and dtypes all batches have.
         inputs: The function ``batch -> x`` that selects the input of the first stage.
         error: The function ``(output, batch) -> OutputError``.
-        streams: For each stage, the number that is folded into a batch's random key, or a list of them for a group of stages.
-            The default is the stage's position.
+        streams: For each stage, the number that is folded into a batch's random key, or a list of
+            them for a group of stages. The default is the stage's position.
         labels: For each stage, a value that stages of one kind must share, such as their µP roles.
-        takes_any_batch_size: Whether the stages and the loss also accept batches of other sizes than the example.
-        transposed: Whether the activations have their first two axes in the opposite order to the model's output, or None if
-            the user has not said so.
-        evaluated_through: The function ``(stages, received) -> Model`` that returns a copy of the model whose evaluation applies
-            ``received`` to the activations between the given groups of these stages.
+        takes_any_batch_size: Whether the stages and the loss also accept batches of other sizes
+            than the example.
+        transposed: Whether the activations have their first two axes in the opposite order to the
+            model's output, or None if the user has not said so.
+        evaluated_through: The function ``(stages, received) -> Model`` that returns a copy of the
+            model whose evaluation applies ``received`` to the activations between the given groups
+            of these stages.
 
     Raises:
         InvalidInput: A trainable parameter belongs to no stage.
@@ -307,7 +339,8 @@ class Stages:
         if unused:
             raise Conflict(
                 "stages",
-                f"No stage uses the trainable parameters {', '.join(unused[:5])}. Add their layers to stages, or freeze them.",
+                f"No stage uses the trainable parameters {', '.join(unused[:5])}. Add their layers "
+                "to stages, or freeze them.",
             )
 
     def __len__(self) -> int:
@@ -325,7 +358,8 @@ class Stages:
         """Run a batch through all stages in training mode.
 
         Returns:
-            The list of the model's input and every stage's output, the sum of the auxiliary losses, and the model's new state.
+            The list of the model's input and every stage's output, the sum of the auxiliary losses,
+            and the model's new state.
         """
         activations = [self.inputs(batch)]
         total_auxiliary_loss = 0.0
@@ -355,14 +389,19 @@ class Stages:
 
     @cached_property
     def activations(self) -> list[PyTree]:
-        """The shapes of the model's input and of every stage's output, as pytrees of ``jax.ShapeDtypeStruct``."""
+        """The shapes of the model's input and of every stage's output, as pytrees
+        of ``jax.ShapeDtypeStruct``.
+        """
         shapes = jax.eval_shape(
             self.forward, self.params.shapes, self.state.shapes, self.batch, key_shape()
         ).output
-        if not isinstance(shapes[-1], jax.ShapeDtypeStruct) or not (shapes[-1].ndim and is_float(shapes[-1])):
+        if not isinstance(shapes[-1], jax.ShapeDtypeStruct) or not (
+            shapes[-1].ndim and is_float(shapes[-1])
+        ):
             raise Conflict(
                 "stages",
-                f"The last stage must return one floating-point array, such as logits, but it returns {shown(shapes[-1])}.",
+                "The last stage must return one floating-point array, such as logits, but it "
+                f"returns {shown(shapes[-1])}.",
             )
         return shapes_like(shapes)
 
@@ -378,7 +417,9 @@ class Stages:
 
     @property
     def widths(self) -> list[int]:
-        """For each stage but the last, the length of the feedback signal that it receives for one error vector."""
+        """For each stage but the last, the length of the feedback signal that it receives for
+        one error vector.
+        """
         return [
             sum(feedback_widths(jax.eval_shape(self.like_scores, output), self.scores))
             for output in self.boundaries
@@ -387,14 +428,17 @@ class Stages:
     def like_scores(self, activations: PyTree) -> PyTree:
         """Bring the axes of activations into the order of the model's output, or back."""
         return jax.tree.map(
-            lambda leaf: leaf.swapaxes(0, 1) if self.transposed and leaf.ndim > 1 else leaf, activations
+            lambda leaf: leaf.swapaxes(0, 1) if self.transposed and leaf.ndim > 1 else leaf,
+            activations,
         )
 
     @cached_property
     def arguments(self) -> list[tuple[PyTree, PyTree, PyTree]]:
         """The shapes of each stage's parameters, state and input."""
         params = self.params.split(self.params.shapes)
-        return list(zip(params, self.state.split(self.state.shapes), self.activations[:-1], strict=True))
+        return list(
+            zip(params, self.state.split(self.state.shapes), self.activations[:-1], strict=True)
+        )
 
     @cached_property
     def operations(self) -> list[Operations]:
@@ -405,12 +449,15 @@ class Stages:
 
     @cached_property
     def kinds(self) -> list[str]:
-        """The name of each stage's kind. The first and the last stage read data, so each is the only one of its kind."""
+        """The name of each stage's kind.
+
+        The first and the last stage read data, so each is the only one of its kind.
+        """
         name_by_identity: dict[Hashable, str] = {}
         kinds = []
         for j, (stage, arguments) in enumerate(zip(self.stages, self.arguments, strict=True)):
-            # Stages with equal identities share a kind. Its position gives the first or last stage a unique
-            # one.
+            # Stages with equal identities share a kind. Its position gives the first or last
+            # stage a unique one.
             identity: Hashable = j
             if 0 < j < len(self) - 1:
                 identity = (
@@ -430,27 +477,35 @@ class Stages:
 
     @cached_property
     def shapes(self) -> tuple[StageShape, ...]:
-        """Each stage's kind, and the names of the shapes of one sample of its input and its output, such as ``"8x8x4"``."""
+        """Each stage's kind, and the names of the shapes of one sample of its input and its
+        output, such as ``"8x8x4"``.
+        """
         names: dict[Hashable, str] = {}
         for boundary in self.boundaries:
             if _signature(boundary) not in names:
                 name = "+".join(
                     "x".join(map(str, leaf.shape[1:])) or "1" for leaf in jax.tree.leaves(boundary)
                 )
-                while name in names.values():  # The same shape occurs with another dtype or pytree structure.
+                while name in names.values():
+                    # The same shape occurs with another dtype or pytree structure.
                     name += "'"
                 names[_signature(boundary)] = name
         named = ["", *(names[_signature(boundary)] for boundary in self.boundaries), ""]
         return tuple(map(StageShape, self.kinds, named, named[1:]))
 
     def grouped(self, starts: Sequence[int]) -> Stages:
-        """Return the model with consecutive stages merged. ``starts`` holds the first stage of each group, beginning with 0."""
+        """Return the model with consecutive stages merged.
+
+        ``starts`` holds the first stage of each group, beginning with 0.
+        """
         if len(starts) == len(self):
             return self
         spans = list(itertools.pairwise([*starts, len(self)]))
 
         def group(items: Sequence[Any]) -> list[Any]:
-            return [list(items[start:end]) if end - start > 1 else items[start] for start, end in spans]
+            return [
+                list(items[start:end]) if end - start > 1 else items[start] for start, end in spans
+            ]
 
         stages = [
             _Group(members, inputs) if isinstance(members, list) else members
@@ -465,26 +520,33 @@ class Stages:
         )
 
     def without_parameter_free(self) -> Stages:
-        """Return the model with each stage that has no parameters, such as a ReLU, merged into a neighbor."""
+        """Return the model with each stage that has no parameters, such as a ReLU, merged
+        into a neighbor.
+        """
         layers = [
             j
             for j, stage in enumerate(self.stages)
             if stage.has_frozen_parameters or jax.tree.leaves(self.params.indices[j])
         ]
-        # An activation function belongs to the layer before it, unless that layer would lose its inverse.
+        # An activation function belongs to the layer before it, unless that layer would
+        # lose its inverse.
         starts = [
-            left + 1 if self[left].is_reversible else right for left, right in itertools.pairwise(layers)
+            left + 1 if self[left].is_reversible else right
+            for left, right in itertools.pairwise(layers)
         ]
         return self.grouped([0, *starts])
 
     def balanced(self, count: int) -> Stages:
-        """Return the model in ``count`` groups of stages, such that the largest has as few FLOPs as possible."""
+        """Return the model in ``count`` groups of stages, such that the largest has as few
+        FLOPs as possible.
+        """
         if count == len(self):
             return self
         # One extra FLOP per stage also spreads the stages that have no products.
         flops_before = np.cumsum([0, *(operations.flops + 1 for operations in self.operations)])
-        # This dynamic program adds one group per round. best[end] is the best grouping of the stages before
-        # end, as the groups' loads (FLOPs) in descending order and their first stages.
+        # This dynamic program adds one group per round. best[end] is the best grouping of the
+        # stages before end, as the groups' loads (FLOPs) in descending order and
+        # their first stages.
         best: dict[int, tuple[list[float], list[int]]] = {0: ([], [])}
         for n_groups in range(1, count + 1):
             extended = {}
@@ -494,28 +556,36 @@ class Stages:
                     if start < end:
                         load = flops_before[end] - flops_before[start]
                         candidates.append((sorted([*loads, load], reverse=True), [*starts, start]))
-                # Lists compare in order, so this minimizes the largest load, then the next, and so on.
+                # Lists compare in order, so this minimizes the largest load, then the
+                # next, and so on.
                 extended[end] = min(candidates)
             best = extended
         _, starts = best[len(self)]
         return self.grouped(starts)
 
     def with_cuts(self, cuts: Cuts) -> Stages:
-        """Return the model in the balanced stages of a :class:`~decentral.algorithm.Cuts`, with its compressors between them."""
+        """Return the model in the balanced stages of a :class:`~decentral.algorithm.Cuts`, with
+        its compressors between them.
+        """
         balanced = self.balanced(cuts.stages)
         *earlier, last = balanced.stages
-        return dataclasses.replace(balanced, stages=[*(_Cut(stage, cuts) for stage in earlier), last])
+        return dataclasses.replace(
+            balanced, stages=[*(_Cut(stage, cuts) for stage in earlier), last]
+        )
 
 
 def check_same_loss(
     of_stages: jax.Array, of_model: float | jax.Array, compute_dtype: DTypeLike, advice: str
 ) -> None:
-    """Raise :class:`~decentral.InvalidInput` unless the stages' loss equals the model's up to rounding in ``compute_dtype``."""
+    """Raise :class:`~decentral.InvalidInput` unless the stages' loss equals the model's up to
+    rounding in ``compute_dtype``.
+    """
     tolerance = max(1e-5, 2 * float(jnp.finfo(compute_dtype).eps))
     if not math.isclose(float(of_stages), float(of_model), rel_tol=tolerance, abs_tol=1e-7):
         raise Conflict(
             "stages",
-            f"The stages give the loss {float(of_stages):.7g} on a batch, but the model gives {float(of_model):.7g}. {advice}",
+            f"The stages give the loss {float(of_stages):.7g} on a batch, but the model gives "
+            f"{float(of_model):.7g}. {advice}",
         )
 
 
@@ -526,19 +596,29 @@ def check_inverses(
     tolerance: float,
     run: Callable = operator.call,
 ) -> None:
-    """Check each inverse on the results of ``stages.forward(*arguments)``. ``run(function, *values)`` may compile it."""
+    """Check each inverse on the results of ``stages.forward(*arguments)``.
+
+    ``run(function, *values)`` may compile it.
+    """
     params, state, _, key = arguments
-    for j, arrays in enumerate(zip(stages.params.split(params), stages.state.split(state), strict=True)):
+    for j, arrays in enumerate(
+        zip(stages.params.split(params), stages.state.split(state), strict=True)
+    ):
         if not stages[j].is_reversible:
             continue
-        with reporting_errors(f"stages[{j}]", "The inverse must return the stage's input, but it failed"):
-            inputs = run(stages[j].inverse, *arrays, activations[j + 1], stage_key(key, stages.streams[j]))
+        with reporting_errors(
+            f"stages[{j}]", "The inverse must return the stage's input, but it failed"
+        ):
+            inputs = run(
+                stages[j].inverse, *arrays, activations[j + 1], stage_key(key, stages.streams[j])
+            )
             error = np.max(jax.tree.leaves(jax.tree.map(relative_error, inputs, activations[j])))
         if not error <= tolerance:  # The negation also catches NaN.
             raise Conflict(
                 "stages",
-                f"The inverse of stage {j} reconstructs its input with a relative error of {error:.2g}, but at most "
-                f"{tolerance:.2g} is allowed. Correct the inverse, or remove it so that the stage stores its inputs.",
+                f"The inverse of stage {j} reconstructs its input with a relative error of "
+                f"{error:.2g}, but at most {tolerance:.2g} is allowed. Correct the inverse, or "
+                "remove it so that the stage stores its inputs.",
             )
 
 
@@ -564,22 +644,31 @@ def warn_of_stale_state(initial: PyTree, of_stages: PyTree, of_model: PyTree) ->
     ]
     if stale:
         warn(
-            f"The model updates {', '.join(stale[:5])}, but no stage does, so pipelines and feedback alignment keep the "
-            "initial values. Update this state in a stage."
+            f"The model updates {', '.join(stale[:5])}, but no stage does, so pipelines and "
+            "feedback alignment keep the initial values. Update this state in a stage."
         )
 
 
-def feedback_widths(output: PyTree, scores: jax.Array | np.ndarray | jax.ShapeDtypeStruct) -> list[int]:
-    """Return the number of values per error vector in each array of a stage's output, or 0 for arrays such as masks."""
+def feedback_widths(
+    output: PyTree, scores: jax.Array | np.ndarray | jax.ShapeDtypeStruct
+) -> list[int]:
+    """Return the number of values per error vector in each array of a stage's output, or 0 for
+    arrays such as masks.
+    """
     rows = scores.shape[:-1] or scores.shape
     return [
-        math.prod(leaf.shape[len(rows) :]) if is_float(leaf) and leaf.shape[: len(rows)] == rows else 0
+        math.prod(leaf.shape[len(rows) :])
+        if is_float(leaf) and leaf.shape[: len(rows)] == rows
+        else 0
         for leaf in jax.tree.leaves(output)
     ]
 
 
 def among_zeros(shapes: PyTree, indices: PyTree, values: PyTree) -> PyTree:
-    """Return a pytree like ``shapes`` with ``values`` at the flat ``indices``. The compiler removes the zeros elsewhere."""
+    """Return a pytree like ``shapes`` with ``values`` at the flat ``indices``.
+
+    The compiler removes the zeros elsewhere.
+    """
     by_index = dict(zip(jax.tree.leaves(indices), jax.tree.leaves(values), strict=True))
     leaves, structure = jax.tree.flatten(shapes)
     return structure.unflatten(
@@ -606,7 +695,9 @@ def floats(tree: PyTree) -> PyTree:
 def shown(tree: PyTree) -> str:
     """Describe the arrays of a pytree for a message."""
     leaves = jax.tree.leaves(tree)
-    return ", ".join(f"{leaf.dtype}[{','.join(map(str, leaf.shape))}]" for leaf in leaves) or "nothing"
+    return (
+        ", ".join(f"{leaf.dtype}[{','.join(map(str, leaf.shape))}]" for leaf in leaves) or "nothing"
+    )
 
 
 @contextmanager

@@ -1,7 +1,8 @@
 """Support for non-trainable model state, such as BatchNorm statistics, with any algorithm.
 
-An algorithm sees only the trainable parameters. :class:`WithModelState` wraps the algorithm so that, in both executors, the
-model's state accompanies every gradient, every message and every point at which a gradient is evaluated.
+An algorithm sees only the trainable parameters. :class:`WithModelState` wraps the algorithm so
+that, in both executors, the model's state accompanies every gradient, every message and every point
+at which a gradient is evaluated.
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ from decentral.problem.model_state import (
 
 
 class Progress(NamedTuple):
-    """What a node's forward passes have done to its non-trainable state, which it reports to its server.
+    """What a node's forward passes have done to its non-trainable state, which it
+    reports to its server.
 
     Attributes:
         change: The change of the averaged arrays since the last contact with the server.
@@ -47,10 +49,12 @@ class AggregatorState(NamedTuple):
     Attributes:
         algorithm: The algorithm's own state.
         model_state: The non-trainable state of the model.
-        collected: The sum of the workers' non-trainable model states that have arrived since the last reply.
+        collected: The sum of the workers' non-trainable model states that have arrived
+            since the last reply.
         change: The sum of the changes that those workers have reported.
         count: The number of those states.
-        synchronized: The averaged arrays of ``model_state`` at the last contact with the parent server.
+        synchronized: The averaged arrays of ``model_state`` at the last contact with
+            the parent server.
     """
 
     algorithm: Any
@@ -62,7 +66,8 @@ class AggregatorState(NamedTuple):
 
 
 class StateReply(NamedTuple):
-    """A server's reply (``payload``), together with the server's non-trainable model state, such as BatchNorm statistics.
+    """A server's reply (``payload``), together with the server's non-trainable model state, such as
+    BatchNorm statistics.
 
     The worker that receives the reply replaces its own non-trainable state with the server's.
     """
@@ -76,9 +81,12 @@ class ModelStateRule(NamedTuple):
 
     Attributes:
         is_averaged: Whether the model state is sent with every message and averaged on arrival.
-        senders: The number of nodes that send messages to one server. The forward passes of each count ``1 / senders`` there.
-        local_state: The indices of the leaves of the model state that are never sent, although the others are averaged.
-        is_live: Whether the events come from real processes, whose forward passes cannot see messages that arrive meanwhile.
+        senders: The number of nodes that send messages to one server. The forward passes of each
+            count ``1 / senders`` there.
+        local_state: The indices of the leaves of the model state that are never sent, although the
+            others are averaged.
+        is_live: Whether the events come from real processes, whose forward passes cannot see
+            messages that arrive meanwhile.
     """
 
     is_averaged: bool
@@ -87,7 +95,9 @@ class ModelStateRule(NamedTuple):
     is_live: bool = False
 
     def wrap(self, algorithm: Any, initial: PyTree) -> WithModelState:
-        """Return an algorithm that follows this rule, and whose workers start with the model state ``initial``."""
+        """Return an algorithm that follows this rule, and whose workers start with the model
+        state ``initial``.
+        """
         return WithModelState(algorithm, self, initial)
 
     def shares(self, index: int) -> bool:
@@ -97,19 +107,22 @@ class ModelStateRule(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class WithModelState:
-    """A wrapper that lets any algorithm carry and average a model's non-trainable state, such as BatchNorm statistics.
+    """A wrapper that lets any algorithm carry and average a model's non-trainable state, such as
+    BatchNorm statistics.
 
     It has the same methods as an ``Algorithm``.
 
     The model state is averaged in a way that depends on the communication:
 
     * An all-reduce or a mixing step gives each worker the weighted mean of the model states.
-    * A message from one worker to another moves the receiver's model state half-way to the sender's, if the edge has weight 1.
-    * A server adds ``1 / senders`` of the change that the sender's forward passes have made, and keeps the largest counters.
+    * A message from one worker to another moves the receiver's model state half-way to the
+      sender's, if the edge has weight 1.
+    * A server adds ``1 / senders`` of the change that the sender's forward passes have made, and
+      keeps the largest counters.
     * A server's reply replaces the worker's model state.
 
-    The changes that a worker has made while it waited for a reply are kept. Every result is clipped to the range of the states
-    that it combines, so a running variance cannot become negative.
+    The changes that a worker has made while it waited for a reply are kept. Every result is clipped
+    to the range of the states that it combines, so a running variance cannot become negative.
 
     Attributes:
         algorithm: The algorithm, whose optimizers are bound to the whole model.
@@ -126,7 +139,9 @@ class WithModelState:
         return getattr(self.algorithm, name)
 
     def sent_state(self, model_state: PyTree) -> list:
-        """Return the arrays of a model's non-trainable state that are attached to each message and averaged."""
+        """Return the arrays of a model's non-trainable state that are attached to each
+        message and averaged.
+        """
         return list(self._shared_leaves(model_state, is_floating).values())
 
     def _counters(self, model_state: PyTree) -> list:
@@ -134,7 +149,9 @@ class WithModelState:
 
     def _shared_leaves(self, model_state: PyTree, is_selected: Callable) -> dict[int, Any]:
         leaves = enumerate(jax.tree.leaves(model_state))
-        return {index: leaf for index, leaf in leaves if self.rule.shares(index) and is_selected(leaf)}
+        return {
+            index: leaf for index, leaf in leaves if self.rule.shares(index) and is_selected(leaf)
+        }
 
     def _with_leaves(self, model_state: PyTree, is_selected: Callable, values: list) -> PyTree:
         leaves, structure = jax.tree.flatten(model_state)
@@ -146,7 +163,9 @@ class WithModelState:
         zero = jnp.zeros((), jax.tree.leaves(params)[0].dtype)
         algorithm_state = self.algorithm.init(params, key)
         state = TrainingState(
-            algorithm_state, self.initial, BatchLog(loss=zero, gradient_norm=zero, is_set=jnp.asarray(False))
+            algorithm_state,
+            self.initial,
+            BatchLog(loss=zero, gradient_norm=zero, is_set=jnp.asarray(False)),
         )
         if hasattr(self.algorithm, "serve"):
             # With a server, changes of the model state are measured from the last synchronized one.
@@ -171,10 +190,14 @@ class WithModelState:
         return ModelTensors.at(params, state.model_state, jax.tree.leaves(params)[0].dtype)
 
     def update(self, state, gradient, key):  # noqa: D102
-        return _trained(state, self.algorithm.update(state.algorithm, gradient.tensors, key), gradient)
+        return _trained(
+            state, self.algorithm.update(state.algorithm, gradient.tensors, key), gradient
+        )
 
     def reduce(self, state, gradient, count, key):  # noqa: D102
-        return _trained(state, self.algorithm.reduce(state.algorithm, gradient.tensors, count, key), gradient)
+        return _trained(
+            state, self.algorithm.reduce(state.algorithm, gradient.tensors, count, key), gradient
+        )
 
     def message(self, state, local, key):  # noqa: D102
         payload, algorithm = self.algorithm.message(state.algorithm, local, key)
@@ -208,7 +231,9 @@ class WithModelState:
         if isinstance(message, StateReply):
             state = state._replace(synchronized=message.model_state)
         return state._replace(
-            algorithm=self.algorithm.receive(state.algorithm, message.payload, mine.payload, weight),
+            algorithm=self.algorithm.receive(
+                state.algorithm, message.payload, mine.payload, weight
+            ),
             model_state=self._with_leaves(state.model_state, is_floating, averaged),
         )
 
@@ -246,7 +271,9 @@ class WithModelState:
     ) -> tuple[AggregatorState, StateReply]:
         def advanced(current, total, change):
             mean = total / jnp.maximum(server.count, 1)
-            return within(current + change / jnp.maximum(server.count, self.rule.senders), current, mean)
+            return within(
+                current + change / jnp.maximum(server.count, self.rule.senders), current, mean
+            )
 
         averaged = jax.tree.map(
             advanced, self.sent_state(server.model_state), server.collected, server.change

@@ -1,8 +1,8 @@
 """The adapter for PyTorch modules. Only :mod:`decentral.model.adapters` imports it, on first use.
 
-The adapter owns one copy of the module, whose trainable parameters are empty between calls. During a call they point at the
-memory of a worker's JAX arrays. Unlike ``torch.func.functional_call``, this also covers the backward pass, which activation
-checkpointing needs.
+The adapter owns one copy of the module, whose trainable parameters are empty between calls. During
+a call they point at the memory of a worker's JAX arrays. Unlike ``torch.func.functional_call``,
+this also covers the backward pass, which activation checkpointing needs.
 """
 
 from __future__ import annotations
@@ -23,7 +23,13 @@ from decentral._internal.arrays import array_digest, default_device, to_device
 from decentral._internal.jaxpr.packing import Packed, Packing
 from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput, collected_warnings, warn
-from decentral.model import conventions, torch_devices, torch_losses, torch_observation, torch_profile
+from decentral.model import (
+    conventions,
+    torch_devices,
+    torch_losses,
+    torch_observation,
+    torch_profile,
+)
 from decentral.model.base import Model, check_compute_dtype, scaled
 from decentral.model.flops import Operations
 from decentral.model.layouts import Observation
@@ -77,9 +83,9 @@ class TorchModel(Model):
 
     The arguments are described in :func:`~decentral.problem.from_torch`.
 
-    Some buffers of a module, such as BatchNorm statistics, change during training. Each worker gets its own copy of these
-    buffers, while all workers share the constant ones. Call :meth:`check` before training, because that method detects which
-    buffers change.
+    Some buffers of a module, such as BatchNorm statistics, change during training. Each worker gets
+    its own copy of these buffers, while all workers share the constant ones. Call :meth:`check`
+    before training, because that method detects which buffers change.
     """
 
     def __init__(
@@ -120,7 +126,8 @@ class TorchModel(Model):
         # The frozen parameters and the buffers, copied once to each device.
         self._constants_on: dict[torch.device, tuple[dict, dict]] = {}
         # The trial runs of check() fill in the remaining attributes.
-        self._probes: dict[Any, _Probe] = {}  # The measurements of a gradient, by the shapes of its batch.
+        # The measurements of a gradient, by the shapes of its batch.
+        self._probes: dict[Any, _Probe] = {}
         self._evaluation_operators = ""  # A hash of the operators that an evaluation runs.
         self._has_weighted_loss = False
 
@@ -134,8 +141,8 @@ class TorchModel(Model):
         self.compute_dtype = check_compute_dtype(compute_dtype)
         if self.compute_dtype is not None and self.dtype == np.float64:
             message = (
-                f"compute_dtype = {compute_dtype!r} cannot be used with a module whose parameters are float64. "
-                "Remove compute_dtype, or call module.float()."
+                f"compute_dtype = {compute_dtype!r} cannot be used with a module whose parameters "
+                "are float64. Remove compute_dtype, or call module.float()."
             )
             raise Conflict("problem.compute_dtype", message, got=compute_dtype)
 
@@ -152,7 +159,8 @@ class TorchModel(Model):
                 continue
             if not parameter.isfinite().all():
                 raise Conflict(
-                    "module", f"The parameter {name} contains NaN or infinity. All values must be finite."
+                    "module",
+                    f"The parameter {name} contains NaN or infinity. All values must be finite.",
                 )
             self._trainable[name] = parameter
             self._params[name] = to_device(to_numpy(parameter))
@@ -161,12 +169,16 @@ class TorchModel(Model):
     def _take_buffers(self) -> None:
         # A buffer that several layers share has one name, and several owners (layer, attribute).
         names = {id(buffer): name for name, buffer in self._module.named_buffers()}
-        self._buffer_owners: dict[str, list[tuple[Any, str]]] = {name: [] for name in names.values()}
+        self._buffer_owners: dict[str, list[tuple[Any, str]]] = {
+            name: [] for name in names.values()
+        }
         for layer in self._module.modules():
             for attribute, buffer in layer.named_buffers(recurse=False, remove_duplicate=False):
                 self._buffer_owners[names[id(buffer)]].append((layer, attribute))
         self._buffers = {
-            name: buffer.detach().to(self._float if buffer.dtype == torch.bfloat16 else buffer.dtype)
+            name: buffer.detach().to(
+                self._float if buffer.dtype == torch.bfloat16 else buffer.dtype
+            )
             for name, buffer in self._module.named_buffers()
         }
 
@@ -176,10 +188,15 @@ class TorchModel(Model):
     def initial_state(self) -> PyTree:  # noqa: D102
         return dict(self._state) or None
 
-    # -- training and evaluation ---------------------------------------------------------------------------------------
+    # -- training and evaluation -------------------------------------------------------------------
 
     def gradient(  # noqa: D102
-        self, params: PyTree, state: PyTree, batches: Sequence[PyTree], key: jax.Array, device: jax.Device
+        self,
+        params: PyTree,
+        state: PyTree,
+        batches: Sequence[PyTree],
+        key: jax.Array,
+        device: jax.Device,
     ) -> tuple[Any, PyTree, PyTree]:
         loss, gradient, new_state = self.packed_gradient(
             Packed.of(params), Packed.of(state), batches, key, device
@@ -206,8 +223,8 @@ class TorchModel(Model):
     def _gradients(self, packing: Packing, device: jax.Device) -> Packed:
         """Move the gradients of a backward pass from the parameters into JAX arrays.
 
-        ``packing`` tells which tensors are concatenated into each buffer. The parameters with and without a
-        gradient are added to ``used_parameters`` and ``unused_parameters``.
+        ``packing`` tells which tensors are concatenated into each buffer. The parameters with and
+        without a gradient are added to ``used_parameters`` and ``unused_parameters``.
         """
         used = []
         unused = []
@@ -233,19 +250,22 @@ class TorchModel(Model):
         arrays = []
         for tensor in joined(packing, lambda name: self._checked_buffer(name, self._buffer(name))):
             if _exceeds_int32(tensor):
-                raise _overflow(next(name for name in self._state if _exceeds_int32(self._buffer(name))))
+                raise _overflow(
+                    next(name for name in self._state if _exceeds_int32(self._buffer(name)))
+                )
             arrays.append(to_jax(tensor.to(self._stored_dtype(tensor), copy=True), device))
         return Packed(arrays, packing)
 
     def _accumulate(self, batches: Sequence[PyTree], device: torch.device) -> torch.Tensor | float:
         """Backpropagate the weighted mean of the micro-batches' losses, and return that mean.
 
-        A loss's weight, such as its number of labeled tokens, is known only after its forward pass. The
-        gradients accumulate in the parameters' ``grad``.
+        A loss's weight, such as its number of labeled tokens, is known only after its forward pass.
+        The gradients accumulate in the parameters' ``grad``.
         """
         mean_loss = 0.0
         total_weight = 0.0
-        # The total weight is guessed from the first micro-batch, so that equal weights need no correction.
+        # The total weight is guessed from the first micro-batch, so that equal weights
+        # need no correction.
         expected_weight = 0.0
         for batch in batches:
             loss = self._training_loss(self._tensors(batch, device), device)
@@ -265,7 +285,9 @@ class TorchModel(Model):
                 parameter.grad.mul_(expected_weight / total_weight)
         return float(mean_loss) * expected_weight / total_weight
 
-    def evaluate(self, params: PyTree, state: PyTree, batch: PyTree, device: jax.Device) -> Mapping[str, Any]:  # noqa: D102
+    def evaluate(  # noqa: D102
+        self, params: PyTree, state: PyTree, batch: PyTree, device: jax.Device
+    ) -> Mapping[str, Any]:
         with self._bound(params, state or {}, device, 0, training=False) as target:
             return self._metrics(self._tensors(batch, target), target)
 
@@ -273,11 +295,17 @@ class TorchModel(Model):
         return jax.tree.map(to_torch, arrays)
 
     def _autocast(self, device: torch.device) -> Any:
-        return torch.autocast(device.type, torch.bfloat16, enabled=self.compute_dtype == jnp.bfloat16)
+        return torch.autocast(
+            device.type, torch.bfloat16, enabled=self.compute_dtype == jnp.bfloat16
+        )
 
     def _objective(self, batch: PyTree) -> torch.Tensor:
         with torch_losses.skipping(self._backbone):
-            return self._loss(self._module, batch) if self._loss else default_output(self._module, batch)[0]
+            return (
+                self._loss(self._module, batch)
+                if self._loss
+                else default_output(self._module, batch)[0]
+            )
 
     def _training_loss(self, batch: PyTree, device: torch.device) -> WeightedMean:
         with self._autocast(device):
@@ -290,7 +318,9 @@ class TorchModel(Model):
         function = self._evaluate or self._loss or default_metrics
         with self._autocast(device):
             metrics = torch_losses.batch_metrics(
-                lambda: function(self._module, batch), batch, with_accuracy=function is default_metrics
+                lambda: function(self._module, batch),
+                batch,
+                with_accuracy=function is default_metrics,
             )
         if self._evaluate is not None:
             metrics.setdefault(LOG_PERPLEXITY, metrics["loss"])
@@ -299,7 +329,8 @@ class TorchModel(Model):
     def _tensors(self, batch: PyTree, device: torch.device) -> PyTree:
         """Copy a batch of NumPy arrays to PyTorch tensors on ``device``.
 
-        Integers become int64, as embeddings and losses require, except that uint8 arrays keep their dtype.
+        Integers become int64, as embeddings and losses require, except that uint8 arrays
+        keep their dtype.
         """
 
         def converted(leaf: np.ndarray) -> Any:
@@ -315,7 +346,7 @@ class TorchModel(Model):
 
         return jax.tree.map(converted, batch)
 
-    # -- binding a worker's arrays to the module -------------------------------------------------------------------------
+    # -- binding a worker's arrays to the module ---------------------------------------------------
 
     @contextlib.contextmanager
     def _bound(
@@ -329,7 +360,8 @@ class TorchModel(Model):
     ) -> Iterator[torch.device]:
         """Load one worker's model into the shared module, and yield its PyTorch device.
 
-        The module uses the memory of ``params``, and a copy of ``state`` (None for the initial buffers).
+        The module uses the memory of ``params``, and a copy of ``state`` (None for the
+        initial buffers).
         """
         with (
             torch_devices.borrowed(device) as torch_device,
@@ -341,7 +373,8 @@ class TorchModel(Model):
             if state is None:
                 worker_buffers = {name: buffer.clone() for name, buffer in shared_buffers.items()}
             else:
-                # Without .data, autograd would take a change of one view for a change of all of them.
+                # Without .data, autograd would take a change of one view for a
+                # change of all of them.
                 worker_buffers = {
                     name: view.data.to(torch_device, shared_buffers[name].dtype)
                     for name, view in tensors_by_name(state, copy=True).items()
@@ -372,14 +405,17 @@ class TorchModel(Model):
                     parameter.grad = None
                     parameter.data = empty
 
-    def _check_unchanged(self, buffers: Mapping[str, torch.Tensor], versions: Mapping[str, int]) -> None:
+    def _check_unchanged(
+        self, buffers: Mapping[str, torch.Tensor], versions: Mapping[str, int]
+    ) -> None:
         for name, version in versions.items():
             is_replaced = self._buffer(name) is not buffers[name] and not self._is_cache(name)
             if is_replaced or compat.in_place_changes(buffers[name]) != version:
                 raise Conflict(
                     "module",
-                    f"The module changed its buffer {name} during training. All workers share this buffer, because it "
-                    f"did not change in the first batch. Pass state_buffers=[{name!r}] to give each worker its own copy.",
+                    f"The module changed its buffer {name} during training. All workers share this "
+                    "buffer, because it did not change in the first batch. Pass "
+                    f"state_buffers=[{name!r}] to give each worker its own copy.",
                 )
 
     def _load_parameters(self, params: Packed | Mapping[str, Any]) -> None:
@@ -409,13 +445,16 @@ class TorchModel(Model):
         if buffer is None or buffer.shape != shape:
             raise Conflict(
                 "module",
-                f"The forward pass resizes or removes the module's buffer {name}. This is not supported, because each "
-                f"worker stores the buffer with the fixed shape {list(shape)}.",
+                f"The forward pass resizes or removes the module's buffer {name}. This is not "
+                "supported, because each worker stores the buffer with the fixed "
+                f"shape {list(shape)}.",
             )
         return buffer
 
     def _stored_dtype(self, buffer: torch.Tensor) -> torch.dtype:
-        """Return the dtype of a buffer in a worker's state, which does not depend on JAX's x64 mode."""
+        """Return the dtype of a buffer in a worker's state, which does not depend
+        on JAX's x64 mode.
+        """
         if buffer.is_floating_point():
             return self._float
         return torch.int32 if buffer.dtype == torch.int64 else buffer.dtype
@@ -426,7 +465,7 @@ class TorchModel(Model):
             raise _overflow(name)
         return to_numpy(buffer.to(self._stored_dtype(buffer)))
 
-    # -- examining the module ------------------------------------------------------------------------------------------
+    # -- examining the module ----------------------------------------------------------------------
 
     def refresh(self, batch: PyTree) -> None:  # noqa: D102
         self._probes = {}
@@ -434,7 +473,9 @@ class TorchModel(Model):
             self.check(batch)
 
     def check(self, batch: PyTree) -> None:
-        """Try a gradient and an evaluation, and make the buffers that training changes the workers' state."""
+        """Try a gradient and an evaluation, and make the buffers that training changes
+        the workers' state.
+        """
         if self._loss is None:
             check_causal(self._module, batch)
         try:
@@ -445,8 +486,9 @@ class TorchModel(Model):
         except (RuntimeError, TypeError, IndexError, KeyError, ValueError) as error:
             raise Conflict(
                 "loss",
-                f"The {'default loss' if self._loss is None else 'loss'} failed on the first batch. Pass a "
-                f"loss(module, batch) that fits the module and the data. The error was {type(error).__name__}: {error}",
+                f"The {'default loss' if self._loss is None else 'loss'} failed on the first "
+                "batch. Pass a loss(module, batch) that fits the module and the data. The error "
+                f"was {type(error).__name__}: {error}",
             ) from error
         if not self._has_weighted_loss:  # The trial gradient has set this flag.
             warn_about_ignored_labels(batch)
@@ -454,7 +496,9 @@ class TorchModel(Model):
         self._add_to_state(trial.changed_buffers | self._running_statistics())
 
     def _probe_few_samples(self, batch: PyTree) -> tuple[PyTree, _Probe]:
-        """Return the first samples, or all if the module fails on so few, and their trial gradient."""
+        """Return the first samples, or all if the module fails on so few, and
+        their trial gradient.
+        """
         small = _head(batch, PROBE_SAMPLES)
         try:
             return small, self._probe(small)
@@ -473,7 +517,9 @@ class TorchModel(Model):
 
     def _bound_initial(self, *, training: bool) -> contextlib.AbstractContextManager[torch.device]:
         """Return a context in which the module holds the initial parameters and buffers."""
-        return self._bound(self._params, state=None, device=default_device(), seed=0, training=training)
+        return self._bound(
+            self._params, state=None, device=default_device(), seed=0, training=training
+        )
 
     def _running_statistics(self) -> set[str]:
         """Return the names of the buffers of the layers that track statistics during training."""
@@ -493,7 +539,8 @@ class TorchModel(Model):
         """Give every worker its own copy of these buffers."""
         self._state_names |= buffer_names
         self._state = {
-            name: to_device(self._stored(name, self._buffers[name])) for name in sorted(self._state_names)
+            name: to_device(self._stored(name, self._buffers[name]))
+            for name in sorted(self._state_names)
         }
 
     def conventional_layouts(self) -> PyTree:  # noqa: D102
@@ -519,7 +566,9 @@ class TorchModel(Model):
         }
 
     def _profile(self) -> torch_profile.Profile:
-        return torch_profile.Profile({address: name for name, (_, address) in self._addresses().items()})
+        return torch_profile.Profile(
+            {address: name for name, (_, address) in self._addresses().items()}
+        )
 
     def _probe(self, batch: PyTree) -> _Probe:
         """Measure one trial gradient at the initial parameters, once per shape of a batch.
@@ -531,15 +580,19 @@ class TorchModel(Model):
             return self._probes[shapes]
         with contextlib.ExitStack() as stack:
             device = stack.enter_context(self._bound_initial(training=True))
-            # These snapshots reveal whether the trial changes buffers, parameters or integer attributes.
+            # These snapshots reveal whether the trial changes buffers, parameters or
+            # integer attributes.
             buffers_before = {name: self._buffer(name) for name in self._buffers}
             parameter_addresses = self._addresses()
             counters_before = counters_of(self._module)
             tensors = self._tensors(batch, device)
             profile = self._profile()
-            # The hooks tell the profile when each gradient is complete, so that it can count its bytes.
+            # The hooks tell the profile when each gradient is complete, so that it can
+            # count its bytes.
             for parameter in self._trainable.values():
-                stack.enter_context(parameter.register_post_accumulate_grad_hook(profile.count_gradient))
+                stack.enter_context(
+                    parameter.register_post_accumulate_grad_hook(profile.count_gradient)
+                )
             with profile:
                 loss = self._training_loss(tensors, device).value
                 self._check_parameters_not_replaced(parameter_addresses)
@@ -567,11 +620,16 @@ class TorchModel(Model):
 
     def _warn_of_incremented_attributes(self, before: Mapping[str, Any]) -> None:
         """Warn if a Python attribute of the module has grown by one."""
-        counted = [name for name, value in counters_of(self._module).items() if before.get(name) == value - 1]
+        counted = [
+            name
+            for name, value in counters_of(self._module).items()
+            if before.get(name) == value - 1
+        ]
         if counted:
             warn(
-                f"The forward pass increments the Python attribute {counted[0]}. All workers and runs share it, and it is not "
-                "saved. Register it as a buffer so that every worker has its own."
+                f"The forward pass increments the Python attribute {counted[0]}. All workers and "
+                "runs share it, and it is not saved. Register it as a buffer so that every "
+                "worker has its own."
             )
 
     def _changed_buffers(
@@ -590,10 +648,11 @@ class TorchModel(Model):
         return changed
 
     def _extrapolated(self, batch: PyTree, measure: Callable[[_Probe], np.ndarray]) -> float:
-        """Return the peak of ``measure`` on ``batch``, extrapolated linearly from two small trial gradients.
+        """Return the peak of ``measure`` on ``batch``, extrapolated linearly from two small
+        trial gradients.
 
-        ``measure`` selects a trial's bytes in use after each operator. Each operator is extrapolated
-        separately, because the peak may move with the batch size.
+        ``measure`` selects a trial's bytes in use after each operator. Each operator is
+        extrapolated separately, because the peak may move with the batch size.
         """
         small_batch = _head(batch, PROBE_SAMPLES)
         larger_batch = _head(batch, PROBE_SAMPLES + 1)
@@ -603,7 +662,8 @@ class TorchModel(Model):
             return float(measure(self._probe(batch)).max())
         small_bytes = measure(self._probe(small_batch))
         larger_bytes = measure(self._probe(larger_batch))
-        if small_bytes.shape != larger_bytes.shape:  # The sequence of operators depends on the data.
+        if small_bytes.shape != larger_bytes.shape:
+            # The sequence of operators depends on the data.
             small_bytes = small_bytes.max()
             larger_bytes = max(small_bytes, larger_bytes.max())
         further_samples = len(jax.tree.leaves(batch)[0]) - PROBE_SAMPLES
@@ -613,18 +673,23 @@ class TorchModel(Model):
     def working_bytes(self, batches: Sequence[PyTree], device: jax.Device) -> float:  # noqa: D102
         gradient = sum(array.nbytes for array in self._params.values())
         buffers = Packing.of(self._params, self._params).segments
-        joined_size = max((segments[-1].stop for segments in buffers if len(segments) > 1), default=0)
+        joined_size = max(
+            (segments[-1].stop for segments in buffers if len(segments) > 1), default=0
+        )
         while_packing = gradient + joined_size * self.dtype.itemsize
         if len(batches) > 1:
             # From the second micro-batch on, the whole gradient exists beside the activations.
-            activations = self._extrapolated(batches[0], lambda probe: probe.memory - probe.gradients)
+            activations = self._extrapolated(
+                batches[0], lambda probe: probe.memory - probe.gradients
+            )
             return max(while_packing, gradient + activations)
         return max(while_packing, self._extrapolated(batches[0], lambda probe: probe.memory))
 
     def free_bytes(self, device: jax.Device) -> float | None:  # noqa: D102
         if device.platform == "cpu":
             return None
-        self._constants(torch_devices.torch_device(device))  # The frozen weights take their memory first.
+        # The frozen weights take their memory first.
+        self._constants(torch_devices.torch_device(device))
         return torch_devices.unreserved_bytes(device)
 
     def operations(self, batch: PyTree) -> Operations:  # noqa: D102
@@ -632,14 +697,20 @@ class TorchModel(Model):
         if small is batch or tuple(leaf.shape for leaf in jax.tree.leaves(batch)) in self._probes:
             return self._probe(batch).operations
         operations = Operations()
-        operations.add(self._probe(small).operations, rows=len(jax.tree.leaves(batch)[0]) / PROBE_SAMPLES)
+        operations.add(
+            self._probe(small).operations, rows=len(jax.tree.leaves(batch)[0]) / PROBE_SAMPLES
+        )
         # Products of weights with weights do not grow with the batch.
-        operations.flops = self._extrapolated(batch, lambda probe: np.array([probe.operations.flops]))
+        operations.flops = self._extrapolated(
+            batch, lambda probe: np.array([probe.operations.flops])
+        )
         return operations
 
     def digest(self, batch: PyTree) -> str:  # noqa: D102
         operators = next(iter(self._probes.values())).operators + self._evaluation_operators
-        digest = hashlib.sha256(f"{operators}{sorted(self._state)}{array_digest(self._params)}".encode())
+        digest = hashlib.sha256(
+            f"{operators}{sorted(self._state)}{array_digest(self._params)}".encode()
+        )
         for name, tensor in (self._frozen | self._buffers).items():
             digest.update(array_digest({name: tensor.detach().cpu().numpy()}).encode())
         return digest.hexdigest()
@@ -652,14 +723,18 @@ def _exceeds_int32(tensor: torch.Tensor) -> bool:
 def _overflow(name: str) -> Conflict:
     return Conflict(
         "module",
-        f"The module's int64 buffer {name} holds a value that does not fit in int32. Workers store such buffers as "
-        "int32, so keep the values within that range.",
+        f"The module's int64 buffer {name} holds a value that does not fit in int32. Workers store "
+        "such buffers as int32, so keep the values within that range.",
     )
 
 
 def load_into(module: torch.nn.Module, params: Any, state: Any) -> torch.nn.Module:
-    """Copy trained parameters and buffers (``state``) into a PyTorch module in place, and return the module."""
-    parameters = {compat.uncompiled_name(name): tensor for name, tensor in module.named_parameters()}
+    """Copy trained parameters and buffers (``state``) into a PyTorch module in place, and
+    return the module.
+    """
+    parameters = {
+        compat.uncompiled_name(name): tensor for name, tensor in module.named_parameters()
+    }
     buffers = {compat.uncompiled_name(name): tensor for name, tensor in module.named_buffers()}
     trainable = [name for name, parameter in parameters.items() if parameter.requires_grad]
     advice = "If it was frozen during training, set its requires_grad to False."

@@ -31,21 +31,30 @@ def dense_gradient(parameter: torch.Tensor) -> torch.Tensor:
 
 
 def to_torch(array: jax.Array | np.ndarray | torch.Tensor) -> torch.Tensor:
-    """Return a tensor that shares the memory of a JAX array. DLPack orders its use after the array's computation."""
+    """Return a tensor that shares the memory of a JAX array.
+
+    DLPack orders its use after the array's computation.
+    """
     if isinstance(array, torch.Tensor):
         return array
     return torch.from_dlpack(array if isinstance(array, jax.Array) else jnp.asarray(array))
 
 
 def to_jax(tensor: torch.Tensor, device: jax.Device) -> jax.Array:
-    """Convert a PyTorch tensor to a JAX array that shares its memory, copying only if it is non-contiguous or misaligned."""
+    """Convert a PyTorch tensor to a JAX array that shares its memory, copying only if it is
+    non-contiguous or misaligned.
+    """
     flat = tensor.detach().contiguous().view(-1)
     flat = flat.clone() if flat.data_ptr() % _XLA_ALIGNMENT else flat
     return jax.dlpack.from_dlpack(flat.view(tensor.shape), device=device)
 
 
-def tensors_by_name(arrays: Packed | Mapping[str, Any], *, copy: bool = False) -> dict[str, torch.Tensor]:
-    """Convert a dictionary of arrays, which may be packed, to views of its buffers or of copies of them."""
+def tensors_by_name(
+    arrays: Packed | Mapping[str, Any], *, copy: bool = False
+) -> dict[str, torch.Tensor]:
+    """Convert a dictionary of arrays, which may be packed, to views of its buffers or
+    of copies of them.
+    """
 
     def imported(array: jax.Array | torch.Tensor) -> torch.Tensor:
         return to_torch(array).clone() if copy else to_torch(array)
@@ -60,10 +69,14 @@ def tensors_by_name(arrays: Packed | Mapping[str, Any], *, copy: bool = False) -
 
 
 def joined(packing: Packing, tensor_of: Callable[[str], torch.Tensor]) -> Iterator[torch.Tensor]:
-    """Yield the buffers of a packed dictionary, requesting the tensors of one buffer at a time by name."""
+    """Yield the buffers of a packed dictionary, requesting the tensors of one buffer
+    at a time by name.
+    """
     for names in _views(packing):
         tensors = [tensor_of(name) for name in names]
-        yield tensors[0] if len(tensors) == 1 else torch.cat([tensor.flatten() for tensor in tensors])
+        yield (
+            tensors[0] if len(tensors) == 1 else torch.cat([tensor.flatten() for tensor in tensors])
+        )
 
 
 class _View(NamedTuple):
@@ -83,7 +96,10 @@ def _views(packing: Packing) -> list[dict[str, _View]]:
         return _View(segment.shape, strides, segment.start)
 
     names = list(packing.structure.unflatten(range(packing.structure.num_leaves)) or ())
-    return [{names[segment.leaf]: view(segment) for segment in segments} for segments in packing.segments]
+    return [
+        {names[segment.leaf]: view(segment) for segment in segments}
+        for segments in packing.segments
+    ]
 
 
 @jax.jit
@@ -94,12 +110,14 @@ def seed_of(key: jax.Array) -> jax.Array:
 
 @contextlib.contextmanager
 def seeded(seed: int, device: torch.device) -> Iterator[None]:
-    """Return a context manager that seeds the global random generators of Python, NumPy and PyTorch, and then restores them.
+    """Return a context manager that seeds the global random generators of Python, NumPy and
+    PyTorch, and then restores them.
 
     This makes the randomness of a forward pass on ``device``, such as dropout, reproducible.
     """
     with seeded_globally(seed), contextlib.ExitStack() as stack:
-        # This is torch.manual_seed(seed), except that it leaves the generators of other devices alone.
+        # This is torch.manual_seed(seed), except that it leaves the generators of
+        # other devices alone.
         torch.default_generator.manual_seed(seed)
         if device.type == "cuda":
             stack.enter_context(torch.random.fork_rng([device.index]))

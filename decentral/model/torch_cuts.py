@@ -1,10 +1,12 @@
 """A PyTorch loss that can be entered and left between the blocks of its model.
 
-The model's own forward pass always runs, so that it builds its masks and positions itself. To enter it at a later *point*, the
-earlier blocks are skipped. They return NaN, which exposes any dependence that bypasses the point.
+The model's own forward pass always runs, so that it builds its masks and positions itself. To enter
+it at a later *point*, the earlier blocks are skipped. They return NaN, which exposes any dependence
+that bypasses the point.
 
-Point 0 is the call of the module. The points 2 i + 1 and 2 i + 2 are the first argument and the result of block i. The last point
-is the result of the *head*, which are the scores from which the loss follows. *Segment* p lies between the points p and p + 1.
+Point 0 is the call of the module. The points 2 i + 1 and 2 i + 2 are the first argument and the
+result of block i. The last point is the result of the *head*, which are the scores from which the
+loss follows. *Segment* p lies between the points p and p + 1.
 """
 
 from __future__ import annotations
@@ -30,8 +32,8 @@ Visitor = Callable[[int, PyTree], PyTree]
 """A function ``(point, value)`` that returns the value with which the forward pass continues."""
 
 _IN_ORDER = (
-    "The loss must call the module once, as in module(x), and the module must call each of its blocks once and in order. "
-    "Turn off LayerDrop, or name other blocks with stages=[...]."
+    "The loss must call the module once, as in module(x), and the module must call each of its "
+    "blocks once and in order. Turn off LayerDrop, or name other blocks with stages=[...]."
 )
 
 
@@ -41,8 +43,10 @@ class CutLoss:
     Attributes:
         blocks: The submodules at whose ends the points are.
         last: The number of the last point.
-        reads: For each segment that computes anything, the names of the parameters and buffers that it reads.
-        takes_integers: Whether a block may depend on the integers of a batch, such as its tokens or its mask.
+        reads: For each segment that computes anything, the names of the parameters and
+            buffers that it reads.
+        takes_integers: Whether a block may depend on the integers of a batch, such as its
+            tokens or its mask.
         unknown_input: The value that stands for the batch's floats after the first stage.
     """
 
@@ -74,7 +78,8 @@ class CutLoss:
         if not heads:
             raise Conflict(
                 "stages",
-                "Neither the model nor a submodule returns its scores, such as the logits, as one tensor.",
+                "Neither the model nor a submodule returns its scores, such as the "
+                "logits, as one tensor.",
             )
         self._head = heads[-1]
         self.last = 2 * len(self.blocks) + 1
@@ -83,7 +88,9 @@ class CutLoss:
         self.reads = self._reads(batch, device)
 
     def _results(self, batch: PyTree, device: torch.device) -> list[tuple[nn.Module, PyTree]]:
-        """Return each submodule with the form of its result, in the order in which the calls return."""
+        """Return each submodule with the form of its result, in the order in which
+        the calls return.
+        """
         results = []
 
         def observe(part, arguments, keywords, result):
@@ -107,11 +114,15 @@ class CutLoss:
         with _Reads(self._module) as reads:
             self.run(batch, device, 0, visit)
         outside = reads.names.pop(-1, set()) | reads.names.pop(self.last, set())
-        if any(name in outside for name, weight in self._module.named_parameters() if weight.requires_grad):
+        if any(
+            name in outside
+            for name, weight in self._module.named_parameters()
+            if weight.requires_grad
+        ):
             message = (
-                "For a model in stages, the loss may use the parameters only through the scores that the module or its head "
-                "returns. Make the head a submodule such as nn.Linear, and move a penalty on the weights to the optimizer's "
-                "weight decay."
+                "For a model in stages, the loss may use the parameters only through the scores "
+                "that the module or its head returns. Make the head a submodule such as nn.Linear, "
+                "and move a penalty on the weights to the optimizer's weight decay."
             )
             raise Conflict("loss", message)
         for index, block in enumerate(self.blocks):
@@ -120,7 +131,9 @@ class CutLoss:
         return dict(sorted(reads.names.items()))
 
     def with_function(self, function: Callable) -> CutLoss:
-        """Return the same points in another ``function(batch, device)`` of the module, such as its metrics."""
+        """Return the same points in another ``function(batch, device)`` of the module,
+        such as its metrics.
+        """
         other = copy.copy(self)
         other._loss = function
         return other
@@ -129,8 +142,11 @@ class CutLoss:
         """Return tensors like the value at a point."""
         return _filled(self._value_at[point], device)
 
-    def run(self, batch: PyTree, device: torch.device, seed: int, visit: Visitor, start: int = 0) -> Any:
-        """Return the loss, with the blocks before the point ``start`` skipped and with ``visit`` called from there on.
+    def run(
+        self, batch: PyTree, device: torch.device, seed: int, visit: Visitor, start: int = 0
+    ) -> Any:
+        """Return the loss, with the blocks before the point ``start`` skipped and with ``visit``
+        called from there on.
 
         Each segment has its own random stream, and the module leaves that of the loss alone.
         """
@@ -159,16 +175,23 @@ class CutLoss:
             return at(point, result)
 
         with contextlib.ExitStack() as patches, contextlib.ExitStack() as streams:
-            for point, part in [(0, self._module), *zip(range(1, self.last, 2), self.blocks, strict=True)]:
+            for point, part in [
+                (0, self._module),
+                *zip(range(1, self.last, 2), self.blocks, strict=True),
+            ]:
                 hook = partial(before, point)
-                patches.enter_context(part.register_forward_pre_hook(hook, prepend=True, with_kwargs=True))
+                patches.enter_context(
+                    part.register_forward_pre_hook(hook, prepend=True, with_kwargs=True)
+                )
             for point, part in [
                 *zip(range(2, self.last, 2), self.blocks, strict=True),
                 (self.last, self._head),
             ]:
                 patches.enter_context(part.register_forward_hook(partial(after, point)))
                 if point <= start:
-                    patches.enter_context(_patched(part, "forward", partial(self._skip, part, device)))
+                    patches.enter_context(
+                        _patched(part, "forward", partial(self._skip, part, device))
+                    )
                 # Hugging Face would repeat a block on the input that it had before the point.
                 patches.enter_context(_patched(part, "gradient_checkpointing", value=False))
             loss = self._loss(batch, device)
@@ -176,11 +199,15 @@ class CutLoss:
             raise Conflict("stages", _IN_ORDER)
         return loss
 
-    def _skip(self, part: nn.Module, device: torch.device, /, *arguments: Any, **keywords: Any) -> PyTree:
+    def _skip(
+        self, part: nn.Module, device: torch.device, /, *arguments: Any, **keywords: Any
+    ) -> PyTree:
         return _filled(self._result_of[part], device)
 
 
-def segment_stream(seed: int, segment: int, device: torch.device) -> contextlib.AbstractContextManager:
+def segment_stream(
+    seed: int, segment: int, device: torch.device
+) -> contextlib.AbstractContextManager:
     """Return a context in which random numbers are those of one segment."""
     return seeded((seed + segment) % 2**32, device)
 
@@ -198,10 +225,15 @@ def _patched(part: nn.Module, name: str, value: Any) -> Iterator[None]:
 
 
 def _form(value: PyTree) -> PyTree:
-    """Return tensors that keep their shapes but no memory. Other objects become None, because they could hide tensors."""
+    """Return tensors that keep their shapes but no memory.
+
+    Other objects become None, because they could hide tensors.
+    """
     return jax.tree.map(
         lambda leaf: (
-            torch.empty(leaf.shape, dtype=leaf.dtype, device="meta") if torch.is_tensor(leaf) else None
+            torch.empty(leaf.shape, dtype=leaf.dtype, device="meta")
+            if torch.is_tensor(leaf)
+            else None
         ),
         value,
     )
@@ -209,12 +241,17 @@ def _form(value: PyTree) -> PyTree:
 
 def _filled(form: PyTree, device: torch.device) -> PyTree:
     return jax.tree.map(
-        lambda leaf: torch.full_like(leaf, torch.nan if leaf.is_floating_point() else 0, device=device), form
+        lambda leaf: torch.full_like(
+            leaf, torch.nan if leaf.is_floating_point() else 0, device=device
+        ),
+        form,
     )
 
 
 class _Reads(compat.dispatch_mode_class()):
-    """A context manager that collects, by ``segment``, the names of a module's parameters and buffers that operators read."""
+    """A context manager that collects, by ``segment``, the names of a module's parameters and
+    buffers that operators read.
+    """
 
     def __init__(self, module: nn.Module) -> None:
         super().__init__()
@@ -230,11 +267,14 @@ class _Reads(compat.dispatch_mode_class()):
 
     def _names_of(self, values: PyTree) -> set[str]:
         addresses = map(torch_profile.address, filter(torch.is_tensor, jax.tree.leaves(values)))
-        return {self._name_at[address] for address in addresses if address and address in self._name_at}
+        return {
+            self._name_at[address] for address in addresses if address and address in self._name_at
+        }
 
     def __torch_dispatch__(
         self, func: Any, types: Sequence[type], args: tuple = (), kwargs: dict | None = None
     ) -> Any:
-        if any(map(torch.is_tensor, jax.tree.leaves(args))):  # The creation of a form is not a computation.
+        if any(map(torch.is_tensor, jax.tree.leaves(args))):
+            # The creation of a form is not a computation.
             self.names.setdefault(self.segment, set()).update(self._names_of((args, kwargs)))
         return func(*args, **(kwargs or {}))

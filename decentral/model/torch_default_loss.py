@@ -25,9 +25,13 @@ def default_output(module: torch.nn.Module, batch: Any) -> tuple[Any, Any, Any]:
         output = module(**batch)
         labels = batch["labels"]
         if not isinstance(output, Mapping) or output.get("loss") is None:
-            message = f'The default loss needs an output with the key "loss", but the module\'s {type(output).__name__} has none.'
+            message = (
+                'The default loss needs an output with the key "loss", but the module\'s '
+                f"{type(output).__name__} has none."
+            )
             raise Conflict("loss", f"{message} {conventions.WRITE_A_LOSS}")
-        # A language model shifts its labels internally, so only the labels of whole samples match the logits.
+        # A language model shifts its labels internally, so only the labels of whole samples
+        # match the logits.
         logits = output.get("logits")
         is_classification = (
             labels.ndim == 1 and not labels.is_floating_point() and getattr(logits, "ndim", 0) == 2
@@ -50,16 +54,24 @@ def default_output(module: torch.nn.Module, batch: Any) -> tuple[Any, Any, Any]:
     logits = module(inputs)
     if isinstance(logits, Mapping):
         if logits.get("aux_loss") is not None:
-            message = "The module returns an auxiliary loss (aux_loss), which the default loss would ignore."
+            message = (
+                "The module returns an auxiliary loss (aux_loss), which the default "
+                "loss would ignore."
+            )
             raise Conflict("loss", f"{message} {conventions.WRITE_A_LOSS}")
         logits = logits.get("logits", logits)
     conventions.check_logits(logits, labels)
     try:
-        return torch.nn.functional.cross_entropy(logits.flatten(0, -2), labels.flatten()), logits, labels
+        return (
+            torch.nn.functional.cross_entropy(logits.flatten(0, -2), labels.flatten()),
+            logits,
+            labels,
+        )
     except IndexError as error:
         classes = logits.shape[-1]
         message = (
-            f"The model has {classes} classes, so the default loss needs labels from 0 to {classes - 1}."
+            f"The model has {classes} classes, so the default loss needs labels from 0 "
+            f"to {classes - 1}."
         )
         raise Conflict("loss", f"{message} PyTorch reported: {error}") from error
 
@@ -79,6 +91,11 @@ def check_causal(module: Any, batch: PyTree) -> None:
         return
     inputs, labels = conventions.inputs_and_labels(batch)
     is_shifted = labels.ndim == 2 and np.array_equal(inputs[:, 1:], labels[:, :-1])
-    if is_shifted and (not module.can_generate() or getattr(module.config, "is_encoder_decoder", False)):
-        message = f"The default loss for next-token targets needs a causal language model, which {type(module).__name__} is not."
+    if is_shifted and (
+        not module.can_generate() or getattr(module.config, "is_encoder_decoder", False)
+    ):
+        message = (
+            "The default loss for next-token targets needs a causal language model, which "
+            f"{type(module).__name__} is not."
+        )
         raise Conflict("loss", f"{message} {conventions.WRITE_A_LOSS}")

@@ -16,7 +16,8 @@ from decentral._internal import gpus
 from decentral._internal.arrays import default_device
 from decentral.errors import Conflict, InvalidInput, warn
 
-# When JAX starts, it would otherwise reserve 75% of each GPU and leave too little for PyTorch's activations.
+# When JAX starts, it would otherwise reserve 75% of each GPU and leave too little for
+# PyTorch's activations.
 os.environ.setdefault(gpus.PREALLOCATE, "false")
 
 
@@ -27,7 +28,9 @@ def torch_device(device: jax.Device) -> torch.device:
     if device.platform == "gpu" and torch.cuda.is_available():
         return torch.device("cuda", device.local_hardware_id)
     advice = f"{gpus.INSTALL_CUDA} To train on the CPU, set JAX_PLATFORMS=cpu."
-    raise InvalidInput("device", str(device), "a CPU, or a GPU that both JAX and PyTorch can use", advice)
+    raise InvalidInput(
+        "device", str(device), "a CPU, or a GPU that both JAX and PyTorch can use", advice
+    )
 
 
 def check_placement(module: torch.nn.Module) -> None:
@@ -40,8 +43,8 @@ def check_placement(module: torch.nn.Module) -> None:
         remedy = f"{gpus.INSTALL_CUDA} Then set JAX_PLATFORMS=cuda,cpu, and run decentral doctor."
     raise Conflict(
         "module",
-        f"The module is on a GPU ({min(accelerators)}), but it would be trained on JAX's device, which is the "
-        f"CPU. {remedy} To train on the CPU, pass module.cpu().",
+        f"The module is on a GPU ({min(accelerators)}), but it would be trained on JAX's device, "
+        f"which is the CPU. {remedy} To train on the CPU, pass module.cpu().",
     )
 
 
@@ -53,18 +56,23 @@ def warn_of_preallocation(device: jax.Device) -> None:
         return
     if report["pool_bytes"] >= 0.9 * report["bytes_limit"]:
         warn(
-            f"JAX has already reserved {report['pool_bytes'] / 2**30:.3g} GiB of the GPU, which PyTorch cannot "
-            f"use. Restart Python with the environment variable {gpus.PREALLOCATE}=false."
+            f"JAX has already reserved {report['pool_bytes'] / 2**30:.3g} GiB of the GPU, which "
+            "PyTorch cannot use. Restart Python with the environment "
+            f"variable {gpus.PREALLOCATE}=false."
         )
 
 
 def unreserved_bytes(device: jax.Device) -> float:
-    """Return the memory of a GPU that is still available to PyTorch, or to the growth of JAX's pool."""
+    """Return the memory of a GPU that is still available to PyTorch, or to the
+    growth of JAX's pool.
+    """
     target = torch_device(device)
     with torch.cuda.device(target):
         torch.cuda.empty_cache()
     free, total = torch.cuda.mem_get_info(target)
-    reserved = torch.cuda.memory_reserved(target) + (device.memory_stats() or {}).get("pool_bytes", 0)
+    reserved = torch.cuda.memory_reserved(target) + (device.memory_stats() or {}).get(
+        "pool_bytes", 0
+    )
     # The other processes of a sweep may not have allocated their memory yet.
     return max(0.0, min(free, total / gpus.processes_per_gpu() - reserved))
 
@@ -73,8 +81,9 @@ def unreserved_bytes(device: jax.Device) -> float:
 def borrowed(device: jax.Device) -> Iterator[torch.device]:
     """Let PyTorch compute on a JAX device, after JAX's earlier work and before its later work.
 
-    Each framework reuses memory as soon as its own CUDA stream no longer needs it. Their streams must therefore
-    take turns, because PyTorch reads JAX's parameters and JAX reads PyTorch's gradients.
+    Each framework reuses memory as soon as its own CUDA stream no longer needs it. Their streams
+    must therefore take turns, because PyTorch reads JAX's parameters and JAX reads
+    PyTorch's gradients.
     """
     target = torch_device(device)
     if target.type != "cuda":

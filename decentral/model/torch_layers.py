@@ -14,7 +14,9 @@ class Reversible(nn.Module):
     def __init__(self, block: nn.Module, axis: int | None = None) -> None:
         super().__init__()
         self.block = block
-        has_channels = any(isinstance(layer, nn.Conv1d | nn.Conv2d | nn.Conv3d) for layer in block.modules())
+        has_channels = any(
+            isinstance(layer, nn.Conv1d | nn.Conv2d | nn.Conv3d) for layer in block.modules()
+        )
         default_axis = 1 if has_channels else -1
         self.axis = default_axis if axis is None else axis
 
@@ -27,5 +29,6 @@ class Reversible(nn.Module):
         return coupled(self._branch, y, self.axis, torch.cat, inverse=True)
 
     def _branch(self, half: torch.Tensor) -> torch.Tensor:
-        # The block may begin with an in-place operation, and this half is also a part of the output.
+        # The block may begin with an in-place operation, and this half is also a
+        # part of the output.
         return self.block(half.clone())

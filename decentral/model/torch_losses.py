@@ -1,7 +1,8 @@
-"""The weight, accuracy and perplexity of a PyTorch loss, read from the cross-entropy that it computes.
+"""The weight, accuracy and perplexity of a PyTorch loss, read from the cross-entropy
+that it computes.
 
-The arguments of that call hold the labels as the model really uses them, for example after a Hugging Face model has
-shifted them, together with the ignored label and the class weights.
+The arguments of that call hold the labels as the model really uses them, for example after a
+Hugging Face model has shifted them, together with the ignored label and the class weights.
 """
 
 from __future__ import annotations
@@ -28,14 +29,17 @@ from decentral.model.losses import (
     weighted_metrics,
 )
 
-_SIGNATURES = {loss: inspect.signature(loss) for loss in (functional.cross_entropy, functional.nll_loss)}
+_SIGNATURES = {
+    loss: inspect.signature(loss) for loss in (functional.cross_entropy, functional.nll_loss)
+}
 
 
 class _CrossEntropies(TorchFunctionMode):
     """A context that adds up the statistics of all reduced cross-entropies with integer labels.
 
     Attributes:
-        denominator: The total weight by which the calls with a mean have divided, or None if there were none.
+        denominator: The total weight by which the calls with a mean have divided, or None if
+            there were none.
         sizes: The number of labels of each call, including ignored ones.
         labeled: The number of labels that are not ignored.
         correct: The number of correct predictions, if ``with_scores`` is set.
@@ -73,9 +77,12 @@ class _CrossEntropies(TorchFunctionMode):
         self.labeled += n_labeled
         self.sizes.append(labels.numel())
         if call["reduction"] == "mean":
-            # With class weights, PyTorch divides by the summed weights of the labels instead of their number.
+            # With class weights, PyTorch divides by the summed weights of the labels instead
+            # of their number.
             weight = (
-                n_labeled if call["weight"] is None else call["weight"].detach()[labels[is_labeled]].sum()
+                n_labeled
+                if call["weight"] is None
+                else call["weight"].detach()[labels[is_labeled]].sum()
             )
             self.denominator = (self.denominator or 0.0) + float(weight)
         if self._with_scores:
@@ -84,25 +91,33 @@ class _CrossEntropies(TorchFunctionMode):
             predictions = logits.argmax(class_axis)
             self.correct += int(((predictions == labels) & is_labeled).sum())
             self.nats += float(
-                functional.cross_entropy(logits, labels, ignore_index=call["ignore_index"], reduction="sum")
+                functional.cross_entropy(
+                    logits, labels, ignore_index=call["ignore_index"], reduction="sum"
+                )
             )
 
     def scores(self, batch: PyTree) -> dict[str, WeightedMean]:
-        """Return the accuracy and the log-perplexity, or nothing if the loss has no single prediction per label."""
+        """Return the accuracy and the log-perplexity, or nothing if the loss has no single
+        prediction per label.
+        """
         integers = [leaf for leaf in jax.tree.leaves(batch) if not leaf.is_floating_point()]
         positions = max((leaf.numel() for leaf in integers), default=0)
-        # Several calls are either chunks of one prediction, or separate heads of which the main one is unknown.
+        # Several calls are either chunks of one prediction, or separate heads of which the
+        # main one is unknown.
         if not self.sizes or (len(self.sizes) > 1 and sum(self.sizes) > positions):
             return {}
         sums = {"accuracy": self.correct, LOG_PERPLEXITY: self.nats}
         return {
-            name: WeightedMean(total / max(self.labeled, 1), self.labeled) for name, total in sums.items()
+            name: WeightedMean(total / max(self.labeled, 1), self.labeled)
+            for name, total in sums.items()
         }
 
 
 @contextlib.contextmanager
 def skipping(backbone: torch.nn.Module | None) -> Iterator[None]:
-    """Do not watch for cross-entropies inside a submodule that has none, because that slows down every operator."""
+    """Do not watch for cross-entropies inside a submodule that has none, because that slows
+    down every operator.
+    """
     if backbone is None:
         yield
         return
@@ -128,13 +143,16 @@ def observed_loss(compute: Callable[[], Any]) -> torch.Tensor | WeightedMean:
     if not isinstance(value, torch.Tensor) or value.ndim or not value.is_floating_point():
         got = f"{type(value).__name__}{list(getattr(value, 'shape', ''))}"
         raise Conflict(
-            "loss", f"The loss must be a floating-point scalar tensor, but it is {got}. {RETURN_A_MEAN}"
+            "loss",
+            f"The loss must be a floating-point scalar tensor, but it is {got}. {RETURN_A_MEAN}",
         )
     return loss if seen.denominator is None else weighted(loss, seen.denominator)
 
 
 def with_weight(loss: torch.Tensor | WeightedMean, batch: PyTree) -> WeightedMean:
-    """Return a loss with a valid Python float as its weight, which defaults to the number of samples."""
+    """Return a loss with a valid Python float as its weight, which defaults to the
+    number of samples.
+    """
     loss = weighted(loss, sample_count(batch))
     return WeightedMean(loss.value, _checked_weight(loss.weight))
 
@@ -146,16 +164,23 @@ def batch_metrics(
 
     The cross-entropies that it computes supply missing weights, the perplexity and the accuracy.
 
-    A metric's weight is the denominator of its mean, with which the means of several batches are combined.
+    A metric's weight is the denominator of its mean, with which the means of several
+    batches are combined.
     """
     with _CrossEntropies(with_scores=True) as cross_entropies:
         returned = compute()
     metrics = dict(returned) if isinstance(returned, Mapping) else {"loss": returned}
-    if "loss" not in metrics or not all(_is_scalar(weighted(mean, None).value) for mean in metrics.values()):
-        allowed = 'a return value that is either the mean loss of the batch or a dictionary of batch means with a "loss" key'
+    if "loss" not in metrics or not all(
+        _is_scalar(weighted(mean, None).value) for mean in metrics.values()
+    ):
+        allowed = (
+            "a return value that is either the mean loss of the batch or a dictionary of batch "
+            'means with a "loss" key'
+        )
         raise InvalidInput("evaluate", returned, allowed)
     if cross_entropies.denominator is not None and not isinstance(metrics["loss"], WeightedMean):
-        # The loss's denominator includes the class weights. Metrics that still lack a weight count by labels.
+        # The loss's denominator includes the class weights. Metrics that still lack a weight
+        # count by labels.
         metrics["loss"] = WeightedMean(metrics["loss"], cross_entropies.denominator)
         metrics = {name: weighted(mean, cross_entropies.labeled) for name, mean in metrics.items()}
     scores = cross_entropies.scores(batch)

@@ -12,7 +12,12 @@ from decentral._internal import compat
 from decentral.errors import Conflict, InvalidInput
 from decentral.model import conventions
 
-_PARALLEL_WRAPPERS = {"DataParallel", "DistributedDataParallel", "FullyShardedDataParallel", "FSDPModule"}
+_PARALLEL_WRAPPERS = {
+    "DataParallel",
+    "DistributedDataParallel",
+    "FullyShardedDataParallel",
+    "FSDPModule",
+}
 
 
 def check_module(module: torch.nn.Module) -> None:
@@ -28,7 +33,9 @@ def _check_layers(module: torch.nn.Module) -> None:
     for layer in module.modules():
         kind = type(layer)
         if _PARALLEL_WRAPPERS & {base.__name__ for base in kind.__mro__}:
-            advice = "decentral simulates the parallelism itself. Pass the module before it is wrapped."
+            advice = (
+                "decentral simulates the parallelism itself. Pass the module before it is wrapped."
+            )
             raise InvalidInput(
                 "module", kind.__name__, "a module without a wrapper for parallel training", advice
             )
@@ -59,7 +66,11 @@ def _check_tensors(module: torch.nn.Module) -> None:
         elif tensor.is_meta:
             defect = "on the meta device"
             advice = "Load or initialize the weights first."
-        elif type(tensor.data) is not torch.Tensor or tensor.is_quantized or tensor.layout != torch.strided:
+        elif (
+            type(tensor.data) is not torch.Tensor
+            or tensor.is_quantized
+            or tensor.layout != torch.strided
+        ):
             defect = "sharded, quantized or sparse"
             advice = "Use ordinary dense tensors."
         elif tensor.dtype == torch.float16:
@@ -68,7 +79,11 @@ def _check_tensors(module: torch.nn.Module) -> None:
         elif is_parameter and getattr(tensor, "grad_dtype", None) not in (None, tensor.dtype):
             defect = "given its own grad_dtype"
             advice = "To compute in bfloat16, pass compute_dtype."
-        elif tensor.requires_grad and tensor.dtype not in (torch.bfloat16, torch.float32, torch.float64):
+        elif tensor.requires_grad and tensor.dtype not in (
+            torch.bfloat16,
+            torch.float32,
+            torch.float64,
+        ):
             defect = str(tensor.dtype)
             advice = "Parameters must be bfloat16, float32 or float64."
         elif (
@@ -76,14 +91,21 @@ def _check_tensors(module: torch.nn.Module) -> None:
             and tensor.numel()
             and first_name_by_address.setdefault(tensor.data_ptr(), name) != name
         ):
-            defect = f"a second Parameter on the memory of {first_name_by_address[tensor.data_ptr()]}"
-            advice = "To tie weights, assign the Parameter itself, as in head.weight = embedding.weight."
+            defect = (
+                f"a second Parameter on the memory of {first_name_by_address[tensor.data_ptr()]}"
+            )
+            advice = (
+                "To tie weights, assign the Parameter itself, as in head.weight = embedding.weight."
+            )
         else:
             continue
-        raise Conflict("module", f"The tensor {name} is {defect}, which is not supported. {advice}".rstrip())
+        raise Conflict(
+            "module", f"The tensor {name} is {defect}, which is not supported. {advice}".rstrip()
+        )
     if not any(parameter.requires_grad for parameter in module.parameters()):
         raise Conflict(
-            "module", "The module has no trainable parameters. Set requires_grad=True for at least one."
+            "module",
+            "The module has no trainable parameters. Set requires_grad=True for at least one.",
         )
 
 
@@ -92,8 +114,9 @@ def _check_hooks(module: torch.nn.Module) -> None:
     for name, parameter in module.named_parameters():
         if compat.has_gradient_hooks(parameter):
             message = (
-                f"The parameter {name} has a gradient hook, which would not run. Remove the hook. To hold weights at zero, "
-                "use torch.nn.utils.prune. To change gradients in another way, use an optax optimizer."
+                f"The parameter {name} has a gradient hook, which would not run. Remove the hook. "
+                "To hold weights at zero, use torch.nn.utils.prune. To change gradients in another "
+                "way, use an optax optimizer."
             )
             raise Conflict("module", message)
     original_ids = set(map(id, (*module.modules(), *module.parameters())))
@@ -101,8 +124,8 @@ def _check_hooks(module: torch.nn.Module) -> None:
         hooks = compat.call_hooks(layer)
         if hooks and compat.is_compiled(layer):
             message = (
-                "The result of torch.compile has hooks, which would be lost because the module runs without compilation. "
-                "Register them on the original module."
+                "The result of torch.compile has hooks, which would be lost because the module "
+                "runs without compilation. Register them on the original module."
             )
             raise Conflict("module", message)
         # deepcopy does not copy functions, so their variables would still refer to the original.
@@ -111,16 +134,17 @@ def _check_hooks(module: torch.nn.Module) -> None:
                 map(id, (*variables.nonlocals.values(), *variables.globals.values()))
             ):
                 message = (
-                    f"A hook of {name or 'the module'} refers to the original module, but the workers train a copy. Use the "
-                    "hook's first argument instead, or make the hook a method of the module."
+                    f"A hook of {name or 'the module'} refers to the original module, but the "
+                    "workers train a copy. Use the hook's first argument instead, or make the hook "
+                    "a method of the module."
                 )
                 raise Conflict("module", message)
 
 
 def private_copy(module: torch.nn.Module) -> torch.nn.Module:
     """Return a deep copy in training mode, without ``torch.compile`` or a key-value cache."""
-    # Tensors that belong to an autograd graph, such as the weight under weight_norm, cannot be deep-copied.
-    # The memo makes deepcopy use detached clones in their place.
+    # Tensors that belong to an autograd graph, such as the weight under weight_norm, cannot be
+    # deep-copied. The memo makes deepcopy use detached clones in their place.
     memo = {
         id(value): value.detach().clone()
         for layer in module.modules()
@@ -138,12 +162,19 @@ def private_copy(module: torch.nn.Module) -> torch.nn.Module:
         ) from error
     # A copy of a parameter lacks the attributes that the user has given it.
     for original, parameter in zip(module.parameters(), copied.parameters(), strict=False):
-        vars(parameter).update({name: memo.get(id(value), value) for name, value in vars(original).items()})
+        vars(parameter).update(
+            {name: memo.get(id(value), value) for name, value in vars(original).items()}
+        )
     if not copied.training:
         copied.train()
     for layer in copied.modules():
-        # from_pretrained returns evaluation mode, which is not the user's choice. Other layers keep their mode.
-        if is_hugging_face(layer) and not layer.training and any(p.requires_grad for p in layer.parameters()):
+        # from_pretrained returns evaluation mode, which is not the user's choice. Other layers
+        # keep their mode.
+        if (
+            is_hugging_face(layer)
+            and not layer.training
+            and any(p.requires_grad for p in layer.parameters())
+        ):
             layer.train()
         if is_hugging_face(layer) and getattr(layer.config, "use_cache", False):
             layer.config.use_cache = False
@@ -156,7 +187,9 @@ def is_hugging_face(module: torch.nn.Module) -> bool:
 
 
 def backbone_of(module: torch.nn.Module) -> torch.nn.Module | None:
-    """Return the part of a stock Hugging Face model that precedes its head and receives no labels, or None."""
+    """Return the part of a stock Hugging Face model that precedes its head and receives no
+    labels, or None.
+    """
     for layer in filter(is_hugging_face, module.modules()):
         is_stock = type(layer).__module__.startswith("transformers.models.")
         if (
@@ -179,10 +212,11 @@ def counters_of(module: torch.nn.Module) -> dict[str, int]:
 
 
 def check_graph(loss: torch.Tensor, parameters: list) -> None:
-    """Raise ``InvalidInput`` if a PyTorch loss has no gradient, or depends on a parameter that is not in ``parameters``.
+    """Raise ``InvalidInput`` if a PyTorch loss has no gradient, or depends on a parameter that is
+    not in ``parameters``.
 
-    The second case occurs if the loss function uses the user's original module instead of the copy that it receives. The backward
-    pass would then write gradients into the original.
+    The second case occurs if the loss function uses the user's original module instead of the copy
+    that it receives. The backward pass would then write gradients into the original.
     """
     allowed_ids = set(map(id, parameters))
     seen = set()
@@ -192,17 +226,20 @@ def check_graph(loss: torch.Tensor, parameters: list) -> None:
         node = pending.pop()
         if node is not None and node not in seen:
             seen.add(node)
-            # In the autograd graph, only a node that accumulates a leaf tensor's gradient has a variable.
+            # In the autograd graph, only a node that accumulates a leaf tensor's
+            # gradient has a variable.
             leaf = getattr(node, "variable", None)
             is_valid = not isinstance(leaf, torch.nn.Parameter) or id(leaf) in allowed_ids
             pending.extend(input_node for input_node, _ in node.next_functions)
     if not is_valid:
         if loss.requires_grad:
-            got = "depends on parameters that do not belong to the module passed to the loss function"
+            got = (
+                "depends on parameters that do not belong to the module passed to the loss function"
+            )
         else:
             got = "has no gradient"
         advice = (
-            "Compute the loss with the module that is passed to the loss function, not with a global variable. "
-            "Call other models under torch.no_grad()."
+            "Compute the loss with the module that is passed to the loss function, not with a "
+            "global variable. Call other models under torch.no_grad()."
         )
         raise Conflict("loss", f"The loss {got}. {advice}")

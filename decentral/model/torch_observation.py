@@ -1,7 +1,7 @@
 """Observation of how a PyTorch module uses its parameters, operator by operator.
 
-A parameter tensor is recognized by its memory address. ``PRODUCTS`` maps each matrix product to the position of its left factor
-among the operator's arguments.
+A parameter tensor is recognized by its memory address. ``PRODUCTS`` maps each matrix product to the
+position of its left factor among the operator's arguments.
 """
 
 from __future__ import annotations
@@ -21,12 +21,19 @@ from decentral.model.torch_profile import PRODUCTS, address
 from decentral.problem.layouts import Layout
 
 _INPUTS_FIRST = {"Embedding", "EmbeddingBag", "Conv1D", "LayerNorm", "RMSNorm"}
-"""The layers whose weights are in standard form. ``Conv1D`` is the linear layer of Hugging Face's GPT-2."""
+"""The layers whose weights are in standard form.
+
+``Conv1D`` is the linear layer of Hugging Face's GPT-2.
+"""
 
 
 def conventional_layout(module: torch.nn.Module, name: str, shape: tuple[int, ...]) -> Layout:
-    """Return the layout that the type of a parameter's layer implies, for parameters whose use does not reveal it."""
-    path, _, attribute = name.rpartition("parametrizations." if "parametrizations." in name else ".")
+    """Return the layout that the type of a parameter's layer implies, for parameters whose use
+    does not reveal it.
+    """
+    path, _, attribute = name.rpartition(
+        "parametrizations." if "parametrizations." in name else "."
+    )
     layer = module.get_submodule(path.rstrip("."))
     if (
         len(shape) < 2
@@ -43,7 +50,9 @@ def _channels_first(shape: tuple[int, ...], is_transposed: bool) -> Layout:
 
 
 def observe(
-    forward: Callable[[], Any], parameters: Mapping[str, torch.Tensor], conventional: Mapping[str, Layout]
+    forward: Callable[[], Any],
+    parameters: Mapping[str, torch.Tensor],
+    conventional: Mapping[str, Layout],
 ) -> Observation:
     """Call ``forward``, and record its uses of the named parameters."""
     observer = _Observer(jax.tree.leaves(parameters), jax.tree.leaves(conventional))
@@ -66,19 +75,27 @@ class _Observer(compat.dispatch_mode_class()):
         self.observation = Observation()
         self._parameters = parameters
         self._conventional = conventional
-        self._leaf_at = {address(tensor): leaf for leaf, tensor in enumerate(parameters) if tensor.numel()}
+        self._leaf_at = {
+            address(tensor): leaf for leaf, tensor in enumerate(parameters) if tensor.numel()
+        }
         self._casts: list[torch.Tensor] = []
         self._candidate: Attention | None = None
-        """The last product if both its operands were activations, until a softmax confirms that it is attention."""
+        """The last product if both its operands were activations, until a softmax confirms that
+        it is attention.
+        """
 
     def __torch_dispatch__(
         self, func: Any, types: Sequence[type], args: tuple = (), kwargs: dict | None = None
     ) -> Any:
-        """Run one operator, and record what it does. A cast of a parameter counts as that parameter."""
+        """Run one operator, and record what it does.
+
+        A cast of a parameter counts as that parameter.
+        """
         result = func(*args, **(kwargs or {}))
         # An in-place operator, such as mul_, counts as its ordinary form.
         name = func.overloadpacket.__name__.removesuffix("_")
-        if func.is_view:  # A view shares its parameter's address, so its later uses are recognized anyway.
+        if func.is_view:
+            # A view shares its parameter's address, so its later uses are recognized anyway.
             return result
         read_parameters = [
             tensor
@@ -96,7 +113,9 @@ class _Observer(compat.dispatch_mode_class()):
         self._track_scaling(name, args, result)
         return result
 
-    def _track_attention(self, name: str, args: tuple, kwargs: dict, result: Any, uses: list[Use]) -> None:
+    def _track_attention(
+        self, name: str, args: tuple, kwargs: dict, result: Any, uses: list[Use]
+    ) -> None:
         """Record an attention when a softmax follows a batched product of two activations."""
         if name in PRODUCTS:
             self._candidate = None
@@ -104,7 +123,10 @@ class _Observer(compat.dispatch_mode_class()):
                 queries, keys = args[PRODUCTS[name] :][:2]
                 sizes = (queries.numel(), keys.numel(), result.numel())
                 self._candidate = Attention(
-                    scores=None, head_size=queries.shape[-1], position=len(self.observation.uses), sizes=sizes
+                    scores=None,
+                    head_size=queries.shape[-1],
+                    position=len(self.observation.uses),
+                    sizes=sizes,
                 )
                 # An operator such as baddbmm multiplies its product by alpha.
                 self.observation.add_scaling(kwargs.get("alpha", 1), result.numel())
@@ -113,7 +135,9 @@ class _Observer(compat.dispatch_mode_class()):
             and self._candidate
             and result.numel() == self._candidate.sizes[-1]
         ):
-            self.observation.attentions.append(dataclasses.replace(self._candidate, scores=_copy(args[0])))
+            self.observation.attentions.append(
+                dataclasses.replace(self._candidate, scores=_copy(args[0]))
+            )
             self._candidate = None
 
     def _track_scaling(self, name: str, args: tuple, result: Any) -> None:
@@ -127,23 +151,30 @@ class _Observer(compat.dispatch_mode_class()):
     def _use(self, name: str, args: tuple, tensor: torch.Tensor, result: Any) -> Use:
         """Describe what the operator ``name`` does with the parameter ``tensor``.
 
-        The use is a ``"product"``, an embedding ``"lookup"`` or ``"other"``. Its layout tells which axes are
-        the layer's inputs and outputs, and follows PyTorch's convention unless the operator shows otherwise.
+        The use is a ``"product"``, an embedding ``"lookup"`` or ``"other"``. Its layout tells which
+        axes are the layer's inputs and outputs, and follows PyTorch's convention unless the
+        operator shows otherwise.
         """
         leaf = self._leaf_at[address(tensor)]
         layout = self._conventional[leaf]
         # An argument before the factors is a bias, as in addmm.
         if name in PRODUCTS and any(tensor is operand for operand in args[PRODUCTS[name] :]):
             is_left_factor = tensor is args[PRODUCTS[name]]
-            # W @ x sums over the last axis of W, so its transpose has the form (..., inputs, outputs).
+            # W @ x sums over the last axis of W, so its transpose has the form (...,
+            # inputs, outputs).
             matrix = tensor.mT if is_left_factor and tensor.ndim > 1 else tensor
             return Use(
-                leaf, "product", _product_layout(self._parameters[leaf], matrix) or layout, _copy(result)
+                leaf,
+                "product",
+                _product_layout(self._parameters[leaf], matrix) or layout,
+                _copy(result),
             )
-        # The arguments of a convolution are (input, weight, bias, stride, padding, dilation, transposed,
-        # ...).
+        # The arguments of a convolution are (input, weight, bias, stride, padding, dilation,
+        # transposed, ...).
         if name == "convolution" and tensor is args[1] and tensor.shape == layout.shape:
-            return Use(leaf, "product", _channels_first(layout.shape, is_transposed=args[6]), _copy(result))
+            return Use(
+                leaf, "product", _channels_first(layout.shape, is_transposed=args[6]), _copy(result)
+            )
         if "rnn" in name and tensor.ndim == 2:
             # A recurrent kernel returns its output sequence first, and then its final states.
             return Use(leaf, "product", layout, _copy(result[0]))
@@ -153,7 +184,9 @@ class _Observer(compat.dispatch_mode_class()):
 
 
 def _product_layout(parameter: torch.Tensor, matrix: torch.Tensor) -> Layout | None:
-    """Find a parameter's layout from the strides of its view ``(..., inputs, outputs)``, or return None if they are ambiguous."""
+    """Find a parameter's layout from the strides of its view ``(..., inputs, outputs)``, or
+    return None if they are ambiguous.
+    """
     shape = tuple(parameter.shape)
     if len(shape) == 1:
         return Layout(shape, inputs=(0,))
@@ -164,7 +197,8 @@ def _product_layout(parameter: torch.Tensor, matrix: torch.Tensor) -> Layout | N
         return tuple(
             stored_axis
             for stored_axis, length in enumerate(shape)
-            if parameter.stride(stored_axis) == matrix.stride(axis) and length >= matrix.shape[axis] > 1
+            if parameter.stride(stored_axis) == matrix.stride(axis)
+            and length >= matrix.shape[axis] > 1
         )
 
     return Layout(shape, stored(-2), stored(-1)) if stored(-2) and stored(-1) else None

@@ -41,7 +41,9 @@ def address(tensor: torch.Tensor) -> int:
 
 
 def modified_parameter(name: str) -> InvalidInput:
-    """Return the error to raise when a PyTorch module's forward pass modifies its parameter ``name``."""
+    """Return the error to raise when a PyTorch module's forward pass modifies its
+    parameter ``name``.
+    """
     return Conflict(
         "module",
         f"The forward pass modifies the parameter {name}, which only the optimizer may change. "
@@ -51,18 +53,22 @@ def modified_parameter(name: str) -> InvalidInput:
 
 
 class Profile(compat.dispatch_mode_class()):
-    """A context manager that measures the FLOPs and the memory of the PyTorch operators that run inside it.
+    """A context manager that measures the FLOPs and the memory of the PyTorch operators
+    that run inside it.
 
-    It raises ``InvalidInput`` if an operator is about to modify one of the model's parameters in place.
+    It raises ``InvalidInput`` if an operator is about to modify one of the model's
+    parameters in place.
 
     ``parameters`` maps the memory address of each parameter (see :func:`address`) to its name.
 
     Attributes:
         operations: The FLOPs, the matrix products and the activations.
-        is_forward: Whether the forward pass is running. The caller clears it before the backward pass.
-        memory: A list with the number of bytes in use after each operator. Only memory allocated inside the context counts.
-        gradients: A list with the number of bytes that completed parameter gradients occupy after each operator. These bytes are
-            included in ``memory``.
+        is_forward: Whether the forward pass is running. The caller clears it before
+            the backward pass.
+        memory: A list with the number of bytes in use after each operator. Only memory allocated
+            inside the context counts.
+        gradients: A list with the number of bytes that completed parameter gradients occupy after
+            each operator. These bytes are included in ``memory``.
         written: The memory addresses of the tensors that were modified in place.
         operators: A hash of the operators and of their arguments other than tensors.
     """
@@ -102,7 +108,9 @@ class Profile(compat.dispatch_mode_class()):
         self._record_allocations(args, kwargs, result)
         self.memory.append(self._live_bytes)
         self.gradients.append(self._gradient_bytes)
-        constants = [leaf for leaf in jax.tree.leaves((args, kwargs)) if isinstance(leaf, int | float | str)]
+        constants = [
+            leaf for leaf in jax.tree.leaves((args, kwargs)) if isinstance(leaf, int | float | str)
+        ]
         self.operators.update(f"{func}{constants}".encode())
         return result
 
@@ -132,13 +140,15 @@ class Profile(compat.dispatch_mode_class()):
         # A top-k selection suggests a mixture of experts.
         operations.has_routing |= name == "topk"
         if func.namespace == "aten" and name in PRODUCTS:
-            # PRODUCTS holds the position of the left factor among the arguments, since a bias may precede it.
+            # PRODUCTS holds the position of the left factor among the arguments, since a
+            # bias may precede it.
             first_factor = PRODUCTS[name]
             left, right = args[first_factor : first_factor + 2]
             outputs = right.shape[-1] if right.ndim > 1 else 1
             product = Product(left.shape[:-1].numel(), left.shape[-1], outputs)
             if name == compat.GROUPED_PRODUCT and left.ndim > right.ndim:
-                # left is (groups, rows, inputs), and each column of right meets only one group's matrix.
+                # left is (groups, rows, inputs), and each column of right meets only
+                # one group's matrix.
                 product = product._replace(rows=left.shape[1])
             operations.flops += product.flops
             self._count_forward(product, (left, right, result))
@@ -147,11 +157,14 @@ class Profile(compat.dispatch_mode_class()):
             operations.flops += flops
             self._count_fused(name, flops, func, args, kwargs, result)
         elif name == compat.ATTENTION_SOFTMAX and self.is_forward and operations.products:
-            # This softmax marks an attention that runs unfused here, but would be one kernel on a GPU.
+            # This softmax marks an attention that runs unfused here, but would be one
+            # kernel on a GPU.
             self._recount_as_fused_attention()
         elif func.namespace not in ("aten", "prim", "profiler") or _COSTLY.search(name):
             # A custom or expensive operator without a formula gets a lower estimate from its size.
-            tensors = [leaf for leaf in jax.tree.leaves((args, result)) if isinstance(leaf, torch.Tensor)]
+            tensors = [
+                leaf for leaf in jax.tree.leaves((args, result)) if isinstance(leaf, torch.Tensor)
+            ]
             operations.flops += UNKNOWN_FLOPS_PER_VALUE * sum(tensor.numel() for tensor in tensors)
             operations.unknown.add(str(func.overloadpacket))
 
@@ -188,7 +201,9 @@ class Profile(compat.dispatch_mode_class()):
             steps, samples, inputs = sequence.shape
             gate_units, hidden_units = recurrent_weight.shape
             # Each time step maps its input and the previous hidden state to all gates.
-            product = Product(rows=samples, inputs=inputs + hidden_units, outputs=gate_units, calls=steps)
+            product = Product(
+                rows=samples, inputs=inputs + hidden_units, outputs=gate_units, calls=steps
+            )
             self._count_forward(product, (sequence, result[0]))
             if self.is_forward:
                 operations.activations += steps * samples * gate_units
@@ -196,12 +211,18 @@ class Profile(compat.dispatch_mode_class()):
             # Each output pixel is a row, and each output value costs two FLOPs per input.
             channels = result.shape[1]
             self._count_forward(
-                Product(rows=result.numel() / channels, inputs=flops / 2 / result.numel(), outputs=channels),
+                Product(
+                    rows=result.numel() / channels,
+                    inputs=flops / 2 / result.numel(),
+                    outputs=channels,
+                ),
                 (args[0], result),
             )
 
     def _count_forward(self, product: Product, tensors: tuple[torch.Tensor, ...]) -> None:
-        """Record a product of the forward pass, and those of its operands and results that are new activations."""
+        """Record a product of the forward pass, and those of its operands and results that are
+        new activations.
+        """
         if self._skip_next_product or not self.is_forward:
             self._skip_next_product = False
             return
@@ -225,7 +246,9 @@ def _flop_formulas() -> dict[Any, Any]:
     aten = torch.ops.aten
     formulas = dict(FlopCounterMode(display=False).flop_registry)
     # FlopCounterMode has no formulas for the fused CPU kernels.
-    formulas |= {on_cpu: formulas[on_gpu] for on_cpu, on_gpu in compat.fused_cpu_attention().items()}
+    formulas |= {
+        on_cpu: formulas[on_gpu] for on_cpu, on_gpu in compat.fused_cpu_attention().items()
+    }
     return formulas | {
         aten.mkldnn_rnn_layer: _recurrent_flops,
         aten.mkldnn_rnn_layer_backward: lambda *args, **kwargs: 2 * _recurrent_flops(*args),

@@ -46,20 +46,26 @@ from decentral.model.torch_arrays import dense_gradient, seed_of, to_jax, to_tor
 from decentral.model.torch_cuts import CutLoss, segment_stream
 
 _ONE_PATH = (
-    "All that a block computes from trainable weights or floating-point inputs must reach the loss through the first argument of "
-    "the next block. Store masks in the batch as integers or Booleans, turn off what bypasses that argument, such as "
-    "output_router_logits or torch.utils.checkpoint, or name other blocks with stages=[...]."
+    "All that a block computes from trainable weights or floating-point inputs must reach the loss "
+    "through the first argument of the next block. Store masks in the batch as integers or "
+    "Booleans, turn off what bypasses that argument, such as output_router_logits or "
+    "torch.utils.checkpoint, or name other blocks with stages=[...]."
 )
 
 
 class StagedTorchModel(TorchModel):
-    """A PyTorch model that can be divided into stages. :func:`~decentral.problem.from_torch` describes the arguments."""
+    """A PyTorch model that can be divided into stages.
+
+    :func:`~decentral.problem.from_torch` describes the arguments.
+    """
 
     def __init__(self, module: torch.nn.Module, *arguments: Any, stages: Any = None) -> None:
         super().__init__(module, *arguments)
         self.declares_stages = stages is not None
         copies = dict(self._module.named_modules())
-        copy_of = {part: copies.get(compat.uncompiled_name(name)) for name, part in module.named_modules()}
+        copy_of = {
+            part: copies.get(compat.uncompiled_name(name)) for name, part in module.named_modules()
+        }
         self._blocks = []
         for block in _blocks_of(module, stages):
             if copy_of.get(block) is None:
@@ -67,7 +73,10 @@ class StagedTorchModel(TorchModel):
             self._blocks.append(copy_of[block])
 
     def stages(self, batch: PyTree) -> Stages | None:
-        """Cut the forward pass before each block with weights, and check the stages. Without blocks, the result is None."""
+        """Cut the forward pass before each block with weights, and check the stages.
+
+        Without blocks, the result is None.
+        """
         if not self._blocks:
             return None
         # The trial runs need concrete values, even if the caller is being traced.
@@ -80,7 +89,8 @@ class StagedTorchModel(TorchModel):
             stages = self._cut(loss, batch)
             try:
                 self._check(stages, loss, batch)
-            except LookupError as error:  # The model looks for a result of a block that was skipped.
+            except LookupError as error:
+                # The model looks for a result of a block that was skipped.
                 raise Conflict("stages", _ONE_PATH) from error
         return stages
 
@@ -97,18 +107,30 @@ class StagedTorchModel(TorchModel):
         points = [0, *segments[1:], loss.last]
         stages = []
         names_by_stage = []
-        for start, end in itertools.pairwise([*layer_lists.stage_starts(layers, has_weights), len(layers)]):
+        for start, end in itertools.pairwise(
+            [*layer_lists.stage_starts(layers, has_weights), len(layers)]
+        ):
             is_reversible = (
-                0 < start == end - 1 and end < len(layers) and layer_lists.is_reversible(layers[start])
+                0 < start == end - 1
+                and end < len(layers)
+                and layer_lists.is_reversible(layers[start])
             )
             stages.append(
                 _TorchStage(
-                    self, loss, batch, points[start], points[end], layers[start] if is_reversible else None
+                    self,
+                    loss,
+                    batch,
+                    points[start],
+                    points[end],
+                    layers[start] if is_reversible else None,
                 )
             )
-            names_by_stage.append(set().union(*(loss.reads[segment] for segment in segments[start:end])))
+            names_by_stage.append(
+                set().union(*(loss.reads[segment] for segment in segments[start:end]))
+            )
             stages[-1].has_frozen_parameters = not names_by_stage[-1].isdisjoint(self._frozen)
-        names_by_stage[-1] |= set(self._params).difference(*names_by_stage)  # These parameters are unused.
+        # These parameters are unused.
+        names_by_stage[-1] |= set(self._params).difference(*names_by_stage)
 
         def split_by_stage(arrays: Mapping[str, Any] | None) -> list[dict[str, Any]]:
             return [
@@ -118,8 +140,11 @@ class StagedTorchModel(TorchModel):
 
         def error(output: jax.Array, batch: PyTree) -> OutputError:
             scalar = jax.ShapeDtypeStruct((), self.dtype)
-            shapes = (scalar, scalar, output)  # The loss, its weight and its gradient at the output.
-            return OutputError(*external_call(functools.partial(self._error, loss), shapes, output, batch))
+            # The loss, its weight and its gradient at the output.
+            shapes = (scalar, scalar, output)
+            return OutputError(
+                *external_call(functools.partial(self._error, loss), shapes, output, batch)
+            )
 
         params = Partition.of(self._params, split_by_stage)
         state = Partition.of(self.initial_state(), split_by_stage)
@@ -141,7 +166,9 @@ class StagedTorchModel(TorchModel):
         def visit(point: int, value: PyTree) -> PyTree:
             return _as_tensors(received(_as_arrays(value))) if point in cut_points else value
 
-        def evaluate(params: PyTree, state: PyTree, batch: PyTree, device: jax.Device) -> Mapping[str, Any]:
+        def evaluate(
+            params: PyTree, state: PyTree, batch: PyTree, device: jax.Device
+        ) -> Mapping[str, Any]:
             with self._bound(params, state or {}, device, 0, training=False) as target:
                 return metrics.run(self._tensors(batch, target), target, 0, visit)
 
@@ -160,7 +187,9 @@ class StagedTorchModel(TorchModel):
         key = jax.random.key(0)
         common_key = stage_key(key, 0)
         with self.holding(params, {}, batch) as device:
-            expected_loss = loss.run(batch, device, int(seed_of(common_key)), lambda _, value: value).value
+            expected_loss = loss.run(
+                batch, device, int(seed_of(common_key)), lambda _, value: value
+            ).value
             expected_loss.backward()
             expected_gradient = self.gradients(params)
             expected_state = self.new_state(self._state)
@@ -179,11 +208,15 @@ class StagedTorchModel(TorchModel):
         gradients = []
         for j in reversed(range(len(stages))):
             arrays = stages.params.part(j, params), stages.state.part(j, self.initial_state())
-            gradient, cotangent, _ = stages[j].backward(*arrays, activations[j], common_key, cotangent, 1.0)
+            gradient, cotangent, _ = stages[j].backward(
+                *arrays, activations[j], common_key, cotangent, 1.0
+            )
             gradients.insert(0, gradient)
         difference = optax.tree.sub(stages.params.join(gradients, add=True), expected_gradient)
         if not optax.tree.norm(difference) <= tolerance * optax.tree.norm(expected_gradient):
-            raise Conflict("stages", f"The stages do not give the model's gradient on a batch. {_ONE_PATH}")
+            raise Conflict(
+                "stages", f"The stages do not give the model's gradient on a batch. {_ONE_PATH}"
+            )
 
     def digest(self, batch: PyTree) -> str:  # noqa: D102
         digest = super().digest(batch)
@@ -192,19 +225,22 @@ class StagedTorchModel(TorchModel):
             return digest
         return hashlib.sha256(f"{digest}{stages.params.indices}".encode()).hexdigest()
 
-    # -- running a part of the module ----------------------------------------------------------------------------------
+    # -- running a part of the module --------------------------------------------------------------
 
     @contextlib.contextmanager
     def holding(
         self, params: Mapping[str, jax.Array], state: Mapping[str, jax.Array], batch: PyTree = None
     ) -> Iterator[torch.device]:
-        """Load some of the module's arrays for a computation in training mode, and yield its device.
+        """Load some of the module's arrays for a computation in training mode, and
+        yield its device.
 
-        The other parameters are NaN, and the other buffers are spare copies. ``batch`` seeds the loss, so that the first and the
-        last stage agree if it augments the batch as mixup does.
+        The other parameters are NaN, and the other buffers are spare copies. ``batch`` seeds the
+        loss, so that the first and the last stage agree if it augments the batch as mixup does.
         """
         seed = 0 if self._loss is None else int(array_digest(batch)[:8], 16)
-        with self._bound(params, self._state | dict(state), default_device(), seed, training=True) as device:
+        with self._bound(
+            params, self._state | dict(state), default_device(), seed, training=True
+        ) as device:
             unknown = torch.full((), torch.nan, dtype=self._float, device=device)
             for name in self._trainable.keys() - params.keys():
                 self._trainable[name].data = unknown.expand(self._params[name].shape)
@@ -228,7 +264,11 @@ class StagedTorchModel(TorchModel):
             if not float(mean.weight) or not mean.value.requires_grad:
                 return 0.0, 0.0, jnp.zeros_like(output)
             mean.value.backward()
-            return mean.value.item(), float(mean.weight), to_jax(dense_gradient(scores), default_device())
+            return (
+                mean.value.item(),
+                float(mean.weight),
+                to_jax(dense_gradient(scores), default_device()),
+            )
 
 
 class _CutError(Exception):
@@ -236,9 +276,12 @@ class _CutError(Exception):
 
 
 class _TorchStage(AbstractStage):
-    """The part of a PyTorch loss between two points. The parameters and the state are dictionaries of arrays by name.
+    """The part of a PyTorch loss between two points.
 
-    The first stage takes the batch. Activations are pairs of the value at a point and a list of the batch's integer arrays.
+    The parameters and the state are dictionaries of arrays by name.
+
+    The first stage takes the batch. Activations are pairs of the value at a point and a list of the
+    batch's integer arrays.
     """
 
     def __init__(
@@ -274,7 +317,9 @@ class _TorchStage(AbstractStage):
         def known(leaf: Any) -> Any:
             if self._travels(leaf):
                 return next(integers)
-            return np.full(leaf.shape, self._loss.unknown_input if is_float(leaf) else 0, leaf.dtype)
+            return np.full(
+                leaf.shape, self._loss.unknown_input if is_float(leaf) else 0, leaf.dtype
+            )
 
         return jax.tree.map(known, self._batch)
 
@@ -289,7 +334,9 @@ class _TorchStage(AbstractStage):
         device: torch.device,
         on_start: Callable = lambda: None,
     ) -> PyTree:
-        """Run the forward pass from ``value`` at the stage's start, and return the value at its end."""
+        """Run the forward pass from ``value`` at the stage's start, and return the
+        value at its end.
+        """
         # The block gets clones, because PyTorch forbids in-place operations on autograd's leaves.
         clones = jax.tree.map(torch.clone, value)
 
@@ -370,20 +417,28 @@ class _TorchStage(AbstractStage):
                 tensor.requires_grad_()
             # What runs before the stage's start is not its work.
             profile = model._profile()
-            output = self._output(value, self._batch_of(x), 0, device, lambda: stack.enter_context(profile))
+            output = self._output(
+                value, self._batch_of(x), 0, device, lambda: stack.enter_context(profile)
+            )
             profile.is_forward = False
             _pull_back(output, [torch.ones_like(tensor) for tensor in _floating(output)])
         return profile.operations
 
 
 def _blocks_of(module: torch.nn.Module, stages: Any) -> list[torch.nn.Module]:
-    """Return the submodules that the argument ``stages`` names, or else the members of the list with the most parameters."""
+    """Return the submodules that the argument ``stages`` names, or else the members of the list
+    with the most parameters.
+    """
     if stages is None:
         lists = [
-            part for part in module.modules() if isinstance(part, torch.nn.ModuleList | torch.nn.Sequential)
+            part
+            for part in module.modules()
+            if isinstance(part, torch.nn.ModuleList | torch.nn.Sequential)
         ]
         stages = max(
-            lists, key=lambda part: sum(weight.numel() for weight in part.parameters()), default=None
+            lists,
+            key=lambda part: sum(weight.numel() for weight in part.parameters()),
+            default=None,
         )
     elif isinstance(stages, str):
         stages = layer_lists.submodule(module, stages)
@@ -392,12 +447,14 @@ def _blocks_of(module: torch.nn.Module, stages: Any) -> list[torch.nn.Module]:
 
 
 def _reversible_parts(layer: Any) -> list[torch.nn.Module]:
-    """Return the members of a ``Sequential`` of reversible layers, which would hide their inverses, or else the layer."""
+    """Return the members of a ``Sequential`` of reversible layers, which would hide their
+    inverses, or else the layer.
+    """
     is_chain = type(layer) is torch.nn.Sequential and all(map(layer_lists.is_reversible, layer))
     return list(layer) if is_chain else [layer]
 
 
-# -- activations -----------------------------------------------------------------------------------------------------------
+# -- activations -----------------------------------------------------------------------------------
 
 
 def _as_tensors(arrays: PyTree) -> PyTree:
@@ -411,18 +468,25 @@ def _as_tensors(arrays: PyTree) -> PyTree:
 
 
 def _as_arrays(tensors: PyTree) -> PyTree:
-    """Copy tensors, which may be views of parameters or of each other, to JAX arrays. Indices become int32."""
+    """Copy tensors, which may be views of parameters or of each other, to JAX arrays.
+
+    Indices become int32.
+    """
     device = default_device()
 
     def converted(tensor: torch.Tensor) -> jax.Array:
-        return to_jax(tensor.int() if tensor.dtype == torch.int64 else tensor.detach().clone(), device)
+        return to_jax(
+            tensor.int() if tensor.dtype == torch.int64 else tensor.detach().clone(), device
+        )
 
     return jax.tree.map(converted, tensors)
 
 
 def _floating(tensors: PyTree) -> list[torch.Tensor]:
     return [
-        tensor for tensor in jax.tree.leaves(tensors) if tensor.is_floating_point() or tensor.is_complex()
+        tensor
+        for tensor in jax.tree.leaves(tensors)
+        if tensor.is_floating_point() or tensor.is_complex()
     ]
 
 

@@ -1,7 +1,7 @@
 """The problem of training a model on mini-batches, with a random key and non-trainable state.
 
-A worker's ``stream`` is its random key for the whole run, and ``step`` counts its previous gradients. A ``point`` holds the
-parameters and the model state at which a gradient is computed.
+A worker's ``stream`` is its random key for the whole run, and ``step`` counts its previous
+gradients. A ``point`` holds the parameters and the model state at which a gradient is computed.
 """
 
 from __future__ import annotations
@@ -70,11 +70,16 @@ MODEL_STATES = get_args(ModelStateSharing)
 TRAINING_EVAL_SAMPLES = 1024
 """The default number of training samples on which the metric ``loss`` is estimated."""
 DEVICE_DATA_BYTES = 2**26
-"""The size in bytes of the largest data set that the batched executor copies to the device. Larger ones are read by index."""
+"""The size in bytes of the largest data set that the batched executor copies to the device.
+
+Larger ones are read by index.
+"""
 LARGE_GRADIENT_FLOPS = 10**8
 """The FLOPs at or above which a gradient takes longer than the dispatch of an event."""
 LARGE_CONVOLUTION_FLOPS = 10**7
-"""The same for a model with convolutions, which are several times slower within a compiled loop on a CPU."""
+"""The same for a model with convolutions, which are several times slower within a
+compiled loop on a CPU.
+"""
 LARGE_EVALUATION_FLOPS = 10**9
 
 
@@ -82,66 +87,82 @@ LARGE_EVALUATION_FLOPS = 10**9
 class ModelProblem(Problem):
     """A problem that trains a model, such as a neural network, on mini-batches.
 
-    :func:`from_loss`, :func:`from_torch`, :func:`from_flax` and :func:`from_equinox` create such a problem.
+    :func:`from_loss`, :func:`from_torch`, :func:`from_flax` and :func:`from_equinox`
+    create such a problem.
 
     The objective is the mean over the workers of their expected mini-batch loss.
 
-    Each mini-batch depends only on the run's seed, the worker and the number of gradients that the worker has computed. All
-    algorithms therefore see the same data (see :meth:`batch`).
+    Each mini-batch depends only on the run's seed, the worker and the number of gradients that the
+    worker has computed. All algorithms therefore see the same data (see :meth:`batch`).
 
     Args:
         model: The model and its loss.
         data: The training data, in one of two forms (:doc:`/data` has the details).
 
-            - A single data set, which is split among the workers according to ``n`` and ``partition``. It may be a
-              :class:`Tokens` object, a dictionary or tuple of arrays (or nested lists) whose first axis counts the samples, or
-              any object with ``__len__`` and ``__getitem__``.
-            - Data that are already split by worker. In this case, omit ``n`` and ``partition``. The data are a list with one data
-              set per worker, or a dictionary or tuple of arrays with the shape ``(workers, samples, ...)``.
+            - A single data set, which is split among the workers according to ``n`` and
+              ``partition``. It may be a :class:`Tokens` object, a dictionary or tuple of arrays (or
+              nested lists) whose first axis counts the samples, or any object with ``__len__``
+              and ``__getitem__``.
+            - Data that are already split by worker. In this case, omit ``n`` and ``partition``. The
+              data are a list with one data set per worker, or a dictionary or tuple of arrays with
+              the shape ``(workers, samples, ...)``.
 
         n: The number of workers over which ``data`` is partitioned.
-        partition: How a single data set is split among the workers. ``"iid"`` (the default) assigns the samples at random, and
-            ``"contiguous"`` gives each worker one block of consecutive samples. For a custom split, pass a list with one array of
-            sample indices or one boolean mask per worker. The function :func:`partition` creates such lists of indices.
-            A function ``n -> list`` is also accepted. With ``"shared"``, every worker draws from the whole data set.
-        batch_size: The number of samples in a micro-batch. The default is 32, or fewer if a worker has fewer samples. With
-            ``"full"``, each gradient uses all of the worker's samples.
-        accumulate: The number of micro-batches whose gradients are averaged into one gradient (gradient accumulation). Each
-            counts in proportion to the weight of its loss (see :class:`WeightedMean`).
+        partition: How a single data set is split among the workers. ``"iid"`` (the default) assigns
+            the samples at random, and ``"contiguous"`` gives each worker one block of consecutive
+            samples. For a custom split, pass a list with one array of sample indices or one boolean
+            mask per worker. The function :func:`partition` creates such lists of indices. A
+            function ``n -> list`` is also accepted. With ``"shared"``, every worker draws from
+            the whole data set.
+        batch_size: The number of samples in a micro-batch. The default is 32, or fewer if a worker
+            has fewer samples. With ``"full"``, each gradient uses all of the worker's samples.
+        accumulate: The number of micro-batches whose gradients are averaged into one gradient
+            (gradient accumulation). Each counts in proportion to the weight of its loss
+            (see :class:`WeightedMean`).
         validation: The validation set, in the same form as one training data set.
-        model_state: How the workers treat non-trainable state, such as BatchNorm statistics. With ``"average"``, each worker
-            sends its state along with every message, and the receiver averages the states. With ``"local"``, each worker keeps
-            its own state. In both cases, the average of the workers' models is evaluated with the average of their
-            states.
-        local: The statistics that stay on their worker although the others are averaged, as shell-style patterns of dotted names
-            such as ``["head.*.running_*"]``, or a function ``name -> bool``.
-        sampling: With ``"shuffle"``, each worker goes through its samples in a new random order in every epoch and drops the
-            incomplete last batch. With ``"replacement"``, samples are drawn independently.
-        weights: With ``"workers"``, all workers have the same weight in the objective. With ``"samples"``, a worker's weight is
-            its share of the samples, as in FedAvg.
-        collate: A function that combines a list of samples into a batch, for a data set that is read through ``__getitem__``. The
-            default stacks the samples.
-        eval_batch_size: The number of samples that are evaluated at once. The default is ``batch_size``.
-        eval_samples: The maximum number of samples to evaluate, which are chosen at even intervals. By default, evaluation uses
-            the whole validation set and at most 1,024 training samples.
-        evaluate_training: Whether to evaluate training samples too, which gives the metric ``loss``. By default they are
-            evaluated only if there is no validation set.
-        tokens_per_sample: The number of tokens in a sample. If it is known, results also report the perplexity and can be plotted
-            against the number of tokens. It is inferred for a :class:`Tokens` data set, and for data with a field ``input_ids``
-            whose sequences all have the same length.
-        transposed_activations: For feedback alignment, whether the activations between stages have their first two axes in the
-            opposite order to the model's output, such as ``(length, batch, width)`` for logits ``(batch, length, classes)``.
-        roles: A pytree with one :class:`Role` per parameter tensor, for a model that is already written in the maximal update
-            parametrization (µP). Its initialization, output multiplier and attention scale are left as they are.
-        mup_base: A function that builds a narrower model from an example batch, relative to which ``model`` is converted to µP.
-            The functions such as ``from_torch`` take the narrower model itself.
-        exact_loss: Whether to treat a small JAX model as the convex problems are treated. The data stay on the device whatever
-            their size, ``loss`` is evaluated on all training samples, and 16 workers are evaluated by default (only on the
-            validation set if there is one).
-        initial_per_worker: Whether each worker draws its own initial parameters, which must then be a function of a key.
-        derived: A function that maps the dict of mean validation metrics to a dict of further metrics, such as the PSNR.
+        model_state: How the workers treat non-trainable state, such as BatchNorm statistics. With
+            ``"average"``, each worker sends its state along with every message, and the receiver
+            averages the states. With ``"local"``, each worker keeps its own state. In both cases,
+            the average of the workers' models is evaluated with the average of their states.
+        local: The statistics that stay on their worker although the others are averaged, as
+            shell-style patterns of dotted names such as ``["head.*.running_*"]``, or a
+            function ``name -> bool``.
+        sampling: With ``"shuffle"``, each worker goes through its samples in a new random order in
+            every epoch and drops the incomplete last batch. With ``"replacement"``, samples are
+            drawn independently.
+        weights: With ``"workers"``, all workers have the same weight in the objective. With
+            ``"samples"``, a worker's weight is its share of the samples, as in FedAvg.
+        collate: A function that combines a list of samples into a batch, for a data set that is
+            read through ``__getitem__``. The default stacks the samples.
+        eval_batch_size: The number of samples that are evaluated at once. The default
+            is ``batch_size``.
+        eval_samples: The maximum number of samples to evaluate, which are chosen at even intervals.
+            By default, evaluation uses the whole validation set and at most 1,024 training samples.
+        evaluate_training: Whether to evaluate training samples too, which gives the metric
+            ``loss``. By default they are evaluated only if there is no validation set.
+        tokens_per_sample: The number of tokens in a sample. If it is known, results also report the
+            perplexity and can be plotted against the number of tokens. It is inferred for a
+            :class:`Tokens` data set, and for data with a field ``input_ids`` whose sequences all
+            have the same length.
+        transposed_activations: For feedback alignment, whether the activations between stages have
+            their first two axes in the opposite order to the model's output, such as
+            ``(length, batch, width)`` for logits ``(batch, length, classes)``.
+        roles: A pytree with one :class:`Role` per parameter tensor, for a model that is already
+            written in the maximal update parametrization (µP). Its initialization, output
+            multiplier and attention scale are left as they are.
+        mup_base: A function that builds a narrower model from an example batch, relative to which
+            ``model`` is converted to µP. The functions such as ``from_torch`` take the
+            narrower model itself.
+        exact_loss: Whether to treat a small JAX model as the convex problems are treated. The data
+            stay on the device whatever their size, ``loss`` is evaluated on all training samples,
+            and 16 workers are evaluated by default (only on the validation set if there is one).
+        initial_per_worker: Whether each worker draws its own initial parameters, which must then be
+            a function of a key.
+        derived: A function that maps the dict of mean validation metrics to a dict of further
+            metrics, such as the PSNR.
         best_loss: The expected loss of the best possible predictor, if it is known.
-        seed: The seed of the IID partition. Batches and dropout depend on the seed of the run instead.
+        seed: The seed of the IID partition. Batches and dropout depend on the seed of
+            the run instead.
         name: The name of the problem in tables and files.
 
     Raises:
@@ -199,7 +220,10 @@ class ModelProblem(Problem):
         check_flag("problem.exact_loss", exact_loss)
         check_flag("problem.initial_per_worker", initial_per_worker)
         if initial_per_worker and not model.draws_initial_params:
-            message = "The initial parameters are fixed, so the workers cannot draw their own. Pass a function key -> params."
+            message = (
+                "The initial parameters are fixed, so the workers cannot draw their own. Pass a "
+                "function key -> params."
+            )
             raise Conflict("problem.initial_per_worker", message, got=True)
         self.exact_loss = exact_loss
         # This is the number of workers whose own models a run evaluates by default.
@@ -210,10 +234,13 @@ class ModelProblem(Problem):
         self.is_full_batch = batch_size == "full"
         self._set_batch_size(batch_size)
 
-        self.validation = None if validation is None else as_dataset(validation, "validation", collate)
+        self.validation = (
+            None if validation is None else as_dataset(validation, "validation", collate)
+        )
         if self.validation is not None and not len(self.validation):
             raise Conflict(
-                "validation", "The validation set is empty. Pass at least one sample, or omit validation."
+                "validation",
+                "The validation set is empty. Pass at least one sample, or omit validation.",
             )
         optional_sizes = {
             "eval_batch_size": eval_batch_size,
@@ -231,16 +258,20 @@ class ModelProblem(Problem):
         model.check(self._example_batch)
         self.local_state = local_state(model, local)
         self._set_roles(roles, mup_base)
-        self._partition = partition  # A partition function is called again to split the data among pipelines.
+        # A partition function is called again to split the data among pipelines.
+        self._partition = partition
         if model.declares_stages:
             # Stages that the user has listed are checked right away. Others are found on first use.
             self.stages = self._model_stages()
 
     def _set_batch_size(self, batch_size: int | str | None) -> None:
-        """Resolve ``"full"`` and the default to a number, and check that every worker can fill a batch."""
+        """Resolve ``"full"`` and the default to a number, and check that every worker
+        can fill a batch.
+        """
         if self.is_full_batch and self.accumulate > 1:
             message = (
-                'With batch_size="full" there is only one batch. Remove accumulate, or give a batch size.'
+                'With batch_size="full" there is only one batch. Remove accumulate, or '
+                "give a batch size."
             )
             raise Conflict("problem.accumulate", message, got=self.accumulate)
         smallest = int(self.shard_sizes.min())
@@ -252,8 +283,9 @@ class ModelProblem(Problem):
         if self.sampling == "shuffle" and self.is_stochastic and self.batch_size > smallest:
             raise Conflict(
                 "problem.batch_size",
-                f"The batch size is {batch_size}, but one worker has only {smallest} samples, so shuffling cannot fill a batch. "
-                'Use a smaller batch size, or sampling="replacement".',
+                f"The batch size is {batch_size}, but one worker has only {smallest} samples, so "
+                "shuffling cannot fill a batch. Use a smaller batch size, "
+                'or sampling="replacement".',
                 got=batch_size,
             )
 
@@ -265,14 +297,17 @@ class ModelProblem(Problem):
         if not self.evaluate_training and self.validation is None:
             raise Conflict(
                 "problem.evaluate_training",
-                "evaluate_training is False and there is no validation set, so there is nothing to evaluate. "
-                "Pass validation=, or skip evaluation by passing record=Record(evaluate=False) to the run.",
+                "evaluate_training is False and there is no validation set, so there is nothing to "
+                "evaluate. Pass validation=, or skip evaluation by passing "
+                "record=Record(evaluate=False) to the run.",
                 got=False,
             )
 
     def _set_roles(self, roles: PyTree, mup_base: Callable[[PyTree], Model] | None) -> None:
         if roles is not None and mup_base is not None:
-            raise Conflict("roles", "mup_base determines the roles. Remove either roles or mup_base.")
+            raise Conflict(
+                "roles", "mup_base determines the roles. Remove either roles or mup_base."
+            )
         if roles is not None:
             self.model.roles = check_roles(
                 roles, jax.eval_shape(self.model.initial_params, jax.random.key(0))
@@ -303,12 +338,13 @@ class ModelProblem(Problem):
 
     def __repr__(self) -> str:
         return (
-            f"<ModelProblem {self.name}: {self.n_parameters:,} trainable parameters, {self.n_workers} workers, "
-            f"{self.samples_per_epoch:,} samples>"
+            f"<ModelProblem {self.name}: {self.n_parameters:,} trainable parameters, "
+            f"{self.n_workers} workers, {self.samples_per_epoch:,} samples>"
         )
 
     def state_rule(self, servers: int = 1, *, is_live: bool = False) -> ModelStateRule:  # noqa: D102
-        # In a hierarchy, the smaller of the two levels' numbers of senders keeps either level from lagging behind.
+        # In a hierarchy, the smaller of the two levels' numbers of senders keeps either level
+        # from lagging behind.
         regions = servers - 1
         senders = max(1, min(regions, self.n_workers // regions)) if regions else self.n_workers
         return ModelStateRule(self.model_state == "average", senders, self.local_state, is_live)
@@ -319,13 +355,19 @@ class ModelProblem(Problem):
             self.model.refresh(self._example_batch)
             return
         self._unpipelined.refresh()
-        is_distinct = self.stages is not None and self.stages.labels == range(self.workers_per_model)
+        is_distinct = self.stages is not None and self.stages.labels == range(
+            self.workers_per_model
+        )
         forget(self, *self._cached_names())
-        self.stages = self._unpipelined.pipelined(self.workers_per_model, distinct=is_distinct).stages
+        self.stages = self._unpipelined.pipelined(
+            self.workers_per_model, distinct=is_distinct
+        ).stages
 
     def _cached_names(self) -> list[str]:
         properties = [
-            name for name in vars(self) if isinstance(getattr(ModelProblem, name, None), cached_property)
+            name
+            for name in vars(self)
+            if isinstance(getattr(ModelProblem, name, None), cached_property)
         ]
         return [*properties, "_workload"]
 
@@ -340,7 +382,9 @@ class ModelProblem(Problem):
     def _datasets(self) -> list[Dataset]:
         """Return the distinct training and validation sets."""
         return list(
-            dict.fromkeys([*(shard.dataset for shard in self.data), *filter(None, [self.validation])])
+            dict.fromkeys(
+                [*(shard.dataset for shard in self.data), *filter(None, [self.validation])]
+            )
         )
 
     def without_caches(self) -> ModelProblem:
@@ -361,7 +405,10 @@ class ModelProblem(Problem):
 
     @cached_property
     def stages(self) -> Stages | None:  # type: ignore[override]
-        """The model as a sequence of stages, or None. Layers without parameters are part of a neighboring stage."""
+        """The model as a sequence of stages, or None.
+
+        Layers without parameters are part of a neighboring stage.
+        """
         try:
             return self._model_stages()
         except InvalidInput as error:
@@ -373,11 +420,15 @@ class ModelProblem(Problem):
             stages = self.model.stages(self._example_batch)
             if stages is None:
                 return None
-            stages = dataclasses.replace(stages, transposed=self._transposed).without_parameter_free()
+            stages = dataclasses.replace(
+                stages, transposed=self._transposed
+            ).without_parameter_free()
             return stages if self.cuts is None else stages.with_cuts(self.cuts)
 
     def with_cuts(self, cuts: Cuts | None) -> ModelProblem:
-        """Return the problem whose stages are those of an algorithm's ``cuts``. A run calls this method itself.
+        """Return the problem whose stages are those of an algorithm's ``cuts``.
+
+        A run calls this method itself.
 
         Raises:
             InvalidInput: The model has fewer stages than ``cuts``.
@@ -400,19 +451,23 @@ class ModelProblem(Problem):
     def pipelined(self, stages: int | None = None, *, distinct: bool = False) -> ModelProblem:
         """Return the problem as pipeline algorithms train it. A run calls this method itself.
 
-        The ``n`` workers form ``n / stages`` pipelines. Worker ``d * stages + j`` holds stage ``j`` of pipeline ``d``, and each
-        pipeline trains on the data of all its workers.
+        The ``n`` workers form ``n / stages`` pipelines. Worker ``d * stages + j`` holds stage ``j``
+        of pipeline ``d``, and each pipeline trains on the data of all its workers.
 
         Args:
-            stages: The number of workers per pipeline. The default is the largest divisor of ``n`` that does not exceed the
-                model's number of stages. If the model has more, consecutive stages form groups of about equal FLOPs.
-            distinct: Whether every stage is compiled separately, so that equal stages can have different optimizer settings.
+            stages: The number of workers per pipeline. The default is the largest divisor of ``n``
+                that does not exceed the model's number of stages. If the model has more,
+                consecutive stages form groups of about equal FLOPs.
+            distinct: Whether every stage is compiled separately, so that equal stages can have
+                different optimizer settings.
 
         Raises:
-            InvalidInput: The model has no stages, two stages share running statistics, or the workers cannot form such pipelines.
+            InvalidInput: The model has no stages, two stages share running statistics, or the
+                workers cannot form such pipelines.
         """
         if self.workers_per_model > 1 and stages in (None, self.workers_per_model):
-            # The pipelines already have this length, and change only if equal stages must be separated.
+            # The pipelines already have this length, and change only if equal stages
+            # must be separated.
             if not distinct or (self.stages and len(set(self.stages.kinds)) == len(self.stages)):
                 return self
             stages = self.workers_per_model
@@ -421,7 +476,9 @@ class ModelProblem(Problem):
         stages = lengths[-1] if stages is None else stages
         if stages not in lengths:
             raise InvalidInput(
-                "stages", stages, f"one of {lengths} for pipelines of this model on {self.n_workers} workers"
+                "stages",
+                stages,
+                f"one of {lengths} for pipelines of this model on {self.n_workers} workers",
             )
         if (stages, distinct) not in whole._pipelines:
             problem = whole.with_data(whole._data_of_pipelines(stages))
@@ -435,21 +492,27 @@ class ModelProblem(Problem):
 
     @cached_property
     def _pipelines(self) -> dict[Hashable, ModelProblem]:
-        """The results of :meth:`pipelined` and :meth:`with_cuts`, which the runs of one call reuse."""
+        """The results of :meth:`pipelined` and :meth:`with_cuts`, which the runs
+        of one call reuse.
+        """
         return {}
 
     def _data_of_pipelines(self, stages: int) -> list[Shard]:
         pipelines = self.n_workers // stages
         if pipelines > 1 and self.weights == "samples":
-            message = "Several pipelines cannot be weighted by their samples. Set weights to 'workers'."
+            message = (
+                "Several pipelines cannot be weighted by their samples. Set weights to 'workers'."
+            )
             raise Conflict("problem.weights", message, got=self.weights)
         if callable(self._partition):
             return make_shards(self.data[0].dataset, pipelines, self._partition, 0, None)
         if len(self._distinct_shards) == 1:
             return self.data[:pipelines]
-        return [merged(self.data[first : first + stages]) for first in range(0, self.n_workers, stages)]
+        return [
+            merged(self.data[first : first + stages]) for first in range(0, self.n_workers, stages)
+        ]
 
-    # -- sizes ---------------------------------------------------------------------------------------------------------
+    # -- sizes -------------------------------------------------------------------------------------
 
     @property
     def n_workers(self) -> int:
@@ -491,18 +554,25 @@ class ModelProblem(Problem):
     @cached_property
     def n_parameters(self) -> int:
         """The number of trainable parameters."""
-        return sum(leaf.size for leaf in jax.tree.leaves(jax.eval_shape(self.initial, jax.random.key(0))))
+        return sum(
+            leaf.size for leaf in jax.tree.leaves(jax.eval_shape(self.initial, jax.random.key(0)))
+        )
 
     @property
     def samples_of_workers(self) -> np.ndarray:
-        """The number of samples that each worker uses to compute one gradient, as an array of shape ``(n_workers,)``."""
+        """The number of samples that each worker uses to compute one gradient, as an array of
+        shape ``(n_workers,)``.
+        """
         if self.is_full_batch:
             return np.repeat(self.shard_sizes, self.workers_per_model).astype(float)
         return np.full(self.n_workers, float(self.batch_size * self.accumulate))
 
     @property
     def samples_per_epoch(self) -> int:
-        """The number of training samples of all workers together. Data that the workers share count once."""
+        """The number of training samples of all workers together.
+
+        Data that the workers share count once.
+        """
         return sum(map(len, self._distinct_shards))
 
     @property
@@ -512,7 +582,9 @@ class ModelProblem(Problem):
 
     @cached_property
     def gradient_flops(self) -> float:
-        """The mean FLOPs of one gradient over the data set, counting matrix products, convolutions and attention."""
+        """The mean FLOPs of one gradient over the data set, counting matrix products,
+        convolutions and attention.
+        """
         return self.operations.flops
 
     @cached_property
@@ -520,15 +592,18 @@ class ModelProblem(Problem):
         """The mean operations of one gradient over the data set."""
         operations = Operations()
         for batch, frequency, scale in self.typical_batches:
-            operations.add(self.model.operations(batch), calls=frequency, rows=scale * self.accumulate)
+            operations.add(
+                self.model.operations(batch), calls=frequency, rows=scale * self.accumulate
+            )
         return operations
 
     @cached_property
     def typical_batches(self) -> list[SizeClass]:
-        """One micro-batch for each class of similar sizes among all workers' padded micro-batches, in ascending order.
+        """One micro-batch for each class of similar sizes among all workers' padded micro-batches,
+        in ascending order.
 
-        Each entry holds the largest micro-batch of the class, the frequency of the class, and the mean size in the class divided
-        by the largest.
+        Each entry holds the largest micro-batch of the class, the frequency of the class, and the
+        mean size in the class divided by the largest.
         """
         return size_classes(self.data, self.batch_size)
 
@@ -538,11 +613,14 @@ class ModelProblem(Problem):
         return self.accumulate * self.model.operations(self._example_batch).flops
 
     def working_bytes(self, device: jax.Device) -> float:
-        """Estimate the memory in bytes that the computation of one gradient needs on a JAX device."""
+        """Estimate the memory in bytes that the computation of one gradient needs
+        on a JAX device.
+        """
         return self.model.working_bytes([self._example_batch] * self.accumulate, device)
 
     def worker_weights(self, shards: PyTree) -> jax.Array | None:
-        """Return each worker's weight in the objective, with mean 1, or None if all weights are equal.
+        """Return each worker's weight in the objective, with mean 1, or None if all
+        weights are equal.
 
         Args:
             shards: The data of all workers, as in the problem's attribute ``shards``.
@@ -558,7 +636,10 @@ class ModelProblem(Problem):
 
     @cached_property
     def digest(self) -> str:
-        """A hash that identifies the problem by its model, data and settings. It is the same in every Python process."""
+        """A hash that identifies the problem by its model, data and settings.
+
+        It is the same in every Python process.
+        """
         if self.cuts is not None and self._unpipelined is None:
             return self.with_cuts(None).digest  # The cuts belong to the algorithm.
         indices = [
@@ -587,30 +668,42 @@ class ModelProblem(Problem):
             indices,
             settings,
             *jax.tree.leaves(self.roles),
-            *(self.stages.params.owners().items() if self.model.declares_stages and self.stages else ()),
+            *(
+                self.stages.params.owners().items()
+                if self.model.declares_stages and self.stages
+                else ()
+            ),
         )
         return hashlib.sha256(repr(parts).encode()).hexdigest()
 
     @cached_property
     def computation_digest(self) -> str:  # type: ignore[override]
-        """A hash of how gradients and metrics are computed, which decides whether problems can share one compiled program.
+        """A hash of how gradients and metrics are computed, which decides whether problems can
+        share one compiled program.
 
-        The hash covers the traced code of the model, its frozen parameters and the batch settings. Unlike ``digest``, it does not
-        depend on the values of the samples or of the trainable parameters.
+        The hash covers the traced code of the model, its frozen parameters and the batch settings.
+        Unlike ``digest``, it does not depend on the values of the samples or of the
+        trainable parameters.
         """
         model = self._traced_model()
         batch_size = None if self.is_full_batch and model.independent_samples else self.batch_size
         settings = batch_size, self.is_full_batch, self.accumulate, self.sampling
-        return repr((settings, len(self._distinct_shards), model.computation_digest(self._example_batch)))
+        return repr(
+            (settings, len(self._distinct_shards), model.computation_digest(self._example_batch))
+        )
 
-    # -- training ------------------------------------------------------------------------------------------------------
+    # -- training ----------------------------------------------------------------------------------
 
     def initial(self, key: jax.Array) -> PyTree:
-        """Return the trainable parameters at the start of a run. A random initialization uses the JAX random key ``key``."""
+        """Return the trainable parameters at the start of a run.
+
+        A random initialization uses the JAX random key ``key``.
+        """
         return self.model.initial_params(key)
 
     def batch(self, worker: int, step: int, *, seed: int = 0) -> tuple[list[PyTree], jax.Array]:
-        """Return the micro-batches and the random key that a worker uses to compute one of its gradients in a run.
+        """Return the micro-batches and the random key that a worker uses to compute one of its
+        gradients in a run.
 
         Use this method to reproduce a run in a hand-written training loop.
 
@@ -620,8 +713,9 @@ class ModelProblem(Problem):
             seed: The seed of the run.
 
         Returns:
-            A pair ``(batches, key)``. ``batches`` is a list with one micro-batch per gradient accumulation step. ``key`` is the
-            JAX random key that the loss function receives for the first micro-batch.
+            A pair ``(batches, key)``. ``batches`` is a list with one micro-batch per gradient
+            accumulation step. ``key`` is the JAX random key that the loss function receives for the
+            first micro-batch.
 
         Raises:
             InvalidInput: There is no such worker, or the step is negative.
@@ -633,38 +727,50 @@ class ModelProblem(Problem):
         return self._batch_reader.read(worker, stream, check_integer("step", step, 0))
 
     def model_key(self, stream: jax.Array, step: jax.Array) -> jax.Array:
-        """Return the key for dropout in gradient number ``step`` of the worker whose random key is ``stream``."""
+        """Return the key for dropout in gradient number ``step`` of the worker whose random
+        key is ``stream``.
+        """
         return model_key(stream, step)
 
     @cached_property
     def _batch_reader(self) -> BatchReader:
-        return BatchReader(self.data, self.sampling, self.batch_size, self.accumulate, self.is_full_batch)
+        return BatchReader(
+            self.data, self.sampling, self.batch_size, self.accumulate, self.is_full_batch
+        )
 
     def reader(self) -> Callable:
-        """Return a function ``(worker, stream, step) -> (micro-batches, key)`` that is pickled without the model."""
+        """Return a function ``(worker, stream, step) -> (micro-batches, key)`` that is pickled
+        without the model.
+        """
         reader = self.without_caches()._batch_reader
         return lambda worker, stream, step: reader.read(int(worker), stream, int(step))
 
     def portable_oracle(self) -> Callable:
-        """Return a gradient function that JAX can trace even if the model or the data need Python code.
+        """Return a gradient function that JAX can trace even if the model or the data
+        need Python code.
 
-        That code runs in a host callback, ``external_call(function, result_shapes, *arguments)``, which a
-        live run can pickle for its worker processes. The callback computes the whole gradient, or only reads
-        the batches if the model can be compiled. Either way, the argument ``shards`` is not needed.
+        That code runs in a host callback, ``external_call(function, result_shapes, *arguments)``,
+        which a live run can pickle for its worker processes. The callback computes the whole
+        gradient, or only reads the batches if the model can be compiled. Either way, the argument
+        ``shards`` is not needed.
         """
         model = self.model
         problem = self.without_caches()
 
         def compute(point, worker, stream, step):
-            return problem.compute_gradient(point, int(worker), stream, step, jax.local_devices()[0])
+            return problem.compute_gradient(
+                point, int(worker), stream, step, jax.local_devices()[0]
+            )
 
         def oracle(point, shards, worker, stream, step):
             if not isinstance(model, JaxModel) or not self._has_one_batch_shape():
                 # The first point only gives the shapes of the result.
                 return external_call(compute, point, point, worker, stream, step)
-            # Pytree classes from a notebook may not survive pickling, so a JAX model is compiled whenever possible.
+            # Pytree classes from a notebook may not survive pickling, so a JAX model is compiled
+            # whenever possible.
             batch_shapes = [model.as_input(self._example_batch)] * self.accumulate
-            result_shapes = (batch_shapes, stream)  # The model's key has the same shape as the stream.
+            # The model's key has the same shape as the stream.
+            result_shapes = (batch_shapes, stream)
             batches, key = external_call(self.reader(), result_shapes, worker, stream, step)
             stacked = jax.tree.map(lambda *leaves: jnp.stack(leaves), *batches)
             loss, gradient, state = model.traced_gradient(
@@ -689,18 +795,20 @@ class ModelProblem(Problem):
     ) -> ModelTensors:
         """Read a worker's next mini-batch from its data set, and compute the gradient on it.
 
-        The simulator calls this method when it computes gradients one at a time, outside a compiled program.
+        The simulator calls this method when it computes gradients one at a time, outside a
+        compiled program.
 
         Args:
-            point: A ``ModelTensors`` tuple with the worker's parameters and non-trainable state, such as BatchNorm statistics.
-                If both are ``Packed``, so is the result.
+            point: A ``ModelTensors`` tuple with the worker's parameters and non-trainable state,
+                such as BatchNorm statistics. If both are ``Packed``, so is the result.
             worker: The index of the worker.
             stream: The worker's JAX random key, which is the same for all its gradients.
             step: The number of gradients that the worker has computed before.
             device: The JAX device on which to compute.
 
         Returns:
-            A ``ModelTensors`` tuple with the gradient, the updated non-trainable state and the mini-batch loss.
+            A ``ModelTensors`` tuple with the gradient, the updated non-trainable state and the
+            mini-batch loss.
         """
         batches, key = self._batch_reader.read(worker, stream, int(step))
         compute = self.model.gradient
@@ -708,7 +816,9 @@ class ModelProblem(Problem):
             dataset = self.data[worker].dataset
             runs_user_code = dataset.array_bytes is None and not dataset.prefetch
             read_next = (
-                partial(self._batch_reader.read_next, worker, stream, int(step)) if runs_user_code else None
+                partial(self._batch_reader.read_next, worker, stream, int(step))
+                if runs_user_code
+                else None
             )
             compute = partial(self.model.packed_gradient, meanwhile=read_next)
         loss, gradient, state = compute(point.tensors, point.model_state, batches, key, device)
@@ -716,9 +826,11 @@ class ModelProblem(Problem):
 
     @cached_property
     def untraceable_reason(self) -> str:  # type: ignore[override]
-        """The reason why this problem's gradients cannot be computed inside a compiled JAX program, or ``""`` if they can.
+        """The reason why this problem's gradients cannot be computed inside a compiled JAX program,
+        or ``""`` if they can.
 
-        For example, the model may be written in PyTorch, or the data may be too large to be copied to the device.
+        For example, the model may be written in PyTorch, or the data may be too large to be
+        copied to the device.
         """
         if not self.model.is_traceable:
             return "its gradient is not computed by JAX"
@@ -742,7 +854,8 @@ class ModelProblem(Problem):
     def shards(self) -> PyTree:  # type: ignore[override]
         """A dict whose entry ``"count"`` holds each worker's number of training samples.
 
-        With ``exact_loss`` it also holds the samples, like :attr:`device_shards`. Otherwise they are read on demand.
+        With ``exact_loss`` it also holds the samples, like :attr:`device_shards`. Otherwise they
+        are read on demand.
         """
         if self.exact_loss and not self.untraceable_reason:
             return self._stacked_data()
@@ -753,18 +866,21 @@ class ModelProblem(Problem):
 
     @cached_property
     def device_shards(self) -> PyTree:  # type: ignore[override]
-        """A copy of all training data as JAX arrays, for runs in which the gradients are computed inside a compiled program.
+        """A copy of all training data as JAX arrays, for runs in which the gradients are computed
+        inside a compiled program.
 
         The copy is a dict with two entries:
 
-        - ``"samples"`` holds arrays with the leading axes ``(workers, samples)``. Each worker's data are padded to the size of
-          the largest worker's data set.
+        - ``"samples"`` holds arrays with the leading axes ``(workers, samples)``. Each worker's
+          data are padded to the size of the largest worker's data set.
         - ``"count"`` holds each worker's number of samples without the padding.
         """
         return self.shards if "samples" in self.shards else self._stacked_data()
 
     def _stacked_data(self) -> PyTree:
-        """Return all shards on the device, padded to one length and stacked, with their sample counts."""
+        """Return all shards on the device, padded to one length and stacked, with
+        their sample counts.
+        """
         model = self._traced_model()
         shards = self._counts()
         # The result is cached, so it must not belong to a trace.
@@ -777,32 +893,42 @@ class ModelProblem(Problem):
         if self.untraceable_reason:
             raise Conflict(
                 "problem",
-                f"The gradient of the problem {self.name!r} cannot be computed inside a compiled JAX program, because "
-                f"{self.untraceable_reason}. Use a JAX model, and pass the data as arrays that are small enough to copy.",
+                f"The gradient of the problem {self.name!r} cannot be computed inside a compiled "
+                f"JAX program, because {self.untraceable_reason}. Use a JAX model, and pass the "
+                "data as arrays that are small enough to copy.",
                 got=self.name,
             )
         assert isinstance(self.model, JaxModel)
         return self.model
 
     def oracle(self, kind: Any) -> Callable:
-        """Return the function that a compiled simulation calls to compute a gradient (the gradient oracle).
+        """Return the function that a compiled simulation calls to compute a gradient (the
+        gradient oracle).
 
         Args:
-            kind: The type of oracle. ``"gradient"`` selects the ordinary gradient. ``"model"`` selects a gradient computation
-                that also updates non-trainable state, such as BatchNorm statistics. Any other value is passed on to
-                ``Problem.oracle``.
+            kind: The type of oracle. ``"gradient"`` selects the ordinary gradient. ``"model"``
+                selects a gradient computation that also updates non-trainable state, such as
+                BatchNorm statistics. Any other value is passed on to ``Problem.oracle``.
 
         Returns:
-            A function ``(params, shards, worker, key, count) -> gradient`` with the arguments of the method ``gradient``. If
-            ``kind`` is ``"model"``, the first argument is instead a ``ModelTensors`` tuple with the parameters and the state. The
-            result is then a ``ModelTensors`` tuple with the gradient, the new state and the loss.
+            A function ``(params, shards, worker, key, count) -> gradient`` with the arguments of
+            the method ``gradient``. If ``kind`` is ``"model"``, the first argument is instead a
+            ``ModelTensors`` tuple with the parameters and the state. The result is then a
+            ``ModelTensors`` tuple with the gradient, the new state and the loss.
         """
         return self._traced_gradient if kind == MODEL_ORACLE else super().oracle(kind)
 
     def _traced_gradient(
-        self, point: ModelTensors, shards: PyTree, worker: jax.Array, stream: jax.Array, step: jax.Array
+        self,
+        point: ModelTensors,
+        shards: PyTree,
+        worker: jax.Array,
+        stream: jax.Array,
+        step: jax.Array,
     ) -> ModelTensors:
-        """Compute a worker's gradient, new model state and loss from the stacked data on the device."""
+        """Compute a worker's gradient, new model state and loss from the stacked
+        data on the device.
+        """
         model = self._traced_model()
         unit_weight = jnp.ones((), self.dtype)
         if self.is_full_batch and model.independent_samples:
@@ -811,7 +937,8 @@ class ModelProblem(Problem):
             # The only micro-batch is the padded shard, of which the first count samples are real.
             samples = jax.tree.map(lambda leaf: leaf[0], batches)
             count = take(jnp.asarray(shards["count"]), worker)
-            # With independent samples, the padding is masked, so no list of possible counts is needed.
+            # With independent samples, the padding is masked, so no list of possible
+            # counts is needed.
             loss, gradient = jax.value_and_grad(model.loss_of_first)(
                 point.tensors, samples, count, key, counts=()
             )
@@ -825,7 +952,8 @@ class ModelProblem(Problem):
     def traced_batches(
         self, shards: PyTree, worker: jax.Array, stream: jax.Array, step: jax.Array
     ) -> tuple[PyTree, jax.Array]:
-        """Return the micro-batches of one gradient as arrays ``(accumulate, batch_size, ...)``, and the model's random key.
+        """Return the micro-batches of one gradient as arrays ``(accumulate, batch_size, ...)``, and
+        the model's random key.
 
         Args:
             shards: The data of all workers, as in the problem's attribute ``shards``.
@@ -837,7 +965,10 @@ class ModelProblem(Problem):
             InvalidInput: The workers use full batches of different sizes.
         """
         if self.is_full_batch and np.ptp(self.shard_sizes):
-            message = "This method needs batches of one size, but the workers' full batches differ. Give a batch size."
+            message = (
+                "This method needs batches of one size, but the workers' full batches differ. "
+                "Give a batch size."
+            )
             raise Conflict("problem.batch_size", message)
         return self._gathered(shards, worker, stream, step)
 
@@ -850,9 +981,12 @@ class ModelProblem(Problem):
     def value_and_gradient(
         self, params: PyTree, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array
     ) -> tuple[jax.Array, PyTree]:
-        """Return the pair ``(loss, gradient)`` on one mini-batch of a worker. JAX may trace this method.
+        """Return the pair ``(loss, gradient)`` on one mini-batch of a worker.
 
-        Non-trainable state, such as BatchNorm statistics, is taken at its initial value and is not updated.
+        JAX may trace this method.
+
+        Non-trainable state, such as BatchNorm statistics, is taken at its initial value
+        and is not updated.
 
         Args:
             params: The worker's parameters.
@@ -870,7 +1004,8 @@ class ModelProblem(Problem):
     ) -> PyTree:
         """Return the gradient of the loss on one mini-batch of a worker. JAX may trace this method.
 
-        Non-trainable state, such as BatchNorm statistics, is taken at its initial value and is not updated.
+        Non-trainable state, such as BatchNorm statistics, is taken at its initial value
+        and is not updated.
 
         Args:
             params: The worker's parameters.
@@ -882,27 +1017,34 @@ class ModelProblem(Problem):
         return self.value_and_gradient(params, shards, worker, key, count)[1]
 
     def loss(self, params: PyTree, shard: PyTree) -> jax.Array:
-        """Return the training loss on all samples of one worker, with the initial state and a fixed random key.
+        """Return the training loss on all samples of one worker, with the initial state and a
+        fixed random key.
 
         Args:
             params: The model parameters.
-            shard: The data of one worker, that is, its slice of every array in :attr:`device_shards`.
+            shard: The data of one worker, that is, its slice of every array
+                in :attr:`device_shards`.
 
         Raises:
             InvalidInput: The problem has no full gradient, or the shard holds no samples.
         """
         model = self._traced_model()
         if "samples" not in shard:
-            raise Conflict("shard", "The shard holds no samples. Take it from problem.device_shards.")
+            raise Conflict(
+                "shard", "The shard holds no samples. Take it from problem.device_shards."
+            )
         counts = self.shard_sizes.tolist()
-        return model.loss_of_first(params, shard["samples"], shard["count"], jax.random.key(0), counts)
+        return model.loss_of_first(
+            params, shard["samples"], shard["count"], jax.random.key(0), counts
+        )
 
-    # -- evaluation ----------------------------------------------------------------------------------------------------
+    # -- evaluation --------------------------------------------------------------------------------
 
     def evaluate_model(self, params: PyTree, state: PyTree, device: jax.Device) -> dict[str, float]:
         """Evaluate a model with the given parameters, and return its metrics.
 
-        The evaluation uses the validation set if there is one, and training samples if ``evaluate_training`` is True.
+        The evaluation uses the validation set if there is one, and training samples if
+        ``evaluate_training`` is True.
 
         Args:
             params: The trainable parameters.
@@ -910,9 +1052,10 @@ class ModelProblem(Problem):
             device: The JAX device on which to compute.
 
         Returns:
-            A dict of mean metrics. Those on the validation set have the prefix ``validation_``, as in ``validation_loss``. Those
-            on training samples have the prefix ``train_``, except for the training loss, which is named ``loss``. For token data,
-            the metrics include the perplexity.
+            A dict of mean metrics. Those on the validation set have the prefix ``validation_``, as
+            in ``validation_loss``. Those on training samples have the prefix ``train_``, except for
+            the training loss, which is named ``loss``. For token data, the metrics
+            include the perplexity.
         """
         self.refresh()
         params, state = jax.device_put((params, state), device)
@@ -920,7 +1063,9 @@ class ModelProblem(Problem):
         return {name: float(value) for name, value in metrics.items()}
 
     def evaluated_splits(self, *, of_workers: bool = False) -> tuple[str, ...]:
-        """Return the data on which the average model is evaluated, or with ``of_workers`` the workers' own models."""
+        """Return the data on which the average model is evaluated, or with ``of_workers`` the
+        workers' own models.
+        """
         if self.validation is None:
             return ("train",)
         if not self.evaluate_training or (of_workers and self.exact_loss):
@@ -935,13 +1080,16 @@ class ModelProblem(Problem):
         """The object that computes the problem's metrics on a fixed selection of samples."""
         batch = self._example_batch
         labels_tokens = (
-            isinstance(batch, dict) and "input_ids" in batch and np.ndim(batch.get("labels", 0)) == 2
+            isinstance(batch, dict)
+            and "input_ids" in batch
+            and np.ndim(batch.get("labels", 0)) == 2
         )
         return BatchEvaluator(
             self._evaluated_model(),
             self._sources,
             self.eval_batch_size,
-            is_compiled=self.model.is_traceable and self._fits_on_device(self.samples_per_evaluation),
+            is_compiled=self.model.is_traceable
+            and self._fits_on_device(self.samples_per_evaluation),
             has_perplexity=self.tokens_per_sample is not None or labels_tokens,
             derived=self.derived,
         )
@@ -951,13 +1099,16 @@ class ModelProblem(Problem):
         if self.cuts is None or self.cuts.compressor is None:
             return self.model
         stages = required_stages(self, "algorithm.cuts")
-        received = jax.jit(lambda activations: self.cuts.received_activations(activations, jax.random.key(0)))
+        received = jax.jit(
+            lambda activations: self.cuts.received_activations(activations, jax.random.key(0))
+        )
         with jax.core.eval_context(), contextlib.suppress(Conflict):
             if stages.evaluated_through is not None:
                 return stages.evaluated_through(stages, received)
         warn(
-            "Only batch_loss includes the compressor of cuts, because the stages do not reproduce the model's evaluation. The "
-            "metrics must follow from the last stage's output, and stages with dropout or a state need an argument named train."
+            "Only batch_loss includes the compressor of cuts, because the stages do not reproduce "
+            "the model's evaluation. The metrics must follow from the last stage's output, and "
+            "stages with dropout or a state need an argument named train."
         )
         return self.model
 
@@ -983,12 +1134,20 @@ class ModelProblem(Problem):
 
     @property
     def samples_per_evaluation(self) -> int:
-        """The total number of training and validation samples that one evaluation of the model processes."""
-        return sum(source.samples for split in self.evaluated_splits() for source in self._sources[split])
+        """The total number of training and validation samples that one evaluation of the
+        model processes.
+        """
+        return sum(
+            source.samples for split in self.evaluated_splits() for source in self._sources[split]
+        )
 
     def is_slow_to_evaluate(self, samples: int) -> bool:
-        """Return whether evaluating ``samples`` samples is so slow that the user should choose fewer."""
+        """Return whether evaluating ``samples`` samples is so slow that the user
+        should choose fewer.
+        """
         if self.exact_loss:
             return False
         forward_flops = self.first_batch_flops / self.samples_per_gradient / PASSES_PER_GRADIENT
-        return samples / self.eval_batch_size >= LONG_BATCHES or samples * forward_flops >= LONG_FLOPS
+        return (
+            samples / self.eval_batch_size >= LONG_BATCHES or samples * forward_flops >= LONG_FLOPS
+        )

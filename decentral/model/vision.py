@@ -1,4 +1,6 @@
-"""The problem ``image_classifier``, which combines a built-in network with a data set of images and their augmentation."""
+"""The problem ``image_classifier``, which combines a built-in network with a data set of images
+and their augmentation.
+"""
 
 from __future__ import annotations
 
@@ -87,52 +89,68 @@ def image_classifier(
     seed: int = 0,
     dtype: str = "float32",
 ) -> ModelProblem:
-    """Create an image classification problem from a built-in network, a data set and an augmentation.
+    """Create an image classification problem from a built-in network, a data set and
+    an augmentation.
 
-    Each color channel is standardized with the statistics of 256 images. Every block of a network is one pipeline stage.
+    Each color channel is standardized with the statistics of 256 images. Every block of a network
+    is one pipeline stage.
 
     Args:
         n: The number of workers.
-        network: The name of a network, or a table with the name as its ``kind`` and some of these settings:
+        network: The name of a network, or a table with the name as its ``kind`` and some
+            of these settings:
 
-            - ``"mlp"``: ``hidden``, ``activation``, ``initialization`` and ``parametrization``, as in ``problem.mlp``.
+            - ``"mlp"``: ``hidden``, ``activation``, ``initialization`` and ``parametrization``, as
+              in ``problem.mlp``.
             - ``"cnn"``: ``channels`` and ``dropout``, as in :class:`ConvNet`.
-            - ``"resnet20"`` and ``"resnet18"`` (He et al., 2016), with torchvision's blocks and initialization, a 3 x 3 first
-              convolution and no max pooling: ``widths`` and ``blocks_per_group``. Unlike the paper's ResNet-20, ours has
-              1 x 1 convolutions in the two shortcuts that change the shape.
-            - ``"revnet18"``, the reversible network of https://github.com/stephane-rivaud/PETRA, with the same settings.
+            - ``"resnet20"`` and ``"resnet18"`` (He et al., 2016), with torchvision's blocks and
+              initialization, a 3 x 3 first convolution and no max pooling: ``widths`` and
+              ``blocks_per_group``. Unlike the paper's ResNet-20, ours has 1 x 1 convolutions in the
+              two shortcuts that change the shape.
+            - ``"revnet18"``, the reversible network of https://github.com/stephane-rivaud/PETRA,
+              with the same settings.
 
         data: The training images, in one of these forms:
 
-            - ``"digits"``, scikit-learn's 1,797 digits of 8 x 8 pixels (Alpaydin and Kaynak 1998, UCI, CC BY 4.0).
-            - ``"mnist"`` or ``"fashion_mnist"`` in the IDX format, or ``"cifar10"`` or ``"cifar100"`` in the binary format.
-              ``decentral download NAME`` fetches them.
-            - The path of an ``.npz`` file with the arrays (``images``, ``labels``), (``x``, ``y``) or (``x_train``,
-              ``y_train``).
-            - A pair ``(images, labels)`` of arrays, or of paths of ``.npy`` files, which are memory-mapped.
+            - ``"digits"``, scikit-learn's 1,797 digits of 8 x 8 pixels (Alpaydin and Kaynak 1998,
+              UCI, CC BY 4.0).
+            - ``"mnist"`` or ``"fashion_mnist"`` in the IDX format, or ``"cifar10"`` or
+              ``"cifar100"`` in the binary format. ``decentral download NAME`` fetches them.
+            - The path of an ``.npz`` file with the arrays (``images``, ``labels``), (``x``, ``y``)
+              or (``x_train``, ``y_train``).
+            - A pair ``(images, labels)`` of arrays, or of paths of ``.npy`` files, which
+              are memory-mapped.
 
-            Your own images have the shape ``(samples, height, width)``. They may have an extra axis of up to 4 colors, either
-            before the height or after the width. Labels are class indices that start at 0.
-        path: The folder of a named data set, or its parent, such as torchvision's ``root``. By default, it is looked for in
-            ``./data``, ``~/data`` and ``/usr/share/datasets``.
-        validation: Your own validation images, as an ``.npz`` file or a pair. The default is the test set of a named data set.
-        validation_fraction: The fraction of ``data`` that is held out for validation instead, for example for tuning. The
-            default is 0.2 if there is no other validation set.
-        downsample: The side of the squares of pixels that are averaged into one, which makes training cheaper.
-        crop: The black border, in pixels, that a training image gets before a random part of its own size is cut out. It is 4
-            in the usual recipe for CIFAR.
+            Your own images have the shape ``(samples, height, width)``. They may have an extra axis
+            of up to 4 colors, either before the height or after the width. Labels are class indices
+            that start at 0.
+        path: The folder of a named data set, or its parent, such as torchvision's ``root``. By
+            default, it is looked for in ``./data``, ``~/data`` and ``/usr/share/datasets``.
+        validation: Your own validation images, as an ``.npz`` file or a pair. The default is the
+            test set of a named data set.
+        validation_fraction: The fraction of ``data`` that is held out for validation instead, for
+            example for tuning. The default is 0.2 if there is no other validation set.
+        downsample: The side of the squares of pixels that are averaged into one, which makes
+            training cheaper.
+        crop: The black border, in pixels, that a training image gets before a random part of its
+            own size is cut out. It is 4 in the usual recipe for CIFAR.
         flip: Whether half of the training images are mirrored horizontally.
-        model_state: With ``"average"``, the BatchNorm statistics are sent and averaged with the model. With ``"local"``, each
-            worker keeps its own.
-        compute_dtype: ``"bfloat16"`` runs the forward and backward passes in that precision. The parameters keep ``dtype``.
+        model_state: With ``"average"``, the BatchNorm statistics are sent and averaged with the
+            model. With ``"local"``, each worker keeps its own.
+        compute_dtype: ``"bfloat16"`` runs the forward and backward passes in that precision. The
+            parameters keep ``dtype``.
         batch_size: The number of images in a micro-batch.
-        accumulate: The number of micro-batches whose gradients are averaged into one gradient (gradient accumulation).
-        partition: The data split: ``"iid"``, or the non-IID ``"label"`` or ``"dirichlet"`` (see :func:`partition`). With
-            ``"shared"``, every worker shuffles the whole training set. You can also list each worker's indices into it.
-        alpha: The concentration of the Dirichlet partition. Small values give each worker few classes.
-        weights: With ``"workers"``, all workers have the same weight in the objective. With ``"samples"``, a worker's weight is
-            its share of the images.
-        eval_samples: The maximum number of validation images to evaluate. They are chosen at even intervals.
+        accumulate: The number of micro-batches whose gradients are averaged into one gradient
+            (gradient accumulation).
+        partition: The data split: ``"iid"``, or the non-IID ``"label"`` or ``"dirichlet"`` (see
+            :func:`partition`). With ``"shared"``, every worker shuffles the whole training set. You
+            can also list each worker's indices into it.
+        alpha: The concentration of the Dirichlet partition. Small values give each
+            worker few classes.
+        weights: With ``"workers"``, all workers have the same weight in the objective. With
+            ``"samples"``, a worker's weight is its share of the images.
+        eval_samples: The maximum number of validation images to evaluate. They are chosen
+            at even intervals.
         seed: The seed of the validation split and of the partition.
         dtype: ``"float32"``, or ``"float64"`` if JAX's x64 mode is enabled.
 
@@ -140,7 +158,8 @@ def image_classifier(
         The problem. Its metrics include ``validation_loss`` and ``validation_accuracy``.
 
     Raises:
-        InvalidInput: An argument is out of range, the data set is missing, or a file does not hold images and labels.
+        InvalidInput: An argument is out of range, the data set is missing, or a file does not hold
+            images and labels.
 
     Example:
         >>> from decentral.problem import image_classifier
@@ -152,27 +171,36 @@ def image_classifier(
     if is_named:
         check_choice("problem.partition", partition, (*partitions.PARTITIONS, "shared"))
     elif validation_fraction is not None or (validation is None and not isinstance(data, str)):
-        message = "Your indices refer to all of data, so no part of it can be held out. Pass validation."
+        message = (
+            "Your indices refer to all of data, so no part of it can be held out. Pass validation."
+        )
         raise Conflict("problem.partition", message)
     partitions.check_alpha(partition if is_named else "own", alpha)
     (images, targets), held_out = _sources(data, path, validation)
     classes = 1 + int(targets.max(initial=held_out[1].max() if held_out else 0))
     if not targets.any():
-        raise Conflict("problem.data", "All labels are 0, but classification needs at least two classes.")
+        raise Conflict(
+            "problem.data", "All labels are 0, but classification needs at least two classes."
+        )
     images = _downsampled(images, downsample)
     training_set = Arrays((images, targets), "problem.data")
     if held_out and validation_fraction is None:
-        validation_set = Arrays((_downsampled(held_out[0], downsample), held_out[1]), "problem.validation")
+        validation_set = Arrays(
+            (_downsampled(held_out[0], downsample), held_out[1]), "problem.validation"
+        )
     elif validation is None:
         order = random_generator(seed, "validation split").permutation(len(targets))
-        size = training_size(len(targets), 0.2 if validation_fraction is None else validation_fraction)
+        size = training_size(
+            len(targets), 0.2 if validation_fraction is None else validation_fraction
+        )
         training_rows = np.sort(order[:size])
         validation_set = Subset(training_set, np.sort(order[size:]))
         training_set = Subset(training_set, training_rows)
         targets = targets[training_rows]
     else:
         raise Conflict(
-            "problem.validation_fraction", "Give either validation or validation_fraction, not both."
+            "problem.validation_fraction",
+            "Give either validation or validation_fraction, not both.",
         )
 
     def split(shards: int) -> list[np.ndarray]:
@@ -182,9 +210,14 @@ def image_classifier(
     check_integer("problem.crop", crop, 0, min(images.shape[1:3]) - 1)
     check_flag("problem.flip", flip)
     mean, deviation = _channel_statistics(images)
-    if compute_dtype and images.dtype.kind == "f" and np.any(np.abs(mean) > 16 * np.array(deviation)):
+    if (
+        compute_dtype
+        and images.dtype.kind == "f"
+        and np.any(np.abs(mean) > 16 * np.array(deviation))
+    ):
         warn(
-            f"The pixels are far from 0, so {compute_dtype} rounds away most of their variation. Subtract their mean."
+            f"The pixels are far from 0, so {compute_dtype} rounds away most of their variation. "
+            "Subtract their mean."
         )
     preprocessed = Preprocessed(_network(network, images, classes), mean, deviation, crop, flip)
     return ModelProblem(
@@ -217,11 +250,16 @@ def _sources(data: Any, path: str | None, validation: Any) -> tuple[Pair, Pair |
         training, held_out = read_images(name, path)
     elif path is not None:
         raise Conflict(
-            "problem.path", f"Only {', '.join(IMAGE_SETS)} are read from a folder. Remove problem.path.", path
+            "problem.path",
+            f"Only {', '.join(IMAGE_SETS)} are read from a folder. Remove problem.path.",
+            path,
         )
     elif name == "digits":
         table = scikit_table("digits.csv.gz")
-        training = table[:, :-1].reshape(-1, 8, 8, 1).astype(np.uint8), table[:, -1].astype(np.int32)
+        training = (
+            table[:, :-1].reshape(-1, 8, 8, 1).astype(np.uint8),
+            table[:, -1].astype(np.int32),
+        )
     else:
         training = _labeled_images("problem.data", data)
     if validation is not None:
@@ -234,23 +272,27 @@ def _downsampled(images: np.ndarray, side: int) -> np.ndarray:
     """Average squares of pixels, and drop the incomplete ones at the edges."""
     if check_integer("problem.downsample", side, 1, min(images.shape[1:3])) == 1:
         return images
-    squares = np.lib.stride_tricks.sliding_window_view(images, (side, side), (1, 2))[:, ::side, ::side]
+    squares = np.lib.stride_tricks.sliding_window_view(images, (side, side), (1, 2))[
+        :, ::side, ::side
+    ]
     means = np.einsum("...ij->...", squares, dtype=np.float32, casting="unsafe") / side**2
-    # Rounding down loses little if the pixels use the range of a byte, and keeps the data set small.
+    # Rounding down loses little if the pixels use the range of a byte, and keeps
+    # the data set small.
     return means.astype(np.uint8) if images.dtype == np.uint8 and means.max() > 127 else means
 
 
 def _check_same_format(validation: np.ndarray, training: np.ndarray) -> None:
     def describe(images: np.ndarray) -> str:
-        # Another dtype usually means another range of pixel values, such as 0 to 1 instead of 0 to 255.
+        # Another dtype usually means another range of pixel values, such as 0 to 1
+        # instead of 0 to 255.
         dtype = "float" if images.dtype.kind == "f" else images.dtype
         return f"{dtype} images of shape {images.shape[1:]}"
 
     if describe(validation) != describe(training):
         raise Conflict(
             "problem.validation",
-            f"The validation set has {describe(validation)}, but the training set has {describe(training)}. "
-            "Store both in the same format.",
+            f"The validation set has {describe(validation)}, but the training set has "
+            f"{describe(training)}. Store both in the same format.",
         )
 
 
@@ -263,9 +305,13 @@ def _channel_statistics(images: np.ndarray) -> tuple[tuple[float, ...], tuple[fl
 
 
 def _labeled_images(name: str, source: Any) -> Pair:
-    """Load the user's images ``(samples, height, width, colors)`` and their int32 labels. Errors blame ``name``."""
+    """Load the user's images ``(samples, height, width, colors)`` and their int32 labels.
+
+    Errors blame ``name``.
+    """
     allowed = (
-        "an .npz file with the arrays images and labels, or a pair (images, labels) of arrays or .npy files"
+        "an .npz file with the arrays images and labels, or a pair (images, labels) of "
+        "arrays or .npy files"
     )
     if isinstance(source, tuple | list) and len(source) == 2:
         images, labels = (_array(name, item) for item in source)
@@ -291,7 +337,9 @@ def _array(name: str, source: Any) -> np.ndarray:
 
 
 def _checked_images(name: str, array: np.ndarray) -> np.ndarray:
-    """Validate an array of images, and return a view of it with the shape ``(samples, height, width, colors)``."""
+    """Validate an array of images, and return a view of it with the
+    shape ``(samples, height, width, colors)``.
+    """
     images = array[..., None] if array.ndim == 3 else array
     if images.ndim == 4 and images.shape[1] <= MOST_COLORS < images.shape[3]:
         images = np.moveaxis(images, 1, 3)
@@ -303,18 +351,23 @@ def _checked_images(name: str, array: np.ndarray) -> np.ndarray:
     ):
         raise Conflict(
             name,
-            f"The images must be a numeric array (samples, height, width), with an optional axis of at most {MOST_COLORS} "
-            f"color channels, but they are {array.dtype} with the shape {array.shape}.",
+            "The images must be a numeric array (samples, height, width), with an optional axis of "
+            f"at most {MOST_COLORS} color channels, but they are {array.dtype} with the "
+            f"shape {array.shape}.",
         )
     return images
 
 
 def _checked_labels(name: str, labels: np.ndarray, count: int) -> np.ndarray:
-    """Check that there is one class index for each of ``count`` images, and return them as int32."""
+    """Check that there is one class index for each of ``count`` images, and
+    return them as int32.
+    """
     if labels.shape not in ((count,), (count, 1)) or labels.dtype.kind not in "biuf":
         description = f"{labels.dtype} with the shape {labels.shape}"
         raise Conflict(
-            name, f"Each of the {count} images needs one integer label, but the labels are {description}."
+            name,
+            f"Each of the {count} images needs one integer label, but the labels "
+            f"are {description}.",
         )
     values = labels.reshape(-1).astype(np.float64)
     is_valid = (values >= 0) & (values < MOST_CLASSES) & (values == np.floor(values))

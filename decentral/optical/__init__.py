@@ -1,4 +1,6 @@
-"""A simulated optical processing unit (OPU), digital random projections, and the methods that are built on them."""
+"""A simulated optical processing unit (OPU), digital random projections, and the methods that
+are built on them.
+"""
 
 from decentral.optical.camera import IDEAL, Camera
 from decentral.optical.catalog import PROJECTIONS

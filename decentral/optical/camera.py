@@ -1,4 +1,6 @@
-"""The camera of an optical processing unit (OPU), which adds noise, saturation and quantization to the light intensities."""
+"""The camera of an optical processing unit (OPU), which adds noise, saturation and quantization
+to the light intensities.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,9 @@ import jax.numpy as jnp
 from decentral.errors import Conflict, check_integer, check_number
 
 NORMAL_FROM_PHOTONS = 20.0
-"""The mean photon count from which shot noise is drawn from a skewness-corrected normal approximation."""
+"""The mean photon count from which shot noise is drawn from a skewness-corrected
+normal approximation.
+"""
 MAX_EXACT_PHOTONS = 64
 """The largest photon count that the exact Poisson sampler can return.
 
@@ -23,19 +27,22 @@ At the mean counts for which this sampler is used, a larger count has a probabil
 class Camera:
     """The camera that measures the output of an optical processing unit (OPU).
 
-    The camera applies shot noise, read noise, saturation and quantization in this order. Each of them is optional.
+    The camera applies shot noise, read noise, saturation and quantization in this order. Each of
+    them is optional.
 
-    Brightness is specified relative to the mean intensity of the image. There are no separate settings for laser power, exposure
-    time and gain, because only their product matters.
+    Brightness is specified relative to the mean intensity of the image. There are no separate
+    settings for laser power, exposure time and gain, because only their product matters.
 
     Args:
         bits: The number of bits per pixel, or None for no quantization.
-        full_scale: The intensity at which a pixel saturates, as a multiple of the mean intensity, or None for no saturation. With
-            ``full_scale = k``, a fraction ``exp(-k)`` of the pixels saturates, because the pixel intensities of an OPU are
-            exponentially distributed (fully developed speckle).
-        photons: The expected number of photons per frame in a pixel of mean intensity, or None for no shot noise. The actual
-            counts are Poisson distributed.
-        read_noise: The standard deviation of the Gaussian read noise, as a multiple of the mean intensity.
+        full_scale: The intensity at which a pixel saturates, as a multiple of the mean intensity,
+            or None for no saturation. With ``full_scale = k``, a fraction ``exp(-k)`` of the pixels
+            saturates, because the pixel intensities of an OPU are exponentially distributed (fully
+            developed speckle).
+        photons: The expected number of photons per frame in a pixel of mean intensity, or None for
+            no shot noise. The actual counts are Poisson distributed.
+        read_noise: The standard deviation of the Gaussian read noise, as a multiple of
+            the mean intensity.
 
     Raises:
         InvalidInput: ``bits`` is given without ``full_scale``, or a value is out of range.
@@ -51,8 +58,8 @@ class Camera:
             check_integer("camera.bits", self.bits, 1, 24)
             if self.full_scale is None:
                 message = (
-                    f"Quantization to bits = {self.bits} needs a range of intensities, but full_scale is None. Set full_scale, "
-                    "or set bits to None."
+                    f"Quantization to bits = {self.bits} needs a range of intensities, but "
+                    "full_scale is None. Set full_scale, or set bits to None."
                 )
                 raise Conflict("camera.full_scale", message)
         for name in ("full_scale", "photons"):
@@ -62,10 +69,14 @@ class Camera:
 
     @property
     def is_noisy(self) -> bool:
-        """Whether the camera has shot noise or read noise, so that two images of the same input differ."""
+        """Whether the camera has shot noise or read noise, so that two images of the
+        same input differ.
+        """
         return self.photons is not None or self.read_noise > 0
 
-    def read(self, intensity: jax.Array, mean: float | jax.Array, key: jax.Array | None = None) -> jax.Array:
+    def read(
+        self, intensity: jax.Array, mean: float | jax.Array, key: jax.Array | None = None
+    ) -> jax.Array:
         """Return the image that the camera records, with the shape and the unit of ``intensity``.
 
         Args:
@@ -78,7 +89,8 @@ class Camera:
         """
         if self.is_noisy and key is None:
             raise Conflict(
-                "key", "The camera has noise, but no key was given. Pass a new JAX key for every frame."
+                "key",
+                "The camera has noise, but no key was given. Pass a new JAX key for every frame.",
             )
         image = intensity / mean  # The camera's settings are relative to the mean intensity.
         if key is not None and self.is_noisy:
@@ -86,16 +98,20 @@ class Camera:
             if self.photons is not None:
                 image = _poisson(shot_key, self.photons * image) / self.photons
             if self.read_noise > 0:
-                image = image + self.read_noise * jax.random.normal(read_key, image.shape, image.dtype)
+                image = image + self.read_noise * jax.random.normal(
+                    read_key, image.shape, image.dtype
+                )
         if self.full_scale is not None:
             image = jnp.clip(image, 0, self.full_scale)
         if self.bits is not None:
-            step = self.full_scale / (2**self.bits - 1)  # type: ignore[operator]  # __post_init__ has checked it.
+            # __post_init__ has checked it.
+            step = self.full_scale / (2**self.bits - 1)  # type: ignore[operator]
             image = jnp.round(image / step) * step
         return image * mean
 
     def saturated(self, image: jax.Array, mean: float | jax.Array) -> jax.Array:
-        """Return a boolean mask of the pixels of an image that reached the camera's maximum intensity.
+        """Return a boolean mask of the pixels of an image that reached the camera's
+        maximum intensity.
 
         Args:
             image: An image that :meth:`read` returned.
@@ -107,14 +123,17 @@ class Camera:
 
 
 def _poisson(key: jax.Array, rate: jax.Array) -> jax.Array:
-    """Draw Poisson counts from one uniform number each, which is faster than JAX's rejection sampling."""
+    """Draw Poisson counts from one uniform number each, which is faster than JAX's
+    rejection sampling.
+    """
     uniform = jax.random.uniform(key, rate.shape, rate.dtype)
-    # Small means use inverse transform sampling: the count is the number of k with P(N <= k) < uniform.
+    # Small means use inverse transform sampling: the count is the number of k with P(N
+    # <= k) < uniform.
     small_rate = jnp.minimum(rate, NORMAL_FROM_PHOTONS)
 
     def add(photons: jax.Array, state: tuple) -> tuple:
-        # These are P(N = photons), P(N <= photons), and the number of earlier cumulative values below
-        # `uniform`.
+        # These are P(N = photons), P(N <= photons), and the number of earlier cumulative values
+        # below `uniform`.
         probability, cumulative, count = state
         probability = probability * small_rate / (photons + 1)
         return probability, cumulative + probability, count + (uniform > cumulative)

@@ -10,4 +10,7 @@ PROJECTIONS: dict[str, type[Projection]] = {
     "fastfood": Fastfood,
     "optical": OpticalUnit,
 }
-"""The classes of random projections by name. Each takes the arguments ``key``, ``inputs`` and ``outputs``."""
+"""The classes of random projections by name.
+
+Each takes the arguments ``key``, ``inputs`` and ``outputs``.
+"""

@@ -1,4 +1,6 @@
-"""Binary encoders for the input of an optical processing unit (OPU), whose micromirrors can only be on or off."""
+"""Binary encoders for the input of an optical processing unit (OPU), whose micromirrors can
+only be on or off.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +20,16 @@ ThresholdSpacing = Literal["linear", "quantile"]
 
 @dataclass(frozen=True)
 class Thermometer:
-    """A thermometer code, which encodes a value as one bit per threshold. A bit is set if the value exceeds its threshold.
+    """A thermometer code, which encodes a value as one bit per threshold.
 
-    The code of a vector lists the bits of all n features for the first threshold, then those for the second, and so on.
+    A bit is set if the value exceeds its threshold.
+
+    The code of a vector lists the bits of all n features for the first threshold, then those for
+    the second, and so on.
 
     Args:
-        thresholds: Nondecreasing thresholds, of shape ``(levels - 1,)`` if all features share them, or ``(levels - 1, n)``.
+        thresholds: Nondecreasing thresholds, of shape ``(levels - 1,)`` if all features share them,
+            or ``(levels - 1, n)``.
     """
 
     thresholds: Sequence[float] | jax.Array | np.ndarray
@@ -35,15 +41,18 @@ class Thermometer:
             raise InvalidInput("encoder.thresholds", self.thresholds, allowed)
 
     @classmethod
-    def fit(cls, x: ArrayLike, levels: int = 4, spacing: ThresholdSpacing = "linear") -> Thermometer:
+    def fit(
+        cls, x: ArrayLike, levels: int = 4, spacing: ThresholdSpacing = "linear"
+    ) -> Thermometer:
         """Return a thermometer code whose ``levels - 1`` thresholds are fitted to data.
 
         Args:
             x: The data to encode, or a sample of it, shape ``(samples, n)``.
             levels: The number of levels, at least 2.
-            spacing: With ``"linear"``, all features share thresholds that are evenly spaced between the minimum and the maximum
-                of ``x``. With ``"quantile"``, each feature has its own thresholds, which make its levels equally frequent. For
-                two levels, these are the medians.
+            spacing: With ``"linear"``, all features share thresholds that are evenly spaced between
+                the minimum and the maximum of ``x``. With ``"quantile"``, each feature has its own
+                thresholds, which make its levels equally frequent. For two levels, these
+                are the medians.
         """
         check_integer("encoder.levels", levels, 2)
         check_choice("encoder.spacing", spacing, get_args(ThresholdSpacing))
@@ -54,15 +63,16 @@ class Thermometer:
     def encode(self, x: ArrayLike) -> jax.Array:
         """Return the thermometer code of ``x``, with one bit for each feature and threshold.
 
-        A bit is True if the feature exceeds the threshold. For ``x`` of shape ``(..., n)`` and k thresholds per feature, the
-        result has the shape ``(..., k * n)``.
+        A bit is True if the feature exceeds the threshold. For ``x`` of shape ``(..., n)`` and k
+        thresholds per feature, the result has the shape ``(..., k * n)``.
         """
         x = jnp.asarray(x)
         thresholds = np.asarray(self.thresholds)
         if thresholds.ndim == 2 and x.shape[-1] != thresholds.shape[1]:
             message = (
-                f"The input has shape {x.shape}, but the thresholds were fitted to {thresholds.shape[1]} features. Pass an "
-                f"array of shape (..., {thresholds.shape[1]})."
+                f"The input has shape {x.shape}, but the thresholds were fitted to "
+                f"{thresholds.shape[1]} features. Pass an array of shape "
+                f"(..., {thresholds.shape[1]})."
             )
             raise Conflict("x", message, x.shape)
         rows = thresholds.astype(x.dtype if jnp.issubdtype(x.dtype, jnp.floating) else np.float32)
@@ -71,18 +81,21 @@ class Thermometer:
 
 @dataclass(frozen=True)
 class BitPlanes:
-    """A fixed-point code that splits a vector with entries in [-1, 1] into ``2 * precision`` binary vectors (bit planes).
+    """A fixed-point code that splits a vector with entries in [-1, 1] into ``2 * precision`` binary
+    vectors (bit planes).
 
-    The code lets an optical processing unit (OPU), which takes only binary inputs, project real vectors. Values are rounded to
-    multiples of ``1 / (2**precision - 1)``. The first ``precision`` planes hold the bits of the positive entries, most
-    significant bit first. The other planes hold the bits of the negative entries.
+    The code lets an optical processing unit (OPU), which takes only binary inputs, project real
+    vectors. Values are rounded to multiples of ``1 / (2**precision - 1)``. The first ``precision``
+    planes hold the bits of the positive entries, most significant bit first. The other planes hold
+    the bits of the negative entries.
 
-    After each plane has been projected, :meth:`decode` combines the results into the projection of the original vector. The
-    projection must be *linear*. In particular, the light intensities that an OPU measures directly are quadratic in the input, so
-    they cannot be combined in this way.
+    After each plane has been projected, :meth:`decode` combines the results into the projection of
+    the original vector. The projection must be *linear*. In particular, the light intensities that
+    an OPU measures directly are quadratic in the input, so they cannot be combined in this way.
 
     Args:
-        precision: The number of bits per value, not counting the sign. With 1, the values are -1, 0 or 1.
+        precision: The number of bits per value, not counting the sign. With 1, the
+            values are -1, 0 or 1.
     """
 
     precision: int = 6
@@ -91,10 +104,11 @@ class BitPlanes:
         check_integer("encoder.precision", self.precision, 1, 16)
 
     def encode(self, x: jax.Array) -> jax.Array:
-        """Split real vectors into binary vectors (bit planes), one for each binary digit of the positive and negative parts.
+        """Split real vectors into binary vectors (bit planes), one for each binary digit of the
+        positive and negative parts.
 
-        The entries of ``x`` are first clipped to [-1, 1]. For ``x`` of shape ``(..., n)``, the result is a boolean array of shape
-        ``(..., 2 * precision, n)``.
+        The entries of ``x`` are first clipped to [-1, 1]. For ``x`` of shape ``(..., n)``, the
+        result is a boolean array of shape ``(..., 2 * precision, n)``.
         """
         shifts = jnp.arange(self.precision - 1, -1, -1, dtype=jnp.int32)[:, None]
         parts = jnp.clip(jnp.stack([x, -x], axis=-2), 0, 1)
@@ -103,12 +117,15 @@ class BitPlanes:
         return bits.reshape(*x.shape[:-1], 2 * self.precision, x.shape[-1]).astype(bool)
 
     def decode(self, projected: jax.Array) -> jax.Array:
-        """Combine the projections of a vector's bit planes into the projection of the vector itself.
+        """Combine the projections of a vector's bit planes into the projection of
+        the vector itself.
 
-        The bit planes are the binary vectors that :meth:`encode` returns. The projection can be any linear map to m values.
+        The bit planes are the binary vectors that :meth:`encode` returns. The projection can be any
+        linear map to m values.
 
         Args:
-            projected: The projections of the binary vectors from :meth:`encode`, shape ``(..., 2 * precision, m)``.
+            projected: The projections of the binary vectors from :meth:`encode`,
+                shape ``(..., 2 * precision, m)``.
 
         Returns:
             Their sum, weighted by the sign and the place value of each bit, shape ``(..., m)``.

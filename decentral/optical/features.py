@@ -1,11 +1,15 @@
-"""Optical random features as a scikit-learn transformer, and random Fourier features as their digital baseline.
+"""Optical random features as a scikit-learn transformer, and random Fourier features as their
+digital baseline.
 
-Both map samples to features whose inner products approximate a kernel, so that a linear model can be fitted on them. An optical
-processing unit (OPU) needs one camera frame per sample, regardless of the number of features. In return, its kernel is fixed (a
-polynomial of degree two in the bits), its inputs are binary, and its camera adds errors. A fair comparison uses the same number
-of features *and* the same input bits, because Fourier features of floats have both better inputs and another kernel.
+Both map samples to features whose inner products approximate a kernel, so that a linear model can
+be fitted on them. An optical processing unit (OPU) needs one camera frame per sample, regardless of
+the number of features. In return, its kernel is fixed (a polynomial of degree two in the bits), its
+inputs are binary, and its camera adds errors. A fair comparison uses the same number of features
+*and* the same input bits, because Fourier features of floats have both better inputs
+and another kernel.
 
-This module defines estimators, so it is the only one in the package that imports scikit-learn at the top.
+This module defines estimators, so it is the only one in the package that imports
+scikit-learn at the top.
 """
 
 from __future__ import annotations
@@ -33,17 +37,22 @@ CODES = ("threshold", "thermometer", "binary")
 BATCH = 2048
 """The number of samples that are projected in one call."""
 ROUNDED_TO = 256
-"""The multiple to which batches are padded, so that the folds of a cross-validation share one compiled program."""
+"""The multiple to which batches are padded, so that the folds of a cross-validation share one
+compiled program.
+"""
 
 
 class _Features(ClassNamePrefixFeaturesOutMixin, TransformerMixin, BaseEstimator):
-    """The base class of the scikit-learn transformers for random features. It encodes their inputs as bits."""
+    """The base class of the scikit-learn transformers for random features.
+
+    It encodes their inputs as bits.
+    """
 
     def _fit(self, X: Any) -> np.ndarray:
         """Validate the training samples, fit the encoder to them, and return the encoded samples.
 
-        A ``Thermometer`` encodes a value as one bit per threshold. Without an encoder, the samples stay
-        floats.
+        A ``Thermometer`` encodes a value as one bit per threshold. Without an encoder, the
+        samples stay floats.
         """
         X = validate_data(self, X, dtype=np.float64)
         self._n_features_out = check_integer("n_components", self.n_components)
@@ -58,62 +67,75 @@ class _Features(ClassNamePrefixFeaturesOutMixin, TransformerMixin, BaseEstimator
             else:
                 self.encoder_ = Thermometer.fit(X, self.levels)
         elif not isinstance(self.encoder, Thermometer | None):
-            raise InvalidInput("encoder", self.encoder, f"a Thermometer, or one of {', '.join(CODES)}")
+            raise InvalidInput(
+                "encoder", self.encoder, f"a Thermometer, or one of {', '.join(CODES)}"
+            )
         return self._encode(X)
 
     def _encode(self, x: np.ndarray) -> np.ndarray:
-        """Return the binary encoding of the samples ``x``, shape ``(samples, bits)``, or ``x`` itself if there is no encoder."""
-        if isinstance(self.encoder, str) and self.encoder == "binary" and not np.isin(x, (0, 1)).all():
+        """Return the binary encoding of the samples ``x``, shape ``(samples, bits)``, or ``x``
+        itself if there is no encoder.
+        """
+        if (
+            isinstance(self.encoder, str)
+            and self.encoder == "binary"
+            and not np.isin(x, (0, 1)).all()
+        ):
             message = (
-                "encoder='binary' needs zeros and ones, but X has other values. Set encoder to 'threshold' or "
-                "'thermometer' to convert them to bits."
+                "encoder='binary' needs zeros and ones, but X has other values. Set encoder to "
+                "'threshold' or 'thermometer' to convert them to bits."
             )
             raise Conflict("X", message)
         return x if self.encoder_ is None else np.asarray(self.encoder_.encode(x))
 
     def __sklearn_tags__(self) -> Any:
         tags = super().__sklearn_tags__()
-        tags.transformer_tags.preserves_dtype = []  # The dtype of the features does not depend on that of the input.
+        # The dtype of the features does not depend on that of the input.
+        tags.transformer_tags.preserves_dtype = []
         return tags
 
 
 class OpticalRandomFeatures(_Features):
-    """A scikit-learn transformer that computes random features on a simulated optical processing unit (OPU).
+    """A scikit-learn transformer that computes random features on a simulated optical
+    processing unit (OPU).
 
-    Each sample is first encoded as a binary vector b. The OPU multiplies b by a fixed complex Gaussian matrix H, and a camera
-    records the squared magnitudes of the result. The m features are ``|H b|^2 / (e sqrt(m))``, where e is the mean number of ones
-    in the encoded training samples.
+    Each sample is first encoded as a binary vector b. The OPU multiplies b by a fixed complex
+    Gaussian matrix H, and a camera records the squared magnitudes of the result. The m features are
+    ``|H b|^2 / (e sqrt(m))``, where e is the mean number of ones in the encoded training samples.
 
     For two encoded samples b and c, the inner product of their features approximates the kernel
-    ``(|b|^2 |c|^2 + (b.c)^2) / e^2``. This value is between about 1 and 2 for any m. A ridge regression on the features can
-    therefore use the same penalty for every m.
+    ``(|b|^2 |c|^2 + (b.c)^2) / e^2``. This value is between about 1 and 2 for any m. A ridge
+    regression on the features can therefore use the same penalty for every m.
 
-    The arguments ``random_state`` and ``device_id`` together identify a simulated device, and thus its matrix H. A transformer
-    uses the first ``n_components`` rows of that matrix. A model that was fitted on the features of one device does not work on
-    the features of another.
+    The arguments ``random_state`` and ``device_id`` together identify a simulated device, and thus
+    its matrix H. A transformer uses the first ``n_components`` rows of that matrix. A model that
+    was fitted on the features of one device does not work on the features of another.
 
-    Unlike on a real OPU, the camera noise is a deterministic function of the input. Transforming the same array twice therefore
-    gives the same result, as scikit-learn expects. The simulation has not been compared with measurements of our own on a real
-    OPU.
+    Unlike on a real OPU, the camera noise is a deterministic function of the input. Transforming
+    the same array twice therefore gives the same result, as scikit-learn expects. The simulation
+    has not been compared with measurements of our own on a real OPU.
 
     Args:
         n_components: The number of features m, which is the number of camera pixels in use.
-        encoder: The binary encoding. ``"threshold"`` gives one bit per input feature, which is 1 if the value exceeds the
-            feature's median. ``"thermometer"`` gives ``levels - 1`` bits per feature. ``"binary"`` expects zeros and ones. A
-            :class:`~decentral.optical.Thermometer` is also accepted.
+        encoder: The binary encoding. ``"threshold"`` gives one bit per input feature, which is 1 if
+            the value exceeds the feature's median. ``"thermometer"`` gives ``levels - 1`` bits per
+            feature. ``"binary"`` expects zeros and ones. A :class:`~decentral.optical.Thermometer`
+            is also accepted.
         levels: The number of levels of the thermometer code.
-        camera: A :class:`~decentral.optical.Camera`. The default has 8 bits and no noise, and saturates at five times the mean
-            intensity.
+        camera: A :class:`~decentral.optical.Camera`. The default has 8 bits and no noise, and
+            saturates at five times the mean intensity.
         device_id: The index of the device. Different devices have independent matrices.
-        random_state: The seed from which the matrices of all devices are drawn. Pass an integer for reproducible results.
-        hardware: The name of the OPU in the hardware catalog whose size limits, frame rate and power apply.
+        random_state: The seed from which the matrices of all devices are drawn. Pass an integer for
+            reproducible results.
+        hardware: The name of the OPU in the hardware catalog whose size limits, frame rate
+            and power apply.
 
     Attributes:
         n_features_in_: The number of input features.
         encoder_: The fitted encoder.
         exposure_: The mean number e of bits that are set in the encoded training samples.
-        n_samples_fit_: The number of training samples. The property ``cost_`` estimates the time and energy for a batch of this
-            size.
+        n_samples_fit_: The number of training samples. The property ``cost_`` estimates the time
+            and energy for a batch of this size.
 
     Example:
         >>> from sklearn.datasets import load_digits
@@ -121,7 +143,9 @@ class OpticalRandomFeatures(_Features):
         >>> from sklearn.pipeline import make_pipeline
         >>> from decentral.optical.features import OpticalRandomFeatures
         >>> x, y = load_digits(return_X_y=True)
-        >>> model = make_pipeline(OpticalRandomFeatures(1024, encoder="thermometer"), RidgeClassifier(alpha=0.1))
+        >>> model = make_pipeline(
+        ...     OpticalRandomFeatures(1024, encoder="thermometer"), RidgeClassifier(alpha=0.1)
+        ... )
         >>> bool(model.fit(x[:1200], y[:1200]).score(x[1200:], y[1200:]) > 0.93)
         True
     """
@@ -146,7 +170,9 @@ class OpticalRandomFeatures(_Features):
         self.hardware = hardware
 
     def fit(self, X: Any, y: npt.ArrayLike | None = None) -> OpticalRandomFeatures:
-        """Fit the thresholds of the encoder and the exposure of the camera. The random matrix does not depend on the data.
+        """Fit the thresholds of the encoder and the exposure of the camera.
+
+        The random matrix does not depend on the data.
 
         Args:
             X: The training samples, shape ``(samples, n)``.
@@ -156,8 +182,8 @@ class OpticalRandomFeatures(_Features):
             The fitted transformer.
 
         Raises:
-            InvalidInput: A setting is invalid, or the encoded input or the number of features is too large for the optical
-                hardware.
+            InvalidInput: A setting is invalid, or the encoded input or the number of features is
+                too large for the optical hardware.
         """
         if self.encoder is None:
             raise InvalidInput("encoder", None, f"a Thermometer, or one of {', '.join(CODES)}")
@@ -186,7 +212,8 @@ class OpticalRandomFeatures(_Features):
         for start in range(0, len(X), BATCH):
             bits = self._encode(X[start : start + BATCH])
             device_key = jax.random.fold_in(jax.random.key(self.seed_), self.device_id)
-            # The data seeds the noise, so it differs between batches but is the same in a repeated call.
+            # The data seeds the noise, so it differs between batches but is the same in
+            # a repeated call.
             noise_key = jax.random.fold_in(device_key, zlib.crc32(bits.tobytes()))
             # Padding the batch to a multiple of ROUNDED_TO limits the number of shapes to compile.
             padded = np.pad(bits, ((0, -len(bits) % ROUNDED_TO), (0, 0)))
@@ -197,7 +224,9 @@ class OpticalRandomFeatures(_Features):
 
     @property
     def unit_(self) -> OpticalUnit:
-        """The simulated optical processing unit with which the fitted transformer computes its features."""
+        """The simulated optical processing unit with which the fitted transformer
+        computes its features.
+        """
         return OpticalUnit(
             self.seed_,
             self.bits_,
@@ -210,26 +239,29 @@ class OpticalRandomFeatures(_Features):
 
     @property
     def cost_(self) -> str:
-        """A text report of the time and energy needed to project the training samples on an optical processing unit and on a GPU.
+        """A text report of the time and energy needed to project the training samples on an optical
+        processing unit and on a GPU.
 
-        The GPU baselines are a dense matrix product and a fast Walsh-Hadamard transform. The values are estimates of
-        :mod:`decentral.workload.step.optical`, not measurements. They exclude the encoding and the model fitted on the features.
+        The GPU baselines are a dense matrix product and a fast Walsh-Hadamard transform. The values
+        are estimates of :mod:`decentral.workload.step.optical`, not measurements. They exclude the
+        encoding and the model fitted on the features.
         """
         check_is_fitted(self)
         return self.unit_.verdict(self.n_samples_fit_)
 
 
 class FourierFeatures(_Features):
-    """A scikit-learn transformer for random Fourier features, which are the digital baseline for optical random features.
+    """A scikit-learn transformer for random Fourier features, which are the digital baseline for
+    optical random features.
 
-    The features approximate the Gaussian kernel ``exp(-|x - y|^2 / s^2)``, where s is the median distance between training
-    samples.
+    The features approximate the Gaussian kernel ``exp(-|x - y|^2 / s^2)``, where s is the median
+    distance between training samples.
 
     Args:
         n_components: The number of features, each of which is a cosine with a random phase.
-        encoder: The binary encoding of the inputs, or None to use them unchanged. The choices are those of
-            :class:`OpticalRandomFeatures`, such as ``"threshold"`` or ``"thermometer"``, so that both transformers can be
-            compared on the same bits.
+        encoder: The binary encoding of the inputs, or None to use them unchanged. The choices are
+            those of :class:`OpticalRandomFeatures`, such as ``"threshold"`` or ``"thermometer"``,
+            so that both transformers can be compared on the same bits.
         levels: The number of quantization levels per input feature with ``encoder="thermometer"``.
         random_state: The seed of the random frequencies and phases.
 
@@ -253,7 +285,8 @@ class FourierFeatures(_Features):
         self.random_state = random_state
 
     def fit(self, X: Any, y: npt.ArrayLike | None = None) -> FourierFeatures:
-        """Fit the input encoder, if there is one, and the length scale of the Gaussian kernel to the training samples.
+        """Fit the input encoder, if there is one, and the length scale of the Gaussian kernel to
+        the training samples.
 
         Args:
             X: The training samples, shape ``(samples, features)``.
@@ -267,7 +300,10 @@ class FourierFeatures(_Features):
         distances = pdist(subsample)
         scale = float(np.median(distances)) if distances.any() else 1.0
         if scale == 0:
-            message = "Most samples are equal, so their median distance gives no kernel length scale. Remove the duplicates."
+            message = (
+                "Most samples are equal, so their median distance gives no kernel length scale. "
+                "Remove the duplicates."
+            )
             raise Conflict("samples", message)
         sampler = RBFSampler(
             gamma=1 / scale**2, n_components=self.n_components, random_state=self.random_state

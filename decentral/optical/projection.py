@@ -1,9 +1,11 @@
-"""Dense, structured and sparse random projections, with the interface that the optical processing unit also implements.
+"""Dense, structured and sparse random projections, with the interface that the optical processing
+unit also implements.
 
-Every matrix entry is a pure function of the key and the entry's position. The generator is the counter-based Threefry-2x32-20
-(Salmon et al., "Parallel random numbers: as easy as 1, 2, 3", SC 2011), checked against the implementation in
-https://github.com/jax-ml/jax. Any part of a matrix can therefore be generated on demand, and no JAX setting, such as the
-precision or the type of keys, changes a matrix. Entries are drawn in float32 and used in the precision of the input vectors.
+Every matrix entry is a pure function of the key and the entry's position. The generator is the
+counter-based Threefry-2x32-20 (Salmon et al., "Parallel random numbers: as easy as 1, 2, 3", SC
+2011), checked against the implementation in https://github.com/jax-ml/jax. Any part of a matrix can
+therefore be generated on demand, and no JAX setting, such as the precision or the type of keys,
+changes a matrix. Entries are drawn in float32 and used in the precision of the input vectors.
 """
 
 from __future__ import annotations
@@ -25,17 +27,24 @@ Entries = Literal["normal", "uniform"]
 TILE = 2**20
 """The number of matrix entries that are generated at a time."""
 RADIX = 16
-"""The size of the small transforms that make up a Walsh-Hadamard transform. On a CPU, 16 was faster than 2, 8 or 32."""
+"""The size of the small transforms that make up a Walsh-Hadamard transform.
+
+On a CPU, 16 was faster than 2, 8 or 32.
+"""
 _ROTATIONS = ((13, 15, 26, 6), (17, 29, 16, 24))
 
 
-# -- the generator -----------------------------------------------------------------------------------------------------
+# -- the generator ---------------------------------------------------------------------------------
 
 
 def words_of(key: int | jax.Array) -> jax.Array:
     """Convert a seed or a JAX key to a raw key, which is a uint32 array of shape ``(2,)``."""
     if isinstance(key, jax.Array):
-        return jax.random.key_data(key)[..., :2] if jnp.issubdtype(key.dtype, jax.dtypes.prng_key) else key
+        return (
+            jax.random.key_data(key)[..., :2]
+            if jnp.issubdtype(key.dtype, jax.dtypes.prng_key)
+            else key
+        )
     seed = check_integer("projection.key", key, 0, SEEDS)
     return jnp.asarray(np.array([seed >> 32, seed & 0xFFFFFFFF], np.uint32))
 
@@ -46,10 +55,12 @@ def fold(words: jax.Array, number: int | jax.Array) -> jax.Array:
 
 
 def threefry(words: jax.Array, row: jax.Array, column: jax.Array) -> tuple[jax.Array, jax.Array]:
-    """Return two arrays of random uint32 values, computed with the counter-based generator Threefry-2x32.
+    """Return two arrays of random uint32 values, computed with the counter-based
+    generator Threefry-2x32.
 
-    Each value depends only on the key ``words`` and on one pair of the uint32 indices ``row`` and ``column``, which are broadcast
-    against each other. On a CPU, this inlined version takes a quarter of the time of JAX's.
+    Each value depends only on the key ``words`` and on one pair of the uint32 indices ``row`` and
+    ``column``, which are broadcast against each other. On a CPU, this inlined version takes a
+    quarter of the time of JAX's.
     """
     keys = (words[0], words[1], words[0] ^ words[1] ^ jnp.uint32(0x1BD11BDA))
     a = row + keys[0]
@@ -64,10 +75,12 @@ def threefry(words: jax.Array, row: jax.Array, column: jax.Array) -> tuple[jax.A
 
 
 def uniforms(words: jax.Array, row: jax.Array, column: jax.Array) -> tuple[jax.Array, jax.Array]:
-    """Return two arrays of uniform random float32 values in (-1, 1), with one entry for each pair of indices (row, column).
+    """Return two arrays of uniform random float32 values in (-1, 1), with one entry for each pair
+    of indices (row, column).
 
-    The two arrays are independent draws. Each value depends only on the random key ``words`` and on its indices, so any part of a
-    random matrix can be generated on its own. The values are odd multiples of 2^-23.
+    The two arrays are independent draws. Each value depends only on the random key ``words`` and on
+    its indices, so any part of a random matrix can be generated on its own. The values are odd
+    multiples of 2^-23.
 
     Args:
         words: The key of the Threefry random generator, as two uint32 values.
@@ -100,20 +113,24 @@ def counters(count: int, first: int | jax.Array = 0) -> jax.Array:
     return jnp.asarray(first).astype(jnp.uint32) + jnp.arange(count, dtype=jnp.uint32)
 
 
-# -- the transform -----------------------------------------------------------------------------------------------------
+# -- the transform ---------------------------------------------------------------------------------
 
 
 def walsh_hadamard(x: jax.Array) -> jax.Array:
-    """Return the unnormalized Walsh-Hadamard transform ``x @ H``, where H is Sylvester's matrix of ±1 with ``H H = size I``.
+    """Return the unnormalized Walsh-Hadamard transform ``x @ H``, where H is Sylvester's matrix of
+    ±1 with ``H H = size I``.
 
-    H is a Kronecker product of small Hadamard matrices. The vector is therefore viewed as an array with axes of length up to 16.
-    Each pass transforms the last axis and moves it to the front, so that memory is read sequentially. After the last pass, the
-    axes are back in their original order.
+    H is a Kronecker product of small Hadamard matrices. The vector is therefore viewed as an array
+    with axes of length up to 16. Each pass transforms the last axis and moves it to the front, so
+    that memory is read sequentially. After the last pass, the axes are back in
+    their original order.
     """
     size = x.shape[-1]
     batch_shape = x.shape[:-1]
     if size.bit_count() != 1:
-        raise InvalidInput("walsh_hadamard", size, "a power of two as the length of the input's last axis")
+        raise InvalidInput(
+            "walsh_hadamard", size, "a power of two as the length of the input's last axis"
+        )
     remaining = size
     while remaining > 1:
         axis_length = min(RADIX, remaining)
@@ -127,15 +144,19 @@ def walsh_hadamard(x: jax.Array) -> jax.Array:
 
 
 def product(x: jax.Array, rows: jax.Array) -> jax.Array:
-    """Return ``x @ rows.T`` without a transposed copy, and in full precision even on accelerators that default to less."""
+    """Return ``x @ rows.T`` without a transposed copy, and in full precision even on
+    accelerators that default to less.
+    """
     return jnp.einsum("...n,mn->...m", x, rows.astype(x.dtype), precision="highest")
 
 
-# -- projections -------------------------------------------------------------------------------------------------------
+# -- projections -----------------------------------------------------------------------------------
 
 
 def vectors(name: str, x: ArrayLike, size: int) -> jax.Array:
-    """Return ``x`` in a precision of at least float32, or raise ``InvalidInput`` unless it has the shape ``(..., size)``."""
+    """Return ``x`` in a precision of at least float32, or raise ``InvalidInput`` unless it has
+    the shape ``(..., size)``.
+    """
     x = jnp.asarray(x)
     if x.ndim == 0 or x.shape[-1] != size:
         message = f"The array has shape {x.shape}, but the projection needs shape (..., {size})."
@@ -145,17 +166,19 @@ def vectors(name: str, x: ArrayLike, size: int) -> jax.Array:
 
 @pytree
 class Projection:
-    """The base class of random projections A with ``E[A^T A] = I``, which preserve norms and inner products in expectation.
+    """The base class of random projections A with ``E[A^T A] = I``, which preserve norms and inner
+    products in expectation.
 
-    A projection is an immutable pytree, so it works with ``jax.vmap``, for example over keys. Its matrix is generated again on
-    every use, unless :meth:`hold` has stored it.
+    A projection is an immutable pytree, so it works with ``jax.vmap``, for example over keys. Its
+    matrix is generated again on every use, unless :meth:`hold` has stored it.
 
     Args:
         key: A seed from 0 to ``2**63 - 1``, or a JAX key, which may be traced.
         inputs: The length of an input vector.
         outputs: The length of a projected vector.
-        drawn: The stored form of the matrix (for example, its entries), or None to generate the matrix on every use. You normally
-            do not pass it, but call :meth:`hold`, which fills it in.
+        drawn: The stored form of the matrix (for example, its entries), or None to generate the
+            matrix on every use. You normally do not pass it, but call :meth:`hold`,
+            which fills it in.
 
     Raises:
         InvalidInput: A size or the seed is out of range.
@@ -173,12 +196,14 @@ class Projection:
 
     @property
     def contraction(self) -> float:
-        """The contraction factor delta of this projection as a compressor, which measures how much of a vector it preserves.
+        """The contraction factor delta of this projection as a compressor, which measures how much
+        of a vector it preserves.
 
-        With the projection matrix A, the compressor sends ``A x`` and decodes it as ``delta A^T A x``.
+        With the projection matrix A, the compressor sends ``A x`` and decodes it
+        as ``delta A^T A x``.
 
-        The factor satisfies ``E|delta A^T A x - x|^2 = (1 - delta) |x|^2``, where the expectation is over the matrix. No other
-        multiple of ``A^T A`` has a smaller expected error.
+        The factor satisfies ``E|delta A^T A x - x|^2 = (1 - delta) |x|^2``, where the expectation
+        is over the matrix. No other multiple of ``A^T A`` has a smaller expected error.
         """
         raise NotImplementedError
 
@@ -190,7 +215,8 @@ class Projection:
             key: The JAX key of the noise. Only noisy projections use it.
 
         Returns:
-            The projected vectors, shape ``(..., outputs)``, in the precision of ``x`` but at least in float32.
+            The projected vectors, shape ``(..., outputs)``, in the precision of ``x`` but at
+            least in float32.
         """
         return self._project(vectors("x", x, self.inputs)) / math.sqrt(self.outputs)
 
@@ -208,44 +234,57 @@ class Projection:
         return jax.linear_transpose(self.apply, input_type)(y)[0]
 
     def hold(self) -> Self:
-        """Return a copy of the projection that stores its matrix instead of generating it on every use."""
+        """Return a copy of the projection that stores its matrix instead of generating
+        it on every use.
+        """
         return dataclasses.replace(self, drawn=self._draw())
 
     def _draw(self) -> PyTree:
-        """Generate the random arrays that define the matrix, such as its entries or its signs and permutations."""
+        """Generate the random arrays that define the matrix, such as its entries or its signs
+        and permutations.
+        """
         raise NotImplementedError
 
     def _parts(self) -> PyTree:
-        """Return the random arrays that define the projection matrix, either the stored ones or newly generated ones."""
+        """Return the random arrays that define the projection matrix, either the stored ones or
+        newly generated ones.
+        """
         return self._draw() if self.drawn is None else self.drawn
 
     def _project(self, x: jax.Array) -> jax.Array:
-        """Multiply ``x`` by the projection matrix, without the factor ``1 / sqrt(outputs)`` that :meth:`apply` adds."""
+        """Multiply ``x`` by the projection matrix, without the factor ``1 / sqrt(outputs)`` that
+        :meth:`apply` adds.
+        """
         raise NotImplementedError
 
 
 class Tiled(Projection):
-    """The base class of random projections that generate their matrix a few rows at a time, to save memory.
+    """The base class of random projections that generate their matrix a few rows at a
+    time, to save memory.
 
-    Such a group of rows is called a tile. The entries are independent, so any row can be generated from the random key and the
-    row's index alone. The matrix consists of the rows with the indices ``first`` to ``first + outputs - 1``.
+    Such a group of rows is called a tile. The entries are independent, so any row can be generated
+    from the random key and the row's index alone. The matrix consists of the rows with the indices
+    ``first`` to ``first + outputs - 1``.
     """
 
     first: int | jax.Array
 
     @property
     def contraction(self) -> float:
-        """The contraction factor delta of this projection as a compressor, which measures how much of a vector it preserves.
+        """The contraction factor delta of this projection as a compressor, which measures how much
+        of a vector it preserves.
 
-        With the projection matrix A, the compressor sends ``A x`` and decodes it as ``delta A^T A x``. The expected squared error
-        is then ``(1 - delta) |x|^2``. For Gaussian entries, delta is ``outputs / (outputs + inputs + 1)``.
+        With the projection matrix A, the compressor sends ``A x`` and decodes it as
+        ``delta A^T A x``. The expected squared error is then ``(1 - delta) |x|^2``. For Gaussian
+        entries, delta is ``outputs / (outputs + inputs + 1)``.
         """
         return self.outputs / (self.outputs + self.inputs + 1)
 
     def _rows(self, indices: jax.Array) -> PyTree:
         """Generate the matrix rows with the given indices, shape ``(count, inputs)``.
 
-        A subclass with a complex matrix returns a pair of arrays, which are the real and the imaginary part.
+        A subclass with a complex matrix returns a pair of arrays, which are the real and
+        the imaginary part.
         """
         raise NotImplementedError
 
@@ -256,7 +295,9 @@ class Tiled(Projection):
         return self._tile(0, self.outputs)
 
     def _project(self, x: jax.Array) -> PyTree:
-        """Return ``x @ matrix.T`` with the shape ``(..., outputs)``, or a pair for a complex matrix."""
+        """Return ``x @ matrix.T`` with the shape ``(..., outputs)``, or a pair for
+        a complex matrix.
+        """
 
         def times(rows: PyTree) -> PyTree:
             # A complex matrix is a pair of its real and imaginary parts.
@@ -267,11 +308,14 @@ class Tiled(Projection):
         if self.drawn is not None or tile_rows >= outputs:
             # The whole matrix is stored already, or fits into one tile.
             return times(self._parts())
-        # With a checkpoint, the transposed product generates the rows again instead of storing all of them.
+        # With a checkpoint, the transposed product generates the rows again instead of
+        # storing all of them.
         project_tile = jax.checkpoint(
             lambda first_row: times(self._tile(first_row, tile_rows)), prevent_cse=False
         )
-        tile_outputs = jax.lax.map(project_tile, jnp.arange(0, outputs, tile_rows, dtype=jnp.uint32))
+        tile_outputs = jax.lax.map(
+            project_tile, jnp.arange(0, outputs, tile_rows, dtype=jnp.uint32)
+        )
 
         def join_tiles(y: jax.Array) -> jax.Array:
             # (tiles, ..., tile_rows) becomes (..., outputs), without the surplus of the last tile.
@@ -284,12 +328,14 @@ class Tiled(Projection):
 class Dense(Tiled):
     """A dense random projection with independent entries of variance ``1 / outputs``.
 
-    The entries are drawn with variance 1 and then divided by ``sqrt(outputs)``. Two projections that differ only in ``outputs``
-    have the same first rows, up to this scaling. :class:`Projection` describes the arguments ``key``, ``inputs`` and ``outputs``.
+    The entries are drawn with variance 1 and then divided by ``sqrt(outputs)``. Two projections
+    that differ only in ``outputs`` have the same first rows, up to this scaling.
+    :class:`Projection` describes the arguments ``key``, ``inputs`` and ``outputs``.
 
     Args:
-        first: The index of the first matrix row. The key defines an unlimited sequence of random rows, and the projection uses
-            ``outputs`` consecutive ones from this index on. It may be a traced JAX value.
+        first: The index of the first matrix row. The key defines an unlimited sequence of random
+            rows, and the projection uses ``outputs`` consecutive ones from this index on. It may be
+            a traced JAX value.
         entries: The distribution of the entries, ``"normal"`` or ``"uniform"``.
     """
 
@@ -317,10 +363,12 @@ class CountSketch(Projection):
 
     @property
     def contraction(self) -> float:
-        """The contraction factor delta of this projection as a compressor, which measures how much of a vector it preserves.
+        """The contraction factor delta of this projection as a compressor, which measures how much
+        of a vector it preserves.
 
-        With the projection matrix A, the compressor sends ``A x`` and decodes it as ``delta A^T A x``. The expected squared error
-        is then ``(1 - delta) |x|^2``. For a count sketch, delta is ``1 / (1 + (inputs - 1) / outputs)``.
+        With the projection matrix A, the compressor sends ``A x`` and decodes it as
+        ``delta A^T A x``. The expected squared error is then ``(1 - delta) |x|^2``. For a count
+        sketch, delta is ``1 / (1 + (inputs - 1) / outputs)``.
         """
         return 1 / (1 + (self.inputs - 1) / self.outputs)
 
@@ -340,16 +388,17 @@ class Hadamard(Projection):
 
     The projection maps a vector to ``outputs`` values in four steps (Tropp 2011):
 
-    1. Multiply the entries of the input by random signs, and pad it with zeros to a length N that is a power of two.
+    1. Multiply the entries of the input by random signs, and pad it with zeros to a length N that
+       is a power of two.
     2. Apply a Walsh-Hadamard transform.
     3. Select ``outputs`` of the N results at random.
     4. Divide by ``sqrt(outputs)``.
 
-    If ``outputs`` exceeds N, the first three steps are repeated with independent signs and selections. The rows of the projection
-    matrix that come from the same repetition are orthogonal.
+    If ``outputs`` exceeds N, the first three steps are repeated with independent signs and
+    selections. The rows of the projection matrix that come from the same repetition are orthogonal.
 
-    Increasing ``outputs`` while keeping the other arguments only appends values to the result, apart from changing the scaling in
-    step 4. :class:`Projection` describes the arguments.
+    Increasing ``outputs`` while keeping the other arguments only appends values to the result,
+    apart from changing the scaling in step 4. :class:`Projection` describes the arguments.
 
     The four steps are checked against the third-party implementation in the R package bigQF
     (https://rdrr.io/cran/bigQF/src/R/srfht2.R).
@@ -357,23 +406,27 @@ class Hadamard(Projection):
 
     @property
     def blocks(self) -> tuple[int, int]:
-        """The number and the size of the Walsh-Hadamard transforms (blocks) in this projection, as a pair ``(count, size)``.
+        """The number and the size of the Walsh-Hadamard transforms (blocks) in this projection, as
+        a pair ``(count, size)``.
 
-        The size is ``inputs`` rounded up to a power of two, and there are as many transforms as it takes to give ``outputs``
-        values.
+        The size is ``inputs`` rounded up to a power of two, and there are as many transforms as it
+        takes to give ``outputs`` values.
         """
         points = 1 << (self.inputs - 1).bit_length()
         return -(-self.outputs // points), points
 
     @property
     def contraction(self) -> float:
-        """The contraction factor delta of this projection as a compressor, which measures how much of a vector it preserves.
+        """The contraction factor delta of this projection as a compressor, which measures how much
+        of a vector it preserves.
 
-        With the projection matrix A, the compressor sends ``A x`` and decodes it as ``delta A^T A x``. The expected squared error
-        is then ``(1 - delta) |x|^2``.
+        With the projection matrix A, the compressor sends ``A x`` and decodes it as
+        ``delta A^T A x``. The expected squared error is then ``(1 - delta) |x|^2``.
 
-        Let d be the number of inputs and k the number of outputs. Let N be d rounded up to a power of two, and let m be k modulo
-        N. By our own derivation, ``delta = 1 / (1 + (d - 1) m (N - m) / (k^2 (N - 1)))``. For ``d = N > k``, this is ``k / N``.
+        Let d be the number of inputs and k the number of outputs. Let N be d rounded up to a power
+        of two, and let m be k modulo N. By our own derivation,
+        ``delta = 1 / (1 + (d - 1) m (N - m) / (k^2 (N - 1)))``. For ``d = N > k``,
+        this is ``k / N``.
         """
         _, points = self.blocks
         last = self.outputs % points
@@ -386,7 +439,9 @@ class Hadamard(Projection):
         return signs(words[:, : self.inputs]), jnp.argsort(order).astype(jnp.int32)
 
     def _mixed(self, x: jax.Array, drawn: tuple[jax.Array, jax.Array]) -> jax.Array:
-        """Apply each block's signs, transform and permutation, giving the shape ``(..., blocks, size)``."""
+        """Apply each block's signs, transform and permutation, giving the
+        shape ``(..., blocks, size)``.
+        """
         sign, order = drawn
         x = x[..., None, :] * sign
         padding = [(0, 0)] * (x.ndim - 1) + [(0, order.shape[-1] - x.shape[-1])]
@@ -399,7 +454,8 @@ class Hadamard(Projection):
 
 @pytree
 class Fastfood(Hadamard):
-    """The Fastfood projection, which imitates a Gaussian random matrix with fast transforms (Le, Sarlos and Smola 2013).
+    """The Fastfood projection, which imitates a Gaussian random matrix with fast transforms (Le,
+    Sarlos and Smola 2013).
 
     The projection matrix is the product ``S H G P H B`` of these square matrices:
 
@@ -407,34 +463,38 @@ class Fastfood(Hadamard):
     * H is the Walsh-Hadamard transform.
     * P is a random permutation.
     * G is a diagonal matrix with Gaussian entries.
-    * S is a diagonal matrix that rescales each row of the product to the norm of a random Gaussian vector.
+    * S is a diagonal matrix that rescales each row of the product to the norm of a random
+      Gaussian vector.
 
-    The rows of the product are not independent. If more outputs are needed than the product has rows, several independent
-    products are stacked.
+    The rows of the product are not independent. If more outputs are needed than the product has
+    rows, several independent products are stacked.
 
     The construction is checked against the third-party implementation in
-    https://github.com/scikit-learn-contrib/scikit-learn-extra. That implementation draws the row norms from the exact chi
-    distribution, whereas this class uses an approximation.
+    https://github.com/scikit-learn-contrib/scikit-learn-extra. That implementation draws the row
+    norms from the exact chi distribution, whereas this class uses an approximation.
     """
 
     @property
     def contraction(self) -> float:
-        """The contraction factor (a bound on the compression error), which is not known for the Fastfood projection.
+        """The contraction factor (a bound on the compression error), which is not known for the
+        Fastfood projection.
 
         Raises:
-            InvalidInput: Reading this property always raises the error. To compress messages, use another projection.
+            InvalidInput: Reading this property always raises the error. To compress messages, use
+                another projection.
         """
         message = (
-            "The contraction factor (the bound on the compression error) of the projection 'fastfood' is unknown. Use"
-            " the projection 'gaussian', 'hadamard' or 'count_sketch'."
+            "The contraction factor (the bound on the compression error) of the projection "
+            "'fastfood' is unknown. Use the projection 'gaussian', 'hadamard' or 'count_sketch'."
         )
         raise Conflict("projection", message, "fastfood")
 
     def _draw(self) -> PyTree:
         blocks, points = self.blocks
         normal, norm_noise = normals(fold(self.key, 1), counters(blocks)[:, None], counters(points))
-        # Draw the norms of Gaussian rows. The cube root of a chi-squared variable is nearly normal (Wilson and Hilferty 1931).
-        # Its mean and variance are checked against the documentation of a third-party implementation, the R package fastmatrix
+        # Draw the norms of Gaussian rows. The cube root of a chi-squared variable is nearly normal
+        # (Wilson and Hilferty 1931). Its mean and variance are checked against the documentation of
+        # a third-party implementation, the R package fastmatrix
         # (https://www.rdocumentation.org/packages/fastmatrix/versions/0.5-7721/topics/WH.normal).
         variance = 2 / (9 * points)
         norms = jnp.sqrt(jnp.maximum(1 - variance + math.sqrt(2 * variance) * norm_noise, 0) ** 3)

@@ -1,11 +1,14 @@
-"""A simulated optical processing unit (OPU), in which light passes from binary micromirrors through a scatterer to a camera.
+"""A simulated optical processing unit (OPU), in which light passes from binary micromirrors through
+a scatterer to a camera.
 
-The optical field at pixel j is u_j = sum_i h_ji x_i, where x is binary and the h_ji are independent circular complex Gaussians
-with ``E|h|^2 = 1``. The camera records ``|u_j|^2``. The transmission matrix H is a property of the device. It cannot be chosen,
-and it is unknown until the device is calibrated. Outputs that are linear in x require interference and additional frames.
+The optical field at pixel j is u_j = sum_i h_ji x_i, where x is binary and the h_ji are independent
+circular complex Gaussians with ``E|h|^2 = 1``. The camera records ``|u_j|^2``. The transmission
+matrix H is a property of the device. It cannot be chosen, and it is unknown until the device is
+calibrated. Outputs that are linear in x require interference and additional frames.
 
-The physics follows Ohana et al., https://arxiv.org/abs/1910.09880 (device and kernel) and https://arxiv.org/abs/2305.12988
-(anchor vectors). Our own derivations are marked as such. We have not measured a real OPU.
+The physics follows Ohana et al., https://arxiv.org/abs/1910.09880 (device and kernel) and
+https://arxiv.org/abs/2305.12988 (anchor vectors). Our own derivations are marked as such. We have
+not measured a real OPU.
 """
 
 from __future__ import annotations
@@ -29,7 +32,8 @@ from decentral.workload.step.machine import of_device
 from decentral.workload.step.optical import ProjectionHardware, RandomProjection, verdict
 
 WEAK = 0.02
-"""The fraction of the mean intensity below which a camera pixel is too dark to be used for a linear projection.
+"""The fraction of the mean intensity below which a camera pixel is too dark to be used for a
+linear projection.
 
 The threshold applies to the image of the anchor (reference) vector, and excludes 2% of the pixels.
 """
@@ -37,45 +41,56 @@ BASELINE_GPU = "A100-SXM4-80GB"
 
 
 class NotCalibrated(InvalidInput):
-    """The error for an operation that needs the matrix of an optical processing unit (OPU) that has not been calibrated.
+    """The error for an operation that needs the matrix of an optical processing unit (OPU) that has
+    not been calibrated.
 
-    An OPU multiplies by a fixed random matrix, whose entries are unknown until a calibration measures them.
+    An OPU multiplies by a fixed random matrix, whose entries are unknown until a
+    calibration measures them.
     """
 
 
 @pytree
 class OpticalUnit(Tiled):
-    """A simulated optical processing unit (OPU), which multiplies binary vectors by a fixed complex Gaussian matrix H.
+    """A simulated optical processing unit (OPU), which multiplies binary vectors by a fixed complex
+    Gaussian matrix H.
 
-    An array of micromirrors displays the input x, and a camera records the output. Three methods compute outputs:
+    An array of micromirrors displays the input x, and a camera records the output. Three methods
+    compute outputs:
 
-    * :meth:`intensity` returns ``|H x|^2`` for binary x, which is what the camera measures directly.
+    * :meth:`intensity` returns ``|H x|^2`` for binary x, which is what the camera
+      measures directly.
     * :meth:`linear` combines several camera frames into a linear projection of binary x.
-    * :meth:`apply` returns a linear projection of real x. It splits x into binary vectors and passes them to :meth:`linear`.
+    * :meth:`apply` returns a linear projection of real x. It splits x into binary vectors and
+      passes them to :meth:`linear`.
 
     Args:
         key: The seed or JAX key that, together with ``device_id``, determines the matrix H.
         inputs: The input length n, which is the number of micromirrors in use.
         outputs: The output length m, which is the number of camera pixels in use.
-        drawn: A matrix H to use instead of a random one, such as a measured matrix. Give it as a pair (real part, imaginary part)
-            of arrays of shape ``(m, n)``.
+        drawn: A matrix H to use instead of a random one, such as a measured matrix. Give it as a
+            pair (real part, imaginary part) of arrays of shape ``(m, n)``.
         device_id: The index of the device. Different devices have independent matrices.
-        first: The index of the first camera pixel in use. Each pixel corresponds to one row of the device's matrix, so disjoint
-            ranges of pixels give independent projections.
-        exposure: The number of ones in a typical input. The camera's exposure is adjusted to the brightness of such an input. The
-            default is ``inputs / 2``.
-        known: A measurement of H from a calibration, as a complex array of shape ``(m, n)``, or None if the OPU is not
-            calibrated. It is needed only to multiply by the transposed projection with :meth:`adjoint`. Each row may differ from
-            the true row by a phase factor and a complex conjugation.
+        first: The index of the first camera pixel in use. Each pixel corresponds to one row of the
+            device's matrix, so disjoint ranges of pixels give independent projections.
+        exposure: The number of ones in a typical input. The camera's exposure is adjusted to the
+            brightness of such an input. The default is ``inputs / 2``.
+        known: A measurement of H from a calibration, as a complex array of shape ``(m, n)``, or
+            None if the OPU is not calibrated. It is needed only to multiply by the transposed
+            projection with :meth:`adjoint`. Each row may differ from the true row by a phase factor
+            and a complex conjugation.
         camera: The model of the camera's noise, saturation and quantization.
-        hardware: The name of the OPU in :mod:`decentral.cluster` whose size limits, frame rate and power apply.
-        precision: The number of bits, not counting the sign, to which :meth:`apply` rounds each real input value.
+        hardware: The name of the OPU in :mod:`decentral.cluster` whose size limits, frame rate
+            and power apply.
+        precision: The number of bits, not counting the sign, to which :meth:`apply` rounds each
+            real input value.
 
     Raises:
-        InvalidInput: The hardware has fewer mirrors than ``inputs`` or fewer pixels than ``outputs``, or a value is out of range.
+        InvalidInput: The hardware has fewer mirrors than ``inputs`` or fewer pixels than
+            ``outputs``, or a value is out of range.
 
     References:
-        Ohana et al., https://arxiv.org/abs/1910.09880. Linear outputs follow https://arxiv.org/abs/2305.12988.
+        Ohana et al., https://arxiv.org/abs/1910.09880. Linear outputs
+        follow https://arxiv.org/abs/2305.12988.
 
     Example:
         The mean intensity is approximately the number of input bits that are set, which is 50 here:
@@ -110,8 +125,9 @@ class OpticalUnit(Tiled):
         for part in self.drawn or ():
             if np.shape(part) != (self.outputs, self.inputs):
                 message = (
-                    "This argument holds the real and imaginary parts of the optical transmission matrix. Both must have the "
-                    f"shape (outputs, inputs) = {(self.outputs, self.inputs)}, but one has the shape {np.shape(part)}."
+                    "This argument holds the real and imaginary parts of the optical transmission "
+                    "matrix. Both must have the shape (outputs, inputs) = "
+                    f"{(self.outputs, self.inputs)}, but one has the shape {np.shape(part)}."
                 )
                 raise Conflict("drawn", message, np.shape(part))
         self._check_fits_hardware()
@@ -122,13 +138,14 @@ class OpticalUnit(Tiled):
             raise InvalidInput(
                 "inputs",
                 self.inputs,
-                f"at most {unit.max_inputs:,}, the largest input length that the optical device {self.hardware} supports",
+                f"at most {unit.max_inputs:,}, the largest input length that the optical device "
+                f"{self.hardware} supports",
             )
         first_pixel = self.first if isinstance(self.first, int) else 0
         if first_pixel + self.outputs > unit.max_outputs:
             allowed = (
-                f"at most the {unit.max_outputs:,} camera pixels of {self.hardware}, minus the index of the first pixel in"
-                " use (the argument 'first')"
+                f"at most the {unit.max_outputs:,} camera pixels of {self.hardware}, minus the "
+                "index of the first pixel in use (the argument 'first')"
             )
             raise InvalidInput(
                 "outputs",
@@ -137,23 +154,25 @@ class OpticalUnit(Tiled):
                 "Use fewer outputs, or split them over several optical processing units.",
             )
 
-    # -- optics --------------------------------------------------------------------------------------------------------
+    # -- optics ------------------------------------------------------------------------------------
 
     def _rows(self, indices: jax.Array) -> tuple[jax.Array, jax.Array]:
         return normals(fold(self.key, self.device_id), indices[:, None], counters(self.inputs))
 
     def rows(self) -> jax.Array:
-        """Return the matrix by which this optical processing unit multiplies, as complex64 of shape ``(outputs, inputs)``.
+        """Return the matrix by which this optical processing unit multiplies, as complex64 of
+        shape ``(outputs, inputs)``.
 
         On a real device, the matrix is unknown unless a calibration measures it.
         """
         return jax.lax.complex(*self._parts())
 
     def field(self, x: ArrayLike) -> jax.Array:
-        """Return the complex optical field ``H x``, where H is the device's random matrix, with shape ``(..., outputs)``.
+        """Return the complex optical field ``H x``, where H is the device's random matrix, with
+        shape ``(..., outputs)``.
 
-        A real camera cannot observe the field, but only its squared magnitude. H is generated a few rows at a time, so the whole
-        matrix is never in memory.
+        A real camera cannot observe the field, but only its squared magnitude. H is generated a few
+        rows at a time, so the whole matrix is never in memory.
 
         Args:
             x: Binary vectors of shape ``(..., inputs)``.
@@ -173,10 +192,15 @@ class OpticalUnit(Tiled):
             values = np.asarray(x)
             wrong = [] if values.dtype == bool else values[(values != 0) & (values != 1)]
             if len(wrong):
-                raise Conflict("x", f"The vector contains {wrong[0]!s}, which is neither 0 nor 1. {advice}")
+                raise Conflict(
+                    "x", f"The vector contains {wrong[0]!s}, which is neither 0 nor 1. {advice}"
+                )
         elif jnp.issubdtype(x.dtype, jnp.inexact):
             # Traced values cannot be inspected, so only the dtype is checked.
-            message = f"Inside a compiled function, the input's dtype must be boolean or integer, but it is {x.dtype}. {advice}"
+            message = (
+                "Inside a compiled function, the input's dtype must be boolean or integer, but it "
+                f"is {x.dtype}. {advice}"
+            )
             raise Conflict("x", message)
         return vectors("x", jnp.asarray(x) != 0, self.inputs)
 
@@ -184,14 +208,15 @@ class OpticalUnit(Tiled):
     def mean(self) -> float | jax.Array:
         """The mean light intensity per pixel to which the camera's exposure is adjusted.
 
-        A binary input with k ones produces the mean intensity k, so the value is the number of ones in a typical input. It equals
-        the constructor argument ``exposure``. If that argument is None, it is ``inputs / 2``, which suits inputs with equally
-        many ones and zeros.
+        A binary input with k ones produces the mean intensity k, so the value is the number of ones
+        in a typical input. It equals the constructor argument ``exposure``. If that argument is
+        None, it is ``inputs / 2``, which suits inputs with equally many ones and zeros.
         """
         return self.inputs / 2 if self.exposure is None else self.exposure
 
     def intensity(self, x: ArrayLike, key: jax.Array | None = None) -> jax.Array:
-        """Return the light intensities ``|H x|^2`` that the camera records, where H is the device's random complex matrix.
+        """Return the light intensities ``|H x|^2`` that the camera records, where H is the device's
+        random complex matrix.
 
         Averaged over H, the intensity of a pixel is the number of set bits in x.
 
@@ -208,19 +233,21 @@ class OpticalUnit(Tiled):
         return _camera_image(self, self._mirrors(x), key)
 
     def linear(self, x: ArrayLike, key: jax.Array | None = None) -> jax.Array:
-        """Return a linear random projection of binary vectors, measured with two camera frames per vector.
+        """Return a linear random projection of binary vectors, measured with two camera
+        frames per vector.
 
-        The camera measures only intensities, which are quadratic in x. A linear output is recovered by interference with a
-        reference input a, called the anchor, which is the vector of all ones. The two frames show x and ``a - x``, and the image
-        of the anchor is the same for all vectors. With the device's random complex matrix H, the output is::
+        The camera measures only intensities, which are quadratic in x. A linear output is recovered
+        by interference with a reference input a, called the anchor, which is the vector of all
+        ones. The two frames show x and ``a - x``, and the image of the anchor is the same for all
+        vectors. With the device's random complex matrix H, the output is::
 
             y = (|Ha|^2 + |Hx|^2 - |H(a - x)|^2) / (2 |Ha|) = Re(conj(Ha) Hx) / |Ha|
 
-        The rows of this linear map are *not* independent zero-mean Gaussians. By our own derivation, the mean over H satisfies
-        ``2 E[y^2] = |x|^2 + (x.a)^2 / |a|^2``.
+        The rows of this linear map are *not* independent zero-mean Gaussians. By our own
+        derivation, the mean over H satisfies ``2 E[y^2] = |x|^2 + (x.a)^2 / |a|^2``.
 
-        Each output comes from one camera pixel, and the camera's exposure is adjusted to the brightness of the anchor. An output
-        is set to 0 if either of the following holds:
+        Each output comes from one camera pixel, and the camera's exposure is adjusted to the
+        brightness of the anchor. An output is set to 0 if either of the following holds:
 
         * Its pixel saturates in any frame.
         * The anchor's intensity ``|Ha|^2`` at its pixel is below 2% of the mean intensity.
@@ -256,19 +283,23 @@ class OpticalUnit(Tiled):
         anchor_amplitude = jnp.sqrt(jnp.where(is_usable, anchor_image, 1.0))
         return jnp.where(is_usable, interference / (2 * anchor_amplitude), 0.0)
 
-    # -- as a projection -----------------------------------------------------------------------------------------------
+    # -- as a projection ---------------------------------------------------------------------------
 
     def apply(self, x: ArrayLike, key: jax.Array | None = None) -> jax.Array:
-        """Return a linear random projection of real vectors, computed on the simulated optical device.
+        """Return a linear random projection of real vectors, computed on the
+        simulated optical device.
 
-        The device takes only binary inputs. Each vector is therefore rounded to ``precision`` bits, relative to its entry of
-        largest magnitude, and split into binary vectors. This takes ``4 * precision`` camera frames per vector.
+        The device takes only binary inputs. Each vector is therefore rounded to ``precision`` bits,
+        relative to its entry of largest magnitude, and split into binary vectors. This takes
+        ``4 * precision`` camera frames per vector.
 
-        The projection preserves the squared norm in expectation if the entries of x sum to zero. The all-ones direction is
-        special, because the device measures linear outputs by interference with the all-ones vector (see :meth:`linear`). This
-        has two consequences for the component of x in that direction:
+        The projection preserves the squared norm in expectation if the entries of x sum to zero.
+        The all-ones direction is special, because the device measures linear outputs by
+        interference with the all-ones vector (see :meth:`linear`). This has two consequences for
+        the component of x in that direction:
 
-        * It contributes twice its squared norm to the expected squared norm of the output (our own derivation).
+        * It contributes twice its squared norm to the expected squared norm of the output (our
+          own derivation).
         * Its compression error differs from the one that the property ``contraction`` predicts.
 
         Args:
@@ -288,12 +319,13 @@ class OpticalUnit(Tiled):
     def adjoint(self, y: ArrayLike) -> jax.Array:
         """Multiply vectors by the transpose of the linear projection that :meth:`apply` computes.
 
-        The optical device cannot compute this product. It is computed digitally instead, so the device's complex matrix H must
-        have been measured by a calibration and passed as ``known``.
+        The optical device cannot compute this product. It is computed digitally instead, so the
+        device's complex matrix H must have been measured by a calibration and passed as ``known``.
 
-        Let h_j be row j of H, and let a be the vector of all ones. Up to normalization, row j of the linear projection is
-        ``Re(conj(h_j.a) h_j) / |h_j.a|``. This expression is unchanged if h_j is conjugated or multiplied by a phase, so it does
-        not matter that a calibration cannot determine either.
+        Let h_j be row j of H, and let a be the vector of all ones. Up to normalization, row j of
+        the linear projection is ``Re(conj(h_j.a) h_j) / |h_j.a|``. This expression is unchanged if
+        h_j is conjugated or multiplied by a phase, so it does not matter that a calibration cannot
+        determine either.
 
         Args:
             y: Vectors of shape ``(..., outputs)``.
@@ -302,30 +334,38 @@ class OpticalUnit(Tiled):
             An array of shape ``(..., inputs)``.
 
         Raises:
-            NotCalibrated: The device's matrix has not been measured, so the attribute ``known`` is None.
+            NotCalibrated: The device's matrix has not been measured, so the attribute
+                ``known`` is None.
         """
         if self.known is None:
             raise NotCalibrated(
                 "unit.known",
                 None,
                 "the measured matrix of a calibrated OPU",
-                "The transposed product needs the matrix of the OPU, which is unknown without a calibration. Pass a measured "
-                f"matrix as `known`. Storing its {self.inputs:,} x {self.outputs:,} entries takes the memory that the OPU would "
-                "otherwise save. Random features, distances, norms and feedback alignment need no transpose.",
+                "The transposed product needs the matrix of the OPU, which is unknown without a "
+                f"calibration. Pass a measured matrix as `known`. Storing its {self.inputs:,} x "
+                f"{self.outputs:,} entries takes the memory that the OPU would otherwise save. "
+                "Random features, distances, norms and feedback alignment need no transpose.",
             )
         y = vectors("y", y, self.outputs)
         anchor_field = jnp.sum(self.known, axis=1, keepdims=True)
-        amplitude = jnp.abs(anchor_field)  # This is 0 for a pixel that stayed dark in the calibration.
-        matrix = jnp.real(jnp.conj(anchor_field) * self.known) / jnp.where(amplitude > 0, amplitude, 1)
+        # This is 0 for a pixel that stayed dark in the calibration.
+        amplitude = jnp.abs(anchor_field)
+        matrix = jnp.real(jnp.conj(anchor_field) * self.known) / jnp.where(
+            amplitude > 0, amplitude, 1
+        )
         return math.sqrt(2 / self.outputs) * product(y, matrix.T)
 
     def verdict(self, batch: int) -> str:
-        """Return a text that compares the time and energy of this optical processing unit with those of an A100 GPU.
+        """Return a text that compares the time and energy of this optical processing unit with
+        those of an A100 GPU.
 
-        The task is to compute the output intensities (see :meth:`intensity`) of ``batch`` input vectors.
+        The task is to compute the output intensities (see :meth:`intensity`) of
+        ``batch`` input vectors.
 
-        The GPU baselines are a dense matrix product and a fast Walsh-Hadamard transform. The values are estimates, not
-        measurements. :mod:`decentral.workload.step.optical` computes them and covers further cases.
+        The GPU baselines are a dense matrix product and a fast Walsh-Hadamard transform. The values
+        are estimates, not measurements. :mod:`decentral.workload.step.optical` computes them and
+        covers further cases.
 
         Args:
             batch: The number of input vectors.
@@ -337,7 +377,9 @@ class OpticalUnit(Tiled):
 
 @jax.jit
 def _field(unit: OpticalUnit, x: jax.Array) -> tuple[jax.Array, jax.Array]:
-    """Return the real and imaginary parts of ``H x``, where H is the random complex matrix of the optical device ``unit``."""
+    """Return the real and imaginary parts of ``H x``, where H is the random complex matrix of
+    the optical device ``unit``.
+    """
     return unit._project(x)
 
 

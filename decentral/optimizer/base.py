@@ -1,4 +1,6 @@
-"""Optimizers built from optax functions, with weight decay, clipping and schedules, whose hyperparameters JAX can trace."""
+"""Optimizers built from optax functions, with weight decay, clipping and schedules, whose
+hyperparameters JAX can trace.
+"""
 
 from __future__ import annotations
 
@@ -58,62 +60,76 @@ _TORCH_ARGUMENTS = ("learning_rate", "schedule", "clip", "parametrization")
 """The arguments that can be applied to a ``torch.optim`` optimizer."""
 
 _CONTINUED = ("ScaleByScheduleState", "WeightDecaySchedule", "AddNoiseState", "ApplyEvery")
-"""The parts of an optax state that :meth:`Optimizer.reset` keeps, by class name because optax does not export all of them."""
+"""The parts of an optax state that :meth:`Optimizer.reset` keeps, by class name because optax
+does not export all of them.
+"""
 
 
 @jax.tree_util.register_pytree_with_keys_class
 class Optimizer(Recipe):
-    """An optax optimizer, stored as its name and arguments so that its hyperparameters can be swept and differentiated.
+    """An optax optimizer, stored as its name and arguments so that its hyperparameters can be swept
+    and differentiated.
 
-    Wherever an algorithm takes an optimizer, it also accepts a dict such as ``{"kind": "sgd", "learning_rate": 0.1}``. The
-    floating-point arguments are pytree leaves, so one batched simulation can try several values of them.
+    Wherever an algorithm takes an optimizer, it also accepts a dict such as
+    ``{"kind": "sgd", "learning_rate": 0.1}``. The floating-point arguments are pytree leaves, so
+    one batched simulation can try several values of them.
 
     *Learned optimizers.* With ``kind="learned"``, a small neural network computes the updates (see
-    :func:`decentral.optimizer.learned.learned`). Pass the neural network's weights in the argument ``meta_parameters``, as the
-    name of weights that come with decentral, as a file, or as a :class:`MetaParameters`. The argument ``step_multiplier`` takes
-    the role of the learning rate. It defaults to 0.001, or to 0.01 with ``parametrization="mup"``.
+    :func:`decentral.optimizer.learned.learned`). Pass the neural network's weights in the argument
+    ``meta_parameters``, as the name of weights that come with decentral, as a file, or as a
+    :class:`MetaParameters`. The argument ``step_multiplier`` takes the role of the learning rate.
+    It defaults to 0.001, or to 0.01 with ``parametrization="mup"``.
 
-    *Default form of weight decay.* The argument ``decoupled`` chooses between decoupled weight decay and L2 regularization. If it
-    is unset, the choice depends on the optimizer:
+    *Default form of weight decay.* The argument ``decoupled`` chooses between decoupled weight
+    decay and L2 regularization. If it is unset, the choice depends on the optimizer:
 
-    - An optax function that has its own argument ``weight_decay`` applies weight decay as it does in optax.
-    - Of the other optimizers, "adafactor", "rprop", "sign_sgd" and "signum" use decoupled weight decay. This follows PyTorch's
-      Adafactor and the algorithm DeMo.
+    - An optax function that has its own argument ``weight_decay`` applies weight decay as
+      it does in optax.
+    - Of the other optimizers, "adafactor", "rprop", "sign_sgd" and "signum" use decoupled weight
+      decay. This follows PyTorch's Adafactor and the algorithm DeMo.
     - All remaining optimizers use L2 regularization, like PyTorch's SGD and Adam.
 
     Args:
-        kind: The name of an optax optimizer, such as ``"adam"``, or ``"learned"`` for a learned optimizer. It may also be an
-            existing ``optax.GradientTransformation``, which takes no further arguments and cannot be swept. Or it is a
-            configured ``torch.optim`` SGD, Adam, AdamW or Muon, or a list of them, which takes ``learning_rate`` (of the first
-            group; the others keep their ratios), ``schedule``, ``clip`` and ``parametrization``. See :doc:`/optimizers`.
-        **arguments: The arguments of the optax function. If ``learning_rate`` is left out or ``None``, the algorithm fills in its
-            theoretical step size, if it has one. It may be a function of the number of updates, as in optax. The
-            following arguments are added by decentral:
+        kind: The name of an optax optimizer, such as ``"adam"``, or ``"learned"`` for a learned
+            optimizer. It may also be an existing ``optax.GradientTransformation``, which takes no
+            further arguments and cannot be swept. Or it is a configured ``torch.optim`` SGD, Adam,
+            AdamW or Muon, or a list of them, which takes ``learning_rate`` (of the first group; the
+            others keep their ratios), ``schedule``, ``clip`` and ``parametrization``.
+            See :doc:`/optimizers`.
+        **arguments: The arguments of the optax function. If ``learning_rate`` is left out or
+            ``None``, the algorithm fills in its theoretical step size, if it has one. It may be a
+            function of the number of updates, as in optax. The following arguments are
+            added by decentral:
 
             - ``weight_decay``: The coefficient of weight decay, which every optimizer accepts.
-            - ``decoupled``: How weight decay is applied to the parameters x. If True, each step also subtracts
-              ``learning_rate * weight_decay * x``, with the scheduled learning rate. If False, ``weight_decay * x`` is added to
-              the gradient (L2 regularization).
-            - ``decay``: The arrays that get weight decay. The default is ``"all"``. ``"matrices"`` selects arrays with two or
-              more axes, unless their names mark them as biases or normalization layers. For any other selection, pass a pytree of
-              booleans, or a function that returns one. If you pass a number instead, it sets the unrelated argument ``decay``
-              of ``optax.rmsprop``.
-            - ``clip``: The largest global L2 norm of a gradient (``optax.clip_by_global_norm``). Clipping is applied before
-              weight decay, to whatever this optimizer gets as its gradient. That may be one worker's gradient, the mean gradient
-              of an all-reduce, the mean model change in an outer step, or the gradient of one pipeline stage.
-            - ``schedule``: A :class:`LearningRateSchedule`, or a dict of its arguments. It multiplies the learning rate, or the
-              ``step_multiplier`` of a learned optimizer.
-            - ``parametrization``: ``"standard"`` (the default), or ``"mup"`` for the maximal update parametrization (µP). µP
-              scales the update of each tensor so that a learning rate transfers between model widths. The model must use µP too
-              (see ``decentral.problem.roles``). Learned weights select their own parametrization. It supports "sgd" and
-              optimizers whose updates do not scale with the gradient, such as Adam.
-            - ``shape_scaling``, only for "muon": The factor that scales the update of a matrix of shape (inputs, outputs). The
-              default, ``"at_least_one"``, is ``sqrt(max(1, outputs / inputs))``, as in optax and the original Muon. ``"ratio"``
-              is ``sqrt(outputs / inputs)``, as in the code of MuLoCo (DiLoCo with Muon).
+            - ``decoupled``: How weight decay is applied to the parameters x. If True, each step
+              also subtracts ``learning_rate * weight_decay * x``, with the scheduled learning rate.
+              If False, ``weight_decay * x`` is added to the gradient (L2 regularization).
+            - ``decay``: The arrays that get weight decay. The default is ``"all"``. ``"matrices"``
+              selects arrays with two or more axes, unless their names mark them as biases or
+              normalization layers. For any other selection, pass a pytree of booleans, or a
+              function that returns one. If you pass a number instead, it sets the unrelated
+              argument ``decay`` of ``optax.rmsprop``.
+            - ``clip``: The largest global L2 norm of a gradient (``optax.clip_by_global_norm``).
+              Clipping is applied before weight decay, to whatever this optimizer gets as its
+              gradient. That may be one worker's gradient, the mean gradient of an all-reduce, the
+              mean model change in an outer step, or the gradient of one pipeline stage.
+            - ``schedule``: A :class:`LearningRateSchedule`, or a dict of its arguments. It
+              multiplies the learning rate, or the ``step_multiplier`` of a learned optimizer.
+            - ``parametrization``: ``"standard"`` (the default), or ``"mup"`` for the maximal update
+              parametrization (µP). µP scales the update of each tensor so that a learning rate
+              transfers between model widths. The model must use µP too (see
+              ``decentral.problem.roles``). Learned weights select their own parametrization. It
+              supports "sgd" and optimizers whose updates do not scale with the
+              gradient, such as Adam.
+            - ``shape_scaling``, only for "muon": The factor that scales the update of a matrix of
+              shape (inputs, outputs). The default, ``"at_least_one"``, is
+              ``sqrt(max(1, outputs / inputs))``, as in optax and the original Muon. ``"ratio"`` is
+              ``sqrt(outputs / inputs)``, as in the code of MuLoCo (DiLoCo with Muon).
 
     Raises:
-        InvalidInput: The kind or an argument is unknown, a value is out of range, ``decay`` is given without weight decay, or the
-            weights of a learned optimizer cannot be loaded.
+        InvalidInput: The kind or an argument is unknown, a value is out of range, ``decay`` is
+            given without weight decay, or the weights of a learned optimizer cannot be loaded.
 
     Example:
         >>> import jax.numpy as jnp
@@ -139,19 +155,24 @@ class Optimizer(Recipe):
             if arguments:
                 raise Conflict(
                     "optimizer",
-                    f"The arguments {sorted(arguments)} cannot be applied to an existing optax transformation. Pass the "
-                    "optimizer's name instead, or add clipping, weight decay and schedules with optax.chain.",
+                    f"The arguments {sorted(arguments)} cannot be applied to an existing optax "
+                    "transformation. Pass the optimizer's name instead, or add clipping, weight "
+                    "decay and schedules with optax.chain.",
                     sorted(arguments),
                 )
             return
         if callable(arguments.get("learning_rate")):
             if arguments.get("schedule") is not None:
-                message = "The learning rate is already a function of the step. Remove one of the two."
+                message = (
+                    "The learning rate is already a function of the step. Remove one of the two."
+                )
                 raise Conflict("optimizer.schedule", message)
             if not _is_schedule(arguments["learning_rate"]):
                 allowed = "a number, or a function of the step that JAX can trace"
                 advice = "For example, write jnp.where instead of if."
-                raise InvalidInput("optimizer.learning_rate", arguments["learning_rate"], allowed, advice)
+                raise InvalidInput(
+                    "optimizer.learning_rate", arguments["learning_rate"], allowed, advice
+                )
             arguments |= {"learning_rate": 1.0, "schedule": arguments["learning_rate"]}
         if isinstance(kind, TorchGroups):
             arguments = _torch_arguments(kind, arguments)
@@ -169,14 +190,18 @@ class Optimizer(Recipe):
 
     @property
     def parametrization(self) -> str:
-        """``"mup"`` if the optimizer uses the maximal update parametrization (µP), and otherwise ``"standard"``."""
+        """``"mup"`` if the optimizer uses the maximal update parametrization (µP), and
+        otherwise ``"standard"``.
+        """
         return self.arguments.get("parametrization", "standard")
 
     @property
     def clips(self) -> bool:
         """Whether the optimizer limits the global norm of its gradients."""
         if isinstance(self.kind, optax.GradientTransformation):
-            names = (getattr(value, "__qualname__", "") for _, value in contents("", self.kind, set()))
+            names = (
+                getattr(value, "__qualname__", "") for _, value in contents("", self.kind, set())
+            )
             return any(name.startswith("clip_by_global_norm.") for name in names)
         return self.arguments.get("clip") is not None
 
@@ -184,7 +209,9 @@ class Optimizer(Recipe):
     def decays(self) -> bool:
         """Whether the optimizer has weight decay of any form."""
         if isinstance(self.kind, optax.GradientTransformation):
-            names = (getattr(value, "__qualname__", "") for _, value in contents("", self.kind, set()))
+            names = (
+                getattr(value, "__qualname__", "") for _, value in contents("", self.kind, set())
+            )
             return any(name.startswith("add_decayed_weights.") for name in names)
         if isinstance(self.kind, TorchGroups):
             return any(dict(group.settings)["weight_decay"] for group in self.kind.groups)
@@ -215,19 +242,23 @@ class Optimizer(Recipe):
         return Optimizer(self.kind, **{**self.arguments, "learning_rate": learning_rate})
 
     def with_meta_parameters(self, meta_parameters: MetaParameters) -> Optimizer:
-        """Return a copy of this learned optimizer with other meta-parameters (the weights of the optimizer's neural network).
+        """Return a copy of this learned optimizer with other meta-parameters (the weights of the
+        optimizer's neural network).
 
         Args:
-            meta_parameters: A :class:`MetaParameters` object. JAX may trace its arrays, as it does in meta-training.
+            meta_parameters: A :class:`MetaParameters` object. JAX may trace its arrays, as it does
+                in meta-training.
 
         Raises:
-            InvalidInput: This is not a learned optimizer, or the argument is not a :class:`MetaParameters`.
+            InvalidInput: This is not a learned optimizer, or the argument is not
+                a :class:`MetaParameters`.
         """
         if self.kind != "learned" or not isinstance(meta_parameters, MetaParameters):
             raise Conflict(
                 "optimizer.meta_parameters",
-                "with_meta_parameters needs an optimizer of kind 'learned' and a MetaParameters object, but the kind is "
-                f"{self.kind!r} and the argument is {shown(meta_parameters)}.",
+                "with_meta_parameters needs an optimizer of kind 'learned' and a MetaParameters "
+                f"object, but the kind is {self.kind!r} and the argument "
+                f"is {shown(meta_parameters)}.",
                 meta_parameters,
             )
         parametrization_for(meta_parameters, self.parametrization)
@@ -236,7 +267,8 @@ class Optimizer(Recipe):
         return other
 
     def matched_to(self, problem: Problem) -> Optimizer:
-        """Return the optimizer with its masks and parameter groups tied to the tensors of the problem's model.
+        """Return the optimizer with its masks and parameter groups tied to the tensors of the
+        problem's model.
 
         Args:
             problem: The problem whose model is trained.
@@ -253,22 +285,28 @@ class Optimizer(Recipe):
             model = problem.model
             matched.kind = self.kind.matched(model.parameter_names if model else {}, params)
         elif self.has_groups and problem.model and problem.model.name_tree is not None:
-            positions = {name: index for index, name in enumerate(jax.tree.leaves(problem.model.name_tree))}
-            indices = {name: None if shape is None else positions[name] for name, shape in params.items()}
+            positions = {
+                name: index for index, name in enumerate(jax.tree.leaves(problem.model.name_tree))
+            }
+            indices = {
+                name: None if shape is None else positions[name] for name, shape in params.items()
+            }
             matched.binding = dataclasses.replace(
                 self.binding, shapes=Labels.of(_user_shapes(problem)), indices=Labels.of(indices)
             )
         return matched
 
     def checked_state(self, problem: Problem, name: str = "optimizer") -> PyTree:
-        """Trace one step and return the shapes of the state, or return None if the optimizer has no special needs.
+        """Trace one step and return the shapes of the state, or return None if the optimizer has
+        no special needs.
 
         Args:
             problem: The problem whose model is trained.
             name: The name of the setting, for error messages.
 
         Raises:
-            InvalidInput: The optimizer needs more than a gradient, or its masks do not fit the model.
+            InvalidInput: The optimizer needs more than a gradient, or its masks do
+                not fit the model.
         """
         if isinstance(self.kind, TorchGroups):
             return None
@@ -278,9 +316,11 @@ class Optimizer(Recipe):
         return trial_state(self._transformation(), _user_shapes(problem), name)
 
     def without_groups(self) -> Optimizer:
-        """Return an optimizer for cost estimates of any model, with as much state per parameter as this one.
+        """Return an optimizer for cost estimates of any model, with as much state per
+        parameter as this one.
 
-        Masks and parameter groups fit only one model, so an optimizer that has them is replaced by a stand-in.
+        Masks and parameter groups fit only one model, so an optimizer that has them is
+        replaced by a stand-in.
 
         Raises:
             InvalidInput: The optimizer's masks need a model, and it has not been matched to one.
@@ -302,18 +342,25 @@ class Optimizer(Recipe):
         else:
             # An optimizer that works on an arbitrary matrix needs no stand-in.
             try:
-                trial_state(runnable._transformation(), jax.ShapeDtypeStruct((2, 2), "float32"), "optimizer")
+                trial_state(
+                    runnable._transformation(), jax.ShapeDtypeStruct((2, 2), "float32"), "optimizer"
+                )
             except InvalidInput as error:
-                message = "This optimizer cannot be priced without its model. Pass the problem, or name the optimizer."
+                message = (
+                    "This optimizer cannot be priced without its model. Pass the problem, or "
+                    "name the optimizer."
+                )
                 raise Conflict("optimizer", message) from error
             return self
         return Optimizer(with_state_like(runnable._transformation(), params))
 
     def bound_to(self, problem: Problem) -> Optimizer:
-        """Return a copy of the optimizer that knows the layouts and the µP roles of the problem's tensors, if it needs them.
+        """Return a copy of the optimizer that knows the layouts and the µP roles of the problem's
+        tensors, if it needs them.
 
-        Muon, Adafactor and learned optimizers then see every weight as ``(..., inputs, outputs)``, however the model stores it.
-        Under µP (the maximal update parametrization), the update of each tensor is multiplied by its own factor.
+        Muon, Adafactor and learned optimizers then see every weight as ``(..., inputs, outputs)``,
+        however the model stores it. Under µP (the maximal update parametrization), the update of
+        each tensor is multiplied by its own factor.
 
         Args:
             problem: The problem whose model is trained.
@@ -325,14 +372,18 @@ class Optimizer(Recipe):
         bound = copy.copy(self.matched_to(problem))
         is_oriented = not self.needs_learning_rate and needs_layouts(bound._transformation())
         layouts = problem.layouts if is_oriented else None
-        bound.binding = dataclasses.replace(bound.binding, layouts=Labels.of(layouts), roles=Labels.of(roles))
+        bound.binding = dataclasses.replace(
+            bound.binding, layouts=Labels.of(layouts), roles=Labels.of(roles)
+        )
         return bound
 
     def for_part(self, part: Callable[[PyTree], PyTree]) -> Optimizer:
-        """Return a copy of a bound optimizer that trains a part of the model, such as a pipeline stage.
+        """Return a copy of a bound optimizer that trains a part of the model, such as
+        a pipeline stage.
 
         Args:
-            part: A function that extracts the part from any pytree with the structure of the model's parameters.
+            part: A function that extracts the part from any pytree with the structure of the
+                model's parameters.
         """
         other = copy.copy(self)
         other.binding = self.binding.select(part)
@@ -348,22 +399,27 @@ class Optimizer(Recipe):
     def _embedding(self) -> Embedding | None:
         if self.binding.shapes is None or self.binding.indices is None:
             return None
-        return Embedding(self.binding.shapes, self.binding.indices.leaves, isinstance(self.kind, TorchGroups))
+        return Embedding(
+            self.binding.shapes, self.binding.indices.leaves, isinstance(self.kind, TorchGroups)
+        )
 
     def transformation(self) -> optax.GradientTransformation:
-        """Return this optimizer as an optax transformation, including its clipping, weight decay and learning-rate schedule.
+        """Return this optimizer as an optax transformation, including its clipping, weight decay
+        and learning-rate schedule.
 
-        The method can be called inside ``jax.jit`` or ``jax.grad``, where the optimizer's hyperparameters are traced values.
+        The method can be called inside ``jax.jit`` or ``jax.grad``, where the optimizer's
+        hyperparameters are traced values.
         """
         transformation = self._transformation()
-        # self.binding describes the model that the optimizer trains, and the next three wrappers adapt to it.
+        # self.binding describes the model that the optimizer trains, and the next three
+        # wrappers adapt to it.
         embedding = self._embedding
         if embedding is not None:
             # The optimizer gets only a part of the model, but its masks refer to the whole.
             transformation = embedding.wrap(transformation)
         if self.binding.layouts is not None:
-            # Frameworks order the axes of a weight differently, so the optimizer sees them in one standard
-            # order.
+            # Frameworks order the axes of a weight differently, so the optimizer sees them in
+            # one standard order.
             transformation = in_standard_form(transformation, self.binding.layouts)
         if self.parametrization == "mup":
             transformation = in_mup(transformation, self.binding.roles, self._rule)
@@ -384,24 +440,30 @@ class Optimizer(Recipe):
             if self.kind in CONSTANT_RATE:
                 step_factor = factor
                 factor = 1.0
-            arguments |= {name: factor * arguments[name] for name in RATES if arguments.get(name) is not None}
+            arguments |= {
+                name: factor * arguments[name] for name in RATES if arguments.get(name) is not None
+            }
         if isinstance(self.kind, TorchGroups):
             optimizer = self.kind.transformation(**arguments)
         else:
             optimizer = with_weight_decay(self.kind, arguments)
         if step_factor is not None:
             optimizer = _scale_steps(optimizer, step_factor)
-        return optimizer if clip is None else optax.chain(optax.clip_by_global_norm(clip), optimizer)
+        return (
+            optimizer if clip is None else optax.chain(optax.clip_by_global_norm(clip), optimizer)
+        )
 
     def split_decay(self, params: PyTree) -> tuple[Optimizer, PyTree]:
-        """Separate coupled weight decay from the optimizer, for a method that transforms its gradients before a step.
+        """Separate coupled weight decay from the optimizer, for a method that transforms its
+        gradients before a step.
 
         Args:
             params: The parameters at which the gradient was computed.
 
         Returns:
-            The optimizer without coupled decay, and the term to add to the gradient. The term is zero for other forms of decay,
-            and for an optax transformation, which cannot be taken apart.
+            The optimizer without coupled decay, and the term to add to the gradient. The term is
+            zero for other forms of decay, and for an optax transformation, which
+            cannot be taken apart.
         """
         optimizer = copy.copy(self)
         if isinstance(self.kind, TorchGroups):
@@ -409,7 +471,9 @@ class Optimizer(Recipe):
             return optimizer, term
         embedding = self._embedding
         whole = params if embedding is None else embedding.whole(params)
-        term = coupled_decay(self.kind, self.arguments, whole) if isinstance(self.kind, str) else None
+        term = (
+            coupled_decay(self.kind, self.arguments, whole) if isinstance(self.kind, str) else None
+        )
         if term is None:
             return self, optax.tree.zeros_like(params)
         optimizer.arguments = self.arguments | {"weight_decay": 0.0}
@@ -430,7 +494,9 @@ class Optimizer(Recipe):
         return optax.apply_updates(params, step), state
 
     def eval_params(self, params: PyTree, state: PyTree) -> PyTree:
-        """Return the parameters to evaluate and export. They equal ``params``, except for schedule-free, lookahead and SAM.
+        """Return the parameters to evaluate and export.
+
+        They equal ``params``, except for schedule-free, lookahead and SAM.
 
         Args:
             params: The parameters at which gradients are computed.
@@ -449,14 +515,16 @@ class Optimizer(Recipe):
         return params if layouts is None else jax.tree.map(Layout.restore, layouts, params)
 
     def reset(self, params: PyTree, state: PyTree) -> PyTree:
-        """Return a reinitialized optimizer state that keeps its position in the learning-rate schedule.
+        """Return a reinitialized optimizer state that keeps its position in the
+        learning-rate schedule.
 
-        Momentum, second moments and Adam's bias correction start again. Besides the position in the schedule, these are
-        kept:
+        Momentum, second moments and Adam's bias correction start again. Besides the position in the
+        schedule, these are kept:
 
         - The gradients that ``optax.MultiSteps`` has accumulated for its next step.
         - The random key of an optimizer that adds noise to gradients.
-        - The step count of a learned optimizer, whose updates depend on this count as they would on a schedule.
+        - The step count of a learned optimizer, whose updates depend on this count as they
+          would on a schedule.
 
         Args:
             params: The current parameters.
@@ -473,28 +541,40 @@ class Optimizer(Recipe):
             )
 
         def merged(new: PyTree, old: PyTree) -> PyTree:
-            """Return a node of the fresh state ``new``, with the parts of ``old`` that must continue."""
+            """Return a node of the fresh state ``new``, with the parts of ``old``
+            that must continue.
+            """
             if isinstance(old, LearnedState):
                 return new._replace(count=old.count)
             if isinstance(old, optax.InjectStatefulHyperparamsState):
-                inner = jax.tree.map(merged, new.inner_state, old.inner_state, is_leaf=has_kept_parts)
+                inner = jax.tree.map(
+                    merged, new.inner_state, old.inner_state, is_leaf=has_kept_parts
+                )
                 return old._replace(inner_state=inner)
             if isinstance(old, optax.MultiStepsState):
-                inner = jax.tree.map(merged, new.inner_opt_state, old.inner_opt_state, is_leaf=has_kept_parts)
+                inner = jax.tree.map(
+                    merged, new.inner_opt_state, old.inner_opt_state, is_leaf=has_kept_parts
+                )
                 return old._replace(inner_opt_state=inner)
             return old if is_kept_whole(old) else jnp.asarray(new, jnp.result_type(old))
 
-        return jax.tree.map(merged, self.transformation().init(params), state, is_leaf=has_kept_parts)
+        return jax.tree.map(
+            merged, self.transformation().init(params), state, is_leaf=has_kept_parts
+        )
 
 
 def _parameter_shapes(problem: Problem) -> PyTree:
-    """Return the shapes of a problem's parameters, in the user's structure also if it is a pipeline."""
+    """Return the shapes of a problem's parameters, in the user's structure also if
+    it is a pipeline.
+    """
     initial = problem.model.initial_params if problem.model else problem.initial
     return jax.eval_shape(lambda: initial(jax.random.key(0)))
 
 
 def _user_shapes(problem: Problem) -> PyTree:
-    """Return the shapes of the parameters as the user's masks expect them, which for Flax and Equinox is not by name."""
+    """Return the shapes of the parameters as the user's masks expect them, which for Flax and
+    Equinox is not by name.
+    """
     shapes = _parameter_shapes(problem)
     model: Any = problem.model
     if model is None or model.name_tree is None:
@@ -506,7 +586,10 @@ def _user_shapes(problem: Problem) -> PyTree:
 def _torch_arguments(groups: TorchGroups, arguments: Mapping[str, Any]) -> dict[str, Any]:
     for name, value in arguments.items():
         if name not in _TORCH_ARGUMENTS:
-            message = f"Only {', '.join(_TORCH_ARGUMENTS)} can be applied to a torch.optim optimizer. Set {name} in PyTorch."
+            message = (
+                f"Only {', '.join(_TORCH_ARGUMENTS)} can be applied to a torch.optim optimizer. "
+                f"Set {name} in PyTorch."
+            )
             raise Conflict(f"optimizer.{name}", message, value)
     return {"learning_rate": groups.learning_rate, **arguments}
 
@@ -523,8 +606,8 @@ def _check_kind(kind: object) -> None:
 def _named_arguments(kind: str, user_arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Check the arguments of a named optimizer, and return them completed.
 
-    They belong either to the optax function, or to ``ADDED_ARGUMENTS``, such as ``clip``, which decentral
-    offers for every optimizer.
+    They belong either to the optax function, or to ``ADDED_ARGUMENTS``, such as ``clip``, which
+    decentral offers for every optimizer.
     """
     _check_kind(kind)
     optax_parameters = inspect.signature(optimizers()[kind]).parameters
@@ -534,7 +617,10 @@ def _named_arguments(kind: str, user_arguments: Mapping[str, Any]) -> dict[str, 
             function_name = kind if kind == "learned" else f"optax.{kind}"
             allowed = f"only the arguments of {function_name}, which has no {name!r}"
             raise InvalidInput(
-                f"optimizer.{name}", value, allowed, suggest(name, {*optax_parameters, *ADDED_ARGUMENTS})
+                f"optimizer.{name}",
+                value,
+                allowed,
+                suggest(name, {*optax_parameters, *ADDED_ARGUMENTS}),
             )
         # TOML has no tuples.
         is_tuple = (
@@ -546,7 +632,8 @@ def _named_arguments(kind: str, user_arguments: Mapping[str, Any]) -> dict[str, 
         arguments[name] = tuple(value) if is_tuple else fixed_if_tree(name, value)
     if "learning_rate" in optax_parameters:
         default = optax_parameters["learning_rate"].default
-        # Only the optimizers of optax.contrib keep their default rate. None lets the algorithm choose it.
+        # Only the optimizers of optax.contrib keep their default rate. None lets the
+        # algorithm choose it.
         has_default = kind in CONTRIBUTED and isinstance(default, float)
         arguments = {"learning_rate": default if has_default else None, **arguments}
     elif kind == "learned":
@@ -565,7 +652,9 @@ def _normalize_common_arguments(kind: str | TorchGroups, arguments: dict[str, An
         if arguments.get(name) is not None:
             arguments[name] = check_hyperparameter(f"optimizer.{name}", arguments[name])
     if isinstance(arguments.get("clip"), float) and arguments["clip"] == 0:
-        raise InvalidInput("optimizer.clip", 0, "a number above 0", "To turn clipping off, leave it out.")
+        raise InvalidInput(
+            "optimizer.clip", 0, "a number above 0", "To turn clipping off, leave it out."
+        )
     if kind == "sgd" and arguments.get("nesterov") and arguments.get("momentum") is None:
         warn("optimizer.nesterov = True is not used: it needs momentum. Set optimizer.momentum.")
     if arguments.get("schedule") is not None:
@@ -584,11 +673,16 @@ def with_scaled_steps(optimizer: Optimizer, factor: jax.Array) -> Optimizer:
 def _scale_steps(
     transformation: optax.GradientTransformation, factor: jax.Array
 ) -> optax.GradientTransformation:
-    """Scale the steps of a transformation. Unlike ``optax.chain``, this keeps the structure of its state."""
+    """Scale the steps of a transformation.
+
+    Unlike ``optax.chain``, this keeps the structure of its state.
+    """
 
     def update(updates, state, params=None):
         check_no_own_iterate(
-            state, "the scaling of a worker's steps", "Set rescale = 'none' and weights = 'workers'."
+            state,
+            "the scaling of a worker's steps",
+            "Set rescale = 'none' and weights = 'workers'.",
         )
         steps, state = transformation.update(updates, state, params)
         return jax.tree.map(lambda leaf: jnp.asarray(factor, leaf.dtype) * leaf, steps), state
@@ -632,10 +726,13 @@ def as_optimizer(value: OptimizerLike, name: str = "optimizer") -> Optimizer:
         return value
     if isinstance(value, Real) and not isinstance(value, bool):
         value = {"kind": "sgd", "learning_rate": value}
-    elif isinstance(value, str | optax.GradientTransformation | optax.MultiSteps) or is_from_torch(value):
+    elif isinstance(value, str | optax.GradientTransformation | optax.MultiSteps) or is_from_torch(
+        value
+    ):
         value = {"kind": value}
     elif callable(value):
-        # A function such as optax.adam stands for its name. Optimizer explains why a name is in REJECTED.
+        # A function such as optax.adam stands for its name. Optimizer explains why a
+        # name is in REJECTED.
         functions = vars(optax) | vars(optax.contrib)
         kinds = [kind for kind in (*optimizers(), *REJECTED) if functions.get(kind) is value]
         if kinds:
@@ -646,14 +743,15 @@ def as_optimizer(value: OptimizerLike, name: str = "optimizer") -> Optimizer:
         raise InvalidInput(
             name,
             value,
-            "an optax transformation, a torch.optim optimizer, a name such as 'adamw', a learning rate for SGD "
-            "or a function of the step that JAX can trace, "
-            "or a table (dict) with the key 'kind'",
+            "an optax transformation, a torch.optim optimizer, a name such as 'adamw', a learning "
+            "rate for SGD or a function of the step that JAX can trace, or a table (dict) "
+            "with the key 'kind'",
         )
     try:
         return Optimizer(**value)
     except InvalidInput as error:
-        # The error names the key "optimizer", but the setting may be another, such as "outer_optimizer".
+        # The error names the key "optimizer", but the setting may be another, such
+        # as "outer_optimizer".
         if name == "optimizer":
             raise
         key = error.name
@@ -668,7 +766,8 @@ def given_optimizer(value: OptimizerLike, name: str = "optimizer") -> Optimizer:
     if optimizer.needs_learning_rate:
         raise Conflict(
             f"{name}.learning_rate",
-            f"This algorithm has no default learning rate, and none is given (None). Set {name}.learning_rate.",
+            "This algorithm has no default learning rate, and none is given (None). "
+            f"Set {name}.learning_rate.",
         )
     if name == "outer_optimizer" and optimizer.kind == "noisy_sgd":
         raise InvalidInput(
@@ -681,9 +780,13 @@ def given_optimizer(value: OptimizerLike, name: str = "optimizer") -> Optimizer:
 
 
 def bound_to(algorithm: PyTree, problem: Problem) -> PyTree:
-    """Return a copy of the algorithm with all its optimizers, nested ones too, bound to the problem."""
+    """Return a copy of the algorithm with all its optimizers, nested ones too,
+    bound to the problem.
+    """
     return jax.tree.map(
-        lambda node: node.bound_to(problem) if _is_optimizer(node) else node, algorithm, is_leaf=_is_optimizer
+        lambda node: node.bound_to(problem) if _is_optimizer(node) else node,
+        algorithm,
+        is_leaf=_is_optimizer,
     )
 
 

@@ -1,4 +1,6 @@
-"""What an optimizer knows about the model that it trains: the layout and the µP role of each tensor."""
+"""What an optimizer knows about the model that it trains: the layout and the µP
+role of each tensor.
+"""
 
 from __future__ import annotations
 
@@ -26,15 +28,19 @@ _ORIENTED = {
     "scale_by_factored_rms",
     "learned",
 }
-"""The functions that build optimizers which treat the rows and the columns of a matrix differently."""
+"""The functions that build optimizers which treat the rows and the columns of a
+matrix differently.
+"""
 
 
 @dataclasses.dataclass(frozen=True)
 class Binding:
-    """The layouts and the roles of a model's tensors. Each is None if the optimizer does not need it.
+    """The layouts and the roles of a model's tensors.
 
-    An optimizer with masks or parameter groups also needs the ``shapes`` of the whole model and, if it trains only a part,
-    the ``indices`` of that part's tensors.
+    Each is None if the optimizer does not need it.
+
+    An optimizer with masks or parameter groups also needs the ``shapes`` of the whole model and, if
+    it trains only a part, the ``indices`` of that part's tensors.
     """
 
     layouts: Labels | None = None
@@ -43,7 +49,9 @@ class Binding:
     indices: Labels | None = None
 
     def select(self, part: Callable[[PyTree], PyTree]) -> Binding:
-        """Return the binding for the tensors that ``part`` extracts from a pytree like the parameters."""
+        """Return the binding for the tensors that ``part`` extracts from a pytree
+        like the parameters.
+        """
         indices = self.indices
         if self.shapes is not None and indices is None:
             indices = Labels(tuple(range(len(self.shapes.leaves))), self.shapes.structure)
@@ -72,15 +80,17 @@ def needs_layouts(transformation: optax.GradientTransformation) -> bool:
 def _is_default_axes(dimension_numbers: object) -> bool:
     if dimension_numbers in (None, optax.contrib.MuonDimensionNumbers()):
         return True
-    return inspect.isfunction(dimension_numbers) and dimension_numbers.__module__.startswith("optax.")
+    return inspect.isfunction(dimension_numbers) and dimension_numbers.__module__.startswith(
+        "optax."
+    )
 
 
 def contents(name: str, value: Any, seen: set[Callable]) -> Iterator[tuple[str, Any]]:
     """Yield the named parts and arguments that an optax transformation holds in its closures.
 
-    An optax transformation does not expose its arguments, so this walks ``value`` recursively, and yields
-    every object with the key or variable that holds it. ``seen`` collects the visited functions to avoid
-    cycles.
+    An optax transformation does not expose its arguments, so this walks ``value`` recursively, and
+    yields every object with the key or variable that holds it. ``seen`` collects the visited
+    functions to avoid cycles.
     """
     yield name, value
     children = []
@@ -111,44 +121,56 @@ def in_standard_form(
         steps, state = transformation.update(standardized(updates), state, standardized(params))
         return jax.tree.map(Layout.restore, layouts_like(labels, updates), steps), state
 
-    return optax.GradientTransformation(lambda params: transformation.init(standardized(params)), update)
+    return optax.GradientTransformation(
+        lambda params: transformation.init(standardized(params)), update
+    )
 
 
 def in_mup(
     transformation: optax.GradientTransformation, labels: Labels | None, kind: str
 ) -> optax.GradientTransformation:
-    """Scale the updates of the optimizer named ``kind`` as the maximal update parametrization (µP) prescribes.
+    """Scale the updates of the optimizer named ``kind`` as the maximal update parametrization
+    (µP) prescribes.
 
-    ``labels`` holds the µP role of each tensor of the model, which determines that tensor's factors.
+    ``labels`` holds the µP role of each tensor of the model, which determines that
+    tensor's factors.
     """
 
     def times(tree: PyTree, factors: PyTree, power: int = 1) -> PyTree:
-        return jax.tree.map(lambda leaf, factor: leaf * jnp.asarray(factor**power, leaf.dtype), tree, factors)
+        return jax.tree.map(
+            lambda leaf, factor: leaf * jnp.asarray(factor**power, leaf.dtype), tree, factors
+        )
 
     def update(updates, state, params=None):
         if labels is None:
             raise Conflict(
                 "optimizer.parametrization",
-                "An optimizer with parametrization = 'mup' needs per-tensor factors that depend on the model. Call "
-                "optimizer.bound_to(problem) first. simulate and replay do this automatically.",
+                "An optimizer with parametrization = 'mup' needs per-tensor factors that depend on "
+                "the model. Call optimizer.bound_to(problem) first. simulate and replay do "
+                "this automatically.",
                 "mup",
             )
         # labels.like lists the role of each leaf, with None where the role is unknown.
         if None in labels.like(updates):
-            message = "µP scales whole tensors, but this algorithm gives the optimizer other arrays. Use 'standard'."
+            message = (
+                "µP scales whole tensors, but this algorithm gives the optimizer other "
+                "arrays. Use 'standard'."
+            )
             raise Conflict("optimizer.parametrization", message, "mup")
         roles = jax.tree.structure(updates).unflatten(labels.like(updates))
         update_factors = jax.tree.map(lambda role: role.update_factor(kind), roles)
-        # The model stores w = multiplier * v, where v is the tensor that the optimizer trains. So the
-        # optimizer gets w / multiplier and multiplier * gradient, and its step is scaled back to w.
+        # The model stores w = multiplier * v, where v is the tensor that the optimizer trains. So
+        # the optimizer gets w / multiplier and multiplier * gradient, and its step is
+        # scaled back to w.
         multipliers = jax.tree.map(
             lambda role, leaf: role.folded_multiplier(kind, leaf.shape), roles, updates
         )
         if params is not None:
             params = times(params, multipliers, power=-1)
             if kind != "learned":
-                # Only weight decay reads the parameters. This division cancels the factor on the steps
-                # below, so that the decay does not shrink with the learning rate, as in the mup package.
+                # Only weight decay reads the parameters. This division cancels the factor on the
+                # steps below, so that the decay does not shrink with the learning rate, as in
+                # the mup package.
                 params = times(params, update_factors, power=-1)
         steps, state = transformation.update(times(updates, multipliers), state, params)
         return times(times(steps, update_factors), multipliers), state

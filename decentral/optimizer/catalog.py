@@ -32,7 +32,10 @@ from decentral.optimizer.support import REJECTED
 RATES = ("learning_rate", "adam_learning_rate", "step_multiplier")
 """The arguments that a schedule multiplies."""
 CONSTANT_RATE = ("rprop", "sm3")
-"""The optimizers whose optax function accepts no learning-rate schedule. Their updates are multiplied by the schedule."""
+"""The optimizers whose optax function accepts no learning-rate schedule.
+
+Their updates are multiplied by the schedule.
+"""
 
 CONTRIBUTED = (
     "acprop",
@@ -49,7 +52,9 @@ CONTRIBUTED = (
     "schedule_free_sgd",
     "simplified_ademamix",
 )
-"""The optimizers of ``optax.contrib`` that are available unchanged, including their default learning rates."""
+"""The optimizers of ``optax.contrib`` that are available unchanged, including their
+default learning rates.
+"""
 
 
 def scheduled(
@@ -105,7 +110,10 @@ def check_argument(name: str, value: Any, default: Any) -> None:
             raise InvalidInput(key, value, 'a floating type, such as "float32" or "bfloat16"')
     elif name.endswith("mask") and is_scalar and type(value) is not type(default):
         raise InvalidInput(
-            key, value, "a function or a pytree", 'To decay only weight matrices, set decay = "matrices".'
+            key,
+            value,
+            "a function or a pytree",
+            'To decay only weight matrices, set decay = "matrices".',
         )
     elif is_scalar and isinstance(value, bool) != isinstance(default, bool):
         raise InvalidInput(key, value, "true or false" if isinstance(default, bool) else "a number")
@@ -131,7 +139,8 @@ def _is_floating_type(value: object) -> bool:
 def optimizers() -> dict[str, Callable[..., optax.GradientTransformation]]:
     """Return a dict from the name of each supported optimizer to the function that builds it.
 
-    These are the learned optimizer (``"learned"``) and the optax optimizers that take a learning rate and need only gradients.
+    These are the learned optimizer (``"learned"``) and the optax optimizers that take a learning
+    rate and need only gradients.
     """
     functions: dict[str, Callable[..., optax.GradientTransformation]] = {"learned": learned}
     for name in dir(optax):
@@ -139,7 +148,10 @@ def optimizers() -> dict[str, Callable[..., optax.GradientTransformation]]:
             continue
         function = getattr(optax, name)
         unwrapped = getattr(function, "func", function)  # nadam is a partial function.
-        if inspect.isfunction(unwrapped) and "learning_rate" in inspect.signature(function).parameters:
+        if (
+            inspect.isfunction(unwrapped)
+            and "learning_rate" in inspect.signature(function).parameters
+        ):
             functions[name] = function
     functions |= {name: getattr(optax.contrib, name) for name in CONTRIBUTED}
     return functions | {"noisy_sgd": noisy_sgd, "muon": muon}

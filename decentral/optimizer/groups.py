@@ -21,7 +21,10 @@ _SELECTORS = ("mask", "param_labels", "dimension_numbers")
 
 @dataclasses.dataclass(frozen=True)
 class FixedTree:
-    """A function that returns a given mask. Unlike the mask itself, it is hashable, and JAX does not trace it."""
+    """A function that returns a given mask.
+
+    Unlike the mask itself, it is hashable, and JAX does not trace it.
+    """
 
     leaves: tuple
     structure: PyTreeDef
@@ -32,10 +35,14 @@ class FixedTree:
 
 
 def fixed_if_tree(name: str, value: Any) -> Any:
-    """Convert an optimizer's argument to a :class:`FixedTree` if it is a pytree with one entry per tensor."""
+    """Convert an optimizer's argument to a :class:`FixedTree` if it is a pytree with one
+    entry per tensor.
+    """
     if value is None or not (name == "decay" or name.endswith(_SELECTORS)):
         return value
-    leaves, structure = jax.tree.flatten(value, is_leaf=lambda node: hasattr(node, "reduction_axis"))
+    leaves, structure = jax.tree.flatten(
+        value, is_leaf=lambda node: hasattr(node, "reduction_axis")
+    )
     return value if structure.num_nodes == 1 else FixedTree(tuple(leaves), structure)
 
 
@@ -48,7 +55,9 @@ def selects_tensors(name: str, value: Any) -> bool:
 
 
 def may_select_tensors(transformation: optax.GradientTransformation) -> bool:
-    """Return whether a transformation contains masks or labels, or the user's code, which may look tensors up by name."""
+    """Return whether a transformation contains masks or labels, or the user's code, which may
+    look tensors up by name.
+    """
     return any(
         selects_tensors(name, value)
         or (inspect.isfunction(value) and _package_of(value) not in ("optax", "jax", "decentral"))
@@ -67,8 +76,8 @@ class Embedding:
     Attributes:
         shapes: The shapes of the whole model's tensors.
         indices: For each tensor of the part, its index among these.
-        is_sparse: Whether the other tensors can be left out. Otherwise they become single zeros, whose number of axes a
-            label function may read.
+        is_sparse: Whether the other tensors can be left out. Otherwise they become single zeros,
+            whose number of axes a label function may read.
     """
 
     shapes: Labels
@@ -97,16 +106,22 @@ class Embedding:
             steps, state = transformation.update(self.whole(gradient), state, self.whole(params))
             return self.part(steps, gradient), state
 
-        return optax.GradientTransformation(lambda params: transformation.init(self.whole(params)), update)
+        return optax.GradientTransformation(
+            lambda params: transformation.init(self.whole(params)), update
+        )
 
 
 def with_state_like(
     transformation: optax.GradientTransformation, params: PyTree
 ) -> optax.GradientTransformation:
-    """Return a placeholder for pricing that fits any model, with as much state per parameter as ``transformation``."""
+    """Return a placeholder for pricing that fits any model, with as much state per parameter
+    as ``transformation``.
+    """
 
     def size_bytes(tree: PyTree) -> int:
-        arrays = (leaf for leaf in jax.tree.leaves(tree) if jnp.issubdtype(leaf.dtype, jnp.floating))
+        arrays = (
+            leaf for leaf in jax.tree.leaves(tree) if jnp.issubdtype(leaf.dtype, jnp.floating)
+        )
         return sum(leaf.size * leaf.dtype.itemsize for leaf in arrays)
 
     copies = size_bytes(jax.eval_shape(transformation.init, params)) / size_bytes(params)

@@ -1,4 +1,6 @@
-"""Optimizers that keep a second iterate in their state, and the parameters at which their models are evaluated."""
+"""Optimizers that keep a second iterate in their state, and the parameters at which their
+models are evaluated.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,10 @@ _EVALUATED_ELSEWHERE = (SlowWeightsState, optax.contrib.ScheduleFreeState, optax
 
 
 def with_plain_params(transformation: optax.GradientTransformation) -> optax.GradientTransformation:
-    """Let ``optax.lookahead`` train ordinary parameters, which are its fast ones. Other optimizers are unchanged."""
+    """Let ``optax.lookahead`` train ordinary parameters, which are its fast ones.
+
+    Other optimizers are unchanged.
+    """
     if getattr(transformation.update, "__module__", None) != optax.lookahead.__module__:
         return transformation
     lookahead: Any = transformation
@@ -37,7 +42,9 @@ def with_plain_params(transformation: optax.GradientTransformation) -> optax.Gra
         steps, lookahead_state = lookahead.update(
             gradient, lookahead_state, optax.LookaheadParams(params, state.slow)
         )
-        return steps.fast, SlowWeightsState(optax.apply_updates(state.slow, steps.slow), *lookahead_state)
+        return steps.fast, SlowWeightsState(
+            optax.apply_updates(state.slow, steps.slow), *lookahead_state
+        )
 
     return optax.GradientTransformation(init, update)
 
@@ -72,7 +79,9 @@ def _evaluation_point(params: PyTree, node: Any) -> PyTree:
         def leaf(param, stored):
             # The optimizer of a parameter group has placeholders for the other groups' parameters.
             return (
-                param if isinstance(stored, optax.MaskedNode) else function(param, stored).astype(param.dtype)
+                param
+                if isinstance(stored, optax.MaskedNode)
+                else function(param, stored).astype(param.dtype)
             )
 
         return jax.tree.map(leaf, params, iterate)
@@ -83,4 +92,6 @@ def _evaluation_point(params: PyTree, node: Any) -> PyTree:
         return combined(
             lambda x, unperturbed: jnp.where(node.steps_since_sync == 0, x, unperturbed), node.cache
         )
-    return combined(lambda y, z: optax.contrib.schedule_free_eval_params(node._replace(z=z), y), node.z)
+    return combined(
+        lambda y, z: optax.contrib.schedule_free_eval_params(node._replace(z=z), y), node.z
+    )

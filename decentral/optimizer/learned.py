@@ -1,13 +1,16 @@
-"""A learned optimizer as an optax transformation. A small network maps each parameter's gradient history to its update.
+"""A learned optimizer as an optax transformation.
 
-The architecture is small_fc_lopt (Metz et al. 2022, "Practical tradeoffs between memory, compute, and performance in learned
-optimizers"), which µLO (https://arxiv.org/abs/2406.00153) meta-trains under the maximal update parametrization (µP).
+A small network maps each parameter's gradient history to its update.
 
-Each tensor has moving averages of its gradient (``momentum``), of the squared gradient (``rms``), and of the
-row and column means of that square (``adafactor``). Averages with several decay rates, like features, are
-stacked on a leading axis. ``axes`` are the two largest axes of a tensor, or None for a vector or a scalar.
-The network's first layer is a sum over features, so *shared terms*, from features that many entries have in
-common, are computed only once.
+The architecture is small_fc_lopt (Metz et al. 2022, "Practical tradeoffs between memory, compute,
+and performance in learned optimizers"), which µLO (https://arxiv.org/abs/2406.00153) meta-trains
+under the maximal update parametrization (µP).
+
+Each tensor has moving averages of its gradient (``momentum``), of the squared gradient (``rms``),
+and of the row and column means of that square (``adafactor``). Averages with several decay rates,
+like features, are stacked on a leading axis. ``axes`` are the two largest axes of a tensor, or None
+for a vector or a scalar. The network's first layer is a sum over features, so *shared terms*, from
+features that many entries have in common, are computed only once.
 """
 
 from __future__ import annotations
@@ -34,35 +37,43 @@ RMS = (0.999,)
 ADAFACTOR = (0.9, 0.99, 0.999)
 N_FEATURES = 28
 
-# The indices are int32, because JAX reuses its conversion of an int64 array after jax_enable_x64 has changed.
+# The indices are int32, because JAX reuses its conversion of an int64 array after
+# jax_enable_x64 has changed.
 ELEMENTWISE = np.array([*range(13), 25, 26, 27], np.int32)
 """The indices of the input features that have a separate value for every parameter of a tensor.
 
-They are the gradient, the parameter, the momenta (3), the second moment, the momenta divided by the root of the second moment
-(3), the inverse of that root, the preconditioned gradients (3) and the preconditioned momenta (3).
+They are the gradient, the parameter, the momenta (3), the second moment, the momenta divided by the
+root of the second moment (3), the inverse of that root, the preconditioned gradients (3) and the
+preconditioned momenta (3).
 """
 BY_ROW = np.array([13, 14, 15, 19, 20, 21], np.int32)
 BY_COLUMN = np.array([16, 17, 18, 22, 23, 24], np.int32)
-"""The indices of the input features that a row or a column shares, which are Adafactor's factors and their inverse roots.
+"""The indices of the input features that a row or a column shares, which are Adafactor's factors
+and their inverse roots.
 
 For a vector, the row features and the column features are equal.
 """
 TIMES = (1, 3, 10, 30, 100, 300, 1000, 3000, 10_000, 30_000, 100_000)
-"""The scales, in steps, of the time features ``tanh(t / scale - 1)``. The released code has the -1, but the paper omits it."""
+"""The scales, in steps, of the time features ``tanh(t / scale - 1)``.
+
+The released code has the -1, but the paper omits it.
+"""
 
 
 class LearnedState(NamedTuple):
     """The state of the learned optimizer, which consists only of arrays.
 
-    Except for ``count``, each attribute is a pytree like the parameters. The shapes below are for a tensor of shape S.
+    Except for ``count``, each attribute is a pytree like the parameters. The shapes below are for a
+    tensor of shape S.
 
     Attributes:
         count: The number of steps so far.
         momentum: Three moving averages of the gradient, shape ``(3, *S)``.
         rms: The moving average of the squared gradient, shape S.
-        adafactor: A tuple of further moving averages of the squared gradient, as in Adafactor. Each array has a leading axis of
-            length 3, for three decay rates. For a vector or a scalar, the tuple has one array of shape ``(3, *S)``. For a tensor
-            with two or more axes, it has two arrays. They hold the squared gradient averaged over the tensor's largest axis and
+        adafactor: A tuple of further moving averages of the squared gradient, as in Adafactor. Each
+            array has a leading axis of length 3, for three decay rates. For a vector or a scalar,
+            the tuple has one array of shape ``(3, *S)``. For a tensor with two or more axes, it has
+            two arrays. They hold the squared gradient averaged over the tensor's largest axis and
             over its second-largest axis.
     """
 
@@ -86,9 +97,11 @@ class _Inputs(NamedTuple):
     """The arrays from which the network's first layer is computed for one tensor.
 
     Attributes:
-        arrays: The ingredients of the features that differ between the tensor's entries, each ``(k, *tensor shape)``.
+        arrays: The ingredients of the features that differ between the tensor's entries,
+            each ``(k, *tensor shape)``.
         weight: The first layer's weights for these features, shape ``(features, hidden)``.
-        shared_terms: The first layer's outputs for the features that entries share, which are computed only once.
+        shared_terms: The first layer's outputs for the features that entries share, which are
+            computed only once.
     """
 
     arrays: list[jax.Array]
@@ -109,39 +122,51 @@ def learned(
 ) -> optax.GradientTransformation:
     """Return the learned optimizer with the given meta-parameters as an optax transformation.
 
-    A small neural network computes the update of each scalar parameter. From the network's two outputs, a direction d and a
-    log-magnitude m, the update is ``-step_multiplier * d * exp(exponent_multiplier * m)``. The network has 39 inputs:
+    A small neural network computes the update of each scalar parameter. From the network's two
+    outputs, a direction d and a log-magnitude m, the update is
+    ``-step_multiplier * d * exp(exponent_multiplier * m)``. The network has 39 inputs:
 
     - 11 features of the step count.
-    - 28 features of the parameter, its gradient, and moving averages of the gradient and its square. As in Adafactor, some of
-      them use the averages of the squared gradient over the rows and the columns of the tensor.
+    - 28 features of the parameter, its gradient, and moving averages of the gradient and its
+      square. As in Adafactor, some of them use the averages of the squared gradient over the rows
+      and the columns of the tensor.
 
-    Each of the 28 features is divided by its root mean square over the tensor. The update is therefore nearly independent of the
-    scale of the gradients. This independence holds for gradients above about 3e-3, if the arguments ending in ``_epsilon`` have
-    their defaults. These defaults are those of the authors' code.
+    Each of the 28 features is divided by its root mean square over the tensor. The update is
+    therefore nearly independent of the scale of the gradients. This independence holds for
+    gradients above about 3e-3, if the arguments ending in ``_epsilon`` have their defaults. These
+    defaults are those of the authors' code.
 
     Args:
-        meta_parameters: The weights of the neural network and the decay rates of the moving averages.
-        step_multiplier: The factor on every update, or a function that maps the step count to this factor. The default is 0.001.
-            The authors' code has the same default, except that it uses 0.01 under the maximal update parametrization (µP).
+        meta_parameters: The weights of the neural network and the decay rates of the
+            moving averages.
+        step_multiplier: The factor on every update, or a function that maps the step count to this
+            factor. The default is 0.001. The authors' code has the same default, except that it
+            uses 0.01 under the maximal update parametrization (µP).
         exponent_multiplier: The factor on the log-magnitude m.
-        feature_epsilon: The constant that is added to the mean square of each feature before the normalization.
-        rms_epsilon: The constant that is added to the second moment before the momentum is divided by its square root.
-        factor_epsilon: The constant that is added to the row and column averages before their inverse roots become features.
-        preconditioner_epsilon: The constant that keeps the denominators of Adafactor's preconditioner positive. This
-            preconditioner is built from a row factor and a column factor, and the constant is a lower limit on both. It is also
-            added to the denominator of the row factor, which is the mean of the row averages.
-        square_epsilon: The constant that is added to the squared gradient before it is averaged over rows and columns.
+        feature_epsilon: The constant that is added to the mean square of each feature before
+            the normalization.
+        rms_epsilon: The constant that is added to the second moment before the momentum is divided
+            by its square root.
+        factor_epsilon: The constant that is added to the row and column averages before their
+            inverse roots become features.
+        preconditioner_epsilon: The constant that keeps the denominators of Adafactor's
+            preconditioner positive. This preconditioner is built from a row factor and a column
+            factor, and the constant is a lower limit on both. It is also added to the denominator
+            of the row factor, which is the mean of the row averages.
+        square_epsilon: The constant that is added to the squared gradient before it is averaged
+            over rows and columns.
 
     Returns:
-        An optax transformation whose state is a :class:`LearnedState`. Its ``update`` raises ``InvalidInput`` unless ``params``
-        is passed.
+        An optax transformation whose state is a :class:`LearnedState`. Its ``update`` raises
+        ``InvalidInput`` unless ``params`` is passed.
 
     References:
-        Metz et al. 2022, "Practical tradeoffs between memory, compute, and performance in learned optimizers". Thérien et al.,
-        µLO, https://arxiv.org/abs/2406.00153.
+        Metz et al. 2022, "Practical tradeoffs between memory, compute, and performance in learned
+        optimizers". Thérien et al., µLO, https://arxiv.org/abs/2406.00153.
     """
-    epsilons = Epsilons(feature_epsilon, rms_epsilon, factor_epsilon, preconditioner_epsilon, square_epsilon)
+    epsilons = Epsilons(
+        feature_epsilon, rms_epsilon, factor_epsilon, preconditioner_epsilon, square_epsilon
+    )
     multiplier = 0.001 if step_multiplier is None else step_multiplier
 
     def init(params: PyTree) -> LearnedState:
@@ -158,17 +183,25 @@ def learned(
             adafactor=unflatten(factors),
         )
 
-    def update(updates: PyTree, state: LearnedState, params: PyTree = None) -> tuple[PyTree, LearnedState]:
+    def update(
+        updates: PyTree, state: LearnedState, params: PyTree = None
+    ) -> tuple[PyTree, LearnedState]:
         if params is None:
-            message = "A learned optimizer needs the current parameters, but params is None. Call update(updates, state, params)."
+            message = (
+                "A learned optimizer needs the current parameters, but params is None. Call "
+                "update(updates, state, params)."
+            )
             raise Conflict("params", message)
         gradients, structure = jax.tree.flatten(updates)
         params_and_averages = [
-            structure.flatten_up_to(tree) for tree in (params, state.momentum, state.rms, state.adafactor)
+            structure.flatten_up_to(tree)
+            for tree in (params, state.momentum, state.rms, state.adafactor)
         ]
         step_size = multiplier(state.count) if callable(multiplier) else multiplier
         results = [
-            _update_of_tensor(meta_parameters, epsilons, exponent_multiplier, step_size, state.count, *tensor)
+            _update_of_tensor(
+                meta_parameters, epsilons, exponent_multiplier, step_size, state.count, *tensor
+            )
             for tensor in zip(gradients, *params_and_averages, strict=True)
         ]
         # One tuple (step, momentum, rms, adafactor) per tensor becomes four pytrees.
@@ -230,7 +263,8 @@ def _update_of_tensor(
     rms = _average(rms_decays, rms[None], gradient**2)[0]
     adafactor_decays = jnp.clip(_decays(meta.adafactor_decays, ADAFACTOR), 0, 1)
 
-    # The inputs after the first N_FEATURES encode the step count, which is the same for all entries.
+    # The inputs after the first N_FEATURES encode the step count, which is the same
+    # for all entries.
     first_weight, first_bias = meta.layers[0]
     time_term = time_features(count, dtype) @ first_weight[N_FEATURES:]
     constant_term = (first_bias + time_term).reshape(-1, 1, 1, 1)  # It broadcasts over the entries.
@@ -264,8 +298,15 @@ def _with_diagonal(inputs: _Inputs, diagonal: jax.Array, epsilons: Epsilons) -> 
     floor = epsilons.preconditioner
     gradient_scale = jax.lax.rsqrt(jnp.maximum(diagonal + floor, floor))
     momentum_scale = jax.lax.rsqrt(diagonal + epsilons.rms)
-    arrays = [*inputs.arrays, gradient_scale, momentum_scale, *_and_inverse_root(diagonal, epsilons)]
-    weight = jnp.concatenate([inputs.weight[ELEMENTWISE], inputs.weight[BY_ROW] + inputs.weight[BY_COLUMN]])
+    arrays = [
+        *inputs.arrays,
+        gradient_scale,
+        momentum_scale,
+        *_and_inverse_root(diagonal, epsilons),
+    ]
+    weight = jnp.concatenate(
+        [inputs.weight[ELEMENTWISE], inputs.weight[BY_ROW] + inputs.weight[BY_COLUMN]]
+    )
     return _Inputs(arrays, weight, inputs.shared_terms)
 
 
@@ -274,8 +315,9 @@ def _with_factors(
 ) -> _Inputs:
     """Add the Adafactor features of a tensor that has rows and columns.
 
-    ``factors`` are the moving averages of the squared gradient's row and column means. Their own features
-    become shared terms, and the two scales of Adafactor's preconditioner are appended to ``inputs.arrays``.
+    ``factors`` are the moving averages of the squared gradient's row and column means. Their own
+    features become shared terms, and the two scales of Adafactor's preconditioner are appended
+    to ``inputs.arrays``.
     """
     floor = epsilons.preconditioner
     # Restore the axis that each factor was averaged over. Axis 0 holds the decay rates.
@@ -285,13 +327,13 @@ def _with_factors(
     row_share = row / (row.mean(1 + axes[1], keepdims=True) + floor)
     row_scale = jax.lax.rsqrt(jnp.maximum(row_share, floor))
     column_scale = jax.lax.rsqrt(jnp.maximum(column, floor))
-    # A factor and its inverse root are features of a whole row or column. BY_ROW, BY_COLUMN and ELEMENTWISE
-    # index the network's inputs.
+    # A factor and its inverse root are features of a whole row or column. BY_ROW, BY_COLUMN and
+    # ELEMENTWISE index the network's inputs.
     shared_terms = list(inputs.shared_terms)
     for factor, feature_indices in ((row, BY_ROW), (column, BY_COLUMN)):
         features = as_blocks(jnp.concatenate(_and_inverse_root(factor, epsilons)), axes)
-        # The shape is (features, rest, rows, columns). Each feature is normalized to a mean square of 1, by
-        # scaling its weights instead of its values.
+        # The shape is (features, rest, rows, columns). Each feature is normalized to a mean square
+        # of 1, by scaling its weights instead of its values.
         mean_square = (features**2).mean((1, 2, 3))
         weight = _divided_by_rms(inputs.weight[feature_indices], mean_square, epsilons)
         shared_terms.append(jnp.tensordot(weight.T, features, 1))
@@ -347,7 +389,9 @@ def _apply_network(
         )
 
     # Normalizing the weights is equivalent to normalizing the features, and cheaper.
-    first_weight = _divided_by_rms(inputs.weight, _mean_squares(features, blocks, dtype), epsilons).T
+    first_weight = _divided_by_rms(
+        inputs.weight, _mean_squares(features, blocks, dtype), epsilons
+    ).T
 
     def fill_block(block: jax.Array | None, steps: jax.Array) -> jax.Array:
         # Reshape to matrices, because products of arrays with more axes are slower.
@@ -376,7 +420,8 @@ def _mean_squares(
     def add_squares(block: jax.Array | None, totals: list[jax.Array]) -> list[jax.Array]:
         is_new = blocks.new(block)
         return [
-            total + jnp.where(is_new, part**2, 0) for total, part in zip(totals, features(block), strict=True)
+            total + jnp.where(is_new, part**2, 0)
+            for total, part in zip(totals, features(block), strict=True)
         ]
 
     shapes = jax.eval_shape(features, jnp.int32(0))
@@ -389,7 +434,9 @@ def _and_inverse_root(values: jax.Array, epsilons: Epsilons) -> list[jax.Array]:
 
 
 def _divided_by_rms(weights: jax.Array, mean_square: jax.Array, epsilons: Epsilons) -> jax.Array:
-    """Divide weights by their features' root mean square, which is cheaper than dividing the features."""
+    """Divide weights by their features' root mean square, which is cheaper than
+    dividing the features.
+    """
     return weights * jax.lax.rsqrt(mean_square + epsilons.feature)[:, None]
 
 

@@ -1,4 +1,6 @@
-"""The meta-parameters of a learned optimizer, which are its network's weights and its decay rates, and their file format."""
+"""The meta-parameters of a learned optimizer, which are its network's weights and its decay
+rates, and their file format.
+"""
 
 from __future__ import annotations
 
@@ -26,45 +28,59 @@ __all__ = [
 ]
 
 FEATURES = 39
-"""The number of inputs of the optimizer's network per parameter: 28 gradient and parameter features, and 11 time features."""
+"""The number of inputs of the optimizer's network per parameter: 28 gradient and parameter
+features, and 11 time features.
+"""
 OUTPUTS = 2
-"""The number of outputs of the optimizer's network per parameter, which are a direction and a log-magnitude."""
+"""The number of outputs of the optimizer's network per parameter, which are a direction and
+a log-magnitude.
+"""
 HAND_MADE = "hand_made"
 _FOLDER = Path(__file__).parent / "data"
 SHIPPED = (HAND_MADE, *sorted(path.stem for path in _FOLDER.glob("*.npz")))
 """The names of the meta-parameters that are included in the package."""
-_ADVICE = "Repeat the meta-training, or see decentral.optimizer.meta_parameters.save_meta_parameters for the format."
+_ADVICE = (
+    "Repeat the meta-training, or see "
+    "decentral.optimizer.meta_parameters.save_meta_parameters for the format."
+)
 _PYLO_LAYERS = ("network.input", "network.linear_0", "network.output")
 _PYLO_DECAYS = {
     "momentum_decays": (0.15216392, 0.14245212, 0.06812963),
     "rms_decays": (0.01079706,),
     "adafactor_decays": (0.18621896, -0.10864615, -0.06185547),
 }
-"""The learned offsets of µLO's decay rates. PyLO has them as default arguments of ``AdafacLO_naive``, and not in its file."""
+"""The learned offsets of µLO's decay rates.
+
+PyLO has them as default arguments of ``AdafacLO_naive``, and not in its file.
+"""
 
 
 @pytree
 class MetaParameters:
     """The trainable values (meta-parameters) of a learned optimizer, as a pytree of arrays.
 
-    A learned optimizer keeps moving averages of the gradient and of its square, and a small neural network computes the update
-    from them. The meta-parameters are the weights of this network and the decay rates of the moving averages. Pass them to
-    :func:`decentral.optimizer.learned.learned` to build the optimizer.
+    A learned optimizer keeps moving averages of the gradient and of its square, and a small neural
+    network computes the update from them. The meta-parameters are the weights of this network and
+    the decay rates of the moving averages. Pass them to :func:`decentral.optimizer.learned.learned`
+    to build the optimizer.
 
-    Each decay rate is stored as an offset from a fixed base rate. The rate is ``1 - (1 - base) * exp(10 * offset)``, so an offset
-    of 0 gives the base rate. The functions that create or load meta-parameters return float32 arrays.
+    Each decay rate is stored as an offset from a fixed base rate. The rate is
+    ``1 - (1 - base) * exp(10 * offset)``, so an offset of 0 gives the base rate. The functions that
+    create or load meta-parameters return float32 arrays.
 
     Args:
-        layers: The pairs ``(weight, bias)`` of the neural network's three layers. For the hidden width h, the weights have the
-            shapes ``(39, h)``, ``(h, h)`` and ``(h, 2)``, and the biases ``(h,)``, ``(h,)`` and ``(2,)``.
-        momentum_decays: The offsets for the moving averages of the gradient, shape ``(3,)``. The base rates are 0.9, 0.99 and
-            0.999.
-        rms_decays: The offset for the moving average of the squared gradient, shape ``(1,)``. The base rate is 0.999.
-        adafactor_decays: The offsets for the row and column averages of the squared gradient, shape ``(3,)``. The base rates are
-            0.9, 0.99 and 0.999.
+        layers: The pairs ``(weight, bias)`` of the neural network's three layers. For the hidden
+            width h, the weights have the shapes ``(39, h)``, ``(h, h)`` and ``(h, 2)``, and the
+            biases ``(h,)``, ``(h,)`` and ``(2,)``.
+        momentum_decays: The offsets for the moving averages of the gradient, shape ``(3,)``. The
+            base rates are 0.9, 0.99 and 0.999.
+        rms_decays: The offset for the moving average of the squared gradient, shape ``(1,)``. The
+            base rate is 0.999.
+        adafactor_decays: The offsets for the row and column averages of the squared gradient, shape
+            ``(3,)``. The base rates are 0.9, 0.99 and 0.999.
         name: The name or path from which the meta-parameters can be loaded, or an empty string.
-        parametrization: ``"mup"`` or ``"standard"``, whichever they were meta-trained in. An ``Optimizer`` adopts it. None means
-            that they suit both.
+        parametrization: ``"mup"`` or ``"standard"``, whichever they were meta-trained in. An
+            ``Optimizer`` adopts it. None means that they suit both.
 
     Raises:
         InvalidInput: An array has the wrong shape, or a NumPy array contains NaN or infinity.
@@ -81,7 +97,10 @@ class MetaParameters:
         if self.parametrization is not None:
             check_choice("meta_parameters.parametrization", self.parametrization, PARAMETRIZATIONS)
         if len(self.layers) != 3:
-            message = f"The optimizer's network needs 3 layers, each a pair (weight, bias), but {len(self.layers)} were given."
+            message = (
+                "The optimizer's network needs 3 layers, each a pair (weight, bias), but "
+                f"{len(self.layers)} were given."
+            )
             raise Conflict("meta_parameters.layers", message)
         weight_shapes = [np.shape(weight) for weight, _ in self.layers]
         # The first weight sets the hidden width. If it is a scalar, the check below rejects it.
@@ -93,12 +112,14 @@ class MetaParameters:
                     f"meta_parameters.{name}",
                     np.shape(array),
                     f"an array of shape {expected}",
-                    f"The optimizer's network has the layer sizes {FEATURES}-h-h-{OUTPUTS}, with h = {hidden}.",
+                    f"The optimizer's network has the layer sizes {FEATURES}-h-h-{OUTPUTS}, "
+                    f"with h = {hidden}.",
                 )
             # Traced arrays cannot be checked.
             if isinstance(array, np.ndarray) and not np.isfinite(array).all():
                 raise Conflict(
-                    f"meta_parameters.{name}", f"The array contains NaN or infinite values. {_ADVICE}"
+                    f"meta_parameters.{name}",
+                    f"The array contains NaN or infinite values. {_ADVICE}",
                 )
 
     @property
@@ -123,7 +144,9 @@ def _shapes(hidden: int) -> dict[str, tuple[int, ...]]:
     sizes = (FEATURES, hidden, hidden, OUTPUTS)
     weights = {f"w{layer}": (sizes[layer], sizes[layer + 1]) for layer in range(3)}
     biases = {f"b{layer}": (sizes[layer + 1],) for layer in range(3)}
-    return weights | biases | {"momentum_decays": (3,), "rms_decays": (1,), "adafactor_decays": (3,)}
+    return (
+        weights | biases | {"momentum_decays": (3,), "rms_decays": (1,), "adafactor_decays": (3,)}
+    )
 
 
 def _arrays(meta: MetaParameters) -> dict[str, Any]:
@@ -148,21 +171,25 @@ def _from_arrays(arrays: Mapping[str, Any], name: str = "") -> MetaParameters:
 
 
 def initial_meta_parameters(key: jax.Array, hidden: int) -> MetaParameters:
-    """Return random initial weights and decay rates (meta-parameters) for training a learned optimizer.
+    """Return random initial weights and decay rates (meta-parameters) for training a
+    learned optimizer.
 
-    The weights of the optimizer's neural network are normal with the standard deviation ``1 / sqrt(fan_in)``, truncated at two
-    standard deviations. The biases are zero, and the decay rates of the optimizer's moving averages have their base values (see
-    :class:`MetaParameters`).
+    The weights of the optimizer's neural network are normal with the standard deviation
+    ``1 / sqrt(fan_in)``, truncated at two standard deviations. The biases are zero, and the decay
+    rates of the optimizer's moving averages have their base values (see :class:`MetaParameters`).
 
-    This initialization follows the released code of the learned optimizers small_fc_lopt (Metz et al. 2022) and µLO.
+    This initialization follows the released code of the learned optimizers small_fc_lopt (Metz et
+    al. 2022) and µLO.
 
     Args:
         key: A JAX random key.
-        hidden: The width of each hidden layer of the neural network. Metz et al. use 4 in their paper, and the released code uses
-            32.
+        hidden: The width of each hidden layer of the neural network. Metz et al. use 4 in their
+            paper, and the released code uses 32.
     """
     hidden = check_integer("hidden", hidden)
-    arrays: dict[str, Any] = {name: jnp.zeros(shape, jnp.float32) for name, shape in _shapes(hidden).items()}
+    arrays: dict[str, Any] = {
+        name: jnp.zeros(shape, jnp.float32) for name, shape in _shapes(hidden).items()
+    }
     for layer, layer_key in enumerate(jax.random.split(key, 3)):
         shape = arrays[f"w{layer}"].shape
         normal = jax.random.truncated_normal(layer_key, -2, 2, shape, jnp.float32)
@@ -173,11 +200,12 @@ def initial_meta_parameters(key: jax.Array, hidden: int) -> MetaParameters:
 def hand_made() -> MetaParameters:
     """Return hand-written weights that make the learned optimizer a normalized Adam.
 
-    The network outputs the feature ``m / sqrt(v + 1e-6)``, divided by its root mean square over the tensor. The moving
-    averages m and v have the decays 0.9 and 0.999, and no bias correction.
+    The network outputs the feature ``m / sqrt(v + 1e-6)``, divided by its root mean square over the
+    tensor. The moving averages m and v have the decays 0.9 and 0.999, and no bias correction.
     """
     arrays = {name: np.zeros(shape, np.float32) for name, shape in _shapes(4).items()}
-    # Two of the four units of each hidden layer pass the feature through, using x = ReLU(x) - ReLU(-x).
+    # Two of the four units of each hidden layer pass the feature through, using x =
+    # ReLU(x) - ReLU(-x).
     arrays["w0"][6, :2] = 1, -1
     arrays["w1"][(0, 1), (0, 1)] = 1
     arrays["w2"][:2, 0] = 1, -1
@@ -185,16 +213,20 @@ def hand_made() -> MetaParameters:
 
 
 def load_meta_parameters(name_or_path: str | os.PathLike) -> MetaParameters:
-    """Load a learned optimizer's meta-parameters (neural network weights and decay rates) from the package or from a file.
+    """Load a learned optimizer's meta-parameters (neural network weights and decay rates) from the
+    package or from a file.
 
     Args:
-        name_or_path: The name of meta-parameters that come with decentral, such as ``"hand_made"``, or the path of a file that
-            :func:`save_meta_parameters` wrote. The constant ``SHIPPED`` in this module lists the names. It may also be a
-            ``.safetensors`` file of µLO weights in the format of PyLO (https://github.com/Belilovsky-Lab/pylo), such as
-            ``model.safetensors`` of ``btherien/mulo`` on the Hugging Face Hub, or the folder that contains that file.
+        name_or_path: The name of meta-parameters that come with decentral, such as ``"hand_made"``,
+            or the path of a file that :func:`save_meta_parameters` wrote. The constant ``SHIPPED``
+            in this module lists the names. It may also be a ``.safetensors`` file of µLO weights in
+            the format of PyLO (https://github.com/Belilovsky-Lab/pylo), such as
+            ``model.safetensors`` of ``btherien/mulo`` on the Hugging Face Hub, or the folder that
+            contains that file.
 
     Raises:
-        InvalidInput: There is no such name or file, or the file's arrays are missing, have the wrong shapes or are not finite.
+        InvalidInput: There is no such name or file, or the file's arrays are missing, have the
+            wrong shapes or are not finite.
     """
     if name_or_path == HAND_MADE:
         return hand_made()
@@ -203,33 +235,42 @@ def load_meta_parameters(name_or_path: str | os.PathLike) -> MetaParameters:
 
 
 def provenance(name_or_path: str | os.PathLike) -> dict[str, Any]:
-    """Return the dict that describes how a learned optimizer's weights (meta-parameters) were obtained.
+    """Return the dict that describes how a learned optimizer's weights
+    (meta-parameters) were obtained.
 
-    The dict is stored in the same file as the weights. It is the argument ``provenance`` of :func:`save_meta_parameters`.
+    The dict is stored in the same file as the weights. It is the argument ``provenance``
+    of :func:`save_meta_parameters`.
 
     Args:
-        name_or_path: The name of meta-parameters that come with decentral, such as ``"hand_made"``, or the path of a file of
-            meta-parameters. The constant ``SHIPPED`` in this module lists the names.
+        name_or_path: The name of meta-parameters that come with decentral, such as ``"hand_made"``,
+            or the path of a file of meta-parameters. The constant ``SHIPPED`` in this module
+            lists the names.
 
     Raises:
         InvalidInput: There is no such name or file, or the file does not contain meta-parameters.
     """
     if name_or_path == HAND_MADE:
-        return {"source": "written by hand, not learned; see decentral.optimizer.meta_parameters.hand_made"}
+        return {
+            "source": (
+                "written by hand, not learned; see decentral.optimizer.meta_parameters.hand_made"
+            )
+        }
     return _read(name_or_path)[1]
 
 
 def save_meta_parameters(
     path: str | os.PathLike, meta: MetaParameters, provenance: Mapping[str, Any]
 ) -> None:
-    """Write a learned optimizer's weights (meta-parameters) to an ``.npz`` file that NumPy can read without pickle.
+    """Write a learned optimizer's weights (meta-parameters) to an ``.npz`` file that NumPy can
+    read without pickle.
 
     Args:
         path: The path of the file, which must end in ``.npz``.
-        meta: The meta-parameters. They are stored in float32 as ``w0``, ``b0``, ``w1``, ``b1``, ``w2``, ``b2``,
-            ``momentum_decays``, ``rms_decays`` and ``adafactor_decays``, together with their ``parametrization``.
-        provenance: A JSON-serializable dict that describes how the meta-parameters were obtained, for example with the
-            meta-training's settings, seed, commit and cost.
+        meta: The meta-parameters. They are stored in float32 as ``w0``, ``b0``, ``w1``, ``b1``,
+            ``w2``, ``b2``, ``momentum_decays``, ``rms_decays`` and ``adafactor_decays``, together
+            with their ``parametrization``.
+        provenance: A JSON-serializable dict that describes how the meta-parameters were obtained,
+            for example with the meta-training's settings, seed, commit and cost.
 
     Raises:
         InvalidInput: The path has another suffix, or an array contains NaN or infinity.
@@ -244,13 +285,16 @@ def save_meta_parameters(
     text = np.asarray(json.dumps(dict(provenance), sort_keys=True))
     # The write is atomic, because a resumed meta-training overwrites the file of the previous step.
     with files.replacing(path) as file:
-        np.savez(file, **(arrays | {"provenance": text}))  # type: ignore[arg-type]  # No key collides with an argument of savez.
+        # No key collides with an argument of savez.
+        np.savez(file, **(arrays | {"provenance": text}))  # type: ignore[arg-type]
 
 
 def _locate(name_or_path: str | os.PathLike) -> Path:
     """Return the file of packaged weights, or the file that a path or a model folder refers to."""
     # An empty string must not count as the working directory, hence the tests of `source` below.
-    source = os.fspath(name_or_path) if isinstance(name_or_path, str | os.PathLike) else name_or_path
+    source = (
+        os.fspath(name_or_path) if isinstance(name_or_path, str | os.PathLike) else name_or_path
+    )
     path = _FOLDER / f"{source}.npz" if source in SHIPPED else Path(str(source))
     if source and os.path.isfile(path / "model.safetensors"):
         path /= "model.safetensors"
@@ -258,7 +302,8 @@ def _locate(name_or_path: str | os.PathLike) -> Path:
         return path
     if os.path.isdir(path) and str(source):
         advice = (
-            "This is a folder. For the result of a meta-training, give the file meta_parameters.npz in it."
+            "This is a folder. For the result of a meta-training, give the file "
+            "meta_parameters.npz in it."
         )
     else:
         advice = suggest(str(source), SHIPPED)
@@ -272,13 +317,18 @@ def _read(name_or_path: str | os.PathLike) -> tuple[dict[str, Any], dict[str, An
     if path.suffix == ".safetensors":
         return _read_pylo(path), {"source": f"µLO weights in PyLO's format, from {path}"}
     if path.suffix in (".pt", ".pth", ".bin", ".pkl", ".pickle"):
-        advice = "Pickled files are not loaded, because they can run code. PyLO's save_pretrained writes model.safetensors."
+        advice = (
+            "Pickled files are not loaded, because they can run code. PyLO's save_pretrained "
+            "writes model.safetensors."
+        )
         raise InvalidInput("meta_parameters", str(path), "an .npz or .safetensors file", advice)
     arrays = files.read_arrays(path, "meta_parameters", "an .npz file")
     with files.blaming(path, "meta_parameters", "an .npz file"):
         stored_provenance = dict(json.loads(str(arrays.pop("provenance", "{}"))))
     array_names = list(_shapes(hidden=1))  # The names are the same for every width.
-    invalid_names = [name for name in array_names if name not in arrays or arrays[name].dtype.kind != "f"]
+    invalid_names = [
+        name for name in array_names if name not in arrays or arrays[name].dtype.kind != "f"
+    ]
     if invalid_names:
         allowed = f"a file with the floating-point arrays {', '.join(array_names)}"
         raise InvalidInput(
@@ -294,7 +344,9 @@ def _read(name_or_path: str | os.PathLike) -> tuple[dict[str, Any], dict[str, An
 
 
 def _read_pylo(path: Path) -> dict[str, Any]:
-    """Read the state dict of PyLO's ``MetaMLP``, whose input features are in the same order as ours."""
+    """Read the state dict of PyLO's ``MetaMLP``, whose input features are in the
+    same order as ours.
+    """
     from safetensors.numpy import load_file
 
     with files.blaming(path, "meta_parameters", "a .safetensors file"):
@@ -306,7 +358,9 @@ def _read_pylo(path: Path) -> dict[str, Any]:
             "meta_parameters", str(path), allowed, f"Its tensors include {sorted(tensors)[:8]}."
         )
     # The file has no decay rates, so PyLO's fixed values are used.
-    contents: dict[str, Any] = {name: np.array(offsets, np.float32) for name, offsets in _PYLO_DECAYS.items()}
+    contents: dict[str, Any] = {
+        name: np.array(offsets, np.float32) for name, offsets in _PYLO_DECAYS.items()
+    }
     for index, layer in enumerate(_PYLO_LAYERS):
         # PyTorch stores a weight as (outputs, inputs), and we use the transpose.
         contents[f"w{index}"] = np.ascontiguousarray(tensors[f"{layer}.weight"].T, np.float32)
@@ -319,8 +373,9 @@ def parametrization_for(meta: MetaParameters, requested: str | None) -> str:
     if requested and meta.parametrization and requested != meta.parametrization:
         raise Conflict(
             "optimizer.parametrization",
-            f"{meta.name or 'The learned optimizer'} was meta-trained in the parametrization {meta.parametrization!r}, and does "
-            f"not work in {requested!r}. Leave parametrization out, or choose other meta_parameters.",
+            f"{meta.name or 'The learned optimizer'} was meta-trained in the parametrization "
+            f"{meta.parametrization!r}, and does not work in {requested!r}. Leave parametrization "
+            "out, or choose other meta_parameters.",
             requested,
         )
     return requested or meta.parametrization or "standard"

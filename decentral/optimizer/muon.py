@@ -13,11 +13,14 @@ import optax.contrib
 from decentral.errors import Conflict, check_choice
 
 SHAPE_SCALINGS = ("at_least_one", "ratio")
-"""The values of Muon's ``shape_scaling``, which selects how the update of a matrix is scaled according to its shape."""
+"""The values of Muon's ``shape_scaling``, which selects how the update of a matrix is scaled
+according to its shape.
+"""
 
 
 def muon(*, shape_scaling: str = "at_least_one", **arguments: Any) -> optax.GradientTransformation:
-    """Return the Muon optimizer of ``optax.contrib``, with a choice of how the update of a matrix is scaled by its shape.
+    """Return the Muon optimizer of ``optax.contrib``, with a choice of how the update of a matrix
+    is scaled by its shape.
 
     For a matrix of shape (inputs, outputs), ``shape_scaling="at_least_one"`` gives optax's factor
     ``sqrt(max(1, outputs / inputs))``, and ``"ratio"`` gives ``sqrt(outputs / inputs)``.
@@ -30,7 +33,8 @@ def muon(*, shape_scaling: str = "at_least_one", **arguments: Any) -> optax.Grad
         return min(1.0, leaf.shape[1] / leaf.shape[0]) ** 0.5 if leaf.ndim == 2 else 1.0
 
     def update(gradient, state, params=None):
-        # Muon reads the parameters only for weight decay. Dividing them first keeps the correction out of that term.
+        # Muon reads the parameters only for weight decay. Dividing them first keeps the correction
+        # out of that term.
         divided = jax.tree.map(lambda leaf: leaf / correction(leaf), params)
         step, state = original.update(gradient, state, divided)
         return jax.tree.map(lambda leaf: correction(leaf) * leaf, step), state
@@ -57,7 +61,7 @@ def check_shape_scaling(arguments: Mapping[str, Any]) -> None:
         if scaling == "ratio" and arguments.get(name) is not None:
             raise Conflict(
                 "optimizer.shape_scaling",
-                f"Muon cannot combine shape_scaling = 'ratio' with {name}. Remove {name}, or set shape_scaling = "
-                "'at_least_one'.",
+                f"Muon cannot combine shape_scaling = 'ratio' with {name}. Remove {name}, or set "
+                "shape_scaling = 'at_least_one'.",
                 scaling,
             )

@@ -27,8 +27,8 @@ def own_noise(state: PyTree, key: jax.Array) -> PyTree:
         if not is_noise(node):
             return node
         old_keys = unwrap_keys(node.rng_key)  # This is raw key data, with the shape (..., words).
-        # The last word of an old key serves as its seed. A pipeline has one key per stage, and adding the
-        # index makes equal keys differ.
+        # The last word of an old key serves as its seed. A pipeline has one key per stage, and
+        # adding the index makes equal keys differ.
         seeds = old_keys.reshape(-1, old_keys.shape[-1])[:, -1]
         seeds += jnp.arange(seeds.size, dtype=seeds.dtype)
         keys = jax.vmap(lambda seed: jax.random.key_data(jax.random.fold_in(key, seed)))(seeds)

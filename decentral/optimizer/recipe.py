@@ -1,4 +1,6 @@
-"""The base class of optimizers and schedules, which are stored as a name and arguments that JAX can trace."""
+"""The base class of optimizers and schedules, which are stored as a name and arguments
+that JAX can trace.
+"""
 
 from __future__ import annotations
 
@@ -15,9 +17,11 @@ from decentral.optimizer.meta_parameters import MetaParameters
 
 
 class Recipe:
-    """The base class of optimizers and learning-rate schedules, which are stored as a function's name and its arguments.
+    """The base class of optimizers and learning-rate schedules, which are stored as a function's
+    name and its arguments.
 
-    An instance is a pytree whose leaves are the floating-point arguments, so JAX can trace and batch them.
+    An instance is a pytree whose leaves are the floating-point arguments, so JAX can
+    trace and batch them.
     """
 
     kind: Any
@@ -25,13 +29,16 @@ class Recipe:
     static_arguments: tuple[str, ...] = ()
     """The arguments that JAX does not trace, even if they are floats."""
     binding: Binding = Binding()
-    """The layouts and the µP roles of the tensors, once an optimizer has been bound to a problem."""
+    """The layouts and the µP roles of the tensors, once an optimizer has been
+    bound to a problem.
+    """
 
     def tree_flatten_with_keys(self) -> tuple[list, tuple]:
-        """Flatten this optimizer or schedule as a JAX pytree, and return its children and its static data.
+        """Flatten this optimizer or schedule as a JAX pytree, and return its children and
+        its static data.
 
-        The children are the values that JAX may trace: the floating-point arguments and an optimizer's learning-rate schedule.
-        Everything else is static data.
+        The children are the values that JAX may trace: the floating-point arguments and an
+        optimizer's learning-rate schedule. Everything else is static data.
         """
         fixed = {
             name: value
@@ -44,14 +51,18 @@ class Recipe:
 
     @classmethod
     def tree_unflatten(cls, fixed: tuple, children: Iterable) -> Self:
-        """Rebuild an optimizer or schedule from its flattened form, without validation because JAX may trace the values."""
+        """Rebuild an optimizer or schedule from its flattened form, without validation because
+        JAX may trace the values.
+        """
         recipe = object.__new__(cls)
         recipe.kind, names, rest, recipe.binding = fixed
         recipe.arguments = {**dict(rest), **dict(zip(names, children, strict=True))}
         return recipe
 
     def as_dict(self) -> dict[str, Any]:
-        """Return a dict with the name (under ``"kind"``) and the arguments of this optimizer or schedule."""
+        """Return a dict with the name (under ``"kind"``) and the arguments of this
+        optimizer or schedule.
+        """
         plain = {name: _plain(value) for name, value in self.arguments.items()}
         return {"kind": self.kind if isinstance(self.kind, str) else repr(self.kind), **plain}
 
@@ -60,7 +71,10 @@ class Recipe:
         return f"{type(self).__name__}({self.kind!r}{arguments})"
 
     def __eq__(self, other: object) -> bool:
-        return type(other) is type(self) and (self.kind, self.arguments) == (other.kind, other.arguments)  # type: ignore[attr-defined]
+        return type(other) is type(self) and (self.kind, self.arguments) == (
+            other.kind,
+            other.arguments,
+        )  # type: ignore[attr-defined]
 
     __hash__ = None  # type: ignore[assignment]  # The arguments may be arrays.
 
@@ -84,7 +98,8 @@ def _plain(value: Any) -> Any:
 def check_hyperparameter(key: str, value: Any) -> Any:
     """Check that a number is finite and nonnegative, and return it as a float. Arrays pass.
 
-    An int would be compiled in as a constant, so that runs with 1 and 0.1 could not share a program.
+    An int would be compiled in as a constant, so that runs with 1 and 0.1 could not
+    share a program.
     """
     if isinstance(value, bool | str | list | tuple | Mapping | PerWorker | None):
         raise InvalidInput(key, value, "a finite number, at least 0")

@@ -1,4 +1,7 @@
-"""Learning-rate schedules. Their lengths are described in updates, but may be in any of the ``UNITS``."""
+"""Learning-rate schedules.
+
+Their lengths are described in updates, but may be in any of the ``UNITS``.
+"""
 
 from __future__ import annotations
 
@@ -25,18 +28,23 @@ _LENGTHS = ("steps", "warmup_steps", "decay_steps")
 _ADDED = "is_added"
 """The entry of a schedule's arguments that :meth:`LearningRateSchedule.as_added` sets."""
 _POSITION = "position"
-"""The entry of a schedule's arguments that :func:`at_position` sets, and that replaces the count of updates."""
+"""The entry of a schedule's arguments that :func:`at_position` sets, and that replaces the
+count of updates.
+"""
 
 
 def _after_warmup(warmup_steps: float, schedule: optax.Schedule) -> optax.Schedule:
     """Prepend a linear warm-up from 0 to 1. ``schedule`` counts its steps from the end of it."""
     if warmup_steps == 0:
         return schedule
-    return optax.join_schedules([optax.linear_schedule(0.0, 1.0, warmup_steps), schedule], [warmup_steps])
+    return optax.join_schedules(
+        [optax.linear_schedule(0.0, 1.0, warmup_steps), schedule], [warmup_steps]
+    )
 
 
 def constant(warmup_steps: float = 0) -> optax.Schedule:
-    """Return a schedule whose learning-rate factor rises linearly from 0 to 1 in ``warmup_steps`` updates and then stays at 1.
+    """Return a schedule whose learning-rate factor rises linearly from 0 to 1 in ``warmup_steps``
+    updates and then stays at 1.
 
     Args:
         warmup_steps: The number of updates of the warm-up.
@@ -44,17 +52,23 @@ def constant(warmup_steps: float = 0) -> optax.Schedule:
     return _after_warmup(warmup_steps, optax.constant_schedule(1.0))
 
 
-def step(milestones: Sequence[float], decay: float = 0.1, warmup_steps: float = 0) -> optax.Schedule:
-    """Return a learning-rate schedule that decays in steps, after an optional linear warm-up from 0 to 1.
+def step(
+    milestones: Sequence[float], decay: float = 0.1, warmup_steps: float = 0
+) -> optax.Schedule:
+    """Return a learning-rate schedule that decays in steps, after an optional linear
+    warm-up from 0 to 1.
 
     The schedule maps the number of updates so far to a factor that multiplies the learning rate.
 
     Args:
-        milestones: The numbers of updates after which the factor drops. They include the updates of the warm-up.
+        milestones: The numbers of updates after which the factor drops. They include the
+            updates of the warm-up.
         decay: The number by which the factor is multiplied at each milestone.
         warmup_steps: The number of updates of the warm-up.
     """
-    levels = itertools.accumulate([1.0, *(decay for _ in milestones)], lambda level, factor: level * factor)
+    levels = itertools.accumulate(
+        [1.0, *(decay for _ in milestones)], lambda level, factor: level * factor
+    )
     boundaries = [milestone - warmup_steps for milestone in milestones]
     return _after_warmup(
         warmup_steps, optax.join_schedules(list(map(optax.constant_schedule, levels)), boundaries)
@@ -64,13 +78,15 @@ def step(milestones: Sequence[float], decay: float = 0.1, warmup_steps: float = 
 def goyal(
     warmup_steps: float, factor: float = 1.0, milestones: Sequence[float] = (), decay: float = 0.1
 ) -> optax.Schedule:
-    """Return a learning-rate schedule with a linear warm-up from 1 to ``factor``, followed by step decay.
+    """Return a learning-rate schedule with a linear warm-up from 1 to ``factor``,
+    followed by step decay.
 
-    The schedule's value is a factor on the learning rate. This factor is multiplied by ``decay`` at each update count in
-    ``milestones``.
+    The schedule's value is a factor on the learning rate. This factor is multiplied by ``decay`` at
+    each update count in ``milestones``.
 
-    This is the schedule of Goyal et al., "Accurate, large minibatch SGD" (2017), as implemented by the authors of the algorithm
-    A2CiD2, https://github.com/AdelNabli/ACiD. They set ``factor`` to ``batch size * workers / 256``, which may be below 1.
+    This is the schedule of Goyal et al., "Accurate, large minibatch SGD" (2017), as implemented by
+    the authors of the algorithm A2CiD2, https://github.com/AdelNabli/ACiD. They set ``factor`` to
+    ``batch size * workers / 256``, which may be below 1.
 
     Args:
         warmup_steps: The number of updates of the warm-up.
@@ -85,7 +101,8 @@ def goyal(
 
 
 def cosine(steps: float, final: float = 0.0, warmup_steps: float = 0) -> optax.Schedule:
-    """Return a learning-rate schedule with a linear warm-up to 1 and a cosine decay that ends at ``final`` at update ``steps``.
+    """Return a learning-rate schedule with a linear warm-up to 1 and a cosine decay that ends at
+    ``final`` at update ``steps``.
 
     This is ``optax.warmup_cosine_decay_schedule``. As there, ``steps`` includes the warm-up.
 
@@ -94,11 +111,14 @@ def cosine(steps: float, final: float = 0.0, warmup_steps: float = 0) -> optax.S
         final: The factor on the learning rate at the end of the decay.
         warmup_steps: The number of updates of the warm-up.
     """
-    return _after_warmup(warmup_steps, optax.cosine_decay_schedule(1.0, steps - warmup_steps, final))
+    return _after_warmup(
+        warmup_steps, optax.cosine_decay_schedule(1.0, steps - warmup_steps, final)
+    )
 
 
 def linear(steps: float, final: float = 0.0, warmup_steps: float = 0) -> optax.Schedule:
-    """Return a learning-rate schedule with a linear warm-up to 1 and a linear decay to ``final`` at update ``steps``.
+    """Return a learning-rate schedule with a linear warm-up to 1 and a linear decay to ``final`` at
+    update ``steps``.
 
     Args:
         steps: The total number of updates, including the warm-up.
@@ -108,8 +128,11 @@ def linear(steps: float, final: float = 0.0, warmup_steps: float = 0) -> optax.S
     return _after_warmup(warmup_steps, optax.linear_schedule(1.0, final, steps - warmup_steps))
 
 
-def wsd(steps: float, decay_steps: float, final: float = 0.0, warmup_steps: float = 0) -> optax.Schedule:
-    """Return a warmup-stable-decay learning-rate schedule, which rises to 1, stays constant, and decays linearly to ``final``.
+def wsd(
+    steps: float, decay_steps: float, final: float = 0.0, warmup_steps: float = 0
+) -> optax.Schedule:
+    """Return a warmup-stable-decay learning-rate schedule, which rises to 1, stays constant, and
+    decays linearly to ``final``.
 
     The decay takes the last ``decay_steps`` of the ``steps`` updates.
 
@@ -132,40 +155,49 @@ SCHEDULES: dict[str, Callable[..., optax.Schedule]] = {
 class LearningRateSchedule(Recipe):
     """A factor that multiplies the learning rate, as a function of the progress of training.
 
-    A warm-up starts at the factor 0, as in optax, so the first update changes only the optimizer's state, such as its momentum.
+    A warm-up starts at the factor 0, as in optax, so the first update changes only the optimizer's
+    state, such as its momentum.
 
-    Factors such as ``final`` are pytree leaves, so one batched simulation can try several values of them. Lengths are static,
-    so changing one causes a new compilation.
+    Factors such as ``final`` are pytree leaves, so one batched simulation can try several values of
+    them. Lengths are static, so changing one causes a new compilation.
 
     Args:
-        kind: The name of the schedule: "constant", "step", "goyal", "cosine", "linear" or "wsd" (see :doc:`/optimizers`).
-            It may also be a function of the number of updates, which takes no further arguments.
+        kind: The name of the schedule: "constant", "step", "goyal", "cosine", "linear" or "wsd"
+            (see :doc:`/optimizers`). It may also be a function of the number of updates, which
+            takes no further arguments.
         unit: The unit of ``steps``, ``warmup_steps``, ``decay_steps`` and ``milestones``.
 
-            - ``"updates"`` counts the steps of this optimizer, such as one worker's local steps, or the outer steps.
-            - ``"gradients"``, ``"samples"``, ``"epochs"`` and ``"tokens"`` count what all workers together have applied
-              before an update, as the stops of the same names do. In a synchronous run, this follows from the index of the
-              step and not from the clock.
+            - ``"updates"`` counts the steps of this optimizer, such as one worker's local steps, or
+              the outer steps.
+            - ``"gradients"``, ``"samples"``, ``"epochs"`` and ``"tokens"`` count what all workers
+              together have applied before an update, as the stops of the same names do. In a
+              synchronous run, this follows from the index of the step and not from the clock.
             - ``"seconds"`` is the simulated time.
-            - ``"budget"`` is the fraction of all gradients that the run applies, also if it stops at a time.
-              ``steps`` then defaults to 1.
+            - ``"budget"`` is the fraction of all gradients that the run applies, also if it stops
+              at a time. ``steps`` then defaults to 1.
 
-        **arguments: The arguments of the function with that name in this module, such as ``steps`` and ``warmup_steps``.
+        **arguments: The arguments of the function with that name in this module, such as ``steps``
+            and ``warmup_steps``.
 
     Raises:
-        InvalidInput: The kind or an argument is unknown, a length or a factor is out of range, the milestones do not increase
-            or are inside the warm-up, or the phases do not fit into ``steps``.
+        InvalidInput: The kind or an argument is unknown, a length or a factor is out of range, the
+            milestones do not increase or are inside the warm-up, or the phases do not
+            fit into ``steps``.
 
     Example:
         >>> from decentral.optimizer import LearningRateSchedule
-        >>> schedule = LearningRateSchedule("step", unit="epochs", warmup_steps=5, milestones=[150, 225])
+        >>> schedule = LearningRateSchedule(
+        ...     "step", unit="epochs", warmup_steps=5, milestones=[150, 225]
+        ... )
         >>> print(f"{schedule(2.5):.2f} {schedule(200):.2f}")
         0.50 0.10
     """
 
     static_arguments = _LENGTHS
 
-    def __init__(self, kind: str | optax.Schedule, unit: ScheduleUnit = "updates", **arguments: Any) -> None:
+    def __init__(
+        self, kind: str | optax.Schedule, unit: ScheduleUnit = "updates", **arguments: Any
+    ) -> None:
         if callable(kind) and unit == "updates" and not arguments:
             self.kind = kind
             self.arguments = {}
@@ -210,16 +242,23 @@ class LearningRateSchedule(Recipe):
 
     @property
     def is_added(self) -> bool:
-        """Whether the schedule was added to a continued run, whose optimizer has no counter for it."""
+        """Whether the schedule was added to a continued run, whose optimizer has
+        no counter for it.
+        """
         return _ADDED in self.arguments
 
     @property
     def follows_run(self) -> bool:
-        """Whether the run's events give the position, instead of a counter in the optimizer's state."""
+        """Whether the run's events give the position, instead of a counter in the
+        optimizer's state.
+        """
         return self.is_added or self.unit != "updates"
 
     def as_added(self) -> LearningRateSchedule:
-        """Return a copy for a continued run that had no schedule. A run calls this method itself."""
+        """Return a copy for a continued run that had no schedule.
+
+        A run calls this method itself.
+        """
         schedule = copy.copy(self)
         schedule.arguments = self.arguments | {_ADDED: True}
         return schedule
@@ -228,13 +267,17 @@ class LearningRateSchedule(Recipe):
         return {name: value for name, value in super().as_dict().items() if name != _ADDED}
 
     def __call__(self, count: int | jax.Array | np.ndarray) -> Any:
-        """Return the factor that multiplies the learning rate after ``count`` units. JAX may trace the count."""
+        """Return the factor that multiplies the learning rate after ``count`` units.
+
+        JAX may trace the count.
+        """
         arguments = dict(self.arguments)
         arguments.pop("unit", None)
         arguments.pop(_ADDED, None)
         if callable(self.kind):
             return self.kind(jnp.asarray(arguments.get(_POSITION, count), jnp.int32))
-        # With an int32 count, JAX would compute the factor in float32 even if the parameters are float64.
+        # With an int32 count, JAX would compute the factor in float32 even if the
+        # parameters are float64.
         position = arguments.pop(_POSITION, jnp.asarray(count, dtype=float))
         return SCHEDULES[self.kind](**arguments)(position)
 
@@ -263,7 +306,9 @@ def _check_phases(arguments: Mapping[str, Any]) -> None:
     warmup_steps = arguments.get("warmup_steps", 0)
     milestones = arguments.get("milestones")
     if milestones and milestones[0] < warmup_steps:
-        allowed = f"values of at least warmup_steps = {warmup_steps}, so that none is in the warm-up"
+        allowed = (
+            f"values of at least warmup_steps = {warmup_steps}, so that none is in the warm-up"
+        )
         raise InvalidInput("optimizer.schedule.milestones", list(milestones), allowed)
     steps = arguments.get("steps", math.inf)
     if steps <= warmup_steps or steps < warmup_steps + arguments.get("decay_steps", 0):
@@ -281,17 +326,22 @@ def schedules_of(tree: PyTree) -> list[LearningRateSchedule]:
 
 
 def run_unit(algorithm: PyTree) -> str | None:
-    """Return the unit of the schedules that follow the run instead of an optimizer's updates, or None."""
+    """Return the unit of the schedules that follow the run instead of an optimizer's
+    updates, or None.
+    """
     units = sorted({schedule.unit for schedule in schedules_of(algorithm) if schedule.follows_run})
     if len(units) > 1:
         raise Conflict(
-            "optimizer.schedule.unit", f"The schedules have the units {units}. Give them the same one."
+            "optimizer.schedule.unit",
+            f"The schedules have the units {units}. Give them the same one.",
         )
     return units[0] if units else None
 
 
 def at_position(tree: PyTree, position: float | jax.Array) -> PyTree:
-    """Return a copy of an algorithm or an optimizer whose schedules of the run are at ``position``."""
+    """Return a copy of an algorithm or an optimizer whose schedules of the run are
+    at ``position``.
+    """
 
     def positioned(node: Any) -> Any:
         if not _is_schedule(node) or not node.follows_run:

@@ -1,7 +1,7 @@
 """Checks that an optimizer gets what its documentation requires.
 
-A transformation does not reveal its parts, so they are recognized by the classes in its state. These are listed by name,
-because optax does not export all of them.
+A transformation does not reveal its parts, so they are recognized by the classes in its state.
+These are listed by name, because optax does not export all of them.
 """
 
 from __future__ import annotations
@@ -17,19 +17,23 @@ from decentral.errors import Conflict, InvalidInput
 from decentral.optimizer.iterates import evaluation_point, nodes_of
 
 _NEEDS_LOSS = (
-    "needs the loss or further evaluations of the model, but algorithms pass only a gradient to their optimizers. "
-    "Use an optimizer such as 'adamw' with a schedule, or 'prodigy', which needs no tuning."
+    "needs the loss or further evaluations of the model, but algorithms pass only a gradient to "
+    "their optimizers. Use an optimizer such as 'adamw' with a schedule, or 'prodigy', which "
+    "needs no tuning."
 )
 _NEEDS_EXAMPLES = (
-    "needs one gradient per example, but workers compute the mean over a batch. For clipping and noise without a privacy "
-    "guarantee, use 'noisy_sgd' with clip."
+    "needs one gradient per example, but workers compute the mean over a batch. For clipping and "
+    "noise without a privacy guarantee, use 'noisy_sgd' with clip."
 )
 _WRAPS = (
-    "wraps another optimizer, so it cannot be selected by name. Build it with optax, and pass the result."
+    "wraps another optimizer, so it cannot be selected by name. Build it with optax, and "
+    "pass the result."
 )
 
 REJECTED = {
-    **dict.fromkeys(("lbfgs", "momo", "momo_adam", "polyak_sgd", "reduce_on_plateau", "sophia"), _NEEDS_LOSS),
+    **dict.fromkeys(
+        ("lbfgs", "momo", "momo_adam", "polyak_sgd", "reduce_on_plateau", "sophia"), _NEEDS_LOSS
+    ),
     **dict.fromkeys(("lookahead", "mechanize", "sam", "schedule_free"), _WRAPS),
     "dpsgd": _NEEDS_EXAMPLES,
     "optimistic_adam": "is deprecated in optax. Use 'optimistic_adam_v2'.",
@@ -38,7 +42,10 @@ REJECTED = {
 
 _UNUSABLE = {
     "DifferentiallyPrivateAggregateState": f"Differentially private SGD {_NEEDS_EXAMPLES}",
-    "LookaheadState": "optax.lookahead must be the outermost transformation. Move the others into its fast optimizer.",
+    "LookaheadState": (
+        "optax.lookahead must be the outermost transformation. Move the others into "
+        "its fast optimizer."
+    ),
 }
 _OWN_ITERATE = {
     "COCOBState": "COCOB",
@@ -65,7 +72,9 @@ def _look_up(table: Mapping[str, str], state: PyTree) -> str | None:
 
 
 def trial_state(transformation: optax.GradientTransformation, params: PyTree, name: str) -> PyTree:
-    """Trace one step of the optimizer in the setting ``name``, and return the shapes of its state."""
+    """Trace one step of the optimizer in the setting ``name``, and return the
+    shapes of its state.
+    """
 
     def step(params):
         state = transformation.init(params)
@@ -83,24 +92,34 @@ def trial_state(transformation: optax.GradientTransformation, params: PyTree, na
         raise
     except (TypeError, ValueError, AttributeError, KeyError) as error:
         cause = str(error).partition("\n")[0]
-        # Some optimizers, such as line searches, fail because update needs the loss as a further argument.
+        # Some optimizers, such as line searches, fail because update needs the loss as a
+        # further argument.
         if _EXTRA_ARGUMENT.search(cause):
             raise Conflict(name, f"This optimizer {_NEEDS_LOSS}") from error
         advice = (
-            "Check its arguments, and that masks and labels have the structure of the model's parameters."
+            "Check its arguments, and that masks and labels have the structure of the "
+            "model's parameters."
         )
-        raise Conflict(name, f"A test step of the optimizer failed: {cause.rstrip('.')}. {advice}") from error
+        raise Conflict(
+            name, f"A test step of the optimizer failed: {cause.rstrip('.')}. {advice}"
+        ) from error
 
 
 def check_accumulators(state: PyTree, accumulators: str) -> None:
     """Reject an optimizer whose state loses its meaning when it is averaged or reset."""
     optimizer = _look_up(_NOT_AVERAGEABLE, state)
     if optimizer and accumulators == "average":
-        message = f"The states that {optimizer} has on different workers cannot be averaged. Use another optimizer or all-reduce."
+        message = (
+            f"The states that {optimizer} has on different workers cannot be averaged. Use another "
+            "optimizer or all-reduce."
+        )
         raise Conflict("algorithm.accumulators", message, accumulators)
     optimizer = _look_up(_ESTIMATED_RATE, state)
     if optimizer and accumulators == "reset":
-        message = f"A reset would return the step size that {optimizer} estimates to almost 0. Use 'local' or 'average'."
+        message = (
+            f"A reset would return the step size that {optimizer} estimates to almost 0. Use "
+            "'local' or 'average'."
+        )
         raise Conflict("algorithm.accumulators", message, accumulators)
 
 
@@ -108,12 +127,17 @@ def check_no_own_iterate(state: PyTree, change: str, remedy: str) -> None:
     """Reject an optimizer that would undo a ``change`` of the parameters that it did not make."""
     optimizer = _look_up(_OWN_ITERATE, state)
     if optimizer:
-        message = f"{optimizer} keeps its own copy of the parameters, so it would undo {change}. {remedy}"
+        message = (
+            f"{optimizer} keeps its own copy of the parameters, so it would undo {change}. {remedy}"
+        )
         raise Conflict("optimizer", message)
 
 
 def check_no_noise(state: PyTree) -> None:
     """Reject an outer optimizer that contains ``optax.add_noise``."""
     if any(isinstance(node, optax.AddNoiseState) for node in nodes_of(state)):
-        message = "All workers must take the same outer step, but each would draw different noise. Remove the noise."
+        message = (
+            "All workers must take the same outer step, but each would draw different noise. "
+            "Remove the noise."
+        )
         raise Conflict("outer_optimizer", message)

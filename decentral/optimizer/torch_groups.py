@@ -1,7 +1,7 @@
 """The translation of configured ``torch.optim`` optimizers, with their parameter groups, to optax.
 
-A *group member* is one parameter tensor. Its ``identifier`` stands for the PyTorch tensor until it has
-been matched to a name in a model.
+A *group member* is one parameter tensor. Its ``identifier`` stands for the PyTorch tensor until it
+has been matched to a name in a model.
 """
 
 from __future__ import annotations
@@ -26,18 +26,33 @@ from decentral.optimizer.torch_rules import RULES
 _UNTRAINED = -1
 """The label of the parameters that are in no group."""
 
-_NO_RULE_OPTIONS = {"params", "param_names", "name", "lr", "foreach", "fused", "capturable", "differentiable"}
-"""The keys of a group that are read separately, or that only label it or select PyTorch's implementation."""
+_NO_RULE_OPTIONS = {
+    "params",
+    "param_names",
+    "name",
+    "lr",
+    "foreach",
+    "fused",
+    "capturable",
+    "differentiable",
+}
+"""The keys of a group that are read separately, or that only label it or select
+PyTorch's implementation.
+"""
 
 _SCHEDULER = (
-    "A PyTorch learning-rate scheduler cannot be translated, because the training loop decides when it advances. Create the "
-    "optimizer without one, and pass, for example, Optimizer(optimizer, schedule={'kind': 'cosine', 'steps': 1000})."
+    "A PyTorch learning-rate scheduler cannot be translated, because the training loop decides "
+    "when it advances. Create the optimizer without one, and pass, for example, "
+    "Optimizer(optimizer, schedule={'kind': 'cosine', 'steps': 1000})."
 )
 
 
 @dataclasses.dataclass(frozen=True)
 class Member:
-    """A parameter in a group. It has an ``identifier`` until it has been found in a model, and a ``name`` from then on."""
+    """A parameter in a group.
+
+    It has an ``identifier`` until it has been found in a model, and a ``name`` from then on.
+    """
 
     identifier: str | None
     name: str | None
@@ -46,7 +61,9 @@ class Member:
 
 @dataclasses.dataclass(frozen=True)
 class Group:
-    """A parameter group, with the name of its optimizer's class and the arguments of that class's update rule."""
+    """A parameter group, with the name of its optimizer's class and the arguments of that
+    class's update rule.
+    """
 
     rule: str
     learning_rate: float
@@ -55,12 +72,17 @@ class Group:
 
     def __repr__(self) -> str:
         settings = "".join(f", {name}={value!r}" for name, value in self.settings)
-        return f"torch.optim.{self.rule}({len(self.members)} tensors, lr={self.learning_rate}{settings})"
+        return (
+            f"torch.optim.{self.rule}({len(self.members)} tensors, "
+            f"lr={self.learning_rate}{settings})"
+        )
 
 
 @dataclasses.dataclass(frozen=True)
 class TorchGroups:
-    """The parameter groups of one or more PyTorch optimizers, as plain data that holds no tensors."""
+    """The parameter groups of one or more PyTorch optimizers, as plain data that
+    holds no tensors.
+    """
 
     groups: tuple[Group, ...]
 
@@ -69,7 +91,10 @@ class TorchGroups:
 
     @property
     def learning_rate(self) -> float:
-        """The first positive learning rate. The other groups keep their ratios to it when it is changed."""
+        """The first positive learning rate.
+
+        The other groups keep their ratios to it when it is changed.
+        """
         return next((group.learning_rate for group in self.groups if group.learning_rate > 0), 0.0)
 
     @property
@@ -78,14 +103,17 @@ class TorchGroups:
         return [member for group in self.groups for member in group.members]
 
     def matched(self, names: Mapping[str, str], params: PyTree) -> TorchGroups:
-        """Return a copy whose members have their names in a model, found by identity or else by name.
+        """Return a copy whose members have their names in a model, found by identity
+        or else by name.
 
-        ``names`` maps identifiers to names, and includes frozen parameters. ``params`` has the shapes of the trainable ones.
+        ``names`` maps identifiers to names, and includes frozen parameters. ``params`` has the
+        shapes of the trainable ones.
         """
         if not names:
             raise Conflict(
                 "optimizer",
-                "A torch.optim optimizer needs a problem from Problem.from_torch. For other problems, pass an optax optimizer.",
+                "A torch.optim optimizer needs a problem from Problem.from_torch. For other "
+                "problems, pass an optax optimizer.",
             )
         known_names = set(names.values())
 
@@ -94,19 +122,22 @@ class TorchGroups:
             if name not in known_names or (name in params and params[name].shape != member.shape):
                 raise Conflict(
                     "optimizer",
-                    f"The optimizer has a parameter of shape {member.shape} that is not in the problem's module. Create it "
-                    "from the module that you passed to from_torch, or from named_parameters() of a copy.",
+                    f"The optimizer has a parameter of shape {member.shape} that is not in the "
+                    "problem's module. Create it from the module that you passed to from_torch, or "
+                    "from named_parameters() of a copy.",
                 )
             return Member(identifier=None, name=name, shape=member.shape)
 
         groups = (
-            dataclasses.replace(group, members=tuple(map(named, group.members))) for group in self.groups
+            dataclasses.replace(group, members=tuple(map(named, group.members)))
+            for group in self.groups
         )
         matched = TorchGroups(tuple(groups))
         trainable_names = [member.name for member in matched.members if member.name in params]
         if not trainable_names:
             message = (
-                "All of the optimizer's parameters are frozen. Set requires_grad before you call from_torch."
+                "All of the optimizer's parameters are frozen. Set requires_grad before you "
+                "call from_torch."
             )
             raise Conflict("optimizer", message)
         if len(set(trainable_names)) < len(trainable_names):
@@ -117,7 +148,9 @@ class TorchGroups:
         return matched
 
     def split_decay(self, params: PyTree) -> tuple[TorchGroups, PyTree]:
-        """Return the groups without coupled weight decay, and the term that it would add to the gradient."""
+        """Return the groups without coupled weight decay, and the term that it would add
+        to the gradient.
+        """
         coefficients = {}
         groups = []
         for group in self.groups:
@@ -134,12 +167,14 @@ class TorchGroups:
     def transformation(
         self, learning_rate: float | jax.Array, schedule: Any = None
     ) -> optax.GradientTransformation:
-        """Return the optimizer for a dictionary of named parameters, with a new value for :attr:`learning_rate`."""
+        """Return the optimizer for a dictionary of named parameters, with a new value
+        for :attr:`learning_rate`.
+        """
         if any(member.name is None for member in self.members):
             raise Conflict(
                 "optimizer",
-                "A torch.optim optimizer needs the model whose parameters it holds. Pass the problem, or call "
-                "optimizer.bound_to(problem) first.",
+                "A torch.optim optimizer needs the model whose parameters it holds. Pass the "
+                "problem, or call optimizer.bound_to(problem) first.",
             )
         parts: dict[Any, optax.GradientTransformation] = {_UNTRAINED: optax.set_to_zero()}
         labels = {}
@@ -150,7 +185,9 @@ class TorchGroups:
                 optax.scale_by_learning_rate(times(ratio * learning_rate, schedule)),
             )
             labels |= {member.name: label for member in group.members}
-        return optax.partition(parts, lambda params: {name: labels.get(name, _UNTRAINED) for name in params})
+        return optax.partition(
+            parts, lambda params: {name: labels.get(name, _UNTRAINED) for name in params}
+        )
 
 
 def is_from_torch(value: Any) -> bool:
@@ -162,7 +199,9 @@ def is_from_torch(value: Any) -> bool:
 
 
 def torch_groups(value: Any) -> TorchGroups:
-    """Copy the settings of a PyTorch optimizer, or of a list of them, and reject what cannot be translated."""
+    """Copy the settings of a PyTorch optimizer, or of a list of them, and reject what
+    cannot be translated.
+    """
     groups = []
     for optimizer in value if isinstance(value, list | tuple) else [value]:
         _check(optimizer)
@@ -175,7 +214,10 @@ def _check(optimizer: Any) -> None:
     optim = sys.modules["torch.optim"]
     cls = type(optimizer)
     if isinstance(optimizer, type):
-        message = f"Pass a configured optimizer, such as {optimizer.__name__}(module.parameters(), lr=0.001), not its class."
+        message = (
+            f"Pass a configured optimizer, such as {optimizer.__name__}(module.parameters(), "
+            "lr=0.001), not its class."
+        )
         raise Conflict("optimizer", message)
     if isinstance(optimizer, optim.lr_scheduler.LRScheduler):
         raise Conflict("optimizer", _SCHEDULER)
@@ -183,27 +225,31 @@ def _check(optimizer: Any) -> None:
     if cls.__name__ not in RULES or cls is not getattr(optim, cls.__name__, None):
         raise Conflict(
             "optimizer",
-            f"{cls.__module__}.{cls.__name__} cannot be translated. Use one of torch.optim's {', '.join(RULES)} (not a "
-            "subclass), or an optax optimizer.",
+            f"{cls.__module__}.{cls.__name__} cannot be translated. Use one of torch.optim's "
+            f"{', '.join(RULES)} (not a subclass), or an optax optimizer.",
         )
     if _has_scheduler(optimizer):
         raise Conflict("optimizer", _SCHEDULER)
     if any(optimizer.state.values()):
         raise Conflict(
             "optimizer",
-            "The optimizer has state from earlier steps, but workers start with a new one. Create a new optimizer, or call "
-            "optimizer.state.clear().",
+            "The optimizer has state from earlier steps, but workers start with a new one. Create "
+            "a new optimizer, or call optimizer.state.clear().",
         )
     has_replaced_step = "step" in vars(optimizer)
     if compat.has_step_hooks(optimizer) or has_replaced_step:
-        message = "The optimizer has step hooks, which would not run. Remove them. To clip, pass Optimizer(optimizer, clip=1.0)."
+        message = (
+            "The optimizer has step hooks, which would not run. Remove them. To clip, pass "
+            "Optimizer(optimizer, clip=1.0)."
+        )
         raise Conflict("optimizer", message)
 
 
 def _has_scheduler(optimizer: Any) -> bool:
     if any("initial_lr" in group for group in optimizer.param_groups):
         return True
-    # ReduceLROnPlateau leaves no mark on its optimizer. It refers to it directly, or through its __dict__.
+    # ReduceLROnPlateau leaves no mark on its optimizer. It refers to it directly, or
+    # through its __dict__.
     plateau = sys.modules["torch.optim"].lr_scheduler.ReduceLROnPlateau
     return any(
         isinstance(owner, plateau) or (isinstance(owner, dict) and "num_bad_epochs" in owner)
@@ -221,8 +267,8 @@ def _group(rule: str, group: Mapping[str, Any]) -> Group:
     for name, value in group.items():
         if name not in accepted and name not in _NO_RULE_OPTIONS:
             message = (
-                f"A parameter group has the option {name} = {value!r}, which would have no effect. Remove it. The "
-                f"options of {rule} are lr, {', '.join(accepted)}."
+                f"A parameter group has the option {name} = {value!r}, which would have no effect. "
+                f"Remove it. The options of {rule} are lr, {', '.join(accepted)}."
             )
             raise Conflict("optimizer", message)
     if group.get("adjust_lr_fn") not in (None, "original", "match_rms_adamw"):

@@ -1,4 +1,6 @@
-"""Identifiers that connect the parameters of a PyTorch module with those of an optimizer, also after pickling."""
+"""Identifiers that connect the parameters of a PyTorch module with those of an optimizer,
+also after pickling.
+"""
 
 import uuid
 import weakref

@@ -1,6 +1,7 @@
 """The update rules of ``torch.optim`` as optax transformations, with PyTorch's argument names.
 
-optax has no dampening, and its AMSGrad and Muon correct the bias differently, so these three are written out.
+optax has no dampening, and its AMSGrad and Muon correct the bias differently, so these three
+are written out.
 """
 
 from __future__ import annotations
@@ -90,7 +91,9 @@ def stored_axes_muon(
     adjust_lr_fn: str | None,
     weight_decay: float,
 ) -> optax.GradientTransformation:
-    """Return the direction of ``torch.optim.Muon``, which takes the rows of every stored matrix for its outputs."""
+    """Return the direction of ``torch.optim.Muon``, which takes the rows of every stored matrix
+    for its outputs.
+    """
 
     def direction(matrix, params=None):
         rows, columns = matrix.shape
@@ -126,7 +129,8 @@ def _orthogonalized(
         return rounded(a * x + polynomial @ x)
 
     start = rounded(matrix.astype(jnp.float32))
-    # The iteration needs singular values of at most 1, which dividing by the Frobenius norm ensures.
+    # The iteration needs singular values of at most 1, which dividing by the
+    # Frobenius norm ensures.
     start = rounded(start / rounded(optax.safe_norm(start, eps)))
     return jax.lax.fori_loop(0, steps, iterate, start).astype(matrix.dtype)
 
@@ -137,4 +141,7 @@ RULES: dict[str, Callable[..., optax.GradientTransformation]] = {
     "AdamW": partial(adam, decoupled_weight_decay=True),  # A group can switch this off.
     "Muon": stored_axes_muon,
 }
-"""The direction of each supported class of ``torch.optim``. A step is the direction times minus the learning rate."""
+"""The direction of each supported class of ``torch.optim``.
+
+A step is the direction times minus the learning rate.
+"""

@@ -1,8 +1,8 @@
 """Coupled and decoupled weight decay for every optimizer, and the choice of the arrays that get it.
 
-Coupled decay is added to the gradient before the optimizer, and decoupled decay to the step after it. The
-argument ``decay`` is the mask that selects the arrays. ``accepted`` holds the parameters of the optax
-function.
+Coupled decay is added to the gradient before the optimizer, and decoupled decay to the step after
+it. The argument ``decay`` is the mask that selects the arrays. ``accepted`` holds the parameters of
+the optax function.
 """
 
 from __future__ import annotations
@@ -26,7 +26,9 @@ Mask = Callable[[PyTree], PyTree]
 """A function that marks the parameters that get weight decay."""
 
 DECAYS = ("all", "matrices")
-"""The values of an optimizer's ``decay``, which applies weight decay to all arrays or only to weight matrices."""
+"""The values of an optimizer's ``decay``, which applies weight decay to all arrays or only to
+weight matrices.
+"""
 
 DECOUPLED_IN_OPTAX = (
     "acprop",
@@ -46,10 +48,14 @@ DECOUPLED_IN_OPTAX = (
 """The optimizers whose optax function has a decoupled ``weight_decay``, as in AdamW."""
 
 DECOUPLED_BY_DEFAULT = ("adafactor", "rprop", "sign_sgd", "signum")
-"""Optimizers without a ``weight_decay`` in optax, to which a decoupled one is added, as in PyTorch and DeMo."""
+"""Optimizers without a ``weight_decay`` in optax, to which a decoupled one is added, as in
+PyTorch and DeMo.
+"""
 
 NEVER_DECOUPLED = ("cocob", "dog", "dowg", "madgrad", "schedule_free_adamw", "schedule_free_sgd")
-"""Optimizers that would undo a separate decay step, or whose ``learning_rate`` is not their step size."""
+"""Optimizers that would undo a separate decay step, or whose ``learning_rate`` is not
+their step size.
+"""
 
 
 def with_weight_decay(kind: str, arguments: dict[str, Any]) -> optax.GradientTransformation:
@@ -60,8 +66,8 @@ def with_weight_decay(kind: str, arguments: dict[str, Any]) -> optax.GradientTra
     # Only Muon can have this second decay, for the arrays that it leaves to Adam.
     adam_decay = _pop_masked_adam_decay(arguments, schedule, mask)
 
-    # The optax function's own decay is used if it is known to have the requested form, or if none is
-    # requested. Otherwise, it is turned off and replaced by a separate transformation.
+    # The optax function's own decay is used if it is known to have the requested form, or if none
+    # is requested. Otherwise, it is turned off and replaced by a separate transformation.
     accepted = inspect.signature(optimizers()[kind]).parameters
     builtin_form_fits = decoupled is None or (decoupled and kind in DECOUPLED_IN_OPTAX)
     if "weight_decay" in accepted and builtin_form_fits:
@@ -76,9 +82,12 @@ def with_weight_decay(kind: str, arguments: dict[str, Any]) -> optax.GradientTra
 
 
 def coupled_decay(kind: str, arguments: Mapping[str, Any], params: PyTree) -> PyTree | None:
-    """Return the term that a named optimizer's weight decay adds to the gradient, or None if it has another form."""
+    """Return the term that a named optimizer's weight decay adds to the gradient, or None if it
+    has another form.
+    """
     has_own_form = (
-        kind in DECOUPLED_BY_DEFAULT or "weight_decay" in inspect.signature(optimizers()[kind]).parameters
+        kind in DECOUPLED_BY_DEFAULT
+        or "weight_decay" in inspect.signature(optimizers()[kind]).parameters
     )
     if arguments.get("weight_decay") is None or arguments.get("decoupled", has_own_form):
         return None
@@ -90,7 +99,8 @@ def coupled_decay(kind: str, arguments: Mapping[str, Any], params: PyTree) -> Py
 def _pop_masked_adam_decay(
     arguments: dict[str, Any], schedule: optax.Schedule | None, mask: Mask | None
 ) -> optax.GradientTransformation | None:
-    """Remove Muon's ``adam_weight_decay`` if there is a mask, and return a decay step that replaces it.
+    """Remove Muon's ``adam_weight_decay`` if there is a mask, and return a decay step
+    that replaces it.
 
     Muon leaves all arrays but matrices to Adam, and its own mask does not reach those.
     """
@@ -98,7 +108,9 @@ def _pop_masked_adam_decay(
         return None
 
     def adam_mask(params: PyTree) -> PyTree:
-        return jax.tree.map(lambda leaf, chosen: chosen and jnp.ndim(leaf) != 2, params, mask(params))
+        return jax.tree.map(
+            lambda leaf, chosen: chosen and jnp.ndim(leaf) != 2, params, mask(params)
+        )
 
     rate = arguments.get("adam_learning_rate")
     if rate is None:
@@ -106,8 +118,12 @@ def _pop_masked_adam_decay(
     return _decoupled_decay(arguments.pop("adam_weight_decay"), rate, schedule, adam_mask)
 
 
-def _take_over_decay(arguments: dict[str, Any], accepted: Mapping[str, inspect.Parameter]) -> float | None:
-    """Turn off optax's weight decay in ``arguments``, and return the given or default coefficient, if any."""
+def _take_over_decay(
+    arguments: dict[str, Any], accepted: Mapping[str, inspect.Parameter]
+) -> float | None:
+    """Turn off optax's weight decay in ``arguments``, and return the given or default
+    coefficient, if any.
+    """
     weight_decay = arguments.pop("weight_decay", None)
     if "weight_decay" in accepted:
         if weight_decay is None:
@@ -137,7 +153,9 @@ def _with_added_decay(
 def _decoupled_decay(
     weight_decay: float, rate: float, schedule: optax.Schedule | None, mask: Mask | None
 ) -> optax.GradientTransformation:
-    """Return the step that shrinks the masked parameters in proportion to the scheduled learning rate."""
+    """Return the step that shrinks the masked parameters in proportion to the
+    scheduled learning rate.
+    """
     return optax.add_decayed_weights(times(-weight_decay * rate, schedule), mask)
 
 
@@ -157,7 +175,9 @@ def _with_builtin_decay(
     mask: Mask | None,
     mask_name: str | None,
 ) -> optax.GradientTransformation:
-    """Build an optimizer that applies the weight decay of its optax function to the masked parameters."""
+    """Build an optimizer that applies the weight decay of its optax function to the
+    masked parameters.
+    """
     if mask is None:
         return make(**arguments)
     if mask_name:
@@ -178,7 +198,8 @@ _NORMALIZATION = re.compile(r"norm(?!al$)|(^|_)(ln|bn|gn)(_?[0-9f]+)?$")
 def matrices(params: PyTree) -> PyTree:
     """Mark the arrays that have at least two axes and are not named like a bias or a norm.
 
-    Biases and scales have several axes in stacked layers or experts, Flax's attention and Equinox's convolutions.
+    Biases and scales have several axes in stacked layers or experts, Flax's attention and
+    Equinox's convolutions.
     """
 
     def is_matrix(path: tuple, leaf: jax.Array) -> bool:
@@ -187,7 +208,9 @@ def matrices(params: PyTree) -> PyTree:
         name = parts[-1] if parts else ""
         layer = parts[-2] if len(parts) > 1 else ""
         is_bias = {"bias", "biases"} & set(name.split("_"))
-        is_norm = name == "scale" or (name in ("weight", "gamma", "beta") and _NORMALIZATION.search(layer))
+        is_norm = name == "scale" or (
+            name in ("weight", "gamma", "beta") and _NORMALIZATION.search(layer)
+        )
         return jnp.ndim(leaf) >= 2 and not is_bias and not is_norm
 
     return jax.tree_util.tree_map_with_path(is_matrix, params)
@@ -197,12 +220,15 @@ def _is_mask(decay: object) -> bool:
     return isinstance(decay, str) or callable(decay)
 
 
-def check_decay(kind: str, arguments: Mapping[str, Any], accepted: Mapping[str, inspect.Parameter]) -> None:
+def check_decay(
+    kind: str, arguments: Mapping[str, Any], accepted: Mapping[str, inspect.Parameter]
+) -> None:
     """Reject settings of weight decay that have no effect or contradict each other."""
     decay = arguments.get("decay")
     decoupled = arguments.get("decoupled")
     if "decay" in accepted and not _is_mask(decay):
-        # A number is optax's own argument of this name, as in rmsprop, and is unrelated to weight decay.
+        # A number is optax's own argument of this name, as in rmsprop, and is unrelated
+        # to weight decay.
         decay = None
     if decay is not None and not callable(decay):
         check_choice("optimizer.decay", decay, DECAYS)
@@ -221,12 +247,18 @@ def check_decay(kind: str, arguments: Mapping[str, Any], accepted: Mapping[str, 
                 f"Set weight_decay, or remove {name}.",
                 value,
             )
-        # The optax function may have its own argument for the mask, which must then keep its default.
+        # The optax function may have its own argument for the mask, which must then
+        # keep its default.
         mask_name = _mask_name(accepted)
-        if mask_name and mask_name in arguments and arguments[mask_name] is not accepted[mask_name].default:
+        if (
+            mask_name
+            and mask_name in arguments
+            and arguments[mask_name] is not accepted[mask_name].default
+        ):
             raise Conflict(
                 f"optimizer.{name}",
-                f"{name} = {value!r} cannot be combined with optax's argument {mask_name}. Remove {mask_name}, and use "
-                "optimizer.decay to select the parameters that get weight decay.",
+                f"{name} = {value!r} cannot be combined with optax's argument {mask_name}. Remove "
+                f"{mask_name}, and use optimizer.decay to select the parameters that "
+                "get weight decay.",
                 value,
             )

@@ -1,4 +1,6 @@
-"""Helpers that create a figure in the style of the package, and draw a curve that summarizes several seeds."""
+"""Helpers that create a figure in the style of the package, and draw a curve that
+summarizes several seeds.
+"""
 
 from __future__ import annotations
 
@@ -25,9 +27,16 @@ __all__ = ["canvas", "curve"]
 
 @contextlib.contextmanager
 def canvas(
-    title: str, *, rows: int = 1, columns: int = 1, panel: tuple[float, float] = (3.9, 3.3), note: str = ""
+    title: str,
+    *,
+    rows: int = 1,
+    columns: int = 1,
+    panel: tuple[float, float] = (3.9, 3.3),
+    note: str = "",
 ) -> Iterator[tuple[Figure, np.ndarray]]:
-    """Create a figure in the style of the package. Use it in a ``with`` statement, and draw inside that block.
+    """Create a figure in the style of the package.
+
+    Use it in a ``with`` statement, and draw inside that block.
 
     Args:
         title: The title of the figure. An empty string draws no title.
@@ -61,7 +70,9 @@ def panels_on(
     columns: int = 1,
     settings: dict = STYLE,
 ) -> Iterator[tuple[Figure, list[Axes]]]:
-    """Yield a figure and ``count`` axes, which are the user's in their own style, or else new ones in ours."""
+    """Yield a figure and ``count`` axes, which are the user's in their own style, or else
+    new ones in ours.
+    """
     import matplotlib
 
     from decentral.plotting.figure import ShownFigure
@@ -70,7 +81,9 @@ def panels_on(
         given = np.array(ax).ravel().tolist()
         if len(given) != count:
             raise Conflict(
-                "ax", f"This plot has {count} panels, but got {len(given)} axes. Pass one for each panel."
+                "ax",
+                f"This plot has {count} panels, but got {len(given)} axes. Pass "
+                "one for each panel.",
             )
         yield given[0].figure.figure, given
         return
@@ -115,23 +128,27 @@ def curve(
     geometric: bool = False,
     **style: Any,
 ) -> None:
-    """Draw the mean of a quantity over several random seeds as a line, with a band that shows the spread across seeds.
+    """Draw the mean of a quantity over several random seeds as a line, with a band that shows the
+    spread across seeds.
 
     Args:
         axes: The matplotlib axes to draw on.
-        x: The horizontal positions, of shape ``(points,)``. An array of shape ``(seeds, points)`` is averaged over the seeds.
+        x: The horizontal positions, of shape ``(points,)``. An array of shape ``(seeds, points)``
+            is averaged over the seeds.
         values: The values, of shape ``(seeds, points)``.
         band: How the spread across seeds is shown.
 
             - ``"range"`` shades the area between the smallest and the largest value.
-            - ``"interval"`` shades the 95% confidence interval of the mean (Student's t). If the axis is
-              already logarithmic, the lower end mirrors the upper one.
+            - ``"interval"`` shades the 95% confidence interval of the mean (Student's t). If the
+              axis is already logarithmic, the lower end mirrors the upper one.
             - ``"bars"`` draws that confidence interval as error bars.
-            - ``"quartiles"`` shades the interquartile range, and draws the median instead of the mean.
+            - ``"quartiles"`` shades the interquartile range, and draws the median
+              instead of the mean.
             - None draws only the line.
 
         geometric: Whether the line is the geometric mean.
-        style: Keyword arguments of matplotlib's ``plot``, such as ``color``, ``linestyle`` and ``label``.
+        style: Keyword arguments of matplotlib's ``plot``, such as ``color``,
+            ``linestyle`` and ``label``.
     """
     x = np.atleast_2d(x).mean(0)
     values = np.asarray(values)

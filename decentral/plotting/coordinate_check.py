@@ -1,4 +1,6 @@
-"""The result and the figure of a µP coordinate check, which measures how the change of activations scales with the width."""
+"""The result and the figure of a µP coordinate check, which measures how the change of
+activations scales with the width.
+"""
 
 from __future__ import annotations
 
@@ -23,17 +25,19 @@ if TYPE_CHECKING:
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class CoordinateCheck:
-    """The result of a coordinate check, which tests whether a model follows the maximal update parametrization (µP).
+    """The result of a coordinate check, which tests whether a model follows the maximal update
+    parametrization (µP).
 
-    The check trains the model at several widths, and measures how much each layer's outputs change. Under µP, the size of this
-    change does not depend on the width.
+    The check trains the model at several widths, and measures how much each layer's outputs change.
+    Under µP, the size of this change does not depend on the width.
 
     Attributes:
         layers: The names of the layers, from the input to the output.
         widths: The model widths, in increasing order.
         steps: The training steps after which the change was measured, in increasing order.
-        change: An array of shape ``(widths, steps, seeds, layers)``. Each value is the standard deviation, over samples and
-            neurons, of the difference between a layer's pre-activations and their values before training.
+        change: An array of shape ``(widths, steps, seeds, layers)``. Each value is the standard
+            deviation, over samples and neurons, of the difference between a layer's pre-activations
+            and their values before training.
     """
 
     layers: tuple[str, ...]
@@ -42,18 +46,21 @@ class CoordinateCheck:
     change: np.ndarray
 
     def slopes(self, step: int | None = None) -> dict[str, tuple[float, float]]:
-        """Return, for each layer, how fast the effect of training on the layer's outputs grows with the model width.
+        """Return, for each layer, how fast the effect of training on the layer's outputs grows with
+        the model width.
 
-        For each seed, a least-squares line is fitted to the size of the change in the outputs against the width, on log-log axes.
-        Its slope is 0 under the maximal update parametrization (µP), and 1 if the change is proportional to the width.
+        For each seed, a least-squares line is fitted to the size of the change in the outputs
+        against the width, on log-log axes. Its slope is 0 under the maximal update parametrization
+        (µP), and 1 if the change is proportional to the width.
 
         Args:
-            step: The training step at which to compare the widths. It must be in the attribute ``steps``. The default is the last
-                measured step.
+            step: The training step at which to compare the widths. It must be in the attribute
+                ``steps``. The default is the last measured step.
 
         Returns:
-            For each layer, the mean slope over the seeds and the half-width of its 95% confidence interval (Student's t). The
-            half-width is NaN for one seed. Both values are NaN if the layer's outputs did not change or diverged.
+            For each layer, the mean slope over the seeds and the half-width of its 95% confidence
+            interval (Student's t). The half-width is NaN for one seed. Both values are NaN if the
+            layer's outputs did not change or diverged.
 
         Raises:
             InvalidInput: The change was not measured after this step.
@@ -73,11 +80,13 @@ def plot_coordinate_check(
     *,
     title: str = "Coordinate check",
 ) -> Path:
-    """Plot the change of each layer's outputs against the model width on log-log axes, and save the figure.
+    """Plot the change of each layer's outputs against the model width on log-log axes, and
+    save the figure.
 
-    A coordinate check tests the maximal update parametrization (µP), under which this change should not depend on the width. Each
-    check gets its own panel. Lines connect the medians over the seeds, and each seed is a point. A layer whose outputs did not
-    change has no points. The legend gives the slopes with 95% confidence intervals over the seeds.
+    A coordinate check tests the maximal update parametrization (µP), under which this change should
+    not depend on the width. Each check gets its own panel. Lines connect the medians over the
+    seeds, and each seed is a point. A layer whose outputs did not change has no points. The legend
+    gives the slopes with 95% confidence intervals over the seeds.
 
     Args:
         checks: A dictionary from the title of each panel to the result of its coordinate check.
@@ -121,7 +130,8 @@ def coordinate_figure(
 def _draw_check(axes: Axes, name: str, check: CoordinateCheck) -> None:
     """Draw each layer's change at the last step against the width.
 
-    Each seed is a dot, and a line joins the medians. Values that a log axis cannot show are left out.
+    Each seed is a dot, and a line joins the medians. Values that a log axis cannot
+    show are left out.
     """
     import matplotlib
 

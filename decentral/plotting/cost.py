@@ -1,4 +1,6 @@
-"""The figures of a cost estimate: the parts of a step, utilization against bandwidth, and OPUs against model size."""
+"""The figures of a cost estimate: the parts of a step, utilization against bandwidth, and OPUs
+against model size.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +47,8 @@ COLORS = {
 }
 """The color of each part of a step.
 
-Computation is blue, communication within a worker is amber, communication between workers is red, and waiting is gray.
+Computation is blue, communication within a worker is amber, communication between workers is red,
+and waiting is gray.
 """
 
 
@@ -58,15 +61,16 @@ def breakdown_figure(
 ) -> Figure:
     """Draw the time of a training step as one stacked bar per algorithm.
 
-    Each segment of a bar is one part of the step, such as attention or the optimizer's update. The times usually come from
-    :meth:`decentral.cost.CostReport.parts_s`.
+    Each segment of a bar is one part of the step, such as attention or the optimizer's update. The
+    times usually come from :meth:`decentral.cost.CostReport.parts_s`.
 
     Args:
         title: The title of the figure.
-        parts: A nested dictionary, in which ``parts[algorithm][part]`` is the time in seconds that the algorithm spends on one
-            part of a step. The part names must be among those of a cost estimate, such as ``"attention"`` or ``"optimizer"``.
-        labels: A dictionary from the name of each part to its legend label. The parts are stacked in the order of this
-            dictionary. By default, the parts are labeled with their names.
+        parts: A nested dictionary, in which ``parts[algorithm][part]`` is the time in seconds that
+            the algorithm spends on one part of a step. The part names must be among those of a cost
+            estimate, such as ``"attention"`` or ``"optimizer"``.
+        labels: A dictionary from the name of each part to its legend label. The parts are stacked
+            in the order of this dictionary. By default, the parts are labeled with their names.
         ax: Your own matplotlib axes to draw on.
 
     Returns:
@@ -84,12 +88,21 @@ def breakdown_figure(
                 continue
             widths = seconds * units_per_s
             axes.barh(
-                range(len(parts)), widths, left=left_edges, color=COLORS[part], height=0.7, label=labels[part]
+                range(len(parts)),
+                widths,
+                left=left_edges,
+                color=COLORS[part],
+                height=0.7,
+                label=labels[part],
             )
             left_edges += widths
         for row, total_s in enumerate(totals_s):
             axes.text(
-                total_s * units_per_s, row, f"  {total_s * units_per_s:.3g} {unit}", va="center", fontsize=8
+                total_s * units_per_s,
+                row,
+                f"  {total_s * units_per_s:.3g} {unit}",
+                va="center",
+                fontsize=8,
             )
         axes.set_yticks(range(len(parts)), list(map(proper_name, parts)))
         axes.set_ylim(len(parts) - 0.4, -0.6)  # The first algorithm is at the top.
@@ -107,7 +120,9 @@ def breakdown_figure(
 def utilization_figure(
     title: str, curves: Mapping[str, Sequence[tuple[float, float]]], target: float
 ) -> ShownFigure:
-    """Draw each method's pairs of a bandwidth in bytes/s and a utilization, with a line at the target utilization."""
+    """Draw each method's pairs of a bandwidth in bytes/s and a utilization, with a line at the
+    target utilization.
+    """
     import matplotlib
 
     from decentral.plotting.figure import ShownFigure
@@ -118,16 +133,24 @@ def utilization_figure(
         for name, style in styles(curves).items():
             bytes_per_s, utilization = np.transpose(curves[name])
             axes.semilogx(
-                8 * bytes_per_s / 1e9, 100 * utilization, label=proper_name(name), marker=".", **style
+                8 * bytes_per_s / 1e9,
+                100 * utilization,
+                label=proper_name(name),
+                marker=".",
+                **style,
             )
         axes.axhline(100 * target, color="gray", linewidth=0.8)
-        axes.set(title=title, xlabel="bandwidth per node (Gb/s)", ylabel="utilization (%)", ylim=(0, 102))
+        axes.set(
+            title=title, xlabel="bandwidth per node (Gb/s)", ylabel="utilization (%)", ylim=(0, 102)
+        )
         axes.legend()
     return figure
 
 
 def crossover_figure(points: Sequence[Mapping[str, float]]) -> ShownFigure:
-    """Draw the time and the energy of DFA relative to backpropagation, from the ``points`` of ``cost --crossover --json``."""
+    """Draw the time and the energy of DFA relative to backpropagation, from the ``points``
+    of ``cost --crossover --json``.
+    """
     import matplotlib
 
     from decentral.plotting.figure import ShownFigure

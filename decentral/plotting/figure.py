@@ -1,4 +1,7 @@
-"""A figure that notebooks display automatically. This module imports matplotlib, so import it only when a figure is drawn."""
+"""A figure that notebooks display automatically.
+
+This module imports matplotlib, so import it only when a figure is drawn.
+"""
 
 from __future__ import annotations
 
@@ -10,13 +13,17 @@ from matplotlib.figure import Figure
 from decentral.plotting.style import STYLE
 
 PIXELS_PER_INCH = 80
-"""The display resolution of a figure in a notebook. Images are rendered at twice this resolution for high-density screens."""
+"""The display resolution of a figure in a notebook.
+
+Images are rendered at twice this resolution for high-density screens.
+"""
 
 
 class ShownFigure(Figure):
     """A matplotlib figure that a notebook displays once if it is the last value of a cell.
 
-    The figure is not registered with pyplot, so it need not be closed and no backend displays it a second time.
+    The figure is not registered with pyplot, so it need not be closed and no backend displays
+    it a second time.
     """
 
     def _repr_png_(self) -> tuple[bytes, dict[str, int]]:

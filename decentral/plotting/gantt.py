@@ -1,8 +1,9 @@
-"""A Gantt chart of computation and communication, with summaries of utilization, staleness and the traffic per link.
+"""A Gantt chart of computation and communication, with summaries of utilization, staleness and the
+traffic per link.
 
-The chart has one row per shown worker or optical processing unit (OPU). ``row_of`` maps a worker to its
-row, or to -1 if it is not shown, and the chart's intervals hold rows in place of workers. A *lane* is the
-strip of every row that shows one activity.
+The chart has one row per shown worker or optical processing unit (OPU). ``row_of`` maps a worker to
+its row, or to -1 if it is not shown, and the chart's intervals hold rows in place of workers. A
+*lane* is the strip of every row that shows one activity.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ _MOST_LINES = 200
 _MOST_LINKS = 32
 
 
-# -- chart data, shared with reports -----------------------------------------------------------------------------------
+# -- chart data, shared with reports ---------------------------------------------------------------
 
 
 class Lane(NamedTuple):
@@ -60,8 +61,8 @@ class Lane(NamedTuple):
         color: The color as a hexadecimal string.
         top: The offset of the bars from the top of their row, as a fraction of the row's height.
         height: The height of a bar, as a fraction of the row's height.
-        bars: The time intervals to draw as bars. Their field ``worker`` holds the index of the chart's row. Instantaneous events
-            have zero length.
+        bars: The time intervals to draw as bars. Their field ``worker`` holds the index of the
+            chart's row. Instantaneous events have zero length.
     """
 
     label: str
@@ -72,16 +73,19 @@ class Lane(NamedTuple):
 
 
 class Chart(NamedTuple):
-    """The contents of a Gantt chart, which shows when each worker of a simulated run computed and communicated.
+    """The contents of a Gantt chart, which shows when each worker of a simulated run computed
+    and communicated.
 
     Attributes:
-        names: The label of each row. Workers come first, followed by optical processing units (OPUs).
+        names: The label of each row. Workers come first, followed by optical
+            processing units (OPUs).
         workers: The int64 indices of the workers that are shown, in the order of the rows.
         lanes: The bars to draw, grouped by activity, such as computation or communication.
-        lines: The messages, sorted by their start times. Each is drawn as a line from the sender's row to the receiver's. The
-            lines of a pairwise exchange are vertical.
-        beginning_s: The length in seconds of the initial part of the run that is shown by default. This part ends as soon as
-            every active worker has computed 12 gradients, or any worker has computed 24.
+        lines: The messages, sorted by their start times. Each is drawn as a line from the sender's
+            row to the receiver's. The lines of a pairwise exchange are vertical.
+        beginning_s: The length in seconds of the initial part of the run that is shown by default.
+            This part ends as soon as every active worker has computed 12 gradients, or any worker
+            has computed 24.
         note: A sentence that explains which workers are shown, or an empty string if all are.
     """
 
@@ -125,7 +129,11 @@ def _worker_lanes(trace: Trace, intervals: Activity, row_of: np.ndarray) -> list
         return [
             Lane("computing", _COMPUTE, top=0.1, height=0.5, bars=compute),
             Lane(
-                "communicating", _COMMUNICATION, top=0.63, height=0.27, bars=in_rows(intervals.communication)
+                "communicating",
+                _COMMUNICATION,
+                top=0.63,
+                height=0.27,
+                bars=in_rows(intervals.communication),
             ),
         ]
     # In a pipeline, only the event of a forward pass marks the start of its computation.
@@ -158,7 +166,9 @@ def _optical_lane(requests: Served, units: int, first_row: int, horizon_s: float
 def _message_lines(trace: Trace, sent: Intervals, row_of: np.ndarray) -> Intervals:
     """Return the messages between the rows of a chart, sorted by their starts."""
     arrives_s = np.where(sent.worker != sent.sender, sent.start_s, sent.end_s)
-    lines = sent._replace(sender=row_of[sent.sender], receiver=row_of[sent.receiver], end_s=arrives_s)
+    lines = sent._replace(
+        sender=row_of[sent.sender], receiver=row_of[sent.receiver], end_s=arrives_s
+    )
     # The messages of a group operation are simultaneous and already shown by its bars.
     is_group = where(trace, lambda op: op.is_group)[sent.event]
     lines = lines.where((lines.sender >= 0) & (lines.receiver >= 0) & ~is_group)
@@ -171,7 +181,9 @@ def _shown_workers(gradients: np.ndarray, most: int) -> tuple[np.ndarray, str]:
         return np.arange(gradients.size), ""
     evenly = np.linspace(0, gradients.size - 1, most).round().astype(int)
     order = "sampled evenly from the fewest gradients (top) to the most."
-    return np.argsort(gradients, kind="stable")[evenly], f"{most} of {gradients.size} workers, {order}"
+    return np.argsort(gradients, kind="stable")[
+        evenly
+    ], f"{most} of {gradients.size} workers, {order}"
 
 
 def _beginning_s(trace: Trace, intervals: Activity) -> float:
@@ -185,7 +197,7 @@ def _beginning_s(trace: Trace, intervals: Activity) -> float:
     return min(1.02 * min(ends_s), trace.horizon_s) or 1.0
 
 
-# -- the figure --------------------------------------------------------------------------------------------------------
+# -- the figure ------------------------------------------------------------------------------------
 
 
 def gantt_figure(
@@ -199,23 +211,28 @@ def gantt_figure(
 
     The figure has four panels:
 
-    - The Gantt chart shows when each worker was active, for at most 32 workers. If the run uses optical accelerators, they get
-      rows too.
-    - The panel beside it shows the fraction of the whole run that each worker spent computing, communicating and idle.
-    - The lower left panel is a histogram of the staleness of the gradients. If the workers take local steps and report to a
-      server, the histogram shows the staleness of these reports instead.
+    - The Gantt chart shows when each worker was active, for at most 32 workers. If the run uses
+      optical accelerators, they get rows too.
+    - The panel beside it shows the fraction of the whole run that each worker spent computing,
+      communicating and idle.
+    - The lower left panel is a histogram of the staleness of the gradients. If the workers take
+      local steps and report to a server, the histogram shows the staleness of these
+      reports instead.
     - The lower right panel shows the traffic on each link.
 
     Args:
-        trace: The log of the run's events, such as ``result.trace``. If it has several seeds, the first is drawn.
-        until_s: The end of the Gantt chart in simulated seconds. By default, the chart ends when the slowest worker has computed
-            12 gradients or the fastest has computed 24, whichever comes first.
+        trace: The log of the run's events, such as ``result.trace``. If it has several seeds,
+            the first is drawn.
+        until_s: The end of the Gantt chart in simulated seconds. By default, the chart ends when
+            the slowest worker has computed 12 gradients or the fastest has computed 24,
+            whichever comes first.
         title: The title of the figure.
-        message_bytes: The size in bytes of one message of the algorithm. If it is omitted, the traffic panel shows numbers of
-            messages instead of bytes.
+        message_bytes: The size in bytes of one message of the algorithm. If it is omitted, the
+            traffic panel shows numbers of messages instead of bytes.
 
     Returns:
-        A matplotlib figure that is not registered with pyplot. :func:`~decentral.plotting.save_figure` writes it to a file.
+        A matplotlib figure that is not registered with pyplot.
+        :func:`~decentral.plotting.save_figure` writes it to a file.
 
     Raises:
         InvalidInput: ``until_s`` is not a positive, finite number.
@@ -243,21 +260,30 @@ def gantt_figure(
     with matplotlib.rc_context(STYLE):
         layout = ConstrainedLayoutEngine(w_pad=0.08, h_pad=0.09, wspace=0.02, hspace=0.03)
         figure = ShownFigure(figsize=(10.5, 4.6 + chart_height_in), layout=layout)
-        # The chart and the time shares are at the top, and the staleness and the traffic are below them.
+        # The chart and the time shares are at the top, and the staleness and the
+        # traffic are below them.
         grid = figure.add_gridspec(2, 8, height_ratios=(0.5 + chart_height_in, 2.6))
         chart_axes = figure.add_subplot(grid[0, :6])
         _draw_bars(chart_axes, chart, until_s)
         chart_axes.set_ylabel("node" if trace.seed_runs[0].labels else "worker")
-        chart_axes.set_title("The beginning of the run" if until_s < trace.horizon_s else "The whole run")
+        chart_axes.set_title(
+            "The beginning of the run" if until_s < trace.horizon_s else "The whole run"
+        )
         notes = [chart.note, _draw_lines(chart_axes, chart, until_s)]
         if len(seed_runs) > 1:
             notes.insert(0, f"Seed {seed_runs[0].seed}, the first of {len(seed_runs)}.")
         if trace.duration_s is not None:
-            notes.append("In the time shares, communication that overlaps computation counts as computation.")
-        _draw_shares(figure.add_subplot(grid[0, 6:], sharey=chart_axes), utilization(trace), chart.workers)
+            notes.append(
+                "In the time shares, communication that overlaps computation counts as computation."
+            )
+        _draw_shares(
+            figure.add_subplot(grid[0, 6:], sharey=chart_axes), utilization(trace), chart.workers
+        )
         _draw_staleness(figure.add_subplot(grid[1, :4]), staleness(trace), changes_of(trace))
         traffic = bytes_per_link(trace, message_bytes or 1)
-        _draw_links(figure.add_subplot(grid[1, 4:]), traffic, trace.names, in_bytes=bool(message_bytes))
+        _draw_links(
+            figure.add_subplot(grid[1, 4:]), traffic, trace.names, in_bytes=bool(message_bytes)
+        )
         handles = [Patch(color=lane.color, label=lane.label) for lane in chart.lanes]
         if any((lane.bars.outcome == Outcome.LOST).any() for lane in chart.lanes):
             handles.append(Patch(color=_LOST, label="lost"))
@@ -268,7 +294,10 @@ def gantt_figure(
 
 
 def _draw_bars(axes: Axes, chart: Chart, until_s: float) -> None:
-    """Draw the bars of a Gantt chart up to ``until_s``. An instantaneous event appears as a thin tick."""
+    """Draw the bars of a Gantt chart up to ``until_s``.
+
+    An instantaneous event appears as a thin tick.
+    """
     for lane in chart.lanes:
         bars = lane.bars.where(lane.bars.start_s <= until_s)
         duration_s = bars.end_s - bars.start_s
@@ -310,9 +339,12 @@ def _draw_lines(axes: Axes, chart: Chart, until_s: float) -> str:
     # The offset leads from the center of a row to that of its communication lane.
     departures = np.column_stack([lines.start_s, lines.sender + 0.26])
     arrivals = np.column_stack([lines.end_s, lines.receiver + 0.26])
-    segments = np.stack([departures, arrivals], axis=1)  # The shape is (messages, 2 ends, 2 coordinates).
+    # The shape is (messages, 2 ends, 2 coordinates).
+    segments = np.stack([departures, arrivals], axis=1)
     colors = np.where(lines.outcome == Outcome.LOST, _LOST, "#404040")
-    axes.add_collection(LineCollection(list(segments), colors=list(colors), linewidths=0.7, alpha=0.7))
+    axes.add_collection(
+        LineCollection(list(segments), colors=list(colors), linewidths=0.7, alpha=0.7)
+    )
     return "Thin lines connect the sender and the receiver of each message."
 
 
@@ -324,14 +356,20 @@ def _draw_shares(axes: Axes, busy: Utilization, workers: np.ndarray) -> None:
         return
     compute_share = busy.compute_s / busy.horizon_s
     communication_share = np.maximum(1 - compute_share - busy.idle_share, 0)
-    shares = np.stack([compute_share, communication_share, busy.idle_share])  # The shape is (3, all workers).
+    # The shape is (3, all workers).
+    shares = np.stack([compute_share, communication_share, busy.idle_share])
     left_edges = np.cumsum(shares, 0) - shares
-    for share, left, color in zip(shares, left_edges, (_COMPUTE, _COMMUNICATION, _IDLE), strict=True):
-        axes.barh(np.arange(workers.size), share[workers], height=0.72, left=left[workers], color=color)
+    for share, left, color in zip(
+        shares, left_edges, (_COMPUTE, _COMMUNICATION, _IDLE), strict=True
+    ):
+        axes.barh(
+            np.arange(workers.size), share[workers], height=0.72, left=left[workers], color=color
+        )
     axes.set_xlim(0, 1)
     axes.set_xticks([0, 0.5, 1], ["0", "50 %", "100 %"])
     axes.set_xlabel(
-        f"mean: computing {100 * compute_share.mean():.3g} %,\nidle {100 * busy.idle_share.mean():.3g} %"
+        f"mean: computing {100 * compute_share.mean():.3g} %,\nidle "
+        f"{100 * busy.idle_share.mean():.3g} %"
     )
     axes.tick_params(axis="y", labelleft=False, length=0)
     axes.grid(visible=False)
@@ -355,7 +393,8 @@ def _draw_staleness(axes: Axes, stale: Staleness, changes: str) -> None:
         _show_text(axes, "no gradients")
         return
     maximum = int(staleness_values.max())
-    bin_width = maximum // 40 + 1  # This gives at most 40 bins, each with the same number of integers.
+    # This gives at most 40 bins, each with the same number of integers.
+    bin_width = maximum // 40 + 1
     shares = np.bincount(staleness_values // bin_width) / staleness_values.size
     bin_centers = np.arange(shares.size) * bin_width + (bin_width - 1) / 2
     axes.bar(bin_centers, shares, 0.85 * bin_width, color=PURPLE)
@@ -421,7 +460,10 @@ def _draw_links(axes: Axes, traffic: Traffic, names: Sequence[str], *, in_bytes:
     )
     label = "from → to"
     if shown_links.size < sent.size:
-        label += f" ({shown_links.size} of {sent.size} links, sampled from the busiest to the least busy)"
+        label += (
+            f" ({shown_links.size} of {sent.size} links, sampled from the busiest "
+            "to the least busy)"
+        )
     axes.set_xlabel(label)
     axes.set_ylim(0, 1.05 * sent.max())
     axes.set_ylabel(f"{quantity} sent")

@@ -1,7 +1,8 @@
 """The drawing of a directed graph of workers, sites, servers and optical processing units.
 
-A node may have the attributes ``role`` (a worker by default), ``label``, ``speed``, ``device`` and ``pos``. An arc may have
-``latency_s`` and ``rate``. It is drawn as the half of an edge that touches its sender, or as an arrow if it has no reverse.
+A node may have the attributes ``role`` (a worker by default), ``label``, ``speed``, ``device`` and
+``pos``. An arc may have ``latency_s`` and ``rate``. It is drawn as the half of an edge that touches
+its sender, or as an arrow if it has no reverse.
 """
 
 from __future__ import annotations
@@ -63,7 +64,11 @@ def place_nodes(graph: nx.DiGraph) -> None:
     }
     if not positions:
         workers = [node for node, role in graph.nodes(data="role") if role is None]
-        if len(workers) < 3 or nx.is_path(plain, workers + workers[:1]) or not nx.is_connected(plain):
+        if (
+            len(workers) < 3
+            or nx.is_path(plain, workers + workers[:1])
+            or not nx.is_connected(plain)
+        ):
             positions = nx.circular_layout(nx.empty_graph(workers))
         else:
             positions = nx.kamada_kawai_layout(plain, pos=_untwisted_start(plain))
@@ -72,12 +77,17 @@ def place_nodes(graph: nx.DiGraph) -> None:
         # The springs expect coordinates of about 1.
         positions = nx.rescale_layout_dict(positions)
         distance = 0.6 / math.sqrt(len(graph))
-        positions = nx.spring_layout(plain, distance, positions, fixed=positions, iterations=200, seed=0)
+        positions = nx.spring_layout(
+            plain, distance, positions, fixed=positions, iterations=200, seed=0
+        )
     nx.set_node_attributes(graph, positions, "pos")
 
 
 def _untwisted_start(graph: nx.Graph) -> dict:
-    """Place nodes by their hops to three distant ones. A layout that starts on a circle leaves grids twisted."""
+    """Place nodes by their hops to three distant ones.
+
+    A layout that starts on a circle leaves grids twisted.
+    """
     hops = nx.floyd_warshall_numpy(graph)
     to_left = hops[hops[0].argmax()]
     to_right = hops[to_left.argmax()]
@@ -86,7 +96,9 @@ def _untwisted_start(graph: nx.Graph) -> dict:
     return dict(zip(graph, np.c_[(to_left - to_right) / 2, to_top] + jitter, strict=True))
 
 
-def draw_graph(axes: Axes, graph: nx.DiGraph, arcs: Shading | None, nodes: Shading | None = None) -> None:
+def draw_graph(
+    axes: Axes, graph: nx.DiGraph, arcs: Shading | None, nodes: Shading | None = None
+) -> None:
     """Draw a graph whose nodes are placed. The area of a worker is proportional to its speed."""
     largest_area = float(np.clip(2400 / len(graph), 40, 260))
     _draw_arcs(axes, graph, arcs, largest_area)
@@ -97,7 +109,9 @@ def draw_graph(axes: Axes, graph: nx.DiGraph, arcs: Shading | None, nodes: Shadi
         groups.setdefault(attributes.get("role") or attributes.get("device", ""), []).append(node)
     for number, (group, members) in enumerate(groups.items()):
         marker, color = _ROLES.get(group, ("o", _DEVICE_COLORS[number % len(_DEVICE_COLORS)]))
-        areas = [largest_area * max(speeds.get(node, fastest / 2) / fastest, 0.1) for node in members]
+        areas = [
+            largest_area * max(speeds.get(node, fastest / 2) / fastest, 0.1) for node in members
+        ]
         is_shaded = nodes is not None and members[0] in nodes.values
         axes.scatter(
             *np.transpose([graph.nodes[node]["pos"] for node in members]),
@@ -115,18 +129,30 @@ def draw_graph(axes: Axes, graph: nx.DiGraph, arcs: Shading | None, nodes: Shadi
         label = attributes.get("label", "")
         if shows_speeds and node in speeds and "device" not in attributes:
             label += f" {speeds[node]:.2g}×"
-        _write(axes, label.strip(), attributes["pos"], _free_side(graph, node), 2 + largest_area**0.5 / 2)
+        _write(
+            axes,
+            label.strip(),
+            attributes["pos"],
+            _free_side(graph, node),
+            2 + largest_area**0.5 / 2,
+        )
     if axes.get_legend_handles_labels()[0]:
-        axes.legend(loc="upper center", bbox_to_anchor=(0.5, -0.02), ncols=2, fontsize=7, markerscale=0.6)
+        axes.legend(
+            loc="upper center", bbox_to_anchor=(0.5, -0.02), ncols=2, fontsize=7, markerscale=0.6
+        )
     # A flat map is stretched to make room for its labels.
-    width, height = np.ptp([pos for _, pos in nx.get_node_attributes(graph, "pos").items()], axis=0) + 1e-9
+    width, height = (
+        np.ptp([pos for _, pos in nx.get_node_attributes(graph, "pos").items()], axis=0) + 1e-9
+    )
     axes.set_aspect(np.clip(width / height, 1 / 3, 3), adjustable="datalim")
     axes.margins(0.12)
     axes.set_axis_off()
 
 
 def _draw_arcs(axes: Axes, graph: nx.DiGraph, shading: Shading | None, node_area: float) -> None:
-    """Draw arcs wider at higher exchange rates, and dotted if they lack a value in the shading or else any attribute."""
+    """Draw arcs wider at higher exchange rates, and dotted if they lack a value in the shading
+    or else any attribute.
+    """
     from matplotlib.collections import LineCollection
 
     base_width = float(np.clip(14 / math.sqrt(graph.size() + 1), 0.4, 3.0))
@@ -154,7 +180,9 @@ def _draw_arcs(axes: Axes, graph: nx.DiGraph, shading: Shading | None, node_area
             axes.annotate("", positions[target], positions[source], arrowprops=arrow, zorder=2)
     if halves:
         segments, colors, widths, styles = map(list, zip(*halves, strict=True))
-        axes.add_collection(LineCollection(segments, colors=colors, linewidths=widths, linestyles=styles))
+        axes.add_collection(
+            LineCollection(segments, colors=colors, linewidths=widths, linestyles=styles)
+        )
     edges = graph.to_undirected().edges
     for source, target in edges if len(edges) <= MOST_NUMBERS else ():
         # The two directions may differ, and the slower one delays an exchange.
@@ -162,20 +190,28 @@ def _draw_arcs(axes: Axes, graph: nx.DiGraph, shading: Shading | None, node_area
         latency_s = max(value for _, _, value in both)
         if latency_s:
             _write(
-                axes, f"{format_number(1e3 * latency_s, '')} ms", (positions[source] + positions[target]) / 2
+                axes,
+                f"{format_number(1e3 * latency_s, '')} ms",
+                (positions[source] + positions[target]) / 2,
             )
 
 
 def _free_side(graph: nx.DiGraph, node: Hashable) -> complex:
-    """Return that of eight directions in the complex plane which is farthest from a node's edges."""
+    """Return that of eight directions in the complex plane which is farthest
+    from a node's edges.
+    """
     positions = nx.get_node_attributes(graph, "pos")
-    edges = [complex(*positions[other] - positions[node]) for other in nx.all_neighbors(graph, node)]
+    edges = [
+        complex(*positions[other] - positions[node]) for other in nx.all_neighbors(graph, node)
+    ]
     sides = -1j * np.exp(0.25j * np.pi * np.arange(8))
     angles = np.abs(np.angle(np.outer(edges, 1 / sides)))
     return complex(sides[int(angles.min(0, initial=np.pi).argmax())])
 
 
-def _write(axes: Axes, text: str, position: np.ndarray, side: complex = 0j, offset_pt: float = 0.0) -> None:
+def _write(
+    axes: Axes, text: str, position: np.ndarray, side: complex = 0j, offset_pt: float = 0.0
+) -> None:
     if text:
         axes.annotate(
             text,

@@ -43,7 +43,8 @@ class _Panel(NamedTuple):
 
 
 def link_load_figure(load: LinkLoad, workers: Sequence[str]) -> ShownFigure:
-    """Draw the traffic and the utilization of the links as a graph, or as a matrix if that is too large.
+    """Draw the traffic and the utilization of the links as a graph, or as a matrix if
+    that is too large.
 
     ``load`` must have at least one link, and ``workers`` holds the workers' names.
     """
@@ -62,7 +63,9 @@ def link_load_figure(load: LinkLoad, workers: Sequence[str]) -> ShownFigure:
             if graph is None:
                 _draw_matrix(axes, load, panel, len(workers))
             else:
-                used = {arcs[link]: panel.link_values[link] for link in np.flatnonzero(load.bytes_per_s)}
+                used = {
+                    arcs[link]: panel.link_values[link] for link in np.flatnonzero(load.bytes_per_s)
+                }
                 nics = dict(enumerate(panel.node_values))
                 draw_graph(axes, graph, Shading(used, panel.colors), Shading(nics, panel.colors))
             axes.set_title(panel.title, loc="center")
@@ -85,10 +88,15 @@ def _panels(load: LinkLoad) -> list[_Panel]:
         return [traffic]
     colors = ScalarMappable(Normalize(0, 1), "plasma")
     title = "Utilization of links and NICs"
-    return [traffic, _Panel(title, load.utilization, load.nic_utilization, colors, PercentFormatter(1))]
+    return [
+        traffic,
+        _Panel(title, load.utilization, load.nic_utilization, colors, PercentFormatter(1)),
+    ]
 
 
-def _placed_graph(arcs: Sequence[tuple[int, int]], names: Sequence[str], n_workers: int) -> nx.DiGraph | None:
+def _placed_graph(
+    arcs: Sequence[tuple[int, int]], names: Sequence[str], n_workers: int
+) -> nx.DiGraph | None:
     """Return the graph of the links, or None if it is too large to draw."""
     if len(names) > MOST_NODES or len(arcs) > MOST_LINKS:
         return None
@@ -105,7 +113,8 @@ def _draw_matrix(axes: Axes, load: LinkLoad, panel: _Panel, n_workers: int) -> N
     nodes = np.arange(len(panel.node_values))
     # A server would be a line of one pixel, so the matrix is coarser if there is one.
     most_cells = _MATRIX_CELLS if len(nodes) == n_workers else _MATRIX_CELLS // 5
-    # Consecutive workers share a row and a column. Each server has its own, after those of the workers.
+    # Consecutive workers share a row and a column. Each server has its own, after
+    # those of the workers.
     workers_per_cell = math.ceil(n_workers / most_cells)
     first_server_cell = math.ceil(n_workers / workers_per_cell)
     cell_of_node = np.where(
@@ -126,7 +135,9 @@ def _draw_matrix(axes: Axes, load: LinkLoad, panel: _Panel, n_workers: int) -> N
     )
     label = "receiver"
     if workers_per_cell > 1:
-        label += f"\n(each cell shows the busiest link between blocks of {workers_per_cell} workers)"
+        label += (
+            f"\n(each cell shows the busiest link between blocks of {workers_per_cell} workers)"
+        )
     if len(nodes) > n_workers:
         label += "\n(servers come last)"
     if np.isfinite(panel.node_values).any():

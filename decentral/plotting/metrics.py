@@ -1,7 +1,7 @@
 """Plots of metrics against time or cost: the mean over the seeds with its confidence interval.
 
-``results`` holds arrays of shape ``(seeds, evaluations)`` by algorithm and metric. ``x`` names the quantity on
-the horizontal axis. A ``venue`` selects the figure style of a conference or journal.
+``results`` holds arrays of shape ``(seeds, evaluations)`` by algorithm and metric. ``x`` names the
+quantity on the horizontal axis. A ``venue`` selects the figure style of a conference or journal.
 """
 
 from __future__ import annotations
@@ -27,7 +27,9 @@ if TYPE_CHECKING:
     from matplotlib.lines import Line2D
 
 Panel = tuple[str, list[str]] | Callable[["Axes"], str]
-"""A horizontal axis with its metrics, or a function that draws something else and returns a caption."""
+"""A horizontal axis with its metrics, or a function that draws something else and
+returns a caption.
+"""
 Results = Mapping[str, Mapping[str, ArrayLike]]
 """The arrays of shape ``(seeds, evaluations)`` by algorithm and metric."""
 
@@ -52,7 +54,8 @@ _HIGHLIGHTED = {"linewidth": 2.6, "linestyle": "-", "zorder": 3}
 MOST_NAMES = 24
 """The maximum number of algorithms that a legend lists."""
 MOST_WITH_BANDS = 3
-"""The largest number of algorithms for which a plot shows confidence bands and the accuracy of the worst worker.
+"""The largest number of algorithms for which a plot shows confidence bands and the accuracy of
+the worst worker.
 
 With more algorithms, these would hide the curves.
 """
@@ -77,43 +80,55 @@ def plot_metric(
     highlight: str | None = None,
     ax: Axes | Sequence[Axes] | None = None,
 ) -> Figure:
-    """Plot the learning curves of several algorithms, as means over the seeds with 95% confidence bands.
+    """Plot the learning curves of several algorithms, as means over the seeds with 95%
+    confidence bands.
 
-    If ``metric`` is given, the figure shows only that metric. Otherwise it is an overview of up to four panels, which show the
-    following metrics if they were recorded:
+    If ``metric`` is given, the figure shows only that metric. Otherwise it is an overview of up to
+    four panels, which show the following metrics if they were recorded:
 
     - The squared gradient norm.
     - The suboptimality, or else the validation loss, or else the training loss.
     - The consensus distance between the workers' models.
-    - The accuracy or, if it is not available, another measure of progress such as the distance to the optimum.
+    - The accuracy or, if it is not available, another measure of progress such as the
+      distance to the optimum.
 
-    If all algorithms keep a single global model, the consensus distance is always zero, so its panel is left out. An overview
-    against time then also shows the loss against the number of samples (or tokens). If that makes fewer than four panels, it
-    shows the loss against the number of updates too.
+    If all algorithms keep a single global model, the consensus distance is always zero, so its
+    panel is left out. An overview against time then also shows the loss against the number of
+    samples (or tokens). If that makes fewer than four panels, it shows the loss against the
+    number of updates too.
 
-    The number of algorithms affects the figure. With up to three, the overview's validation accuracy panel includes the accuracy
-    of the worst worker. With more than three, a few error bars replace each confidence band. On a log axis, the lower
-    end of an interval mirrors the upper one, so that both differ from the mean by the same factor.
+    The number of algorithms affects the figure. With up to three, the overview's validation
+    accuracy panel includes the accuracy of the worst worker. With more than three, a few error bars
+    replace each confidence band. On a log axis, the lower end of an interval mirrors the upper one,
+    so that both differ from the mean by the same factor.
 
     Args:
-        results: A nested dictionary, in which ``results[algorithm][metric]`` is an array of shape ``(seeds, evaluations)``. An
-            algorithm that lacks the plotted metric has no line.
+        results: A nested dictionary, in which ``results[algorithm][metric]`` is an array of shape
+            ``(seeds, evaluations)``. An algorithm that lacks the plotted metric has no line.
         metric: The metric to draw. The default is an overview.
-        x: The quantity on the horizontal axis. It is ``"seconds"``, ``"minutes"`` or ``"hours"`` for the simulated time, or a
-            counter such as ``"gradients"`` or ``"bytes"`` (see :data:`AXES` for all choices).
+        x: The quantity on the horizontal axis. It is ``"seconds"``, ``"minutes"`` or ``"hours"``
+            for the simulated time, or a counter such as ``"gradients"`` or ``"bytes"`` (see
+            :data:`AXES` for all choices).
         title: The title of the figure.
-        log: Whether the vertical axis is logarithmic. By default, it is logarithmic if the values span more than a factor of ten.
-        names: A mapping from algorithm names to the labels that the legend shows instead. It does not affect the colors.
-        venue: A publication venue such as ``"icml"`` (a key of :data:`~decentral.plotting.style.WIDTHS_IN`). The figure then has
-            the width of that venue's columns, and no titles or notes.
-        highlight: The name of an algorithm whose line is thicker and drawn on top, while the others are paler.
-        ax: Your own matplotlib axes to draw on, one per panel. They get labels and a legend, but no notes.
+        log: Whether the vertical axis is logarithmic. By default, it is logarithmic if the values
+            span more than a factor of ten.
+        names: A mapping from algorithm names to the labels that the legend shows instead. It does
+            not affect the colors.
+        venue: A publication venue such as ``"icml"`` (a key of
+            :data:`~decentral.plotting.style.WIDTHS_IN`). The figure then has the width of that
+            venue's columns, and no titles or notes.
+        highlight: The name of an algorithm whose line is thicker and drawn on top, while the
+            others are paler.
+        ax: Your own matplotlib axes to draw on, one per panel. They get labels and a
+            legend, but no notes.
 
     Returns:
-        A matplotlib figure that is not registered with pyplot. :func:`~decentral.plotting.save_figure` writes it to a file.
+        A matplotlib figure that is not registered with pyplot.
+        :func:`~decentral.plotting.save_figure` writes it to a file.
 
     Raises:
-        InvalidInput: The metric was not recorded, the axis or the venue is unknown, or a venue is given without a metric.
+        InvalidInput: The metric was not recorded, the axis or the venue is unknown, or a venue is
+            given without a metric.
     """
     panels = _choose_panels(results, metric, x, venue)
     return panels_figure(results, panels, title, log, names, venue, highlight, ax)
@@ -189,18 +204,26 @@ def _choose_panels(
         require_recorded("metric", metric, recorded)
         return [(x, [metric])]
     if venue is not None:
-        message = f"venue is {venue!r}, but no metric is given. The default overview figure is too wide for a paper."
+        message = (
+            f"venue is {venue!r}, but no metric is given. The default overview figure is too "
+            "wide for a paper."
+        )
         raise Conflict("venue", f"{message} Pass a metric, or omit venue.", venue)
     panels = overview_panels(results, x)
     if not panels:
-        allowed = "results with a metric that an overview shows, such as loss or validation_accuracy"
+        allowed = (
+            "results with a metric that an overview shows, such as loss or validation_accuracy"
+        )
         advice = "To plot one of the recorded metrics, pass its name as metric."
         raise InvalidInput("results", sorted(recorded), allowed, advice)
     return panels
 
 
 def _label_panel(axes: Axes, x: str, metric: str, *, for_paper: bool) -> None:
-    """Label both axes. A panel for a paper has no title, so a short form of it labels the vertical axis."""
+    """Label both axes.
+
+    A panel for a paper has no title, so a short form of it labels the vertical axis.
+    """
     import matplotlib
     from matplotlib.ticker import EngFormatter
 
@@ -229,13 +252,16 @@ def _legend_handles(
 
     shown = list(results)[:MOST_NAMES]
     handles = [
-        Line2D([], [], label=names.get(name, proper_name(name)), **line_styles[name]) for name in shown
+        Line2D([], [], label=names.get(name, proper_name(name)), **line_styles[name])
+        for name in shown
     ]
     if len(results) > len(shown):
         handles.append(Line2D([], [], linewidth=0, label=f"and {len(results) - len(shown)} more"))
     if shows_worst:
         handles.append(Line2D([], [], color="#262626", label="accuracy of the averaged model"))
-        handles.append(Line2D([], [], color="#262626", linewidth=_THIN, label="accuracy of the worst worker"))
+        handles.append(
+            Line2D([], [], color="#262626", linewidth=_THIN, label="accuracy of the worst worker")
+        )
     return handles
 
 
@@ -246,7 +272,10 @@ def _fit_legend(figure: Figure, handles: list[Line2D], title: str, character_in:
         [character_in * (_HANDLE_CHARACTERS + len(str(handle.get_label()))) for handle in handles]
     )
     columns = len(handles)
-    while columns > 1 and sum(column.max() for column in np.array_split(entries_in, columns)) > width_in:
+    while (
+        columns > 1
+        and sum(column.max() for column in np.array_split(entries_in, columns)) > width_in
+    ):
         columns -= 1
     # The figure has space for one legend row, and must grow for each further row.
     rows = math.ceil(len(handles) / columns)
@@ -255,7 +284,11 @@ def _fit_legend(figure: Figure, handles: list[Line2D], title: str, character_in:
 
 
 def _seeds_note(results: Results) -> str:
-    counts = {np.atleast_2d(values).shape[0] for metrics in results.values() for values in metrics.values()}
+    counts = {
+        np.atleast_2d(values).shape[0]
+        for metrics in results.values()
+        for values in metrics.values()
+    }
     if counts == {1}:
         return "One seed, so there is no confidence interval."
     number = " to ".join(map(str, sorted({min(counts), max(counts)})))
@@ -268,11 +301,16 @@ def overview_panels(results: Results, x: str) -> list[tuple[str, list[str]]]:
     recorded = {metric for metrics in results.values() for metric in metrics}
 
     def first_recorded(*candidates: str) -> list[str]:
-        """Return a list of the first recorded candidate, or an empty list, whose panel is dropped."""
+        """Return a list of the first recorded candidate, or an empty list, whose
+        panel is dropped.
+        """
         return [metric for metric in candidates if metric in recorded][:1]
 
-    # With a single global model, at a server or in a pipeline, the consensus distance is always zero.
-    workers_differ = any(np.any(metrics.get("consensus_distance", 1)) for metrics in results.values())
+    # With a single global model, at a server or in a pipeline, the consensus
+    # distance is always zero.
+    workers_differ = any(
+        np.any(metrics.get("consensus_distance", 1)) for metrics in results.values()
+    )
     has_one_model = {"consensus_distance", "samples", "updates"} <= recorded and not workers_differ
     loss_metrics = first_recorded("suboptimality", "validation_loss", "loss")
     quality_metrics = first_recorded(
@@ -286,7 +324,8 @@ def overview_panels(results: Results, x: str) -> list[tuple[str, list[str]]]:
     if not has_one_model:
         panels.append((x, first_recorded("consensus_distance")))
     elif axis_metric(x)[0] == "time_s":
-        # In place of the consensus distance, show the loss against the work done as well as against time.
+        # In place of the consensus distance, show the loss against the work done as well
+        # as against time.
         has_tokens = all("tokens" in metrics for metrics in results.values())
         panels.append(("tokens" if has_tokens else "samples", loss_metrics))
         if "squared_gradient_norm" not in recorded:
@@ -296,19 +335,25 @@ def overview_panels(results: Results, x: str) -> list[tuple[str, list[str]]]:
 
 
 def log_axis(metric: str, values: np.ndarray) -> tuple[bool, float]:
-    """Return whether a metric's finite values suit a log axis, and the least value to show on it."""
+    """Return whether a metric's finite values suit a log axis, and the least
+    value to show on it.
+    """
     positive = values[values > 0]
     if not positive.size:
         return False, 0.0
     axis_floor = float(positive.min())
-    # A few zeros are tolerated, because workers with equal initial models have a consensus distance of zero at time 0.
+    # A few zeros are tolerated, because workers with equal initial models have a consensus distance
+    # of zero at time 0.
     suits_log_axis = (
-        "accuracy" not in metric and positive.size > values.size / 2 and positive.max() > 10 * axis_floor
+        "accuracy" not in metric
+        and positive.size > values.size / 2
+        and positive.max() > 10 * axis_floor
     )
     if "consensus" in metric:
         # The rounding errors after an exact average would compress the rest of the axis.
         axis_floor = max(axis_floor, 1e-3 * float(np.percentile(positive, 5)))
-        # If averages are frequent, the rounding errors are too many for the percentile, but a wide gap sets them apart.
+        # If averages are frequent, the rounding errors are too many for the percentile, but a wide
+        # gap sets them apart.
         ordered = np.sort(positive)
         follows_gap = ordered[1:] / 1e8 > ordered[:-1]
         above_gaps = ordered[1:][follows_gap]
@@ -317,7 +362,10 @@ def log_axis(metric: str, values: np.ndarray) -> tuple[bool, float]:
 
 
 class _Curve(NamedTuple):
-    """One metric of one algorithm. ``values`` has the shape ``(seeds, points)``, the other arrays ``(points,)``."""
+    """One metric of one algorithm.
+
+    ``values`` has the shape ``(seeds, points)``, the other arrays ``(points,)``.
+    """
 
     algorithm: str
     metric: str
@@ -328,14 +376,18 @@ class _Curve(NamedTuple):
 
 
 def _curve(results: Results, algorithm: str, metric: str, x: str, notes: list[str]) -> _Curve:
-    """Average over the seeds at the evaluations where all are finite, and append any remarks to ``notes``."""
+    """Average over the seeds at the evaluations where all are finite, and append any
+    remarks to ``notes``.
+    """
     records = results[algorithm]
     x_metric, x_unit = axis_metric(x)
     x_values = np.atleast_2d(np.asarray(records[x_metric], np.float64))
     x_values, values = np.broadcast_arrays(x_values, np.asarray(records[metric], np.float64))
     finite_records = np.flatnonzero((np.isfinite(x_values) & np.isfinite(values)).all(axis=0))
     # A mini-batch metric has no value before the first gradient, which needs no remark.
-    n_expected_missing = finite_records[0] if finite_records.size and metric.startswith("batch_") else 0
+    n_expected_missing = (
+        finite_records[0] if finite_records.size and metric.startswith("batch_") else 0
+    )
     if finite_records.size < values.shape[1] - n_expected_missing:
         notes.append("Points at which some seed has no finite value are omitted.")
     x_values = x_values[:, finite_records]
@@ -357,8 +409,8 @@ def _draw_panel(
 ) -> None:
     """Draw the curves of all algorithms, and append remarks for the figure's footnote to ``notes``.
 
-    Metrics after the first get thin lines. Confidence intervals are bands, or a few error bars per curve if
-    there are many algorithms. With ``log=None``, the values decide on the scale.
+    Metrics after the first get thin lines. Confidence intervals are bands, or a few error bars per
+    curve if there are many algorithms. With ``log=None``, the values decide on the scale.
     """
     main_metric = metrics[0]
     x_metric, _ = axis_metric(x)
@@ -370,7 +422,9 @@ def _draw_panel(
         names = [name for name in results if metric in results[name] and name not in without_axis]
         curves += [_curve(results, name, metric, x, notes) for name in names]
     if not curves:
-        raise InvalidInput("axis", x_metric, f"a metric that was recorded together with {main_metric}")
+        raise InvalidInput(
+            "axis", x_metric, f"a metric that was recorded together with {main_metric}"
+        )
     values = np.concatenate([curve.values.ravel() for curve in curves])
     # This is the bottom of a logarithmic axis, or None for a linear one.
     log_floor = _log_floor(main_metric, values, curves, log)
@@ -390,18 +444,24 @@ def _draw_panel(
         mean = curve.mean if log_floor is None else np.where(curve.mean > 0, curve.mean, np.nan)
         # The markers of different curves are staggered so that they do not hide each other.
         spacing = math.ceil(mean.size / _MARKERS) or 1
-        axes.plot(curve.x, mean, markevery=((number - 1) * spacing // len(curves), spacing), **style)
+        axes.plot(
+            curve.x, mean, markevery=((number - 1) * spacing // len(curves), spacing), **style
+        )
         if np.isnan(curve.half_width).all():  # A single seed has no confidence interval.
             continue
         if has_bands:
             band = _interval(curve, np.arange(mean.size), log_floor, notes)
-            axes.fill_between(*band, color=style["color"], alpha=0.15 if is_main else 0.08, linewidth=0)
+            axes.fill_between(
+                *band, color=style["color"], alpha=0.15 if is_main else 0.08, linewidth=0
+            )
         else:
             # The error bars of different curves are staggered so that they do not overlap.
             curve_fractions = (np.arange(_ERROR_BARS) + number / len(curves)) / _ERROR_BARS
             record_indices = np.unique(np.round(curve_fractions * (mean.size - 1)).astype(int))
             axes.vlines(
-                *_interval(curve, record_indices, log_floor, notes), color=style["color"], linewidth=_THIN
+                *_interval(curve, record_indices, log_floor, notes),
+                color=style["color"],
+                linewidth=_THIN,
             )
 
     if log_floor is not None:
@@ -412,7 +472,9 @@ def _draw_panel(
         _format_accuracy_axis(axes, curves, notes)
 
 
-def _log_floor(metric: str, values: np.ndarray, curves: Sequence[_Curve], log: bool | None) -> float | None:
+def _log_floor(
+    metric: str, values: np.ndarray, curves: Sequence[_Curve], log: bool | None
+) -> float | None:
     """Return the bottom of a logarithmic axis, or None if the axis is linear."""
     log_by_default, least = log_axis(metric, values)
     if log is None:

@@ -65,14 +65,18 @@ _METHOD = re.compile(r"(?:^|(?<=: ))[a-z0-9_-]+(?= \(|$)")
 
 
 def proper_name(name: str) -> str:
-    """Return a result's name with the method spelled as in its paper, for the labels of your own figures.
+    """Return a result's name with the method spelled as in its paper, for the labels of
+    your own figures.
 
     Args:
-        name: The name of a result or of a method. A name that contains no built-in method is returned unchanged.
+        name: The name of a result or of a method. A name that contains no built-in method is
+            returned unchanged.
 
     Example:
         >>> from decentral.plotting import proper_name
         >>> proper_name("diloco (n = 16)")
         'DiLoCo (n = 16)'
     """
-    return _METHOD.sub(lambda match: _PROPER_NAMES.get(re.sub("[_-]", "", match[0]), match[0]), name)
+    return _METHOD.sub(
+        lambda match: _PROPER_NAMES.get(re.sub("[_-]", "", match[0]), match[0]), name
+    )

@@ -52,20 +52,23 @@ def network_figure(
 ) -> Figure:
     """Draw the workers and links of a graph, a cluster or a result.
 
-    The area of a worker shows its speed, and its color its device. Optical processing units (OPUs) are squares. Up to 40 nodes
-    have their names, and up to 20 edges their latency in the slower direction. More edges are colored by it. Nodes lie at their
-    ``pos`` or their coordinates, if they have any. If messages are routed over a network, the picture has its physical lines.
+    The area of a worker shows its speed, and its color its device. Optical processing units (OPUs)
+    are squares. Up to 40 nodes have their names, and up to 20 edges their latency in the slower
+    direction. More edges are colored by it. Nodes lie at their ``pos`` or their coordinates, if
+    they have any. If messages are routed over a network, the picture has its physical lines.
 
-    For a result, each half of an edge is colored by the mean traffic that leaves its end. Random values are those of the first
-    seed, or of seed 0 without a result.
+    For a result, each half of an edge is colored by the mean traffic that leaves its end. Random
+    values are those of the first seed, or of seed 0 without a result.
 
     Args:
-        network: A networkx graph, a graph file, a topology, a cluster with sites or devices, the name of a packaged cluster,
-            or a result. A comparison, or a dictionary from titles to any of these, gives several panels.
+        network: A networkx graph, a graph file, a topology, a cluster with sites or devices, the
+            name of a packaged cluster, or a result. A comparison, or a dictionary from titles to
+            any of these, gives several panels.
         cluster: The cluster of a graph, as in :func:`decentral.simulate`.
-        times_s: For a result with ``Record(states=True)``, the simulated times at which to color each worker by its error.
-            That is its squared distance to the optimum, or to the workers' mean if no optimum is known. Each time gets a
-            panel, which shows the states as of their last update before the nearest evaluation.
+        times_s: For a result with ``Record(states=True)``, the simulated times at which to color
+            each worker by its error. That is its squared distance to the optimum, or to the
+            workers' mean if no optimum is known. Each time gets a panel, which shows the states as
+            of their last update before the nearest evaluation.
         columns: The maximum number of panels in a row.
         ax: Your own matplotlib axes to draw on, one per panel.
 
@@ -73,8 +76,10 @@ def network_figure(
         The matplotlib figure, which :func:`~decentral.plotting.save_figure` writes to a file.
 
     Raises:
-        InvalidInput: There are more than 400 nodes, or ``times_s`` is given without recorded states.
-        NotHeld: The result was saved from Python objects and loaded again, so that its cluster is unknown.
+        InvalidInput: There are more than 400 nodes, or ``times_s`` is given without
+            recorded states.
+        NotHeld: The result was saved from Python objects and loaded again, so that its
+            cluster is unknown.
 
     Example:
         >>> from decentral.plotting import network_figure
@@ -94,15 +99,22 @@ def network_figure(
     columns = min(check_integer("columns", columns), len(panels))
     rows = math.ceil(len(panels) / columns)
     size_in = 3.5 if len(panels) > 1 else 6.0
-    with panels_on(ax, len(panels), (size_in * columns + 1, size_in * rows), columns) as (figure, row):
+    with panels_on(ax, len(panels), (size_in * columns + 1, size_in * rows), columns) as (
+        figure,
+        row,
+    ):
         note = draw_networks(row, panels)
         if ax is None:
             add_note(figure, note, characters_per_line=int(17 * figure.get_figwidth()))
     return figure
 
 
-def draw_networks(row: Sequence[Axes], panels: Sequence[tuple[str, nx.DiGraph, dict[int, float]]]) -> str:
-    """Draw graphs with their titles and any errors of their workers on common color scales, and return a caption."""
+def draw_networks(
+    row: Sequence[Axes], panels: Sequence[tuple[str, nx.DiGraph, dict[int, float]]]
+) -> str:
+    """Draw graphs with their titles and any errors of their workers on common color scales, and
+    return a caption.
+    """
     from matplotlib.ticker import EngFormatter
 
     graphs = [graph for _, graph, _ in panels]
@@ -125,7 +137,9 @@ def draw_networks(row: Sequence[Axes], panels: Sequence[tuple[str, nx.DiGraph, d
         arcs = shadings(latencies, "copper_r", "latency", "s")
     else:
         arcs = shadings(loads, "copper_r", "mean traffic", "B/s")
-    nodes = shadings([errors for _, _, errors in panels], "viridis", graphs[0].graph.get("error", ""))
+    nodes = shadings(
+        [errors for _, _, errors in panels], "viridis", graphs[0].graph.get("error", "")
+    )
     for axes, (title, graph, _), of_arcs, of_nodes in zip(row, panels, arcs, nodes, strict=True):
         draw_graph(axes, graph, of_arcs, of_nodes)
         axes.set_title(title, parse_math=False)
@@ -135,11 +149,18 @@ def draw_networks(row: Sequence[Axes], panels: Sequence[tuple[str, nx.DiGraph, d
 
 
 def drawn_graph(
-    source: object, cluster: Cluster | nx.Graph | Mapping | str | None = None, *, with_load: bool = True
+    source: object,
+    cluster: Cluster | nx.Graph | Mapping | str | None = None,
+    *,
+    with_load: bool = True,
 ) -> nx.DiGraph:
-    """Return the placed graph for :func:`draw_graph`, in which the workers are the nodes 0 to n - 1."""
+    """Return the placed graph for :func:`draw_graph`, in which the workers are the
+    nodes 0 to n - 1.
+    """
     if cluster is not None and isinstance(source, Result | Cluster):
-        raise Conflict("cluster", "A result or a cluster needs no second cluster. Remove this argument.")
+        raise Conflict(
+            "cluster", "A result or a cluster needs no second cluster. Remove this argument."
+        )
     if isinstance(source, Result):
         network = _Network(*_setting_of(source), source.seeds[0])
         network.graph.name = source.name
@@ -149,7 +170,8 @@ def drawn_graph(
         if isinstance(source, Cluster):
             if source.origin is None:
                 raise Conflict(
-                    "network", "This cluster has no graph. Call network_figure(graph, cluster=cluster)."
+                    "network",
+                    "This cluster has no graph. Call network_figure(graph, cluster=cluster).",
                 )
             cluster = source
             source = {"kind": "network", "n": len(source.hardware) or None}
@@ -166,7 +188,9 @@ def _setting_of(result: Result) -> tuple[Topology | DirectedTopology, Cluster | 
     if result.session and result.environments[0]:
         return result.environments[0].topology, result.environments[0].cluster
     if result.place is None or result.place.run.manifest.get("kind") == SAVED:
-        raise NotHeld(f"{result.name} does not store its graph. Call network_figure(graph, cluster=cluster).")
+        raise NotHeld(
+            f"{result.name} does not store its graph. Call network_figure(graph, cluster=cluster)."
+        )
     spec = result.place.run.spec
     with collected_warnings():  # The run has issued them.
         topology = as_topology(spec["topology"], result.seeds[0], cluster=spec.get("cluster"))
@@ -174,16 +198,22 @@ def _setting_of(result: Result) -> tuple[Topology | DirectedTopology, Cluster | 
 
 
 class _Network:
-    """The ``graph`` of a topology on a cluster. A site is a node of its own unless it has exactly one worker."""
+    """The ``graph`` of a topology on a cluster.
 
-    def __init__(self, topology: Topology | DirectedTopology, cluster: Cluster | None, seed: int) -> None:
+    A site is a node of its own unless it has exactly one worker.
+    """
+
+    def __init__(
+        self, topology: Topology | DirectedTopology, cluster: Cluster | None, seed: int
+    ) -> None:
         self._cluster = cluster or Cluster()
         self._n = n = topology.n
         self._links = links = self._cluster.links.for_workers(n)
         n_nodes = max(n, links.n_sites if links.routing else 0)
         if n_nodes > MOST_NODES:
             raise Conflict(
-                topology.name, f"This graph has {n_nodes} nodes, but at most {MOST_NODES} can be drawn."
+                topology.name,
+                f"This graph has {n_nodes} nodes, but at most {MOST_NODES} can be drawn.",
             )
         self.graph = graph = nx.DiGraph(name=topology.name)
         for worker, speed in enumerate(self._cluster.speed_of(n, seed)):
@@ -209,7 +239,9 @@ class _Network:
             self._attach(served, served)
 
     def _neighbors_of(self, unit: OpticalUnitNode) -> tuple:
-        return (self._site_nodes[unit.site],) if self._lines and unit.site is not None else unit.serves
+        return (
+            (self._site_nodes[unit.site],) if self._lines and unit.site is not None else unit.serves
+        )
 
     def _attach(self, node: object, workers: Sequence[int]) -> None:
         for worker in workers:
@@ -230,7 +262,9 @@ class _Network:
                     continue
                 self.graph.add_node(node, role="site")
                 self._attach(node, workers)
-            self.graph.add_node(node, label=site.name, pos=coordinates[index] if coordinates else None)
+            self.graph.add_node(
+                node, label=site.name, pos=coordinates[index] if coordinates else None
+            )
         if links.routing and nodes:
             self._lines = [(nodes[source], nodes[target]) for source, target in links.lines]
             for line, latency_s in zip(self._lines, links.routing.latency_s, strict=True):
@@ -239,7 +273,11 @@ class _Network:
     def _add_topology(self, topology: Topology | DirectedTopology) -> None:
         """Add the names, positions and exchange rates that the topology has."""
         graph = self.graph
-        positions = dict(topology.network.nodes(data="pos")) if isinstance(topology.network, nx.Graph) else {}
+        positions = (
+            dict(topology.network.nodes(data="pos"))
+            if isinstance(topology.network, nx.Graph)
+            else {}
+        )
         if not self._lines:
             nx.set_node_attributes(graph, dict(enumerate(map(str, topology.labels))), "label")
         for worker, label in enumerate(topology.labels or range(self._n)):
@@ -251,7 +289,9 @@ class _Network:
     def add_load(self, result: Result) -> None:
         """Add the mean bytes per second of the arcs in use, if the result has kept its events."""
         has_optimum = result.session and result.states and result.problems[0].optimum is not None
-        self.graph.graph["error"] = f"squared distance to the {'optimum' if has_optimum else 'mean'}"
+        self.graph.graph["error"] = (
+            f"squared distance to the {'optimum' if has_optimum else 'mean'}"
+        )
         traffic = _traffic(result)
         if traffic is None:
             return
@@ -271,7 +311,9 @@ class _Network:
 
 
 def _traffic(result: Result) -> tuple[np.ndarray, ...] | None:
-    """Return the senders, receivers and mean bytes per second of the first seed, if they are known."""
+    """Return the senders, receivers and mean bytes per second of the first seed,
+    if they are known.
+    """
     load = result.link_load()
     if not load:
         return None
@@ -295,7 +337,9 @@ def _traffic(result: Result) -> tuple[np.ndarray, ...] | None:
 def _errors_at(result: object, time_s: float) -> tuple[float, dict[int, float]]:
     """Return the time of the nearest evaluation, and each worker's error in the first seed."""
     if not (isinstance(result, Result) and result.session and result.states):
-        raise Conflict("times_s", "This needs the result of a run with record=decentral.Record(states=True).")
+        raise Conflict(
+            "times_s", "This needs the result of a run with record=decentral.Record(states=True)."
+        )
     recorded_s = result.metrics["time_s"][0]
     evaluation = np.abs(recorded_s - check_number("times_s", time_s)).argmin()
     problem = result.problems[0]
@@ -303,7 +347,9 @@ def _errors_at(result: object, time_s: float) -> tuple[float, dict[int, float]]:
         raise Conflict(
             "times_s", "The stages of a pipeline have no errors of their own. Remove this argument."
         )
-    states = jax.tree.map(lambda leaf: leaf[: len(leaf) // len(result.seeds)], result.states[evaluation])
+    states = jax.tree.map(
+        lambda leaf: leaf[: len(leaf) // len(result.seeds)], result.states[evaluation]
+    )
     with jax.enable_x64(problem.dtype == np.float64):
         models = jax.device_get(
             jax.vmap(result.algorithm.eval_params)(states.algorithm if problem.model else states)

@@ -26,7 +26,8 @@ def overview_figure(results: Comparison, title: str) -> Figure:
         panels[1:] = [partial(_draw_throughput, results)]
     try:
         graph = drawn_graph(results[0], with_load=False)
-    except (DecentralError, ValueError):  # The graph is too large, is not stored, or has unusable positions.
+    except (DecentralError, ValueError):
+        # The graph is too large, is not stored, or has unusable positions.
         graph = None
     if graph and len({result.topology for result in results}) == 1:
         panels.insert(0, lambda axes: draw_networks([axes], [("Network", graph, {})]))
@@ -44,7 +45,10 @@ def _draw_throughput(results: Comparison, axes: Axes) -> str:
         rate = achieved.tokens_per_s or achieved.samples_per_s
         bar = axes.barh(proper_name(name), rate, height=0.6, color=color_of[name])
         axes.bar_label(
-            bar, [f"MFU {achieved.mfu:.1%}\n{result.info['cost']['evidence']}"], padding=4, fontsize=8
+            bar,
+            [f"MFU {achieved.mfu:.1%}\n{result.info['cost']['evidence']}"],
+            padding=4,
+            fontsize=8,
         )
     axes.set_title("Projected throughput")
     axes.set_xlabel("tokens/s" if results[0].performance.tokens_per_s else "samples/s")

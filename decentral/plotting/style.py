@@ -1,7 +1,8 @@
-"""The colors, line styles and settings that all figures share, and the function that saves a figure.
+"""The colors, line styles and settings that all figures share, and the function
+that saves a figure.
 
-Figures are made without pyplot and without changing matplotlib's settings or backend. A file is written under a
-temporary name and then renamed, and the same data give the same bytes.
+Figures are made without pyplot and without changing matplotlib's settings or backend. A file is
+written under a temporary name and then renamed, and the same data give the same bytes.
 """
 
 from __future__ import annotations
@@ -20,7 +21,8 @@ from decentral.errors import InvalidInput, suggest
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-# The petroff10 cycle (Petroff, Accessible color sequences for data visualization, arXiv 2107.02270).
+# The petroff10 cycle (Petroff, Accessible color sequences for data visualization,
+# arXiv 2107.02270).
 BLUE = "#3f90da"
 RED = "#bd1f01"
 PURPLE = "#832db6"
@@ -49,7 +51,9 @@ _LINES: tuple[str | tuple, ...] = (
     (0, (5, 1.2, 1, 1.2, 1, 1.2)),
     (0, (9, 2)),
 )
-"""The line styles of algorithms, which are solid, dashed, dotted, dash-dotted, dash-dot-dotted and long-dashed."""
+"""The line styles of algorithms, which are solid, dashed, dotted, dash-dotted, dash-dot-dotted
+and long-dashed.
+"""
 _MARKERS = "os^DvPX*"
 _PREFERRED = {
     name: (color, line)
@@ -76,7 +80,9 @@ _SYNONYMS = {
     "lookahead": "momentumlookahead",
 }
 _MOST_SOLID = 4
-"""The number of algorithms in a figure above which user-defined algorithms differ in line style as well as in color."""
+"""The number of algorithms in a figure above which user-defined algorithms differ in line style
+as well as in color.
+"""
 
 STYLE: dict[Any, Any] = {
     "font.family": ["DejaVu Sans"],
@@ -108,7 +114,9 @@ STYLE: dict[Any, Any] = {
     "pdf.fonttype": 42,
     "ps.fonttype": 42,
 }
-"""The matplotlib settings that all figures of the package share, for use with ``matplotlib.rc_context``."""
+"""The matplotlib settings that all figures of the package share, for use
+with ``matplotlib.rc_context``.
+"""
 
 WIDTHS_IN = {"icml": 3.25, "neurips": 5.5, "iclr": 5.5, "jmlr": 6.0, "ieee": 3.5}
 """The column width in inches of each venue's LaTeX style (not checked against the source)."""
@@ -119,9 +127,10 @@ _METADATA = {"png": {"Software": None}, "pdf": {"CreationDate": None}, "svg": {"
 def styles(names: Iterable[str]) -> dict[str, dict[str, Any]]:
     """Choose a color and a line style for each algorithm of a figure.
 
-    Up to eight algorithms get different colors, and up to 48 get different combinations of color and line style. Within that
-    rule, a built-in algorithm looks the same in every figure. Case and punctuation in its name are ignored, so ``"d-psgd"`` and
-    ``"dpsgd"`` look the same. Other names get the least used colors. The order of the names does not matter.
+    Up to eight algorithms get different colors, and up to 48 get different combinations of color
+    and line style. Within that rule, a built-in algorithm looks the same in every figure. Case and
+    punctuation in its name are ignored, so ``"d-psgd"`` and ``"dpsgd"`` look the same. Other names
+    get the least used colors. The order of the names does not matter.
 
     Args:
         names: The names of all algorithms in the figure.
@@ -140,13 +149,17 @@ def styles(names: Iterable[str]) -> dict[str, dict[str, Any]]:
         )
         if style and style not in chosen.values() and not is_color_taken:
             chosen[name] = style
-    # The others take the least used style. Ties go to the least used color, and then to the cheapest line.
+    # The others take the least used style. Ties go to the least used color, and then to
+    # the cheapest line.
     for name in names:
         if name in chosen:
             continue
-        # Starting from a hash of the name makes it likely that the name has the same color in other figures.
+        # Starting from a hash of the name makes it likely that the name has the same color
+        # in other figures.
         start = zlib.crc32(name.encode()) % len(_PALETTE)
-        candidates = [(color, line) for line in _LINES for color in _PALETTE[start:] + _PALETTE[:start]]
+        candidates = [
+            (color, line) for line in _LINES for color in _PALETTE[start:] + _PALETTE[:start]
+        ]
         style_uses = Counter(chosen.values())
         color_uses = Counter(color for color, _ in chosen.values())
         # Lines vary only in a crowded figure.
@@ -160,7 +173,9 @@ def styles(names: Iterable[str]) -> dict[str, dict[str, Any]]:
 
 
 def with_marker(style: dict[str, Any]) -> dict[str, Any]:
-    """Add a marker to one of the :func:`styles`, so that any two of them also differ when printed in gray."""
+    """Add a marker to one of the :func:`styles`, so that any two of them also differ when
+    printed in gray.
+    """
     index = _PALETTE.index(style["color"]) + 3 * _LINES.index(style["linestyle"])
     return style | {"marker": _MARKERS[index % len(_MARKERS)], "markersize": 4.5}
 
@@ -169,7 +184,8 @@ def colors(names: Iterable[str]) -> dict[str, str]:
     """Choose a color for each algorithm of a figure. The colors are those of :func:`styles`.
 
     Args:
-        names: The names of all algorithms in the figure. Colors may repeat, so draw lines with :func:`styles`.
+        names: The names of all algorithms in the figure. Colors may repeat, so draw lines
+            with :func:`styles`.
 
     Returns:
         A dictionary from each name to its color.
@@ -178,15 +194,16 @@ def colors(names: Iterable[str]) -> dict[str, str]:
 
 
 def paper_style(venue: str, *, height: float = 0.62) -> tuple[tuple[float, float], dict[Any, Any]]:
-    """Return the size and the matplotlib settings of a figure that fits the column of a paper without scaling.
+    """Return the size and the matplotlib settings of a figure that fits the column of a paper
+    without scaling.
 
     Args:
         venue: ``"icml"``, ``"neurips"``, ``"iclr"``, ``"jmlr"`` or ``"ieee"``.
         height: The height of the figure as a fraction of its width.
 
     Returns:
-        A pair ``(figsize, settings)``. The size is in inches. The settings are :data:`STYLE` with fonts of 7 to 9 points, for use
-        with ``matplotlib.rc_context``.
+        A pair ``(figsize, settings)``. The size is in inches. The settings are :data:`STYLE` with
+        fonts of 7 to 9 points, for use with ``matplotlib.rc_context``.
 
     Raises:
         InvalidInput: The venue is unknown.
@@ -198,7 +215,9 @@ def paper_style(venue: str, *, height: float = 0.62) -> tuple[tuple[float, float
         (3.25, 2.015)
     """
     if venue not in WIDTHS_IN:
-        raise InvalidInput("venue", venue, f"one of {', '.join(WIDTHS_IN)}", suggest(venue, WIDTHS_IN))
+        raise InvalidInput(
+            "venue", venue, f"one of {', '.join(WIDTHS_IN)}", suggest(venue, WIDTHS_IN)
+        )
     width = WIDTHS_IN[venue]
     settings = STYLE | {
         "font.size": 8,
@@ -218,7 +237,8 @@ def paper_style(venue: str, *, height: float = 0.62) -> tuple[tuple[float, float
 def save_figure(figure: Figure, path: str | os.PathLike[str]) -> Path:
     """Save a figure as PNG, PDF or SVG.
 
-    The file is written atomically and has no timestamp, so the same figure always gives the same bytes.
+    The file is written atomically and has no timestamp, so the same figure always
+    gives the same bytes.
 
     Args:
         figure: A matplotlib figure.
@@ -232,7 +252,9 @@ def save_figure(figure: Figure, path: str | os.PathLike[str]) -> Path:
 
     Example:
         >>> from decentral.plotting import plot_metric, save_figure
-        >>> figure = plot_metric({"gossip": {"time_s": [[0, 1, 2]], "loss": [[1.0, 0.5, 0.3]]}}, "loss")
+        >>> figure = plot_metric(
+        ...     {"gossip": {"time_s": [[0, 1, 2]], "loss": [[1.0, 0.5, 0.3]]}}, "loss"
+        ... )
         >>> save_figure(figure, "loss.pdf").name
         'loss.pdf'
     """

@@ -1,7 +1,7 @@
 """The figure of a hyperparameter search.
 
-The search's record has one entry per algorithm, with its trials and its chosen values. A *key* is the name
-of a hyperparameter, and gets one panel.
+The search's record has one entry per algorithm, with its trials and its chosen values. A *key* is
+the name of a hyperparameter, and gets one panel.
 """
 
 from __future__ import annotations
@@ -24,11 +24,18 @@ _TALLEST = 1e6
 _MOST_COLUMNS = 3
 _MOST_TICKS = 5
 _PANEL_SIZE_IN = (4.2, 2.9)
-_CAPTION = "Means over the tuning seeds. The chosen value is circled. Trials with a failed seed are omitted."
+_CAPTION = (
+    "Means over the tuning seeds. The chosen value is circled. Trials with a failed "
+    "seed are omitted."
+)
 
 
-def plot_tuning(record: Mapping[str, Any], path: Path, names: Mapping[str, str] | None = None) -> Path:
-    """Plot the search in a ``tuning.json`` with one panel per hyperparameter, and save the figure."""
+def plot_tuning(
+    record: Mapping[str, Any], path: Path, names: Mapping[str, str] | None = None
+) -> Path:
+    """Plot the search in a ``tuning.json`` with one panel per hyperparameter, and
+    save the figure.
+    """
     return save_figure(tuning_figure(record, names or {}), path)
 
 
@@ -43,7 +50,8 @@ def tuning_figure(record: Mapping[str, Any], names: Mapping[str, str]) -> Figure
     line_styles = styles(entries)
     columns = min(len(keys), _MOST_COLUMNS)
     rows = math.ceil(len(keys) / columns)
-    # Sizes are in inches. The figure fits the longest legend item, and grows with the legend's rows.
+    # Sizes are in inches. The figure fits the longest legend item, and grows with
+    # the legend's rows.
     legend_item_width_in = 0.6 + 0.08 * max(len(proper_name(name)) for name in entries)
     width_in = max(0.6 + _PANEL_SIZE_IN[0] * columns, legend_item_width_in)
     legend_columns = int(width_in / legend_item_width_in)
@@ -52,7 +60,11 @@ def tuning_figure(record: Mapping[str, Any], names: Mapping[str, str]) -> Figure
         figure = Figure(figsize=(width_in, height_in), layout="constrained")
         for number, key in enumerate(keys, start=1):
             _draw_panel(
-                figure.add_subplot(rows, columns, number), entries, key, record["target"], line_styles
+                figure.add_subplot(rows, columns, number),
+                entries,
+                key,
+                record["target"],
+                line_styles,
             )
         handles = [Line2D([], [], label=proper_name(name), **line_styles[name]) for name in entries]
         figure.legend(handles=handles, loc="outside upper left", ncols=legend_columns)
@@ -62,23 +74,35 @@ def tuning_figure(record: Mapping[str, Any], names: Mapping[str, str]) -> Figure
 
 
 def _draw_panel(
-    axes: Axes, entries: Mapping[str, Any], key: str, target: float | None, line_styles: Mapping[str, Any]
+    axes: Axes,
+    entries: Mapping[str, Any],
+    key: str,
+    target: float | None,
+    line_styles: Mapping[str, Any],
 ) -> None:
     """Draw each algorithm's best score against the values of one hyperparameter.
 
-    The score is the time to ``target``, or the final metric if that is None. The chosen value is circled.
+    The score is the time to ``target``, or the final metric if that is None. The chosen
+    value is circled.
     """
-    curves = {name: _best_scores(entry, key, timed=target is not None) for name, entry in entries.items()}
+    curves = {
+        name: _best_scores(entry, key, timed=target is not None) for name, entry in entries.items()
+    }
     tried_values = list(dict.fromkeys(value for curve in curves.values() for value in curve))
     positions = _label_values(axes, tried_values)
     for name, curve in curves.items():
         axes.plot(
-            [positions[value] for value in curve], list(curve.values()), marker=".", **line_styles[name]
+            [positions[value] for value in curve],
+            list(curve.values()),
+            marker=".",
+            **line_styles[name],
         )
         chosen = _axis_value(entries[name]["chosen"].get(key))
         if chosen in curve:
             color = line_styles[name]["color"]
-            axes.plot(positions[chosen], curve[chosen], "o", ms=10, mfc="none", color=color, clip_on=False)
+            axes.plot(
+                positions[chosen], curve[chosen], "o", ms=10, mfc="none", color=color, clip_on=False
+            )
     scores = [score for curve in curves.values() for score in curve.values()]
     axes.margins(x=0.08, y=0.08)
     if _spans_decades(scores):
@@ -92,7 +116,9 @@ def _draw_panel(
 
 
 def _label_values(axes: Axes, values: Sequence[Any]) -> dict[Any, float]:
-    """Put ticks at those tried values whose labels have room, and return the position of each value on the axis."""
+    """Put ticks at those tried values whose labels have room, and return the position of each
+    value on the axis.
+    """
     if not values:
         return {}
     if any(isinstance(value, str) for value in values):

@@ -1,4 +1,6 @@
-"""Optimization problems: the objectives that the workers minimize, their data and its partition, and exact solutions."""
+"""Optimization problems: the objectives that the workers minimize, their data and its partition,
+and exact solutions.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,11 @@ from decentral._internal import lazy_names
 from decentral.errors import did_you_mean
 from decentral.problem.base import PROBLEMS, Problem, Proximal, stack_shards
 from decentral.problem.finite_sum import FiniteSum, from_sample_loss
-from decentral.problem.linear import least_squares_from_arrays, logistic_from_arrays, softmax_from_arrays
+from decentral.problem.linear import (
+    least_squares_from_arrays,
+    logistic_from_arrays,
+    softmax_from_arrays,
+)
 from decentral.problem.measure import gradient_noise, heterogeneity
 from decentral.problem.quadratics import Quadratic, quadratic
 from decentral.problem.roles import Role
@@ -67,7 +73,9 @@ __all__ = [
 def __getattr__(name: str) -> Any:
     # Data sets and neural networks are extensions. __init__.pyi declares their types.
     if name not in __all__:
-        raise AttributeError(f"{__name__} has no attribute {name!r}. {did_you_mean(name, __all__)}".rstrip())
+        raise AttributeError(
+            f"{__name__} has no attribute {name!r}. {did_you_mean(name, __all__)}".rstrip()
+        )
     return getattr(lazy_names, name)
 
 

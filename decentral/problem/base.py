@@ -27,7 +27,9 @@ Initial = Literal["zeros", "common", "per_worker"]
 INITIAL = get_args(Initial)
 Weighting = Literal["workers", "samples"]
 WEIGHTS = get_args(Weighting)
-"""The ways to weight the objective: all workers equally, or all samples equally (each worker by its number of samples)."""
+"""The ways to weight the objective: all workers equally, or all samples equally (each worker by
+its number of samples).
+"""
 PROBLEMS = Kinds.of(
     "decentral.problem",
     quadratic="quadratic",
@@ -43,22 +45,30 @@ PROBLEMS = Kinds.of(
     transformer="transformer",
     moe="moe",
 )
-"""The function that builds each problem, by its ``kind`` in a spec. Use ``decentral.register`` to add your own."""
+"""The function that builds each problem, by its ``kind`` in a spec.
+
+Use ``decentral.register`` to add your own.
+"""
 PROBED_SAMPLES = 256
-"""The largest number of samples in ``layer_outputs``. They are validation samples if possible, or else the first worker's."""
+"""The largest number of samples in ``layer_outputs``.
+
+They are validation samples if possible, or else the first worker's.
+"""
 
 
 @pytree
 class Proximal:
     """The proximal step of the term ``l1 ||x||_1``, which is soft thresholding.
 
-    An algorithm can train a problem with an L1 term only if its ``resolve`` stores ``problem.proximal`` in one of its fields.
+    An algorithm can train a problem with an L1 term only if its ``resolve`` stores
+    ``problem.proximal`` in one of its fields.
 
     Args:
         l1: The coefficient of the term. With 0, the step changes nothing.
 
     References:
-        Parikh, Boyd: Proximal algorithms, Foundations and Trends in Optimization 2014, section 6.5.2.
+        Parikh, Boyd: Proximal algorithms, Foundations and Trends in Optimization
+        2014, section 6.5.2.
     """
 
     l1: float
@@ -75,7 +85,9 @@ class Proximal:
 
 
 class _Constructor:
-    """A static method that is the public function of the same name, looked up on use because it builds a subclass."""
+    """A static method that is the public function of the same name, looked up on use because it
+    builds a subclass.
+    """
 
     def __set_name__(self, owner: type, name: str) -> None:
         self._name = name
@@ -85,39 +97,50 @@ class _Constructor:
 
 
 class Problem(abc.ABC):
-    """An objective ``f(x) = (1/n) sum_i w_i f_i(x)`` that ``n`` workers minimize together, where worker ``i`` holds ``f_i``.
+    """An objective ``f(x) = (1/n) sum_i w_i f_i(x)`` that ``n`` workers minimize together, where
+    worker ``i`` holds ``f_i``.
 
-    Create a problem with a function of :mod:`decentral.problem`, or from your own model with :meth:`from_loss`,
-    :meth:`from_torch`, :meth:`from_flax` or :meth:`from_equinox`.
+    Create a problem with a function of :mod:`decentral.problem`, or from your own model with
+    :meth:`from_loss`, :meth:`from_torch`, :meth:`from_flax` or :meth:`from_equinox`.
 
-    The weights ``w_i`` are 1 by default. A problem that is created with ``weights="samples"`` weights each worker by its number
-    of samples ``m_i``, as in FedAvg: ``w_i = n m_i / sum_j m_j``. Training and all reported quantities, such as the loss and the
-    optimum, use the same weights.
+    The weights ``w_i`` are 1 by default. A problem that is created with ``weights="samples"``
+    weights each worker by its number of samples ``m_i``, as in FedAvg: ``w_i = n m_i / sum_j m_j``.
+    Training and all reported quantities, such as the loss and the optimum, use the same weights.
 
-    The attribute ``shards`` holds the shards of all workers. Methods such as ``gradient`` receive the shards as an argument
-    instead of reading this attribute. One compiled program can therefore train on several data sets, such as those generated from
-    different seeds (see :func:`stack_shards`).
+    The attribute ``shards`` holds the shards of all workers. Methods such as ``gradient`` receive
+    the shards as an argument instead of reading this attribute. One compiled program can therefore
+    train on several data sets, such as those generated from different seeds
+    (see :func:`stack_shards`).
 
     Attributes:
         name: A short name that is used in tables and file names.
         dtype: The NumPy dtype of the parameters.
-        shards: The workers' data, as a dict of arrays. The first axis of every array is the worker axis. Its length is 1 if all
-            workers have the same data.
+        shards: The workers' data, as a dict of arrays. The first axis of every array is the worker
+            axis. Its length is 1 if all workers have the same data.
         validation: The validation samples, as a pytree of arrays ``(samples, ...)``, or None.
-        initial_per_worker: Whether each worker draws its own initial parameters instead of starting from common ones.
+        initial_per_worker: Whether each worker draws its own initial parameters instead of starting
+            from common ones.
         cuts: The ``cuts`` of an algorithm, which the problem's stages include, or None.
-        workers_per_model: The number of workers that hold one model together. It is 1, or the number of stages in a pipeline.
-        layouts: A pytree that tells the input and output axes of each parameter tensor, or None for the JAX convention.
-        roles: A pytree with one :class:`Role` per parameter tensor if the model uses the maximal update parametrization (µP),
-            and otherwise None.
+        workers_per_model: The number of workers that hold one model together. It is 1, or the
+            number of stages in a pipeline.
+        layouts: A pytree that tells the input and output axes of each parameter tensor, or None for
+            the JAX convention.
+        roles: A pytree with one :class:`Role` per parameter tensor if the model uses the maximal
+            update parametrization (µP), and otherwise None.
         stages: The model as a sequence of pipeline stages (:class:`Stages`), or None.
-        tokens_per_sample: The number of tokens in a sample, or None if the problem does not count tokens.
-        model: The :class:`Model` that is trained on mini-batches, or None if the objective is given directly.
-        model_state: How workers treat the model's non-trainable state, or None if there is no model.
-        weights: Whether all ``"workers"`` or all ``"samples"`` have the same weight in the objective.
-        l1: The coefficient of the objective's term ``l1 ||x||_1``. Losses and the optimum include it, but gradients do not.
+        tokens_per_sample: The number of tokens in a sample, or None if the problem does
+            not count tokens.
+        model: The :class:`Model` that is trained on mini-batches, or None if the objective
+            is given directly.
+        model_state: How workers treat the model's non-trainable state, or None if
+            there is no model.
+        weights: Whether all ``"workers"`` or all ``"samples"`` have the same weight
+            in the objective.
+        l1: The coefficient of the objective's term ``l1 ||x||_1``. Losses and the optimum include
+            it, but gradients do not.
         evaluated_workers: The number of workers whose own models a run evaluates by default.
-        event_checks: Further diagnostics of a run whose events are known, which yield messages given its setup.
+        event_checks: Further diagnostics of a run whose events are known, which yield messages
+            given its setup.
         run_checks: Further diagnostics of a finished run, which yield messages given how it ended.
 
     Example:
@@ -153,17 +176,23 @@ class Problem(abc.ABC):
 
     @property
     def proximal(self) -> Proximal:
-        """The proximal step ``(params, step_size) -> params`` of the L1 term, which changes nothing if there is none."""
+        """The proximal step ``(params, step_size) -> params`` of the L1 term, which changes
+        nothing if there is none.
+        """
         return Proximal(self.l1)
 
     @property
     def untraceable_reason(self) -> str:
-        """The reason why gradients cannot be computed inside a compiled JAX program, or ``""`` if they can."""
+        """The reason why gradients cannot be computed inside a compiled JAX program, or
+        ``""`` if they can.
+        """
         return ""
 
     @property
     def has_costly_evaluation(self) -> bool:
-        """Whether one evaluation of the metrics is so expensive that a run makes fewer of them by default."""
+        """Whether one evaluation of the metrics is so expensive that a run makes fewer of
+        them by default.
+        """
         return False
 
     @property
@@ -183,7 +212,8 @@ class Problem(abc.ABC):
         return ObjectiveEvaluator(problems, gradient_norm)
 
     def state_rule(self, servers: int = 1, *, is_live: bool = False) -> StateRule | None:
-        """Return the rule by which workers share the model's non-trainable state, or None if there is no model.
+        """Return the rule by which workers share the model's non-trainable state, or None if
+        there is no model.
 
         Args:
             servers: The run's number of servers.
@@ -192,7 +222,8 @@ class Problem(abc.ABC):
         return None
 
     def refresh(self) -> None:
-        """Forget what earlier calls have derived from the problem's functions, which may have been edited since.
+        """Forget what earlier calls have derived from the problem's functions, which may have
+        been edited since.
 
         Functions such as :func:`decentral.simulate` do this themselves, once per call.
         """
@@ -208,21 +239,29 @@ class Problem(abc.ABC):
             forget(self, "optimal_value")
 
     def begin_run(self) -> None:
-        """Check that what the problem has cached is still valid, and forget what it observed in earlier runs."""
+        """Check that what the problem has cached is still valid, and forget what it observed
+        in earlier runs.
+        """
         return
 
     def working_bytes(self, device: jax.Device) -> float:
-        """Return the memory in bytes that gradients need on a JAX device outside the simulator's compiled code."""
+        """Return the memory in bytes that gradients need on a JAX device outside the
+        simulator's compiled code.
+        """
         return 0.0
 
     @property
     def computation_digest(self) -> str:
-        """A hash that must be equal for the problems of several seeds to share one compiled program."""
+        """A hash that must be equal for the problems of several seeds to share one
+        compiled program.
+        """
         return ""
 
     @cached_property
     def digest(self) -> str:
-        """A hash of the loss, the gradient and the data, which is the same in every Python process."""
+        """A hash of the loss, the gradient and the data, which is the same in
+        every Python process.
+        """
 
         def compute(shards: PyTree, key: jax.Array) -> PyTree:
             params = self.initial(key)
@@ -239,8 +278,9 @@ class Problem(abc.ABC):
     def device_shards(self) -> PyTree:
         """The training data of all workers, as the arrays that a compiled simulation reads.
 
-        For most problems, this is the same as the attribute ``shards``. The two differ for a problem that reads its samples on
-        demand, such as a ``ModelProblem``. Its ``shards`` contains no samples, and this property loads them.
+        For most problems, this is the same as the attribute ``shards``. The two differ for a
+        problem that reads its samples on demand, such as a ``ModelProblem``. Its ``shards``
+        contains no samples, and this property loads them.
         """
         return self.shards
 
@@ -252,11 +292,14 @@ class Problem(abc.ABC):
     @property
     @abc.abstractmethod
     def is_stochastic(self) -> bool:
-        """Whether gradients are stochastic, that is, whether ``gradient`` differs from the exact ``full_gradient``."""
+        """Whether gradients are stochastic, that is, whether ``gradient`` differs from the
+        exact ``full_gradient``.
+        """
 
     @property
     def samples_of_workers(self) -> np.ndarray:
-        """The number of samples that each worker uses to compute one gradient, as a NumPy array of shape ``(n_workers,)``.
+        """The number of samples that each worker uses to compute one gradient, as a NumPy array of
+        shape ``(n_workers,)``.
 
         The default is 1 for all workers.
         """
@@ -272,20 +315,26 @@ class Problem(abc.ABC):
 
     @property
     def samples_per_epoch(self) -> int | None:
-        """The number of training samples of all workers together, or None if the problem has no fixed data set."""
+        """The number of training samples of all workers together, or None if the problem has
+        no fixed data set.
+        """
         return None
 
     @property
     def reads_in_place(self) -> bool:
-        """Whether each worker has its own shard, and its gradient reads all of that shard and no other.
+        """Whether each worker has its own shard, and its gradient reads all of that
+        shard and no other.
 
-        In synchronous rounds, :meth:`gradient` then receives ``shards`` with only that entry, which saves a copy of the data.
+        In synchronous rounds, :meth:`gradient` then receives ``shards`` with only that entry, which
+        saves a copy of the data.
         """
         return False
 
     @property
     def gradient_bytes(self) -> float:
-        """The number of bytes of training data that one gradient reads. The default is the size of one worker's data.
+        """The number of bytes of training data that one gradient reads.
+
+        The default is the size of one worker's data.
 
         The simulator uses this size to decide how many gradients to compute at once.
         """
@@ -294,35 +343,40 @@ class Problem(abc.ABC):
     @property
     @abc.abstractmethod
     def mu(self) -> float | None:
-        """The strong convexity constant that is valid for every worker's weighted local objective, or None if it is unknown.
+        """The strong convexity constant that is valid for every worker's weighted local objective,
+        or None if it is unknown.
 
-        It equals ``min_i w_i mu_i``, where ``w_i`` is the weight of worker ``i`` and ``mu_i`` is the strong convexity constant of
-        its local objective. It is 0 for objectives that are convex but not strongly convex.
+        It equals ``min_i w_i mu_i``, where ``w_i`` is the weight of worker ``i`` and ``mu_i`` is
+        the strong convexity constant of its local objective. It is 0 for objectives that are convex
+        but not strongly convex.
         """
 
     @property
     @abc.abstractmethod
     def L(self) -> float | None:
-        """The smoothness constant that is valid for every worker's weighted local objective, or None if it is unknown.
+        """The smoothness constant that is valid for every worker's weighted local objective, or
+        None if it is unknown.
 
-        It equals ``max_i w_i L_i``, where ``w_i`` is the weight of worker ``i`` and ``L_i`` is the smoothness constant of its
-        local objective.
+        It equals ``max_i w_i L_i``, where ``w_i`` is the weight of worker ``i`` and ``L_i`` is the
+        smoothness constant of its local objective.
         """
 
     @property
     @abc.abstractmethod
     def optimum(self) -> PyTree | None:
-        """The unique minimizer of the objective, or None if it does not exist, is not unique or is unknown.
+        """The unique minimizer of the objective, or None if it does not exist, is not
+        unique or is unknown.
 
-        The minimizer is computed on first use and consists of NumPy float64 arrays. It refers to the data as the problem stores
-        them, that is, rounded to the problem's dtype.
+        The minimizer is computed on first use and consists of NumPy float64 arrays. It refers to
+        the data as the problem stores them, that is, rounded to the problem's dtype.
         """
 
     @abc.abstractmethod
     def initial(self, key: jax.Array) -> PyTree:
         """Return initial parameters, drawn with the JAX random key ``key``.
 
-        The simulator passes a different key for each worker if ``initial_per_worker`` is set, and otherwise a common one.
+        The simulator passes a different key for each worker if ``initial_per_worker`` is set, and
+        otherwise a common one.
         """
 
     @abc.abstractmethod
@@ -333,13 +387,15 @@ class Problem(abc.ABC):
 
         Args:
             params: The worker's parameters.
-            shards: The data of all workers, as in the problem's attribute ``shards``. It may also be the data of several
-                problems, concatenated by :func:`stack_shards`.
-            worker: The worker's int32 index along the first axis of ``shards``. Implementations must treat an index beyond the
-                end as the last index. This lets all workers share one data set, in which case ``shards`` has a single entry.
-            key: The typed JAX key that is used for all gradients of this worker. Use ``jax.random.fold_in(key, count)`` to
-                obtain a key for this gradient.
-            count: The number of gradients that this worker has computed before, as an unsigned integer.
+            shards: The data of all workers, as in the problem's attribute ``shards``. It may also
+                be the data of several problems, concatenated by :func:`stack_shards`.
+            worker: The worker's int32 index along the first axis of ``shards``. Implementations
+                must treat an index beyond the end as the last index. This lets all workers share
+                one data set, in which case ``shards`` has a single entry.
+            key: The typed JAX key that is used for all gradients of this worker. Use
+                ``jax.random.fold_in(key, count)`` to obtain a key for this gradient.
+            count: The number of gradients that this worker has computed before, as an
+                unsigned integer.
 
         Returns:
             A pytree with the structure of ``params``.
@@ -350,7 +406,8 @@ class Problem(abc.ABC):
     ) -> tuple[jax.Array, PyTree]:
         """Return the pair ``(loss, gradient)`` of one worker at ``params``.
 
-        By default, the loss is the worker's objective on all its data. Problems with mini-batches return the mini-batch loss.
+        By default, the loss is the worker's objective on all its data. Problems with mini-batches
+        return the mini-batch loss.
 
         Args:
             params: The worker's parameters.
@@ -359,7 +416,9 @@ class Problem(abc.ABC):
             key: The worker's JAX random key, which is the same for all its gradients.
             count: The number of gradients that the worker has computed before.
         """
-        return self.loss(params, take(shards, worker)), self.gradient(params, shards, worker, key, count)
+        return self.loss(params, take(shards, worker)), self.gradient(
+            params, shards, worker, key, count
+        )
 
     @abc.abstractmethod
     def loss(self, params: PyTree, shard: PyTree) -> jax.Array:
@@ -367,7 +426,8 @@ class Problem(abc.ABC):
 
         Args:
             params: The model parameters.
-            shard: The data of one worker, that is, its slice of every array in the problem's attribute ``shards``.
+            shard: The data of one worker, that is, its slice of every array in the problem's
+                attribute ``shards``.
         """
 
     def full_gradient(self, params: PyTree, shard: PyTree) -> PyTree:
@@ -375,24 +435,30 @@ class Problem(abc.ABC):
 
         Args:
             params: The model parameters at which the gradient is computed.
-            shard: The data of one worker, that is, its slice of every array in the problem's attribute ``shards``.
+            shard: The data of one worker, that is, its slice of every array in the problem's
+                attribute ``shards``.
         """
         return jax.grad(self.loss)(params, shard)
 
     @property
     def has_dual(self) -> bool:
-        """Whether the problem implements ``dual_gradient``, which dual methods such as MSDA need."""
+        """Whether the problem implements ``dual_gradient``, which dual methods
+        such as MSDA need.
+        """
         return False
 
     def dual_gradient(self, dual: PyTree, shard: PyTree) -> PyTree:
-        """Return the exact gradient of the convex conjugate of one worker's local objective ``f_i``.
+        """Return the exact gradient of the convex conjugate of one worker's local
+        objective ``f_i``.
 
-        This gradient is ``argmin_x f_i(x) - <dual, x>``. Algorithms that solve the dual problem, such as MSDA, use it in place of
-        the ordinary gradient. It has a closed form for quadratic and least-squares problems.
+        This gradient is ``argmin_x f_i(x) - <dual, x>``. Algorithms that solve the dual problem,
+        such as MSDA, use it in place of the ordinary gradient. It has a closed form for quadratic
+        and least-squares problems.
 
         Args:
             dual: The dual variable, with the structure of the parameters.
-            shard: The data of one worker, that is, its slice of every array in the problem's attribute ``shards``.
+            shard: The data of one worker, that is, its slice of every array in the problem's
+                attribute ``shards``.
 
         Raises:
             NotImplementedError: The problem has no dual gradient (see ``has_dual``).
@@ -400,19 +466,22 @@ class Problem(abc.ABC):
         raise NotImplementedError(f"The problem {self.name!r} does not implement dual_gradient.")
 
     def oracle(self, kind: Any) -> Callable:
-        """Return the function that an algorithm calls to compute its gradients (its gradient oracle).
+        """Return the function that an algorithm calls to compute its gradients (its
+        gradient oracle).
 
         Args:
-            kind: The type of oracle that the algorithm needs, which is the algorithm's attribute ``oracle``.
+            kind: The type of oracle that the algorithm needs, which is the algorithm's
+                attribute ``oracle``.
 
                 - ``"gradient"`` selects the ordinary gradient, :meth:`gradient`.
                 - ``"dual"`` selects the gradient of the convex conjugate, :meth:`dual_gradient`.
-                - A ``Feedback`` object selects an alternative to backpropagation, such as direct feedback alignment.
+                - A ``Feedback`` object selects an alternative to backpropagation, such as direct
+                  feedback alignment.
 
         Returns:
-            A function ``(params, shards, worker, key, count) -> gradient`` with the arguments of :meth:`gradient`. If ``kind`` is
-            a ``Feedback`` object, the function takes a second JAX random key, from which the worker's random feedback matrices
-            are drawn.
+            A function ``(params, shards, worker, key, count) -> gradient`` with the arguments of
+            :meth:`gradient`. If ``kind`` is a ``Feedback`` object, the function takes a second JAX
+            random key, from which the worker's random feedback matrices are drawn.
 
         Raises:
             InvalidInput: ``kind`` is any other string.
@@ -433,49 +502,60 @@ class Problem(abc.ABC):
 
         Args:
             params: The model parameters.
-            samples: A pytree of arrays whose first axis counts the samples, such as the attribute ``validation``.
+            samples: A pytree of arrays whose first axis counts the samples, such as the
+                attribute ``validation``.
 
         Returns:
-            A dict with the mean ``"loss"`` and, for a classifier, the ``"accuracy"``. It is empty if there are no samples.
+            A dict with the mean ``"loss"`` and, for a classifier, the ``"accuracy"``. It is empty
+            if there are no samples.
         """
         return {}
 
-    def train_metrics(self, params: PyTree, shard: PyTree) -> dict[str, tuple[jax.Array, jax.Array]]:
+    def train_metrics(
+        self, params: PyTree, shard: PyTree
+    ) -> dict[str, tuple[jax.Array, jax.Array]]:
         """Compute metrics, such as the accuracy, on one worker's training data.
 
-        Each metric is returned as a sum and a sample count, so that the caller can form the mean over several workers.
+        Each metric is returned as a sum and a sample count, so that the caller can form the mean
+        over several workers.
 
         Args:
             params: The model parameters.
-            shard: The data of one worker, that is, its slice of every array in the problem's attribute ``shards``.
+            shard: The data of one worker, that is, its slice of every array in the problem's
+                attribute ``shards``.
 
         Returns:
-            A dict ``{metric name: (sum over the samples, number of samples)}``, in the dtype of the parameters. It is empty if
-            the problem has no samples.
+            A dict ``{metric name: (sum over the samples, number of samples)}``, in the dtype of the
+            parameters. It is empty if the problem has no samples.
         """
         return {}
 
     def layer_outputs(self, params: PyTree) -> Mapping[str, Any]:
-        """Return the outputs of the model's layers at ``params`` on fixed samples, in order, for a coordinate check."""
+        """Return the outputs of the model's layers at ``params`` on fixed samples, in order, for
+        a coordinate check.
+        """
         return {}
 
     def worker_weights(self, shards: PyTree) -> jax.Array | None:
         """Return the weight of each worker in the global objective, or None if all weights are 1.
 
         Args:
-            shards: The data of all workers, as in the problem's attribute ``shards``. The concatenated data of several problems
-                (see :func:`stack_shards`) are not allowed.
+            shards: The data of all workers, as in the problem's attribute ``shards``. The
+                concatenated data of several problems (see :func:`stack_shards`) are not allowed.
 
         Returns:
-            An array with mean 1 and one weight for each entry along the first axis of ``shards``, or None.
+            An array with mean 1 and one weight for each entry along the first axis of
+            ``shards``, or None.
         """
         return None
 
     def mean(self, values: jax.Array | np.ndarray, shards: PyTree) -> Any:
-        """Average one value per worker, using the weights that the workers have in the global objective.
+        """Average one value per worker, using the weights that the workers have in the
+        global objective.
 
         Args:
-            values: An array with one value, such as a local loss, for each entry along the first axis of ``shards``.
+            values: An array with one value, such as a local loss, for each entry along the first
+                axis of ``shards``.
             shards: The data of all workers, as in the problem's attribute ``shards``.
 
         Returns:
@@ -485,17 +565,19 @@ class Problem(abc.ABC):
         return values.mean() if weights is None else (weights.astype(values.dtype) * values).mean()
 
     def weighted_optimum(self, rates: np.ndarray) -> PyTree | None:
-        """Return the minimizer of a reweighted objective, in which worker ``i``'s term is multiplied by ``rates[i]``.
+        """Return the minimizer of a reweighted objective, in which worker ``i``'s term is
+        multiplied by ``rates[i]``.
 
-        In an asynchronous run, some workers may compute gradients more often than others, which gives their data more weight. The
-        simulator uses this method to measure the distance to the minimizer of that biased objective.
+        In an asynchronous run, some workers may compute gradients more often than others, which
+        gives their data more weight. The simulator uses this method to measure the distance to the
+        minimizer of that biased objective.
 
-        The reweighted objective is ``sum_i rates[i] w_i f_i``, where ``f_i`` is the local objective of worker ``i`` and ``w_i``
-        is the worker's weight in the original objective.
+        The reweighted objective is ``sum_i rates[i] w_i f_i``, where ``f_i`` is the local objective
+        of worker ``i`` and ``w_i`` is the worker's weight in the original objective.
 
         Args:
-            rates: The nonnegative factors, of shape ``(n,)`` and mean 1. An example is how often each worker computes gradients,
-                relative to the average worker.
+            rates: The nonnegative factors, of shape ``(n,)`` and mean 1. An example is how often
+                each worker computes gradients, relative to the average worker.
 
         Returns:
             The unique minimizer in float64, or None if it is unknown.
@@ -504,24 +586,37 @@ class Problem(abc.ABC):
 
     @cached_property
     def optimal_value(self) -> float | None:
-        """The value of the objective at ``optimum``, computed in float64, or None if ``optimum`` is None."""
+        """The value of the objective at ``optimum``, computed in float64, or None if
+        ``optimum`` is None.
+        """
         if self.optimum is None:
             return None
         with within_call(), jax.enable_x64(True):
-            losses_at = jax.jit(lambda x, shards: jax.lax.map(lambda shard: self.loss(x, shard), shards))
+            losses_at = jax.jit(
+                lambda x, shards: jax.lax.map(lambda shard: self.loss(x, shard), shards)
+            )
             losses = np.asarray(losses_at(self.optimum, to_float64(self.shards)))
             return float(self.mean(losses, self.shards))
 
     from_loss = _Constructor()
-    """Create a problem from a JAX loss on mini-batches. This is :func:`decentral.problem.from_loss`."""
+    """Create a problem from a JAX loss on mini-batches.
+
+    This is :func:`decentral.problem.from_loss`.
+    """
     from_torch = _Constructor()
     """Create a problem from a PyTorch module. This is :func:`decentral.problem.from_torch`."""
     from_flax = _Constructor()
-    """Create a problem from a Flax NNX or Linen module. This is :func:`decentral.problem.from_flax`."""
+    """Create a problem from a Flax NNX or Linen module.
+
+    This is :func:`decentral.problem.from_flax`.
+    """
     from_equinox = _Constructor()
     """Create a problem from an Equinox model. This is :func:`decentral.problem.from_equinox`."""
     from_sample_loss = _Constructor()
-    """Create a problem from the loss of one sample. This is :func:`decentral.problem.from_sample_loss`."""
+    """Create a problem from the loss of one sample.
+
+    This is :func:`decentral.problem.from_sample_loss`.
+    """
 
 
 @cached_per_call
@@ -534,7 +629,9 @@ _call_token = cached_per_call(object)
 
 
 def fresh_traces() -> AbstractContextManager:
-    """Return a context for the user's code, in which ``jit``, ``checkpoint`` and loops reuse no trace of an earlier call."""
+    """Return a context for the user's code, in which ``jit``, ``checkpoint`` and loops reuse no
+    trace of an earlier call.
+    """
     return _TRACE_CONTEXT(_call_token() if is_in_call() else None)
 
 
@@ -545,32 +642,41 @@ def forget(owner: object, *names: str) -> None:
 
 
 def stack_shards(problems: Sequence[Problem]) -> PyTree:
-    """Concatenate the workers' data of several problems, so that one compiled program can run all of them.
+    """Concatenate the workers' data of several problems, so that one compiled program can
+    run all of them.
 
-    The problems are usually versions of one problem that were generated with different seeds. To compute their gradients, call
-    the method ``gradient`` of the first problem, and pass the concatenated data as its argument ``shards``.
+    The problems are usually versions of one problem that were generated with different seeds. To
+    compute their gradients, call the method ``gradient`` of the first problem, and pass the
+    concatenated data as its argument ``shards``.
 
-    The number of samples per worker may differ between the problems. Shorter arrays are then padded by repeating their last
-    entry. The padding affects no loss, gradient or mini-batch.
+    The number of samples per worker may differ between the problems. Shorter arrays are then padded
+    by repeating their last entry. The padding affects no loss, gradient or mini-batch.
 
     Args:
-        problems: The problems to combine. They must be built by the same function, with arguments that differ only in the seed.
+        problems: The problems to combine. They must be built by the same function, with arguments
+            that differ only in the seed.
 
     Returns:
-        A pytree with the structure of ``Problem.shards``, whose first axis runs over the workers of all problems.
+        A pytree with the structure of ``Problem.shards``, whose first axis runs over the workers
+        of all problems.
 
     Raises:
-        InvalidInput: The problems differ in their class, or in the structure, dtype or sample shape of their data.
+        InvalidInput: The problems differ in their class, or in the structure, dtype or sample
+            shape of their data.
     """
     first = problems[0]
     structure = jax.tree.structure(first.device_shards)
     for problem in problems[1:]:
-        if type(problem) is not type(first) or jax.tree.structure(problem.device_shards) != structure:
+        if (
+            type(problem) is not type(first)
+            or jax.tree.structure(problem.device_shards) != structure
+        ):
             raise InvalidInput(
                 "problems",
                 [p.name for p in problems],
                 "problems of the same kind that differ only in their seed",
-                "These problems differ in their class or in the structure of their data, so they cannot run together.",
+                "These problems differ in their class or in the structure of their data, so they "
+                "cannot run together.",
             )
     leaves = zip(*(jax.tree.leaves(problem.device_shards) for problem in problems), strict=True)
     return jax.tree.unflatten(structure, [_concatenate(group) for group in leaves])
@@ -582,7 +688,8 @@ def _concatenate(leaves: tuple[jax.Array, ...]) -> jax.Array:
             "problems",
             [leaf.shape for leaf in leaves],
             "data arrays with the same sample shape and dtype in every problem",
-            "The problems' data have the shapes shown, and cannot be stacked for a joint run. Run the problems separately.",
+            "The problems' data have the shapes shown, and cannot be stacked for a joint run. Run "
+            "the problems separately.",
         )
     if leaves[0].ndim == 1:
         return jnp.concatenate(leaves)
@@ -591,7 +698,9 @@ def _concatenate(leaves: tuple[jax.Array, ...]) -> jax.Array:
 
 
 def to_float64(tree: PyTree) -> PyTree:
-    """Convert the leaves of a pytree to NumPy arrays, and cast the floating-point ones to float64."""
+    """Convert the leaves of a pytree to NumPy arrays, and cast the floating-point
+    ones to float64.
+    """
 
     def convert(leaf: jax.Array) -> np.ndarray:
         if jnp.issubdtype(leaf.dtype, jnp.floating):
@@ -602,13 +711,17 @@ def to_float64(tree: PyTree) -> PyTree:
 
 
 def take(tree: PyTree, index: jax.Array | int) -> PyTree:
-    """Index the first axis of every leaf. Indices are clipped, so a negative one selects the first entry."""
+    """Index the first axis of every leaf.
+
+    Indices are clipped, so a negative one selects the first entry.
+    """
     return jax.tree.map(lambda leaf: _entry(leaf, index), tree)
 
 
 @jax.jit(inline=True)  # A run traces this hundreds of times, for a few shapes.
 def _entry(array: jax.Array, index: jax.Array) -> jax.Array:
-    if len(array) == 1 and not np.ndim(index):  # Under vmap, a gather would copy the entry for every index.
+    if len(array) == 1 and not np.ndim(index):
+        # Under vmap, a gather would copy the entry for every index.
         return array[0]
     return array.at[index].get(mode="clip", wrap_negative_indices=False)
 
@@ -622,7 +735,8 @@ def starting_point(
         if point.shape != shape or not np.isfinite(point).all():
             raise Conflict(
                 "problem.initial",
-                f"The initial parameters must have shape {shape} and finite values. The given array has shape {point.shape}"
+                f"The initial parameters must have shape {shape} and finite values. The given "
+                f"array has shape {point.shape}"
                 + ("." if np.isfinite(point).all() else " and contains NaN or infinity."),
             )
         return lambda key: jnp.asarray(point), False

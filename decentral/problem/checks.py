@@ -29,8 +29,9 @@ def check_dtype(dtype: DTypeLike | None) -> np.dtype:
     if dtype == np.float64 and not jax.config.read("jax_enable_x64"):
         raise Conflict(
             "problem.dtype",
-            "The dtype is 'float64', but JAX's x64 mode is disabled. Pass dtype='float32', or enable x64 at the start of "
-            'your program with jax.config.update("jax_enable_x64", True) or the environment variable JAX_ENABLE_X64=1.',
+            "The dtype is 'float64', but JAX's x64 mode is disabled. Pass dtype='float32', or "
+            'enable x64 at the start of your program with jax.config.update("jax_enable_x64", '
+            "True) or the environment variable JAX_ENABLE_X64=1.",
             got="float64",
         )
     return dtype
@@ -66,7 +67,9 @@ def scikit_table(name: str) -> np.ndarray:
 
 
 def scikit_datasets() -> ModuleType:
-    """Import and return the module ``sklearn.datasets``, or raise ``MissingExtra`` if scikit-learn is not installed."""
+    """Import and return the module ``sklearn.datasets``, or raise ``MissingExtra`` if
+    scikit-learn is not installed.
+    """
     try:
         from sklearn import datasets
     except ImportError:
@@ -83,4 +86,6 @@ def check_workers(counts: Sequence[int] | np.ndarray, advice: str) -> None:
             reason = f"{len(empty)} of the {len(counts)} workers have none (worker {shown})"
         else:
             reason = "the list of workers is empty"
-        raise Conflict("problem data", f"Every worker needs at least one sample, but {reason}. {advice}")
+        raise Conflict(
+            "problem data", f"Every worker needs at least one sample, but {reason}. {advice}"
+        )

@@ -1,7 +1,7 @@
 """Conversion of user data, such as tensors and nested lists, to pytrees of NumPy arrays.
 
-A *column* is one field of all samples, and a *sample record* is one sample with several fields. ``name``
-identifies the user's argument in error messages.
+A *column* is one field of all samples, and a *sample record* is one sample with several fields.
+``name`` identifies the user's argument in error messages.
 """
 
 from __future__ import annotations
@@ -18,8 +18,13 @@ from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict
 
 MOST_COLUMNS = 8
-"""The maximum length of a list that can be interpreted as the columns ``[x, y, ...]`` of a data set."""
-RAGGED_ADVICE = "Pad all samples to one shape. If the first axis counts workers, give a list with one data set per worker."
+"""The maximum length of a list that can be interpreted as the columns
+``[x, y, ...]`` of a data set.
+"""
+RAGGED_ADVICE = (
+    "Pad all samples to one shape. If the first axis counts workers, give a list with one "
+    "data set per worker."
+)
 
 
 def is_a(value: Any, class_name: str) -> bool:
@@ -29,7 +34,8 @@ def is_a(value: Any, class_name: str) -> bool:
 
 def as_array(name: str, value: Any, ragged_advice: str = RAGGED_ADVICE) -> np.ndarray:
     """Convert a tensor, an image or nested lists to a numeric array, avoiding a copy."""
-    if hasattr(value, "detach"):  # NumPy has no bfloat16, and cannot read a tensor that requires a gradient.
+    if hasattr(value, "detach"):
+        # NumPy has no bfloat16, and cannot read a tensor that requires a gradient.
         value = value.detach().cpu()
         value = value.float() if str(value.dtype) == "torch.bfloat16" else value
     try:
@@ -37,12 +43,14 @@ def as_array(name: str, value: Any, ragged_advice: str = RAGGED_ADVICE) -> np.nd
     except ValueError:
         raise Conflict(
             name,
-            f"The nested lists or samples have unequal shapes, so they do not form an array. {ragged_advice}",
+            "The nested lists or samples have unequal shapes, so they do not form an "
+            f"array. {ragged_advice}",
         ) from None
     if array.dtype.kind not in "iub" and not jnp.issubdtype(array.dtype, jnp.floating):
         contents = "strings" if array.dtype.kind in "SUT" else "values"
         advice = (
-            "Tokenize text, encode labels as integers, fill in missing values, and remove unused columns."
+            "Tokenize text, encode labels as integers, fill in missing values, and "
+            "remove unused columns."
         )
         raise Conflict(
             name,
@@ -53,7 +61,8 @@ def as_array(name: str, value: Any, ragged_advice: str = RAGGED_ADVICE) -> np.nd
 
 
 def leading_shape(value: Any) -> tuple[int, ...] | None:
-    """Return the shape of an array or of nested lists, ``()`` for a scalar or a string, and None for anything else.
+    """Return the shape of an array or of nested lists, ``()`` for a scalar or a string, and None
+    for anything else.
 
     For nested lists, only the first entry at each level is inspected.
     """
@@ -82,7 +91,8 @@ def is_record(value: Any) -> bool:
 
 def is_list_of_workers(data: Any) -> bool:
     """Return whether ``data`` is a list with one data set per worker."""
-    # Arrays of one rank but unequal shapes are more likely to be workers whose features disagree, which is an error.
+    # Arrays of one rank but unequal shapes are more likely to be workers whose features disagree,
+    # which is an error.
     return isinstance(data, list) and not (is_columns(data) and is_record(data))
 
 
@@ -163,7 +173,9 @@ def with_common_dtypes(workers: Sequence[PyTree]) -> list[PyTree]:
     if len({jax.tree.structure(worker) for worker in workers}) > 1:
         return list(workers)
     columns = zip(*map(jax.tree.leaves, workers), strict=True)
-    float_dtypes = [next((leaf.dtype for leaf in column if is_float(leaf)), None) for column in columns]
+    float_dtypes = [
+        next((leaf.dtype for leaf in column if is_float(leaf)), None) for column in columns
+    ]
     converted = []
     for worker in workers:
         leaves, structure = jax.tree.flatten(worker)

@@ -1,7 +1,7 @@
 """The evaluation of parameters on a problem's data.
 
-An executor supplies the average model and the models of single workers, and the problem's :class:`Evaluator` computes all metrics
-that need data.
+An executor supplies the average model and the models of single workers, and the problem's
+:class:`Evaluator` computes all metrics that need data.
 """
 
 from __future__ import annotations
@@ -43,34 +43,45 @@ class Models(NamedTuple):
 
 
 class Evaluator(abc.ABC):
-    """The computation of losses and scores for the ``problems`` of a run's seeds, and optionally of the gradient's norm."""
+    """The computation of losses and scores for the ``problems`` of a run's seeds, and optionally
+    of the gradient's norm.
+    """
 
     def __init__(self, problems: Sequence[Any], gradient_norm: bool) -> None:
         self.problems = problems
         self.gradient_norm = gradient_norm
 
     @abc.abstractmethod
-    def of_seeds(self, models: Models, shards: PyTree, *, is_traced: bool = False) -> dict[str, Any]:
+    def of_seeds(
+        self, models: Models, shards: PyTree, *, is_traced: bool = False
+    ) -> dict[str, Any]:
         """Return the metrics of all models, each of shape ``(seeds,)``.
 
-        ``shards`` has the training data of all seeds. With ``is_traced``, JAX can differentiate the result.
+        ``shards`` has the training data of all seeds. With ``is_traced``, JAX can
+        differentiate the result.
         """
 
     @abc.abstractmethod
     def of_model(
         self, seed: int, params: PyTree, state: PyTree, device: jax.Device, *, is_worker: bool
     ) -> dict[str, Any]:
-        """Return the metrics of a worker's model, or of the average model, which all ranks must pass together."""
+        """Return the metrics of a worker's model, or of the average model, which all ranks
+        must pass together.
+        """
 
 
 class ObjectiveEvaluator(Evaluator):
-    """The evaluation of ``Problem.loss`` and its scores on all data, for all seeds and workers in one compiled call."""
+    """The evaluation of ``Problem.loss`` and its scores on all data, for all seeds and workers
+    in one compiled call.
+    """
 
     def __init__(self, problems: Sequence[Any], gradient_norm: bool) -> None:
         super().__init__(problems, gradient_norm)
         self._per_problem = len(set(map(id, problems))) > 1
         distinct = problems if self._per_problem else problems[:1]
-        self._validation = over_seeds([problem.validation for problem in distinct], self._per_problem)
+        self._validation = over_seeds(
+            [problem.validation for problem in distinct], self._per_problem
+        )
         optimal_values = [problem.optimal_value for problem in distinct]
         self._optimal_value = over_seeds(optimal_values, self._per_problem, problems[0].dtype)
         self._of_seeds = _seeds_program(problems[0], self._per_problem, gradient_norm)
@@ -89,7 +100,10 @@ class ObjectiveEvaluator(Evaluator):
 
 
 def over_seeds(items: Sequence[PyTree], per_seed: bool, dtype: DTypeLike | None = None) -> PyTree:
-    """Stack one pytree per seed on the device, or take the first unless ``per_seed``. Any None gives None."""
+    """Stack one pytree per seed on the device, or take the first unless ``per_seed``.
+
+    Any None gives None.
+    """
     if any(item is None for item in items):
         return None
     cast = [jax.tree.map(lambda leaf: jnp.asarray(leaf, dtype), item) for item in items]
@@ -121,7 +135,9 @@ def _objective_metrics(
     if has_norm:
         gradient = jax.grad(loss)(params)
         if problem.l1:  # Unlike the gradient, the proximal gradient step vanishes at the optimum.
-            gradient = optax.tree.sub(params, problem.proximal(optax.tree.sub(params, gradient), 1.0))
+            gradient = optax.tree.sub(
+                params, problem.proximal(optax.tree.sub(params, gradient), 1.0)
+            )
         metrics["squared_gradient_norm"] = optax.tree.norm(gradient, squared=True)
     return metrics
 
@@ -135,17 +151,22 @@ def _model_program(problem: Any, has_norm: bool):
 
 @cached_per_call
 def _seeds_program(problem: Any, per_problem: bool, has_norm: bool):
-    """Return the compiled evaluation of :class:`Models`, which all algorithms of a comparison share."""
+    """Return the compiled evaluation of :class:`Models`, which all algorithms of a
+    comparison share.
+    """
 
     def of_seed(models: Models, shards, validation, optimal_value):
-        # The map over workers encloses the map over shards, so that both fuse into one matrix product for a linear model.
-        # The average model is evaluated separately, because 16 columns fill whole SIMD vectors and 17 cost a third more.
+        # The map over workers encloses the map over shards, so that both fuse into one matrix
+        # product for a linear model. The average model is evaluated separately, because 16 columns
+        # fill whole SIMD vectors and 17 cost a third more.
         of_workers = {}
         if len(jax.tree.leaves(models.workers)[0]):
             of_workers = jax.vmap(partial(_objective_metrics, problem, False, shards, validation))(
                 models.workers
             )
-        of_mean = _objective_metrics(problem, has_norm, shards, validation, models.mean, optimal_value)
+        of_mean = _objective_metrics(
+            problem, has_norm, shards, validation, models.mean, optimal_value
+        )
         return with_worker_metrics(of_mean, of_workers, models.is_up)
 
     @jax.jit
@@ -163,7 +184,8 @@ def _seeds_program(problem: Any, per_problem: bool, has_norm: bool):
 @jax.tree_util.register_dataclass
 @dataclass(frozen=True)
 class Metrics:
-    """Metrics in one array, because transferring a dozen small arrays would take longer than computing some of them.
+    """Metrics in one array, because transferring a dozen small arrays would take longer than
+    computing some of them.
 
     Attributes:
         values: The array, of shape ``(metrics, ...)``.
@@ -190,7 +212,9 @@ def packed(metrics: dict[str, jax.Array], dtype) -> Metrics:
 def with_worker_metrics(
     of_mean: dict[str, Any], of_workers: dict[str, Any], is_up: jax.Array | np.ndarray | None = None
 ) -> dict[str, Any]:
-    """Add ``NAME_workers`` and ``NAME_worst``, over the workers that are up, to the mean's metrics."""
+    """Add ``NAME_workers`` and ``NAME_worst``, over the workers that are up, to
+    the mean's metrics.
+    """
     metrics = {}
     for name, value in of_mean.items():
         metrics[name] = value
@@ -204,7 +228,9 @@ def with_worker_metrics(
 
 
 def worst(name: str, values: jax.Array | np.ndarray, mask: jax.Array | np.ndarray | None) -> Any:
-    """Return the minimum over the workers if the metric's name says that higher is better, and otherwise the maximum."""
+    """Return the minimum over the workers if the metric's name says that higher is better, and
+    otherwise the maximum.
+    """
     if better_direction(name) == "above":
         return -_largest(-values, mask)
     return _largest(values, mask)
@@ -227,14 +253,16 @@ def _weighed(parts, weights):
 
 
 def stacked_metrics(of_seeds: Sequence[Mapping[str, Any]]) -> dict[str, np.ndarray]:
-    """Convert one dictionary of metrics per seed into a dictionary of float64 arrays of shape ``(seeds,)``."""
+    """Convert one dictionary of metrics per seed into a dictionary of float64 arrays of
+    shape ``(seeds,)``.
+    """
     names = of_seeds[0].keys()
     for metrics in of_seeds:
         differing = metrics.keys() ^ names
         if differing:
             message = (
-                f"The problems of some seeds have the metric {min(differing)} and others do not, but all need the "
-                "same metrics. Simulate them in separate runs."
+                f"The problems of some seeds have the metric {min(differing)} and others do not, "
+                "but all need the same metrics. Simulate them in separate runs."
             )
             raise Conflict("problem", message)
     return {name: np.array([metrics[name] for metrics in of_seeds], np.float64) for name in names}

@@ -25,7 +25,15 @@ from decentral.errors import (
     check_number,
     checks_keywords,
 )
-from decentral.problem.base import PROBED_SAMPLES, WEIGHTS, Problem, Weighting, forget, fresh_traces, take
+from decentral.problem.base import (
+    PROBED_SAMPLES,
+    WEIGHTS,
+    Problem,
+    Weighting,
+    forget,
+    fresh_traces,
+    take,
+)
 from decentral.problem.checks import check_dtype
 from decentral.problem.conversion import as_columns
 from decentral.problem.optimum import LARGEST, Minimizer, Minimum
@@ -41,30 +49,37 @@ NamedValues = Callable[[PyTree, PyTree], dict[str, jax.Array]]
 
 @dataclass(frozen=True, eq=False)
 class FiniteSum(Problem):
-    """A problem in which each worker's objective is a mean over its samples, ``f_i(x) = (1/m_i) sum_j loss(x, sample_ij)``.
+    """A problem in which each worker's objective is a mean over its
+    samples, ``f_i(x) = (1/m_i) sum_j loss(x, sample_ij)``.
 
-    Here ``m_i`` is the number of samples of worker ``i``. Create such a problem with :func:`from_sample_loss` or with a built-in
-    function such as :func:`digits`.
+    Here ``m_i`` is the number of samples of worker ``i``. Create such a problem with
+    :func:`from_sample_loss` or with a built-in function such as :func:`digits`.
 
     The attribute ``shards`` is a dict that holds the training data of all ``n`` workers:
 
-    - ``shards["samples"]`` is a pytree of arrays ``(n, m, ...)``, where ``m`` is the largest ``m_i``. The data of a worker with
-      fewer samples are padded with copies of its last sample, which do not count in the loss.
+    - ``shards["samples"]`` is a pytree of arrays ``(n, m, ...)``, where ``m`` is the largest
+      ``m_i``. The data of a worker with fewer samples are padded with copies of its last sample,
+      which do not count in the loss.
     - ``shards["count"]`` holds each worker's true number of samples, ``m_i``.
 
     If all workers share one data set, the first axis of these arrays has length 1 instead of ``n``.
 
-    A stochastic gradient reads only the samples of its mini-batch. Runs in float32 and in float64 draw the same mini-batches.
+    A stochastic gradient reads only the samples of its mini-batch. Runs in float32 and in float64
+    draw the same mini-batches.
 
-    In addition to the attributes below, the problem stores arguments of :func:`from_sample_loss`, such as ``batch_size``.
+    In addition to the attributes below, the problem stores arguments of :func:`from_sample_loss`,
+    such as ``batch_size``.
 
     Attributes:
         sample_loss: The function ``(params, sample) -> scalar``, which includes any regularization.
         start: The function ``key -> params`` that draws the initial parameters.
-        sample_scores: A function ``(params, sample) -> {name: value}`` for further metrics such as the accuracy, or None.
-        constants: A function that returns the strong convexity and smoothness constants ``(mu, L)``. Each is a float, an array
-            with one value per worker, or None. It is called once, when the constants are first needed.
-        convex: Whether the loss is convex, so that the optimum can be computed with Newton's method.
+        sample_scores: A function ``(params, sample) -> {name: value}`` for further metrics such as
+            the accuracy, or None.
+        constants: A function that returns the strong convexity and smoothness constants
+            ``(mu, L)``. Each is a float, an array with one value per worker, or None. It is called
+            once, when the constants are first needed.
+        convex: Whether the loss is convex, so that the optimum can be computed with
+            Newton's method.
     """
 
     name: str
@@ -100,7 +115,8 @@ class FiniteSum(Problem):
 
     @property
     def samples_of_workers(self) -> np.ndarray:
-        """The number of samples that each worker uses for one gradient, as an array of shape ``(n_workers,)``.
+        """The number of samples that each worker uses for one gradient, as an array of
+        shape ``(n_workers,)``.
 
         This is the batch size, or the size of the worker's data set if gradients use all samples.
         """
@@ -109,7 +125,10 @@ class FiniteSum(Problem):
 
     @property
     def samples_per_epoch(self) -> int:
-        """The number of training samples of all workers together. Data that the workers share count once."""
+        """The number of training samples of all workers together.
+
+        Data that the workers share count once.
+        """
         return int(np.sum(self.shards["count"]))
 
     def layer_outputs(self, params: PyTree) -> Mapping[str, Any]:
@@ -124,9 +143,11 @@ class FiniteSum(Problem):
         return jax.vmap(lambda sample: OrderedDict(activations(params, sample)))(samples)
 
     def worker_weights(self, shards: PyTree) -> jax.Array | None:
-        """Return each worker's weight in the global objective, or None if all workers have the same weight.
+        """Return each worker's weight in the global objective, or None if all workers have
+        the same weight.
 
-        With ``weights="samples"``, a worker's weight is its number of samples divided by the mean number over the workers.
+        With ``weights="samples"``, a worker's weight is its number of samples divided by the mean
+        number over the workers.
 
         Args:
             shards: The data of all workers, as in the problem's attribute ``shards``.
@@ -145,8 +166,8 @@ class FiniteSum(Problem):
     def gradient_bytes(self) -> float:
         """The number of bytes of training data that one gradient reads.
 
-        This is the size of a mini-batch. For full gradients it is the size of the largest worker's data set, because the data of
-        all workers are padded to that size.
+        This is the size of a mini-batch. For full gradients it is the size of the largest worker's
+        data set, because the data of all workers are padded to that size.
         """
         samples = jax.tree.leaves(self.shards["samples"])
         per_sample = sum(leaf.nbytes / (leaf.shape[0] * leaf.shape[1]) for leaf in samples)
@@ -160,7 +181,8 @@ class FiniteSum(Problem):
 
         Args:
             params: The model parameters.
-            shard: The data of one worker, that is, its slice of every array in the problem's attribute ``shards``.
+            shard: The data of one worker, that is, its slice of every array in the problem's
+                attribute ``shards``.
         """
         losses = self._per_sample(self._current_loss, params, shard["samples"])
         total = jnp.vdot(present(losses, shard["count"]), losses, precision="highest")
@@ -173,7 +195,8 @@ class FiniteSum(Problem):
     def gradient(
         self, params: PyTree, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array
     ) -> PyTree:
-        """Return the gradient of the mean loss over a worker's mini-batch, or over all its samples if ``batch_size`` is None.
+        """Return the gradient of the mean loss over a worker's mini-batch, or over all its samples
+        if ``batch_size`` is None.
 
         Args:
             params: The worker's parameters.
@@ -187,7 +210,8 @@ class FiniteSum(Problem):
     def value_and_gradient(
         self, params: PyTree, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array
     ) -> tuple[jax.Array, PyTree]:
-        """Return the mean loss and its gradient on a worker's mini-batch, or on all its samples if ``batch_size`` is None.
+        """Return the mean loss and its gradient on a worker's mini-batch, or on all its samples if
+        ``batch_size`` is None.
 
         Args:
             params: The worker's parameters.
@@ -198,7 +222,9 @@ class FiniteSum(Problem):
         """
         return jax.value_and_grad(self._batch_loss(shards, worker, key, count))(params)
 
-    def _batch_loss(self, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array) -> Callable:
+    def _batch_loss(
+        self, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array
+    ) -> Callable:
         """Return the function ``params -> loss`` on the samples of a worker's next gradient."""
         if self.batch_size is None:
             shard = take(shards, worker)
@@ -206,11 +232,17 @@ class FiniteSum(Problem):
         batch = self._mini_batch(shards, worker, key, count)
         return lambda x: jnp.mean(jax.vmap(self._current_loss, (None, 0))(x, batch))
 
-    def _mini_batch(self, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array) -> PyTree:
+    def _mini_batch(
+        self, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array
+    ) -> PyTree:
         """Return the mini-batch that a worker uses after ``count`` gradients."""
         assert self.batch_size is not None
-        indices = batch_indices(self.sampling, self.batch_size, key, count, take(shards["count"], worker))
-        return jax.tree.map(lambda leaf: leaf.at[worker, indices].get(mode="clip"), shards["samples"])
+        indices = batch_indices(
+            self.sampling, self.batch_size, key, count, take(shards["count"], worker)
+        )
+        return jax.tree.map(
+            lambda leaf: leaf.at[worker, indices].get(mode="clip"), shards["samples"]
+        )
 
     @property
     def has_dual(self) -> bool:
@@ -239,16 +271,23 @@ class FiniteSum(Problem):
     def _has_builtin_loss(self) -> bool:
         """Whether the code of the loss is ours, and so cannot have been edited."""
         loss = self.sample_loss.func if isinstance(self.sample_loss, partial) else self.sample_loss
-        return getattr(loss, "__module__", None) == "decentral.problem.linear" and type(self) is FiniteSum
+        return (
+            getattr(loss, "__module__", None) == "decentral.problem.linear"
+            and type(self) is FiniteSum
+        )
 
     def _scores(self, params: PyTree, sample: PyTree) -> dict[str, jax.Array]:
         return {} if self.sample_scores is None else self.sample_scores(params, sample)
 
-    def _per_sample(self, function: Callable[[PyTree, PyTree], Any], params: PyTree, samples: PyTree) -> Any:
+    def _per_sample(
+        self, function: Callable[[PyTree, PyTree], Any], params: PyTree, samples: PyTree
+    ) -> Any:
         """Return ``function(params, sample)`` for every sample, stacked along the first axis."""
         return jax.vmap(partial(function, params))(samples)
 
-    def train_metrics(self, params: PyTree, shard: PyTree) -> dict[str, tuple[jax.Array, jax.Array]]:
+    def train_metrics(
+        self, params: PyTree, shard: PyTree
+    ) -> dict[str, tuple[jax.Array, jax.Array]]:
         count = shard["count"].astype(self.dtype)
         metrics = {}
         for name, scores in self._per_sample(self._scores, params, shard["samples"]).items():
@@ -283,25 +322,29 @@ class FiniteSum(Problem):
 
     @property
     def optimum(self) -> PyTree | None:
-        """The minimizer of the objective, computed with Newton's method, or None if it is not available.
+        """The minimizer of the objective, computed with Newton's method, or None if it
+        is not available.
 
-        It is available if the loss is declared convex, there are at most 2,000 parameters, and the minimum is attained and
-        unique. Without regularization, for example, the minimum is not attained if the classes are separable, and it is not
-        unique if there are fewer samples than features.
+        It is available if the loss is declared convex, there are at most 2,000 parameters, and the
+        minimum is attained and unique. Without regularization, for example, the minimum is not
+        attained if the classes are separable, and it is not unique if there are fewer
+        samples than features.
         """
         self.refresh()
         return None if self._at_equal_rates is None else self._at_equal_rates.params
 
     def weighted_optimum(self, rates: np.ndarray) -> PyTree | None:
-        """Return the minimizer of a reweighted objective, in which worker ``i``'s term is multiplied by ``rates[i]``.
+        """Return the minimizer of a reweighted objective, in which worker ``i``'s term is
+        multiplied by ``rates[i]``.
 
         Args:
-            rates: One nonnegative factor per worker, of shape ``(n,)``, by which the worker's objective is multiplied. An example
-                is how often each worker computes gradients, relative to the others.
+            rates: One nonnegative factor per worker, of shape ``(n,)``, by which the worker's
+                objective is multiplied. An example is how often each worker computes gradients,
+                relative to the others.
 
         Returns:
-            The minimizer, or None if the loss is not declared convex, the model has more than 2,000 parameters, or there is no
-            unique minimizer.
+            The minimizer, or None if the loss is not declared convex, the model has more than 2,000
+            parameters, or there is no unique minimizer.
         """
         if np.ptp(rates) == 0:
             return self.optimum
@@ -310,15 +353,16 @@ class FiniteSum(Problem):
 
     @within_call()
     def _minimum(self, rates: np.ndarray) -> Minimum | None:
-        # Unequal rates move the minimizer only a little, so the unweighted optimum is a good starting point.
+        # Unequal rates move the minimizer only a little, so the unweighted optimum is a
+        # good starting point.
         start = None if np.ptp(rates) == 0 else self.optimum
         if self._minimizer is None:
             return None
         if start is None:
             zeros = jax.tree.map(np.zeros_like, self.start(jax.random.key(0)))
             return self._minimizer.minimum(zeros, self._sample_weights(rates))
-        # The faster method is exact in float32, but not to the last digits of float64. It needs a unique minimizer, which
-        # remains if no worker drops out or if every f_i is strongly convex.
+        # The faster method is exact in float32, but not to the last digits of float64. It needs a
+        # unique minimizer, which remains if no worker drops out or if every f_i is strongly convex.
         is_fast = self.dtype == np.float32 and (np.min(rates) > 0 or bool(self.mu))
         start_weights = self._sample_weights(np.ones(self.n_workers)) if is_fast else None
         return self._minimizer.minimum(start, self._sample_weights(rates), start_weights)
@@ -353,8 +397,8 @@ class FiniteSum(Problem):
 
 def present(values: jax.Array, count: jax.Array) -> jax.Array:
     """Return a mask like ``values`` that is 1 for ``count`` real samples and 0 for padding."""
-    # A dot product with this mask is faster than a sum with ``where``. The padding cannot add NaN to the product, because it
-    # consists of copies of a real sample.
+    # A dot product with this mask is faster than a sum with ``where``. The padding cannot add NaN
+    # to the product, because it consists of copies of a real sample.
     return (jnp.arange(values.shape[0], dtype=jnp.int32) < count).astype(values.dtype)
 
 
@@ -381,56 +425,68 @@ def from_sample_loss(
     initial_per_worker: bool = False,
     name: str = "custom",
 ) -> FiniteSum:
-    """Create a problem from the loss of a single sample. This function is also available as ``Problem.from_sample_loss``.
+    """Create a problem from the loss of a single sample.
 
-    Each worker's objective is the mean of this loss over its samples. The objective can be computed exactly, which suits convex
-    problems. For a model that processes whole batches, or that has BatchNorm, dropout or other state, use :func:`from_loss`
-    instead.
+    This function is also available as ``Problem.from_sample_loss``.
+
+    Each worker's objective is the mean of this loss over its samples. The objective can be computed
+    exactly, which suits convex problems. For a model that processes whole batches, or that has
+    BatchNorm, dropout or other state, use :func:`from_loss` instead.
 
     Args:
         loss: The function ``(params, sample) -> scalar``, including any regularization.
-        params: The initial parameters of all workers, as a pytree of floating-point arrays, or a function ``key -> params``.
-        data: The training data, already split among the workers. It has one of these forms, in which nested lists may replace
-            arrays:
+        params: The initial parameters of all workers, as a pytree of floating-point arrays, or a
+            function ``key -> params``.
+        data: The training data, already split among the workers. It has one of these forms, in
+            which nested lists may replace arrays:
 
-            - A dict or tuple of arrays ``(n_workers, m, ...)``, if every worker has ``m`` samples. A sample consists of one entry
-              of each array.
-            - A *list* with one data set per worker. Each data set is a pytree of arrays whose first axis counts the samples, or a
-              list of single samples. The data sets may differ in size.
+            - A dict or tuple of arrays ``(n_workers, m, ...)``, if every worker has ``m`` samples.
+              A sample consists of one entry of each array.
+            - A *list* with one data set per worker. Each data set is a pytree of arrays whose first
+              axis counts the samples, or a list of single samples. The data sets
+              may differ in size.
 
         batch_size: The number of samples per gradient. None uses all of the worker's samples.
-        weights: ``"workers"`` makes the objective the mean of the workers' mean losses. ``"samples"`` makes it the mean loss over
-            all samples, which weights each worker by its fraction of the data, as in FedAvg.
-        sampling: ``"replacement"`` draws each mini-batch with replacement. ``"shuffle"`` goes through a worker's samples in a
-            new random order in every epoch.
-        sharing: The number of workers, if they all train on the same data set. ``data`` must then hold the data of a single
-            worker. By default, each worker has its own data.
+        weights: ``"workers"`` makes the objective the mean of the workers' mean losses.
+            ``"samples"`` makes it the mean loss over all samples, which weights each worker by its
+            fraction of the data, as in FedAvg.
+        sampling: ``"replacement"`` draws each mini-batch with replacement. ``"shuffle"`` goes
+            through a worker's samples in a new random order in every epoch.
+        sharing: The number of workers, if they all train on the same data set. ``data`` must then
+            hold the data of a single worker. By default, each worker has its own data.
         validation: The validation samples, in the format of ``data`` without the worker axis.
         accuracy: A function ``(params, sample) -> scalar`` whose mean is reported as the accuracy.
-        scores: A function ``(params, sample) -> {name: scalar}`` for further metrics, whose means are reported.
-        roles: A pytree like ``params`` with one :class:`Role` per array, for a model in the maximal update parametrization
-            (µP). Optimizers with ``parametrization="mup"`` use it to scale their updates.
-        activations: A function ``(params, sample) -> {layer: pre-activations}`` for µP coordinate checks, which test that the
-            activations keep their scale as the width grows.
-        l1: The coefficient of a further term ``l1 ||x||_1``, which needs an algorithm with a :class:`Proximal` step.
-        mu: The strong convexity constant of all local objectives, if known, or 0 if they are only convex. Setting it declares
-            that the loss is convex, and the problem then computes its minimizer.
+        scores: A function ``(params, sample) -> {name: scalar}`` for further metrics, whose
+            means are reported.
+        roles: A pytree like ``params`` with one :class:`Role` per array, for a model in the maximal
+            update parametrization (µP). Optimizers with ``parametrization="mup"`` use it to
+            scale their updates.
+        activations: A function ``(params, sample) -> {layer: pre-activations}`` for µP coordinate
+            checks, which test that the activations keep their scale as the width grows.
+        l1: The coefficient of a further term ``l1 ||x||_1``, which needs an algorithm with a
+            :class:`Proximal` step.
+        mu: The strong convexity constant of all local objectives, if known, or 0 if they are only
+            convex. Setting it declares that the loss is convex, and the problem then
+            computes its minimizer.
         L: The smoothness constant of all local objectives, if known.
-        dual: The gradient of the convex conjugate of a worker's objective ``f_i``, for algorithms that solve the dual problem. It
-            is a function ``(dual, shard) -> argmin_x f_i(x) - <dual, x>``, where ``shard`` is a dict with the worker's data.
-            ``shard["samples"]`` holds the samples, padded to the same length for all workers, and ``shard["count"]`` is their
-            number without the padding.
-        dtype: ``"float32"`` or ``"float64"``, for the parameters and the floating-point data. The default is that of ``params``,
-            or float32 if JAX's x64 mode is disabled.
-        initial_per_worker: Whether each worker draws its own initial parameters. This needs ``params`` to be a function.
+        dual: The gradient of the convex conjugate of a worker's objective ``f_i``, for algorithms
+            that solve the dual problem. It is a function
+            ``(dual, shard) -> argmin_x f_i(x) - <dual, x>``, where ``shard`` is a dict with the
+            worker's data. ``shard["samples"]`` holds the samples, padded to the same length for all
+            workers, and ``shard["count"]`` is their number without the padding.
+        dtype: ``"float32"`` or ``"float64"``, for the parameters and the floating-point data. The
+            default is that of ``params``, or float32 if JAX's x64 mode is disabled.
+        initial_per_worker: Whether each worker draws its own initial parameters. This needs
+            ``params`` to be a function.
         name: The name of the problem in tables and file names.
 
     Returns:
         A problem with one worker per entry of ``data``, or with ``sharing`` workers.
 
     Raises:
-        InvalidInput: The shapes do not match, a worker has no samples, a value is not finite, the loss is not a scalar,
-            ``roles`` does not match ``params``, or float64 is requested while JAX's x64 mode is disabled.
+        InvalidInput: The shapes do not match, a worker has no samples, a value is not finite, the
+            loss is not a scalar, ``roles`` does not match ``params``, or float64 is requested while
+            JAX's x64 mode is disabled.
 
     Example:
         >>> import numpy as np
@@ -443,13 +499,14 @@ def from_sample_loss(
         >>> problem.n_workers, problem.optimum.round(3).tolist()
         (4, [1.0, -2.0])
     """
-    # Equinox models are callable pytrees. A plain function differs from them in being a single leaf.
+    # Equinox models are callable pytrees. A plain function differs from them in
+    # being a single leaf.
     is_function = callable(params) and jax.tree_util.treedef_is_leaf(jax.tree.structure(params))
     if initial_per_worker and not is_function:
         raise Conflict(
             "initial_per_worker",
-            "initial_per_worker is True, but params holds fixed values, so the workers cannot draw their own. "
-            "Pass a function key -> params, or set initial_per_worker to False.",
+            "initial_per_worker is True, but params holds fixed values, so the workers cannot draw "
+            "their own. Pass a function key -> params, or set initial_per_worker to False.",
             got=True,
         )
     draw_params = params if is_function else lambda key: params
@@ -479,8 +536,8 @@ def from_sample_loss(
     if sharing is not None and check_integer("sharing", sharing) and rows != 1:
         raise Conflict(
             "sharing",
-            f"sharing = {sharing} gives all workers the same data, but data has separate entries for {rows} workers. "
-            "Pass the data of a single worker, or remove sharing.",
+            f"sharing = {sharing} gives all workers the same data, but data has separate entries "
+            f"for {rows} workers. Pass the data of a single worker, or remove sharing.",
             got=sharing,
         )
     shapes = jax.eval_shape(problem.start, jax.random.key(0))
@@ -493,7 +550,9 @@ def from_sample_loss(
     return problem
 
 
-def _checked_parameter_dtype(params: PyTree, dtype: DTypeLike | None, *, is_function: bool) -> np.dtype:
+def _checked_parameter_dtype(
+    params: PyTree, dtype: DTypeLike | None, *, is_function: bool
+) -> np.dtype:
     """Validate the initial parameters, and return the dtype in which they are stored."""
     if is_function:
         leaves = jax.tree.leaves(jax.eval_shape(params, jax.random.key(0)))
@@ -506,7 +565,9 @@ def _checked_parameter_dtype(params: PyTree, dtype: DTypeLike | None, *, is_func
     widest = np.result_type(*(leaf.dtype for leaf in leaves))
     dtype = check_dtype(dtype or jax.dtypes.canonicalize_dtype(widest))
     if not is_function and not all(np.isfinite(leaf).all() for leaf in leaves):
-        raise Conflict("params", "The initial parameters contain NaN or infinity. All values must be finite.")
+        raise Conflict(
+            "params", "The initial parameters contain NaN or infinity. All values must be finite."
+        )
     return dtype
 
 
@@ -516,7 +577,9 @@ def _check_scalar(name: str, returned: PyTree) -> None:
     if not scalar or (name == "loss" and not jnp.issubdtype(returned.dtype, jnp.floating)):
         expected = "floating-point scalar" if name == "loss" else "scalar"
         raise Conflict(
-            name, f"The {name} function must return one {expected} per sample, but it returns {returned}."
+            name,
+            f"The {name} function must return one {expected} per sample, but it "
+            f"returns {returned}.",
         )
 
 
@@ -544,7 +607,9 @@ def data_fields(
     shards = stacked_shards(data, dtype)
     if validation is not None:
         validation = as_columns("validation", validation)
-        validation = jax.tree.map(jnp.asarray, check_samples("validation", validation, dtype, n_axes=1))
+        validation = jax.tree.map(
+            jnp.asarray, check_samples("validation", validation, dtype, n_axes=1)
+        )
     if batch_size is not None:
         # Shuffling draws without replacement, so every worker must be able to fill a batch.
         if sampling == "shuffle":
@@ -558,7 +623,9 @@ def data_fields(
                 f"an integer from 1 to {max_batch_size}, "
                 f"which is the size of the {limiting_worker} worker's data set"
             )
-            raise InvalidInput("problem.batch_size", batch_size, allowed, "Use a smaller batch size.")
+            raise InvalidInput(
+                "problem.batch_size", batch_size, allowed, "Use a smaller batch size."
+            )
     return {
         "shards": shards,
         "validation": validation,

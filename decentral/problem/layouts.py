@@ -22,7 +22,8 @@ class Layout:
         inputs: The axes that the layer sums over, or in which it looks up. A vector has none.
         outputs: The axes of the layer's output features.
         window: The spatial axes of a convolution.
-        rank: The tensor's position in an order of the model's tensors that does not depend on their names.
+        rank: The tensor's position in an order of the model's tensors that does not
+            depend on their names.
     """
 
     shape: tuple[int, ...]
@@ -33,7 +34,9 @@ class Layout:
 
     @classmethod
     def conventional(cls, shape: tuple[int, ...], stacked: int = 0) -> Layout:
-        """Return the layout of a tensor that is in standard form, after ``stacked`` axes that run over layers."""
+        """Return the layout of a tensor that is in standard form, after ``stacked`` axes that
+        run over layers.
+        """
         axes = tuple(range(stacked, len(shape)))
         return cls(shape, inputs=axes[-2:-1], outputs=axes[-1:], window=axes[:-2])
 
@@ -91,7 +94,9 @@ class Labels:
         return None if tree is None else cls(tuple(leaves), structure)
 
     def select(self, part: Callable[[PyTree], PyTree]) -> Labels | None:
-        """Return the labels of the tensors that ``part`` extracts from a pytree like the parameters."""
+        """Return the labels of the tensors that ``part`` extracts from a pytree
+        like the parameters.
+        """
         return Labels.of(part(self.structure.unflatten(self.leaves)))
 
     def like(self, tree: PyTree) -> list:
@@ -101,7 +106,10 @@ class Labels:
 
 
 def layouts_like(layouts: Labels | None, tree: PyTree) -> PyTree:
-    """Return the layout of each leaf of ``tree``. Arrays other than the model's tensors stay as they are."""
+    """Return the layout of each leaf of ``tree``.
+
+    Arrays other than the model's tensors stay as they are.
+    """
     leaves, structure = jax.tree.flatten(tree)
     known = [None] * len(leaves) if layouts is None else layouts.like(tree)
     return structure.unflatten(

@@ -1,7 +1,8 @@
-"""The containers in which the executors carry a model's non-trainable state, such as BatchNorm statistics.
+"""The containers in which the executors carry a model's non-trainable state, such as
+BatchNorm statistics.
 
-A problem that has such state returns a rule from ``Problem.state_rule``, and the rule wraps the algorithm. All functions here
-leave the values of other problems as they are.
+A problem that has such state returns a rule from ``Problem.state_rule``, and the rule wraps the
+algorithm. All functions here leave the values of other problems as they are.
 """
 
 from __future__ import annotations
@@ -19,7 +20,9 @@ from decentral._internal.arrays import unwrap_keys, wrap_keys
 from decentral._internal.pytrees import PyTree
 
 MODEL_ORACLE = "model"
-"""The name of the gradient oracle whose input and output are :class:`ModelTensors`, which include non-trainable state."""
+"""The name of the gradient oracle whose input and output are :class:`ModelTensors`, which
+include non-trainable state.
+"""
 
 
 class StateRule(Protocol):
@@ -36,22 +39,26 @@ class StateRule(Protocol):
         ...
 
     def wrap(self, algorithm: Any, initial: PyTree) -> Any:
-        """Return an algorithm whose states are :class:`TrainingState`, and whose gradients are :class:`ModelTensors`."""
+        """Return an algorithm whose states are :class:`TrainingState`, and whose gradients
+        are :class:`ModelTensors`.
+        """
 
 
 class ModelTensors(NamedTuple):
-    """A model's parameters or their gradient, together with its non-trainable state, such as BatchNorm statistics.
+    """A model's parameters or their gradient, together with its non-trainable state, such as
+    BatchNorm statistics.
 
-    A gradient computation takes one such object with parameters, and returns one with the gradient. Because both have the same
-    structure, the gradient can be stored in place of the parameters.
+    A gradient computation takes one such object with parameters, and returns one with the gradient.
+    Because both have the same structure, the gradient can be stored in place of the parameters.
 
     Attributes:
         tensors: The trainable parameters, or their gradient.
-        model_state: The non-trainable state. It is the state before the forward pass if ``tensors`` holds parameters, and the
-            state after the forward pass if ``tensors`` holds a gradient.
+        model_state: The non-trainable state. It is the state before the forward pass if ``tensors``
+            holds parameters, and the state after the forward pass if ``tensors`` holds a gradient.
         loss: The mini-batch loss if ``tensors`` is a gradient, and 0 otherwise.
         weight: The total weight if this is a weighted sum of gradients, and 1 otherwise.
-        start: The non-trainable state before the forward pass while the object is stored between two events, and otherwise None.
+        start: The non-trainable state before the forward pass while the object is stored between
+            two events, and otherwise None.
     """
 
     tensors: PyTree
@@ -62,7 +69,9 @@ class ModelTensors(NamedTuple):
 
     @classmethod
     def at(cls, params: PyTree, model_state: PyTree, dtype: DTypeLike) -> ModelTensors:
-        """Bundle parameters and a non-trainable model state into the input of a gradient computation."""
+        """Bundle parameters and a non-trainable model state into the input of a
+        gradient computation.
+        """
         return cls(params, model_state, jnp.zeros((), dtype), jnp.ones((), dtype))
 
 
@@ -78,13 +87,15 @@ class BatchLog(NamedTuple):
 
 
 class TrainingState(NamedTuple):
-    """The state of a worker, or of a single global model, that trains a :class:`~decentral.problem.ModelProblem`.
+    """The state of a worker, or of a single global model, that trains
+    a :class:`~decentral.problem.ModelProblem`.
 
     Attributes:
         algorithm: The algorithm's own state.
         model_state: The non-trainable state of the model.
         log: The loss and the gradient norm of the latest update.
-        synchronized: The averaged arrays of ``model_state`` at the last contact with the server, or None without a server.
+        synchronized: The averaged arrays of ``model_state`` at the last contact with the server, or
+            None without a server.
     """
 
     algorithm: Any
@@ -96,8 +107,8 @@ class TrainingState(NamedTuple):
 class StateMessage(NamedTuple):
     """An algorithm's message (``payload``), together with the sender's non-trainable model state.
 
-    ``model_state`` lists the floating-point arrays of that state, such as BatchNorm statistics. It is empty if the run does not
-    average them. Only a message to a server has a ``progress``.
+    ``model_state`` lists the floating-point arrays of that state, such as BatchNorm statistics. It
+    is empty if the run does not average them. Only a message to a server has a ``progress``.
     """
 
     payload: PyTree
@@ -106,12 +117,15 @@ class StateMessage(NamedTuple):
 
 
 class StateSum(NamedTuple):
-    """The weighted sum of messages in an all-reduce or a mixing step, for a model with non-trainable state.
+    """The weighted sum of messages in an all-reduce or a mixing step, for a model with
+    non-trainable state.
 
     Attributes:
         payload: The weighted sum of the algorithm's messages.
-        model_state: The weighted sum of the senders' non-trainable states, such as BatchNorm statistics.
-        weight: The sum of the weights, which need not be 1 (as in push-sum). The receiver divides ``model_state`` by it.
+        model_state: The weighted sum of the senders' non-trainable states, such as
+            BatchNorm statistics.
+        weight: The sum of the weights, which need not be 1 (as in push-sum). The receiver divides
+            ``model_state`` by it.
     """
 
     payload: PyTree
@@ -125,12 +139,18 @@ def within(value: jax.Array, *bounds: jax.Array) -> jax.Array:
 
 
 def latest(current: jax.Array, arrived: jax.Array, start: jax.Array) -> jax.Array:
-    """Return the counter or flag that has moved on from ``start``, or the larger one if both have."""
-    return jnp.select([current == start, arrived == start], [arrived, current], jnp.maximum(current, arrived))
+    """Return the counter or flag that has moved on from ``start``, or the larger
+    one if both have.
+    """
+    return jnp.select(
+        [current == start, arrived == start], [arrived, current], jnp.maximum(current, arrived)
+    )
 
 
 def with_start(value: PyTree, point: PyTree) -> PyTree:
-    """Record in a point or a gradient that its forward pass starts from the model state of ``point``."""
+    """Record in a point or a gradient that its forward pass starts from the model
+    state of ``point``.
+    """
     return value._replace(start=point.model_state) if isinstance(value, ModelTensors) else value
 
 
@@ -148,7 +168,9 @@ def state_leaves(gradient: PyTree) -> slice:
 
 
 def _rebased(gradient: PyTree, state: PyTree, combine: Callable) -> PyTree:
-    """Merge a gradient's model state into one that has changed since, with ``combine(current, arrived, start)``."""
+    """Merge a gradient's model state into one that has changed since,
+    with ``combine(current, arrived, start)``.
+    """
     if not isinstance(gradient, ModelTensors):
         return gradient
 
@@ -163,7 +185,9 @@ def _rebased(gradient: PyTree, state: PyTree, combine: Callable) -> PyTree:
 
 
 def rebased_on_server(gradient: PyTree, state: PyTree, algorithm: Any) -> PyTree:
-    """Let a stale gradient add its share to the server's statistics, instead of replacing them with older ones."""
+    """Let a stale gradient add its share to the server's statistics, instead of replacing them
+    with older ones.
+    """
 
     def combine(current, arrived, start):
         return within(current + (arrived - start) / algorithm.rule.senders, current, arrived)
@@ -172,7 +196,9 @@ def rebased_on_server(gradient: PyTree, state: PyTree, algorithm: Any) -> PyTree
 
 
 def rebased_on_worker(gradient: PyTree, state: PyTree) -> PyTree:
-    """Add the averaging that took place during a live worker's forward pass to the statistics that the pass returned."""
+    """Add the averaging that took place during a live worker's forward pass to the statistics
+    that the pass returned.
+    """
 
     def combine(current, arrived, start):
         total = arrived + (current - start)
@@ -184,18 +210,25 @@ def rebased_on_worker(gradient: PyTree, state: PyTree) -> PyTree:
 
 
 def largest(stacked: jax.Array) -> jax.Array:
-    """Combine the workers' counters, flags or keys, which cannot be averaged, by their maximum over the first axis."""
+    """Combine the workers' counters, flags or keys, which cannot be averaged, by their maximum
+    over the first axis.
+    """
     return wrap_keys(unwrap_keys(stacked).max(0), stacked)
 
 
 def accumulated_gradients(
-    oracle: Callable, point: PyTree, senders: jax.Array, counts: jax.Array, is_real: jax.Array, n_workers: int
+    oracle: Callable,
+    point: PyTree,
+    senders: jax.Array,
+    counts: jax.Array,
+    is_real: jax.Array,
+    n_workers: int,
 ) -> Any:
     """Return the stacked gradients ``oracle(point, sender, count)`` that enter one all-reduce.
 
-    ``senders``, ``counts`` and ``is_real`` have one entry per gradient: its worker, its index among that
-    worker's gradients, and False if it is padding. A worker's forward passes update its model state in
-    sequence, and all of its gradients carry the state after the last one.
+    ``senders``, ``counts`` and ``is_real`` have one entry per gradient: its worker, its index among
+    that worker's gradients, and False if it is padding. A worker's forward passes update its model
+    state in sequence, and all of its gradients carry the state after the last one.
     """
     if not isinstance(point, ModelTensors) or not jax.tree.leaves(point.model_state):
         # Without a model state, the gradients are independent of each other.
@@ -208,7 +241,9 @@ def accumulated_gradients(
         sender, count, destination = term
         gradient = oracle(point._replace(model_state=select(worker_states, sender)), sender, count)
         worker_states = jax.tree.map(
-            lambda leaf, new: leaf.at[destination].set(new, mode="drop"), worker_states, gradient.model_state
+            lambda leaf, new: leaf.at[destination].set(new, mode="drop"),
+            worker_states,
+            gradient.model_state,
         )
         return worker_states, gradient._replace(model_state=None)
 
@@ -217,7 +252,9 @@ def accumulated_gradients(
     )
     # Padding writes its state beyond the last worker, where mode="drop" discards it.
     destinations = jnp.where(is_real, senders, n_workers)
-    worker_states, gradients = jax.lax.scan(accumulate, worker_states, (senders, counts, destinations))
+    worker_states, gradients = jax.lax.scan(
+        accumulate, worker_states, (senders, counts, destinations)
+    )
     # Padding borrows the first sender's state.
     state_owners = jnp.where(is_real, senders, senders[0])
     return gradients._replace(model_state=select(worker_states, state_owners))

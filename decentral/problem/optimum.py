@@ -1,4 +1,7 @@
-"""Computation of exact minimizers with Newton's method. It always uses float64, whatever the dtype of the run."""
+"""Computation of exact minimizers with Newton's method.
+
+It always uses float64, whatever the dtype of the run.
+"""
 
 from __future__ import annotations
 
@@ -30,12 +33,16 @@ class Minimum(NamedTuple):
 class Minimizer:
     """A solver for the minimum of the convex ``mean_i w_i loss(x, shard_i)``.
 
-    ``like`` has the shapes of the parameters. The weights can change without a new compilation. The value of ``loss``
-    includes the term ``l1 ||x||_1``, but its derivatives do not.
+    ``like`` has the shapes of the parameters. The weights can change without a new compilation. The
+    value of ``loss`` includes the term ``l1 ||x||_1``, but its derivatives do not.
     """
 
     def __init__(
-        self, loss: Callable[[PyTree, PyTree], jax.Array], like: PyTree, shards: PyTree, l1: float = 0.0
+        self,
+        loss: Callable[[PyTree, PyTree], jax.Array],
+        like: PyTree,
+        shards: PyTree,
+        l1: float = 0.0,
     ) -> None:
         self._l1 = l1
         self._shards = shards
@@ -43,16 +50,20 @@ class Minimizer:
         with within_call(), jax.enable_x64(True):
             _, unravel = ravel_pytree(to_float64(like))
             self._unravel = unravel
-            # The solvers work on flat vectors. order is the highest derivative that this function returns.
-            self._mean = jax.jit(_mean(lambda x, shard: loss(unravel(x), shard)), static_argnames="order")
+            # The solvers work on flat vectors. order is the highest derivative that this
+            # function returns.
+            self._mean = jax.jit(
+                _mean(lambda x, shard: loss(unravel(x), shard)), static_argnames="order"
+            )
 
     def minimum(
         self, start: PyTree, weights: np.ndarray, start_weights: np.ndarray | None = None
     ) -> Minimum | None:
         """Return the minimum for the workers' ``weights``, or None if there is no unique one.
 
-        If ``start`` is the minimizer for ``start_weights``, BFGS is tried before Newton's method. It is much
-        faster, but is accurate to only about 13 digits, and assumes that the minimizer is unique.
+        If ``start`` is the minimizer for ``start_weights``, BFGS is tried before Newton's method.
+        It is much faster, but is accurate to only about 13 digits, and assumes that the
+        minimizer is unique.
         """
         with within_call(), jax.enable_x64(True):
             x = np.asarray(ravel_pytree(to_float64(start))[0])
@@ -63,10 +74,14 @@ class Minimizer:
             params = jax.tree.map(np.asarray, self._unravel(jnp.asarray(solution[1:])))
             return Minimum(params, float(solution[0]))
 
-    def _solve(self, x: np.ndarray, weights: np.ndarray, start_weights: np.ndarray | None) -> np.ndarray:
+    def _solve(
+        self, x: np.ndarray, weights: np.ndarray, start_weights: np.ndarray | None
+    ) -> np.ndarray:
         objective = partial(self._mean, shards=jax.device_put(to_float64(self._shards)))
         if self._l1:
-            return _newton_with_l1(partial(objective, weights=weights), x, self._l1 * weights.mean())
+            return _newton_with_l1(
+                partial(objective, weights=weights), x, self._l1 * weights.mean()
+            )
         if start_weights is not None:
             hessian_cholesky = self._factor(objective, x, start_weights)
             solution = _bfgs(partial(objective, weights=weights, order=1), x, hessian_cholesky)
@@ -74,21 +89,29 @@ class Minimizer:
                 return solution
         return _newton(partial(objective, weights=weights), x)
 
-    def _factor(self, mean: Callable, x: np.ndarray, weights: np.ndarray) -> tuple[np.ndarray, bool]:
-        """Return the Cholesky factor of the weighted objective's Hessian at ``x``. The most recent factor is cached."""
+    def _factor(
+        self, mean: Callable, x: np.ndarray, weights: np.ndarray
+    ) -> tuple[np.ndarray, bool]:
+        """Return the Cholesky factor of the weighted objective's Hessian at ``x``.
+
+        The most recent factor is cached.
+        """
         import scipy.linalg
 
         key = x.tobytes(), weights.tobytes()
         if key not in self._factors:
-            self._factors = {key: scipy.linalg.cho_factor(np.asarray(mean(x, weights=weights, order=2)[2]))}
+            self._factors = {
+                key: scipy.linalg.cho_factor(np.asarray(mean(x, weights=weights, order=2)[2]))
+            }
         return self._factors[key]
 
 
 def _bfgs(evaluate: Callable, x: np.ndarray, factor: tuple[np.ndarray, bool]) -> np.ndarray | None:
     """Return ``[minimum value, *minimizer]``, or None if BFGS does not converge.
 
-    This is algorithm 7.4 of Nocedal and Wright, Numerical Optimization, with the Cholesky ``factor`` of an
-    initial Hessian. There is no line search, because rounding hides the differences of function values.
+    This is algorithm 7.4 of Nocedal and Wright, Numerical Optimization, with the Cholesky
+    ``factor`` of an initial Hessian. There is no line search, because rounding hides the
+    differences of function values.
     """
     import scipy.linalg
 
@@ -112,7 +135,9 @@ def _bfgs(evaluate: Callable, x: np.ndarray, factor: tuple[np.ndarray, bool]) ->
         value, gradient = map(np.asarray, evaluate(x))
         # The estimate stays positive definite only under the curvature condition s @ y > 0.
         if not (
-            np.isfinite(value) and np.isfinite(gradient).all() and step @ (gradient - previous_gradient) > 0
+            np.isfinite(value)
+            and np.isfinite(gradient).all()
+            and step @ (gradient - previous_gradient) > 0
         ):
             return None
         history.append((step, gradient - previous_gradient))
@@ -120,13 +145,15 @@ def _bfgs(evaluate: Callable, x: np.ndarray, factor: tuple[np.ndarray, bool]) ->
 
 
 def _newton(mean: Callable, x: np.ndarray) -> np.ndarray:
-    """Minimize a convex function, starting at ``x``, and return the flat array ``[minimum value, *minimizer]``.
+    """Minimize a convex function, starting at ``x``, and return the flat
+    array ``[minimum value, *minimizer]``.
 
-    The array is empty if there is no unique minimizer. ``mean(x, order=...)`` returns the function's value and its derivatives up
-    to that order.
+    The array is empty if there is no unique minimizer. ``mean(x, order=...)`` returns the
+    function's value and its derivatives up to that order.
 
-    L-BFGS first gets close to the minimum. Newton's method with backtracking (Boyd and Vandenberghe, Convex Optimization, section
-    9.5.2) then continues until rounding errors stop the gradient from shrinking.
+    L-BFGS first gets close to the minimum. Newton's method with backtracking (Boyd and
+    Vandenberghe, Convex Optimization, section 9.5.2) then continues until rounding errors stop the
+    gradient from shrinking.
     """
     import scipy.linalg  # SciPy is slow to import.
     import scipy.optimize
@@ -149,7 +176,11 @@ def _newton(mean: Callable, x: np.ndarray) -> np.ndarray:
         return no_minimum
     # A Hessian costs as much as hundreds of gradients, so L-BFGS gets close to the minimum first.
     lbfgs_solution = scipy.optimize.minimize(
-        partial(evaluate, order=1), x, jac=True, method="L-BFGS-B", options={"ftol": 0.0, "gtol": 1e-9}
+        partial(evaluate, order=1),
+        x,
+        jac=True,
+        method="L-BFGS-B",
+        options={"ftol": 0.0, "gtol": 1e-9},
     ).x
     if np.all(np.isfinite(lbfgs_solution)):
         x = lbfgs_solution
@@ -158,12 +189,14 @@ def _newton(mean: Callable, x: np.ndarray) -> np.ndarray:
         try:
             cholesky = scipy.linalg.cho_factor(hessian)
             step = -scipy.linalg.cho_solve(cholesky, gradient)
-        except (np.linalg.LinAlgError, ValueError):  # The Hessian is not positive definite or not finite.
+        except (np.linalg.LinAlgError, ValueError):
+            # The Hessian is not positive definite or not finite.
             return no_minimum
         # This is the squared Newton decrement, about twice the gap to the minimum value.
         decrement = -gradient @ step
         if decrement <= 1e-9 * max(abs(value), initial_magnitude):
-            # Differences of f are now lost in rounding, so take full steps until the gradient stops shrinking.
+            # Differences of f are now lost in rounding, so take full steps until the gradient
+            # stops shrinking.
             for _ in range(ITERATIONS):
                 _, next_gradient = evaluate(x + step, order=1)
                 if not np.linalg.norm(next_gradient) < np.linalg.norm(gradient):
@@ -192,10 +225,12 @@ def _newton(mean: Callable, x: np.ndarray) -> np.ndarray:
 
 
 def _newton_with_l1(mean: Callable, x: np.ndarray, l1: float) -> np.ndarray:
-    """Do as :func:`_newton` for a function whose value includes ``l1 ||x||_1`` and whose derivatives do not.
+    """Do as :func:`_newton` for a function whose value includes ``l1 ||x||_1`` and whose
+    derivatives do not.
 
-    L-BFGS-B gets close on the positive and negative parts of x, in which the function is smooth. The semismooth Newton method
-    (Griesse and Lorenz, Inverse Problems 2008) then solves the optimality conditions.
+    L-BFGS-B gets close on the positive and negative parts of x, in which the function is smooth.
+    The semismooth Newton method (Griesse and Lorenz, Inverse Problems 2008) then solves the
+    optimality conditions.
     """
     import scipy.optimize
 
@@ -224,7 +259,9 @@ def _newton_with_l1(mean: Callable, x: np.ndarray, l1: float) -> np.ndarray:
             break
         previous = x
         x = np.zeros_like(x)
-        x[support] = np.linalg.solve(block, (hessian @ previous - gradient - l1 * np.sign(pull))[support])
+        x[support] = np.linalg.solve(
+            block, (hessian @ previous - gradient - l1 * np.sign(pull))[support]
+        )
         if np.linalg.norm(x - previous) <= 1e-8 * np.linalg.norm(
             x
         ):  # The error is now about the square of this.

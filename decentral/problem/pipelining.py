@@ -15,59 +15,79 @@ from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict
 
 Stages = Any
-"""A model as a sequence of stages, which ``Problem.stages`` provides. ``decentral.problem.Stages`` describes it."""
+"""A model as a sequence of stages, which ``Problem.stages`` provides.
+
+``decentral.problem.Stages`` describes it.
+"""
 
 
 def required_stages(problem: Any, method: str) -> Stages:
-    """Return a problem's stages, or raise an error that begins with ``method``, the name of what needs them."""
+    """Return a problem's stages, or raise an error that begins with ``method``, the name of
+    what needs them.
+    """
     if problem.model is None:
-        reason = "is not a neural network. Use one such as mlp, or pass your own to from_loss or from_torch with stages=[...]."
+        reason = (
+            "is not a neural network. Use one such as mlp, or pass your own to from_loss or "
+            "from_torch with stages=[...]."
+        )
     elif problem.stages is None and problem.stages_error:
         reason = (
-            f"could not be split into stages. Pass stages=[...] when you create it. {problem.stages_error}"
+            "could not be split into stages. Pass stages=[...] when you create "
+            f"it. {problem.stages_error}"
         )
     elif problem.stages is None:
         reason = (
-            "does not expose its layers. Pass stages=[...] when you create it, or use a Sequential model."
+            "does not expose its layers. Pass stages=[...] when you create it, or use a "
+            "Sequential model."
         )
     elif len(problem.stages) < 2:
         reason = (
-            "has only one stage with parameters. Add hidden layers, or list smaller parts in stages=[...]."
+            "has only one stage with parameters. Add hidden layers, or list smaller parts "
+            "in stages=[...]."
         )
     elif problem.is_full_batch and np.ptp(problem.shard_sizes):
         message = (
-            f"{method} needs batches of one size, but the workers' full batches differ. Give a batch size."
+            f"{method} needs batches of one size, but the workers' full batches differ. "
+            "Give a batch size."
         )
         raise Conflict("problem.batch_size", message, "full")
     else:
         return problem.stages
-    message = f"{method} needs a model of at least two stages, but the problem {problem.name!r} {reason}"
+    message = (
+        f"{method} needs a model of at least two stages, but the problem {problem.name!r} {reason}"
+    )
     raise Conflict("problem", message, problem.name)
 
 
 def pipeline_lengths(problem: Any) -> list[int]:
-    """Return the numbers of stages with which a problem's workers form whole pipelines, in ascending order."""
+    """Return the numbers of stages with which a problem's workers form whole pipelines, in
+    ascending order.
+    """
     count = len(required_stages(problem, "A pipeline"))
     n = problem.n_workers
     lengths = [length for length in range(2, count + 1) if n % length == 0]
     if not lengths:
         message = (
-            f"A pipeline of this model has at least 2 and at most {count} stages, each on its own worker, so n = {n} workers "
-            f"cannot form pipelines of equal length. Change n, for example to {count}."
+            f"A pipeline of this model has at least 2 and at most {count} stages, each on its own "
+            f"worker, so n = {n} workers cannot form pipelines of equal length. Change n, for "
+            f"example to {count}."
         )
         raise Conflict("problem.n", message, n)
     return lengths
 
 
 def pipeline_stages(problem: Any, count: int, *, distinct: bool) -> Stages:
-    """Group the stages of a ``ModelProblem`` into one stage for each of a pipeline's ``count`` workers.
+    """Group the stages of a ``ModelProblem`` into one stage for each of a pipeline's
+    ``count`` workers.
 
-    Equal stages share their compiled code unless their ``labels`` differ. With ``distinct`` or tied weights, none do.
+    Equal stages share their compiled code unless their ``labels`` differ. With ``distinct`` or tied
+    weights, none do.
     """
     for name, owners in problem.stages.state.owners().items():
         if len(owners) > 1:
             message = (
-                f"The stages {owners[0]} and {owners[-1]} both update {name}. Give each stage its own layer."
+                f"The stages {owners[0]} and {owners[-1]} both update {name}. Give each "
+                "stage its own layer."
             )
             raise Conflict("stages", message)
     stages = problem.stages.balanced(count)
@@ -75,18 +95,26 @@ def pipeline_stages(problem: Any, count: int, *, distinct: bool) -> Stages:
         return dataclasses.replace(stages, labels=range(count))
     if problem.roles is None:
         return stages
-    # The µP roles of a stage's tensors scale its updates, so stages with other roles need their own code.
+    # The µP roles of a stage's tensors scale its updates, so stages with other roles
+    # need their own code.
     roles_by_stage = [tuple(jax.tree.leaves(roles)) for roles in stages.params.split(problem.roles)]
     return dataclasses.replace(stages, labels=roles_by_stage)
 
 
 def check_same_stages(problems: Sequence[Any]) -> None:
-    """Raise an error unless the first problem's stages, which a run uses for all seeds, compute the losses of the others."""
+    """Raise an error unless the first problem's stages, which a run uses for all seeds, compute
+    the losses of the others.
+    """
     first, *others = dict.fromkeys(problems)
     key = jax.random.key(0)
 
     def settings(problem: Any) -> Any:
-        return problem.stages.batch, problem.stages.shapes, problem.accumulate, len(problem.shards["count"])
+        return (
+            problem.stages.batch,
+            problem.stages.shapes,
+            problem.accumulate,
+            len(problem.shards["count"]),
+        )
 
     def loss(problem: Any) -> jax.Array:
         return problem.stages.objective(
@@ -99,17 +127,22 @@ def check_same_stages(problems: Sequence[Any]) -> None:
         ):
             raise Conflict(
                 "problem",
-                "With a pipeline or feedback alignment, the problems of the seeds may differ only in their data and their "
-                "trainable parameters. Simulate them in separate runs.",
+                "With a pipeline or feedback alignment, the problems of the seeds may differ only "
+                "in their data and their trainable parameters. Simulate them in separate runs.",
             )
 
 
 def example_batch(problem: Any, samples: int | None = None) -> PyTree:
-    """Return a fixed batch for a problem's stages. If they take any size, it has about ``samples`` samples from all workers."""
+    """Return a fixed batch for a problem's stages.
+
+    If they take any size, it has about ``samples`` samples from all workers.
+    """
     batch = problem._example_batch
     if samples and problem.stages.takes_any_batch_size:
         shards = dict.fromkeys(problem.data)
         per_shard = math.ceil(samples / len(shards))
         parts = [shard.read(np.arange(min(len(shard), per_shard))) for shard in shards]
         batch = jax.tree.map(lambda *leaves: np.concatenate(leaves), *parts)
-    return jax.tree.map(lambda leaf, shape: jnp.asarray(leaf, shape.dtype), batch, problem.stages.batch)
+    return jax.tree.map(
+        lambda leaf, shape: jnp.asarray(leaf, shape.dtype), batch, problem.stages.batch
+    )

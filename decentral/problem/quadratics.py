@@ -31,22 +31,28 @@ Structure = Literal["dense", "diagonal", "scalar"]
 
 @dataclass(frozen=True, eq=False)
 class Quadratic(Problem):
-    """A problem with the local objectives ``f_i(x) = 1/2 (x - c_i)^T A_i (x - c_i)`` and optional additive gradient noise.
+    """A problem with the local objectives ``f_i(x) = 1/2 (x - c_i)^T A_i (x - c_i)`` and optional
+    additive gradient noise.
 
-    Use :func:`quadratic` to generate a random problem, or :meth:`of` to create one from your own arrays. The problem has no data
-    set. Metrics that count processed samples therefore count each gradient as one sample.
+    Use :func:`quadratic` to generate a random problem, or :meth:`of` to create one from your own
+    arrays. The problem has no data set. Metrics that count processed samples therefore count each
+    gradient as one sample.
 
-    The strong convexity constant is ``mu = min_i lambda_min(A_i)``, which is negative if some ``f_i`` is not convex. The
-    smoothness constant is ``L = max_i lambda_max(A_i)``. The attribute ``optimum`` is the solution ``x`` of
-    ``(sum_i A_i) x = sum_i A_i c_i``, or None if ``sum_i A_i`` is not positive definite.
+    The strong convexity constant is ``mu = min_i lambda_min(A_i)``, which is negative if some
+    ``f_i`` is not convex. The smoothness constant is ``L = max_i lambda_max(A_i)``. The attribute
+    ``optimum`` is the solution ``x`` of ``(sum_i A_i) x = sum_i A_i c_i``, or None if ``sum_i A_i``
+    is not positive definite.
 
-    The attribute ``shards`` is a dict with the following arrays, for ``n`` workers and ``d`` parameters:
+    The attribute ``shards`` is a dict with the following arrays, for ``n`` workers and
+    ``d`` parameters:
 
-    - ``"matrix"`` holds the ``A_i``, as full matrices ``(n, d, d)``, diagonals ``(n, d)`` or scalars ``(n,)``.
+    - ``"matrix"`` holds the ``A_i``, as full matrices ``(n, d, d)``, diagonals ``(n, d)`` or
+      scalars ``(n,)``.
     - ``"center"`` holds the ``c_i``, with shape ``(n, d)``.
-    - ``"noise_scale"`` exists if the gradients have Gaussian noise. It holds the standard deviations, with shape ``(n,)``.
-    - ``"noise_table"`` exists if the user supplied ``K`` fixed noise vectors per worker instead. It has shape ``(n, K + 1, d)``,
-      because a vector of NaN marks the end of each worker's noise.
+    - ``"noise_scale"`` exists if the gradients have Gaussian noise. It holds the standard
+      deviations, with shape ``(n,)``.
+    - ``"noise_table"`` exists if the user supplied ``K`` fixed noise vectors per worker instead. It
+      has shape ``(n, K + 1, d)``, because a vector of NaN marks the end of each worker's noise.
     """
 
     name: str
@@ -68,23 +74,29 @@ class Quadratic(Problem):
         initial: Initial | np.ndarray = "zeros",
         name: str = "quadratic",
     ) -> Quadratic:
-        """Create a problem in which worker ``i`` has the objective ``1/2 (x - c_i)^T A_i (x - c_i)``, from given arrays.
+        """Create a problem in which worker ``i`` has the objective
+        ``1/2 (x - c_i)^T A_i (x - c_i)``, from given arrays.
 
         Args:
-            matrices: The ``A_i``, as symmetric matrices ``(n, d, d)``, diagonals ``(n, d)`` or scalars ``(n,)``.
+            matrices: The ``A_i``, as symmetric matrices ``(n, d, d)``, diagonals ``(n, d)`` or
+                scalars ``(n,)``.
             centers: The ``c_i``, of shape ``(n, d)``.
-            noise: The standard deviation ``sigma`` of the Gaussian noise on each gradient coordinate, as a scalar or an array
-                ``(n,)``. The expected squared norm of the noise is ``d sigma^2``.
-            noise_table: Fixed noise vectors that replace the Gaussian noise, of shape ``(n, K, d)`` for ``K`` gradients per
-                worker. Gradient ``k`` of worker ``i``, counted from 0, adds ``noise_table[i, k]``. After the end of the table the
-                gradient is NaN, so that the run fails visibly.
-            dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is ``"float64"`` in a spec.
-            initial: The initial parameters: ``"zeros"``, ``"common"`` (one N(0, I) draw), ``"per_worker"`` (one draw per
-                worker), or an array ``(d,)``.
+            noise: The standard deviation ``sigma`` of the Gaussian noise on each gradient
+                coordinate, as a scalar or an array ``(n,)``. The expected squared norm of the noise
+                is ``d sigma^2``.
+            noise_table: Fixed noise vectors that replace the Gaussian noise, of shape ``(n, K, d)``
+                for ``K`` gradients per worker. Gradient ``k`` of worker ``i``, counted from 0, adds
+                ``noise_table[i, k]``. After the end of the table the gradient is NaN, so that the
+                run fails visibly.
+            dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is
+                ``"float64"`` in a spec.
+            initial: The initial parameters: ``"zeros"``, ``"common"`` (one N(0, I) draw),
+                ``"per_worker"`` (one draw per worker), or an array ``(d,)``.
             name: The name of the problem in tables and file names.
 
         Raises:
-            InvalidInput: The shapes do not match, a value is not finite, or a matrix is not symmetric.
+            InvalidInput: The shapes do not match, a value is not finite, or a matrix
+                is not symmetric.
         """
         dtype = check_dtype(dtype)
         matrices = np.asarray(matrices)
@@ -113,7 +125,8 @@ class Quadratic(Problem):
     def gradient_bytes(self) -> float:
         """The number of bytes that are read to compute one gradient.
 
-        This is the size of the matrix ``A`` and the center ``c`` in one worker's objective ``1/2 (x - c)^T A (x - c)``.
+        This is the size of the matrix ``A`` and the center ``c`` in one worker's
+        objective ``1/2 (x - c)^T A (x - c)``.
         """
         return (self.shards["matrix"].nbytes + self.shards["center"].nbytes) / self.n_workers
 
@@ -132,7 +145,9 @@ class Quadratic(Problem):
 
     @property
     def has_dual(self) -> bool:
-        """Whether dual methods can be used, which requires every worker's Hessian to be positive definite."""
+        """Whether dual methods can be used, which requires every worker's Hessian to be
+        positive definite.
+        """
         return self.mu > 0
 
     def dual_gradient(self, dual: jax.Array, shard: PyTree) -> jax.Array:
@@ -142,7 +157,8 @@ class Quadratic(Problem):
 
         Args:
             dual: The dual variable, of shape ``(d,)``.
-            shard: The data of one worker, that is, its slice of every array in the problem's attribute ``shards``.
+            shard: The data of one worker, that is, its slice of every array in the problem's
+                attribute ``shards``.
         """
         matrix = shard["matrix"]
         step = jnp.linalg.solve(matrix, dual) if matrix.ndim == 2 else dual / matrix
@@ -151,10 +167,12 @@ class Quadratic(Problem):
     def gradient(
         self, params: jax.Array, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array
     ) -> jax.Array:
-        """Return the gradient of one worker's quadratic objective, plus noise if the problem is stochastic.
+        """Return the gradient of one worker's quadratic objective, plus noise if the
+        problem is stochastic.
 
-        The exact gradient is ``A (params - c)`` for the worker's matrix ``A`` and center ``c``. The noise is Gaussian by default.
-        If the problem was created with a ``noise_table``, the noise is ``noise_table[worker, count]`` instead.
+        The exact gradient is ``A (params - c)`` for the worker's matrix ``A`` and center ``c``. The
+        noise is Gaussian by default. If the problem was created with a ``noise_table``, the noise
+        is ``noise_table[worker, count]`` instead.
 
         Args:
             params: The worker's parameters.
@@ -163,7 +181,9 @@ class Quadratic(Problem):
             key: The worker's JAX random key, which is the same for all its gradients.
             count: The number of gradients that the worker has computed before.
         """
-        exact = self.full_gradient(params, take({k: shards[k] for k in ("matrix", "center")}, worker))
+        exact = self.full_gradient(
+            params, take({k: shards[k] for k in ("matrix", "center")}, worker)
+        )
         if "noise_table" in shards:
             step = jnp.asarray(count).astype(jnp.int32)
             return exact + shards["noise_table"].at[worker, step].get(mode="clip")
@@ -193,11 +213,13 @@ class Quadratic(Problem):
         """Return the minimizer of a weighted sum of the workers' quadratic objectives.
 
         Args:
-            rates: One nonnegative factor per worker, of shape ``(n,)``, by which the worker's objective is multiplied. An example
-                is how often each worker computes gradients, relative to the others.
+            rates: One nonnegative factor per worker, of shape ``(n,)``, by which the worker's
+                objective is multiplied. An example is how often each worker computes gradients,
+                relative to the others.
 
         Returns:
-            The minimizer of shape ``(d,)``, or None if the Hessian of the weighted sum is not positive definite.
+            The minimizer of shape ``(d,)``, or None if the Hessian of the weighted sum is not
+            positive definite.
         """
         matrices = np.asarray(self.shards["matrix"], np.float64)
         centers = np.asarray(self.shards["center"], np.float64)
@@ -217,15 +239,16 @@ def _check_objectives(matrices: np.ndarray, centers: np.ndarray) -> None:
     if centers.ndim != 2 or 0 in centers.shape or not np.isfinite(centers).all():
         raise Conflict(
             "problem.centers",
-            "The centers of the workers' quadratics must be a non-empty array (n, d), for n workers and d parameters, "
-            f"without NaN or infinity. The given shape is {centers.shape}.",
+            "The centers of the workers' quadratics must be a non-empty array (n, d), for n "
+            "workers and d parameters, without NaN or infinity. The given shape "
+            f"is {centers.shape}.",
         )
     n, d = centers.shape
     if matrices.shape not in ((n, d, d), (n, d), (n,)) or not np.isfinite(matrices).all():
         raise Conflict(
             "problem.matrices",
-            f"For centers of shape {(n, d)}, the matrices must have shape {(n, d, d)}, {(n, d)} or {(n,)} "
-            f"and contain no NaN or infinity. The given shape is {matrices.shape}.",
+            f"For centers of shape {(n, d)}, the matrices must have shape {(n, d, d)}, {(n, d)} or "
+            f"{(n,)} and contain no NaN or infinity. The given shape is {matrices.shape}.",
         )
     if matrices.ndim == 3:
         asymmetry = np.abs(matrices - matrices.swapaxes(1, 2)).max(axis=(1, 2))
@@ -233,7 +256,8 @@ def _check_objectives(matrices: np.ndarray, centers: np.ndarray) -> None:
             worker = int(asymmetry.argmax())
             raise Conflict(
                 "problem.matrices",
-                f"The matrix of worker {worker} is not symmetric. Replace each matrix A by (A + A.T) / 2.",
+                f"The matrix of worker {worker} is not symmetric. Replace each matrix A "
+                "by (A + A.T) / 2.",
             )
 
 
@@ -242,8 +266,8 @@ def _noise_shards(
 ) -> dict[str, jax.Array]:
     """Validate the gradient noise, and return its entry of ``Quadratic.shards`` if any.
 
-    ``noise`` is the standard deviation of Gaussian noise, for all ``n`` workers or for each. Alternatively,
-    ``noise_table`` holds fixed noise vectors in the shape ``(n, gradients, d)``.
+    ``noise`` is the standard deviation of Gaussian noise, for all ``n`` workers or for each.
+    Alternatively, ``noise_table`` holds fixed noise vectors in the shape ``(n, gradients, d)``.
     """
     shards = {}
     scale = np.asarray(noise, np.float64)
@@ -254,12 +278,16 @@ def _noise_shards(
     if noise_table is not None:
         noise_table = np.asarray(noise_table)
         if scale.any():
-            message = f"noise = {noise!r} and noise_table cannot be combined. Set noise to 0, or remove noise_table."
+            message = (
+                f"noise = {noise!r} and noise_table cannot be combined. Set noise to 0, or "
+                "remove noise_table."
+            )
             raise Conflict("problem.noise", message, got=noise)
         if noise_table.ndim != 3 or noise_table.shape[::2] != (n, d):
             raise Conflict(
                 "problem.noise_table",
-                f"The table must have shape ({n}, K, {d}) for K gradients per worker, but its shape is {noise_table.shape}.",
+                f"The table must have shape ({n}, K, {d}) for K gradients per worker, but its "
+                f"shape is {noise_table.shape}.",
             )
         # A vector of NaN marks the end of each worker's noise.
         end = np.full((n, 1, d), np.nan)
@@ -282,32 +310,40 @@ def quadratic(
     dtype: str | None = None,
     initial: Initial | np.ndarray = "zeros",
 ) -> Quadratic:
-    """Create a random quadratic problem with a given condition number, heterogeneity and gradient noise.
+    """Create a random quadratic problem with a given condition number, heterogeneity
+    and gradient noise.
 
-    Worker ``i`` has the objective ``f_i(x) = 1/2 (x - c_i)^T A_i (x - c_i)``, which does not depend on the number of workers.
+    Worker ``i`` has the objective ``f_i(x) = 1/2 (x - c_i)^T A_i (x - c_i)``, which does not depend
+    on the number of workers.
 
-    By default, each ``A_i`` has random eigenvectors. Its ``d`` eigenvalues are spaced logarithmically from the strong convexity
-    constant ``mu = 1 / condition_number`` to the smoothness constant ``L = 1``. If ``d = 1``, the only eigenvalue is 1.
+    By default, each ``A_i`` has random eigenvectors. Its ``d`` eigenvalues are spaced
+    logarithmically from the strong convexity constant ``mu = 1 / condition_number`` to the
+    smoothness constant ``L = 1``. If ``d = 1``, the only eigenvalue is 1.
 
-    The workers' minimizers are ``c_i = c + heterogeneity * g_i``, where ``c`` and the ``g_i`` are drawn from N(0, I).
+    The workers' minimizers are ``c_i = c + heterogeneity * g_i``, where ``c`` and the ``g_i`` are
+    drawn from N(0, I).
 
     Args:
         n: The number of workers.
         d: The number of parameters.
         condition_number: The ratio ``kappa = L / mu``, at least 1.
-        heterogeneity: The standard deviation of the workers' minimizers in each coordinate. With 0 they all coincide.
+        heterogeneity: The standard deviation of the workers' minimizers in each coordinate. With 0
+            they all coincide.
         noise: The standard deviation of the Gaussian noise on each gradient coordinate.
         structure: The form of the matrices ``A_i``: ``"dense"``, ``"diagonal"`` or ``"scalar"``.
 
             - ``"dense"`` matrices need memory for ``n d^2`` values.
-            - ``"diagonal"`` matrices have the same eigenvalues in random order, and need memory for ``n d`` values.
-            - ``"scalar"`` makes ``A_i`` a random multiple of the identity, ``kappa^(-u_i) I`` with ``u_i`` uniform on [0, 1).
-              ``mu`` and ``L`` are then the smallest and the largest of these multiples.
+            - ``"diagonal"`` matrices have the same eigenvalues in random order, and need memory
+              for ``n d`` values.
+            - ``"scalar"`` makes ``A_i`` a random multiple of the identity, ``kappa^(-u_i) I`` with
+              ``u_i`` uniform on [0, 1). ``mu`` and ``L`` are then the smallest and the largest of
+              these multiples.
 
         seed: The seed from which the matrices and centers are generated.
-        dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is ``"float64"`` in a spec.
-        initial: The initial parameters: ``"zeros"``, ``"common"`` (one N(0, I) draw), ``"per_worker"`` (one draw per worker),
-            or an array ``(d,)``.
+        dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is
+            ``"float64"`` in a spec.
+        initial: The initial parameters: ``"zeros"``, ``"common"`` (one N(0, I) draw),
+            ``"per_worker"`` (one draw per worker), or an array ``(d,)``.
 
     Returns:
         A strongly convex problem with known ``mu``, ``L`` and ``optimum``.
@@ -332,7 +368,10 @@ def quadratic(
     # The arrays exist twice: in float64 while they are generated, and in the dtype of the run.
     n_bytes = (math.prod(shape) + n * d) * (8.0 + value_bytes)
     check_memory(
-        "problem.d", d, n_bytes, "Use fewer workers, a smaller d, or structure = 'diagonal' or 'scalar'."
+        "problem.d",
+        d,
+        n_bytes,
+        "Use fewer workers, a smaller d, or structure = 'diagonal' or 'scalar'.",
     )
     spectrum = np.geomspace(1.0, 1.0 / kappa, d)
     common = random_generator(seed, "quadratic center").standard_normal(d)

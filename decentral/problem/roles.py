@@ -1,7 +1,8 @@
-"""The maximal update parametrization (µP): the role of each parameter tensor, and the factor that scales its updates.
+"""The maximal update parametrization (µP): the role of each parameter tensor, and the factor that
+scales its updates.
 
-In µP the pre-activations neither vanish nor grow with the width, at initialization and during training. The best hyperparameters
-of a narrow model therefore transfer to a wide one.
+In µP the pre-activations neither vanish nor grow with the width, at initialization and during
+training. The best hyperparameters of a narrow model therefore transfer to a wide one.
 """
 
 from __future__ import annotations
@@ -18,38 +19,50 @@ from decentral.problem.base import Problem
 
 Parametrization = Literal["standard", "mup"]
 PARAMETRIZATIONS = get_args(Parametrization)
-"""The ways to initialize a model and scale its updates: the standard one, or the maximal update parametrization (µP)."""
+"""The ways to initialize a model and scale its updates: the standard one, or the maximal update
+parametrization (µP).
+"""
 IN_PROPORTION = ("sgd",)
 """The optimizers whose updates are proportional to the gradients."""
 OF_ORDER_1 = (
     *("learned", "adam", "adamw", "adamax", "adabelief", "amsgrad", "nadam", "nadamw", "rmsprop"),
     *("lion", "sign_sgd"),
 )
-"""The optimizers whose updates do not change when all gradients are rescaled, apart from the effect of their epsilon."""
+"""The optimizers whose updates do not change when all gradients are rescaled, apart from the
+effect of their epsilon.
+"""
 KINDS = ("input", "hidden", "output", "vector")
 
 
 @dataclasses.dataclass(frozen=True)
 class Role:
-    """The role of a parameter tensor in the maximal update parametrization (µP), which determines how its updates are scaled.
+    """The role of a parameter tensor in the maximal update parametrization (µP), which determines
+    how its updates are scaled.
 
-    A problem whose model uses µP stores one ``Role`` per parameter tensor in its attribute ``roles``.
+    A problem whose model uses µP stores one ``Role`` per parameter tensor in its
+    attribute ``roles``.
 
     Args:
         kind: How the tensor's dimensions depend on the width of the model.
 
-            - ``"hidden"`` is a matrix or convolution whose input and output dimensions both grow with the width.
-            - ``"input"`` is a matrix or convolution in which only the output dimension grows with the width.
-            - ``"output"`` is a matrix or convolution in which only the input dimension grows with the width.
+            - ``"hidden"`` is a matrix or convolution whose input and output dimensions both
+              grow with the width.
+            - ``"input"`` is a matrix or convolution in which only the output dimension
+              grows with the width.
+            - ``"output"`` is a matrix or convolution in which only the input dimension
+              grows with the width.
             - ``"vector"`` is a bias or the scale of a normalization layer.
 
         fan_in: The number of inputs of each output unit.
         fan_out: The number of output units, or the length of a vector.
-        base_fan_in: The fan-in in the narrower model ``mup_base``. Leave this and the following arguments out for a model that
-            is written in µP, and thus divides its logits by the fan-in itself.
+        base_fan_in: The fan-in in the narrower model ``mup_base``. Leave this and the following
+            arguments out for a model that is written in µP, and thus divides its logits by
+            the fan-in itself.
         base_fan_out: The fan-out in ``mup_base``.
-        scale: A multiplier that is folded into the tensor, such as the correction of the attention scale in a query weight.
-        query_axis: In a tensor that computes queries, keys and values, the axis to whose first third ``scale`` applies.
+        scale: A multiplier that is folded into the tensor, such as the correction of the attention
+            scale in a query weight.
+        query_axis: In a tensor that computes queries, keys and values, the axis to whose first
+            third ``scale`` applies.
     """
 
     kind: str
@@ -79,8 +92,9 @@ class Role:
     def update_factor(self, optimizer: str) -> float:
         """Return the factor on this tensor's learning rate.
 
-        The factors follow Yang et al. 2022, "Tensor Programs V", and ``MuAdam`` and ``MuSGD`` in https://github.com/microsoft/mup.
-        Adam-like optimizers divide the rate of hidden weights by the width. SGD multiplies the rate of all other tensors by it.
+        The factors follow Yang et al. 2022, "Tensor Programs V", and ``MuAdam`` and ``MuSGD`` in
+        https://github.com/microsoft/mup. Adam-like optimizers divide the rate of hidden weights by
+        the width. SGD multiplies the rate of all other tensors by it.
 
         Args:
             optimizer: The name of the optimizer, such as ``"adam"``.
@@ -92,7 +106,8 @@ class Role:
         return self.input_growth if self.kind == "output" else self.output_growth
 
     def folded_multiplier(self, optimizer: str, shape: tuple[int, ...]) -> Any:
-        """Return the multiplier of µP that the forward pass lacks, and that the stored tensor therefore includes.
+        """Return the multiplier of µP that the forward pass lacks, and that the stored tensor
+        therefore includes.
 
         Args:
             optimizer: The name of the optimizer.
@@ -102,14 +117,18 @@ class Role:
         return self.folded_scale(shape) / (self._width(optimizer) if lacks_division else 1.0)
 
     def folded_scale(self, shape: tuple[int, ...]) -> Any:
-        """Return ``scale`` as a number or an array that broadcasts against a tensor of this ``shape``."""
+        """Return ``scale`` as a number or an array that broadcasts against a tensor
+        of this ``shape``.
+        """
         if self.query_axis is None:
             return self.scale
         indices = np.indices(shape, sparse=True)[self.query_axis]
         return np.where(indices < shape[self.query_axis] // 3, self.scale, 1.0)
 
     def unscaled(self, outputs: Any) -> np.ndarray:
-        """Return a layer's ``outputs`` as they would be if the attention scale were not folded into its queries."""
+        """Return a layer's ``outputs`` as they would be if the attention scale were not folded
+        into its queries.
+        """
         outputs = np.array(outputs, float, order="C")
         if self.kind != "output" and self.scale != 1:
             is_fused = self.query_axis is not None and outputs.size % self.fan_out == 0
@@ -118,14 +137,18 @@ class Role:
         return outputs
 
     def _width(self, optimizer: str) -> float:
-        # A learned optimizer has no learning rate that was tuned on the base model. It was meta-trained with absolute widths.
+        # A learned optimizer has no learning rate that was tuned on the base model. It was
+        # meta-trained with absolute widths.
         return self.fan_in if optimizer == "learned" else self.input_growth
 
 
 def check_roles(roles: PyTree, params: PyTree) -> PyTree:
-    """Return ``roles`` in the structure of the parameters, or raise ``InvalidInput`` unless each tensor has a :class:`Role`."""
+    """Return ``roles`` in the structure of the parameters, or raise ``InvalidInput`` unless each
+    tensor has a :class:`Role`.
+    """
     if isinstance(roles, dict) and isinstance(params, dict):
-        roles = roles | {name: None for name, value in params.items() if value is None}  # These are frozen.
+        # These are frozen.
+        roles = roles | {name: None for name, value in params.items() if value is None}
     others = [type(leaf).__name__ for leaf in jax.tree.leaves(roles) if not isinstance(leaf, Role)]
     if others or jax.tree.structure(roles) != jax.tree.structure(params):
         if others:
@@ -134,27 +157,32 @@ def check_roles(roles: PyTree, params: PyTree) -> PyTree:
             fault = f"has the structure {jax.tree.structure(roles)}"
         raise Conflict(
             "roles",
-            f"The argument roles {fault}, but it must hold one decentral.problem.Role for each parameter array, "
-            f"in the structure of the parameters: {jax.tree.structure(params)}.",
+            f"The argument roles {fault}, but it must hold one decentral.problem.Role for each "
+            f"parameter array, in the structure of the parameters: {jax.tree.structure(params)}.",
         )
     return roles
 
 
 def roles_of(problem: Problem) -> PyTree:
-    """Return the roles of a problem's tensors, or raise ``InvalidInput`` if its model is not in µP."""
+    """Return the roles of a problem's tensors, or raise ``InvalidInput`` if its
+    model is not in µP.
+    """
     if problem.roles is None:
         raise Conflict(
             "optimizer.parametrization",
-            f"The optimizer uses the maximal update parametrization ('mup'), but the model of the problem {problem.name} "
-            "does not. Pass a narrower copy of your model as mup_base=, or set problem.parametrization = 'mup' (for mlp and "
-            "transformer), or use an optimizer in the 'standard' parametrization.",
+            "The optimizer uses the maximal update parametrization ('mup'), but the model of the "
+            f"problem {problem.name} does not. Pass a narrower copy of your model as mup_base=, or "
+            "set problem.parametrization = 'mup' (for mlp and transformer), or use an optimizer in "
+            "the 'standard' parametrization.",
             got="mup",
         )
     return problem.roles
 
 
 def check_mup(kind: str) -> None:
-    """Raise ``InvalidInput`` unless it is known how the updates of the optimizer named ``kind`` scale with the width."""
+    """Raise ``InvalidInput`` unless it is known how the updates of the optimizer named ``kind``
+    scale with the width.
+    """
     if kind not in (*IN_PROPORTION, *OF_ORDER_1):
         known = ", ".join((*IN_PROPORTION, *OF_ORDER_1))
         raise Conflict(

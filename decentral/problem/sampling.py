@@ -1,4 +1,6 @@
-"""Selection of a worker's mini-batches, either with replacement or by reshuffling its samples in every epoch."""
+"""Selection of a worker's mini-batches, either with replacement or by reshuffling its
+samples in every epoch.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,10 @@ import jax.numpy as jnp
 Sampling = Literal["replacement", "shuffle"]
 SAMPLINGS = get_args(Sampling)
 ROUNDS = 32
-"""The number of rounds of the swap-or-not shuffle. Each round halves the remaining dependence on the original order."""
+"""The number of rounds of the swap-or-not shuffle.
+
+Each round halves the remaining dependence on the original order.
+"""
 
 
 def batch_indices(
@@ -18,7 +23,8 @@ def batch_indices(
 ) -> jax.Array:
     """Return the int32 indices of mini-batch number ``count`` among a worker's ``samples``.
 
-    Shuffling drops each epoch's incomplete last batch, so ``batch_size`` must not exceed ``samples``.
+    Shuffling drops each epoch's incomplete last batch, so ``batch_size`` must not
+    exceed ``samples``.
     """
     if sampling == "replacement":
         # The dtype is fixed: with the default one, switching x64 on would draw other samples.
@@ -31,18 +37,22 @@ def batch_indices(
 
 
 def shuffled(key: jax.Array, positions: jax.Array, size: jax.Array) -> jax.Array:
-    """Return the entries at ``positions`` of a random permutation of ``range(size)``, without building the permutation.
+    """Return the entries at ``positions`` of a random permutation of ``range(size)``, without
+    building the permutation.
 
-    This is the swap-or-not shuffle of Hoang, Morris and Rogaway (CRYPTO 2012). Each round pairs ``x`` with ``(K - x) % size``
-    for a random ``K``, and a hash of the pair decides whether the two are swapped. The cost does not depend on ``size``. The
-    result is suitable for shuffling data, but not for cryptography.
+    This is the swap-or-not shuffle of Hoang, Morris and Rogaway (CRYPTO 2012). Each round pairs
+    ``x`` with ``(K - x) % size`` for a random ``K``, and a hash of the pair decides whether the two
+    are swapped. The cost does not depend on ``size``. The result is suitable for shuffling data,
+    but not for cryptography.
 
     The positions are uint32. ``size`` is below ``2**31``, and may be traced.
     """
     size = jnp.asarray(size, jnp.uint32)
     bits = jax.random.bits(key, (2, ROUNDS), jnp.uint32)
 
-    def swap_or_not(positions: jax.Array, drawn: tuple[jax.Array, jax.Array]) -> tuple[jax.Array, None]:
+    def swap_or_not(
+        positions: jax.Array, drawn: tuple[jax.Array, jax.Array]
+    ) -> tuple[jax.Array, None]:
         pivot, salt = drawn
         partner = jnp.where(pivot >= positions, pivot - positions, pivot + size - positions)
         swap = _hash(jnp.maximum(positions, partner) ^ salt) >> 31
@@ -52,9 +62,11 @@ def shuffled(key: jax.Array, positions: jax.Array, size: jax.Array) -> jax.Array
 
 
 def _hash(word: jax.Array) -> jax.Array:
-    """Hash uint32 values with the finalizer of MurmurHash3, in which every output bit depends on every input bit.
+    """Hash uint32 values with the finalizer of MurmurHash3, in which every output bit depends on
+    every input bit.
 
-    The constants are checked against Appleby's public-domain code (https://github.com/aappleby/smhasher).
+    The constants are checked against Appleby's public-domain
+    code (https://github.com/aappleby/smhasher).
     """
     for shift, factor in ((16, 0x85EBCA6B), (13, 0xC2B2AE35)):
         word = (word ^ (word >> shift)) * jnp.uint32(factor)

@@ -13,10 +13,16 @@ import numpy as np
 from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput
 from decentral.problem.checks import check_workers
-from decentral.problem.conversion import as_columns, is_list_of_workers, listed_by_worker, with_common_dtypes
+from decentral.problem.conversion import (
+    as_columns,
+    is_list_of_workers,
+    listed_by_worker,
+    with_common_dtypes,
+)
 
 AT_ONCE = 256
-"""The number of samples per chunk when a deep model is evaluated on a whole data set, so that the activations fit in cache.
+"""The number of samples per chunk when a deep model is evaluated on a whole data set, so that the
+activations fit in cache.
 
 Mini-batch gradients are not split into chunks.
 """
@@ -25,7 +31,8 @@ Mini-batch gradients are not split into chunks.
 def pad(array: np.ndarray, length: int, axis: int = 0) -> np.ndarray:
     """Extend an array to ``length`` along ``axis`` by repeating its last entry.
 
-    Zeros would not be safe as padding. The user's loss may be NaN for them, and NaN times a weight of 0 is still NaN.
+    Zeros would not be safe as padding. The user's loss may be NaN for them, and NaN times a weight
+    of 0 is still NaN.
     """
     widths = [(0, length - array.shape[k] if k == axis else 0) for k in range(array.ndim)]
     return np.pad(array, widths, mode="edge")
@@ -37,7 +44,9 @@ def stack_padded(parts: Sequence[PyTree], length: int) -> PyTree:
 
 
 def chunk_indices(total: int) -> np.ndarray:
-    """Arrange ``range(total)`` in equal chunks of at most ``AT_ONCE``, repeating the last index to fill them."""
+    """Arrange ``range(total)`` in equal chunks of at most ``AT_ONCE``, repeating the last
+    index to fill them.
+    """
     chunks = math.ceil(total / AT_ONCE)
     chunk_size = math.ceil(total / chunks)
     indices = np.arange(chunks * chunk_size, dtype=np.int32)
@@ -49,7 +58,8 @@ def in_chunks(function: Callable[[PyTree], Any], samples: PyTree) -> Any:
     total = jax.tree.leaves(samples)[0].shape[0]
     indices = chunk_indices(total)
     values = jax.lax.map(
-        lambda chunk: function(jax.tree.map(lambda leaf: jnp.asarray(leaf)[chunk], samples)), indices
+        lambda chunk: function(jax.tree.map(lambda leaf: jnp.asarray(leaf)[chunk], samples)),
+        indices,
     )
     return jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[2:])[:total], values)
 
@@ -57,8 +67,8 @@ def in_chunks(function: Callable[[PyTree], Any], samples: PyTree) -> Any:
 def stacked_shards(data: PyTree | list[PyTree], dtype: np.dtype) -> PyTree:
     """Pack the data of all workers into stacked arrays, in the format of ``FiniteSum.shards``.
 
-    ``"samples"`` holds arrays ``(workers, samples, ...)``, padded to the largest worker, and ``"count"``
-    holds each worker's number of real samples.
+    ``"samples"`` holds arrays ``(workers, samples, ...)``, padded to the largest worker, and
+    ``"count"`` holds each worker's number of real samples.
     """
     data = listed_by_worker(data)
     if not is_list_of_workers(data):
@@ -76,9 +86,10 @@ def stacked_shards(data: PyTree | list[PyTree], dtype: np.dtype) -> PyTree:
         if len({signature(worker, first_axis=1) for worker in workers}) > 1:
             raise Conflict(
                 "data",
-                "The data are a list, so each entry is read as one worker's data set, but the entries differ in structure, "
-                "dtype or sample shape. Only the number of samples may differ. If the entries are instead fields such as "
-                "[x, y], each of shape (n_workers, m, ...), pass them as a tuple.",
+                "The data are a list, so each entry is read as one worker's data set, but the "
+                "entries differ in structure, dtype or sample shape. Only the number of samples "
+                "may differ. If the entries are instead fields such as [x, y], each of shape "
+                "(n_workers, m, ...), pass them as a tuple.",
             )
         samples = stack_padded(workers, counts.max())
     return {"samples": jax.tree.map(jnp.asarray, samples), "count": jnp.asarray(counts, jnp.int32)}
@@ -90,7 +101,9 @@ def _n_samples(tree: PyTree) -> int:
 
 
 def signature(tree: PyTree, first_axis: int = 0) -> tuple:
-    """Return a hashable summary of a pytree's structure, dtypes and shapes, which ignores the axes before ``first_axis``."""
+    """Return a hashable summary of a pytree's structure, dtypes and shapes, which ignores the
+    axes before ``first_axis``.
+    """
     leaves, structure = jax.tree.flatten(tree)
     return structure, tuple((leaf.shape[first_axis:], leaf.dtype) for leaf in leaves)
 
@@ -98,10 +111,13 @@ def signature(tree: PyTree, first_axis: int = 0) -> tuple:
 def check_samples(name: str, tree: PyTree, dtype: np.dtype, n_axes: int) -> PyTree:
     """Validate a pytree of data, and return it as NumPy arrays with the dtypes that the run uses.
 
-    The first ``n_axes`` axes must be non-empty and equal in all arrays, and all values must be finite.
+    The first ``n_axes`` axes must be non-empty and equal in all arrays, and all
+    values must be finite.
     """
     paths_and_leaves = jax.tree_util.tree_flatten_with_path(tree)[0]
-    shapes = {f"{name}{jax.tree_util.keystr(path)}": np.shape(leaf) for path, leaf in paths_and_leaves}
+    shapes = {
+        f"{name}{jax.tree_util.keystr(path)}": np.shape(leaf) for path, leaf in paths_and_leaves
+    }
     axes = "(n_workers, samples, ...)" if n_axes == 2 else "(samples, ...)"
     leading_shapes = {shape[:n_axes] for shape in shapes.values()}
     leading_shape = next(iter(leading_shapes), ())
@@ -109,10 +125,12 @@ def check_samples(name: str, tree: PyTree, dtype: np.dtype, n_axes: int) -> PyTr
         advice = ""
         if n_axes == 2:
             advice = (
-                "If the workers have unequal numbers of samples, pass a list with one dict per worker, such as "
-                "[{'x': x0, 'y': y0}, {'x': x1, 'y': y1}, ...]."
+                "If the workers have unequal numbers of samples, pass a list with one dict per "
+                "worker, such as [{'x': x0, 'y': y0}, {'x': x1, 'y': y1}, ...]."
             )
-        raise InvalidInput(name, shapes, f"arrays with the same non-empty leading axes {axes}", advice)
+        raise InvalidInput(
+            name, shapes, f"arrays with the same non-empty leading axes {axes}", advice
+        )
 
     def cast(path: tuple, leaf: object) -> np.ndarray:
         array = np.asarray(leaf)
@@ -122,20 +140,23 @@ def check_samples(name: str, tree: PyTree, dtype: np.dtype, n_axes: int) -> PyTr
             if not np.isfinite(array).all():
                 raise Conflict(
                     leaf_name,
-                    f"The data contain values that are NaN or infinite in {dtype}. Remove or replace them.",
+                    f"The data contain values that are NaN or infinite in {dtype}. Remove "
+                    "or replace them.",
                 )
             return array
         if array.dtype.kind not in "iub":
             raise Conflict(
                 leaf_name,
-                f"The data must be floating-point, integer or boolean, but the dtype is {array.dtype}.",
+                "The data must be floating-point, integer or boolean, but the dtype "
+                f"is {array.dtype}.",
             )
         if array.dtype.itemsize > 4:
             limits = np.iinfo(np.int32)
             if int(array.min()) < limits.min or int(array.max()) > limits.max:
                 raise Conflict(
                     leaf_name,
-                    "The data contain integers that do not fit in int32. Map them to smaller values.",
+                    "The data contain integers that do not fit in int32. Map them "
+                    "to smaller values.",
                 )
             return array.astype(np.int32)
         return array

@@ -1,7 +1,9 @@
-"""The connection between an algorithm that trains one stage and a pipeline that trains a whole model.
+"""The connection between an algorithm that trains one stage and a pipeline that
+trains a whole model.
 
-The stages of one kind share a state array (bank). Each element is a ``TrainingState`` with the stage's own parameters and running
-statistics. Evaluation and results see a pipeline as one ``TrainingState`` of the user's model.
+The stages of one kind share a state array (bank). Each element is a ``TrainingState`` with the
+stage's own parameters and running statistics. Evaluation and results see a pipeline as one
+``TrainingState`` of the user's model.
 """
 
 from __future__ import annotations
@@ -22,11 +24,14 @@ from decentral.problem.model_state import BatchLog, TrainingState, is_floating
 from decentral.problem.pipelining import Stages
 
 MOST_UNROLLED = 16
-"""The most micro-batches of a convolutional network that are unrolled, which multiplies the time to compile."""
+"""The most micro-batches of a convolutional network that are unrolled, which multiplies the
+time to compile.
+"""
 
 
 class WithLoss(NamedTuple):
-    """A gradient or an error on its way to earlier stages, with the batch's loss and the weights of its micro-batches.
+    """A gradient or an error on its way to earlier stages, with the batch's loss and the weights of
+    its micro-batches.
 
     These numbers are part of the message's header, whose size is not counted.
     """
@@ -51,7 +56,9 @@ class JointGradient(NamedTuple):
 def scan_batches(
     function: Callable, carry: PyTree, inputs: PyTree, *, is_traceable: bool
 ) -> tuple[PyTree, PyTree]:
-    """Compute ``jax.lax.scan`` over micro-batches, with a Python loop if the function makes external calls."""
+    """Compute ``jax.lax.scan`` over micro-batches, with a Python loop if the function
+    makes external calls.
+    """
     count = len(jax.tree.leaves(inputs)[0])
     if is_traceable and count > 1:
         # On a CPU, XLA has no fast kernel for the derivative of a convolution within a loop.
@@ -68,11 +75,18 @@ def scan_batches(
 
 
 def read_batches(
-    problems: Sequence[Any], shards: PyTree, row: int | jax.Array, stream: jax.Array, step: jax.Array
+    problems: Sequence[Any],
+    shards: PyTree,
+    row: int | jax.Array,
+    stream: jax.Array,
+    step: jax.Array,
 ) -> PyTree:
-    """Return the stacked micro-batches of one gradient. Data that are not on the device are read by an external call.
+    """Return the stacked micro-batches of one gradient.
 
-    ``row`` counts the shards of all ``problems``, of which there is one for all seeds or one per seed.
+    Data that are not on the device are read by an external call.
+
+    ``row`` counts the shards of all ``problems``, of which there is one for all seeds
+    or one per seed.
     """
     problem = problems[0]
     if shards is not None and not problem.untraceable_reason:
@@ -91,11 +105,14 @@ def read_batches(
 
 
 class StagePass:
-    """One stage of a pipeline while it processes one batch. This is the argument ``stage`` of a ``StageAlgorithm``.
+    """One stage of a pipeline while it processes one batch.
 
-    It supplies the data, the running statistics and the dropout key, which is the same in all passes of the batch. Activations
-    and their gradients have a leading axis over the ``problem.accumulate`` micro-batches. The first stage takes None as its
-    input, and reads the batch instead.
+    This is the argument ``stage`` of a ``StageAlgorithm``.
+
+    It supplies the data, the running statistics and the dropout key, which is the same in all
+    passes of the batch. Activations and their gradients have a leading axis over the
+    ``problem.accumulate`` micro-batches. The first stage takes None as its input, and reads
+    the batch instead.
 
     Attributes:
         is_first: Whether this is the first stage.
@@ -120,12 +137,14 @@ class StagePass:
         Args:
             problem: The pipelined ``ModelProblem``.
             kind: The name that all stages which compute the same function share.
-            position: The stage's index in its pipeline. It is traced, since a kind is compiled only once.
+            position: The stage's index in its pipeline. It is traced, since a kind is
+                compiled only once.
             state: What the stage stores before this pass.
             read: The function ``(worker_key, count) -> stacked micro-batches``.
             worker_key: The worker's random key for all gradients of the run.
             count: The index of the batch.
-            feedback_key: The random key of the matrices of direct feedback alignment, if it is used.
+            feedback_key: The random key of the matrices of direct feedback
+                alignment, if it is used.
         """
         self._stages = problem.stages
         self._first_of_kind = self._stages.kinds.index(kind)
@@ -147,10 +166,12 @@ class StagePass:
 
     def _derive_dropout_keys(self, model_key: Callable, kind: str) -> PyTree:
         """Return this stage's random keys, stacked over the micro-batches."""
-        # A traced position needs a table whose entries have one structure, so other kinds get a filler.
+        # A traced position needs a table whose entries have one structure, so other
+        # kinds get a filler.
         filler = self._stages.streams[self._first_of_kind]
         table = [
-            self._stages.streams[j] if other == kind else filler for j, other in enumerate(self._stages.kinds)
+            self._stages.streams[j] if other == kind else filler
+            for j, other in enumerate(self._stages.kinds)
         ]
         streams = jax.tree.map(lambda *numbers: jnp.array(numbers)[self._position], *table)
         batch_key = model_key(self._worker_key, self.count)
@@ -162,7 +183,10 @@ class StagePass:
 
     @property
     def weight(self) -> jax.Array:
-        """The weight of the batch's loss, such as its number of labeled tokens. It is known once the error has been computed."""
+        """The weight of the batch's loss, such as its number of labeled tokens.
+
+        It is known once the error has been computed.
+        """
         return self._loss_weights.sum()
 
     def forward(self, params: PyTree, inputs: PyTree) -> PyTree:
@@ -172,12 +196,16 @@ class StagePass:
             output, _, state = self._stage.forward(params, state, *row)
             return state, output
 
-        return self._scan(step, self._state.model_state, (self._inputs(inputs), self._dropout_keys))[1]
+        return self._scan(
+            step, self._state.model_state, (self._inputs(inputs), self._dropout_keys)
+        )[1]
 
     def inverse(self, params: PyTree, outputs: PyTree) -> PyTree:
         """Reconstruct the input of a reversible stage from its output."""
         return self._map(
-            partial(self._stage.inverse, params, self._state.model_state), outputs, self._dropout_keys
+            partial(self._stage.inverse, params, self._state.model_state),
+            outputs,
+            self._dropout_keys,
         )
 
     def error(self, outputs: jax.Array) -> jax.Array:
@@ -188,11 +216,15 @@ class StagePass:
         return error
 
     def project(self, feedback: Any, error: jax.Array) -> PyTree:
-        """Return the random projection of the error that replaces the gradient at this stage's output, unless it is the last."""
+        """Return the random projection of the error that replaces the gradient at this stage's
+        output, unless it is the last.
+        """
         if self._first_of_kind == len(self._stages) - 1:
             return error
         noise_key = feedback.noise_key(self._worker_key, self.count)
-        shapes = jax.eval_shape(self._stages.like_scores, self._stages.boundaries[self._first_of_kind])
+        shapes = jax.eval_shape(
+            self._stages.like_scores, self._stages.boundaries[self._first_of_kind]
+        )
 
         def project(error, index):
             signal = feedback.cotangent(
@@ -205,9 +237,11 @@ class StagePass:
     def backward(
         self, params: PyTree, inputs: PyTree, cotangent: PyTree, auxiliary_weight: float = 1.0
     ) -> tuple[PyTree, PyTree]:
-        """Return the gradients with respect to the parameters and the input, and advance the running statistics.
+        """Return the gradients with respect to the parameters and the input, and advance the
+        running statistics.
 
-        ``cotangent`` is the gradient at the output, and ``auxiliary_weight`` multiplies the stage's auxiliary loss.
+        ``cotangent`` is the gradient at the output, and ``auxiliary_weight`` multiplies the
+        stage's auxiliary loss.
         """
 
         def step(carry, micro_batch):
@@ -234,7 +268,10 @@ class StagePass:
         return gradient, input_gradient
 
     def send(self, message: Any) -> WithLoss:
-        """Attach the loss weights to a message for earlier stages. The simulator calls this method."""
+        """Attach the loss weights to a message for earlier stages.
+
+        The simulator calls this method.
+        """
         return WithLoss(message, self._loss_weights, self._state.log.loss)
 
     def receive(self, sent: WithLoss) -> Any:
@@ -244,8 +281,13 @@ class StagePass:
         return sent.message
 
     def report(self, total: PyTree, joint: JointGradient | None) -> JointGradient:
-        """Add the stage's gradient to those of the earlier stages, if there are any. The simulator calls this method."""
-        zeros = JointGradient(jax.tree.map(jnp.zeros_like, self._stages.params.tied), 0 * self.weight)
+        """Add the stage's gradient to those of the earlier stages, if there are any.
+
+        The simulator calls this method.
+        """
+        zeros = JointGradient(
+            jax.tree.map(jnp.zeros_like, self._stages.params.tied), 0 * self.weight
+        )
         tied, squared_norm = joint or zeros
         for index, leaf in zip(self._indices, jax.tree.leaves(total), strict=True):
             if index in tied:
@@ -255,10 +297,16 @@ class StagePass:
         return JointGradient(tied, squared_norm)
 
     def joined(self, total: PyTree, joint: JointGradient) -> tuple[PyTree, jax.Array]:
-        """Return the stage's gradient with the sums for its tied weights, and the whole model's norm, for the simulator."""
+        """Return the stage's gradient with the sums for its tied weights, and the whole model's
+        norm, for the simulator.
+        """
         leaves, structure = jax.tree.flatten(total)
-        squared_norm = joint.squared_norm + sum(jnp.vdot(leaf, leaf) for leaf in joint.tied.values())
-        return structure.unflatten(map(joint.tied.get, self._indices, leaves)), jnp.sqrt(squared_norm)
+        squared_norm = joint.squared_norm + sum(
+            jnp.vdot(leaf, leaf) for leaf in joint.tied.values()
+        )
+        return structure.unflatten(map(joint.tied.get, self._indices, leaves)), jnp.sqrt(
+            squared_norm
+        )
 
     @property
     def _indices(self) -> list[int]:
@@ -280,12 +328,16 @@ class StagePass:
 
     def _log(self, **values: Any) -> None:
         log = self._state.log
-        values = {name: jnp.asarray(value, getattr(log, name).dtype) for name, value in values.items()}
+        values = {
+            name: jnp.asarray(value, getattr(log, name).dtype) for name, value in values.items()
+        }
         self._state = self._state._replace(log=log._replace(**values))
 
 
 def pooled(ours: TrainingState, theirs: TrainingState) -> TrainingState:
-    """Add the gradients that another replica of a stage has collected, and average the running statistics and losses."""
+    """Add the gradients that another replica of a stage has collected, and average the running
+    statistics and losses.
+    """
     state = ours.algorithm
     if state.weight is None:  # The stage is frozen.
         return ours
@@ -303,14 +355,19 @@ def pooled(ours: TrainingState, theirs: TrainingState) -> TrainingState:
 def add_weighted(total: PyTree, term: PyTree, weight: jax.Array) -> PyTree:
     """Return ``total + weight * term``. A term of weight zero may be NaN."""
     return jax.tree.map(
-        lambda old, new: old + (weight * new).astype(old.dtype), total, zero_if_weightless(term, weight)
+        lambda old, new: old + (weight * new).astype(old.dtype),
+        total,
+        zero_if_weightless(term, weight),
     )
 
 
 @partial(jax.tree_util.register_dataclass, data_fields=["inner"], meta_fields=["stages"])
 @dataclasses.dataclass(frozen=True)
 class WholePipeline:
-    """A ``StageAlgorithm`` as an algorithm for the user's whole model. Its state holds the stages' states, stacked by kind."""
+    """A ``StageAlgorithm`` as an algorithm for the user's whole model.
+
+    Its state holds the stages' states, stacked by kind.
+    """
 
     inner: Any
     stages: Stages
@@ -359,16 +416,22 @@ def stage_banks(stages: Stages, state: TrainingState) -> dict[str, TrainingState
     model_states = _by_kind(stages, stages.state.split(state.model_state))
     logs = _by_kind(stages, [state.log] * len(stages))
     return {
-        f"stage:{kind}": TrainingState(state.algorithm[kind], model_states[kind], logs[kind]) for kind in logs
+        f"stage:{kind}": TrainingState(state.algorithm[kind], model_states[kind], logs[kind])
+        for kind in logs
     }
 
 
 def pipeline_state(
     stages: Stages, initial_model_state: PyTree, banks: dict[str, TrainingState]
 ) -> TrainingState:
-    """Invert :func:`stage_banks`. Arrays of the model's state that no stage uses have their initial values."""
+    """Invert :func:`stage_banks`.
+
+    Arrays of the model's state that no stage uses have their initial values.
+    """
     stacked = {kind: banks[f"stage:{kind}"] for kind in stages.kinds}
-    parts = in_order(stages, {kind: (state.model_state, state.log) for kind, state in stacked.items()})
+    parts = in_order(
+        stages, {kind: (state.model_state, state.log) for kind, state in stacked.items()}
+    )
     model_states, logs = zip(*parts, strict=True)
     norm = jnp.sqrt(sum(log.gradient_norm**2 for log in logs))
     return TrainingState(
@@ -380,12 +443,16 @@ def pipeline_state(
 
 def in_order(stages: Stages, stacked: dict[str, PyTree]) -> list[PyTree]:
     """Convert pytrees that are stacked by kind to a list with one entry per stage."""
-    return [_row(stacked[kind], stages.kinds[:j].count(kind)) for j, kind in enumerate(stages.kinds)]
+    return [
+        _row(stacked[kind], stages.kinds[:j].count(kind)) for j, kind in enumerate(stages.kinds)
+    ]
 
 
 def _by_kind(stages: Stages, parts: Sequence[PyTree]) -> dict[str, PyTree]:
     return {
-        kind: _stack([part for part, other in zip(parts, stages.kinds, strict=True) if other == kind])
+        kind: _stack(
+            [part for part, other in zip(parts, stages.kinds, strict=True) if other == kind]
+        )
         for kind in dict.fromkeys(stages.kinds)
     }
 

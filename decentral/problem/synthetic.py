@@ -23,24 +23,30 @@ def least_squares(
     dtype: str | None = None,
     initial: Initial | np.ndarray = "per_worker",
 ) -> FiniteSum:
-    """Create a synthetic least-squares problem in which each worker has an independent regression task.
+    """Create a synthetic least-squares problem in which each worker has an independent
+    regression task.
 
-    For each worker, the samples are generated with scikit-learn's ``make_regression`` and ``noise=10``. The worker's targets are
-    then multiplied by one draw from U(0.01, 5). This follows the code of the algorithm DADAO (https://github.com/AdelNabli/DADAO,
-    commit eed1ed1). The data of worker ``i`` depend only on ``seed``, ``i``, ``samples_per_worker`` and ``d``.
+    For each worker, the samples are generated with scikit-learn's ``make_regression`` and
+    ``noise=10``. The worker's targets are then multiplied by one draw from U(0.01, 5). This follows
+    the code of the algorithm DADAO (https://github.com/AdelNabli/DADAO, commit eed1ed1). The data
+    of worker ``i`` depend only on ``seed``, ``i``, ``samples_per_worker`` and ``d``.
 
-    See :func:`least_squares_from_arrays` for the objective and its strong convexity and smoothness constants.
+    See :func:`least_squares_from_arrays` for the objective and its strong convexity and
+    smoothness constants.
 
     Args:
         n: The number of workers.
         samples_per_worker: The number of samples of each worker.
         d: The number of features, which is also the number of parameters.
-        l1: The coefficient of a further term ``l1 ||x||_1``, which needs an algorithm with a :class:`Proximal` step.
-        batch_size: The number of samples per gradient, drawn with replacement. None gives full gradients.
+        l1: The coefficient of a further term ``l1 ||x||_1``, which needs an algorithm with a
+            :class:`Proximal` step.
+        batch_size: The number of samples per gradient, drawn with replacement. None
+            gives full gradients.
         seed: The seed from which the data are generated.
-        dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is ``"float64"`` in a spec.
-        initial: The initial parameters: ``"per_worker"`` (one N(0, I) draw per worker, as in DADAO's code), ``"common"`` (one
-            draw for all), ``"zeros"``, or an array ``(d,)``.
+        dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is
+            ``"float64"`` in a spec.
+        initial: The initial parameters: ``"per_worker"`` (one N(0, I) draw per worker, as in
+            DADAO's code), ``"common"`` (one draw for all), ``"zeros"``, or an array ``(d,)``.
 
     Returns:
         A convex problem. It also supports algorithms that solve the dual problem, such as MSDA.
@@ -51,7 +57,9 @@ def least_squares(
 
     Example:
         >>> import decentral
-        >>> problem = decentral.problem.least_squares(n=4, samples_per_worker=50, d=3, dtype="float32")
+        >>> problem = decentral.problem.least_squares(
+        ...     n=4, samples_per_worker=50, d=3, dtype="float32"
+        ... )
         >>> problem.shards["samples"]["features"].shape
         (4, 50, 3)
         >>> 0 < problem.mu < problem.L
@@ -82,13 +90,16 @@ def logistic(
     dtype: str | None = None,
     initial: Initial | np.ndarray = "per_worker",
 ) -> FiniteSum:
-    """Create a synthetic L2-regularized logistic regression problem in which each worker has an independent task.
+    """Create a synthetic L2-regularized logistic regression problem in which each worker has an
+    independent task.
 
-    For each worker, the samples are generated with scikit-learn's ``make_classification``, with the labels -1 and 1 and without
-    redundant features. Each class consists of two clusters, or of one cluster if ``d = 1``. The data of worker ``i`` depend only
-    on ``seed``, ``i``, ``samples_per_worker`` and ``d``.
+    For each worker, the samples are generated with scikit-learn's ``make_classification``, with the
+    labels -1 and 1 and without redundant features. Each class consists of two clusters, or of one
+    cluster if ``d = 1``. The data of worker ``i`` depend only on ``seed``, ``i``,
+    ``samples_per_worker`` and ``d``.
 
-    This way of generating the data follows the code of the algorithm DADAO (https://github.com/AdelNabli/DADAO).
+    This way of generating the data follows the code of the algorithm
+    DADAO (https://github.com/AdelNabli/DADAO).
 
     See :func:`logistic_from_arrays` for the objective and its smoothness constant.
 
@@ -96,13 +107,17 @@ def logistic(
         n: The number of workers.
         samples_per_worker: The number of samples of each worker.
         d: The number of features, which is also the number of parameters.
-        l2: The nonnegative coefficient of the regularizer ``(l2 / 2) ||x||^2``. DADAO's code uses 1.
-        l1: The coefficient of a further term ``l1 ||x||_1``, which needs an algorithm with a :class:`Proximal` step.
-        batch_size: The number of samples per gradient, drawn with replacement. None gives full gradients.
+        l2: The nonnegative coefficient of the regularizer ``(l2 / 2) ||x||^2``.
+            DADAO's code uses 1.
+        l1: The coefficient of a further term ``l1 ||x||_1``, which needs an algorithm with a
+            :class:`Proximal` step.
+        batch_size: The number of samples per gradient, drawn with replacement. None
+            gives full gradients.
         seed: The seed from which the data are generated.
-        dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is ``"float64"`` in a spec.
-        initial: The initial parameters: ``"per_worker"`` (one N(0, I) draw per worker, as in DADAO's code), ``"common"`` (one
-            draw for all), ``"zeros"``, or an array ``(d,)``.
+        dtype: ``"float32"`` or ``"float64"``. The default follows JAX's x64 mode, and is
+            ``"float64"`` in a spec.
+        initial: The initial parameters: ``"per_worker"`` (one N(0, I) draw per worker, as in
+            DADAO's code), ``"common"`` (one draw for all), ``"zeros"``, or an array ``(d,)``.
 
     Returns:
         A convex problem whose strong convexity constant ``mu`` equals ``l2``.
@@ -135,11 +150,16 @@ def _arrays(n: int, m: int, d: int, dtype: str | None) -> tuple[np.ndarray, np.n
     for name, value in (("n", n), ("samples_per_worker", m), ("d", d)):
         check_integer(f"problem.{name}", value)
     check_memory(
-        "problem.n", n, 2 * n * m * (d + 1) * value_bytes, "Use fewer workers, fewer samples or float32."
+        "problem.n",
+        n,
+        2 * n * m * (d + 1) * value_bytes,
+        "Use fewer workers, fewer samples or float32.",
     )
     return np.empty((n, m, d), dtype), np.empty((n, m), dtype)
 
 
 def _random_state(seed: int, purpose: str, worker: int) -> np.random.RandomState:
-    """Return the random generator for one worker's synthetic data, as the NumPy ``RandomState`` that scikit-learn needs."""
+    """Return the random generator for one worker's synthetic data, as the NumPy ``RandomState``
+    that scikit-learn needs.
+    """
     return np.random.RandomState(random_generator(seed, purpose, worker).bit_generator)

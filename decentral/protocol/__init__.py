@@ -1,6 +1,7 @@
 """Protocols, which decide when workers compute and communicate.
 
-A protocol turns a topology and a cluster into a trace of timed events. This package does not import JAX.
+A protocol turns a topology and a cluster into a trace of timed events. This package
+does not import JAX.
 """
 
 import lazy_loader

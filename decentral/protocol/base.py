@@ -1,7 +1,7 @@
 """The interface between algorithms and protocols.
 
-An algorithm states its :class:`Requirements`, and the setup of a run computes its :class:`StepCosts`. From both, a
-:class:`Protocol` derives the :class:`Environment` of the run.
+An algorithm states its :class:`Requirements`, and the setup of a run computes its
+:class:`StepCosts`. From both, a :class:`Protocol` derives the :class:`Environment` of the run.
 """
 
 from __future__ import annotations
@@ -34,19 +34,25 @@ COMMUNICATION_PATTERNS = {
     "mix": "synchronous weighted averaging with all neighbors",
     "push_sum": "synchronous push-sum on a directed graph",
     "average": "synchronous averaging of the messages of all workers",
-    "dual_exchange": "pairwise exchanges in which both workers compute a gradient at the instant of the exchange",
+    "dual_exchange": (
+        "pairwise exchanges in which both workers compute a gradient at the instant of the exchange"
+    ),
     "pairs": "synchronous exchanges in random pairs",
     "push": "one-sided messages from one worker to another",
     "sync": "a server that replies to each worker's message",
     "quorum": "a server that collects the messages of several workers before it replies",
     "gradient": "a single global model to which all workers send gradients",
-    "batches": "a single global model and an all-reduce that overlaps with the computation of the next gradients",
+    "batches": (
+        "a single global model and an all-reduce that overlaps with the computation of "
+        "the next gradients"
+    ),
     "stages": "a pipeline whose stages send activations forward and gradients backward",
     "feedback": "a pipeline whose last stage broadcasts the output error to all other stages",
 }
 """The names and descriptions of the ways in which workers can communicate.
 
-An algorithm lists the patterns that its ``receive`` supports in ``Requirements.patterns``, and the protocol must provide one.
+An algorithm lists the patterns that its ``receive`` supports in ``Requirements.patterns``, and the
+protocol must provide one.
 """
 
 _OFFERED_BY = {
@@ -64,7 +70,9 @@ _OFFERED_BY = {
     "stages": ("Pipeline()",),
     "feedback": ("Pipeline(schedule='dfa')",),
 }
-"""For each communication pattern, the protocols that provide it, written as Python expressions for error messages."""
+"""For each communication pattern, the protocols that provide it, written as Python expressions
+for error messages.
+"""
 
 
 def _alternatives(names: Iterable[str]) -> str:
@@ -117,50 +125,64 @@ class Requirements:
     An algorithm returns an instance from its ``requirements`` method.
 
     Attributes:
-        exchanges_per_time_unit: The number of pairwise exchanges in which a worker takes part per time unit. On a cluster, a time
-            unit is the mean time between two gradients of a worker. The protocol's settings can override this number.
-        patterns: The communication patterns that the algorithm supports, in order of preference. They are keys of
-            ``COMMUNICATION_PATTERNS``, such as ``exchange`` (pairwise gossip), ``mix`` (synchronous weighted averaging with all
-            neighbors), ``average`` (all-reduce) and ``push`` (one-sided messages).
-        local_steps: The number of gradients between two synchronizations, or of batches per update in a pipeline. The protocol's
-            settings can override it.
-        fixed_weights: Whether every ``mix`` must use the same matrix, without lost messages or crashes. Algorithms need this if
-            workers keep copies of their neighbors' messages, or if the update is a recursion over several steps.
-        common_state: Whether all workers hold identical copies of one state, as in DiLoCo. A worker that misses an ``average``
-            must then copy the state of an up-to-date worker before it takes part again.
-        conserved_sum: Whether a sum over the workers must stay constant, like that of DADAO's dual variables. An exchange must
-            then update both of its workers, and no worker's state may be replaced after a crash.
-        independent_clocks: Whether the algorithm's step sizes need exchanges that start independently of the gradients and of
-            each other.
-        returns_lost: Whether a ``push`` message that does not arrive is returned to its sender. Push-sum needs this, because lost
-            messages would make its weights decay.
-        delay_steps: The number of local steps that a worker takes between sending its message of an ``average`` and applying the
-            result. The all-reduce overlaps with these steps.
-        gathered: Whether an ``average`` uses an all-gather instead of an all-reduce. Sparse messages need this.
-        restarts: Whether a federated worker restarts its count of local steps when the server's reply arrives. If so, the steps
-            that it took while waiting for the reply are not part of any later upload. If False, the count restarts when the
-            worker uploads.
-        steps_rounding: Whether a worker's number of local steps is rounded ``"down"`` or ``"up"`` by default, if the protocol
-            makes this number proportional to the worker's speed.
-        one_server: Whether the algorithm works only with a single server, and not with a hierarchy of regional servers.
-        exact_rounds: Whether every worker must compute exactly ``local_steps`` gradients per round, and must not compute while it
-            communicates. Such an algorithm also cannot run with lost messages or crashes.
-        mixing: The name of the mixing matrices for the pattern ``mix``, as a key of ``SCHEDULES``. The protocol's settings can
-            override it.
+        exchanges_per_time_unit: The number of pairwise exchanges in which a worker takes part per
+            time unit. On a cluster, a time unit is the mean time between two gradients of a worker.
+            The protocol's settings can override this number.
+        patterns: The communication patterns that the algorithm supports, in order of preference.
+            They are keys of ``COMMUNICATION_PATTERNS``, such as ``exchange`` (pairwise gossip),
+            ``mix`` (synchronous weighted averaging with all neighbors), ``average`` (all-reduce)
+            and ``push`` (one-sided messages).
+        local_steps: The number of gradients between two synchronizations, or of batches per update
+            in a pipeline. The protocol's settings can override it.
+        fixed_weights: Whether every ``mix`` must use the same matrix, without lost messages or
+            crashes. Algorithms need this if workers keep copies of their neighbors' messages, or if
+            the update is a recursion over several steps.
+        common_state: Whether all workers hold identical copies of one state, as in DiLoCo. A worker
+            that misses an ``average`` must then copy the state of an up-to-date worker before it
+            takes part again.
+        conserved_sum: Whether a sum over the workers must stay constant, like that of DADAO's dual
+            variables. An exchange must then update both of its workers, and no worker's state may
+            be replaced after a crash.
+        independent_clocks: Whether the algorithm's step sizes need exchanges that start
+            independently of the gradients and of each other.
+        returns_lost: Whether a ``push`` message that does not arrive is returned to its sender.
+            Push-sum needs this, because lost messages would make its weights decay.
+        delay_steps: The number of local steps that a worker takes between sending its message of an
+            ``average`` and applying the result. The all-reduce overlaps with these steps.
+        gathered: Whether an ``average`` uses an all-gather instead of an all-reduce. Sparse
+            messages need this.
+        restarts: Whether a federated worker restarts its count of local steps when the server's
+            reply arrives. If so, the steps that it took while waiting for the reply are not part of
+            any later upload. If False, the count restarts when the worker uploads.
+        steps_rounding: Whether a worker's number of local steps is rounded ``"down"`` or ``"up"``
+            by default, if the protocol makes this number proportional to the worker's speed.
+        one_server: Whether the algorithm works only with a single server, and not with a hierarchy
+            of regional servers.
+        exact_rounds: Whether every worker must compute exactly ``local_steps`` gradients per round,
+            and must not compute while it communicates. Such an algorithm also cannot run with lost
+            messages or crashes.
+        mixing: The name of the mixing matrices for the pattern ``mix``, as a key of ``SCHEDULES``.
+            The protocol's settings can override it.
         mixings: The number of consecutive mixing steps in each round of ``mix``.
         reply: Whether the receiver of a ``push`` message replies with its own message.
-        on_return: What a worker does after an outage, unless ``Faults.on_return`` overrides it. With ``"keep"``, it continues
-            from its own state. With ``"copy"``, it downloads the state of another worker, or the model of a server that supports
-            the pattern ``quorum``.
-        per_neighbor: Whether ``message`` is computed for each neighbor (``local.port``), and ``receive`` gets the neighbors'
-            messages separately. It supports the patterns ``mix``, ``push_sum``, ``exchange`` and ``push``.
-        periods: For a message that is a tuple, the number of averages after which each part is sent, such as ``(1, 3, 6)``.
-            The shortest period must be 1. In the other averages, ``receive`` gets the worker's own part.
-        gradients_per_batch: The number of consecutive gradients that use the same mini-batch and noise, as variance reduction
-            needs. Each takes its own time. It needs ``exact_rounds``, and must divide ``local_steps``.
-        reductions_per_update: The number of overlapped all-reduces that make one update, which a budget does not divide.
-        schedule: The schedule of :class:`~decentral.Pipeline` that defines the algorithm, or None if any will do.
-        algorithm_name: The name of the algorithm, with which error messages begin. It is ignored in comparisons.
+        on_return: What a worker does after an outage, unless ``Faults.on_return`` overrides it.
+            With ``"keep"``, it continues from its own state. With ``"copy"``, it downloads the
+            state of another worker, or the model of a server that supports the pattern ``quorum``.
+        per_neighbor: Whether ``message`` is computed for each neighbor (``local.port``), and
+            ``receive`` gets the neighbors' messages separately. It supports the patterns ``mix``,
+            ``push_sum``, ``exchange`` and ``push``.
+        periods: For a message that is a tuple, the number of averages after which each part is
+            sent, such as ``(1, 3, 6)``. The shortest period must be 1. In the other averages,
+            ``receive`` gets the worker's own part.
+        gradients_per_batch: The number of consecutive gradients that use the same mini-batch and
+            noise, as variance reduction needs. Each takes its own time. It needs ``exact_rounds``,
+            and must divide ``local_steps``.
+        reductions_per_update: The number of overlapped all-reduces that make one update, which a
+            budget does not divide.
+        schedule: The schedule of :class:`~decentral.Pipeline` that defines the algorithm, or
+            None if any will do.
+        algorithm_name: The name of the algorithm, with which error messages begin. It is
+            ignored in comparisons.
     """
 
     exchanges_per_time_unit: float = 1.0
@@ -190,7 +212,9 @@ class Requirements:
 
     def __post_init__(self) -> None:
         check_choice("requirements.on_return", self.on_return, ("keep", "copy"))
-        periods = tuple(check_integer("requirements.periods", period) for period in np.ravel(self.periods))
+        periods = tuple(
+            check_integer("requirements.periods", period) for period in np.ravel(self.periods)
+        )
         object.__setattr__(self, "periods", periods)
         if periods and (min(periods) > 1 or math.lcm(*periods) > _LONGEST_CYCLE):
             allowed = f"periods that include 1 and repeat within {_LONGEST_CYCLE:,} averages"
@@ -199,12 +223,17 @@ class Requirements:
             )
         per_batch = check_integer("requirements.gradients_per_batch", self.gradients_per_batch)
         if per_batch > 1 and (not self.exact_rounds or self.local_steps % per_batch):
-            message = f"Set exact_rounds=True, and make local_steps a multiple of {per_batch}, so that no round divides a batch."
+            message = (
+                f"Set exact_rounds=True, and make local_steps a multiple of {per_batch}, so that "
+                "no round divides a batch."
+            )
             raise Conflict("requirements.gradients_per_batch", message, per_batch)
 
     @property
     def needs_environment(self) -> bool:
-        """Whether the requirements change how events are computed, so that a trace alone does not determine a run."""
+        """Whether the requirements change how events are computed, so that a trace alone does
+        not determine a run.
+        """
         return self.per_neighbor or bool(self.periods) or self.gradients_per_batch > 1
 
     def check_effects(self) -> None:
@@ -214,52 +243,67 @@ class Requirements:
             InvalidInput: A pattern is unknown, or a requirement would be ignored.
         """
         patterns = {
-            check_choice("requirements.patterns", name, COMMUNICATION_PATTERNS) for name in self.patterns
+            check_choice("requirements.patterns", name, COMMUNICATION_PATTERNS)
+            for name in self.patterns
         }
         for name, affected in _AFFECTED_PATTERNS.items():
             value = getattr(self, name)
-            # Some requirements change the arguments of the algorithm's methods, so every pattern has to support them.
+            # Some requirements change the arguments of the algorithm's methods, so every pattern
+            # has to support them.
             applies = patterns <= affected if name in _MESSAGE_FORMATS else patterns & affected
             if value != getattr(Requirements, name) and not applies:
                 allowed = f"the patterns {', '.join(sorted(affected))}"
-                message = f"It applies only to {allowed}, but {self.algorithm_name} declares {self.patterns}."
-                raise Conflict(f"requirements.{name}", f"{message} Remove it, or change the patterns.", value)
+                message = (
+                    f"It applies only to {allowed}, but {self.algorithm_name} "
+                    f"declares {self.patterns}."
+                )
+                raise Conflict(
+                    f"requirements.{name}", f"{message} Remove it, or change the patterns.", value
+                )
         if self.per_neighbor and self.returns_lost:
             raise Conflict(
                 "requirements.returns_lost", "Messages per neighbor cannot be returned. Remove it."
             )
         if self.periods and self.delay_steps:
-            raise Conflict("requirements.delay_steps", "Parts with periods cannot be delayed. Remove it.")
+            raise Conflict(
+                "requirements.delay_steps", "Parts with periods cannot be delayed. Remove it."
+            )
 
     def check_returns(self, environment: Environment) -> None:
         """Check that the algorithm can continue on a worker that returns from an outage.
 
         Raises:
-            InvalidInput: The worker would copy state that belongs to other edges, or would miss a part of the messages.
+            InvalidInput: The worker would copy state that belongs to other edges, or would miss a
+                part of the messages.
         """
         if not environment.cluster_or_default.faults.outage:
             return
         if self.per_neighbor and environment.on_return == "copy":
             message = (
-                f"{self.algorithm_name} works per neighbor, so it cannot copy a state. Use 'keep' or 'reset'."
+                f"{self.algorithm_name} works per neighbor, so it cannot copy a state. Use "
+                "'keep' or 'reset'."
             )
             raise Conflict("cluster.faults.on_return", message, "copy")
         if self.periods:
             message = (
-                f"{self.algorithm_name} sends parts with different periods, which does not support crashes."
+                f"{self.algorithm_name} sends parts with different periods, which does not "
+                "support crashes."
             )
             raise Conflict("cluster.faults", f"{message} Remove the crashes.")
 
     def choose(self, protocol: str, offered: tuple[str, ...], detail: str = "") -> str:
-        """Return the algorithm's preferred communication pattern among those that a protocol provides.
+        """Return the algorithm's preferred communication pattern among those that a
+        protocol provides.
 
         Args:
             protocol: The protocol's name, for the error message.
             offered: The patterns that the protocol provides, as keys of ``COMMUNICATION_PATTERNS``.
-            detail: A phrase that follows the name in the error message, such as ``"with schedule = 'dfa'"``.
+            detail: A phrase that follows the name in the error message, such
+                as ``"with schedule = 'dfa'"``.
 
         Raises:
-            InvalidInput: The algorithm supports none of the patterns. The message lists the protocols that would work.
+            InvalidInput: The algorithm supports none of the patterns. The message lists the
+                protocols that would work.
         """
         for pattern in self.patterns:
             if pattern in offered:
@@ -278,8 +322,8 @@ class Requirements:
         rejected = f"the protocol {protocol!r} {detail}".rstrip()
         return Conflict(
             "protocol",
-            f"{self.algorithm_name} cannot run on {rejected}, because it needs {needed}. "
-            f"Use {_alternatives(compatible)}. In a spec, set protocol.kind to {_alternatives(kinds)}.",
+            f"{self.algorithm_name} cannot run on {rejected}, because it needs {needed}. Use "
+            f"{_alternatives(compatible)}. In a spec, set protocol.kind to {_alternatives(kinds)}.",
             got=protocol,
         )
 
@@ -295,35 +339,43 @@ class Requirements:
         if self.independent_clocks:
             raise Conflict(
                 "protocol",
-                f"{self.algorithm_name} needs an independent Poisson clock on every edge. The protocol {protocol!r} "
-                "communicates only after gradients, which makes it diverge. Use Poisson(), which accepts the same cluster. "
-                f"To run on {protocol!r} anyway, set algorithm.step_sizes = 'paper'.",
+                f"{self.algorithm_name} needs an independent Poisson clock on every edge. The "
+                f"protocol {protocol!r} communicates only after gradients, which makes it diverge. "
+                f"Use Poisson(), which accepts the same cluster. To run on {protocol!r} anyway, "
+                "set algorithm.step_sizes = 'paper'.",
                 got=protocol,
             )
 
     def check_sum(self, cluster: Cluster, one_sided: str = "") -> None:
-        """Check that an algorithm which must conserve a sum over the workers can do so with the given protocol and cluster.
+        """Check that an algorithm which must conserve a sum over the workers can do so with the
+        given protocol and cluster.
 
-        An algorithm declares such a sum with ``conserved_sum=True``. An example is the sum of the dual variables in DADAO. For
-        all other algorithms, nothing is checked. Two things can break the sum:
+        An algorithm declares such a sum with ``conserved_sum=True``. An example is the sum of the
+        dual variables in DADAO. For all other algorithms, nothing is checked. Two things
+        can break the sum:
 
         * The protocol lets an exchange update only one of its two workers.
         * The cluster replaces a worker's state after a crash (the setting ``faults.on_return``).
 
         Args:
             cluster: The cluster whose faults are checked.
-            one_sided: The name of the protocol, if its exchanges can update only one of their two workers. The name appears in
-                the error message. Leave it empty if every exchange updates both workers.
+            one_sided: The name of the protocol, if its exchanges can update only one of their two
+                workers. The name appears in the error message. Leave it empty if every exchange
+                updates both workers.
 
         Raises:
-            InvalidInput: The protocol or ``cluster.faults.on_return`` would change the sum permanently.
+            InvalidInput: The protocol or ``cluster.faults.on_return`` would change the
+                sum permanently.
         """
-        reason = f"{self.algorithm_name} converges to the optimum only if a sum over the workers' states stays constant"
+        reason = (
+            f"{self.algorithm_name} converges to the optimum only if a sum over the workers' "
+            "states stays constant"
+        )
         if self.conserved_sum and one_sided:
             raise Conflict(
                 "protocol",
-                f"{reason}, but the protocol {one_sided} can update one end of an exchange without the other. "
-                "Use Poisson().",
+                f"{reason}, but the protocol {one_sided} can update one end of an exchange without "
+                "the other. Use Poisson().",
                 got=one_sided,
             )
         faults = cluster.faults
@@ -331,42 +383,53 @@ class Requirements:
         if self.conserved_sum and faults.outage and on_return != "keep":
             raise Conflict(
                 "cluster.faults.on_return",
-                f"{reason}, but on_return = {on_return!r} replaces the state of a worker after a crash. "
-                "Set it to 'keep'.",
+                f"{reason}, but on_return = {on_return!r} replaces the state of a worker after a "
+                "crash. Set it to 'keep'.",
                 got=on_return,
             )
 
 
 @dataclass(frozen=True)
 class StepCosts:
-    """The message sizes and the additional durations of an algorithm's steps on a given problem and cluster.
+    """The message sizes and the additional durations of an algorithm's steps on a given
+    problem and cluster.
 
-    :func:`decentral.simulate` computes them, and a protocol reads them from ``environment.costs``. With the default values,
-    messages are empty and nothing is added to the cluster's compute times.
+    :func:`decentral.simulate` computes them, and a protocol reads them from ``environment.costs``.
+    With the default values, messages are empty and nothing is added to the cluster's compute times.
 
     Attributes:
         message_bytes: The size of one message in bytes.
-        message_shares: The share of ``message_bytes`` that each average sends, in a cycle (``Requirements.periods``).
+        message_shares: The share of ``message_bytes`` that each average sends, in a
+            cycle (``Requirements.periods``).
         reply_bytes: The size of a server's reply in bytes.
         model_bytes: The size of the parameters in bytes, which is also the size of a gradient.
         stages: The stages of a pipelined model. Each worker holds one of them.
-        activation_bytes: For each pair of consecutive stages, the bytes sent forward and the bytes sent backward per batch.
+        activation_bytes: For each pair of consecutive stages, the bytes sent forward and the bytes
+            sent backward per batch.
         cut_bytes: The bytes per gradient that the stages within one worker send to each other.
-        stage_bytes: For each stage, the size of the parameters or gradients that it sends to a replica.
-        joint_bytes: For each stage, the bytes of the norm and of tied gradients that it exchanges with the first stage before an
-            update. It is empty without clipping and tied weights.
-        stage_scales: For each stage, the factor by which its workload scales the compute time. If it is empty, all are 1.
-        error_bytes: The size in bytes of the error that the last stage sends to each other stage in direct feedback alignment.
+        stage_bytes: For each stage, the size of the parameters or gradients that it
+            sends to a replica.
+        joint_bytes: For each stage, the bytes of the norm and of tied gradients that it exchanges
+            with the first stage before an update. It is empty without clipping and tied weights.
+        stage_scales: For each stage, the factor by which its workload scales the compute time. If
+            it is empty, all are 1.
+        error_bytes: The size in bytes of the error that the last stage sends to each other stage in
+            direct feedback alignment.
         service: The request that each gradient sends to an optical processing unit (OPU), or None.
-        optimizer_share: The time that a learned optimizer adds to each gradient, as a fraction of the time of a gradient by
-            backpropagation. This time is added to the compute time of each gradient, or of each backward pass in a pipeline.
-        optimizer_s: The duration in seconds of a learned optimizer's step, if the step runs after communication (after an
-            all-reduce, or when a gradient reaches a server).
-        state_bytes: The size in bytes of the state that a worker downloads from another one after an outage.
-        backward_share: The share of a gradient's time on real devices behind which an all-reduce can hide.
-        worker_step: The layout, time and memory of a gradient on real devices, or None on other clusters.
-        replicas: The data-parallel replicas within a worker, whose all-reduce is part of the compute time. Its time
-            per byte refers to the whole model. It is None unless the workers are real devices.
+        optimizer_share: The time that a learned optimizer adds to each gradient, as a fraction of
+            the time of a gradient by backpropagation. This time is added to the compute time of
+            each gradient, or of each backward pass in a pipeline.
+        optimizer_s: The duration in seconds of a learned optimizer's step, if the step runs after
+            communication (after an all-reduce, or when a gradient reaches a server).
+        state_bytes: The size in bytes of the state that a worker downloads from another one
+            after an outage.
+        backward_share: The share of a gradient's time on real devices behind which an
+            all-reduce can hide.
+        worker_step: The layout, time and memory of a gradient on real devices, or None
+            on other clusters.
+        replicas: The data-parallel replicas within a worker, whose all-reduce is part of the
+            compute time. Its time per byte refers to the whole model. It is None unless the workers
+            are real devices.
     """
 
     message_bytes: int = 0
@@ -389,7 +452,9 @@ class StepCosts:
     joint_bytes: tuple[int, ...] = ()
 
     def pipeline_bytes(self, op: Op) -> float:
-        """Return the bytes that one event of a pipeline sends, as the mean over the stages of its kind."""
+        """Return the bytes that one event of a pipeline sends, as the mean over the
+        stages of its kind.
+        """
         forward, backward = zip((0, 0), *self.activation_bytes, (0, 0), strict=True)
         message_bytes = {
             "forward": forward[1:],
@@ -399,45 +464,58 @@ class StepCosts:
             "exchange": self.stage_bytes,
         }.get(op.instruction, backward)
         sizes = [
-            size for size, stage in zip(message_bytes, self.stages, strict=False) if stage.kind == op.kind
+            size
+            for size, stage in zip(message_bytes, self.stages, strict=False)
+            if stage.kind == op.kind
         ]
         return op.messages * sum(sizes) / max(len(sizes), 1)
 
 
 @dataclass(frozen=True)
 class Environment:
-    """The setting in which an algorithm runs: the graph, the rates of gradients and exchanges, and the cluster.
+    """The setting in which an algorithm runs: the graph, the rates of gradients and exchanges,
+    and the cluster.
 
-    A protocol creates the environment in its method ``environment``. The algorithm uses the environment to compute its default
-    step sizes, and the protocol uses it to generate the run's events.
+    A protocol creates the environment in its method ``environment``. The algorithm uses the
+    environment to compute its default step sizes, and the protocol uses it to generate
+    the run's events.
 
     Attributes:
         topology: The communication graph. Its edge rates are in exchanges per time unit.
-        gradients_per_s: The expected number of gradients per worker and second, averaged over the workers. If workers have to
-            queue for optical processing units, the true rate can be lower (see :func:`decentral.protocol.service.gradient_rate`).
-        time_unit_s: The length of one time unit in seconds. Edge rates and the algorithm's continuous-time dynamics (its method
-            ``flow``) both use this unit. On a cluster, the unit is the mean time between two gradients of a worker, because
-            convergence theory assumes one gradient per worker and time unit.
+        gradients_per_s: The expected number of gradients per worker and second, averaged over the
+            workers. If workers have to queue for optical processing units, the true rate can be
+            lower (see :func:`decentral.protocol.service.gradient_rate`).
+        time_unit_s: The length of one time unit in seconds. Edge rates and the algorithm's
+            continuous-time dynamics (its method ``flow``) both use this unit. On a cluster, the
+            unit is the mean time between two gradients of a worker, because convergence theory
+            assumes one gradient per worker and time unit.
         requirements: The communication that the algorithm needs, such as gossip or all-reduce.
-        cluster: The compute times, links and faults, or None for ideal Poisson clocks, whose events take no time.
+        cluster: The compute times, links and faults, or None for ideal Poisson clocks, whose
+            events take no time.
         costs: The message sizes and the additional durations of the algorithm's steps.
-        worst: The largest values of the connectivity constants ``(chi_1, chi_2)`` over the graphs of a time-varying topology, or
-            None for a fixed graph. The constants cannot be computed from ``topology``, which holds only the time average of these
-            graphs.
-        schedule: The sequence of mixing matrices if workers average with their neighbors in synchronous rounds, and otherwise
-            None.
-        rates_are_known: Whether the edge rates of ``topology`` describe how often the protocol uses each edge.
-        nominal_topology: The graph with the exchange rates that were requested, or None. It is set only if the rates in
-            ``topology`` have been replaced by rates that were measured in a simulation.
-        exchanges_overlap: Whether a worker can have several pairwise exchanges in flight (True) or only one (False). It is
-            None unless workers exchange asynchronously on a cluster.
-        exchanges_in_bursts: Whether workers make their exchanges right after their gradients, without a common barrier.
-        seed: The seed of the random worker speeds, link latencies and crashes. It is 0 if the cluster has none.
+        worst: The largest values of the connectivity constants ``(chi_1, chi_2)`` over the graphs
+            of a time-varying topology, or None for a fixed graph. The constants cannot be computed
+            from ``topology``, which holds only the time average of these graphs.
+        schedule: The sequence of mixing matrices if workers average with their neighbors in
+            synchronous rounds, and otherwise None.
+        rates_are_known: Whether the edge rates of ``topology`` describe how often the
+            protocol uses each edge.
+        nominal_topology: The graph with the exchange rates that were requested, or None. It is set
+            only if the rates in ``topology`` have been replaced by rates that were measured
+            in a simulation.
+        exchanges_overlap: Whether a worker can have several pairwise exchanges in flight (True) or
+            only one (False). It is None unless workers exchange asynchronously on a cluster.
+        exchanges_in_bursts: Whether workers make their exchanges right after their gradients,
+            without a common barrier.
+        seed: The seed of the random worker speeds, link latencies and crashes. It is 0 if the
+            cluster has none.
         has_server: Whether the protocol has a server besides the workers.
-        gradient_budget: The number of gradients at which the run stops, for protocols that complete the communication after the
-            last gradient. It is set only while such a protocol generates its events, and is infinite otherwise.
+        gradient_budget: The number of gradients at which the run stops, for protocols that complete
+            the communication after the last gradient. It is set only while such a protocol
+            generates its events, and is infinite otherwise.
         fewest_ports: The smallest width of :attr:`neighbors`, which all seeds of a run share.
-        gradients_without_outages: Each worker's gradients in the same run without outages, if ``rescale`` needs them.
+        gradients_without_outages: Each worker's gradients in the same run without outages, if
+            ``rescale`` needs them.
     """
 
     topology: Topology | DirectedTopology
@@ -462,8 +540,8 @@ class Environment:
     def neighbors(self) -> np.ndarray:
         """Each worker's neighbors in either direction, int32 of shape ``(workers, ports)``.
 
-        A row is sorted and padded with -1. A neighbor's position in it is its *port*. The neighbors are those of the graph and of
-        all mixing matrices.
+        A row is sorted and padded with -1. A neighbor's position in it is its *port*. The neighbors
+        are those of the graph and of all mixing matrices.
         """
         topology = self.topology
         links = [topology.edges if isinstance(topology, Topology) else topology.arcs]
@@ -479,12 +557,16 @@ class Environment:
 
     @cached_property
     def delayed(self) -> DelayedGossip:
-        """A model of how this run's communication delays affect pairwise gossip. Algorithms compute their step sizes from it.
+        """A model of how this run's communication delays affect pairwise gossip.
+
+        Algorithms compute their step sizes from it.
 
         The model (a ``DelayedGossip``) provides:
 
-        * a factor of at most 1 for each edge, by which the algorithm scales its gossip update to remain stable under delays;
-        * the graph constants :attr:`chi_1` and :attr:`chi_2`, corrected for the cluster's link delays, worker speeds and faults.
+        * a factor of at most 1 for each edge, by which the algorithm scales its gossip update to
+          remain stable under delays;
+        * the graph constants :attr:`chi_1` and :attr:`chi_2`, corrected for the cluster's link
+          delays, worker speeds and faults.
         """
         if self.nominal_topology is None:
             return DelayedGossip(self, self.costs.message_bytes)
@@ -493,13 +575,16 @@ class Environment:
         return DelayedGossip(nominal, self.costs.message_bytes, realized=self.undirected)
 
     def for_seed(self, seed: int) -> Environment:
-        """Return a copy of this environment with the random worker speeds, link latencies and crashes of a seed.
+        """Return a copy of this environment with the random worker speeds, link latencies and
+        crashes of a seed.
 
-        Step sizes may depend on them (see :attr:`delayed`). If none is random, all seeds have the same cluster, and the
-        environment is returned unchanged.
+        Step sizes may depend on them (see :attr:`delayed`). If none is random, all seeds have the
+        same cluster, and the environment is returned unchanged.
         """
         cluster = self.cluster_or_default
-        has_random_times = cluster.speed_sigma or cluster.slow_workers or cluster.links.latency_sigma
+        has_random_times = (
+            cluster.speed_sigma or cluster.slow_workers or cluster.links.latency_sigma
+        )
         if has_random_times or cluster.faults.crash_every_s < math.inf:
             return dataclasses.replace(self, seed=seed)
         return self
@@ -530,49 +615,65 @@ class Environment:
 
     @property
     def on_return(self) -> str:
-        """What a worker does after an outage: ``"keep"``, ``"reset"`` or ``"copy"`` (see :class:`~decentral.Faults`)."""
+        """What a worker does after an outage: ``"keep"``, ``"reset"`` or ``"copy"``
+        (see :class:`~decentral.Faults`).
+        """
         if self.requirements.common_state:
             return "copy"
         return self.cluster_or_default.faults.on_return or self.requirements.on_return
 
     @property
     def shares_state(self) -> bool:
-        """Whether a worker that has missed an ``average`` must download the result before it takes part again."""
+        """Whether a worker that has missed an ``average`` must download the result before it
+        takes part again.
+        """
         return self.on_return == "copy" and self.requirements.patterns[0] == "average"
 
     def marked(self, seed_run: SeedRun) -> SeedRun:
-        """Return a copy of ``seed_run``, the metadata of one seed's run, with the workers' names and the time unit filled in.
+        """Return a copy of ``seed_run``, the metadata of one seed's run, with the workers' names
+        and the time unit filled in.
 
-        The names come from ``topology.labels``. The time unit is ``time_unit_s``, the number of seconds to which the edges'
-        exchange rates refer. On a cluster, it is the mean time between two gradients of a worker.
+        The names come from ``topology.labels``. The time unit is ``time_unit_s``, the number of
+        seconds to which the edges' exchange rates refer. On a cluster, it is the mean time between
+        two gradients of a worker.
 
         Args:
-            seed_run: A ``SeedRun`` object, which holds the run's seed and end time. It is stored with the run's events.
+            seed_run: A ``SeedRun`` object, which holds the run's seed and end time. It is stored
+                with the run's events.
         """
         labels = tuple(map(str, self.topology.labels))
-        return dataclasses.replace(seed_run, labels=labels or seed_run.labels, unit_s=self.time_unit_s)
+        return dataclasses.replace(
+            seed_run, labels=labels or seed_run.labels, unit_s=self.time_unit_s
+        )
 
     def with_time_unit(self, unit_s: float) -> Environment:
         """Return a copy of this environment in which one time unit lasts ``unit_s`` seconds.
 
-        The numbers of gradients and of exchanges per time unit stay the same, so the numbers per second change. The attribute
-        ``gradients_per_s`` is rescaled accordingly. The topology's edge rates are unchanged, because they are given per time
-        unit.
+        The numbers of gradients and of exchanges per time unit stay the same, so the numbers per
+        second change. The attribute ``gradients_per_s`` is rescaled accordingly. The topology's
+        edge rates are unchanged, because they are given per time unit.
         """
         rate = self.gradients_per_s * self.time_unit_s / unit_s
         return dataclasses.replace(self, gradients_per_s=rate, time_unit_s=unit_s)
 
     @property
     def timing_key(self) -> tuple:
-        """A tuple of all settings in this environment that affect when gradients and messages happen.
+        """A tuple of all settings in this environment that affect when gradients and
+        messages happen.
 
-        If two algorithms use the same protocol and have equal tuples, their events are simulated only once and shared.
+        If two algorithms use the same protocol and have equal tuples, their events are simulated
+        only once and shared.
         """
-        # Settings that cannot affect the timing are reset below, so that more algorithms have equal keys.
+        # Settings that cannot affect the timing are reset below, so that more algorithms
+        # have equal keys.
         rates = getattr(self.topology, "edge_rates", np.zeros(0)).tobytes()
-        # The edge rates already reflect exchanges_per_time_unit, and the two flags are only used to validate the settings.
+        # The edge rates already reflect exchanges_per_time_unit, and the two flags are only used to
+        # validate the settings.
         requirements = dataclasses.replace(
-            self.requirements, exchanges_per_time_unit=0.0, conserved_sum=False, independent_clocks=False
+            self.requirements,
+            exchanges_per_time_unit=0.0,
+            conserved_sum=False,
+            independent_clocks=False,
         )
         if self.cluster is None or self.cluster.faults == Faults():
             requirements = dataclasses.replace(requirements, common_state=False, on_return="keep")
@@ -596,28 +697,33 @@ class Environment:
 
     @property
     def exchanges_per_s(self) -> float:
-        """The expected number of pairwise exchanges in which a worker takes part per second. It is 0 on a directed graph."""
+        """The expected number of pairwise exchanges in which a worker takes part per second.
+
+        It is 0 on a directed graph.
+        """
         if not isinstance(self.topology, Topology):  # A directed graph has no pairwise exchanges.
             return 0.0
         return self.topology.rate / self.time_unit_s
 
     @property
     def chi_1(self) -> float:
-        """The graph's connectivity constant chi_1, which is the time scale on which gossip reaches consensus.
+        """The graph's connectivity constant chi_1, which is the time scale on which gossip
+        reaches consensus.
 
-        It is the inverse of the smallest positive eigenvalue of the Laplacian whose edge weights are the exchange rates. It is
-        measured in the run's time unit, which lasts ``time_unit_s`` seconds. For a time-varying graph, it is the maximum over the
-        sequence of graphs.
+        It is the inverse of the smallest positive eigenvalue of the Laplacian whose edge weights
+        are the exchange rates. It is measured in the run's time unit, which lasts ``time_unit_s``
+        seconds. For a time-varying graph, it is the maximum over the sequence of graphs.
         """
         return self.undirected.chi_1 if self.worst is None else self.worst[0]
 
     @property
     def chi_2(self) -> float:
-        """The graph constant chi_2 of accelerated gossip, which is half the largest effective resistance of an edge.
+        """The graph constant chi_2 of accelerated gossip, which is half the largest effective
+        resistance of an edge.
 
-        Resistances are computed with each edge's exchange rate as its conductance, so chi_2 is a duration. It is measured in the
-        run's time unit, which lasts ``time_unit_s`` seconds. For a time-varying graph, it is the maximum over the sequence of
-        graphs.
+        Resistances are computed with each edge's exchange rate as its conductance, so chi_2 is a
+        duration. It is measured in the run's time unit, which lasts ``time_unit_s`` seconds. For a
+        time-varying graph, it is the maximum over the sequence of graphs.
         """
         return self.undirected.chi_2 if self.worst is None else self.worst[1]
 
@@ -631,29 +737,36 @@ class Environment:
         if not isinstance(self.topology, Topology):
             raise Conflict(
                 "topology",
-                f"The default step sizes are defined only for undirected graphs, but {self.topology.name!r} is directed. "
-                "Set the step size explicitly, for example optimizer.learning_rate.",
+                "The default step sizes are defined only for undirected graphs, but "
+                f"{self.topology.name!r} is directed. Set the step size explicitly, for "
+                "example optimizer.learning_rate.",
                 got=self.topology.name,
             )
         return self.topology
 
     @property
     def gossip_spectrum(self) -> tuple[float, float]:
-        """The smallest positive eigenvalue and the largest eigenvalue of I - W, where W is the mixing matrix.
+        """The smallest positive eigenvalue and the largest eigenvalue of I - W, where W is
+        the mixing matrix.
 
-        If the protocol cycles through several mixing matrices, the smallest and the largest are taken over all of these matrices.
-        If the protocol has no mixing matrix, W = I - L / lambda_max(L) is used, where L is the graph's Laplacian.
+        If the protocol cycles through several mixing matrices, the smallest and the largest are
+        taken over all of these matrices. If the protocol has no mixing matrix, W = I - L /
+        lambda_max(L) is used, where L is the graph's Laplacian.
         """
-        schedule = SCHEDULES["laplacian"](self.undirected) if self.schedule is None else self.schedule
+        schedule = (
+            SCHEDULES["laplacian"](self.undirected) if self.schedule is None else self.schedule
+        )
         return schedule.gossip_spectrum
 
     @property
     def dadao_rate(self) -> float:
-        """The number of exchanges per time unit, summed over all edges, that the convergence theory of DADAO requires.
+        """The number of exchanges per time unit, summed over all edges, that the convergence theory
+        of DADAO requires.
 
-        DADAO needs ``chi_1 * chi_2 <= 1/2``, where :attr:`chi_1` and :attr:`chi_2` are two constants that measure how poorly the
-        graph is connected. Both constants are inversely proportional to the total rate of exchanges. This property is the
-        smallest total rate that meets the condition.
+        DADAO needs ``chi_1 * chi_2 <= 1/2``, where :attr:`chi_1` and :attr:`chi_2` are two
+        constants that measure how poorly the graph is connected. Both constants are inversely
+        proportional to the total rate of exchanges. This property is the smallest total rate that
+        meets the condition.
         """
         if self.worst is None:
             return self.undirected.dadao_rate
@@ -661,17 +774,21 @@ class Environment:
 
 
 class Protocol(TypingProtocol):
-    """The interface of a protocol, which decides when workers compute gradients and when they communicate.
+    """The interface of a protocol, which decides when workers compute gradients and when
+    they communicate.
 
-    From a topology and a cluster, a protocol generates a trace, that is, a list of timed events on which an algorithm is then
-    run. Most new protocols are easier to write as a :class:`~decentral.NodeProtocol`.
+    From a topology and a cluster, a protocol generates a trace, that is, a list of timed events on
+    which an algorithm is then run. Most new protocols are easier to write as
+    a :class:`~decentral.NodeProtocol`.
 
     A protocol class follows these conventions:
 
     * It is a frozen dataclass of plain values, and it never imports an algorithm.
-    * Its documentation states when a message is computed from the sender's state, and when it is applied to the receiver's state.
-      :class:`~decentral.Rendezvous` describes the three usual choices, ``atomic``, ``paired`` and ``stale``.
-    * Its documentation also states whether communication conserves sums over the workers, such as the sum of their parameters.
+    * Its documentation states when a message is computed from the sender's state, and when it is
+      applied to the receiver's state. :class:`~decentral.Rendezvous` describes the three usual
+      choices, ``atomic``, ``paired`` and ``stale``.
+    * Its documentation also states whether communication conserves sums over the workers, such as
+      the sum of their parameters.
     """
 
     def environment(
@@ -681,7 +798,8 @@ class Protocol(TypingProtocol):
         cluster: Cluster | None = None,
         costs: StepCosts = StepCosts(),
     ) -> Environment:
-        """Return the run's ``Environment``: the graph, requirements and cluster, plus expected gradient and exchange rates.
+        """Return the run's ``Environment``: the graph, requirements and cluster, plus expected
+        gradient and exchange rates.
 
         Args:
             topology: The communication graph.
@@ -707,16 +825,21 @@ class Protocol(TypingProtocol):
         ...
 
     def events_per_gradient(self, environment: Environment) -> float:
-        """Return the expected number of simulated events per gradient, from which the memory of a run is estimated."""
+        """Return the expected number of simulated events per gradient, from which the memory of
+        a run is estimated.
+        """
         ...
 
 
 class ProtocolTraits:
-    """What a protocol may declare about itself, by deriving from this class and overriding these defaults.
+    """What a protocol may declare about itself, by deriving from this class and
+    overriding these defaults.
 
     Attributes:
-        waits: Whether workers wait for each other, so that the number of gradients cannot be estimated in advance.
-        gossips_asynchronously: Whether workers exchange models with their neighbors while they compute.
+        waits: Whether workers wait for each other, so that the number of gradients cannot be
+            estimated in advance.
+        gossips_asynchronously: Whether workers exchange models with their neighbors
+            while they compute.
         shards_state: Whether each worker needs only its share of the optimizer's state.
     """
 
@@ -726,33 +849,41 @@ class ProtocolTraits:
 
     @property
     def buffers_message(self) -> bool:
-        """Whether a worker keeps a copy of its message, so that it can compute during a synchronization."""
+        """Whether a worker keeps a copy of its message, so that it can compute during
+        a synchronization.
+        """
         return False
 
     @property
     def completes_rounds(self) -> bool:
-        """Whether a run that is limited to a number of gradients still finishes the communication of its last round.
+        """Whether a run that is limited to a number of gradients still finishes the communication
+        of its last round.
 
-        If False, the run ends with its last gradient. If a subclass returns True, its method :meth:`run` must:
+        If False, the run ends with its last gradient. If a subclass returns True, its method
+        :meth:`run` must:
 
-        * stop computing after ``environment.gradient_budget`` gradients, and simulate the remaining communication;
-        * raise :class:`~decentral.protocol.horizon.RoundIncomplete` if the simulated time ends before that communication does.
-          The caller then tries again with a later end time.
+        * stop computing after ``environment.gradient_budget`` gradients, and simulate the
+          remaining communication;
+        * raise :class:`~decentral.protocol.horizon.RoundIncomplete` if the simulated time ends
+          before that communication does. The caller then tries again with a later end time.
         """
         return False
 
     def round_gradients(self, environment: Environment) -> int | None:
-        """Return the number of gradients that all workers together compute in a synchronous round without crashes.
+        """Return the number of gradients that all workers together compute in a synchronous round
+        without crashes.
 
         It is None if the protocol has no such rounds, or if the number varies.
         """
         return None
 
     def step_gradients(self, environment: Environment) -> int | None:
-        """Return the number of gradients in a step that all workers take together, such as a local step of a round.
+        """Return the number of gradients in a step that all workers take together, such as a local
+        step of a round.
 
-        Budgets are rounded up to whole steps, and learning-rate schedules follow the steps instead of the clock. The number
-        is 0 if workers share their rounds but take different numbers of steps in them, and None if they share neither.
+        Budgets are rounded up to whole steps, and learning-rate schedules follow the steps instead
+        of the clock. The number is 0 if workers share their rounds but take different numbers of
+        steps in them, and None if they share neither.
         """
         return None
 
@@ -763,7 +894,9 @@ def traits_of(protocol: Protocol) -> ProtocolTraits:
 
 
 def in_whole_steps(stop: Stop, protocol: Any, environment: Environment) -> Stop:
-    """Round a budget of gradients up to whole steps of a synchronous protocol, unless outages make their size vary."""
+    """Round a budget of gradients up to whole steps of a synchronous protocol, unless outages
+    make their size vary.
+    """
     step_gradients = traits_of(protocol).step_gradients(environment)
     if (
         not step_gradients

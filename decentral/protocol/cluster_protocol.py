@@ -40,11 +40,13 @@ def horizon_of(horizon_s: float) -> int:
 
 
 class ClusterProtocol(ProtocolTraits):
-    """Base class of protocols whose timing follows from the compute times, links and faults of a :class:`~decentral.Cluster`.
+    """Base class of protocols whose timing follows from the compute times, links and faults of
+    a :class:`~decentral.Cluster`.
 
-    A subclass is a frozen dataclass of settings. It only has to implement :meth:`run`, which simulates up to a given time. From
-    that method, this base class builds a run's trace of events, either whole or in consecutive parts. The base class also handles
-    runs that stop after a number of gradients instead of at a given time.
+    A subclass is a frozen dataclass of settings. It only has to implement :meth:`run`, which
+    simulates up to a given time. From that method, this base class builds a run's trace of events,
+    either whole or in consecutive parts. The base class also handles runs that stop after a number
+    of gradients instead of at a given time.
 
     Attributes:
         pattern: The communication pattern that the protocol offers to algorithms, a key of
@@ -56,23 +58,29 @@ class ClusterProtocol(ProtocolTraits):
     has_server: ClassVar[bool] = False
 
     def exchange_rate(self, requirements: Requirements) -> float:
-        """Return the requested number of pairwise exchanges per worker and time unit, or 0 if the protocol requests none."""
+        """Return the requested number of pairwise exchanges per worker and time unit, or 0 if
+        the protocol requests none.
+        """
         return 0.0
 
     def message_rate(self, environment: Environment) -> float:
         """Return the expected number of different messages that a worker creates per gradient.
 
-        It sets the cost of optical sketches and of overlapped messages. The default is the rate of pairwise
-        exchanges if the protocol has them, and otherwise 1.
+        It sets the cost of optical sketches and of overlapped messages. The default is the rate of
+        pairwise exchanges if the protocol has them, and otherwise 1.
         """
         if environment.exchanges_overlap is None:
             return 1.0
-        return environment.exchanges_per_s / (environment.gradients_per_s or 1 / environment.time_unit_s)
+        return environment.exchanges_per_s / (
+            environment.gradients_per_s or 1 / environment.time_unit_s
+        )
 
     def background_s(self, environment: Environment) -> float:
-        """Return the expected seconds of communication per gradient during which a worker keeps computing.
+        """Return the expected seconds of communication per gradient during which a worker
+        keeps computing.
 
-        On real devices, this communication slows the computation down (see :mod:`decentral.protocol.overlap`).
+        On real devices, this communication slows the computation down
+        (see :mod:`decentral.protocol.overlap`).
         """
         return 0.0
 
@@ -83,7 +91,8 @@ class ClusterProtocol(ProtocolTraits):
         cluster: Cluster | None = None,
         costs: StepCosts = StepCosts(),
     ) -> Environment:
-        """Return the run's ``Environment``: the given graph, requirements and cluster, plus the expected gradient rate.
+        """Return the run's ``Environment``: the given graph, requirements and cluster, plus the
+        expected gradient rate.
 
         The rate assumes that workers never wait for messages and discard no gradient.
 
@@ -100,7 +109,8 @@ class ClusterProtocol(ProtocolTraits):
     def run(
         self, environment: Environment, seed: int, horizon_s: float, events: int
     ) -> Generator[Trace, None, str | None]:
-        """Simulate one run up to the time ``horizon_s``, and yield its trace of events in consecutive parts.
+        """Simulate one run up to the time ``horizon_s``, and yield its trace of events in
+        consecutive parts.
 
         Args:
             environment: The topology, the cluster and the algorithm's requirements.
@@ -109,29 +119,37 @@ class ClusterProtocol(ProtocolTraits):
             events: The approximate number of events in each part.
 
         Yields:
-            Consecutive parts of the trace, at least one. The generator's return value is the text of a warning, or None.
+            Consecutive parts of the trace, at least one. The generator's return value is the text
+            of a warning, or None.
         """
         raise NotImplementedError
 
     def timeline(self, environment: Environment, stop: Stop, seed: int) -> Trace:
-        """Simulate one run until its stopping condition ``stop`` is met, and return all its timed events as one trace."""
+        """Simulate one run until its stopping condition ``stop`` is met, and return all its
+        timed events as one trace.
+        """
         return self._source(environment, stop, seed, keeps=True).whole()
 
     def stream(self, environment: Environment, stop: Stop, seed: int) -> Pieces:
-        """Return an object that generates the run's trace of events in consecutive parts, so that it need not fit in memory.
+        """Return an object that generates the run's trace of events in consecutive parts, so that
+        it need not fit in memory.
 
-        The events are the same as those of :meth:`timeline`. If the run stops after a number of gradients, one extra simulation
-        is needed to find the last event.
+        The events are the same as those of :meth:`timeline`. If the run stops after a number of
+        gradients, one extra simulation is needed to find the last event.
         """
         return self._source(environment, stop, seed, keeps=False)
 
     def _source(self, environment: Environment, stop: Stop, seed: int, *, keeps: bool) -> Pieces:
-        """Return the lazy trace of a run up to ``stop``, which stores its events if ``keeps`` is set."""
+        """Return the lazy trace of a run up to ``stop``, which stores its events if
+        ``keeps`` is set.
+        """
         stop = in_whole_steps(stop, self, environment)
         run = partial(self.run, environment, int(seed))
         if self.completes_rounds and isinstance(stop, StopAtGradients):
             run = self._run_within(stop.gradients, environment, int(seed))
-        source = Pieces(run, int(seed), keeps, self.completes_rounds, self.step_gradients(environment))
+        source = Pieces(
+            run, int(seed), keeps, self.completes_rounds, self.step_gradients(environment)
+        )
 
         def trace_up_to(horizon_s: float) -> Pieces:
             if keeps and not self.waits:  # If workers wait, the trace's size cannot be estimated.
@@ -149,21 +167,31 @@ class ClusterProtocol(ProtocolTraits):
                 )
             return dataclasses.replace(source, until_s=horizon_s, horizon_s=horizon_s)
 
-        # If the run stops by gradients, `until` searches for a horizon, starting at headroom times its
-        # estimate. Waiting makes a run longer than estimated. A run that completes its rounds ends by itself
-        # at the gradient budget, so a distant horizon is cheaper than a second attempt.
+        # If the run stops by gradients, `until` searches for a horizon, starting at headroom times
+        # its estimate. Waiting makes a run longer than estimated. A run that completes its rounds
+        # ends by itself at the gradient budget, so a distant horizon is cheaper than
+        # a second attempt.
         headroom = 4.0 if self.waits and self.completes_rounds else 1.0
         return until(stop, environment, trace_up_to, headroom)
 
     def _run_within(self, budget: int, environment: Environment, seed: int) -> Callable:
-        """Return :meth:`run` for a budget of gradients, which may shorten the last round equally for all workers."""
+        """Return :meth:`run` for a budget of gradients, which may shorten the last round equally
+        for all workers.
+        """
         round_gradients = self.round_gradients(environment)
         step_gradients = self.step_gradients(environment)
         has_outages = environment.cluster_or_default.faults.outage
-        if not round_gradients or not step_gradients or has_outages or budget % round_gradients == 0:
+        if (
+            not round_gradients
+            or not step_gradients
+            or has_outages
+            or budget % round_gradients == 0
+        ):
             return partial(self.run, dataclasses.replace(environment, gradient_budget=budget), seed)
         in_whole_rounds = budget - budget % round_gradients
-        environment = dataclasses.replace(environment, gradient_budget=in_whole_rounds + round_gradients)
+        environment = dataclasses.replace(
+            environment, gradient_budget=in_whole_rounds + round_gradients
+        )
         participants = step_gradients // environment.requirements.gradients_per_batch
         last_steps = (budget - in_whole_rounds) // participants
 
@@ -177,7 +205,9 @@ class ClusterProtocol(ProtocolTraits):
 def _with_short_round(
     pieces: Generator[Trace, None, str | None], n: int, earlier_gradients: int, steps: int
 ) -> Generator[Trace, None, str | None]:
-    """Drop a worker's events once it has computed ``steps`` gradients in the round after ``earlier_gradients``."""
+    """Drop a worker's events once it has computed ``steps`` gradients in the round
+    after ``earlier_gradients``.
+    """
     n_gradients = 0
     steps_done = np.zeros(n, np.int64)
     while True:
@@ -189,12 +219,16 @@ def _with_short_round(
         n_gradients += int(piece.gradients_of_events.sum())
         workers = piece.operands[:, 0]
         local_steps = np.flatnonzero((piece.gradients_of_events > 0) & (totals > earlier_gradients))
-        step_numbers = steps_done[workers[local_steps]] + earlier_occurrences(workers[local_steps]) + 1
+        step_numbers = (
+            steps_done[workers[local_steps]] + earlier_occurrences(workers[local_steps]) + 1
+        )
         final_steps = local_steps[step_numbers == steps]
         last_kept = np.where(steps_done >= steps, -1, len(piece))
         last_kept[workers[final_steps]] = final_steps
         steps_done += np.bincount(workers[local_steps], minlength=n)
-        is_final_sync = np.array([op.is_group for op in piece.ops])[piece.op] & (totals > earlier_gradients)
+        is_final_sync = np.array([op.is_group for op in piece.ops])[piece.op] & (
+            totals > earlier_gradients
+        )
         yield select_events(piece, (np.arange(len(piece)) <= last_kept[workers]) & ~is_final_sync)
 
 
@@ -256,7 +290,8 @@ class Pieces:
         truncated = self
         is_cut_final = False
         for piece in self.pieces(PIECE_EVENTS):
-            if is_cut_final:  # Simulate to the end anyway, because the protocol reports its warnings there.
+            if is_cut_final:
+                # Simulate to the end anyway, because the protocol reports its warnings there.
                 continue
             if self.keeps:
                 stored_pieces.append(piece)
@@ -267,14 +302,17 @@ class Pieces:
                 n_kept = len(head)
             if n_gradients >= gradients:
                 if self.completes_rounds:
-                    # Unless a further gradient follows, the communication may continue in the next piece.
+                    # Unless a further gradient follows, the communication may continue
+                    # in the next piece.
                     is_cut_final = piece.gradients_of_events[n_kept:].any()
                     n_kept = piece.end_of_communication(n_kept)
                 else:
                     is_cut_final = True
                 if n_kept:  # Otherwise the cut stays at the end of an earlier piece.
                     end_s = float(piece.time_s[n_kept - 1])
-                    truncated = dataclasses.replace(self, horizon_s=end_s, events=earlier_events + n_kept)
+                    truncated = dataclasses.replace(
+                        self, horizon_s=end_s, events=earlier_events + n_kept
+                    )
             earlier_events += len(piece)
         if self.keeps and n_gradients >= gradients:
             truncated = truncated._holding(stored_pieces)
@@ -306,13 +344,15 @@ class Pieces:
             events_left = None if self.events is None else self.events - digest.events
             piece = piece.part(0, events_left)
             digest = digest.extended(piece)
-            # A reader stops at the number of events that it expects, so the check cannot wait for the end of the run.
+            # A reader stops at the number of events that it expects, so the check cannot wait for
+            # the end of the run.
             if first_digest is not None and digest.events >= first_digest.events:
                 _require_equal(first_digest, digest)
             yield self._labeled(piece)
             if digest.events == self.events:
                 break
-        _require_equal(self.passes.setdefault(key, digest), digest)  # The first reading stores its digest.
+        # The first reading stores its digest.
+        _require_equal(self.passes.setdefault(key, digest), digest)
 
     def _labeled(self, trace: Trace) -> Trace:
         seed_run = SeedRun(self.seed, self.horizon_s, step_gradients=self.step_gradients)
@@ -327,6 +367,7 @@ class Pieces:
 def _require_equal(first_pass: _Digest, later_pass: _Digest) -> None:
     if first_pass != later_pass:
         raise ProtocolError(
-            "The protocol produced different events when it was simulated again with the same seed. Draw random numbers "
-            "only from ctx.random, and keep no state in class attributes or global variables."
+            "The protocol produced different events when it was simulated again with the same "
+            "seed. Draw random numbers only from ctx.random, and keep no state in class attributes "
+            "or global variables."
         )

@@ -27,9 +27,14 @@ from decentral.trace.ops import DROP, RECEIVE, SEND, SEND_TO, Op
 Tag = bool | int | float | str | np.generic | tuple | list | set | dict | None
 """The plain data that a message or a timer can carry."""
 Slot = int | str
-"""The name of a buffer slot, which holds a gradient or a message in flight. It is an integer, or a string in a live run."""
+"""The name of a buffer slot, which holds a gradient or a message in flight.
+
+It is an integer, or a string in a live run.
+"""
 COORDINATOR = -1
-"""The rank of a node that holds no model and has no links, such as the matchmaker of :class:`~decentral.Rendezvous`."""
+"""The rank of a node that holds no model and has no links, such as the matchmaker
+of :class:`~decentral.Rendezvous`.
+"""
 
 
 class Message:
@@ -39,8 +44,10 @@ class Message:
         sender: The rank of the node that sent it.
         tag: The value that the sender attached, or None.
         sent_ns: The time at which it was sent, in nanoseconds.
-        lost: Whether the network lost it. :meth:`Node.on_message <decentral.Node.on_message>` never sees such a message.
-        slot: The identifier of the buffer in which the algorithm's payload is stored, or None if there is no payload.
+        lost: Whether the network lost it. :meth:`Node.on_message <decentral.Node.on_message>` never
+            sees such a message.
+        slot: The identifier of the buffer in which the algorithm's payload is stored, or None if
+            there is no payload.
     """
 
     __slots__ = ("_state", "lost", "sender", "sent_ns", "slot", "tag")
@@ -55,7 +62,10 @@ class Message:
 
     @property
     def has_model(self) -> bool:
-        """Whether the message carries the algorithm's data (such as parameters). It is False after ``send(..., model=False)``."""
+        """Whether the message carries the algorithm's data (such as parameters).
+
+        It is False after ``send(..., model=False)``.
+        """
         return self.slot is not None
 
     def __repr__(self) -> str:
@@ -99,7 +109,9 @@ class ProtocolRules(Protocol):
 
     pattern: ClassVar[str]
 
-    def nodes(self, environment: Environment, seed: int) -> Mapping[int, Callable[[Context], Handlers]]: ...  # noqa: D102
+    def nodes(  # noqa: D102
+        self, environment: Environment, seed: int
+    ) -> Mapping[int, Callable[[Context], Handlers]]: ...
     def server_places(self, environment: Environment) -> Sequence[int]: ...  # noqa: D102
     def links(self, environment: Environment, seed: int) -> LinkTable: ...  # noqa: D102
     def ops(self, environment: Environment) -> tuple[Op, ...]: ...  # noqa: D102
@@ -138,11 +150,13 @@ class SharedContext:
 
 
 class Context(ABC):
-    """The object through which a protocol's node computes gradients, sends messages and sets timers.
+    """The object through which a protocol's node computes gradients, sends messages
+    and sets timers.
 
-    A node's handlers access it as ``self.ctx``. Most protocols need only :meth:`compute`, :meth:`send`, :meth:`apply`,
-    :meth:`set_timer`, :attr:`random` and :attr:`neighbors`. Low-level methods, such as :meth:`link` and :meth:`execute`, are for
-    protocols that have servers or define their own event types.
+    A node's handlers access it as ``self.ctx``. Most protocols need only :meth:`compute`,
+    :meth:`send`, :meth:`apply`, :meth:`set_timer`, :attr:`random` and :attr:`neighbors`. Low-level
+    methods, such as :meth:`link` and :meth:`execute`, are for protocols that have servers or define
+    their own event types.
 
     Attributes:
         rank: The number of this node. Workers are 0 to ``n_workers - 1``, and servers follow.
@@ -164,11 +178,12 @@ class Context(ABC):
         self.n_workers = shared.n_workers
         self.is_up = True
         self.is_computing = False
-        self._computes_after_outage = False  # whether to restart a gradient that a crash interrupted
+        # whether to restart a gradient that a crash interrupted
+        self._computes_after_outage = False
         self._overdue: tuple[Timer, ...] = ()  # timers that expired while the worker was down
         self._links: dict[int, Link] = {}  # the links opened so far, by receiver
 
-    # -- for all protocols -------------------------------------------------------------------------------------------
+    # -- for all protocols -------------------------------------------------------------------------
 
     @property
     @abstractmethod
@@ -182,12 +197,18 @@ class Context(ABC):
 
     @cached_property
     def neighbors(self) -> tuple[int, ...]:
-        """The ranks of the workers that this worker can send to, in ascending order. It is empty for a single worker."""
+        """The ranks of the workers that this worker can send to, in ascending order.
+
+        It is empty for a single worker.
+        """
         return self.shared.neighbors_of(self.rank)
 
     @cached_property
     def random(self) -> np.random.Generator:
-        """This node's NumPy random generator. It depends only on the run's seed and the rank, so runs are reproducible."""
+        """This node's NumPy random generator.
+
+        It depends only on the run's seed and the rank, so runs are reproducible.
+        """
         key = self.shared.seed | int(Purpose.NODE) << 64
         return np.random.Generator(np.random.Philox(key=key, counter=(self.rank + 1) << 64))
 
@@ -195,31 +216,37 @@ class Context(ABC):
     def compute(self) -> None:
         """Start a gradient at the worker's current model, unless one is in progress.
 
-        The computation takes the cluster's compute time. The gradient is then applied to the worker's model, which messages may
-        have changed meanwhile. After that, :meth:`Node.on_gradient_done <decentral.Node.on_gradient_done>` is called. If a crash
+        The computation takes the cluster's compute time. The gradient is then applied to the
+        worker's model, which messages may have changed meanwhile. After that,
+        :meth:`Node.on_gradient_done <decentral.Node.on_gradient_done>` is called. If a crash
         interrupts the gradient, a new one starts when the worker recovers.
         """
 
     def send(self, to: int, tag: Tag = None, *, model: bool = True) -> None:
         """Send the algorithm's message, computed from the worker's current state, to a neighbor.
 
-        The message queues behind earlier ones on its link, and shares the network interfaces (NICs) with messages on other links.
-        It never arrives if the link loses it or the receiver is down, and it is not sent across a partition. The sender is not
-        notified in any of these cases.
+        The message queues behind earlier ones on its link, and shares the network interfaces (NICs)
+        with messages on other links. It never arrives if the link loses it or the receiver is down,
+        and it is not sent across a partition. The sender is not notified in any of these cases.
 
         Args:
             to: The rank of the receiver, one of :attr:`neighbors`.
-            tag: A value that the receiver reads as ``message.tag``. It may consist of None, numbers, strings, tuples,
-                lists, sets and dictionaries. The receiver gets a copy, and its size is not counted.
-            model: If False, send only the tag, as for a request or an acknowledgment. Such a message takes the link's
-                latency and can be lost, but it has no size and does not appear in the trace.
+            tag: A value that the receiver reads as ``message.tag``. It may consist of None,
+                numbers, strings, tuples, lists, sets and dictionaries. The receiver gets a copy,
+                and its size is not counted.
+            model: If False, send only the tag, as for a request or an acknowledgment. Such a
+                message takes the link's latency and can be lost, but it has no size and does not
+                appear in the trace.
 
         Raises:
-            ProtocolError: The receiver is not a neighbor, the tag has an unsupported type, or this worker is down.
+            ProtocolError: The receiver is not a neighbor, the tag has an unsupported type, or
+                this worker is down.
         """
         link = self.link(to)
         if not self.is_up:
-            raise ProtocolError("A worker cannot send while it is down. Send in on_recovery instead.")
+            raise ProtocolError(
+                "A worker cannot send while it is down. Send in on_recovery instead."
+            )
         if tag is not None:
             tag = plain_copy(tag)
         if not self.can_reach(link.target):
@@ -230,13 +257,15 @@ class Context(ABC):
             self.transmit(link, None, tag, empty=True)
 
     def apply(self, message: Message) -> None:
-        """Pass a received message to the algorithm's ``receive``, which updates this worker's state.
+        """Pass a received message to the algorithm's ``receive``, which updates
+        this worker's state.
 
         Args:
             message: The message that ``on_message`` received.
 
         Raises:
-            ProtocolError: The message was sent with ``model=False``, or it was applied or discarded before.
+            ProtocolError: The message was sent with ``model=False``, or it was applied or
+                discarded before.
         """
         self._close(message, "apply")
         self.execute(RECEIVE, self.rank, message.slot, took_ns=self.now_ns - message.sent_ns)
@@ -244,14 +273,15 @@ class Context(ABC):
     def discard(self, message: Message) -> None:
         """Drop a received message without applying it. The trace counts it as lost.
 
-        Some algorithms, such as push-sum, must not lose the mass that a message carries. For them, the message is returned to its
-        sender instead.
+        Some algorithms, such as push-sum, must not lose the mass that a message carries. For them,
+        the message is returned to its sender instead.
 
         Args:
             message: The message that ``on_message`` received.
 
         Raises:
-            ProtocolError: The message was sent with ``model=False``, or it was applied or discarded before.
+            ProtocolError: The message was sent with ``model=False``, or it was applied or
+                discarded before.
         """
         self._close(message, "discard")
         if self.environment.requirements.returns_lost:
@@ -260,7 +290,9 @@ class Context(ABC):
             self.execute(DROP, self.rank, message.slot, took_ns=self.now_ns - message.sent_ns)
 
     def hold(self, message: Message) -> None:
-        """Keep a received message in order to apply or discard it in a later handler. It occupies memory until then.
+        """Keep a received message in order to apply or discard it in a later handler.
+
+        It occupies memory until then.
 
         Args:
             message: The message that ``on_message`` received.
@@ -280,12 +312,14 @@ class Context(ABC):
             )
         if message._state == "closed":
             raise ProtocolError(
-                f"Cannot {verb} {message!r}, because it was already applied or discarded. Handle each message once."
+                f"Cannot {verb} {message!r}, because it was already applied or discarded. Handle "
+                "each message once."
             )
         message._state = "closed"
 
     def set_timer(self, delay_s: float, tag: Tag = None) -> Timer:
-        """Set a timer that calls :meth:`Node.on_timer <decentral.Node.on_timer>` with ``tag`` after ``delay_s`` seconds.
+        """Set a timer that calls :meth:`Node.on_timer <decentral.Node.on_timer>` with ``tag`` after
+        ``delay_s`` seconds.
 
         A timer that expires during an outage fires when the worker recovers.
 
@@ -301,7 +335,8 @@ class Context(ABC):
         """
         if not (isinstance(delay_s, Real) and 0 <= delay_s < math.inf):
             raise ProtocolError(
-                f"The delay of a timer must be a finite number of seconds >= 0, but got {delay_s!r}."
+                "The delay of a timer must be a finite number of seconds >= 0, but "
+                f"got {delay_s!r}."
             )
         timer = Timer(tag)
         self.call_at(self.now_ns + round(min(float(delay_s) * 1e9, LONGEST_NS)), self._fire, timer)
@@ -315,7 +350,7 @@ class Context(ABC):
         else:
             self._overdue += (timer,)
 
-    # -- for protocols with servers or ops of their own --------------------------------------------------------------
+    # -- for protocols with servers or ops of their own --------------------------------------------
 
     def link(self, to: int) -> Link:
         """Return the link from this node to another one.
@@ -335,12 +370,15 @@ class Context(ABC):
             shown = ", ".join(map(str, self.neighbors[:10]))
             if len(self.neighbors) > 10:
                 shown += ", ..."
-            raise ProtocolError(f"There is no link to {to!r}. The neighbors are: {shown or 'none'}.")
+            raise ProtocolError(
+                f"There is no link to {to!r}. The neighbors are: {shown or 'none'}."
+            )
         self._links[link.target] = link
         return link
 
     def healed_ns(self, first: int, second: int) -> int:
-        """Return the earliest time at which two nodes can reach each other again after a network partition.
+        """Return the earliest time at which two nodes can reach each other again after a
+        network partition.
 
         This is the current time if no partition separates them.
 
@@ -355,28 +393,35 @@ class Context(ABC):
         return self.shared.partitions.healed_ns(self.now_ns, places[first], places[second])
 
     def can_reach(self, to: int) -> bool:
-        """Return whether this node can currently reach the node of rank ``to``, that is, no network partition separates them."""
+        """Return whether this node can currently reach the node of rank ``to``, that is, no
+        network partition separates them.
+        """
         return not self.shared.partitions.intervals or self.healed_ns(self.rank, to) == self.now_ns
 
     def uniforms(self, purpose: Purpose) -> Iterator[float]:
-        """Return an endless iterator of reproducible random numbers for this node, uniform on [0, 1).
+        """Return an endless iterator of reproducible random numbers for this node,
+        uniform on [0, 1).
 
         Args:
-            purpose: A member of the enumeration ``Purpose`` that names what the numbers are used for, such as
-                ``Purpose.MESSAGE_PEER``. Each purpose has an independent stream.
+            purpose: A member of the enumeration ``Purpose`` that names what the numbers are used
+                for, such as ``Purpose.MESSAGE_PEER``. Each purpose has an independent stream.
         """
         stream = self.shared.seed, int(purpose), self.rank, self.rank
-        return itertools.chain.from_iterable(map(partial(four_uniforms, *stream), itertools.count()))
+        return itertools.chain.from_iterable(
+            map(partial(four_uniforms, *stream), itertools.count())
+        )
 
     def push(self, link: Link, slot: Slot, tag: Tag) -> Message:
-        """Compute the algorithm's message from this worker's current state, and transmit it over a link.
+        """Compute the algorithm's message from this worker's current state, and
+        transmit it over a link.
 
-        This is the low-level form of :meth:`send`. Unlike that method, it does not check whether this worker is down or a network
-        partition blocks the link, and it does not copy ``tag``.
+        This is the low-level form of :meth:`send`. Unlike that method, it does not check whether
+        this worker is down or a network partition blocks the link, and it does not copy ``tag``.
 
         Args:
             link: A link that starts at this node.
-            slot: The identifier of an unused buffer in which to store the message, from :meth:`new_slot`.
+            slot: The identifier of an unused buffer in which to store the message,
+                from :meth:`new_slot`.
             tag: Plain Python data that the receiver reads as ``message.tag``.
 
         Returns:
@@ -390,14 +435,18 @@ class Context(ABC):
 
     @abstractmethod
     def recovery_ns(self, worker: int) -> int:
-        """Return the time at which a worker's current outage ends, or the current time if the worker is up."""
+        """Return the time at which a worker's current outage ends, or the current time if
+        the worker is up.
+        """
 
     @abstractmethod
     def new_slot(self, bank: str) -> Slot:
-        """Reserve a buffer (a "slot") for one gradient or one message in flight, and return its identifier.
+        """Reserve a buffer (a "slot") for one gradient or one message in flight, and
+        return its identifier.
 
         Args:
-            bank: The name of the pool from which the buffer is taken, such as ``"gradient"`` or ``"message"``.
+            bank: The name of the pool from which the buffer is taken, such as ``"gradient"``
+                or ``"message"``.
         """
 
     @abstractmethod
@@ -413,32 +462,38 @@ class Context(ABC):
     ) -> None:
         """Execute an event at the current time, and record it in the run's trace.
 
-        An event consists of an event type (op), such as sending a message, and up to five operands. The operands identify what
-        the event acts on, such as workers and the buffers of gradients or messages. Each event type defines its operands and
-        their order.
+        An event consists of an event type (op), such as sending a message, and up to five operands.
+        The operands identify what the event acts on, such as workers and the buffers of gradients
+        or messages. Each event type defines its operands and their order.
 
         Args:
-            op: The event type, which the protocol must declare in its method ``ops``. In a live run (real processes), the event
-                may access only this node's own state and buffers.
+            op: The event type, which the protocol must declare in its method ``ops``. In a live run
+                (real processes), the event may access only this node's own state and buffers.
             a: The first operand, which is the rank of a worker.
             b: The second operand, if the op has one.
             c: The third operand, if the op has one.
             d: The fourth operand, if the op has one.
             e: The fifth operand, if the op has one.
-            took_ns: The duration in nanoseconds of the activity that the event represents, as shown in Gantt charts.
+            took_ns: The duration in nanoseconds of the activity that the event represents, as shown
+                in Gantt charts.
         """
 
     @abstractmethod
     def step(
-        self, workers: Sequence[int], weights: Sequence[float], slots: Sequence[Slot], took_ns: int = 0
+        self,
+        workers: Sequence[int],
+        weights: Sequence[float],
+        slots: Sequence[Slot],
+        took_ns: int = 0,
     ) -> None:
-        """Update the global model with a weighted sum of gradients that were computed at its current parameters.
+        """Update the global model with a weighted sum of gradients that were computed at its
+        current parameters.
 
         Args:
             workers: The worker that computed each gradient.
             weights: The weight of each gradient.
-            slots: The identifiers of the buffers that hold the gradients. They are needed only in a live run (real processes),
-                and a simulation ignores them.
+            slots: The identifiers of the buffers that hold the gradients. They are needed only in a
+                live run (real processes), and a simulation ignores them.
             took_ns: The duration of the update in nanoseconds, as shown in Gantt charts.
         """
 
@@ -454,15 +509,19 @@ class Context(ABC):
     ) -> Message:
         """Send the contents of a buffer (a gradient or a message) over a link.
 
-        The receiver's handler ``on_arrival`` is called at the message's arrival time, even if the network has lost the message.
+        The receiver's handler ``on_arrival`` is called at the message's arrival time, even if the
+        network has lost the message.
 
         Args:
-            link: A link that starts at this node. This method ignores network partitions, so check :meth:`can_reach` first.
-            slot: The identifier of the buffer that stores the payload (see :meth:`new_slot`), or None for no payload.
+            link: A link that starts at this node. This method ignores network partitions, so check
+                :meth:`can_reach` first.
+            slot: The identifier of the buffer that stores the payload (see :meth:`new_slot`), or
+                None for no payload.
             tag: Plain Python data that the receiver can read from the message.
             empty: Whether the message has no size, so that it does not wait in the link's queue.
-            on_departure: A function that is called when the link begins to transmit the message. It receives the message and may
-                set its ``slot`` and ``tag``, so that the payload is as fresh as possible.
+            on_departure: A function that is called when the link begins to transmit the message. It
+                receives the message and may set its ``slot`` and ``tag``, so that the payload is as
+                fresh as possible.
 
         Returns:
             The message.
@@ -470,49 +529,59 @@ class Context(ABC):
 
     @abstractmethod
     def offer(self, link: Link, outbound: int, inbound: int) -> None:
-        """Compute this worker's message of a pairwise exchange, which :meth:`transmit` can then send.
+        """Compute this worker's message of a pairwise exchange, which
+        :meth:`transmit` can then send.
 
-        In a pairwise exchange, both workers compute their messages at the start. Later, when the partner's message has arrived,
-        each worker updates its state with the difference between the two messages. The partner must call this method too, with
-        ``outbound`` and ``inbound`` swapped.
+        In a pairwise exchange, both workers compute their messages at the start. Later, when the
+        partner's message has arrived, each worker updates its state with the difference between the
+        two messages. The partner must call this method too, with ``outbound`` and
+        ``inbound`` swapped.
 
         Args:
             link: The link to the partner.
             outbound: The identifier of the buffer that stores the message to the partner.
-            inbound: The identifier of the buffer that stores the partner's message. The buffer stays in use until the protocol
-                ends the exchange with :meth:`execute`. The event type ``exchange_commit`` applies the exchange, and the event
-                type ``cancel`` drops it.
+            inbound: The identifier of the buffer that stores the partner's message. The buffer
+                stays in use until the protocol ends the exchange with :meth:`execute`. The event
+                type ``exchange_commit`` applies the exchange, and the event type
+                ``cancel`` drops it.
         """
 
     @abstractmethod
     def return_to_sender(self, message: Message) -> None:
-        """Return an undelivered message to its sender, by calling the sender's handler ``on_returned`` without any delay.
+        """Return an undelivered message to its sender, by calling the sender's handler
+        ``on_returned`` without any delay.
 
-        This models an ideal timeout: the sender learns of the failure at the moment when the message should have arrived.
+        This models an ideal timeout: the sender learns of the failure at the moment when the
+        message should have arrived.
 
         Args:
-            message: A message that was addressed to this node, but was lost in transit or will not be applied by this node.
+            message: A message that was addressed to this node, but was lost in transit or will not
+                be applied by this node.
         """
 
     @abstractmethod
     def notify(self, to: int, method: str, *arguments: Any) -> None:
-        """Call a method of another node as soon as the current handler has returned, without any simulated delay.
+        """Call a method of another node as soon as the current handler has returned, without any
+        simulated delay.
 
-        Use it for coordination that should cost no time or bandwidth. The call reaches even a worker that is down. It is never
-        lost in a simulation. In a live run (real processes), it is lost if the receiver's process has died.
+        Use it for coordination that should cost no time or bandwidth. The call reaches even a
+        worker that is down. It is never lost in a simulation. In a live run (real processes), it is
+        lost if the receiver's process has died.
 
         Args:
             to: The rank of the receiving node.
             method: The name of the method to call.
-            *arguments: The arguments of the method. They must be plain Python data (None, numbers, strings and containers of
-                them), and neither node may modify them.
+            *arguments: The arguments of the method. They must be plain Python data (None, numbers,
+                strings and containers of them), and neither node may modify them.
         """
 
     @abstractmethod
     def call_at(
         self, time_ns: int, function: Callable[[Any], None], argument: Any = None, order: int = 0
     ) -> None:
-        """Schedule the call ``function(argument)`` for a given time. Unlike a timer, it runs even if the worker is down then.
+        """Schedule the call ``function(argument)`` for a given time.
+
+        Unlike a timer, it runs even if the worker is down then.
 
         Several things can happen at the same time. They are handled in this sequence:
 
@@ -524,45 +593,54 @@ class Context(ABC):
             time_ns: The time of the call, in nanoseconds since the start of the run.
             function: The function to call.
             argument: The value that is passed to the function.
-            order: The priority among calls at the same time, lowest first. Calls of equal priority run in the sequence in which
-                they were scheduled.
+            order: The priority among calls at the same time, lowest first. Calls of equal priority
+                run in the sequence in which they were scheduled.
         """
 
     @abstractmethod
     def defer(self, function: Callable[..., None], *arguments: Any, first: bool = False) -> None:
-        """Postpone a call until all other events at the current time have been handled, but before new gradients start.
+        """Postpone a call until all other events at the current time have been handled, but before
+        new gradients start.
 
-        Use it for a decision that must take all simultaneous events into account. No simulated time passes.
+        Use it for a decision that must take all simultaneous events into account. No
+        simulated time passes.
 
         Args:
             function: The function to call.
             *arguments: The arguments of the function.
-            first: Whether the call precedes the calls that were deferred earlier. By default it follows them.
+            first: Whether the call precedes the calls that were deferred earlier. By default
+                it follows them.
         """
 
     @abstractmethod
-    def compute_at(self, slot: Slot, on_done: Callable[[int], None], index: int | None = None) -> None:
-        """Start computing a gradient at parameters that are stored in a buffer, such as those received from a server.
+    def compute_at(
+        self, slot: Slot, on_done: Callable[[int], None], index: int | None = None
+    ) -> None:
+        """Start computing a gradient at parameters that are stored in a buffer, such as those
+        received from a server.
 
-        Use :meth:`compute` instead for a gradient at the worker's own model. Unlike ``compute``, this method:
+        Use :meth:`compute` instead for a gradient at the worker's own model. Unlike
+        ``compute``, this method:
 
         * stores the finished gradient in the buffer, where it overwrites the parameters;
-        * records no event in the run's trace. To record the gradient, execute an ``evaluate`` event in ``on_done``;
+        * records no event in the run's trace. To record the gradient, execute an ``evaluate``
+          event in ``on_done``;
         * does not start the gradient again if a crash interrupts it.
 
         Args:
             slot: The identifier of the buffer that holds the parameters.
-            on_done: A function that is called when the gradient is finished. It receives the compute time in nanoseconds.
-            index: The position of the mini-batch to use in this worker's sequence of mini-batches. By default, the position
-                starts at 0 and advances with each ``evaluate`` event that you execute for this worker. It matters only in a live
-                run (real processes).
+            on_done: A function that is called when the gradient is finished. It receives the
+                compute time in nanoseconds.
+            index: The position of the mini-batch to use in this worker's sequence of mini-batches.
+                By default, the position starts at 0 and advances with each ``evaluate`` event that
+                you execute for this worker. It matters only in a live run (real processes).
         """
 
     def stay_idle_after_outage(self) -> None:
         """Keep this worker idle when it recovers from its current outage.
 
-        By default, a gradient that a crash has interrupted starts again on recovery. Call this method in ``on_crash`` to prevent
-        that.
+        By default, a gradient that a crash has interrupted starts again on recovery. Call this
+        method in ``on_crash`` to prevent that.
         """
         self._computes_after_outage = False
 
@@ -571,10 +649,11 @@ class Context(ABC):
         """Cancel the gradient in progress that was started with :meth:`compute_at`.
 
         Returns:
-            The time in nanoseconds for which the gradient has run, or None if no gradient had begun.
+            The time in nanoseconds for which the gradient has run, or None if no
+            gradient had begun.
         """
 
-    # -- called by the simulator and by live runs --------------------------------------------------------------------
+    # -- called by the simulator and by live runs --------------------------------------------------
 
     def _attach(self, create: Callable[[Context], Handlers]) -> Handlers:
         self.node = create(self)
@@ -616,6 +695,7 @@ def plain_copy(value: Any) -> Any:
     if isinstance(value, np.bool_ | np.integer | np.floating | np.str_):
         return value.item()
     raise ProtocolError(
-        "A tag may contain only None, numbers, strings, and plain tuples, lists, sets and dictionaries, "
-        f"but this one contains a {kind.__name__}. Convert that value to one of these types before you send the message."
+        "A tag may contain only None, numbers, strings, and plain tuples, lists, sets and "
+        f"dictionaries, but this one contains a {kind.__name__}. Convert that value to one of "
+        "these types before you send the message."
     )

@@ -1,4 +1,6 @@
-"""The usual protocol for each communication pattern, and the description of a protocol in results."""
+"""The usual protocol for each communication pattern, and the description of a
+protocol in results.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +51,9 @@ def changed_settings(protocol: Protocol) -> dict[str, object]:
     settings = {}
     for field in dataclasses.fields(protocol):
         value = getattr(protocol, field.name)
-        is_default = value == field.default if isinstance(value, _Scalar) else value is field.default
+        is_default = (
+            value == field.default if isinstance(value, _Scalar) else value is field.default
+        )
         if not is_default:
             settings[field.name] = value
     return settings

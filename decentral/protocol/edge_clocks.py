@@ -40,7 +40,8 @@ class EdgeClocks(ExchangeCoordinator):
     def __init__(self, ctx: Context) -> None:
         super().__init__(ctx)
         self._ticks = self._all_ticks()
-        # Drawing the first tick compiles the generator, which a live run must do before its clock starts.
+        # Drawing the first tick compiles the generator, which a live run must do before
+        # its clock starts.
         self._first = list(itertools.islice(self._ticks, 1))
 
     def _all_ticks(self) -> Iterator[tuple[int, list[int]]]:

@@ -1,11 +1,14 @@
-"""Pairwise exchanges that a coordinator arranges, for edge clocks, rendezvous and live runs of pairwise rounds.
+"""Pairwise exchanges that a coordinator arranges, for edge clocks, rendezvous and live runs of
+pairwise rounds.
 
-An exchange that has begun is finished even if one of its workers crashes, so that both ends change or neither does. No
-node needs to know the state of another one.
+An exchange that has begun is finished even if one of its workers crashes, so that both ends change
+or neither does. No node needs to know the state of another one.
 
-An exchange is identified by its serial ``number``. Its ``semantics`` (see :class:`~decentral.Rendezvous`) is one of:
+An exchange is identified by its serial ``number``. Its ``semantics`` (see
+:class:`~decentral.Rendezvous`) is one of:
 
-* ``"paired"``: each worker *offers* its message at the start, and applies the difference of the two on arrival;
+* ``"paired"``: each worker *offers* its message at the start, and applies the difference of
+  the two on arrival;
 * ``"atomic"``: the coordinator updates both workers at once when both messages have arrived;
 * ``"stale"``: each worker combines the message that arrives with its current state.
 """
@@ -22,8 +25,10 @@ class ExchangeWorker(Node):
     """Base class of workers whose partners a coordinator assigns.
 
     Attributes:
-        takes_turns: Whether the worker of lower rank sends only after its partner's message has arrived.
-        awaited: For each exchange whose message has not arrived, the partner and whether this worker's message was lost.
+        takes_turns: Whether the worker of lower rank sends only after its partner's
+            message has arrived.
+        awaited: For each exchange whose message has not arrived, the partner and whether this
+            worker's message was lost.
     """
 
     def __init__(self, ctx: Context, semantics: str = "paired", takes_turns: bool = False) -> None:
@@ -42,8 +47,9 @@ class ExchangeWorker(Node):
     def begin_exchange(self, partner: int, number: int, announced: bool = True) -> None:
         """Start this worker's side of an exchange.
 
-        The coordinator announces exchanges in ascending order. In a live run, the partner's message can arrive first.
-        The worker then starts the exchange unannounced, and ignores the late announcement.
+        The coordinator announces exchanges in ascending order. In a live run, the partner's message
+        can arrive first. The worker then starts the exchange unannounced, and ignores the
+        late announcement.
         """
         if not announced:
             self._unannounced.add(number)
@@ -55,7 +61,8 @@ class ExchangeWorker(Node):
         ctx = self.ctx
         link = ctx.link(partner)
         if self.semantics == "paired":
-            # Exchange k buffers its message to the lower rank in slot 2k, and the other one in slot 2k + 1.
+            # Exchange k buffers its message to the lower rank in slot 2k, and the other
+            # one in slot 2k + 1.
             inbound_slot = 2 * number + (1 if ctx.rank > partner else 0)
             self._open_slots[number] = inbound_slot
             outbound_slot = inbound_slot ^ 1  # the other slot of the two
@@ -77,7 +84,8 @@ class ExchangeWorker(Node):
         """Apply the partner's message, and report it to the coordinator."""
         ctx = self.ctx
         number = message.tag
-        if number > self._last_announced:  # The message has overtaken the coordinator's announcement.
+        if number > self._last_announced:
+            # The message has overtaken the coordinator's announcement.
             self.begin_exchange(message.sender, number, announced=False)
         awaited = self.awaited.pop(number, None)
         if awaited is None:  # The sender's process has died since.
@@ -91,7 +99,8 @@ class ExchangeWorker(Node):
             ctx.execute(op, ctx.rank, message.slot, took_ns=took_ns)
         elif self.semantics == "paired" and not (message.lost or is_outbound_lost):
             ctx.execute(EXCHANGE_COMMIT, ctx.rank, self._open_slots.pop(number), took_ns=took_ns)
-        # The coordinator applies an atomic exchange, and cancels a paired one that has lost a message.
+        # The coordinator applies an atomic exchange, and cancels a paired one that
+        # has lost a message.
         ctx.notify(COORDINATOR, "report", ctx.rank, number, message.lost, took_ns)
 
     def cancel_exchange(self, number: int) -> None:

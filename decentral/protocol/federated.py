@@ -1,4 +1,6 @@
-"""The federated protocol: workers take local steps on their own models and synchronize with a server asynchronously."""
+"""The federated protocol: workers take local steps on their own models and synchronize with a
+server asynchronously.
+"""
 
 from __future__ import annotations
 
@@ -78,76 +80,93 @@ _OPS = (
 @checks_keywords
 @dataclass(frozen=True)
 class Federated(NodeProtocol):
-    """Asynchronous federated training, in which workers take local steps and then upload a message to a server.
+    """Asynchronous federated training, in which workers take local steps and then upload a
+    message to a server.
 
     The server replies either at once, or after enough workers (a quorum) have uploaded.
 
-    The server is a separate node, located at the site ``Cluster.server_site``. (A site is a location in the communication
-    network, such as a data center.) The topology supplies only the number of workers, and its edges are ignored.
+    The server is a separate node, located at the site ``Cluster.server_site``. (A site is a
+    location in the communication network, such as a data center.) The topology supplies only the
+    number of workers, and its edges are ignored.
 
-    A worker computes its message after its last local step. The server applies the message on arrival, and the worker applies the
-    reply on arrival. Uploads and replies queue at the server's network interface (NIC). If messages take no time, an upload and
-    its reply are recorded as a single event (``sync``).
+    A worker computes its message after its last local step. The server applies the message on
+    arrival, and the worker applies the reply on arrival. Uploads and replies queue at the server's
+    network interface (NIC). If messages take no time, an upload and its reply are recorded as a
+    single event (``sync``).
 
-    By default a worker is idle until the reply arrives, as in asynchronous local SGD. With ``overlap``, it begins its next local
-    steps at once. It then waits only if it finishes these steps before the reply arrives.
+    By default a worker is idle until the reply arrives, as in asynchronous local SGD. With
+    ``overlap``, it begins its next local steps at once. It then waits only if it finishes these
+    steps before the reply arrives.
 
     *Faults.* The cluster's faults have these effects:
 
     * A lost upload or reply is sent again at the time when it would have arrived.
-    * A crash loses the gradient in progress. A worker that recovers downloads the server's model and begins its local steps
-      anew, unless a reply is still to come. With ``Faults(on_return="keep")``, it continues from its own model, and a reply that
-      it has missed is sent again. So it does in live runs, and if the algorithm's ``Requirements.on_return`` is ``"keep"``.
-    * A message across a network partition waits until the partition ends. The global server is on the same side as the first
-      worker at its site, or as worker 0 if the site has no worker. A regional server is on the side of its region's first worker.
+    * A crash loses the gradient in progress. A worker that recovers downloads the server's model
+      and begins its local steps anew, unless a reply is still to come. With
+      ``Faults(on_return="keep")``, it continues from its own model, and a reply that it has missed
+      is sent again. So it does in live runs, and if the algorithm's
+      ``Requirements.on_return`` is ``"keep"``.
+    * A message across a network partition waits until the partition ends. The global server is on
+      the same side as the first worker at its site, or as worker 0 if the site has no worker. A
+      regional server is on the side of its region's first worker.
 
-    *Quorum.* With ``quorum`` or ``grace_s``, the server holds its replies until ``quorum`` workers have uploaded and a further
-    ``grace_s`` seconds (the grace window) have passed. It replies earlier if all workers have uploaded. If ``quorum`` equals the
-    number of workers, training is synchronous, and a single worker that is down blocks all others.
+    *Quorum.* With ``quorum`` or ``grace_s``, the server holds its replies until ``quorum`` workers
+    have uploaded and a further ``grace_s`` seconds (the grace window) have passed. It replies
+    earlier if all workers have uploaded. If ``quorum`` equals the number of workers, training is
+    synchronous, and a single worker that is down blocks all others.
 
-    *Regions.* With ``regions`` above 1, the workers are divided into regions, and each worker uploads to the server of its
-    region. A regional server is located at the site of the region's first worker. After every ``region_steps`` replies, the
-    regional server uploads its own message to the global server, and continues to serve its workers meanwhile. Metrics are
-    computed on the global server's model.
+    *Regions.* With ``regions`` above 1, the workers are divided into regions, and each worker
+    uploads to the server of its region. A regional server is located at the site of the region's
+    first worker. After every ``region_steps`` replies, the regional server uploads its own message
+    to the global server, and continues to serve its workers meanwhile. Metrics are computed on the
+    global server's model.
 
-    ``cluster.links`` assigns each worker to a site. The regions are formed from the sites that have workers:
+    ``cluster.links`` assigns each worker to a site. The regions are formed from the sites
+    that have workers:
 
     * With as many regions as sites, each site is one region.
     * With fewer regions than sites, each region consists of consecutive whole sites.
-    * With more regions than sites, every site is divided into the same number of regions, each a block of consecutive workers.
-      This case applies to the basic link model :class:`~decentral.Links`, which has only one site.
+    * With more regions than sites, every site is divided into the same number of regions, each a
+      block of consecutive workers. This case applies to the basic link model
+      :class:`~decentral.Links`, which has only one site.
 
-    *Concurrency.* With ``concurrency``, at most that many workers download, train or upload at a time, as in FedBuff. Whenever an
-    upload arrives, the server selects a random worker and sends it the current model. All workers that are idle and up are
-    equally likely, including the one that has just uploaded. The workers that are selected at the start use the initial model
-    without a download. A worker drops out if it crashes during its local steps or is down when its download arrives. Its steps
-    are lost, and another worker takes its place. This setting cannot be combined with regions, a quorum or ``overlap``, and it is
-    not available in live runs (real processes).
+    *Concurrency.* With ``concurrency``, at most that many workers download, train or upload at a
+    time, as in FedBuff. Whenever an upload arrives, the server selects a random worker and sends it
+    the current model. All workers that are idle and up are equally likely, including the one that
+    has just uploaded. The workers that are selected at the start use the initial model without a
+    download. A worker drops out if it crashes during its local steps or is down when its download
+    arrives. Its steps are lost, and another worker takes its place. This setting cannot be combined
+    with regions, a quorum or ``overlap``, and it is not available in live runs (real processes).
 
     Args:
-        local_steps: The number of gradients between two uploads of a worker. The default is the algorithm's choice.
-        steps: ``"equal"`` gives all workers the same number of steps. With ``"speed"``, the fastest worker takes ``local_steps``
-            steps, and slower workers take proportionally fewer, but at least one (dynamic local updates).
+        local_steps: The number of gradients between two uploads of a worker. The default is the
+            algorithm's choice.
+        steps: ``"equal"`` gives all workers the same number of steps. With ``"speed"``, the fastest
+            worker takes ``local_steps`` steps, and slower workers take proportionally fewer, but at
+            least one (dynamic local updates).
         overlap: Whether a worker computes while its message and the reply are in flight.
         regions: The number of regional servers. With 1, all workers use the global server.
-        region_steps: The number of replies that a regional server sends between two uploads to the global server. The default is
-            the number of workers in its region.
+        region_steps: The number of replies that a regional server sends between two uploads to the
+            global server. The default is the number of workers in its region.
         quorum: The number of workers that the server waits for. It cannot be combined with regions.
         grace_s: The seconds that the server waits for further workers after it has a quorum.
-        concurrency: The largest number of workers that train at a time. With None, all workers train all the time.
-        grace: The rule for ending the grace window early. With ``"wait"``, the window ends early only if all workers have
-            uploaded. With ``"lookahead"``, it also ends as soon as the server expects no further worker to finish its local steps
-            within the window. The server predicts the finishing times from the workers' mean compute times, and ignores link
+        concurrency: The largest number of workers that train at a time. With None, all workers
+            train all the time.
+        grace: The rule for ending the grace window early. With ``"wait"``, the window ends early
+            only if all workers have uploaded. With ``"lookahead"``, it also ends as soon as the
+            server expects no further worker to finish its local steps within the window. The server
+            predicts the finishing times from the workers' mean compute times, and ignores link
             delays. A worker that is later than predicted is still expected.
-        steps_rounding: Whether a worker's number of steps under ``steps="speed"`` is rounded ``"down"`` or ``"up"``. None takes
-            the algorithm's choice, which is ``"up"`` for :class:`~decentral.HALoS` and ``"down"`` for the others.
+        steps_rounding: Whether a worker's number of steps under ``steps="speed"`` is rounded
+            ``"down"`` or ``"up"``. None takes the algorithm's choice, which is ``"up"`` for
+            :class:`~decentral.HALoS` and ``"down"`` for the others.
 
     Raises:
         InvalidInput: An argument is out of range, or two arguments cannot be combined.
 
     Example:
-        One worker is four times faster than the others. With ``steps="speed"``, it takes 8 local steps per upload and they take
-        2, so all four upload every 2 seconds.
+        One worker is four times faster than the others. With ``steps="speed"``, it takes 8 local
+        steps per upload and they take 2, so all four upload every 2 seconds.
 
         >>> import decentral
         >>> problem = decentral.problem.quadratic(n=4, d=3)
@@ -155,26 +174,32 @@ class Federated(NodeProtocol):
         >>> cluster = decentral.Cluster(speeds=(4.0, 1.0, 1.0, 1.0))
         >>> algorithm = decentral.AsyncLocalSGD(optimizer={"kind": "sgd", "learning_rate": 0.01})
         >>> protocol = decentral.Federated(local_steps=8, steps="speed")
-        >>> result = decentral.simulate(problem, workers, algorithm, protocol, cluster=cluster, stop=10.0)
+        >>> result = decentral.simulate(
+        ...     problem, workers, algorithm, protocol, cluster=cluster, stop=10.0
+        ... )
         >>> result.trace.gradients_of_workers.tolist(), result.trace.counts["sync"]
         ([40, 10, 10, 10], 20)
 
     References:
-        Liu et al.: Asynchronous local-SGD training for language modeling, 2024, https://arxiv.org/abs/2401.09135. For regions,
-        Kim et al.: HALoS: Hierarchical asynchronous local SGD over slow networks, ICML 2025, https://arxiv.org/abs/2506.04531,
-        and its code. For the quorum, Douillard et al.: Decoupled DiLoCo, 2026, https://arxiv.org/abs/2604.21428.
+        Liu et al.: Asynchronous local-SGD training for language modeling, 2024,
+        https://arxiv.org/abs/2401.09135. For regions, Kim et al.: HALoS: Hierarchical asynchronous
+        local SGD over slow networks, ICML 2025, https://arxiv.org/abs/2506.04531, and its code. For
+        the quorum, Douillard et al.: Decoupled DiLoCo, 2026, https://arxiv.org/abs/2604.21428.
 
-        Liu et al. round the number of steps down, and the code of HALoS rounds it up. The rule ``grace="lookahead"`` comes from
-        the released notebook of Liu et al., which uses the exact finishing times instead of predictions. The two versions give
-        the same results if compute times are constant and links are instant.
+        Liu et al. round the number of steps down, and the code of HALoS rounds it up. The rule
+        ``grace="lookahead"`` comes from the released notebook of Liu et al., which uses the exact
+        finishing times instead of predictions. The two versions give the same results if compute
+        times are constant and links are instant.
     """
 
     has_server: ClassVar = True
     needs: ClassVar[Needs] = {
         "cluster.faults.on_return": (
-            "under the protocol 'federated', a worker is never reset, and downloads the model only if the algorithm can",
+            "under the protocol 'federated', a worker is never reset, and downloads the model only "
+            "if the algorithm can",
             lambda self, environment: (
-                environment.on_return == ("copy" if self.downloads_on_return(environment) else "keep")
+                environment.on_return
+                == ("copy" if self.downloads_on_return(environment) else "keep")
             ),
         ),
         "steps": (
@@ -185,12 +210,18 @@ class Federated(NodeProtocol):
             "messages take no time on this cluster, so there is nothing to overlap",
             lambda self, environment: not self._is_instant(environment, 0),
         ),
-        "grace": ("it applies only if grace_s is above 0", lambda self, environment: self.grace_s > 0),
+        "grace": (
+            "it applies only if grace_s is above 0",
+            lambda self, environment: self.grace_s > 0,
+        ),
         "steps_rounding": (
             "it applies only with steps = 'speed'",
             lambda self, environment: self.steps == "speed",
         ),
-        "region_steps": ("it applies only if regions is above 1", lambda self, environment: self.regions > 1),
+        "region_steps": (
+            "it applies only if regions is above 1",
+            lambda self, environment: self.regions > 1,
+        ),
     }
     pattern: ClassVar = "sync"
     local_steps: int | None = None
@@ -218,32 +249,43 @@ class Federated(NodeProtocol):
         if self._holds_replies and self.regions > 1:
             raise Conflict(
                 "protocol.regions",
-                "With protocol.quorum or protocol.grace_s, the server waits for several workers before it replies. "
-                f"This needs a single server, but regions is {self.regions}. "
+                "With protocol.quorum or protocol.grace_s, the server waits for several workers "
+                f"before it replies. This needs a single server, but regions is {self.regions}. "
                 "Set regions to 1, or remove protocol.quorum and protocol.grace_s.",
                 got=self.regions,
             )
-        if self.concurrency is not None and (self._holds_replies or self.regions > 1 or self.overlap):
+        if self.concurrency is not None and (
+            self._holds_replies or self.regions > 1 or self.overlap
+        ):
             raise Conflict(
                 "protocol.concurrency",
-                "Client sampling (concurrency) cannot be combined with regions, quorum, grace_s or overlap, because a sampled "
-                "worker uploads to the global server and gets no reply. Remove either concurrency or those settings.",
+                "Client sampling (concurrency) cannot be combined with regions, quorum, grace_s or "
+                "overlap, because a sampled worker uploads to the global server and gets no reply. "
+                "Remove either concurrency or those settings.",
                 got=self.concurrency,
             )
 
     @property
     def buffers_message(self) -> bool:
-        """Whether a worker keeps a copy of its message while it computes, which is the case with ``overlap``."""
+        """Whether a worker keeps a copy of its message while it computes, which is the case
+        with ``overlap``.
+        """
         return self.overlap
 
     @property
     def completes_rounds(self) -> bool:
-        """Whether a run that stops after a number of gradients still delivers pending uploads and replies. It is always True."""
+        """Whether a run that stops after a number of gradients still delivers pending
+        uploads and replies.
+
+        It is always True.
+        """
         return True
 
     @property
     def has_independent_clients(self) -> bool:
-        """Whether workers wait for a server's reply but not for each other, which excludes ``overlap`` and quorums."""
+        """Whether workers wait for a server's reply but not for each other, which excludes
+        ``overlap`` and quorums.
+        """
         return not (self.overlap or self._holds_replies)
 
     @property
@@ -267,7 +309,9 @@ class Federated(NodeProtocol):
         return n if is_synchronous else None
 
     def round_gradients(self, environment: Environment) -> int | None:
-        """Return the number of local steps of all workers between two replies, or None unless training is synchronous."""
+        """Return the number of local steps of all workers between two replies, or None unless
+        training is synchronous.
+        """
         step_gradients = self.step_gradients(environment)
         return step_gradients and step_gradients * self._steps(environment.requirements)
 
@@ -281,15 +325,17 @@ class Federated(NodeProtocol):
         cluster: Cluster | None = None,
         costs: StepCosts = StepCosts(),
     ) -> Environment:
-        """Check that the protocol's settings suit the topology and the algorithm, and return the run's ``Environment``.
+        """Check that the protocol's settings suit the topology and the algorithm, and return the
+        run's ``Environment``.
 
-        The environment holds the given graph, requirements and cluster, plus the expected gradient rate.
+        The environment holds the given graph, requirements and cluster, plus the
+        expected gradient rate.
 
         Args:
             topology: The communication graph.
             requirements: The communication that the algorithm needs, such as gossip or all-reduce.
-            cluster: The compute times, links and faults, or None for the default cluster. There, a gradient takes one second,
-                messages are instant and nothing fails.
+            cluster: The compute times, links and faults, or None for the default cluster. There, a
+                gradient takes one second, messages are instant and nothing fails.
             costs: The message sizes and the additional durations of the algorithm's steps.
         """
         check_integer("protocol.regions", self.regions, 1, topology.n)
@@ -298,14 +344,16 @@ class Federated(NodeProtocol):
         if self.regions > 1 and requirements.one_server:
             raise Conflict(
                 "protocol.regions",
-                f"{requirements.algorithm_name} needs a single server, but regions is {self.regions}. Set it to 1.",
+                f"{requirements.algorithm_name} needs a single server, but regions is "
+                f"{self.regions}. Set it to 1.",
                 got=self.regions,
             )
         if self._holds_replies and "quorum" not in requirements.patterns:
             raise Conflict(
                 "protocol",
-                f"{requirements.algorithm_name} needs a server that replies to each message at once, but quorum = "
-                f"{self.quorum} and grace_s = {self.grace_s:g} delay the replies. Remove protocol.quorum and protocol.grace_s.",
+                f"{requirements.algorithm_name} needs a server that replies to each message at "
+                f"once, but quorum = {self.quorum} and grace_s = {self.grace_s:g} delay the "
+                "replies. Remove protocol.quorum and protocol.grace_s.",
             )
         if self.concurrency is None:
             return environment
@@ -313,8 +361,9 @@ class Federated(NodeProtocol):
         if requirements.one_server or "quorum" not in requirements.patterns:
             raise Conflict(
                 "protocol.concurrency",
-                f"{requirements.algorithm_name} needs all workers to keep training, but concurrency = {self.concurrency} "
-                "lets only a sample train at a time. Remove this setting, or use FedBuff, AsyncLocalSGD or MomentumLookAhead.",
+                f"{requirements.algorithm_name} needs all workers to keep training, but "
+                f"concurrency = {self.concurrency} lets only a sample train at a time. Remove this "
+                "setting, or use FedBuff, AsyncLocalSGD or MomentumLookAhead.",
                 got=self.concurrency,
             )
         return replace(
@@ -326,13 +375,17 @@ class Federated(NodeProtocol):
         return 1 / self._steps(environment.requirements)
 
     def events_per_gradient(self, environment: Environment) -> float:
-        """Return the expected number of trace events per gradient, including uploads and replies, for estimates of memory."""
+        """Return the expected number of trace events per gradient, including uploads and
+        replies, for estimates of memory.
+        """
         gradient_events = 2 if environment.costs.service is None else 4
         upload_events = 4 if self._holds_replies or self.concurrency is not None else 3
         return gradient_events + upload_events / self._steps(environment.requirements)
 
     def ops(self, environment: Environment) -> tuple[Op, ...]:
-        """Return the event types (ops) that the run's trace can contain: local gradients, and messages to and from servers."""
+        """Return the event types (ops) that the run's trace can contain: local gradients, and
+        messages to and from servers.
+        """
         if self.concurrency is not None:
             return (*_OPS, DELIVER, DOWNLOAD, DISCARD)
         ops = (*_OPS, COLLECT, RESPOND) if self._holds_replies else _OPS
@@ -341,17 +394,20 @@ class Federated(NodeProtocol):
         return ops
 
     def banks(self, environment: Environment) -> tuple[tuple[str, int], ...]:
-        """Return the name and length of the array in which the run stores the states of the servers.
+        """Return the name and length of the array in which the run stores the
+        states of the servers.
 
         Returns:
-            ``(("server", regions + 1),)`` if there are several regions. The array holds one state per regional server and one for
-            the global server. With a single server, the result is an empty tuple, because every run already allocates one
-            server's state.
+            ``(("server", regions + 1),)`` if there are several regions. The array holds one state
+            per regional server and one for the global server. With a single server, the result is
+            an empty tuple, because every run already allocates one server's state.
         """
         return (("server", self.regions + 1),) if self.regions > 1 else ()
 
     def _region_of(self, environment: Environment) -> np.ndarray:
-        """Return each worker's server, shape ``(n,)``: 0 is the global one, and regions count from 1."""
+        """Return each worker's server, shape ``(n,)``: 0 is the global one, and
+        regions count from 1.
+        """
         n = environment.topology.n
         regions = self.regions
         # In this order, consecutive sites are near each other.
@@ -364,10 +420,14 @@ class Federated(NodeProtocol):
         # There are more regions than sites, so the workers of each site are split into such blocks.
         regions_per_site, remainder = divmod(regions, len(site_sizes))
         if remainder or regions_per_site > site_sizes.min():
-            allowed = f"at most {len(site_sizes)}, or a multiple of {len(site_sizes)} up to {len(site_sizes) * site_sizes.min()}"
+            allowed = (
+                f"at most {len(site_sizes)}, or a multiple of {len(site_sizes)} up "
+                f"to {len(site_sizes) * site_sizes.min()}"
+            )
             advice = (
-                f"cluster.links places the workers at {len(site_sizes)} sites. A region consists of whole sites, or every site "
-                "is divided into the same number of regions. (A site is a location in the network, such as a data center.)"
+                f"cluster.links places the workers at {len(site_sizes)} sites. A region consists "
+                "of whole sites, or every site is divided into the same number of regions. (A "
+                "site is a location in the network, such as a data center.)"
             )
             raise InvalidInput("protocol.regions", regions, allowed, advice)
         site_starts = np.cumsum(site_sizes) - site_sizes
@@ -378,10 +438,12 @@ class Federated(NodeProtocol):
         return 1 + site * regions_per_site + region_in_site
 
     def server_places(self, environment: Environment) -> Sequence[int]:
-        """Return the location of each server, given as the rank of a worker at the same site (such as a data center).
+        """Return the location of each server, given as the rank of a worker at the same site (such
+        as a data center).
 
-        The location matters during a network partition, when a server is on the same side as that worker. The global server is
-        listed first, followed by the regional servers. If no worker is at the global server's site, worker 0 is used.
+        The location matters during a network partition, when a server is on the same side as that
+        worker. The global server is listed first, followed by the regional servers. If no worker is
+        at the global server's site, worker 0 is used.
         """
         _, first_workers = np.unique(self._region_of(environment), return_index=True)
         places = [server_place(environment)]
@@ -404,16 +466,22 @@ class Federated(NodeProtocol):
         return star_links(environment, clients, servers, places, sizes_bytes, seed)
 
     def _is_instant(self, environment: Environment, seed: int) -> bool:
-        """Return whether the round trip from a worker to the server and back always takes zero time."""
+        """Return whether the round trip from a worker to the server and back always
+        takes zero time.
+        """
         links = self.links(environment, seed)
         faults = environment.cluster_or_default.faults
         delayed = (
-            links.latency_ns.any() or links.transmission_ns.any() or faults.mean_loss or faults.partitions
+            links.latency_ns.any()
+            or links.transmission_ns.any()
+            or faults.mean_loss
+            or faults.partitions
         )
         return not (delayed or self._holds_replies)
 
     def nodes(self, environment: Environment, seed: int) -> Mapping[int, Callable[[Context], Node]]:
-        """Return a dictionary from ranks to the functions that create the nodes of the workers and the servers.
+        """Return a dictionary from ranks to the functions that create the nodes of the workers
+        and the servers.
 
         With n workers, the global server has the rank n, and the regional servers follow.
         """
@@ -426,7 +494,10 @@ class Federated(NodeProtocol):
         worker_class = SampledWorker if is_sampled else FederatedWorker
         nodes: dict[int, Callable[[Context], Node]] = {
             worker: partial(
-                worker_class, server=n + int(region[worker]), steps=int(steps[worker]), instant=instant
+                worker_class,
+                server=n + int(region[worker]),
+                steps=int(steps[worker]),
+                instant=instant,
             )
             for worker in range(n)
         }
@@ -438,8 +509,8 @@ class Federated(NodeProtocol):
             nodes[n] = SamplingServer
         else:
             nodes[n] = FederatedServer
-        # Region 0 stands for the global server. By default, a regional server uploads after as many replies
-        # as it has workers.
+        # Region 0 stands for the global server. By default, a regional server uploads after as many
+        # replies as it has workers.
         region_sizes = np.bincount(region).tolist()[1:]
         for rank, size in enumerate(region_sizes, start=n + 1):
             nodes[rank] = partial(RegionalServer, server=n, steps=self.region_steps or size)

@@ -1,7 +1,8 @@
 """The workers and servers of :class:`~decentral.Federated`.
 
-A *client* is a worker, or a regional server toward the global one. Its upload and the reply share one slot. Both have the tag
-``(client, since_ns)``: the client's rank, and the time at which the message was ready to be sent.
+A *client* is a worker, or a regional server toward the global one. Its upload and the reply share
+one slot. Both have the tag ``(client, since_ns)``: the client's rank, and the time at which the
+message was ready to be sent.
 """
 
 from __future__ import annotations
@@ -48,7 +49,8 @@ class Endpoint(Node):
         flight = (to, slot, tag)
         healed_ns = ctx.healed_ns(ctx.rank, to)
         if healed_ns > ctx.now_ns:
-            # When the partition ends, the held uploads go before the held replies, each in order of the clients.
+            # When the partition ends, the held uploads go before the held replies, each in
+            # order of the clients.
             is_reply = client == to
             first_order = 2 * (ctx.n_workers + 1) if is_reply else 0
             ctx.call_at(healed_ns, self._transmit, flight, order=first_order + client)
@@ -71,7 +73,8 @@ class Client(Endpoint):
     """Base class of the nodes that upload to a server.
 
     Attributes:
-        steps: The steps between two uploads: gradients of a worker, or replies of a regional server.
+        steps: The steps between two uploads: gradients of a worker, or replies of a
+            regional server.
         done: The steps since the last upload.
         slot: The slot of the unanswered upload, or None.
     """
@@ -89,7 +92,9 @@ class Client(Endpoint):
         if ctx.rank < ctx.n_workers:
             ctx.execute(op, ctx.rank, self.slot, took_ns=took_ns)
         else:
-            ctx.execute(op, self.place_of(ctx.rank), ctx.rank - ctx.n_workers, self.slot, took_ns=took_ns)
+            ctx.execute(
+                op, self.place_of(ctx.rank), ctx.rank - ctx.n_workers, self.slot, took_ns=took_ns
+            )
 
     def upload_if_due(self, op: Op) -> None:
         """Upload if all steps are done and the previous upload has been answered."""
@@ -130,7 +135,10 @@ class FederatedWorker(Client):
             self.ctx.compute()
 
     def on_arrival(self, message: Message) -> None:
-        """Apply the server's reply. If it was lost or this worker is down, arrange for its retransmission."""
+        """Apply the server's reply.
+
+        If it was lost or this worker is down, arrange for its retransmission.
+        """
         ctx = self.ctx
         if message.slot != self.slot:  # The reply is for a process that this one has replaced.
             return
@@ -148,14 +156,20 @@ class FederatedWorker(Client):
             self.retransmit(message, self.server, UPLOAD_AGAIN)
 
     def on_recovery(self) -> None:
-        """Download the server's model, or else ask again for a reply that arrived while this worker was down."""
+        """Download the server's model, or else ask again for a reply that arrived while this
+        worker was down.
+        """
         if self.is_budget_spent:
             return
         ctx = self.ctx
-        # A client has a slot from its upload until it accepts the reply. If that reply is still to come, it
-        # takes the place of a download.
+        # A client has a slot from its upload until it accepts the reply. If that reply is still to
+        # come, it takes the place of a download.
         awaits_reply = self.slot is not None and self._missed_reply is None
-        if self.protocol.downloads_on_return(ctx.environment) and not ctx.is_live and not awaits_reply:
+        if (
+            self.protocol.downloads_on_return(ctx.environment)
+            and not ctx.is_live
+            and not awaits_reply
+        ):
             if self._missed_reply is not None:
                 self.record(DISCARD)  # The download supersedes the missed reply.
             ctx.stay_idle_after_outage()  # Computing resumes when the model arrives.
@@ -184,7 +198,9 @@ class FederatedServer(Endpoint):
     def serve(self, client: int, slot: Slot | None, took_ns: int) -> None:
         """Update the server's state with a client's message, and reply."""
         ctx = self.ctx
-        ctx.execute(ANSWER, self.place_of(client), ctx.rank - ctx.n_workers, slot, slot, took_ns=took_ns)
+        ctx.execute(
+            ANSWER, self.place_of(client), ctx.rank - ctx.n_workers, slot, slot, took_ns=took_ns
+        )
         self.send_reliably(client, slot, client)
 
     def send_model(self, worker: int, slot: Slot) -> None:
@@ -207,7 +223,8 @@ class QuorumServer(FederatedServer):
     def __init__(self, ctx: Context, work_ns: np.ndarray) -> None:
         super().__init__(ctx)
         self._work_ns = work_ns
-        self._expected_ns = work_ns.copy()  # when each worker's next message is expected at the earliest
+        # when each worker's next message is expected at the earliest
+        self._expected_ns = work_ns.copy()
         self._deadline_ns: int | None = None  # the end of the grace window, if one is open
         self._held: list[tuple[int, Slot | None, int]] = []
         self._present: set[int] = set()
@@ -215,7 +232,8 @@ class QuorumServer(FederatedServer):
     def serve(self, client: int, slot: Slot | None, took_ns: int) -> None:
         """Collect an upload, and schedule the replies once there is a quorum."""
         ctx = self.ctx
-        # Server 0, the global one, consumes the upload and holds its result under the same slot number.
+        # Server 0, the global one, consumes the upload and holds its result under the
+        # same slot number.
         ctx.execute(COLLECT, client, 0, slot, slot, took_ns=took_ns)
         self._held.append((client, slot, ctx.now_ns))
         self._present.add(client)  # A dead process and its replacement count as one worker.
@@ -224,8 +242,8 @@ class QuorumServer(FederatedServer):
         deadline_ns = self._deadline_ns
         if deadline_ns is None:  # This upload completes the quorum, which opens the grace window.
             deadline_ns = ctx.now_ns + round(self.protocol.grace_s * 1e9)
-        # Simultaneous calls run by ascending order. This one exceeds those of send_reliably, so the replies
-        # follow all messages that a partition has held back.
+        # Simultaneous calls run by ascending order. This one exceeds those of send_reliably, so the
+        # replies follow all messages that a partition has held back.
         order = 4 * (ctx.n_workers + 1)
         if not self._expects_more(deadline_ns):
             # Close the window early. _respond ignores a later call for the same uploads.
@@ -238,10 +256,14 @@ class QuorumServer(FederatedServer):
         """Return whether a further worker may upload by ``deadline_ns``."""
         if self.protocol.grace == "wait":
             return len(self._present) < self.ctx.n_workers
-        return not self._present.issuperset(np.flatnonzero(self._expected_ns <= deadline_ns).tolist())
+        return not self._present.issuperset(
+            np.flatnonzero(self._expected_ns <= deadline_ns).tolist()
+        )
 
     def _respond(self, held: list[tuple[int, Slot | None, int]]) -> None:
-        """End a grace window: reply to its ``held`` uploads, and predict the next upload of each worker."""
+        """End a grace window: reply to its ``held`` uploads, and predict the next
+        upload of each worker.
+        """
         if held is not self._held:  # This grace window was closed early.
             return
         self._held = []
@@ -353,7 +375,9 @@ class SamplingServer(FederatedServer):
             self.send_model(worker, self.ctx.new_slot("reply"))
 
     def _sample(self) -> list[int]:
-        """Draw idle workers that are up, until ``concurrency`` workers are active or no candidate is left."""
+        """Draw idle workers that are up, until ``concurrency`` workers are active or no
+        candidate is left.
+        """
         ctx = self.ctx
         idle = self._idle
         selected = []

@@ -17,7 +17,8 @@ from decentral.topology.directed import arcs_of
 from decentral.trace.stream import Source
 
 PATIENCE = 256
-"""The factor by which :func:`until` extends the simulated time without finding a new gradient before it gives up.
+"""The factor by which :func:`until` extends the simulated time without finding a new gradient
+before it gives up.
 
 It then concludes that the workers have stopped computing gradients.
 """
@@ -52,25 +53,32 @@ def _before_failure(build: Callable[[float], S], horizon_s: float, gradients: in
         return n_gradients, events
 
 
-def until(stop: Stop, environment: Environment, build: Callable[[float], S], headroom: float = 1.0) -> S:
-    """Generate the events of a run up to its stopping condition, by calling ``build`` with a sufficiently long time horizon.
+def until(
+    stop: Stop, environment: Environment, build: Callable[[float], S], headroom: float = 1.0
+) -> S:
+    """Generate the events of a run up to its stopping condition, by calling ``build`` with a
+    sufficiently long time horizon.
 
-    If the run stops at a given time, ``build`` is called once with that time. If the run stops after a number of gradients, its
-    duration is not known in advance. ``build`` is then called repeatedly, with twice the horizon each time, until the events
-    contain enough gradients. The surplus events are dropped.
+    If the run stops at a given time, ``build`` is called once with that time. If the run stops
+    after a number of gradients, its duration is not known in advance. ``build`` is then called
+    repeatedly, with twice the horizon each time, until the events contain enough gradients. The
+    surplus events are dropped.
 
     Args:
         stop: The stopping condition.
-        environment: The run's topology and rates. The expected gradient rate determines the initial horizon.
-        build: A function ``build(horizon_s)`` that returns the events up to a time in seconds, as a trace or as another object
-            that can be truncated with a method ``up_to(gradients)``. A longer horizon may only append events.
+        environment: The run's topology and rates. The expected gradient rate determines the
+            initial horizon.
+        build: A function ``build(horizon_s)`` that returns the events up to a time in seconds, as a
+            trace or as another object that can be truncated with a method ``up_to(gradients)``. A
+            longer horizon may only append events.
         headroom: The factor by which to lengthen the initial horizon.
 
     Returns:
         The events up to the stop, of the type that ``build`` returns.
 
     Raises:
-        InvalidInput: The workers compute no gradients, or they stop computing before the requested number is reached.
+        InvalidInput: The workers compute no gradients, or they stop computing before the requested
+            number is reached.
         RunFailed: The workers are deadlocked before the stop.
     """
     if isinstance(stop, StopAtTime):
@@ -80,13 +88,15 @@ def until(stop: Stop, environment: Environment, build: Callable[[float], S], hea
     if rate <= 0:
         raise Conflict(
             "stop.gradients",
-            f"The run is to stop after {stop.gradients} gradients, but the workers compute none. Stop by time instead.",
+            f"The run is to stop after {stop.gradients} gradients, but the workers compute none. "
+            "Stop by time instead.",
             got=stop.gradients,
         )
     faults = environment.cluster_or_default.faults
     all_down_s = faults.all_down_s(n).tolist()
-    # The search doubles the time in which some worker is up, so that a long outage of all workers costs nothing.
-    # The first attempt has a margin of six standard deviations of a Poisson count, and a little more.
+    # The search doubles the time in which some worker is up, so that a long outage of all workers
+    # costs nothing. The first attempt has a margin of six standard deviations of a Poisson count,
+    # and a little more.
     working_s = headroom * 1.1 * (stop.gradients + 6 * math.sqrt(stop.gradients) + 10) / rate
     previous_gradients = -1
     last_progress_s = 0.0
@@ -94,7 +104,8 @@ def until(stop: Stop, environment: Environment, build: Callable[[float], S], hea
         horizon_s = _with_downtime(working_s, all_down_s)
         try:
             n_gradients, events = _before_failure(build, horizon_s, stop.gradients)
-        except RoundIncomplete:  # The communication after the last gradient ends beyond the horizon.
+        except RoundIncomplete:
+            # The communication after the last gradient ends beyond the horizon.
             working_s *= 2
             continue
         if n_gradients >= stop.gradients:
@@ -113,12 +124,15 @@ def until(stop: Stop, environment: Environment, build: Callable[[float], S], hea
 
 
 def _longest_round_s(environment: Environment) -> float:
-    """Return the time of two messages per worker, one after another on the slowest link, during which gradients may pause."""
+    """Return the time of two messages per worker, one after another on the slowest link, during
+    which gradients may pause.
+    """
     topology = environment.topology
     arcs = arcs_of(topology)
     places = None
     if environment.has_server:
-        # The graph has no arcs to the server, which is numbered after the workers. Worker 0 stands in for its location.
+        # The graph has no arcs to the server, which is numbered after the workers. Worker 0 stands
+        # in for its location.
         workers = np.arange(topology.n)
         uploads = np.column_stack([workers, np.full_like(workers, topology.n)])
         arcs = np.concatenate([arcs, uploads, uploads[:, ::-1]])
@@ -151,7 +165,7 @@ def _too_few_gradients(
             reason = f"all workers are permanently down from {from_s:g} s on"
     return Conflict(
         "stop.gradients",
-        f"The run is to stop after {requested} gradients, but only {computed} are computed, and {reason}. "
-        "Stop after fewer gradients, or by time.",
+        f"The run is to stop after {requested} gradients, but only {computed} are computed, and "
+        f"{reason}. Stop after fewer gradients, or by time.",
         got=requested,
     )

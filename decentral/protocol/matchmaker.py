@@ -2,10 +2,11 @@
 
 A worker is available if it is up, has requested an exchange and is not in one.
 
-Exchanges have ascending serial numbers. The *history* of two neighbors holds the numbers of their last ``_LEAD`` exchanges,
-the latest first, padded with negative numbers. When a worker considers a partner, ``since`` is the oldest number in their
-history, and another neighbor is *neglected* if the worker has not met it since then. Under fair pairing, a worker may decline
-the partner, either to *wait* for a neglected neighbor that is busy, or to *reserve* its last request for one.
+Exchanges have ascending serial numbers. The *history* of two neighbors holds the numbers of their
+last ``_LEAD`` exchanges, the latest first, padded with negative numbers. When a worker considers a
+partner, ``since`` is the oldest number in their history, and another neighbor is *neglected* if the
+worker has not met it since then. Under fair pairing, a worker may decline the partner, either to
+*wait* for a neglected neighbor that is busy, or to *reserve* its last request for one.
 """
 
 from __future__ import annotations
@@ -19,7 +20,9 @@ from decentral.protocol.context import Context
 from decentral.protocol.exchange import ExchangeCoordinator
 
 _LEAD = 3
-"""The number of exchanges that an edge may make under fair pairing while another edge of the same worker waits for one."""
+"""The number of exchanges that an edge may make under fair pairing while another edge of the
+same worker waits for one.
+"""
 _NEVER = (-1,) * _LEAD
 
 
@@ -45,15 +48,20 @@ class Matchmaker(ExchangeCoordinator):
         self._neighbors = cache(lambda worker: frozenset(ctx.shared.neighbors_of(worker)))
         self._partitions = ctx.shared.partitions.intervals
         # Waiting is needed only if exchanges take time, which they do not on the default Links().
-        self._may_wait = protocol.pairing == "fair" and (ctx.is_live or ctx.shared.cluster.links != Links())
-        # Reserving is needed only if speeds differ. Blocking gossip (protocol.wait) cannot hold a request
-        # back, because the worker would stop computing.
+        self._may_wait = protocol.pairing == "fair" and (
+            ctx.is_live or ctx.shared.cluster.links != Links()
+        )
+        # Reserving is needed only if speeds differ. Blocking gossip (protocol.wait) cannot hold a
+        # request back, because the worker would stop computing.
         self._may_reserve = (
-            protocol.pairing == "fair" and not protocol.wait and (ctx.is_live or ctx.shared.cluster.unequal)
+            protocol.pairing == "fair"
+            and not protocol.wait
+            and (ctx.is_live or ctx.shared.cluster.unequal)
         )
         # For each busy worker, the ordered set of neighbors that wait for it.
         self._waiting_for: defaultdict[int, dict[int, None]] = defaultdict(dict)
-        # Each worker's latest exchange as (partner, start_ns), and the duration of the last finished one on each edge.
+        # Each worker's latest exchange as (partner, start_ns), and the duration of the last
+        # finished one on each edge.
         self._latest_exchange = [(-1, 0)] * n
         self._took_ns: list[dict[int, int]] = [{} for _ in range(n)]
 
@@ -77,7 +85,9 @@ class Matchmaker(ExchangeCoordinator):
         self._make_available(worker)
 
     def release(self, worker: int) -> None:
-        """Free a worker whose exchange has ended, and try again to pair the neighbors that waited for it."""
+        """Free a worker whose exchange has ended, and try again to pair the neighbors
+        that waited for it.
+        """
         self.is_busy[worker] = False
         if self.pending[worker]:
             self._make_available(worker)
@@ -144,7 +154,8 @@ class Matchmaker(ExchangeCoordinator):
             ):
                 continue
             if self._may_reserve and (
-                self._reserves_last_request(worker, since) or self._reserves_last_request(other, since)
+                self._reserves_last_request(worker, since)
+                or self._reserves_last_request(other, since)
             ):
                 continue
             partner = other
@@ -184,12 +195,14 @@ class Matchmaker(ExchangeCoordinator):
             is_neglected = last_exchange_number < since
             if not is_neglected or (self._partitions and self._are_separated(worker, other)):
                 continue
-            # Waiting cannot cause a deadlock, because it lasts only until the busy neighbor's exchange ends.
+            # Waiting cannot cause a deadlock, because it lasts only until the busy
+            # neighbor's exchange ends.
             busy_with, _ = self._latest_exchange[other]
             expected_wait_ns = self._took_ns[other].get(busy_with, 0)
             # A wait is worth at most two exchanges with the partner, judging by the last durations.
             if expected_wait_ns <= 2 * self._took_ns[worker][partner]:
-                self._waiting_for[other][worker] = None  # This ordered set is retried when other is free.
+                # This ordered set is retried when other is free.
+                self._waiting_for[other][worker] = None
                 return True
         return False
 
@@ -202,7 +215,8 @@ class Matchmaker(ExchangeCoordinator):
             return False
         history = self._history[worker]
         return any(
-            history.get(other, _NEVER)[0] < since and self.is_up[other] for other in self._neighbors(worker)
+            history.get(other, _NEVER)[0] < since and self.is_up[other]
+            for other in self._neighbors(worker)
         )
 
     def _are_separated(self, worker: int, other: int) -> bool:
@@ -221,4 +235,7 @@ class Matchmaker(ExchangeCoordinator):
                 status = "up"
             labels.append(f"{other} ({status})")
         more = ", ..." if len(neighbors) > 3 else ""
-        return f"worker {worker} has been waiting for neighbors {', '.join(labels)}{more} since {self.waiting[worker] / 1e9:g} s"
+        return (
+            f"worker {worker} has been waiting for neighbors {', '.join(labels)}{more} since "
+            f"{self.waiting[worker] / 1e9:g} s"
+        )

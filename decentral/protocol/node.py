@@ -43,13 +43,13 @@ _LOOKS_LIKE_HANDLER = re.compile(r"on[_A-Z]|gradient_done$")
 class Node:
     """The behavior of one node of a :class:`NodeProtocol`, as a state machine.
 
-    A subclass overrides the handlers that it needs, keeps its state in ordinary attributes, and acts through ``self.ctx``.
-    Handlers take no simulated time and must not block. By default a worker computes gradients back to back and applies
-    every message that it receives.
+    A subclass overrides the handlers that it needs, keeps its state in ordinary attributes, and
+    acts through ``self.ctx``. Handlers take no simulated time and must not block. By default a
+    worker computes gradients back to back and applies every message that it receives.
 
-    Simultaneous events are handled in this order: messages, finished gradients, crashes, recoveries, timers. Gradients
-    that were requested at that instant start last. While a worker is down, it gets no messages and its timers wait. Its
-    attributes survive the outage.
+    Simultaneous events are handled in this order: messages, finished gradients, crashes,
+    recoveries, timers. Gradients that were requested at that instant start last. While a worker is
+    down, it gets no messages and its timers wait. Its attributes survive the outage.
 
     Attributes:
         ctx: The node's :class:`~decentral.protocol.Context`.
@@ -61,33 +61,42 @@ class Node:
         self.protocol: Any = ctx.protocol
 
     def __init_subclass__(cls) -> None:
-        # These mistakes would leave a handler uncalled, and the run would silently lack its messages.
+        # These mistakes would leave a handler uncalled, and the run would silently
+        # lack its messages.
         for name in filter(_LOOKS_LIKE_HANDLER.match, vars(cls)):
             if not hasattr(Node, name):
                 raise ProtocolError(
-                    f"{cls.__qualname__} defines {name}, which is not a handler. The handlers are on_start, "
-                    "on_gradient_done, on_message, on_timer, on_crash and on_recovery. "
+                    f"{cls.__qualname__} defines {name}, which is not a handler. The handlers are "
+                    "on_start, on_gradient_done, on_message, on_timer, on_crash and on_recovery. "
                     "The name of a helper method must not begin with 'on_'."
                 )
             handler = getattr(cls, name)
             if inspect.isgeneratorfunction(handler) or inspect.iscoroutinefunction(handler):
                 raise ProtocolError(
-                    f"{cls.__qualname__}.{name} uses yield or async, but a handler must be a plain method that returns at "
-                    "once. To wait, call ctx.set_timer and continue in on_timer."
+                    f"{cls.__qualname__}.{name} uses yield or async, but a handler must be a plain "
+                    "method that returns at once. To wait, call ctx.set_timer and "
+                    "continue in on_timer."
                 )
 
     def on_start(self) -> None:
-        """Handle the start of the run. Set the node's attributes here. The default starts a gradient."""
+        """Handle the start of the run.
+
+        Set the node's attributes here. The default starts a gradient.
+        """
         self.ctx.compute()
 
     def on_gradient_done(self) -> None:
-        """React to a finished gradient, which has just been applied to the worker's model. The default starts the next one."""
+        """React to a finished gradient, which has just been applied to the worker's model.
+
+        The default starts the next one.
+        """
         self.ctx.compute()
 
     def on_message(self, message: Message) -> None:
         """Handle a message that has arrived. The default applies it.
 
-        If the message carries a model, the handler must pass it to ``ctx.apply``, ``ctx.discard`` or ``ctx.hold``.
+        If the message carries a model, the handler must pass it to ``ctx.apply``, ``ctx.discard``
+        or ``ctx.hold``.
 
         Args:
             message: The message, with its ``sender`` and its ``tag``.
@@ -98,26 +107,33 @@ class Node:
     def on_timer(self, tag: Any) -> None:
         """Handle a timer that was set with ``ctx.set_timer(delay_s, tag)``."""
         raise ProtocolError(
-            "A timer has fired, but the node does not define on_timer(self, tag). Add this method to the node's class."
+            "A timer has fired, but the node does not define on_timer(self, tag). Add this method "
+            "to the node's class."
         )
 
     def on_crash(self) -> None:
-        """Handle the beginning of an outage. The gradient in progress is lost, and the worker can no longer send."""
+        """Handle the beginning of an outage.
+
+        The gradient in progress is lost, and the worker can no longer send.
+        """
 
     def on_recovery(self) -> None:
         """Handle the end of this worker's outage. The default does nothing.
 
-        Before this handler is called, the worker's model has already been kept, reset or copied from a neighbor. The setting
-        ``cluster.faults.on_return`` selects which of the three happens.
+        Before this handler is called, the worker's model has already been kept, reset or copied
+        from a neighbor. The setting ``cluster.faults.on_return`` selects which of
+        the three happens.
         """
 
-    # -- for protocols that handle failures of the network themselves ------------------------------------------------
+    # -- for protocols that handle failures of the network themselves ------------------------------
 
     def on_arrival(self, message: Message) -> None:
-        """Handle a message at its arrival time, even if the network has lost it or this worker is down.
+        """Handle a message at its arrival time, even if the network has lost it or
+        this worker is down.
 
-        Override this low-level handler to react to failures, for example by retransmission. The default discards a message that
-        is lost or finds the worker down, and passes all others to :meth:`on_message`.
+        Override this low-level handler to react to failures, for example by retransmission. The
+        default discards a message that is lost or finds the worker down, and passes all others
+        to :meth:`on_message`.
         """
         if self.ctx.is_up and not message.lost:
             self.on_message(message)
@@ -130,34 +146,43 @@ class Node:
             self.ctx.discard(message)
 
     def on_returned(self, message: Message) -> None:
-        """Handle a message that this node sent, but that was not delivered and has been returned to it.
+        """Handle a message that this node sent, but that was not delivered and has
+        been returned to it.
 
         The default applies the message to this node's own state, so that push-sum loses no mass.
         """
-        self.ctx.execute(RECEIVE, self.ctx.rank, message.slot, took_ns=self.ctx.now_ns - message.sent_ns)
+        self.ctx.execute(
+            RECEIVE, self.ctx.rank, message.slot, took_ns=self.ctx.now_ns - message.sent_ns
+        )
 
     def on_process_lost(self, worker: int) -> None:
-        """Handle the death of another worker's process in a live run (real processes). The default does nothing.
+        """Handle the death of another worker's process in a live run (real processes).
+
+        The default does nothing.
 
         Args:
-            worker: The rank of the worker whose process has died. A new process with a new node may replace it.
+            worker: The rank of the worker whose process has died. A new process with a new
+                node may replace it.
         """
 
 
 class NodeProtocol(ClusterProtocol):
-    """Base class of protocols that are written as event handlers, with one :class:`Node` object per worker or server.
+    """Base class of protocols that are written as event handlers, with one :class:`Node` object per
+    worker or server.
 
-    A subclass is a frozen dataclass whose fields are the protocol's settings and whose attribute ``Worker`` is a subclass of
-    :class:`Node`. The same class runs in :func:`decentral.simulate` and in live runs (real processes). Compute times, links,
-    losses, outages, partitions and optical processing units come from the cluster and need no code in the protocol.
+    A subclass is a frozen dataclass whose fields are the protocol's settings and whose attribute
+    ``Worker`` is a subclass of :class:`Node`. The same class runs in :func:`decentral.simulate` and
+    in live runs (real processes). Compute times, links, losses, outages, partitions and optical
+    processing units come from the cluster and need no code in the protocol.
 
-    By default the protocol supports algorithms that communicate by one-sided messages, such as ``Gossip``, ``ADPSGD`` and
-    ``SGP``. Override the methods of this class only to add servers or new event types.
+    By default the protocol supports algorithms that communicate by one-sided messages, such as
+    ``Gossip``, ``ADPSGD`` and ``SGP``. Override the methods of this class only to add servers or
+    new event types.
 
     Attributes:
         Worker: The class of each worker's node.
-        runs_live: Whether :func:`~decentral.live.live` accepts the protocol. Set it to False if the nodes need information
-            that only a simulation has.
+        runs_live: Whether :func:`~decentral.live.live` accepts the protocol. Set it to False if the
+            nodes need information that only a simulation has.
 
     Example:
         Every two seconds, each worker sends its model to both of its neighbors on a ring.
@@ -192,13 +217,17 @@ class NodeProtocol(ClusterProtocol):
         for name in vars(cls):
             if name.startswith("on_") and hasattr(Node, name):
                 raise ProtocolError(
-                    f"{cls.__qualname__} defines the handler {name} on the protocol class, where it would never be called. "
-                    "Move it into the nested class Worker(decentral.Node)."
+                    f"{cls.__qualname__} defines the handler {name} on the protocol class, where "
+                    "it would never be called. Move it into the nested "
+                    "class Worker(decentral.Node)."
                 )
 
     @property
     def has_independent_clients(self) -> bool:
-        """Whether workers wait for a server's reply but not for each other. If so, a run warns when they stay in lockstep."""
+        """Whether workers wait for a server's reply but not for each other.
+
+        If so, a run warns when they stay in lockstep.
+        """
         return False
 
     def environment(
@@ -208,37 +237,42 @@ class NodeProtocol(ClusterProtocol):
         cluster: Cluster | None = None,
         costs: StepCosts = StepCosts(),
     ) -> Environment:
-        """Return the run's ``Environment``: the given graph, requirements and cluster, plus the expected gradient rate.
+        """Return the run's ``Environment``: the given graph, requirements and cluster, plus the
+        expected gradient rate.
 
-        This base class cannot know how often the nodes use each edge, so it marks the edge rates as unknown. A subclass can
-        override this method to set them.
+        This base class cannot know how often the nodes use each edge, so it marks the edge rates as
+        unknown. A subclass can override this method to set them.
 
         Args:
             topology: The communication graph.
             requirements: The communication that the algorithm needs, such as gossip or all-reduce.
-            cluster: The compute times, links and faults, or None for the default cluster. There, a gradient takes one second,
-                messages are instant and nothing fails.
+            cluster: The compute times, links and faults, or None for the default cluster. There, a
+                gradient takes one second, messages are instant and nothing fails.
             costs: The message sizes and the additional durations of the algorithm's steps.
 
         Raises:
             InvalidInput: The algorithm does not support this protocol's communication pattern.
-            ProtocolError: A subclass changes the default of a field but lacks the ``@dataclass`` decorator, so the change would
-                be ignored.
+            ProtocolError: A subclass changes the default of a field but lacks the ``@dataclass``
+                decorator, so the change would be ignored.
         """
         _check_decorated(self)
         environment = super().environment(topology, requirements, cluster, costs)
         has_server = len(self.server_places(environment)) > 0
-        return dataclasses.replace(environment, rates_are_known=self.pattern != "push", has_server=has_server)
+        return dataclasses.replace(
+            environment, rates_are_known=self.pattern != "push", has_server=has_server
+        )
 
     def nodes(self, environment: Environment, seed: int) -> Mapping[int, Callable[[Context], Node]]:
         """Return the constructors of the protocol's nodes, as a dictionary keyed by rank.
 
         Each constructor takes the node's ``Context`` and returns the node.
 
-        By default, every worker is an instance of the protocol's nested class ``Worker``, and there is no server.
+        By default, every worker is an instance of the protocol's nested class ``Worker``, and
+        there is no server.
 
         Raises:
-            ProtocolError: The attribute ``Worker`` is missing or is not a subclass of :class:`Node`.
+            ProtocolError: The attribute ``Worker`` is missing or is not a subclass
+                of :class:`Node`.
         """
         worker = getattr(self, "Worker", None)
         if not (isinstance(worker, type) and issubclass(worker, Node)):
@@ -249,15 +283,21 @@ class NodeProtocol(ClusterProtocol):
         return dict.fromkeys(range(environment.topology.n), worker)
 
     def server_places(self, environment: Environment) -> Sequence[int]:
-        """Return the locations of the protocol's servers in the communication network. By default there is no server.
+        """Return the locations of the protocol's servers in the communication network.
 
-        A server's location is given as the rank of a worker at the same place. During a network partition, the server is on the
-        same side as this worker. The result has one entry per server. The servers' own ranks follow those of the workers.
+        By default there is no server.
+
+        A server's location is given as the rank of a worker at the same place. During a network
+        partition, the server is on the same side as this worker. The result has one entry per
+        server. The servers' own ranks follow those of the workers.
         """
         return ()
 
     def links(self, environment: Environment, seed: int) -> LinkTable:
-        """Return the table of network links on which the nodes can send messages. By default they follow the topology's edges."""
+        """Return the table of network links on which the nodes can send messages.
+
+        By default they follow the topology's edges.
+        """
         cluster = environment.cluster_or_default
         size = environment.costs.message_bytes
         return LinkTable.of_graph(cluster.links, environment.topology, size, seed)
@@ -265,31 +305,37 @@ class NodeProtocol(ClusterProtocol):
     def ops(self, environment: Environment) -> tuple[Op, ...]:
         """Return the event types (ops) that the nodes may record in the run's trace.
 
-        The default covers gradients, recoveries and one-sided messages. The simulator itself adds the event types of optical
-        processing units.
+        The default covers gradients, recoveries and one-sided messages. The simulator itself adds
+        the event types of optical processing units.
         """
         return PUSH_OPS
 
     def unrecorded_ops(self, environment: Environment) -> tuple[Op, ...]:
-        """Return the event types (ops) that are executed but not recorded in the run's trace. By default there are none.
+        """Return the event types (ops) that are executed but not recorded in the run's trace.
+
+        By default there are none.
 
         An event can be left out if another recorded event already includes its effect.
         """
         return ()
 
     def banks(self, environment: Environment) -> tuple[tuple[str, int], ...]:
-        """Return the name and length of each extra array that the run must allocate for the states of this protocol's nodes.
+        """Return the name and length of each extra array that the run must allocate for the states
+        of this protocol's nodes.
 
-        A run always allocates the states of the workers and of one server. Override this method if the protocol has further
-        states, such as those of regional servers or pipeline stages.
+        A run always allocates the states of the workers and of one server. Override this method if
+        the protocol has further states, such as those of regional servers or pipeline stages.
 
         Returns:
-            One ``(name, length)`` pair per array, where ``length`` is the number of states. The default is an empty tuple.
+            One ``(name, length)`` pair per array, where ``length`` is the number of states. The
+            default is an empty tuple.
         """
         return ()
 
     def background_s(self, environment: Environment) -> float:
-        """Return the seconds per gradient of a worker's messages, or 0 if it waits for a server meanwhile."""
+        """Return the seconds per gradient of a worker's messages, or 0 if it waits for a
+        server meanwhile.
+        """
         if self.has_server and not self.buffers_message:
             return 0.0
         table = self.links(environment, environment.seed)
@@ -300,7 +346,8 @@ class NodeProtocol(ClusterProtocol):
         return 4.0 + 2 * (environment.costs.service is not None)
 
     def diagnose(self, run: Simulator) -> str | None:
-        """Check a finished simulation for nodes that have stopped working, and return the text of a warning or None.
+        """Check a finished simulation for nodes that have stopped working, and return the text of a
+        warning or None.
 
         Args:
             run: The simulator after it has reached the end of the run.
@@ -312,29 +359,33 @@ class NodeProtocol(ClusterProtocol):
             return None
         since_s = run.last_activity_ns / 1e9
         advice = (
-            "Check that a handler calls ctx.compute() again, and that no node waits forever for a lost message or for a "
-            "worker that stays down."
+            "Check that a handler calls ctx.compute() again, and that no node waits forever for a "
+            "lost message or for a worker that stays down."
         )
         if not run.awaits_recovery:
             raise RunFailed(
-                f"{type(self).__name__}: the run is deadlocked from {since_s:g} s on. No gradient is in progress, no message "
-                f"is in flight and no timer is set. {advice}",
+                f"{type(self).__name__}: the run is deadlocked from {since_s:g} s on. No gradient "
+                f"is in progress, no message is in flight and no timer is set. {advice}",
                 since_s,
             )
-        # A recovery after the horizon might still revive the run, so this is no proof of a deadlock.
+        # A recovery after the horizon might still revive the run, so this is no
+        # proof of a deadlock.
         if 2 * run.last_activity_ns < run.horizon_ns:
             return (
-                f"{type(self).__name__}: no worker has computed or communicated since {since_s:g} s. {advice}"
+                f"{type(self).__name__}: no worker has computed or communicated since "
+                f"{since_s:g} s. {advice}"
             )
         return None
 
     def run(
         self, environment: Environment, seed: int, horizon_s: float, events: int
     ) -> Generator[Trace, None, str | None]:
-        """Simulate one run up to the time ``horizon_s``, and yield its trace of events in consecutive parts.
+        """Simulate one run up to the time ``horizon_s``, and yield its trace of events in
+        consecutive parts.
 
         Args:
-            environment: The run's topology, cluster and algorithm requirements, from the protocol's ``environment`` method.
+            environment: The run's topology, cluster and algorithm requirements, from the protocol's
+                ``environment`` method.
             seed: The seed of the run's random streams.
             horizon_s: The simulated time in seconds at which the run ends.
             events: The approximate number of events in each yielded part of the trace.
@@ -368,15 +419,16 @@ def _check_decorated(protocol: NodeProtocol) -> None:
     for name in vars(cls).keys() & inherited_fields.keys():
         if getattr(protocol, name) is not getattr(cls, name) and name in vars(protocol):
             raise ProtocolError(
-                f"{cls.__name__} redefines the setting {name}, which has no effect without the decorator "
-                "@dataclasses.dataclass(frozen=True) on that class. Add the decorator."
+                f"{cls.__name__} redefines the setting {name}, which has no effect without the "
+                "decorator @dataclasses.dataclass(frozen=True) on that class. Add the decorator."
             )
 
 
 def _failed_handler(error: Exception) -> tuple[Context | None, str]:
     """Return the context of the node that raised ``error``, and the failing line for a message.
 
-    They are the traceback's outermost context (or None) and innermost line in a node's method (or "").
+    They are the traceback's outermost context (or None) and innermost line in a
+    node's method (or "").
     """
     ctx = None
     location = ""
@@ -387,7 +439,8 @@ def _failed_handler(error: Exception) -> tuple[Context | None, str]:
         elif isinstance(owner, Node):
             ctx = ctx or getattr(owner, "ctx", None)
             code = frame.f_code
-            if code.co_filename != __file__:  # The default handlers in this file are not the user's code.
+            if code.co_filename != __file__:
+                # The default handlers in this file are not the user's code.
                 location = f" in {code.co_name} ({code.co_filename}, line {line})"
     return ctx, location
 
@@ -404,7 +457,10 @@ def raise_in_node(error: Exception, clock: str) -> None:
         return  # The states that the node observes do not fit.
     role = "worker" if 0 <= ctx.rank < ctx.n_workers else "node"
     cause = str(error) if isinstance(error, ProtocolError) else f"{type(error).__name__}: {error}"
-    message = f"{type(ctx.protocol).__name__}: {role} {ctx.rank} failed at {clock} {ctx.now_s:.9g} s{place}. {cause}"
+    message = (
+        f"{type(ctx.protocol).__name__}: {role} {ctx.rank} failed at {clock} {ctx.now_s:.9g} "
+        f"s{place}. {cause}"
+    )
     raise ProtocolError(message).with_traceback(error.__traceback__) from None
 
 
@@ -413,5 +469,6 @@ def accumulated(rate: float, count: int) -> int:
 
     A rate of 0.5 gives 0, 1, 0, 1 and so on.
     """
-    # The tolerance keeps products that should be integers, such as 100 * 0.29, from being rounded down.
+    # The tolerance keeps products that should be integers, such as 100 * 0.29, from
+    # being rounded down.
     return math.floor(count * rate + 5e-10) - math.floor((count - 1) * rate + 5e-10)

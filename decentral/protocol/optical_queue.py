@@ -13,7 +13,10 @@ from decentral.protocol.base import Environment
 from decentral.protocol.service import OpticalLoad, optical_loads
 
 _REMEMBERED_PERIODS = 1024
-"""The number of busy periods that a queue remembers. The idle time between older ones can no longer be used."""
+"""The number of busy periods that a queue remembers.
+
+The idle time between older ones can no longer be used.
+"""
 
 
 class RequestTimes(NamedTuple):
@@ -27,10 +30,12 @@ class RequestTimes(NamedTuple):
 class OpticalQueue:
     """An OPU and the two directions of its link, each of which handles one request at a time.
 
-    So do the two directions of the route from each other site, which come before and after the link.
+    So do the two directions of the route from each other site, which come before
+    and after the link.
 
-    A request takes the first idle period that is long enough. Requests that are submitted in order of time are thus
-    served in that order. Synchronous protocols submit them round by round, so earlier rounds have priority.
+    A request takes the first idle period that is long enough. Requests that are submitted in order
+    of time are thus served in that order. Synchronous protocols submit them round by round, so
+    earlier rounds have priority.
     """
 
     def __init__(self, number: int, load: OpticalLoad) -> None:
@@ -44,19 +49,29 @@ class OpticalQueue:
         self._busy_ns: dict[Hashable, list[int]] = defaultdict(list)
 
     def submit(self, sent_ns: int, client: int) -> RequestTimes:
-        """Reserve the links and the OPU for a request that is sent at ``sent_ns``, and return its times."""
+        """Reserve the links and the OPU for a request that is sent at ``sent_ns``, and
+        return its times.
+        """
         route = self._routes.get(client)
         if route is not None:
             sent_ns = self._cross(("from", route.site), sent_ns, route.request_s, route.latency_s)
         arrived_ns = _reserve(self._busy_ns["uplink"], sent_ns, self.request_ns) + self.latency_ns
         served_ns = _reserve(self._busy_ns["camera"], arrived_ns, self.serve_ns)
-        answered_ns = _reserve(self._busy_ns["downlink"], served_ns, self.reply_ns) + self.latency_ns
+        answered_ns = (
+            _reserve(self._busy_ns["downlink"], served_ns, self.reply_ns) + self.latency_ns
+        )
         if route is not None:
-            answered_ns = self._cross(("to", route.site), answered_ns, route.reply_s, route.latency_s)
+            answered_ns = self._cross(
+                ("to", route.site), answered_ns, route.reply_s, route.latency_s
+            )
         return RequestTimes(arrived_ns, served_ns, answered_ns)
 
-    def _cross(self, direction: Hashable, ready_ns: int, transmission_s: float, latency_s: float) -> int:
-        sent_ns = _reserve(self._busy_ns[direction], ready_ns, to_ns("cluster.links", transmission_s))
+    def _cross(
+        self, direction: Hashable, ready_ns: int, transmission_s: float, latency_s: float
+    ) -> int:
+        sent_ns = _reserve(
+            self._busy_ns[direction], ready_ns, to_ns("cluster.links", transmission_s)
+        )
         return sent_ns + to_ns("cluster.links", latency_s)
 
     def copy(self) -> OpticalQueue:
@@ -71,7 +86,8 @@ class OpticalQueue:
 def _reserve(bounds_ns: list[int], ready_ns: int, duration_ns: int) -> int:
     """Reserve the first idle ``duration_ns`` from ``ready_ns`` on, and return when they end.
 
-    ``bounds_ns`` holds the busy periods as a sorted list ``[start, end, start, end, ...]``, and is updated.
+    ``bounds_ns`` holds the busy periods as a sorted list
+    ``[start, end, start, end, ...]``, and is updated.
     """
     if duration_ns == 0:
         return ready_ns
@@ -79,7 +95,9 @@ def _reserve(bounds_ns: list[int], ready_ns: int, duration_ns: int) -> int:
     start_ns = ready_ns
     # An odd position lies within a busy period, and an even one in the gap before the next.
     # Skip busy periods, and gaps that are too short.
-    while position < len(bounds_ns) and (position % 2 or start_ns + duration_ns > bounds_ns[position]):
+    while position < len(bounds_ns) and (
+        position % 2 or start_ns + duration_ns > bounds_ns[position]
+    ):
         start_ns = bounds_ns[position]
         position += 1
     end_ns = start_ns + duration_ns

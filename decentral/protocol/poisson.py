@@ -14,7 +14,15 @@ import numpy as np
 
 from decentral.cluster import Cluster, Links, PoissonClocks, Purpose, poisson_ticks
 from decentral.cluster.edge_links import EdgeLinks
-from decentral.errors import Conflict, InvalidInput, Needs, check_number, checks_keywords, suggest, warn
+from decentral.errors import (
+    Conflict,
+    InvalidInput,
+    Needs,
+    check_number,
+    checks_keywords,
+    suggest,
+    warn,
+)
 from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.bulk_trace import bulk_pieces, can_generate_in_bulk
 from decentral.protocol.cluster_protocol import PIECE_EVENTS
@@ -34,49 +42,65 @@ from decentral.trace.trace import SeedRun, Trace
 @checks_keywords
 @dataclass(frozen=True)
 class Poisson(NodeProtocol):
-    """Pairwise gossip with an independent Poisson clock on every edge. It is the default for asynchronous gossip.
+    """Pairwise gossip with an independent Poisson clock on every edge.
 
-    *Without a cluster*, the protocol follows the idealized model that the DADAO and A2CiD2 papers analyze. A worker computes a
-    gradient at each tick of its own Poisson clock, and two neighbors exchange messages at each tick of their edge's clock. These
-    events take no time. An exchange is atomic: both messages are computed and applied at the same instant.
+    It is the default for asynchronous gossip.
 
-    *On a cluster* workers compute gradients back to back at their own speeds. When an edge's clock ticks, its two workers each
-    compute a message and send it to the other. When the partner's message arrives, a worker updates its state with the difference
-    between the two messages. The two updates are opposite, so sums over the workers are conserved. No worker waits, and each may
-    have many exchanges in flight. Gossip, A2CiD2 and DADAO adapt their step sizes to the resulting delays (``docs/delays.md``). A
-    run is also treated as running on a cluster if the graph's edges have ``latency_s`` or ``bandwidth_bytes_per_s``.
+    *Without a cluster*, the protocol follows the idealized model that the DADAO and A2CiD2 papers
+    analyze. A worker computes a gradient at each tick of its own Poisson clock, and two neighbors
+    exchange messages at each tick of their edge's clock. These events take no time. An exchange is
+    atomic: both messages are computed and applied at the same instant.
 
-    *Bandwidth.* The rate of an edge's clock is reduced if the exchanges would otherwise use more than the fraction
-    ``max_utilization`` of a link or a network interface (NIC). If the topology has ``rates="optimal"``, its rates are optimized
-    again under this limit. The rates that a run has used are in ``result.environments[0].topology.edge_rates``.
+    *On a cluster* workers compute gradients back to back at their own speeds. When an edge's clock
+    ticks, its two workers each compute a message and send it to the other. When the partner's
+    message arrives, a worker updates its state with the difference between the two messages. The
+    two updates are opposite, so sums over the workers are conserved. No worker waits, and each may
+    have many exchanges in flight. Gossip, A2CiD2 and DADAO adapt their step sizes to the resulting
+    delays (``docs/delays.md``). A run is also treated as running on a cluster if the graph's edges
+    have ``latency_s`` or ``bandwidth_bytes_per_s``.
 
-    *Faults.* A tick is skipped if one of the edge's workers is down, or if a network partition separates the two. An exchange
-    that has begun is finished even if a worker crashes. If either message is lost, both workers cancel the exchange.
+    *Bandwidth.* The rate of an edge's clock is reduced if the exchanges would otherwise use more
+    than the fraction ``max_utilization`` of a link or a network interface (NIC). If the topology
+    has ``rates="optimal"``, its rates are optimized again under this limit. The rates that a run
+    has used are in ``result.environments[0].topology.edge_rates``.
+
+    *Faults.* A tick is skipped if one of the edge's workers is down, or if a network partition
+    separates the two. An exchange that has begun is finished even if a worker crashes. If either
+    message is lost, both workers cancel the exchange.
 
     Args:
-        gradients_per_s: The rate of each worker's gradient clock, or 0 for gossip without gradients. On a cluster, the rate
-            follows from the cluster's compute times, so this argument must be left at its default or set to 0.
-        exchanges_per_time_unit: The number of exchanges per worker and time unit. The time unit is one second without a cluster,
-            and the mean time of a gradient on a cluster. With n workers, the total rate of all edges is ``n / 2`` times this
-            number. It is divided among the edges in proportion to the topology's edge rates. By default the algorithm chooses:
-            gossip and A2CiD2 use 1, and DADAO uses the total rate that its theory requires (``Environment.dadao_rate``).
-        schedule: The name of a sequence of graphs (a key of ``SCHEDULES``, such as ``"random_geometric"`` for DADAO's
-            experiments), which makes the topology time-varying. The graphs are used in turn, each with uniform edge rates and the
-            same total rate. Step sizes are computed for the worst case, that is, from the largest values of the connectivity
-            constants ``chi_1`` and ``chi_2`` among the graphs. A schedule cannot be combined with links that take time.
-        switch_s: The time in seconds for which each graph of the schedule is used. The default is ``1 / chi_1``, where the
-            connectivity constant ``chi_1`` is computed for edge rates that sum to 1. This follows DADAO's released code, which
-            uses graph number ``floor(t chi_1)`` at time t.
+        gradients_per_s: The rate of each worker's gradient clock, or 0 for gossip without
+            gradients. On a cluster, the rate follows from the cluster's compute times, so this
+            argument must be left at its default or set to 0.
+        exchanges_per_time_unit: The number of exchanges per worker and time unit. The time unit is
+            one second without a cluster, and the mean time of a gradient on a cluster. With n
+            workers, the total rate of all edges is ``n / 2`` times this number. It is divided among
+            the edges in proportion to the topology's edge rates. By default the algorithm chooses:
+            gossip and A2CiD2 use 1, and DADAO uses the total rate that its theory
+            requires (``Environment.dadao_rate``).
+        schedule: The name of a sequence of graphs (a key of ``SCHEDULES``, such as
+            ``"random_geometric"`` for DADAO's experiments), which makes the topology time-varying.
+            The graphs are used in turn, each with uniform edge rates and the same total rate. Step
+            sizes are computed for the worst case, that is, from the largest values of the
+            connectivity constants ``chi_1`` and ``chi_2`` among the graphs. A schedule cannot be
+            combined with links that take time.
+        switch_s: The time in seconds for which each graph of the schedule is used. The default is
+            ``1 / chi_1``, where the connectivity constant ``chi_1`` is computed for edge rates that
+            sum to 1. This follows DADAO's released code, which uses graph number
+            ``floor(t chi_1)`` at time t.
         rounds: The number of graphs before a random schedule repeats.
         radius: The radius of the schedule ``"random_geometric"``.
-        max_utilization: The largest share of a link's or a NIC's capacity that exchanges may use, between 0 and 1. The default is
-            0.5. Higher values allow more exchanges, but messages then queue for so long that the extra exchanges do not pay off.
+        max_utilization: The largest share of a link's or a NIC's capacity that exchanges may use,
+            between 0 and 1. The default is 0.5. Higher values allow more exchanges, but messages
+            then queue for so long that the extra exchanges do not pay off.
 
     Raises:
-        InvalidInput: A rate is out of range, the schedule is unknown, or a given argument does not apply to the schedule.
+        InvalidInput: A rate is out of range, the schedule is unknown, or a given argument does not
+            apply to the schedule.
 
     Example:
-        Each of four workers takes part in two exchanges per second, so about 400 exchanges happen in 100 seconds.
+        Each of four workers takes part in two exchanges per second, so about 400 exchanges
+        happen in 100 seconds.
 
         >>> import decentral
         >>> problem = decentral.problem.quadratic(n=4, d=3)
@@ -87,8 +111,8 @@ class Poisson(NodeProtocol):
         {'gradient': 385, 'exchange': 398}
 
     References:
-        Nabli, Oyallon: DADAO (ICML 2023); Nabli, Belilovsky, Oyallon: A2CiD2 (NeurIPS 2023). Both papers assume that
-        exchanges take no time.
+        Nabli, Oyallon: DADAO (ICML 2023); Nabli, Belilovsky, Oyallon: A2CiD2 (NeurIPS 2023). Both
+        papers assume that exchanges take no time.
     """
 
     gossips_asynchronously: ClassVar = True
@@ -111,13 +135,17 @@ class Poisson(NodeProtocol):
         check_number("protocol.max_utilization", self.max_utilization, 0, 1, above=True, below=True)
         _check_rate("protocol.gradients_per_s", self.gradients_per_s, allow_zero=True)
         if self.exchanges_per_time_unit is not None:
-            _check_rate("protocol.exchanges_per_time_unit", self.exchanges_per_time_unit, allow_zero=False)
+            _check_rate(
+                "protocol.exchanges_per_time_unit", self.exchanges_per_time_unit, allow_zero=False
+            )
         if self.switch_s is not None:
             _check_rate("protocol.switch_s", self.switch_s, allow_zero=False)
         self._check_schedule()
 
     def _check_schedule(self) -> None:
-        """Check the name of the schedule of time-varying graphs, and reject settings that it does not take."""
+        """Check the name of the schedule of time-varying graphs, and reject settings that
+        it does not take.
+        """
         if self.schedule is not None and (
             self.schedule not in tuple(SCHEDULES) or self.schedule == "push_sum"
         ):
@@ -129,17 +157,25 @@ class Poisson(NodeProtocol):
             )
         if self.schedule:
             accepted = ("switch_s", *inspect.signature(SCHEDULES[self.schedule]).parameters)
-            reason = f"The schedule {self.schedule!r} does not take this setting. Remove it, or choose another schedule."
+            reason = (
+                f"The schedule {self.schedule!r} does not take this setting. Remove it, or choose "
+                "another schedule."
+            )
         else:
             accepted = ()
-            reason = "This setting applies only to time-varying graphs. Remove it, or set protocol.schedule."
+            reason = (
+                "This setting applies only to time-varying graphs. Remove it, or "
+                "set protocol.schedule."
+            )
         for name in ("switch_s", "rounds", "radius"):
             value = getattr(self, name)
             if value is not None and name not in accepted:
                 raise Conflict(f"protocol.{name}", reason, got=value)
 
     def exchange_rate(self, requirements: Requirements) -> float:
-        """Return ``exchanges_per_time_unit`` if it is set, and otherwise the rate in the algorithm's ``requirements``."""
+        """Return ``exchanges_per_time_unit`` if it is set, and otherwise the rate in the
+        algorithm's ``requirements``.
+        """
         return self.exchanges_per_time_unit or requirements.exchanges_per_time_unit
 
     def environment(
@@ -149,26 +185,29 @@ class Poisson(NodeProtocol):
         cluster: Cluster | None = None,
         costs: StepCosts = StepCosts(),
     ) -> Environment:
-        """Return the run's ``Environment``: the graph, requirements and cluster, plus the gradient and exchange rates.
+        """Return the run's ``Environment``: the graph, requirements and cluster, plus the gradient
+        and exchange rates.
 
         The edge rates of its topology are the rates of the edges' Poisson clocks.
 
         Args:
             topology: The communication graph.
             requirements: The communication that the algorithm needs, such as gossip or all-reduce.
-            cluster: The compute times, links and faults, or None for ideal clocks, whose gradients and exchanges take no time.
+            cluster: The compute times, links and faults, or None for ideal clocks, whose gradients
+                and exchanges take no time.
             costs: The message sizes and the additional durations of the algorithm's steps.
 
         Raises:
-            InvalidInput: The algorithm does not exchange in pairs, the graph is directed, or the cluster conflicts with the
-                algorithm or with a setting of the protocol.
+            InvalidInput: The algorithm does not exchange in pairs, the graph is directed, or the
+                cluster conflicts with the algorithm or with a setting of the protocol.
         """
         pattern = requirements.choose("poisson", ("exchange", "dual_exchange"))
         if not isinstance(topology, Topology):
             raise Conflict(
                 "topology",
-                f"The protocol 'poisson' exchanges messages in both directions, but the graph {topology.name!r} is directed. "
-                "Use an undirected graph, or the protocol Mailbox() or Rounds().",
+                "The protocol 'poisson' exchanges messages in both directions, but the graph "
+                f"{topology.name!r} is directed. Use an undirected graph, or the protocol "
+                "Mailbox() or Rounds().",
                 got=topology.name,
             )
         total_rate = self.exchange_rate(requirements) * topology.n / 2
@@ -192,7 +231,14 @@ class Poisson(NodeProtocol):
         if cluster.links != Links() and costs.message_bytes:
             topology = self._within_capacity(topology, costs.message_bytes, cluster, unit_s)
         return Environment(
-            topology, gradients_per_s, unit_s, requirements, cluster, costs, worst, exchanges_overlap=True
+            topology,
+            gradients_per_s,
+            unit_s,
+            requirements,
+            cluster,
+            costs,
+            worst,
+            exchanges_overlap=True,
         )
 
     def _check_cluster(self, requirements: Requirements, cluster: Cluster, pattern: str) -> None:
@@ -200,22 +246,24 @@ class Poisson(NodeProtocol):
         if pattern == "dual_exchange":
             raise Conflict(
                 "cluster",
-                f"{requirements.algorithm_name} computes its gradients at the instant of an exchange, so it cannot run on a "
-                "cluster, where gradients take time. Remove the cluster and any latencies or bandwidths on the graph's edges, "
-                "or use DADAO.",
+                f"{requirements.algorithm_name} computes its gradients at the instant of an "
+                "exchange, so it cannot run on a cluster, where gradients take time. Remove the "
+                "cluster and any latencies or bandwidths on the graph's edges, or use DADAO.",
             )
         if self.gradients_per_s not in (0, 1):
             raise Conflict(
                 "protocol.gradients_per_s",
-                f"The gradient rate is set to {self.gradients_per_s}, but on a cluster it follows from cluster.compute and "
-                "cluster.speeds. Remove this setting, or set it to 0 for gossip without gradients.",
+                f"The gradient rate is set to {self.gradients_per_s}, but on a cluster it follows "
+                "from cluster.compute and cluster.speeds. Remove this setting, or set it to 0 for "
+                "gossip without gradients.",
                 got=self.gradients_per_s,
             )
         if self.schedule is not None and cluster.links != Links():
             raise Conflict(
                 "protocol.schedule",
-                f"The time-varying graph {self.schedule!r} cannot be combined with cluster.links, because step sizes that "
-                "account for delays are known only for a fixed graph. Remove one of the two, or use Rounds().",
+                f"The time-varying graph {self.schedule!r} cannot be combined with cluster.links, "
+                "because step sizes that account for delays are known only for a fixed graph. "
+                "Remove one of the two, or use Rounds().",
                 got=self.schedule,
             )
 
@@ -231,16 +279,18 @@ class Poisson(NodeProtocol):
             return topology
         # Edge rates are per time unit of unit_s seconds, whereas the links count per second.
         rates = links.capped(requested / unit_s, self.max_utilization) * unit_s
-        if topology.rates_are_optimal:  # They were optimized for fast gossip, so redo that within the limits.
+        if topology.rates_are_optimal:
+            # They were optimized for fast gossip, so redo that within the limits.
             rates = optimal_rates_within(
                 topology.n, topology.edges, topology.total_rate, load_per_rate, rates
             )
         # Warn only if the user has chosen the rate, and it drops by more than 1%.
         if self.exchanges_per_time_unit is not None and rates.sum() < 0.99 * topology.total_rate:
             warn(
-                f"protocol.exchanges_per_time_unit is {self.exchanges_per_time_unit:g}, but the links and NICs carry only "
-                f"{2 * rates.sum() / topology.n:.3g} at protocol.max_utilization = {self.max_utilization:g}, so the edges tick "
-                "at that rate. Compress the messages, or raise the bandwidth or max_utilization."
+                f"protocol.exchanges_per_time_unit is {self.exchanges_per_time_unit:g}, but the "
+                f"links and NICs carry only {2 * rates.sum() / topology.n:.3g} at "
+                f"protocol.max_utilization = {self.max_utilization:g}, so the edges tick at that "
+                "rate. Compress the messages, or raise the bandwidth or max_utilization."
             )
         return topology.with_edge_rates(rates)
 
@@ -261,11 +311,12 @@ class Poisson(NodeProtocol):
     def timeline(self, environment: Environment, stop: Stop, seed: int) -> Trace:
         """Simulate one run, and return its gradients and exchanges as a trace in order of time.
 
-        Times are rounded to nanoseconds. At the same nanosecond, gradients precede exchanges, and workers and edges with lower
-        indices come first.
+        Times are rounded to nanoseconds. At the same nanosecond, gradients precede exchanges, and
+        workers and edges with lower indices come first.
 
         Args:
-            environment: The run's topology, cluster and algorithm requirements, from the protocol's ``environment`` method.
+            environment: The run's topology, cluster and algorithm requirements, from the protocol's
+                ``environment`` method.
             stop: The simulated time or the number of gradients at which the run ends.
             seed: The seed of the run's random streams.
         """
@@ -274,13 +325,16 @@ class Poisson(NodeProtocol):
         return super().timeline(environment, stop, seed)
 
     def stream(self, environment: Environment, stop: Stop, seed: int) -> Any:
-        """Return an object that generates the run's trace of events in consecutive parts, so that it need not fit in memory.
+        """Return an object that generates the run's trace of events in consecutive parts, so that
+        it need not fit in memory.
 
-        The events are the same as those of :meth:`timeline`. Memory still grows with the length of the run if the graph is
-        time-varying, because each tick of an edge's Poisson clock is then stored (12 bytes per tick).
+        The events are the same as those of :meth:`timeline`. Memory still grows with the length of
+        the run if the graph is time-varying, because each tick of an edge's Poisson clock is then
+        stored (12 bytes per tick).
 
         Args:
-            environment: The run's topology, cluster and algorithm requirements, from the protocol's ``environment`` method.
+            environment: The run's topology, cluster and algorithm requirements, from the protocol's
+                ``environment`` method.
             stop: The simulated time or the number of gradients at which the run ends.
             seed: The seed of the run's random streams.
         """
@@ -291,10 +345,12 @@ class Poisson(NodeProtocol):
     def run(
         self, environment: Environment, seed: int, horizon_s: float, events: int
     ) -> Generator[Trace, None, str | None]:
-        """Simulate one run on a cluster up to the time ``horizon_s``, and yield its trace of events in consecutive parts.
+        """Simulate one run on a cluster up to the time ``horizon_s``, and yield its trace of events
+        in consecutive parts.
 
         Args:
-            environment: The run's topology, cluster and algorithm requirements, from the protocol's ``environment`` method.
+            environment: The run's topology, cluster and algorithm requirements, from the protocol's
+                ``environment`` method.
             seed: The seed of the run's random streams.
             horizon_s: The simulated time in seconds at which the run ends.
             events: The approximate number of events in each yielded part of the trace.
@@ -307,33 +363,47 @@ class Poisson(NodeProtocol):
         return warning or _warning_of_long_delays(environment.for_seed(seed), horizon_s)
 
     def nodes(self, environment: Environment, seed: int) -> Mapping[int, Callable[[Context], Node]]:
-        """Return the constructors of the protocol's nodes, keyed by rank: one for each worker, and one for a coordinator.
+        """Return the constructors of the protocol's nodes, keyed by rank: one for each worker, and
+        one for a coordinator.
 
         The coordinator holds the Poisson clocks of the edges and starts an exchange at each tick.
         """
-        return {**dict.fromkeys(range(environment.topology.n), ClockedWorker), COORDINATOR: EdgeClocks}
+        return {
+            **dict.fromkeys(range(environment.topology.n), ClockedWorker),
+            COORDINATOR: EdgeClocks,
+        }
 
     def ops(self, environment: Environment) -> tuple[Op, ...]:
-        """Return the event types (ops) that the trace of a run on a cluster can contain: those of gradients and of exchanges."""
+        """Return the event types (ops) that the trace of a run on a cluster can contain: those
+        of gradients and of exchanges.
+        """
         return (*GRADIENT_OPS, EXCHANGE_START, EXCHANGE_COMMIT, CANCEL)
 
     def diagnose(self, run: Simulator) -> str | None:
-        """Return None (no warning), because workers of this protocol never wait for each other and thus cannot deadlock."""
+        """Return None (no warning), because workers of this protocol never wait for each other
+        and thus cannot deadlock.
+        """
         return None
 
     def edge_clocks(
         self, environment: Environment, seed: int, horizon_s: float = math.inf
     ) -> PoissonClocks | _TimeVaryingClocks:
-        """Return the Poisson clocks of the graph's edges. Each tick of a clock starts an exchange on its edge.
+        """Return the Poisson clocks of the graph's edges.
+
+        Each tick of a clock starts an exchange on its edge.
 
         Args:
-            environment: The run's topology, cluster and algorithm requirements, from the protocol's ``environment`` method.
+            environment: The run's topology, cluster and algorithm requirements, from the protocol's
+                ``environment`` method.
             seed: The seed of the run's random streams.
-            horizon_s: The time in seconds after which the clocks no longer tick. By default they tick forever.
+            horizon_s: The time in seconds after which the clocks no longer tick. By default
+                they tick forever.
         """
         if self.schedule is not None:
             return _TimeVaryingClocks(
-                partial(self._time_varying_ticks, environment, seed), horizon_s, environment.time_unit_s
+                partial(self._time_varying_ticks, environment, seed),
+                horizon_s,
+                environment.time_unit_s,
             )
         topology = environment.undirected
         rates = topology.edge_rates / environment.time_unit_s
@@ -345,7 +415,8 @@ class Poisson(NodeProtocol):
     ) -> tuple[np.ndarray, np.ndarray]:
         """Return the times in nanoseconds and the edges of the ticks on a time-varying graph.
 
-        Ticks are drawn at a constant rate, and mapped through the inverse of the edge's cumulative rate.
+        Ticks are drawn at a constant rate, and mapped through the inverse of the edge's
+        cumulative rate.
         """
         topology = environment.undirected
         schedule = self._graphs(topology)
@@ -355,7 +426,8 @@ class Poisson(NodeProtocol):
         if switch_s is None:
             assert environment.worst is not None
             worst_chi_1, _ = environment.worst
-            # As in DADAO's code, each graph lasts 1 / chi_1, for edge rates that are scaled to sum to 1.
+            # As in DADAO's code, each graph lasts 1 / chi_1, for edge rates that are
+            # scaled to sum to 1.
             switch_s = environment.time_unit_s / (worst_chi_1 * topology.total_rate)
         intervals = np.arange(math.ceil(horizon_s / switch_s))  # Each interval uses one graph.
         starts_s = intervals * switch_s
@@ -366,7 +438,9 @@ class Poisson(NodeProtocol):
         mean_rates = expected_ticks[-1] / horizon_s
 
         def rescaled_ns(edge: int, constant_rate_ns: np.ndarray) -> np.ndarray:
-            """Return the times at which the varying rate gives the same expected number of ticks."""
+            """Return the times at which the varying rate gives the same expected
+            number of ticks.
+            """
             cumulative_ticks = constant_rate_ns / 1e9 * mean_rates[edge]
             interval = np.searchsorted(expected_ticks[:, edge], cumulative_ticks, side="right")
             interval = np.minimum(interval, len(intervals) - 1)
@@ -374,10 +448,14 @@ class Poisson(NodeProtocol):
             ticks_left = expected_ticks[interval, edge] - cumulative_ticks
             rate = interval_rates[interval, edge]
             left_s = np.divide(ticks_left, rate, out=np.zeros_like(ticks_left), where=rate > 0)
-            return np.rint(np.clip(ends_s[interval] - left_s, starts_s[interval], ends_s[interval]) * 1e9)
+            return np.rint(
+                np.clip(ends_s[interval] - left_s, starts_s[interval], ends_s[interval]) * 1e9
+            )
 
         low, high = topology.edges.T
-        ticks_ns, edges = poisson_ticks(seed, Purpose.EXCHANGE_CLOCK, low, high, mean_rates, horizon_s)
+        ticks_ns, edges = poisson_ticks(
+            seed, Purpose.EXCHANGE_CLOCK, low, high, mean_rates, horizon_s
+        )
         for edge in np.unique(edges):
             start, stop = np.searchsorted(edges, [edge, edge + 1])  # The ticks are sorted by edge.
             ticks_ns[start:stop] = rescaled_ns(edge, ticks_ns[start:stop])
@@ -395,9 +473,10 @@ def _warning_of_long_delays(environment: Environment, horizon_s: float) -> str |
         return None
     i, j = topology.edges[delays_s.argmax()]
     return (
-        f"On {np.count_nonzero(delays_s > horizon_s)} of {len(delays_s)} edges, an exchange takes longer than the whole run of "
-        f"{horizon_s:.3g} s, so they carry almost nothing. Between workers {i} and {j} it takes {delays_s.max():.3g} s. Check "
-        "the units of the latencies (seconds) and bandwidths (bytes per second), or stop later."
+        f"On {np.count_nonzero(delays_s > horizon_s)} of {len(delays_s)} edges, an exchange takes "
+        f"longer than the whole run of {horizon_s:.3g} s, so they carry almost nothing. Between "
+        f"workers {i} and {j} it takes {delays_s.max():.3g} s. Check the units of the latencies "
+        "(seconds) and bandwidths (bytes per second), or stop later."
     )
 
 
@@ -443,7 +522,9 @@ class _IdealTrace:
 
     def _clocks(self, horizon_s: float) -> PoissonClocks:
         workers = np.arange(self.environment.undirected.n)
-        return PoissonClocks(self.seed, Purpose.GRADIENT_CLOCK, workers, workers, self._rates, horizon_s)
+        return PoissonClocks(
+            self.seed, Purpose.GRADIENT_CLOCK, workers, workers, self._rates, horizon_s
+        )
 
     def pieces(self, events: int) -> Iterator[Trace]:
         """Yield pieces that cover equal spans of time and hold about ``events`` events each."""
@@ -452,7 +533,9 @@ class _IdealTrace:
             end_s = float(self.stop.time_s)
             gradients_left = math.inf
             gradient_clocks = self._clocks(end_s)
-        else:  # The exact time of the last gradient may be just after the nanosecond to which it is rounded.
+        else:
+            # The exact time of the last gradient may be just after the nanosecond to
+            # which it is rounded.
             end_s = self.horizon_s
             gradients_left = self.stop.gradients
             gradient_clocks = self._clocks(math.inf)
@@ -473,7 +556,9 @@ class _IdealTrace:
             gradients_left -= len(gradient_ns)
             exchange_ns, edge = edge_clocks.until(border_ns, span_ns / 1e9 * exchanges_per_s)
             seed_run = SeedRun(self.seed, end_s)
-            yield _ordered(gradient_ns, worker, exchange_ns, topology.edges[edge], topology.n, seed_run)
+            yield _ordered(
+                gradient_ns, worker, exchange_ns, topology.edges[edge], topology.n, seed_run
+            )
 
 
 class _TimeVaryingClocks:
@@ -483,7 +568,10 @@ class _TimeVaryingClocks:
     """
 
     def __init__(
-        self, draw: Callable[[float], tuple[np.ndarray, np.ndarray]], horizon_s: float, first_s: float
+        self,
+        draw: Callable[[float], tuple[np.ndarray, np.ndarray]],
+        horizon_s: float,
+        first_s: float,
     ) -> None:
         self._draw = draw
         self._is_endless = math.isinf(horizon_s)
@@ -529,13 +617,16 @@ def _ordered(
     operands = np.full((len(ticks_ns), 2), -1, np.int32)
     operands[: len(gradient_ns), 0] = worker
     operands[len(gradient_ns) :] = ends
-    return Trace(ticks_ns[order] / 1e9, op[order], operands[order], (GRADIENT, EXCHANGE), n, (seed_run,))
+    return Trace(
+        ticks_ns[order] / 1e9, op[order], operands[order], (GRADIENT, EXCHANGE), n, (seed_run,)
+    )
 
 
 def _no_gradients(stop: StopAtGradients) -> InvalidInput:
     return Conflict(
         "stop.gradients",
-        f"The run is to stop after {stop.gradients} gradients, but protocol.gradients_per_s is 0. Stop by time instead.",
+        f"The run is to stop after {stop.gradients} gradients, but protocol.gradients_per_s is 0. "
+        "Stop by time instead.",
         got=stop.gradients,
     )
 

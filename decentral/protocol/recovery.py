@@ -16,7 +16,8 @@ from decentral.topology import neighbors
 class StateDownloads:
     """The sources, sizes and durations of the downloads of one run.
 
-    As in an all-reduce, lost packets are sent again and jitter averages out. An empty state takes no time.
+    As in an all-reduce, lost packets are sent again and jitter averages out. An empty
+    state takes no time.
 
     Attributes:
         wire_bytes: The bytes that one download transmits, including retransmissions.
@@ -53,7 +54,9 @@ class StateDownloads:
         return round(min(table.transmission_ns[0] + table.latency_ns[0], LONGEST_NS))
 
     def arrivals_ns(self, sources: list[int], workers: list[int], start_ns: int) -> list[int]:
-        """Return when downloads arrive that start together and share the network only with each other."""
+        """Return when downloads arrive that start together and share the network only
+        with each other.
+        """
         if not self.wire_bytes or not workers:
             return [start_ns] * len(workers)
         table = self.links(sources, workers)

@@ -1,4 +1,6 @@
-"""The rendezvous protocol: workers compute continuously and meanwhile exchange messages with available neighbors."""
+"""The rendezvous protocol: workers compute continuously and meanwhile exchange messages with
+available neighbors.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,16 @@ from decentral.protocol.node import GRADIENT_OPS, Node, NodeProtocol, accumulate
 from decentral.protocol.service import gradient_rate
 from decentral.protocol.simulator import Simulator
 from decentral.topology import DirectedTopology, Topology
-from decentral.trace.ops import CANCEL, DROP, EXCHANGE, EXCHANGE_COMMIT, EXCHANGE_START, RECEIVE, SEND, Op
+from decentral.trace.ops import (
+    CANCEL,
+    DROP,
+    EXCHANGE,
+    EXCHANGE_COMMIT,
+    EXCHANGE_START,
+    RECEIVE,
+    SEND,
+    Op,
+)
 
 ExchangeCount = Literal["poisson", "fixed"]
 COUNTS = get_args(ExchangeCount)
@@ -41,9 +52,13 @@ MESSAGES: dict[Messages, tuple] = {
 }
 """The values of ``Rendezvous.messages``, and the ops that each one records."""
 _POISSON_PART = 500.0
-"""The largest mean of a Poisson number that is drawn directly. Larger ones are sums, because exp(-mean) could underflow."""
+"""The largest mean of a Poisson number that is drawn directly.
+
+Larger ones are sums, because exp(-mean) could underflow.
+"""
 _STARVED = 10
-"""The shortest wait for an exchange, in mean gradient times, for which a worker is reported as starved.
+"""The shortest wait for an exchange, in mean gradient times, for which a worker is
+reported as starved.
 
 The wait must also exceed half of the run.
 """
@@ -95,15 +110,20 @@ class RendezvousWorker(ExchangeWorker):
         self.counts = itertools.repeat(0) if ctx.n_workers == 1 else self._counts(rate)
 
     def _counts(self, rate: float) -> Iterator[int]:
-        """Return the numbers of exchanges to request after successive gradients, whose mean is ``rate``."""
+        """Return the numbers of exchanges to request after successive gradients, whose
+        mean is ``rate``.
+        """
         if self.protocol.count == "poisson":
-            # Each number uses the first of a block of four draws. Another choice would change every trace.
+            # Each number uses the first of a block of four draws. Another choice would
+            # change every trace.
             draws = itertools.islice(self.ctx.uniforms(Purpose.EXCHANGE_COUNT), 0, None, 4)
             return poisson_counts(rate, draws)
         return map(partial(accumulated, rate), itertools.count(1))
 
     def on_start(self) -> None:
-        """Request the worker's first exchange, and start its first gradient unless gossip is blocking."""
+        """Request the worker's first exchange, and start its first gradient unless
+        gossip is blocking.
+        """
         self.ctx.defer(self.announce)  # An outage may begin at this instant.
         self._request(int(self.ctx.n_workers > 1))
 
@@ -118,7 +138,9 @@ class RendezvousWorker(ExchangeWorker):
             self.ctx.compute()
 
     def resume(self) -> None:
-        """Start the next gradient of a worker that has waited for its exchanges to finish (``wait=True``)."""
+        """Start the next gradient of a worker that has waited for its exchanges to
+        finish (``wait=True``).
+        """
         self.ctx.compute()
 
     def on_crash(self) -> None:
@@ -131,7 +153,9 @@ class RendezvousWorker(ExchangeWorker):
 
 
 class ReleasedWorker(RendezvousWorker):
-    """A worker that follows A2CiD2's released code, in which a gradient process and a gossip process meet at a barrier."""
+    """A worker that follows A2CiD2's released code, in which a gradient process and a gossip
+    process meet at a barrier.
+    """
 
     def __init__(self, ctx: Context) -> None:
         super().__init__(ctx)
@@ -139,7 +163,8 @@ class ReleasedWorker(RendezvousWorker):
         self._postponed_exchanges = 0
 
     def _counts(self, rate: float) -> Iterator[int]:
-        # Each process takes at least one step between two barriers. The busier one draws its number of steps.
+        # Each process takes at least one step between two barriers. The busier one draws its
+        # number of steps.
         if 0 < rate < 1:
             return _spaced_by(_at_least_one(super()._counts(1 / rate)))
         return _at_least_one(super()._counts(rate))
@@ -152,7 +177,9 @@ class ReleasedWorker(RendezvousWorker):
         super()._request(exchanges)
 
     def resume(self) -> None:
-        """Record that the requested exchanges have ended, and pass the barrier if the gradient has ended too."""
+        """Record that the requested exchanges have ended, and pass the barrier if the
+        gradient has ended too.
+        """
         self._is_exchanging = False
         exchanges = self._postponed_exchanges
         self._postponed_exchanges = 0
@@ -163,92 +190,109 @@ class ReleasedWorker(RendezvousWorker):
 @checks_keywords
 @dataclass(frozen=True)
 class Rendezvous(NodeProtocol):
-    """Pairwise gossip that runs concurrently with the gradients, between neighbors that are both available.
+    """Pairwise gossip that runs concurrently with the gradients, between neighbors that
+    are both available.
 
-    In an exchange, two neighbors send each other one message. The algorithm defines its content, which in plain gossip is the
-    sender's parameters.
+    In an exchange, two neighbors send each other one message. The algorithm defines its content,
+    which in plain gossip is the sender's parameters.
 
-    Each worker requests one exchange at the start, and further exchanges after each gradient. A requested exchange is *pending*
-    until it begins. A worker is *available* if it has a pending exchange and is not already communicating. An available worker is
-    paired with the neighbor that has been available longest. In a tie, the worker takes the neighbor with which it has not
-    exchanged for the longest time, and then the one of lowest rank. The topology's edge rates do not influence the pairing. An
-    exchange occupies both workers until both messages have arrived.
+    Each worker requests one exchange at the start, and further exchanges after each gradient. A
+    requested exchange is *pending* until it begins. A worker is *available* if it has a pending
+    exchange and is not already communicating. An available worker is paired with the neighbor that
+    has been available longest. In a tie, the worker takes the neighbor with which it has not
+    exchanged for the longest time, and then the one of lowest rank. The topology's edge rates do
+    not influence the pairing. An exchange occupies both workers until both messages have arrived.
 
-    *Fair pairing.* If exchanges take time, the same pairs can form again and again: two partners become available together, find
-    their other neighbors busy, and are paired once more. ``pairing="fair"``, which is not part of A2CiD2, prevents this. Suppose
-    that worker A has exchanged three times with its neighbor B since it last exchanged with its neighbor C. A then declines B and
-    waits for C in two cases:
+    *Fair pairing.* If exchanges take time, the same pairs can form again and again: two partners
+    become available together, find their other neighbors busy, and are paired once more.
+    ``pairing="fair"``, which is not part of A2CiD2, prevents this. Suppose that worker A has
+    exchanged three times with its neighbor B since it last exchanged with its neighbor C. A then
+    declines B and waits for C in two cases:
 
-    * C is busy, but has another exchange pending. The wait must be short: C's current exchange may take at most twice as long as
-      one between A and B.
-    * A has only one pending exchange left, the workers' speeds are unequal, and ``wait`` is False. Without this rule, fast
-      workers would take all exchanges of slow ones, and two slow neighbors would never be paired.
+    * C is busy, but has another exchange pending. The wait must be short: C's current exchange may
+      take at most twice as long as one between A and B.
+    * A has only one pending exchange left, the workers' speeds are unequal, and ``wait`` is False.
+      Without this rule, fast workers would take all exchanges of slow ones, and two slow neighbors
+      would never be paired.
 
-    *The released code of A2CiD2.* By default, a worker never waits for its exchanges, so slow links cost exchanges but no
-    gradients. The released code does wait, and ``pairing="released"`` selects its timing:
+    *The released code of A2CiD2.* By default, a worker never waits for its exchanges, so slow links
+    cost exchanges but no gradients. The released code does wait, and ``pairing="released"``
+    selects its timing:
 
-    * A gradient overlaps with the exchanges that were requested before it. The worker waits for both before it requests further
-      exchanges and starts the next gradient.
-    * The worker of higher rank sends first, and its partner replies when that message has arrived. With one exchange per
-      gradient, a step therefore takes ``max(compute, 2 * transfer)``.
-    * At a rate of 1 or more, a worker requests at least one exchange per gradient, and deducts any surplus from later counts.
-      At a lower rate, one exchange overlaps with several gradients, and ``count`` is the distribution of their number.
+    * A gradient overlaps with the exchanges that were requested before it. The worker waits for
+      both before it requests further exchanges and starts the next gradient.
+    * The worker of higher rank sends first, and its partner replies when that message has arrived.
+      With one exchange per gradient, a step therefore takes ``max(compute, 2 * transfer)``.
+    * At a rate of 1 or more, a worker requests at least one exchange per gradient, and deducts any
+      surplus from later counts. At a lower rate, one exchange overlaps with several gradients, and
+      ``count`` is the distribution of their number.
     * Pairing is greedy, without the rules of fair pairing.
 
-    Two details differ. The released code picks a random neighbor if several are available, and its messages to and from the
-    coordinator take time. Its arithmetic corresponds to ``messages="stale"`` with ``A2CiD2(order="released")``.
+    Two details differ. The released code picks a random neighbor if several are available, and its
+    messages to and from the coordinator take time. Its arithmetic corresponds to
+    ``messages="stale"`` with ``A2CiD2(order="released")``.
 
-    A worker reaches the requested rate, ``exchanges_per_gradient``, only if its neighbors request enough exchanges and the links
-    are fast enough. On a star, for example, the leaves have to wait for the hub. ``trace.realized_rates()`` reports the actual
-    rates.
+    A worker reaches the requested rate, ``exchanges_per_gradient``, only if its neighbors request
+    enough exchanges and the links are fast enough. On a star, for example, the leaves have to wait
+    for the hub. ``trace.realized_rates()`` reports the actual rates.
 
-    A worker's parameters can change while a message is in flight. The argument ``messages`` selects which values an exchange
-    uses. For plain gossip, the options are:
+    A worker's parameters can change while a message is in flight. The argument ``messages`` selects
+    which values an exchange uses. For plain gossip, the options are:
 
-    * ``paired``: Both workers send their parameters when the exchange starts. On arrival, each worker moves by a multiple of the
-      difference between the two sent values. The sum of the parameters over the workers is conserved.
-    * ``atomic``: Both workers average the parameters that they hold when the exchange is complete. The sum is conserved. This
-      option is not available in live runs (real processes).
-    * ``stale``: Both workers send their parameters at the start. On arrival, each worker averages the received value with its
-      current parameters. The sum is not conserved. With ``pairing="released"``, the reply holds the parameters at the time
-      when it is sent.
+    * ``paired``: Both workers send their parameters when the exchange starts. On arrival, each
+      worker moves by a multiple of the difference between the two sent values. The sum of the
+      parameters over the workers is conserved.
+    * ``atomic``: Both workers average the parameters that they hold when the exchange is complete.
+      The sum is conserved. This option is not available in live runs (real processes).
+    * ``stale``: Both workers send their parameters at the start. On arrival, each worker averages
+      the received value with its current parameters. The sum is not conserved. With
+      ``pairing="released"``, the reply holds the parameters at the time when it is sent.
 
-    *Network.* A message takes the link's latency plus its transmission time. A worker has one exchange at a time, so messages
-    compete only at network interfaces (NICs) that are half duplex or used by several workers. Such a NIC divides its bandwidth
-    with max-min fairness.
+    *Network.* A message takes the link's latency plus its transmission time. A worker has one
+    exchange at a time, so messages compete only at network interfaces (NICs) that are half duplex
+    or used by several workers. Such a NIC divides its bandwidth with max-min fairness.
 
-    *Faults.* A crash loses the gradient in progress and keeps the pending exchanges. No exchange starts with a worker that is
-    down or across a partition. A ``paired`` or ``atomic`` exchange updates both workers or neither. Once begun, it is finished
-    even if a worker crashes. If either message is lost, both workers cancel the exchange and do not repeat it. A ``stale``
-    message is dropped if it is lost or its receiver is down.
+    *Faults.* A crash loses the gradient in progress and keeps the pending exchanges. No exchange
+    starts with a worker that is down or across a partition. A ``paired`` or ``atomic`` exchange
+    updates both workers or neither. Once begun, it is finished even if a worker crashes. If either
+    message is lost, both workers cancel the exchange and do not repeat it. A ``stale`` message is
+    dropped if it is lost or its receiver is down.
 
     Args:
-        exchanges_per_gradient: The mean number of exchanges per worker and gradient, above 0. None takes the algorithm's rate.
-        count: The distribution of the number of exchanges that a worker requests after each gradient, ``"poisson"`` or
-            ``"fixed"``. With ``"fixed"``, fractions accumulate, so a mean of 0.5 gives one exchange after every second gradient.
+        exchanges_per_gradient: The mean number of exchanges per worker and gradient, above 0. None
+            takes the algorithm's rate.
+        count: The distribution of the number of exchanges that a worker requests after each
+            gradient, ``"poisson"`` or ``"fixed"``. With ``"fixed"``, fractions accumulate, so a
+            mean of 0.5 gives one exchange after every second gradient.
         messages: ``"paired"``, ``"atomic"`` or ``"stale"``.
         wait: If True, a gradient starts only when no exchange is pending (blocking gossip).
-        pairing: ``"fair"`` adds the two rules of fair pairing, so that no edge stays unused. ``"greedy"`` omits them.
-            ``"released"`` is greedy, and also has the timing of A2CiD2's released code. It cannot be combined with ``wait``.
+        pairing: ``"fair"`` adds the two rules of fair pairing, so that no edge stays unused.
+            ``"greedy"`` omits them. ``"released"`` is greedy, and also has the timing of A2CiD2's
+            released code. It cannot be combined with ``wait``.
 
     Raises:
-        InvalidInput: An argument is out of range or has the wrong type, or two arguments cannot be combined.
+        InvalidInput: An argument is out of range or has the wrong type, or two arguments
+            cannot be combined.
         RunFailed: During a run, the workers are deadlocked or all wait for workers that stay down.
 
     Example:
-        A gradient takes one second and a message 0.1 s. Exchanges run in the background, so no worker loses compute time.
+        A gradient takes one second and a message 0.1 s. Exchanges run in the background, so no
+        worker loses compute time.
 
         >>> import decentral
         >>> problem = decentral.problem.quadratic(n=4, d=3)
         >>> ring = decentral.topology.named("ring", n=4)
         >>> cluster = decentral.Cluster(links=decentral.Links(latency_s=0.1))
         >>> protocol = decentral.Rendezvous(exchanges_per_gradient=2.0, count="fixed")
-        >>> result = decentral.simulate(problem, ring, decentral.Gossip(), protocol, cluster=cluster, stop=10.0)
+        >>> result = decentral.simulate(
+        ...     problem, ring, decentral.Gossip(), protocol, cluster=cluster, stop=10.0
+        ... )
         >>> result.trace.counts["gradient_commit"], result.trace.counts["exchange_start"]
         (40, 40)
 
     References:
-        Nabli, Belilovsky, Oyallon: A2CiD2 (NeurIPS 2023), and its released code, https://github.com/AdelNabli/ACiD.
+        Nabli, Belilovsky, Oyallon: A2CiD2 (NeurIPS 2023), and its released
+        code, https://github.com/AdelNabli/ACiD.
     """
 
     gossips_asynchronously: ClassVar = True
@@ -275,8 +319,9 @@ class Rendezvous(NodeProtocol):
         if self.wait and self.pairing == "released":
             raise Conflict(
                 "protocol.wait",
-                "wait = true runs gradients and exchanges one after the other, but pairing = 'released' overlaps them and "
-                "waits for both. Remove protocol.wait, or use pairing = 'greedy'.",
+                "wait = true runs gradients and exchanges one after the other, but pairing = "
+                "'released' overlaps them and waits for both. Remove protocol.wait, or use "
+                "pairing = 'greedy'.",
                 got=self.wait,
             )
 
@@ -288,7 +333,8 @@ class Rendezvous(NodeProtocol):
     def exchange_rate(self, requirements: Requirements) -> float:
         """Return the number of exchanges that a worker makes per gradient.
 
-        This is ``exchanges_per_gradient`` if it is set, and otherwise the rate in the algorithm's ``requirements``.
+        This is ``exchanges_per_gradient`` if it is set, and otherwise the rate in the
+        algorithm's ``requirements``.
         """
         if self.exchanges_per_gradient is None:
             return requirements.exchanges_per_time_unit
@@ -301,28 +347,30 @@ class Rendezvous(NodeProtocol):
         cluster: Cluster | None = None,
         costs: StepCosts = StepCosts(),
     ) -> Environment:
-        """Return the run's ``Environment``: the graph, requirements and cluster, plus expected gradient and exchange rates.
+        """Return the run's ``Environment``: the graph, requirements and cluster, plus expected
+        gradient and exchange rates.
 
-        Its time unit is the mean time of a gradient. With n workers, the topology's edge rates are scaled to a total of
-        ``exchanges_per_gradient * n / 2`` exchanges per time unit.
+        Its time unit is the mean time of a gradient. With n workers, the topology's edge rates are
+        scaled to a total of ``exchanges_per_gradient * n / 2`` exchanges per time unit.
 
         Args:
             topology: The communication graph.
             requirements: The communication that the algorithm needs, such as gossip or all-reduce.
-            cluster: The compute times, links and faults, or None for the default cluster. There, a gradient takes one second,
-                messages are instant and nothing fails.
+            cluster: The compute times, links and faults, or None for the default cluster. There, a
+                gradient takes one second, messages are instant and nothing fails.
             costs: The message sizes and the additional durations of the algorithm's steps.
 
         Raises:
-            InvalidInput: The algorithm does not exchange in pairs or needs an independent Poisson clock on every edge, or the
-                topology is directed.
+            InvalidInput: The algorithm does not exchange in pairs or needs an independent Poisson
+                clock on every edge, or the topology is directed.
         """
         requirements.choose("rendezvous", ("exchange",))
         if not isinstance(topology, Topology):
             raise Conflict(
                 "topology",
-                f"The protocol 'rendezvous' exchanges messages in both directions, but the graph {topology.name!r} is "
-                "directed. Use an undirected graph, or the protocol Mailbox() or Rounds().",
+                "The protocol 'rendezvous' exchanges messages in both directions, but the graph "
+                f"{topology.name!r} is directed. Use an undirected graph, or the protocol "
+                "Mailbox() or Rounds().",
                 got=topology.name,
             )
         cluster = cluster or Cluster()
@@ -344,13 +392,16 @@ class Rendezvous(NodeProtocol):
         )
 
     def events_per_gradient(self, environment: Environment) -> float:
-        """Return the expected number of trace events per gradient, counting the gradient's own events and those of exchanges."""
+        """Return the expected number of trace events per gradient, counting the gradient's own
+        events and those of exchanges.
+        """
         gradient_events = 2 if environment.costs.service is None else 4
         exchange_events = {"paired": 3, "atomic": 1, "stale": 4}[self.messages]
         return gradient_events + exchange_events * self.exchange_rate(environment.requirements) / 2
 
     def nodes(self, environment: Environment, seed: int) -> Mapping[int, Callable[[Context], Node]]:
-        """Return the constructors of the protocol's nodes, keyed by rank: one for each worker, and one for a matchmaker.
+        """Return the constructors of the protocol's nodes, keyed by rank: one for each worker, and
+        one for a matchmaker.
 
         The matchmaker pairs available neighbors for exchanges.
         """
@@ -358,21 +409,24 @@ class Rendezvous(NodeProtocol):
         return {**dict.fromkeys(range(environment.topology.n), worker), COORDINATOR: Matchmaker}
 
     def ops(self, environment: Environment) -> tuple[Op, ...]:
-        """Return the event types (ops) that the run's trace can contain: those of gradients and of exchanges.
+        """Return the event types (ops) that the run's trace can contain: those of gradients
+        and of exchanges.
 
-        The event types of exchanges depend on the setting ``messages``, which selects when messages are computed and applied.
+        The event types of exchanges depend on the setting ``messages``, which selects when messages
+        are computed and applied.
         """
         return (*GRADIENT_OPS, *MESSAGES[self.messages])
 
     def diagnose(self, run: Simulator) -> str | None:
-        """Check a finished simulation for workers that could not find a partner for their exchanges.
+        """Check a finished simulation for workers that could not find a partner for
+        their exchanges.
 
         Args:
             run: The simulator after it has reached the end of the run.
 
         Returns:
-            The text of a warning if pending exchanges have kept workers from computing for more than half of the run, and
-            otherwise None.
+            The text of a warning if pending exchanges have kept workers from computing for more
+            than half of the run, and otherwise None.
 
         Raises:
             RunFailed: The workers are deadlocked.
@@ -385,16 +439,20 @@ class Rendezvous(NodeProtocol):
         if run.stalled and waiting:
             waits = "; ".join(map(matchmaker.describe, sorted(waiting)[:3]))
             raise RunFailed(
-                f"rendezvous: the run is deadlocked from {now_s:g} s on, because no worker can be paired: {waits}. "
-                "Check cluster.faults for crashes or partitions that never end, or stop the run earlier.",
+                f"rendezvous: the run is deadlocked from {now_s:g} s on, because no worker can be "
+                f"paired: {waits}. Check cluster.faults for crashes or partitions that never end, "
+                "or stop the run earlier.",
                 now_s,
             )
         late_ns = min(horizon_ns // 2, horizon_ns - round(_STARVED * 1e9 * environment.time_unit_s))
-        starved = sorted((since_ns, worker) for worker, since_ns in waiting.items() if since_ns < late_ns)
+        starved = sorted(
+            (since_ns, worker) for worker, since_ns in waiting.items() if since_ns < late_ns
+        )
         if not (self.waits_for_exchanges and starved):
             return None
         _, longest_waiting = starved[0]
         return (
-            f"rendezvous: {len(starved)} of {environment.topology.n} workers have waited for an exchange for more than half of "
-            f"the run ({horizon_ns / 1e9:g} s). For example, {matchmaker.describe(longest_waiting)}."
+            f"rendezvous: {len(starved)} of {environment.topology.n} workers have waited for an "
+            f"exchange for more than half of the run ({horizon_ns / 1e9:g} s). For "
+            f"example, {matchmaker.describe(longest_waiting)}."
         )

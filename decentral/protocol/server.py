@@ -1,4 +1,6 @@
-"""The parameter server protocol: workers pull the parameters, compute a gradient and push it, independently of each other."""
+"""The parameter server protocol: workers pull the parameters, compute a gradient and push it,
+independently of each other.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,8 @@ from decentral.trace.ops import ABANDON, EVALUATE, PULL, PUSH, STEP, SUBMIT, UNU
 class GradientWorker(Node):
     """A worker without a model, whose one slot holds first the parameters and then the gradient.
 
-    ``idle_since_ns`` is the time of its last attempt to pull, or of a push that a partition blocked.
+    ``idle_since_ns`` is the time of its last attempt to pull, or of a push that a
+    partition blocked.
     """
 
     def __init__(self, ctx: Context) -> None:
@@ -52,7 +55,9 @@ class GradientWorker(Node):
         self._pull()
 
     def on_arrival(self, message: Message) -> None:
-        """Compute a gradient at the parameters that have arrived, or pull them again if they were lost."""
+        """Compute a gradient at the parameters that have arrived, or pull them again
+        if they were lost.
+        """
         assert message.slot is not None
         self._slot = message.slot
         self._version, index = message.tag
@@ -111,11 +116,14 @@ class ParameterServer(Node):
         self._optimizer_ns = round(ctx.environment.costs.optimizer_s * 1e9)
         self._is_busy = False  # whether an optimizer step is in progress
         self._backlog = deque[Message]()  # gradients that have arrived during that step
-        self._batch: list[Message] = []  # gradients collected for the next update, with protocol.batch
+        # gradients collected for the next update, with protocol.batch
+        self._batch: list[Message] = []
         self._n_contributed = [0] * ctx.n_workers  # gradients of each worker in all batches so far
         # A worker has one request at a time, which is replaced if a live run replaces its process.
-        self._requests: dict[int, int] = {}  # the serial number of each worker's request for parameters
-        self._slots: dict[int, Slot] = {}  # the buffer slot of the parameters last sent to each worker
+        # the serial number of each worker's request for parameters
+        self._requests: dict[int, int] = {}
+        # the buffer slot of the parameters last sent to each worker
+        self._slots: dict[int, Slot] = {}
         self._n_requests = 0
 
     def on_start(self) -> None:
@@ -142,7 +150,8 @@ class ParameterServer(Node):
         worker, serial = message.tag
         if self._requests.get(worker) == serial:
             message.slot = self._slots[worker] = self.ctx.new_slot("gradient")
-            # A step's replay numbers each worker's mini-batches by the gradients that were used, not those computed.
+            # A step's replay numbers each worker's mini-batches by the gradients that were used,
+            # not those computed.
             batch_index = None if self.protocol.batch is None else self._n_contributed[worker]
             message.tag = (self.version, batch_index)
             self.ctx.execute(PULL, worker, 0, message.slot)
@@ -153,7 +162,9 @@ class ParameterServer(Node):
         self._slots.pop(worker, None)
 
     def on_arrival(self, message: Message) -> None:
-        """Serve a gradient, or queue it behind the optimizer's step and the gradients that arrived earlier."""
+        """Serve a gradient, or queue it behind the optimizer's step and the gradients that
+        arrived earlier.
+        """
         if self._is_busy or self._backlog:
             self._backlog.append(message)
         else:
@@ -162,7 +173,9 @@ class ParameterServer(Node):
     def _serve(self, message: Message) -> None:
         if self._optimizer_ns and self._completes_batch(message):
             self._is_busy = True
-            self.ctx.call_at(self.ctx.now_ns + self._optimizer_ns, self._finish_step, message, order=-1)
+            self.ctx.call_at(
+                self.ctx.now_ns + self._optimizer_ns, self._finish_step, message, order=-1
+            )
         else:
             self._process(message)
 
@@ -185,11 +198,14 @@ class ParameterServer(Node):
         return not message.lost and (limit is None or self.version - version < limit)
 
     def _process(self, message: Message) -> None:
-        """Discard a gradient, apply it or add it to the batch, and then send its worker the parameters."""
+        """Discard a gradient, apply it or add it to the batch, and then send its
+        worker the parameters.
+        """
         ctx = self.ctx
         worker = message.sender
         batch_size = self.protocol.batch
-        if self._slots.get(worker) != message.slot:  # The sender's process has died or been replaced.
+        if self._slots.get(worker) != message.slot:
+            # The sender's process has died or been replaced.
             return
         _, finished_ns = message.tag
         took_ns = ctx.now_ns - finished_ns
@@ -214,38 +230,46 @@ class ParameterServer(Node):
 @checks_keywords
 @dataclass(frozen=True)
 class Server(NodeProtocol):
-    """A parameter server. Each worker pulls the parameters, computes a gradient and pushes it, without waiting for others.
+    """A parameter server.
+
+    Each worker pulls the parameters, computes a gradient and pushes it, without waiting for others.
 
     * ``Server()`` is asynchronous SGD: every gradient is applied on arrival, however stale it is.
-    * ``Server(max_delay=R)`` is Ringmaster ASGD: a gradient with a staleness of R or more updates is discarded when it
-      arrives. Its computation is not interrupted.
-    * ``Server(batch=B)`` is Rennala SGD: an update takes the mean of the first B gradients at the current parameters, and
-      older gradients are discarded. For synchronous SGD with backup workers, see :class:`~decentral.AllReduce`.
+    * ``Server(max_delay=R)`` is Ringmaster ASGD: a gradient with a staleness of R or more updates
+      is discarded when it arrives. Its computation is not interrupted.
+    * ``Server(batch=B)`` is Rennala SGD: an update takes the mean of the first B gradients at the
+      current parameters, and older gradients are discarded. For synchronous SGD with backup
+      workers, see :class:`~decentral.AllReduce`.
 
     The topology supplies only the number of workers, and its edges are ignored.
 
-    *Network.* The server is a separate node, located at the site ``Cluster.server_site``. Whenever it has received a worker's
-    gradient, it sends the parameters back to that worker. The message holds the parameters as they are when its transmission
-    begins. The messages of all workers share the server's network interface (NIC) with max-min fairness. Identical workers
-    therefore stay in lockstep, unlike real ones. The run warns if this may cost more than a tenth of its time.
+    *Network.* The server is a separate node, located at the site ``Cluster.server_site``. Whenever
+    it has received a worker's gradient, it sends the parameters back to that worker. The message
+    holds the parameters as they are when its transmission begins. The messages of all workers share
+    the server's network interface (NIC) with max-min fairness. Identical workers therefore stay in
+    lockstep, unlike real ones. The run warns if this may cost more than a tenth of its time.
 
-    *Learned optimizers.* The update of a learned optimizer takes time. The server computes it at the workers' mean speed, and
-    gradients that arrive meanwhile wait.
+    *Learned optimizers.* The update of a learned optimizer takes time. The server computes it at
+    the workers' mean speed, and gradients that arrive meanwhile wait.
 
     *Faults.* The cluster's faults have these effects:
 
     * A crash loses the gradient in progress, but not a gradient that has already been sent.
-    * Parameters that arrive while the worker is down are dropped. The worker pulls them again when it recovers.
-    * If a message is lost, the worker pulls the parameters again at the time when the message would have arrived.
-    * A message across a network partition waits until the partition ends. The server is on the same side as the first worker at
-      its site, or as worker 0 if the site has no worker.
+    * Parameters that arrive while the worker is down are dropped. The worker pulls them again
+      when it recovers.
+    * If a message is lost, the worker pulls the parameters again at the time when the message
+      would have arrived.
+    * A message across a network partition waits until the partition ends. The server is on the same
+      side as the first worker at its site, or as worker 0 if the site has no worker.
 
-    *Message counts.* Each pull and each push counts as one message, even if it is lost or discarded. With ``batch``, a pull is
-    counted when its gradient is pushed or given up.
+    *Message counts.* Each pull and each push counts as one message, even if it is lost or
+    discarded. With ``batch``, a pull is counted when its gradient is pushed or given up.
 
     Args:
-        batch: The number of gradients per update (Rennala SGD). With None, every gradient is applied separately.
-        max_delay: The staleness, in updates, at which a gradient is discarded (Ringmaster ASGD). With None, there is no limit.
+        batch: The number of gradients per update (Rennala SGD). With None, every gradient is
+            applied separately.
+        max_delay: The staleness, in updates, at which a gradient is discarded (Ringmaster ASGD).
+            With None, there is no limit.
 
     Raises:
         InvalidInput: An argument is not a positive integer, or both are given.
@@ -258,16 +282,20 @@ class Server(NodeProtocol):
         >>> workers = decentral.topology.named("complete", n=4)
         >>> cluster = decentral.Cluster(speeds=(1.0, 1.0, 1.0, 0.1))
         >>> sgd = decentral.SGD(optimizer={"kind": "sgd", "learning_rate": 0.01})
-        >>> result = decentral.simulate(problem, workers, sgd, decentral.Server(max_delay=8), cluster=cluster, stop=20.0)
+        >>> result = decentral.simulate(
+        ...     problem, workers, sgd, decentral.Server(max_delay=8), cluster=cluster, stop=20.0
+        ... )
         >>> result.trace.gradients_of_workers.tolist()
         [20, 20, 20, 0]
 
     References:
-        Agarwal, Duchi: Distributed delayed stochastic optimization (2011). Tyurin, Richtárik: Optimal time complexities of
-        parallel stochastic optimization methods under a fixed computation model (2023). Maranjyan, Tyurin, Richtárik:
-        Ringmaster ASGD (2025). The rule of Rennala SGD for discarding gradients is checked against Tyurin's code,
-        https://github.com/k3nfalt/optimal-decentralized-optimization (``AsynchronousMiniBatchSGD``). The rule of Ringmaster ASGD
-        is not checked against the paper.
+        Agarwal, Duchi: Distributed delayed stochastic optimization (2011). Tyurin, Richtárik:
+        Optimal time complexities of parallel stochastic optimization methods under a fixed
+        computation model (2023). Maranjyan, Tyurin, Richtárik: Ringmaster ASGD (2025). The rule of
+        Rennala SGD for discarding gradients is checked against Tyurin's code,
+        https://github.com/k3nfalt/optimal-decentralized-optimization
+        (``AsynchronousMiniBatchSGD``). The rule of Ringmaster ASGD is not checked
+        against the paper.
     """
 
     has_server: ClassVar = True
@@ -283,8 +311,8 @@ class Server(NodeProtocol):
         if self.batch is not None and self.max_delay is not None:
             raise Conflict(
                 "protocol.max_delay",
-                "This setting cannot be combined with protocol.batch, which already discards every stale gradient. "
-                "Remove one of the two.",
+                "This setting cannot be combined with protocol.batch, which already discards every "
+                "stale gradient. Remove one of the two.",
                 got=self.max_delay,
             )
 
@@ -294,23 +322,29 @@ class Server(NodeProtocol):
         return True
 
     def events_per_gradient(self, environment: Environment) -> float:
-        """Return the expected number of trace events per gradient, which is used to estimate memory.
+        """Return the expected number of trace events per gradient, which is used to
+        estimate memory.
 
-        By default there are three: pulling the parameters, computing the gradient and pushing it. If the server averages several
-        gradients per update (the protocol's setting ``batch``), there is one event per gradient and one per update.
+        By default there are three: pulling the parameters, computing the gradient and pushing it.
+        If the server averages several gradients per update (the protocol's setting ``batch``),
+        there is one event per gradient and one per update.
         """
         return 3.0 if self.batch is None else 1 + 1 / self.batch
 
     def nodes(self, environment: Environment, seed: int) -> Mapping[int, Callable[[Context], Node]]:
-        """Return the constructors of the protocol's nodes, keyed by rank: 0 to n - 1 for the n workers, and n for the server."""
+        """Return the constructors of the protocol's nodes, keyed by rank: 0 to n - 1 for the n
+        workers, and n for the server.
+        """
         n = environment.topology.n
         return {**dict.fromkeys(range(n), GradientWorker), n: ParameterServer}
 
     def server_places(self, environment: Environment) -> Sequence[int]:
-        """Return a tuple with one entry, the rank of the first worker that is at the same site as the server.
+        """Return a tuple with one entry, the rank of the first worker that is at the same
+        site as the server.
 
-        A site is a location in the communication network, and ``Cluster.server_site`` selects the server's site. If this site has
-        no worker, the entry is 0. During a network partition, the server is on the same side as the returned worker.
+        A site is a location in the communication network, and ``Cluster.server_site`` selects the
+        server's site. If this site has no worker, the entry is 0. During a network partition, the
+        server is on the same side as the returned worker.
         """
         return (server_place(environment),)
 
@@ -318,22 +352,28 @@ class Server(NodeProtocol):
         """Return the links between the workers and the server."""
         n = environment.topology.n
         size = environment.costs.model_bytes
-        return star_links(environment, range(n), [n] * n, self.server_places(environment), (size, size), seed)
+        return star_links(
+            environment, range(n), [n] * n, self.server_places(environment), (size, size), seed
+        )
 
     def ops(self, environment: Environment) -> tuple[Op, ...]:
         """Return the event types (ops) that the run's trace can contain.
 
-        By default, the events describe a server that applies each gradient separately. If the protocol's setting ``batch`` is not
-        None, they describe a server that applies that many gradients in one update.
+        By default, the events describe a server that applies each gradient separately. If the
+        protocol's setting ``batch`` is not None, they describe a server that applies that many
+        gradients in one update.
         """
-        return (PULL, EVALUATE, ABANDON, PUSH) if self.batch is None else (SUBMIT, STEP, UNUSED_PULL)
+        return (
+            (PULL, EVALUATE, ABANDON, PUSH) if self.batch is None else (SUBMIT, STEP, UNUSED_PULL)
+        )
 
     def unrecorded_ops(self, environment: Environment) -> tuple[Op, ...]:
-        """Return the event types (ops) that are left out of the run's trace, because the trace can be replayed without them.
+        """Return the event types (ops) that are left out of the run's trace, because the trace can
+        be replayed without them.
 
-        The result is empty if the server applies each gradient separately, which is the default. If the server averages several
-        gradients per update, as in ``Server(batch=8)``, two types are left out: a worker's download of the parameters, and the
-        discarding of a gradient.
+        The result is empty if the server applies each gradient separately, which is the default. If
+        the server averages several gradients per update, as in ``Server(batch=8)``, two types are
+        left out: a worker's download of the parameters, and the discarding of a gradient.
         """
         return () if self.batch is None else (PULL, ABANDON)
 
@@ -353,17 +393,22 @@ class Server(NodeProtocol):
         _, unfinished = run.transport.message_counts(run.now_ns)
         if unfinished.any() or run.transport.table.latency_ns.max() >= LONGEST_NS:
             raise RunFailed(
-                f"server: no worker computes again after {run.now_ns / 1e9:g} s, because the network is so slow that the "
-                f"messages in flight do not arrive within {LONGEST_NS / 1e9:.2g} s, the longest time that can be simulated. "
-                "Check the rates (bytes/s) and latencies (s) of cluster.links and cluster.server_nic_bytes_per_s.",
+                f"server: no worker computes again after {run.now_ns / 1e9:g} s, because the "
+                "network is so slow that the messages in flight do not arrive within "
+                f"{LONGEST_NS / 1e9:.2g} s, the longest time that can be simulated. Check the "
+                "rates (bytes/s) and latencies (s) of cluster.links "
+                "and cluster.server_nic_bytes_per_s.",
                 run.now_ns / 1e9,
             )
-        since_ns = np.maximum([nodes[worker].idle_since_ns for worker in range(n)], nodes[n].held_since_ns)
+        since_ns = np.maximum(
+            [nodes[worker].idle_since_ns for worker in range(n)], nodes[n].held_since_ns
+        )
         last = int(since_ns.argmax())
         since_s = float(since_ns.max()) / 1e9
         raise RunFailed(
-            "server: no worker ever computes again, because each is permanently down or behind a partition that never "
-            f"ends. The last one, worker {last}, has been idle since {since_s:g} s. "
-            "Set end times for the crashes and partitions in cluster.faults, or stop the run earlier.",
+            "server: no worker ever computes again, because each is permanently down or behind a "
+            f"partition that never ends. The last one, worker {last}, has been idle since "
+            f"{since_s:g} s. Set end times for the crashes and partitions in cluster.faults, or "
+            "stop the run earlier.",
             since_s,
         )

@@ -18,7 +18,8 @@ def server_place(environment: Environment) -> int:
     if cluster.server_site >= cluster.links.n_sites:
         allowed = f"a site of cluster.links, from 0 to {cluster.links.n_sites - 1}"
         advice = (
-            "To have several sites (locations in the network), set cluster.links.kind to 'nodes' or 'table'."
+            "To have several sites (locations in the network), set cluster.links.kind to "
+            "'nodes' or 'table'."
         )
         raise InvalidInput("cluster.server_site", cluster.server_site, allowed, advice)
     sites = cluster.links.site_of(np.arange(environment.topology.n))
@@ -35,8 +36,9 @@ def star_links(
 ) -> LinkTable:
     """Return the uplinks from each client to its entry of ``servers``, followed by the downlinks.
 
-    The n workers are followed by the servers, of which the global one has the rank n. Each server has the network location
-    of its entry of ``host_workers``. ``sizes`` holds the bytes of an upload and of a reply.
+    The n workers are followed by the servers, of which the global one has the rank n. Each server
+    has the network location of its entry of ``host_workers``. ``sizes`` holds the bytes of an
+    upload and of a reply.
     """
     n = environment.topology.n
     cluster = environment.cluster_or_default
@@ -55,17 +57,26 @@ def star_links(
         ):
             raise Conflict(
                 "cluster.server_nic_bytes_per_s",
-                f"The capacity of the server's NIC is unknown, because its site {cluster.server_site} has no worker and "
-                "cluster.links.nic_bytes_per_s lists only the NICs of workers. Set cluster.server_nic_bytes_per_s, or give "
-                "the capacities by site in cluster.links.site_nic_bytes_per_s.",
+                "The capacity of the server's NIC is unknown, because its site "
+                f"{cluster.server_site} has no worker and cluster.links.nic_bytes_per_s lists only "
+                "the NICs of workers. Set cluster.server_nic_bytes_per_s, or give the capacities "
+                "by site in cluster.links.site_nic_bytes_per_s.",
             )
         link_model = link_model.placed([*worker_sites, cluster.server_site])
         host_of_node[n] = n
     # With a given capacity, every server has a NIC of its own.
     server_nics = (
-        None if nic_bytes_per_s is None else dict.fromkeys(range(n, len(host_of_node)), nic_bytes_per_s)
+        None
+        if nic_bytes_per_s is None
+        else dict.fromkeys(range(n, len(host_of_node)), nic_bytes_per_s)
     )
     sizes_bytes = np.repeat(sizes, len(clients))
     return LinkTable.between(
-        link_model, source, target, sizes_bytes, seed, places=host_of_node, dedicated_nics=server_nics
+        link_model,
+        source,
+        target,
+        sizes_bytes,
+        seed,
+        places=host_of_node,
+        dedicated_nics=server_nics,
     )

@@ -1,4 +1,6 @@
-"""The requests that a worker sends to an optical processing unit (OPU) to compute a gradient, and the time that they take."""
+"""The requests that a worker sends to an optical processing unit (OPU) to compute a gradient,
+and the time that they take.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,8 @@ from decentral.errors import Conflict, check_number
 from decentral.topology import DirectedTopology, Topology
 
 OpticalTask = Any
-"""A dataclass with the ``inputs``, ``outputs``, ``mode``, ``batch`` and ``planes`` of a projection, and a method ``frames_on``.
+"""A dataclass with the ``inputs``, ``outputs``, ``mode``, ``batch`` and ``planes`` of a projection,
+and a method ``frames_on``.
 
 Feedbacks and sketches provide it as a ``decentral.workload.step.optical.RandomProjection``.
 """
@@ -32,9 +35,11 @@ class Service:
     Attributes:
         task: The projection that the OPU computes for one mini-batch, or None.
         before: The compute time before the request, as a fraction of the time of backpropagation.
-        after: The compute time after the reply in the same unit, including a learned optimizer's step.
+        after: The compute time after the reply in the same unit, including a learned
+            optimizer's step.
         every: The gradients per request, which exceed 1 for sketches that follow local steps.
-        stages: The workers in a pipeline, whose last stage sends the requests to the OPUs of all stages.
+        stages: The workers in a pipeline, whose last stage sends the requests to the
+            OPUs of all stages.
     """
 
     task: OpticalTask | None = None
@@ -49,8 +54,9 @@ class Service:
         if self.share <= 0:
             raise Conflict(
                 "service",
-                "Both service.before and service.after are 0, so a gradient would take no compute time. They are the worker's "
-                "compute times before and after its request to the optical processing unit. Set one above 0.",
+                "Both service.before and service.after are 0, so a gradient would take no compute "
+                "time. They are the worker's compute times before and after its request to the "
+                "optical processing unit. Set one above 0.",
             )
 
     @property
@@ -59,7 +65,9 @@ class Service:
         return self.before + self.after
 
     def phases_ns(self, duration_ns: int) -> tuple[int, int]:
-        """Return the compute times before and after the request, given the time of backpropagation."""
+        """Return the compute times before and after the request, given the time
+        of backpropagation.
+        """
         return round(duration_ns * self.before), round(duration_ns * self.after)
 
 
@@ -92,9 +100,10 @@ def request_cost(task: OpticalTask, unit: OpticalUnitNode) -> RequestCost:
     if not needed.possible:
         raise Conflict(
             "cluster.optical_units",
-            f"A projection from {task.inputs:,} inputs to {task.outputs:,} outputs in {task.mode} mode does not fit on "
-            f"{hardware.name}, which has {hardware.max_inputs:,} input mirrors and {hardware.max_outputs:,} output pixels. "
-            "Use a larger OPU or a smaller projection. For feedback, matrix = 'shared_optical' needs the fewest outputs.",
+            f"A projection from {task.inputs:,} inputs to {task.outputs:,} outputs in {task.mode} "
+            f"mode does not fit on {hardware.name}, which has {hardware.max_inputs:,} input "
+            f"mirrors and {hardware.max_outputs:,} output pixels. Use a larger OPU or a smaller "
+            "projection. For feedback, matrix = 'shared_optical' needs the fewest outputs.",
         )
     frames = round(float(task.batch * task.planes * needed.frames_per_vector))
     request_bytes = round(frames * float(needed.bytes_in))
@@ -113,7 +122,9 @@ def request_cost(task: OpticalTask, unit: OpticalUnitNode) -> RequestCost:
 
 
 class Route(NamedTuple):
-    """The way from another site to an OPU and back, with the time to transmit in each direction and the mean latency."""
+    """The way from another site to an OPU and back, with the time to transmit in each direction
+    and the mean latency.
+    """
 
     site: int
     request_s: float
@@ -122,7 +133,9 @@ class Route(NamedTuple):
 
 
 class OpticalLoad(NamedTuple):
-    """The workers that send requests to one OPU, the projection and cost of each request, and the routes of remote clients."""
+    """The workers that send requests to one OPU, the projection and cost of each request, and
+    the routes of remote clients.
+    """
 
     clients: list[int]
     task: OpticalTask
@@ -142,10 +155,14 @@ class OpticalLoad(NamedTuple):
 
 
 def optical_loads(service: Service, cluster: Cluster) -> list[OpticalLoad]:
-    """Return the load of each of a cluster's OPUs. A worker divides its batch equally among its OPUs."""
+    """Return the load of each of a cluster's OPUs.
+
+    A worker divides its batch equally among its OPUs.
+    """
     assert service.task is not None
     stages = service.stages
-    # The client that sends a worker's requests is the last stage of its pipeline, or else the worker itself.
+    # The client that sends a worker's requests is the last stage of its pipeline, or else
+    # the worker itself.
     clients_of_unit = [
         sorted({worker - worker % stages + stages - 1 for worker in unit.serves})
         for unit in cluster.optical_units
@@ -153,7 +170,8 @@ def optical_loads(service: Service, cluster: Cluster) -> list[OpticalLoad]:
     units_of_client = Counter(client for clients in clients_of_unit for client in clients)
     loads = []
     for unit, clients in zip(cluster.optical_units, clients_of_unit, strict=True):
-        parts = min(units_of_client[client] for client in clients)  # The largest request sets the load.
+        # The largest request sets the load.
+        parts = min(units_of_client[client] for client in clients)
         task = dataclasses.replace(service.task, batch=math.ceil(service.task.batch / parts))
         loads.append(OpticalLoad(clients, task, request_cost(task, unit), {}))
     if isinstance(cluster.links, TableLinks) and loads:
@@ -161,7 +179,9 @@ def optical_loads(service: Service, cluster: Cluster) -> list[OpticalLoad]:
     return loads
 
 
-def _add_routes(loads: list[OpticalLoad], units: tuple[OpticalUnitNode, ...], links: TableLinks) -> None:
+def _add_routes(
+    loads: list[OpticalLoad], units: tuple[OpticalUnitNode, ...], links: TableLinks
+) -> None:
     """Add the routes of the clients that are not at the site of their OPU."""
     n = max(load.clients[-1] for load in loads) + 1
     sites = links.for_workers(n).site_of(np.arange(n)).tolist()
@@ -189,22 +209,27 @@ def _add_routes(loads: list[OpticalLoad], units: tuple[OpticalUnitNode, ...], li
 
 def require_served(topology: Topology | DirectedTopology, cluster: Cluster) -> None:
     """Check that every worker is connected to an OPU."""
-    without = sorted(set(range(topology.n)).difference(*(unit.serves for unit in cluster.optical_units)))
+    without = sorted(
+        set(range(topology.n)).difference(*(unit.serves for unit in cluster.optical_units))
+    )
     if without:
         raise Conflict(
             "cluster.optical_units",
-            "The algorithm uses optical projections, so every worker needs an optical processing unit, but "
-            f"{len(without)} of {topology.n} workers have none (the first is worker {without[0]}). "
-            "Add these workers to the 'serves' list of a unit, or give some sites optical_units, of which each worker uses "
-            "the nearest.",
+            "The algorithm uses optical projections, so every worker needs an optical processing "
+            f"unit, but {len(without)} of {topology.n} workers have none (the first is worker "
+            f"{without[0]}). Add these workers to the 'serves' list of a unit, or give some sites "
+            "optical_units, of which each worker uses the nearest.",
         )
 
 
-def gradient_rate(topology: Topology | DirectedTopology, service: Service | None, cluster: Cluster) -> float:
+def gradient_rate(
+    topology: Topology | DirectedTopology, service: Service | None, cluster: Cluster
+) -> float:
     """Return the expected number of gradients per worker and second.
 
-    With OPUs, it is the smaller of two upper bounds: the rate without queueing, and that of a saturated OPU. See Denning,
-    Buzen: The operational analysis of queueing network models (1978). The bounds are not checked against the paper.
+    With OPUs, it is the smaller of two upper bounds: the rate without queueing, and that of a
+    saturated OPU. See Denning, Buzen: The operational analysis of queueing network models (1978).
+    The bounds are not checked against the paper.
     """
     rate = cluster.gradient_rate(topology.n)
     if service is None or service.task is None:
@@ -213,7 +238,10 @@ def gradient_rate(topology: Topology | DirectedTopology, service: Service | None
     for load in optical_loads(service, cluster):
         saturated_rate = service.every / load.cost.bottleneck_s / len(load.clients)
         for client in load.clients:
-            # A gradient takes its share of the usual compute time, and one in service.every also waits for a request.
-            unqueued_rate = 1 / (service.share / rate + load.cost_for(client).seconds / service.every)
+            # A gradient takes its share of the usual compute time, and one in service.every also
+            # waits for a request.
+            unqueued_rate = 1 / (
+                service.share / rate + load.cost_for(client).seconds / service.every
+            )
             rates[client] = min(rates[client], unqueued_rate, saturated_rate)
     return math.fsum(filter(math.isfinite, rates)) / topology.n

@@ -1,19 +1,21 @@
-"""The discrete-event simulator that drives the nodes of a :class:`~decentral.NodeProtocol` and records their trace.
+"""The discrete-event simulator that drives the nodes of a :class:`~decentral.NodeProtocol` and
+records their trace.
 
-Time is in integer nanoseconds. At each instant the simulator works through four queues, and it takes an entry from a
-queue only if all earlier ones are empty:
+Time is in integer nanoseconds. At each instant the simulator works through four queues, and it
+takes an entry from a queue only if all earlier ones are empty:
 
 1. control messages (``ctx.notify``);
 2. scheduled events, in the order of the priorities below and then by message or worker number;
 3. deferred calls (``ctx.defer``);
 4. gradients that are about to start.
 
-Transmissions that share NICs are not in these queues, because their ends move whenever another one begins or ends. Before
-time advances, their rates are updated, and those that end first are turned into scheduled arrivals.
+Transmissions that share NICs are not in these queues, because their ends move whenever another one
+begins or ends. Before time advances, their rates are updated, and those that end first are turned
+into scheduled arrivals.
 
-A scheduled event is a heap entry ``(time_ns, key, function, argument)``, whose key is a priority such as
-``_ARRIVAL`` plus a number that breaks ties. Executed events are packed into the *log*, which is
-emptied into pieces of the trace.
+A scheduled event is a heap entry ``(time_ns, key, function, argument)``, whose key is a priority
+such as ``_ARRIVAL`` plus a number that breaks ties. Executed events are packed into the *log*,
+which is emptied into pieces of the trace.
 """
 
 from __future__ import annotations
@@ -37,7 +39,15 @@ from decentral.cluster.transport import Link
 from decentral.errors import ProtocolError
 from decentral.protocol.base import Environment
 from decentral.protocol.cluster_protocol import horizon_of
-from decentral.protocol.context import Context, Message, ProtocolRules, SharedContext, Slot, Tag, Timer
+from decentral.protocol.context import (
+    Context,
+    Message,
+    ProtocolRules,
+    SharedContext,
+    Slot,
+    Tag,
+    Timer,
+)
 from decentral.protocol.optical_queue import optical_queues
 from decentral.protocol.recovery import StateDownloads
 from decentral.trace.groups import Groups
@@ -60,8 +70,8 @@ from decentral.trace.ops import (
 )
 from decentral.trace.trace import Trace
 
-# The key of a scheduled event is priority + (major number << _MINOR_BITS) + minor number. Keys are unique, so the heap
-# never compares two callbacks.
+# The key of a scheduled event is priority + (major number << _MINOR_BITS) + minor number. Keys are
+# unique, so the heap never compares two callbacks.
 _MINOR_BITS = 48
 (
     _EARLY_CALL,
@@ -81,16 +91,22 @@ _pack = _EVENT.pack
 _COLUMNS = np.dtype([("time_ns", "<i8"), ("took_ns", "<i8"), ("op", "<i2"), ("operands", "<i4", 5)])
 _UNRECORDED = -1
 _RATES_OUTDATED = -1
-"""A time before any event, which makes the simulator update the shared transmissions before time advances."""
+"""A time before any event, which makes the simulator update the shared transmissions
+before time advances.
+"""
 _CHUNK = 4096
 """The number of callbacks between two checks of the log's size and of the run's progress."""
 _STEPS_PER_INSTANT = 200_000
-"""The number of callbacks and new messages at one instant above which a run is considered to be in an endless loop.
+"""The number of callbacks and new messages at one instant above which a run is considered to be in
+an endless loop.
 
 An allowance that grows with the number of workers and links is added to it.
 """
 _MOST_PENDING = 8_000_000
-"""The largest number of pending messages and timers, which take about 3 GB. An allowance for workers and links is added to it."""
+"""The largest number of pending messages and timers, which take about 3 GB.
+
+An allowance for workers and links is added to it.
+"""
 
 
 class _Download(NamedTuple):
@@ -119,7 +135,8 @@ class Simulator(SharedContext):
         self.nodes: dict[int, Any] = {}
         self.contexts: dict[int, SimulatedContext] = {}
 
-        # These are the four queues. The heap's initial entry is never due, so the heap is never empty.
+        # These are the four queues. The heap's initial entry is never due, so the
+        # heap is never empty.
         self.heap: list[tuple[Any, int, Any, Any]] = [(math.inf, 0, None, None)]
         self.control: deque[tuple[Callable, tuple]] = deque()
         self.deferred: deque[tuple[Callable, tuple]] = deque()
@@ -151,18 +168,23 @@ class Simulator(SharedContext):
         self._outages = self.cluster.faults.outages(seed, self.n_workers, horizon_s, at_end=True)
 
     def _choose_ops(self, protocol: ProtocolRules, environment: Environment) -> None:
-        """Decide how outages are recorded, and number the protocol's ops and those that OPUs and outages add."""
+        """Decide how outages are recorded, and number the protocol's ops and those that OPUs
+        and outages add.
+        """
         self.ops = tuple(protocol.ops(environment))
         if environment.requirements.per_neighbor:
             self.ops = tuple(SEND_TO if op == SEND else op for op in self.ops)
         if environment.costs.service:  # Gradients use an OPU.
             self.ops += (REQUEST, SERVE)
-        # After an outage, the simulator can reset or copy a worker's state only if the protocol declares the
-        # ops for that. If all workers hold one common state, it is left alone.
+        # After an outage, the simulator can reset or copy a worker's state only if the protocol
+        # declares the ops for that. If all workers hold one common state, it is left alone.
         can_replace_state = RESET in self.ops and not environment.requirements.common_state
         self.on_return = environment.on_return if can_replace_state else "keep"
-        # The trace records when workers leave and join only if some op accesses the workers' own states.
-        self.marks_membership = self.cluster.faults.outage and any(op.is_of_workers for op in self.ops)
+        # The trace records when workers leave and join only if some op accesses the
+        # workers' own states.
+        self.marks_membership = self.cluster.faults.outage and any(
+            op.is_of_workers for op in self.ops
+        )
         if self.marks_membership:
             self.ops += (LEAVE, JOIN)
             if self.on_return == "copy":
@@ -209,7 +231,8 @@ class Simulator(SharedContext):
     def awaits_recovery(self) -> bool:
         """Whether a worker is down and will recover."""
         return any(
-            not ctx.is_up and ctx.recovery_ns(rank) < LONGEST_NS for rank, ctx in self.contexts.items()
+            not ctx.is_up and ctx.recovery_ns(rank) < LONGEST_NS
+            for rank, ctx in self.contexts.items()
         )
 
     @property
@@ -217,23 +240,29 @@ class Simulator(SharedContext):
         return len(self.heap) + self._sharing.unfinished
 
     def run(self, events: int) -> Iterator[Trace]:
-        """Run the simulation in chunks of callbacks, and yield a piece whenever about ``events`` are logged."""
+        """Run the simulation in chunks of callbacks, and yield a piece whenever about
+        ``events`` are logged.
+        """
         self._create_nodes()
         callbacks_per_chunk = min(events, _CHUNK)
         steps_at_instant = 0
-        # Larger runs may do more at one instant, and have more pending messages, before they count as stuck.
+        # Larger runs may do more at one instant, and have more pending messages, before
+        # they count as stuck.
         allowance = 1000 * self.n_workers * self.protocol.events_per_gradient(self.environment)
         allowance += 10 * len(self.transport.table)
         while True:
             before_ns = self.now_ns
             pending_before = self._pending
-            # The simulation pauses whenever the monitor of overloaded links is due to take a sample.
+            # The simulation pauses whenever the monitor of overloaded links is due
+            # to take a sample.
             is_sample_due = self._advance(callbacks_per_chunk, self.saturation.next_sample_ns)
-            if is_sample_due and self.saturation.sample():  # It is True for the sample at the horizon.
+            if is_sample_due and self.saturation.sample():
+                # It is True for the sample at the horizon.
                 yield self._take_piece()
                 return
             if self.now_ns == before_ns:
-                # Callbacks and new messages without any progress in time may indicate an endless loop.
+                # Callbacks and new messages without any progress in time may indicate
+                # an endless loop.
                 steps_at_instant += callbacks_per_chunk + max(self._pending - pending_before, 0)
             else:
                 steps_at_instant = 0
@@ -249,9 +278,10 @@ class Simulator(SharedContext):
             self._report_endless_loop()
         if self._pending > _MOST_PENDING + allowance:
             raise ProtocolError(
-                f"{type(self.protocol).__name__}: {self._pending:,} messages and timers are pending at simulated time "
-                f"{self.now_ns / 1e9:.9g} s. Either a link is saturated, or each message triggers more than one other. "
-                "Send fewer messages, or stop earlier."
+                f"{type(self.protocol).__name__}: {self._pending:,} messages and timers are "
+                f"pending at simulated time {self.now_ns / 1e9:.9g} s. Either a link is saturated, "
+                "or each message triggers more than one other. Send fewer messages, "
+                "or stop earlier."
             )
         speeds = self.compute_times.speeds
         check_surprise(self.cluster.compute, speeds, self.gradients_started, self.horizon_ns / 1e9)
@@ -264,11 +294,14 @@ class Simulator(SharedContext):
             self.control.append((ctx._start, ()))
             if 0 <= rank < self.n_workers and first_outage[rank] < first_outage[rank + 1]:
                 outages = slice(first_outage[rank], first_outage[rank + 1])
-                ctx.expect_outages(zip(map(int, down_ns[outages]), map(int, up_ns[outages]), strict=True))
+                ctx.expect_outages(
+                    zip(map(int, down_ns[outages]), map(int, up_ns[outages]), strict=True)
+                )
 
     def _advance(self, calls: int, until_ns: int) -> bool:
         """Run at most ``calls`` callbacks, and return whether ``until_ns`` is reached."""
-        # This is the hot loop, so attributes are read once. The module docstring gives the order of the queues.
+        # This is the hot loop, so attributes are read once. The module docstring gives the
+        # order of the queues.
         heap = self.heap
         control = self.control
         deferred = self.deferred
@@ -319,9 +352,10 @@ class Simulator(SharedContext):
         rank = getattr(ctx, "rank", None)
         involved = "" if rank is None else f" Node {rank} is one of those involved."
         raise ProtocolError(
-            f"{type(self.protocol).__name__}: simulated time does not advance beyond {self.now_ns / 1e9:.9g} s, because "
-            f"messages or timers that take no time trigger each other endlessly.{involved} "
-            "Give the links a latency (cluster.links.latency_s), or wait for a gradient or a timer before sending again."
+            f"{type(self.protocol).__name__}: simulated time does not advance beyond "
+            f"{self.now_ns / 1e9:.9g} s, because messages or timers that take no time trigger each "
+            f"other endlessly.{involved} Give the links a latency (cluster.links.latency_s), or "
+            "wait for a gradient or a timer before sending again."
         )
 
     def _take_piece(self) -> Trace:
@@ -355,7 +389,12 @@ class Simulator(SharedContext):
         )
 
     def carry(
-        self, link: Link, message: Message, number: int, transmission_ns: int, on_departure: Callable | None
+        self,
+        link: Link,
+        message: Message,
+        number: int,
+        transmission_ns: int,
+        on_departure: Callable | None,
     ) -> None:
         """Queue a message on a link of limited bandwidth. ``number`` orders simultaneous arrivals.
 
@@ -374,7 +413,10 @@ class Simulator(SharedContext):
         else:
             begin_ns = link.enqueue(now_ns, transmission_ns)
             arrival_ns = begin_ns + transmission_ns + link.latency_ns
-            heappush(self.heap, (arrival_ns, _ARRIVAL + number, self.nodes[link.target].on_arrival, message))
+            heappush(
+                self.heap,
+                (arrival_ns, _ARRIVAL + number, self.nodes[link.target].on_arrival, message),
+            )
             if begin_ns > now_ns and on_departure is not None:
                 heappush(self.heap, (begin_ns, _DEPARTURE + number, on_departure, message))
                 return
@@ -407,14 +449,19 @@ class Simulator(SharedContext):
 
     def _deliver_state(self, download: _Download, number: int, sent_ns: int) -> None:
         on_arrival = self.contexts[download.worker].finish_download
-        heappush(self.heap, (sent_ns + download.latency_ns, _ARRIVAL + number, on_arrival, download))
+        heappush(
+            self.heap, (sent_ns + download.latency_ns, _ARRIVAL + number, on_arrival, download)
+        )
 
     def _finish_transmissions(self) -> None:
-        """Schedule the arrivals of the shared transmissions that end now, and let the next on each link depart."""
+        """Schedule the arrivals of the shared transmissions that end now, and let the next on
+        each link depart.
+        """
         now_ns = self.now_ns
         self._skip_sharing_until_ns = _RATES_OUTDATED
         finished = self._sharing.finish(now_ns)
-        # A transmission is (link, message, number, on_departure), and so is the next one on its link.
+        # A transmission is (link, message, number, on_departure), and so is the next
+        # one on its link.
         for (link, message, number, _), successor in finished:
             if type(message) is _Download:
                 self._deliver_state(message, number, now_ns)
@@ -422,7 +469,9 @@ class Simulator(SharedContext):
                 # This monitor warns of workers whose messages always coincide.
                 self.lockstep.record(link, now_ns - message.sent_ns, is_tied=len(finished) > 1)
                 on_arrival = self.nodes[link.target].on_arrival
-                heappush(self.heap, (now_ns + link.latency_ns, _ARRIVAL + number, on_arrival, message))
+                heappush(
+                    self.heap, (now_ns + link.latency_ns, _ARRIVAL + number, on_arrival, message)
+                )
             if successor is not None:
                 _, next_message, _, on_departure = successor
                 if on_departure is not None:
@@ -442,11 +491,13 @@ class SimulatedContext(Context):
         self._rank_key = rank << _MINOR_BITS  # this node's part of a key in the heap
         self._service = simulator.environment.costs.service  # how gradients use an OPU, or None
         self._gradient_numbers = itertools.count(1)  # selects the gradients that use the OPU
-        # The gradient in progress: its number in the run, its start, its buffer slot and its callback.
+        # The gradient in progress: its number in the run, its start, its buffer slot
+        # and its callback.
         self.gradient: int | None = None
         self.started_ns = 0
         self._slot = -1
-        self._on_done: Callable[[int], None] | None = None  # None for a gradient at the worker's own model
+        # None for a gradient at the worker's own model
+        self._on_done: Callable[[int], None] | None = None
         self._up_ns = 0  # the end of the latest outage
         self._download: _Download | None = None  # the state that the worker awaits after an outage
         if 0 <= rank < self.n_workers:
@@ -456,7 +507,7 @@ class SimulatedContext(Context):
     def now_ns(self) -> int:
         return self._simulator.now_ns
 
-    # -- trace -------------------------------------------------------------------------------------------------------
+    # -- trace -------------------------------------------------------------------------------------
 
     def new_slot(self, bank: str) -> int:
         return next(self._simulator.slots[bank])
@@ -475,20 +526,24 @@ class SimulatedContext(Context):
             code = self._codes[op.name]
         except KeyError:
             raise ProtocolError(
-                f"A node executed the event type (op) {op.name!r}, which its protocol does not declare. "
-                "Add this op to the tuple that the protocol's method ops() returns."
+                f"A node executed the event type (op) {op.name!r}, which its protocol does not "
+                "declare. Add this op to the tuple that the protocol's method ops() returns."
             ) from None
         self._log += _pack(self._simulator.now_ns, took_ns, code, a, b, c, d, e)
 
     def step(
-        self, workers: Sequence[int], weights: Sequence[float], slots: Sequence[Slot], took_ns: int = 0
+        self,
+        workers: Sequence[int],
+        weights: Sequence[float],
+        slots: Sequence[Slot],
+        took_ns: int = 0,
     ) -> None:
         simulator = self._simulator
         self.execute(STEP, 0, 0, len(simulator.tables), took_ns=took_ns)
         simulator.tables.append(([-1] * len(workers), workers, weights))
         simulator.table_entries += len(workers)
 
-    # -- scheduling --------------------------------------------------------------------------------------------------
+    # -- scheduling --------------------------------------------------------------------------------
 
     def notify(self, to: int, method: str, *arguments: Any) -> None:
         simulator = self._simulator
@@ -513,7 +568,7 @@ class SimulatedContext(Context):
         else:
             self._simulator.deferred.append((function, arguments))
 
-    # -- messages ----------------------------------------------------------------------------------------------------
+    # -- messages ----------------------------------------------------------------------------------
 
     def transmit(
         self,
@@ -524,7 +579,9 @@ class SimulatedContext(Context):
         empty: bool = False,
         on_departure: Callable[[Message], None] | None = None,
     ) -> Message:
-        """Send a message and schedule its arrival, which takes place even if it is marked as lost."""
+        """Send a message and schedule its arrival, which takes place even if it
+        is marked as lost.
+        """
         simulator = self._simulator
         now_ns = simulator.now_ns
         number = next(simulator.serials)  # orders simultaneous arrivals
@@ -552,7 +609,7 @@ class SimulatedContext(Context):
     def return_to_sender(self, message: Message) -> None:
         self.notify(message.sender, "on_returned", message)
 
-    # -- gradients ---------------------------------------------------------------------------------------------------
+    # -- gradients ---------------------------------------------------------------------------------
 
     def compute(self) -> None:
         if not self.is_up:
@@ -562,7 +619,9 @@ class SimulatedContext(Context):
             self._on_done = None
             self._simulator.starting.append(self)
 
-    def compute_at(self, slot: Slot, on_done: Callable[[int], None], index: int | None = None) -> None:
+    def compute_at(
+        self, slot: Slot, on_done: Callable[[int], None], index: int | None = None
+    ) -> None:
         if self.is_up and not self.is_computing:
             self.is_computing = True
             self._on_done = on_done
@@ -597,14 +656,18 @@ class SimulatedContext(Context):
             self.finish_at(now_ns + before_ns + after_ns, serial)
         else:
             key = _UNIT_REQUEST + self._rank_key + serial
-            heappush(simulator.heap, (now_ns + before_ns, key, self._await_projection, (serial, after_ns)))
+            heappush(
+                simulator.heap,
+                (now_ns + before_ns, key, self._await_projection, (serial, after_ns)),
+            )
 
     def _await_projection(self, entry: tuple[int, int]) -> None:
         gradient, after_ns = entry
         if gradient != self.gradient:
             return
         answered_ns = self.request_projection(gradient)
-        if self._on_done is None:  # The events of the start and the request delimit the first phase.
+        if self._on_done is None:
+            # The events of the start and the request delimit the first phase.
             self.started_ns = answered_ns
         else:
             self.started_ns += answered_ns - self.now_ns
@@ -613,18 +676,25 @@ class SimulatedContext(Context):
     def request_projection(self, serial: int) -> int:
         """Send a request to each of this worker's OPUs, and return when the last answer arrives.
 
-        The OPU serves it even if the worker crashes meanwhile. The unique ``serial`` orders simultaneous events.
+        The OPU serves it even if the worker crashes meanwhile. The unique ``serial`` orders
+        simultaneous events.
         """
         heap = self._simulator.heap
         answered_ns = self.now_ns
         for queue in self._simulator.optical_queues[self.rank]:
             times = queue.submit(self.now_ns, self.rank)
             tie_breaker = (serial << _MINOR_BITS) + queue.number
-            # These events, given as (op, OPU, duration_ns), are only scheduled to be recorded on time.
+            # These events, given as (op, OPU, duration_ns), are only scheduled to be
+            # recorded on time.
             arrival_event = (REQUEST, queue.number, times.arrived_ns - self.now_ns)
             served_event = (SERVE, queue.number, queue.serve_ns)
-            heappush(heap, (times.arrived_ns, _AT_UNIT + tie_breaker, self._record_at_unit, arrival_event))
-            heappush(heap, (times.served_ns, _SERVED + tie_breaker, self._record_at_unit, served_event))
+            heappush(
+                heap,
+                (times.arrived_ns, _AT_UNIT + tie_breaker, self._record_at_unit, arrival_event),
+            )
+            heappush(
+                heap, (times.served_ns, _SERVED + tie_breaker, self._record_at_unit, served_event)
+            )
             answered_ns = max(answered_ns, times.answered_ns)
         return answered_ns
 
@@ -635,7 +705,8 @@ class SimulatedContext(Context):
     def finish_at(self, time_ns: int, gradient: int) -> None:
         """Schedule the end of the gradient with the serial number ``gradient``."""
         heappush(
-            self._simulator.heap, (time_ns, _COMPUTED + self._rank_key + gradient, self._finish, gradient)
+            self._simulator.heap,
+            (time_ns, _COMPUTED + self._rank_key + gradient, self._finish, gradient),
         )
 
     def _finish(self, gradient: int) -> None:
@@ -652,7 +723,7 @@ class SimulatedContext(Context):
         else:
             self._on_done(took_ns)
 
-    # -- outages -----------------------------------------------------------------------------------------------------
+    # -- outages -----------------------------------------------------------------------------------
 
     def recovery_ns(self, worker: int) -> int:
         return max(self._simulator.contexts[worker]._up_ns, self._simulator.now_ns)
@@ -660,30 +731,38 @@ class SimulatedContext(Context):
     @property
     def resumes_work(self) -> bool:
         """Whether this crashed worker will recover with a gradient to start or a timer to fire."""
-        is_waiting = self._computes_after_outage or any(not timer.canceled for timer in self._overdue)
+        is_waiting = self._computes_after_outage or any(
+            not timer.canceled for timer in self._overdue
+        )
         return is_waiting and self._up_ns < LONGEST_NS
 
     def expect_outages(self, outages: Iterator[tuple[int, int]]) -> None:
         """Schedule the next of this worker's outages, given as ``(down_ns, up_ns)``."""
         for down_ns, up_ns in itertools.islice(outages, 1):
             heappush(
-                self._simulator.heap, (down_ns, _CRASH + self._rank_key, self._go_down, (up_ns, outages))
+                self._simulator.heap,
+                (down_ns, _CRASH + self._rank_key, self._go_down, (up_ns, outages)),
             )
 
     def _go_down(self, entry: tuple[int, Iterator[tuple[int, int]]]) -> None:
-        """Crash this worker and schedule its recovery. ``entry`` holds that time and the later outages."""
+        """Crash this worker and schedule its recovery.
+
+        ``entry`` holds that time and the later outages.
+        """
         self._up_ns, later_outages = entry
         heappush(
-            self._simulator.heap, (self._up_ns, _RECOVERY + self._rank_key, self._come_up, later_outages)
+            self._simulator.heap,
+            (self._up_ns, _RECOVERY + self._rank_key, self._come_up, later_outages),
         )
-        # A worker that is still downloading a state after its previous outage has not rejoined, so only the
-        # download is canceled.
+        # A worker that is still downloading a state after its previous outage has not rejoined, so
+        # only the download is canceled.
         if self._download is not None:
             self._download = None
             return
         if self._simulator.marks_membership:
             self.execute(LEAVE, self.rank)
-        # Only a gradient at the worker's own model is abandoned here. One with a callback is left to the node.
+        # Only a gradient at the worker's own model is abandoned here. One with a callback is
+        # left to the node.
         interrupted = self.is_computing and self._on_done is None
         # stop_gradient returns None if the gradient was requested but has not begun.
         if interrupted and self.stop_gradient() is not None:
@@ -701,7 +780,10 @@ class SimulatedContext(Context):
             self._join()
 
     def _start_download(self) -> None:
-        """Copy the present state of the first neighbor that is up. This worker stays down until that state arrives."""
+        """Copy the present state of the first neighbor that is up.
+
+        This worker stays down until that state arrives.
+        """
         simulator = self._simulator
         for source in simulator.downloads.neighbors_of(self.rank).tolist():
             if simulator.contexts[source].is_up and self.can_reach(source):
@@ -712,7 +794,9 @@ class SimulatedContext(Context):
                 return
 
     def finish_download(self, download: _Download) -> None:
-        """Join the run with a state that has arrived, unless this worker has crashed since it asked for it."""
+        """Join the run with a state that has arrived, unless this worker has crashed since
+        it asked for it.
+        """
         if download is self._download:
             self._download = None
             self.execute(FETCH, self.rank, download.source, took_ns=self.now_ns - download.start_ns)

@@ -1,4 +1,6 @@
-"""Mini-batch SGD over a spanning tree: parameters travel down from the root, and sums of gradients travel up."""
+"""Mini-batch SGD over a spanning tree: parameters travel down from the root, and sums of
+gradients travel up.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,8 @@ class Kind(IntEnum):
     * ``REPORT`` tells the parent how many gradients the child's subtree has computed.
     * ``CALL`` asks a child to send its sum.
 
-    Reports and calls count as zero bytes. They occur only if every update waits for all workers (``everyone=True``).
+    Reports and calls count as zero bytes. They occur only if every update waits for all
+    workers (``everyone=True``).
     """
 
     PARAMETERS = 0
@@ -64,18 +67,20 @@ class Channel:
 class TreeWorker(Node):
     """A worker of :class:`SpanningTree`, which computes at the latest parameters that it has.
 
-    With ``protocol.everyone``, workers keep their gradients and send *reports* until the root *calls* for the sums.
-    Otherwise, sums travel up as soon as possible. A *channel* carries one kind of message to one neighbor, one at a
-    time.
+    With ``protocol.everyone``, workers keep their gradients and send *reports* until the root
+    *calls* for the sums. Otherwise, sums travel up as soon as possible. A *channel* carries one
+    kind of message to one neighbor, one at a time.
 
     Attributes:
         version: The number of updates that this worker's copy of the parameters includes.
         computed: The number of gradients that this worker has computed at these parameters.
-        held: One entry for each gradient that this worker has not yet passed on. The entry is the rank that computed it.
-        is_called: Whether this worker must stop computing until new parameters arrive, because the root has enough gradients.
+        held: One entry for each gradient that this worker has not yet passed on. The entry is the
+            rank that computed it.
+        is_called: Whether this worker must stop computing until new parameters arrive, because the
+            root has enough gradients.
         missing_sums: The number of children whose sum has not arrived.
-        reports: The latest progress report of each child. A report is the sum of ``1 / computed`` over the child's subtree, so it
-            shrinks as more gradients are computed.
+        reports: The latest progress report of each child. A report is the sum of ``1 / computed``
+            over the child's subtree, so it shrinks as more gradients are computed.
     """
 
     def __init__(self, ctx: Context, parent: int, children: list[int]) -> None:
@@ -97,10 +102,13 @@ class TreeWorker(Node):
     def _open_channel(self, kind: Kind, to: int, child: int) -> None:
         link = self.ctx.shared.transport.open(self.ctx.rank, to, channel=int(kind >= Kind.REPORT))
         assert link is not None
-        version = 0 if kind == Kind.PARAMETERS else -1  # Every worker starts with the first parameters.
-        self.channels[kind, to] = Channel(kind, link, kind * self.ctx.n_workers + child, (version, None))
+        # Every worker starts with the first parameters.
+        version = 0 if kind == Kind.PARAMETERS else -1
+        self.channels[kind, to] = Channel(
+            kind, link, kind * self.ctx.n_workers + child, (version, None)
+        )
 
-    # -- gradients ---------------------------------------------------------------------------------------------------
+    # -- gradients ---------------------------------------------------------------------------------
 
     def on_start(self) -> None:
         """Start computing at the initial parameters."""
@@ -141,7 +149,7 @@ class TreeWorker(Node):
         """Resume computing gradients and forwarding messages after an outage."""
         self._resume()
 
-    # -- sending -----------------------------------------------------------------------------------------------------
+    # -- sending -----------------------------------------------------------------------------------
 
     def wake(self) -> None:
         """Send the pending messages once the other events of this instant are handled."""
@@ -150,7 +158,9 @@ class TreeWorker(Node):
             self.ctx.defer(self._send_pending)
 
     def _send_pending(self) -> None:
-        """Send the reports, parameters, calls and sums that are due, and stop computing if called."""
+        """Send the reports, parameters, calls and sums that are due, and stop
+        computing if called.
+        """
         self._is_queued = False
         if not self.ctx.is_up:
             return
@@ -174,7 +184,10 @@ class TreeWorker(Node):
             self._stop_computing()
 
     def _report(self) -> None:
-        """Report the subtree's variance. The root instead calls for the sums if it is small enough."""
+        """Report the subtree's variance.
+
+        The root instead calls for the sums if it is small enough.
+        """
         variance = sum(self.reports.values(), 1 / self.computed)
         if self.is_root:
             self.is_called = variance <= self.ctx.n_workers**2 / self.batch * (1 + 1e-12)
@@ -182,7 +195,10 @@ class TreeWorker(Node):
             self._announce(Kind.REPORT, self.parent, variance)
 
     def _pass_on_sum(self) -> None:
-        """Send the held gradients to the parent if the channel is free. The root starts an update instead."""
+        """Send the held gradients to the parent if the channel is free.
+
+        The root starts an update instead.
+        """
         ctx = self.ctx
         if not self.is_root:
             channel = self.channels[Kind.SUM, self.parent]
@@ -235,7 +251,7 @@ class TreeWorker(Node):
         else:
             self._transmit(channel)
 
-    # -- receiving ---------------------------------------------------------------------------------------------------
+    # -- receiving ---------------------------------------------------------------------------------
 
     def on_arrival(self, message: Message) -> None:
         """Process a message from the parent or a child, and acknowledge it."""
@@ -258,47 +274,57 @@ class TreeWorker(Node):
                 self.reports[message.sender] = value
             else:  # Kind.CALL
                 self.is_called = True
-        # Waking through notify lets the sender, which was notified above, send its next message first.
+        # Waking through notify lets the sender, which was notified above, send its
+        # next message first.
         ctx.notify(ctx.rank, "wake")
 
 
 @checks_keywords
 @dataclass(frozen=True)
 class SpanningTree(NodeProtocol):
-    """Mini-batch SGD on any undirected graph, with gradients summed hop by hop: Fragile SGD and Amelie SGD.
+    """Mini-batch SGD on any undirected graph, with gradients summed hop by hop: Fragile
+    SGD and Amelie SGD.
 
-    One worker, the root, holds the parameters and sends them down the tree of shortest paths. A worker that receives new
-    parameters forwards them, abandons its gradient in progress, and computes at the new ones. No gradient is stale.
+    One worker, the root, holds the parameters and sends them down the tree of shortest paths. A
+    worker that receives new parameters forwards them, abandons its gradient in progress, and
+    computes at the new ones. No gradient is stale.
 
-    * ``SpanningTree(batch=S)`` is Fragile SGD, for IID data. Each worker adds its gradients to those of its children and sends
-      the sum to its parent whenever the link is free. The root updates the parameters as soon as it has at least S gradients, so
-      it never waits for slow or distant workers.
-    * ``SpanningTree(batch=S, everyone=True)`` is Amelie SGD, for non-IID data. Each of the n workers keeps its gradients at
-      first, and reports only how many it has. Let s_i be this number for worker i. When the harmonic mean of the s_i reaches
-      ``S / n``, the root requests the gradients. Its update averages the gradients of each worker, and then averages over the
+    * ``SpanningTree(batch=S)`` is Fragile SGD, for IID data. Each worker adds its gradients to
+      those of its children and sends the sum to its parent whenever the link is free. The root
+      updates the parameters as soon as it has at least S gradients, so it never waits for slow or
+      distant workers.
+    * ``SpanningTree(batch=S, everyone=True)`` is Amelie SGD, for non-IID data. Each of the n
+      workers keeps its gradients at first, and reports only how many it has. Let s_i be this number
+      for worker i. When the harmonic mean of the s_i reaches ``S / n``, the root requests the
+      gradients. Its update averages the gradients of each worker, and then averages over the
       workers. Reports and requests take only the link's latency, and are not counted as messages.
 
-    Both methods are due to Tyurin and Richtárik (see the references). The simulation differs from their paper in four ways:
+    Both methods are due to Tyurin and Richtárik (see the references). The simulation differs from
+    their paper in four ways:
 
-    * The same tree carries parameters down and gradients up. Its shortest paths are measured by round-trip time.
-    * Messages share the bandwidth of network interfaces (NICs), whereas the paper's optimal times assume unlimited NICs. On a
-      complete graph, the tree is a star, so a root with a limited NIC is the bottleneck.
-    * A link carries one copy of the parameters at a time. When the link is free again, only the newest parameters are sent.
+    * The same tree carries parameters down and gradients up. Its shortest paths are measured by
+      round-trip time.
+    * Messages share the bandwidth of network interfaces (NICs), whereas the paper's optimal times
+      assume unlimited NICs. On a complete graph, the tree is a star, so a root with a limited NIC
+      is the bottleneck.
+    * A link carries one copy of the parameters at a time. When the link is free again, only the
+      newest parameters are sent.
     * A worker computes at most S gradients at the same parameters.
 
-    *Faults.* The tree does not change. A worker that is down loses its gradient in progress and forwards nothing. A lost message
-    is retransmitted, and both transmissions are counted. A message across a network partition waits until the partition ends.
+    *Faults.* The tree does not change. A worker that is down loses its gradient in progress and
+    forwards nothing. A lost message is retransmitted, and both transmissions are counted. A message
+    across a network partition waits until the partition ends.
 
     Args:
-        batch: The batch size S. Convergence theory sets it to the variance of the gradients divided by the target squared
-            gradient norm. None takes the number of workers.
-        everyone: Whether every step waits for all workers and weights them equally (Amelie SGD). Otherwise it uses the first
-            gradients to arrive (Fragile SGD).
+        batch: The batch size S. Convergence theory sets it to the variance of the gradients divided
+            by the target squared gradient norm. None takes the number of workers.
+        everyone: Whether every step waits for all workers and weights them equally (Amelie SGD).
+            Otherwise it uses the first gradients to arrive (Fragile SGD).
         root: The rank of the root. None takes the worker that can collect a batch soonest.
 
     References:
-        Tyurin, Richtárik: On the optimal time complexities in decentralized stochastic asynchronous optimization, NeurIPS 2024,
-        https://arxiv.org/abs/2405.16218, algorithms 2 to 7.
+        Tyurin, Richtárik: On the optimal time complexities in decentralized stochastic asynchronous
+        optimization, NeurIPS 2024, https://arxiv.org/abs/2405.16218, algorithms 2 to 7.
     """
 
     needs: ClassVar[Needs] = GLOBAL_MODEL_NEEDS
@@ -321,22 +347,24 @@ class SpanningTree(NodeProtocol):
         cluster: Cluster | None = None,
         costs: StepCosts = StepCosts(),
     ) -> Environment:
-        """Check that the graph is undirected and that ``root`` is one of its workers, and return the run's ``Environment``.
+        """Check that the graph is undirected and that ``root`` is one of its workers, and return
+        the run's ``Environment``.
 
-        The environment holds the given graph, requirements and cluster, plus the expected gradient rate.
+        The environment holds the given graph, requirements and cluster, plus the
+        expected gradient rate.
 
         Args:
             topology: The communication graph.
             requirements: The communication that the algorithm needs, such as gossip or all-reduce.
-            cluster: The compute times, links and faults, or None for the default cluster. There, a gradient takes one second,
-                messages are instant and nothing fails.
+            cluster: The compute times, links and faults, or None for the default cluster. There, a
+                gradient takes one second, messages are instant and nothing fails.
             costs: The message sizes and the additional durations of the algorithm's steps.
         """
         if isinstance(topology, DirectedTopology):
             raise Conflict(
                 "topology",
-                f"The protocol 'spanning_tree' sends messages in both directions, but the graph {topology.name!r} is "
-                "directed. Use an undirected graph.",
+                "The protocol 'spanning_tree' sends messages in both directions, but the graph "
+                f"{topology.name!r} is directed. Use an undirected graph.",
                 got=topology.name,
             )
         check_integer("protocol.root", self.root or 0, 0, topology.n - 1)
@@ -344,10 +372,11 @@ class SpanningTree(NodeProtocol):
         return super().environment(topology, requirements, cluster, costs)
 
     def ops(self, environment: Environment) -> tuple[Op, ...]:
-        """Return the event types (ops) that the run's trace can contain: ``work``, ``hop`` and ``step``.
+        """Return the event types (ops) that the run's trace can contain: ``work``,
+        ``hop`` and ``step``.
 
-        Only ``step`` updates the model. ``work`` (a worker's computation) and ``hop`` (a message on one link) are recorded for
-        charts and message counts.
+        Only ``step`` updates the model. ``work`` (a worker's computation) and ``hop`` (a message on
+        one link) are recorded for charts and message counts.
         """
         return WORK, HOP, STEP
 
@@ -361,12 +390,17 @@ class SpanningTree(NodeProtocol):
         if root is None:
             roots, _ = fastest_roots([self.batch or n], cluster.gradient_s(n, seed), round_trip_s)
             root = roots[0]
-        _, parent = scipy.sparse.csgraph.dijkstra(round_trip_s, indices=root, return_predecessors=True)
+        _, parent = scipy.sparse.csgraph.dijkstra(
+            round_trip_s, indices=root, return_predecessors=True
+        )
         parent[root] = root
         return parent
 
     def nodes(self, environment: Environment, seed: int) -> Mapping[int, Callable[[Context], Node]]:
-        """Return the constructors of the workers' nodes, keyed by rank. Each node knows its parent and children."""
+        """Return the constructors of the workers' nodes, keyed by rank.
+
+        Each node knows its parent and children.
+        """
         parents = self.parents(environment, seed).tolist()
         children: list[list[int]] = [[] for _ in parents]
         for child, parent in enumerate(parents):
@@ -380,8 +414,8 @@ class SpanningTree(NodeProtocol):
     def links(self, environment: Environment, seed: int) -> LinkTable:
         """Return the table of network links in the spanning tree.
 
-        A worker and its parent have two links in each direction. One link carries parameters or sums of gradients. The other
-        carries control messages, which count as zero bytes.
+        A worker and its parent have two links in each direction. One link carries parameters or
+        sums of gradients. The other carries control messages, which count as zero bytes.
         """
         n = environment.topology.n
         parent = self.parents(environment, seed)

@@ -1,9 +1,10 @@
 """The nodes of :class:`~decentral.Pipeline`, each of which holds one stage of a model.
 
-The data of batch b at worker w (activations, stashed inputs, a gradient or an error) is kept in buffer slot ``b * n + w``.
+The data of batch b at worker w (activations, stashed inputs, a gradient or an error) is kept in
+buffer slot ``b * n + w``.
 
-At a flush, a stage finishes all its batches before it begins another. With *two streams*, it can run a
-forward and a backward pass at the same time.
+At a flush, a stage finishes all its batches before it begins another. With *two streams*, it can
+run a forward and a backward pass at the same time.
 """
 
 from __future__ import annotations
@@ -27,12 +28,15 @@ _BACKWARD, _FORWARD = range(2)
 
 @dataclass(eq=False)
 class Meeting:
-    """Stages that wait for each other, send one message on each of some links, and then continue together.
+    """Stages that wait for each other, send one message on each of some links, and then
+    continue together.
 
     Attributes:
         links: The source, the target and the bytes of each message.
-        instruction: What the stages do once the messages have arrived: ``"pool"``, ``"report"`` or ``"exchange"``.
-        further_hops: The latencies that a message adds to its own, because it stands for several consecutive ones.
+        instruction: What the stages do once the messages have arrived: ``"pool"``, ``"report"``
+            or ``"exchange"``.
+        further_hops: The latencies that a message adds to its own, because it stands for several
+            consecutive ones.
         first_row: The row of the first message in the run's table of links.
     """
 
@@ -82,9 +86,11 @@ class StagePlan:
     """The settings and bookkeeping that all stages of a run share.
 
     Attributes:
-        costs: The durations of a forward pass, a backward pass and a turn, relative to a batch's compute time.
+        costs: The durations of a forward pass, a backward pass and a turn, relative to a
+            batch's compute time.
         batches_per_flush: The number of batches between two flushes.
-        is_ordered: Whether a backward pass waits until its stage has admitted as many batches as it may.
+        is_ordered: Whether a backward pass waits until its stage has admitted as many
+            batches as it may.
         most_in_flight: The largest number of batches in flight at each stage.
         feedback_ns: The time for the projection of one batch's error.
         before_update: The meetings of each worker before every update.
@@ -111,7 +117,8 @@ class StageNode(Node):
     Attributes:
         index: The position of the stage in its pipeline.
         element: The index of its state in the bank of all stages of the same kind.
-        forward_inputs: The number of batches whose activations have arrived. The first stage has its share of the budget.
+        forward_inputs: The number of batches whose activations have arrived. The first stage has
+            its share of the budget.
         backward_inputs: The number of batches whose gradient or error has arrived.
         forwards: The number of forward passes begun.
         done: The number of backward passes finished.
@@ -145,7 +152,8 @@ class StageNode(Node):
             plan.compute_times.scaled_ns(ctx.rank, draws, cost * scale)
             for cost, draws in zip(pass_costs, draws_of_passes, strict=True)
         ]
-        self._meetings: Iterator[Meeting] = iter(())  # what remains to be done after the latest backward pass
+        # what remains to be done after the latest backward pass
+        self._meetings: Iterator[Meeting] = iter(())
 
     def record(self, instruction: str, *slots: int, took_ns: int = 0) -> None:
         """Execute an event of this stage, such as ``"forward"``."""
@@ -169,7 +177,9 @@ class StageNode(Node):
             self.ctx.defer(self._begin_passes)
 
     def _begin_passes(self) -> None:
-        """Begin the next forward pass and the next backward pass, each if its input and the schedule allow."""
+        """Begin the next forward pass and the next backward pass, each if its input and
+        the schedule allow.
+        """
         ctx = self.ctx
         plan = self.plan
         self._is_queued = False
@@ -185,7 +195,8 @@ class StageNode(Node):
             and is_below_limit
         ):
             took_ns = next(self._durations_ns[_FORWARD])
-            # Passes that end at the same instant are ordered by rank, and then forward before backward.
+            # Passes that end at the same instant are ordered by rank, and then forward
+            # before backward.
             ctx.call_at(ctx.now_ns + took_ns, self._end_forward, order=2 * ctx.rank)
             slot = self.forwards * ctx.n_workers + ctx.rank
             self.record_forward(slot, took_ns)
@@ -214,7 +225,9 @@ class StageNode(Node):
         self.resume()
 
     def _synchronize(self, passes: int) -> Iterator[Meeting]:
-        """Yield the meetings that follow a number of backward passes, and record the update among them."""
+        """Yield the meetings that follow a number of backward passes, and record the
+        update among them.
+        """
         rank = self.ctx.rank
         accumulate = self.ctx.environment.requirements.local_steps
         if passes % accumulate:
@@ -288,13 +301,17 @@ class BackpropagationStage(StageNode):
 class FeedbackStage(StageNode):
     """A pipeline stage that is trained by direct feedback alignment.
 
-    The last stage broadcasts the output error of each batch, and every stage computes its update from that error.
+    The last stage broadcasts the output error of each batch, and every stage computes its update
+    from that error.
     """
 
     _projected_ns = 0
 
     def record_forward(self, slot: int, took_ns: int) -> None:
-        """Record a forward pass in the trace. At the last stage, the pass also computes the batch's output error."""
+        """Record a forward pass in the trace.
+
+        At the last stage, the pass also computes the batch's output error.
+        """
         if self.is_last:
             self.record("error", slot - 1, slot, slot, took_ns=took_ns)
         else:
@@ -314,17 +331,20 @@ class FeedbackStage(StageNode):
             assert isinstance(ctx, SimulatedContext)
             unique_serial = self.forwards * ctx.n_workers + ctx.rank
             ready_ns = ctx.request_projection(unique_serial)
-        # Errors are projected one after the other, and _projected_ns is when the latest one is done.
+        # Errors are projected one after the other, and _projected_ns is when the
+        # latest one is done.
         self._projected_ns = max(ready_ns, self._projected_ns) + self.plan.feedback_ns
         if self._projected_ns > ctx.now_ns:
-            # This order is after the passes that end at the same instant, which use two orders per worker.
+            # This order is after the passes that end at the same instant, which use two
+            # orders per worker.
             ctx.call_at(self._projected_ns, self._broadcast, order=2 * ctx.n_workers + ctx.rank)
         else:
             self._broadcast(None)
 
     def _broadcast(self, _: None) -> None:
         if self.ctx.environment.costs.service is not None:
-            # This stage's update counts as the batch's gradient, so it must not run ahead of the OPU.
+            # This stage's update counts as the batch's gradient, so it must not run
+            # ahead of the OPU.
             self.backward_inputs += 1
             self.wake()
         for worker in range(self.ctx.rank - self.index, self.ctx.rank):

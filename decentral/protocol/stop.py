@@ -30,41 +30,51 @@ class StopAtTime:
 @checks_keywords
 @dataclass(frozen=True)
 class StopAtGradients:
-    """A stopping condition that ends the run after a total number of gradients, counted over all workers.
+    """A stopping condition that ends the run after a total number of gradients, counted
+    over all workers.
 
-    A synchronous run ends on a whole step, so it may compute a few more gradients. If the last one completes a round of local
-    steps, the run also includes the communication at the end of that round. The details depend on the protocol:
+    A synchronous run ends on a whole step, so it may compute a few more gradients. If the last one
+    completes a round of local steps, the run also includes the communication at the end of that
+    round. The details depend on the protocol:
 
-    * In :class:`~decentral.Rounds`, and in :class:`~decentral.Federated` with a full quorum, all workers take the same number
-      of local steps. DiLoCo with n workers and H local steps ends with an outer step if ``gradients / n``, rounded up, is a
-      multiple of H. Otherwise it ends with local steps that were never synchronized. With crashes or ``round_s``, workers
-      take unequal numbers of steps anyway, and the last round ends as soon as the count is reached.
-    * :class:`~decentral.Federated` delivers the uploads of all workers that have finished their local steps, and the server's
-      replies. No further gradient is completed meanwhile. Unfinished local steps never reach the server. If the server still
-      waits for a minimum number of uploads (a quorum), it sends no reply.
-    * ``AllReduce``, ``Overlapped`` and ``Server`` train a single global model, and count a gradient when it is applied to this
-      model. One update may apply several gradients. The run ends with the first update that brings the count to at least
-      ``gradients``.
+    * In :class:`~decentral.Rounds`, and in :class:`~decentral.Federated` with a full quorum, all
+      workers take the same number of local steps. DiLoCo with n workers and H local steps ends with
+      an outer step if ``gradients / n``, rounded up, is a multiple of H. Otherwise it ends with
+      local steps that were never synchronized. With crashes or ``round_s``, workers take unequal
+      numbers of steps anyway, and the last round ends as soon as the count is reached.
+    * :class:`~decentral.Federated` delivers the uploads of all workers that have finished their
+      local steps, and the server's replies. No further gradient is completed meanwhile. Unfinished
+      local steps never reach the server. If the server still waits for a minimum number of uploads
+      (a quorum), it sends no reply.
+    * ``AllReduce``, ``Overlapped`` and ``Server`` train a single global model, and count a gradient
+      when it is applied to this model. One update may apply several gradients. The run ends with
+      the first update that brings the count to at least ``gradients``.
     * Asynchronous gossip has no rounds, so the run ends with the last gradient.
-    * :class:`~decentral.Pipeline` counts a batch when the last stage has computed its gradient. With flushes, all stages
-      complete their last update. Without them, earlier stages do not finish the batches that are then in flight.
+    * :class:`~decentral.Pipeline` counts a batch when the last stage has computed its gradient.
+      With flushes, all stages complete their last update. Without them, earlier stages do not
+      finish the batches that are then in flight.
 
-    The run does not wait for messages that a permanent network partition blocks. Some algorithms, such as Streaming DiLoCo, apply
-    an average several local steps after they send their messages. The run does not wait for such a delayed average either.
+    The run does not wait for messages that a permanent network partition blocks. Some algorithms,
+    such as Streaming DiLoCo, apply an average several local steps after they send their messages.
+    The run does not wait for such a delayed average either.
 
     The same rules apply to runs that stop after a number of samples, epochs or tokens.
 
     Args:
-        gradients: The number of gradients, at least 1. A float with an integer value, such as ``1e4``, is accepted.
+        gradients: The number of gradients, at least 1. A float with an integer value, such as
+            ``1e4``, is accepted.
 
     Raises:
-        InvalidInput: ``gradients`` is not a positive integer, or exceeds the largest number of events in a run.
+        InvalidInput: ``gradients`` is not a positive integer, or exceeds the largest number of
+            events in a run.
 
     Example:
         >>> import decentral
         >>> problem = decentral.problem.quadratic(n=4, d=3)
         >>> ring = decentral.topology.named("ring", n=4)
-        >>> result = decentral.simulate(problem, ring, decentral.Gossip(), stop=decentral.StopAtGradients(100))
+        >>> result = decentral.simulate(
+        ...     problem, ring, decentral.Gossip(), stop=decentral.StopAtGradients(100)
+        ... )
         >>> int(result.metrics["gradients"][0, -1])  # first seed, last evaluation
         100
     """
@@ -75,17 +85,20 @@ class StopAtGradients:
         count = self.gradients
         if isinstance(count, float) and count.is_integer():  # Accept 1e4.
             count = int(count)
-        object.__setattr__(self, "gradients", check_integer("stop.gradients", count, 1, MOST_EVENTS))
+        object.__setattr__(
+            self, "gradients", check_integer("stop.gradients", count, 1, MOST_EVENTS)
+        )
 
 
 @checks_keywords
 @dataclass(frozen=True)
 class StopAtRounds:
-    """A stopping condition that ends a synchronous run after a number of rounds, including the last round's communication.
+    """A stopping condition that ends a synchronous run after a number of rounds, including the last
+    round's communication.
 
-    It applies to :class:`~decentral.Rounds`, :class:`~decentral.AllReduce` and :class:`~decentral.Federated` with a full
-    quorum. The rounds are converted to gradients, so all must have the same number of them.
-    This excludes crashes and ``round_s``.
+    It applies to :class:`~decentral.Rounds`, :class:`~decentral.AllReduce` and
+    :class:`~decentral.Federated` with a full quorum. The rounds are converted to gradients, so all
+    must have the same number of them. This excludes crashes and ``round_s``.
 
     Args:
         rounds: The number of rounds, at least 1.
@@ -100,10 +113,12 @@ class StopAtRounds:
 @checks_keywords
 @dataclass(frozen=True)
 class StopAtSamples:
-    """A stopping condition that ends the run once the workers together have processed a given number of training samples.
+    """A stopping condition that ends the run once the workers together have processed a given
+    number of training samples.
 
-    The number of samples is converted to a number of gradients, and the run then ends as with :class:`StopAtGradients`. If the
-    last gradient completes a round of local steps, the communication at the end of that round is included.
+    The number of samples is converted to a number of gradients, and the run then ends as with
+    :class:`StopAtGradients`. If the last gradient completes a round of local steps, the
+    communication at the end of that round is included.
 
     Args:
         samples: The number of samples, above 0.
@@ -118,12 +133,14 @@ class StopAtSamples:
 @checks_keywords
 @dataclass(frozen=True)
 class StopAtEpochs:
-    """A stopping condition that ends the run once the workers together have processed at least ``epochs`` epochs.
+    """A stopping condition that ends the run once the workers together have processed at least
+    ``epochs`` epochs.
 
-    An epoch is as many samples as all workers hold together, and ``epochs`` may be a fraction. In an asynchronous run, fast
-    workers pass over their own data more often than slow ones.
+    An epoch is as many samples as all workers hold together, and ``epochs`` may be a fraction. In
+    an asynchronous run, fast workers pass over their own data more often than slow ones.
 
-    The number of epochs is converted to a number of gradients, and the run then ends as with :class:`StopAtGradients`.
+    The number of epochs is converted to a number of gradients, and the run then ends as
+    with :class:`StopAtGradients`.
 
     Args:
         epochs: The number of passes over the data, above 0.
@@ -138,10 +155,12 @@ class StopAtEpochs:
 @checks_keywords
 @dataclass(frozen=True)
 class StopAtTokens:
-    """A stopping condition that ends the run once the workers together have processed a given number of tokens.
+    """A stopping condition that ends the run once the workers together have processed a given
+    number of tokens.
 
-    The number of tokens is converted to a number of gradients, and the run then ends as with :class:`StopAtGradients`. If the
-    last gradient completes a round of local steps, the communication at the end of that round is included.
+    The number of tokens is converted to a number of gradients, and the run then ends as with
+    :class:`StopAtGradients`. If the last gradient completes a round of local steps, the
+    communication at the end of that round is included.
 
     Args:
         tokens: The number of tokens, above 0.
@@ -156,9 +175,11 @@ class StopAtTokens:
 @checks_keywords
 @dataclass(frozen=True)
 class StopAtBytes:
-    """A stopping condition that ends the run at the first instant at which the workers together have sent a number of bytes.
+    """A stopping condition that ends the run at the first instant at which the workers together
+    have sent a number of bytes.
 
-    Each seed ends at its own time. All events of that instant take place, so a synchronous run completes its communication.
+    Each seed ends at its own time. All events of that instant take place, so a synchronous run
+    completes its communication.
 
     Args:
         bytes: The value that the metric ``bytes`` must reach, above 0.
@@ -173,7 +194,10 @@ class StopAtBytes:
 Stop = StopAtTime | StopAtGradients
 """The stopping conditions that a protocol receives: a simulated time or a number of gradients."""
 Budget = StopAtSamples | StopAtEpochs | StopAtTokens
-"""The stopping conditions that specify an amount of data. They are converted to gradients once the problem is known."""
+"""The stopping conditions that specify an amount of data.
+
+They are converted to gradients once the problem is known.
+"""
 AnyStop = Stop | StopAtRounds | StopAtBytes | Budget
 """All stopping conditions that a user can specify."""
 
@@ -189,7 +213,8 @@ def as_stop(value: object) -> AnyStop:
         raise InvalidInput(
             "stop",
             value,
-            f"a number of simulated seconds, a dict such as {{'kind': 'gradients', 'gradients': 100}}, or one of {classes}",
+            "a number of simulated seconds, a dict such as {'kind': 'gradients', 'gradients': "
+            f"100}}, or one of {classes}",
         )
     return value
 

@@ -1,10 +1,12 @@
-"""The choice of the root of a spanning tree: the worker that can collect a batch of gradients soonest.
+"""The choice of the root of a spanning tree: the worker that can collect a batch of
+gradients soonest.
 
 References:
-    Tyurin, Richtárik: On the optimal time complexities in decentralized stochastic asynchronous optimization, NeurIPS 2024,
-    https://arxiv.org/abs/2405.16218. Checked against definition 2 and theorems 1 and 7. With instant links, the bounds
-    reduce to those for a single server in https://arxiv.org/abs/2305.12387. As in these papers, every message is a
-    complete vector, and messages do not contend for NICs.
+    Tyurin, Richtárik: On the optimal time complexities in decentralized stochastic asynchronous
+    optimization, NeurIPS 2024, https://arxiv.org/abs/2405.16218. Checked against definition 2 and
+    theorems 1 and 7. With instant links, the bounds reduce to those for a single server in
+    https://arxiv.org/abs/2305.12387. As in these papers, every message is a complete vector, and
+    messages do not contend for NICs.
 """
 
 from __future__ import annotations
@@ -20,7 +22,8 @@ from decentral.topology import DirectedTopology, Topology
 _HOP_S = 1e-12
 """A tiny delay that is added to every link.
 
-SciPy treats an edge of length 0 as missing. The delay also breaks ties in favor of the path with fewer hops.
+SciPy treats an edge of length 0 as missing. The delay also breaks ties in favor of the path
+with fewer hops.
 """
 
 
@@ -30,7 +33,9 @@ def link_seconds(
     """Return the mean transfer time along each edge, shape ``(senders, receivers)``."""
     links = LinkTable.of_graph(cluster.links, topology, message_bytes, seed)
     seconds = (links.latency_ns + links.transmission_ns) / 1e9 + _HOP_S
-    return scipy.sparse.csr_matrix((seconds, (links.source, links.target)), shape=(topology.n, topology.n))
+    return scipy.sparse.csr_matrix(
+        (seconds, (links.source, links.target)), shape=(topology.n, topology.n)
+    )
 
 
 def fastest_roots(
@@ -52,11 +57,14 @@ def fastest_roots(
     return best_roots, best_s
 
 
-def _collection_seconds(batch_sizes: np.ndarray, gradient_s: np.ndarray, path_s: np.ndarray) -> np.ndarray:
+def _collection_seconds(
+    batch_sizes: np.ndarray, gradient_s: np.ndarray, path_s: np.ndarray
+) -> np.ndarray:
     """Return a lower bound on the time to collect each batch at a root that is ``path_s`` away.
 
-    If the k earliest workers contribute, the root waits both for the first gradient of the k-th and for the k workers to compute
-    the batch. The first time grows with k and the second falls, so the best k is next to their crossing.
+    If the k earliest workers contribute, the root waits both for the first gradient of the k-th and
+    for the k workers to compute the batch. The first time grows with k and the second falls, so the
+    best k is next to their crossing.
     """
     arrival_s = np.maximum(path_s, gradient_s)
     order = np.argsort(arrival_s)

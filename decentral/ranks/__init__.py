@@ -1,10 +1,13 @@
-"""The ranks of a job: the processes that ``torchrun``, ``srun`` or ``mpirun`` started to compute one simulation together (experimental).
+"""The ranks of a job: the processes that ``torchrun``, ``srun`` or ``mpirun`` started to compute
+one simulation together (experimental).
 
-Every function also works in a single process, which is rank 0 of 1. Importing this package does not import JAX.
+Every function also works in a single process, which is rank 0 of 1. Importing this package
+does not import JAX.
 
-A script calls :func:`initialize` before it creates any JAX array. Every rank executes all of it, and must make the same calls of
-:func:`decentral.simulate`, :func:`decentral.run` and :meth:`decentral.Result.save`. Use :func:`is_first` for your own output.
-If the processes should each run their own simulations instead, set the environment variable ``DECENTRAL_INDEPENDENT=1``.
+A script calls :func:`initialize` before it creates any JAX array. Every rank executes all of it,
+and must make the same calls of :func:`decentral.simulate`, :func:`decentral.run` and
+:meth:`decentral.Result.save`. Use :func:`is_first` for your own output. If the processes should
+each run their own simulations instead, set the environment variable ``DECENTRAL_INDEPENDENT=1``.
 
 Example:
     >>> import decentral

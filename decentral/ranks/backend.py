@@ -36,12 +36,14 @@ def connect(launch: Launch) -> None:
     bind_address = listening_address(launch) if launch.rank == 0 else None
     # This service would take over SIGTERM, and the process would then ignore the signal.
     jax.config.update("jax_enable_preemption_service", False)
-    # Ranks only copy arrays. Gloo would open another port, at an address that it derives from the machine's name.
+    # Ranks only copy arrays. Gloo would open another port, at an address that it derives from
+    # the machine's name.
     if "JAX_CPU_COLLECTIVES_IMPLEMENTATION" not in os.environ:
         jax.config.update("jax_cpu_collectives_implementation", None)
     hint = (
-        f"decentral: rank {launch.rank} of {launch.count} is waiting for the other ranks at {coordinator}. If the processes "
-        f"that {launch.launcher} started should each run their own simulations, set {INDEPENDENT}=1.\n"
+        f"decentral: rank {launch.rank} of {launch.count} is waiting for the other ranks at "
+        f"{coordinator}. If the processes that {launch.launcher} started should each run their own "
+        f"simulations, set {INDEPENDENT}=1.\n"
     )
     reminder = threading.Timer(_PATIENCE_S, sys.stderr.write, [hint])
     reminder.start()
@@ -62,7 +64,9 @@ def connect(launch: Launch) -> None:
 
 @contextlib.contextmanager
 def _surviving_deaths() -> Iterator[None]:
-    """Connect such that JAX does not abort the survivors of a dead rank, so that the watchdog can explain it."""
+    """Connect such that JAX does not abort the survivors of a dead rank, so that the
+    watchdog can explain it.
+    """
     import jax
 
     if _RECOVERABILITY in jax.config.values:
@@ -93,20 +97,23 @@ def listening_address(launch: Launch) -> str:
         return chosen
     host, port = addresses.split_address(launch.require_coordinator())
     interface = addresses.resolve(host)
-    # Debian resolves a machine's own name to a loopback address, at which other machines would wait in vain.
+    # Debian resolves a machine's own name to a loopback address, at which other machines
+    # would wait in vain.
     is_hidden = ipaddress.ip_address(interface).is_loopback and host not in (interface, "localhost")
     if is_hidden and not launch.is_on_one_machine:
         message = (
-            f"On rank 0, {host} stands for {interface}, which other machines cannot reach. Set this environment "
-            "variable to IP:PORT on all ranks, with an IP address of rank 0's machine."
+            f"On rank 0, {host} stands for {interface}, which other machines cannot reach. Set "
+            "this environment variable to IP:PORT on all ranks, with an IP address of "
+            "rank 0's machine."
         )
         raise Conflict("JAX_COORDINATOR_ADDRESS", message)
     try:
         addresses.free_port(interface, port)  # gRPC would silently share a port with another job.
     except OSError as error:
         message = (
-            f"Rank 0 cannot listen on port {port} of {interface} ({error.strerror}). Set this environment variable to "
-            "HOST:PORT on all ranks, with the name of rank 0's machine and a free port."
+            f"Rank 0 cannot listen on port {port} of {interface} ({error.strerror}). Set this "
+            "environment variable to HOST:PORT on all ranks, with the name of rank 0's machine "
+            "and a free port."
         )
         raise Conflict("JAX_COORDINATOR_ADDRESS", message) from None
     return addresses.join_address(interface, port)
@@ -116,14 +123,17 @@ def configure_gpus() -> None:
     """Change the defaults of JAX's GPU backend that do not suit a job."""
     # NCCL and PyTorch need memory of their own on the GPU.
     os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
-    # XLA divides the tuning of kernels among all processes, and hangs unless they all compile the same programs.
+    # XLA divides the tuning of kernels among all processes, and hangs unless they all compile
+    # the same programs.
     flags = os.environ.get("XLA_FLAGS", "")
     if importlib.util.find_spec("jax_plugins") and "xla_gpu_shard_autotuning" not in flags:
         os.environ["XLA_FLAGS"] = f"{flags} --xla_gpu_shard_autotuning=false".strip()
 
 
 def configure_transfers(interface: str, rank: int, count: int) -> None:
-    """Choose the sockets through which JAX copies arrays between devices that have no transport of their own."""
+    """Choose the sockets through which JAX copies arrays between devices that have no
+    transport of their own.
+    """
     import jax
 
     port = addresses.transfer_port(interface, rank, count)
@@ -147,8 +157,8 @@ def check_started_devices(count: int) -> None:
     has_sockets = jax.config.read("jax_cross_host_transfer_socket_address")
     if not (jax.distributed.is_initialized() and (has_transport or has_sockets)):
         message = (
-            f"This process is one of {count} ranks, but JAX started its devices before decentral could connect them. Call "
-            "decentral.ranks.initialize() before the first JAX array is created. If the processes should each run their "
-            f"own simulations, set {INDEPENDENT}=1."
+            f"This process is one of {count} ranks, but JAX started its devices before decentral "
+            "could connect them. Call decentral.ranks.initialize() before the first JAX array is "
+            f"created. If the processes should each run their own simulations, set {INDEPENDENT}=1."
         )
         raise Conflict("ranks", message)

@@ -1,4 +1,6 @@
-"""The connection of the ranks through ``jax.distributed``, whose key-value store carries small values between them."""
+"""The connection of the ranks through ``jax.distributed``, whose key-value store carries small
+values between them.
+"""
 
 from __future__ import annotations
 
@@ -18,14 +20,16 @@ _exchanges = itertools.count()
 
 
 def initialize() -> None:
-    """Connect the ranks and start JAX's devices, unless that has been done or there is only one process.
+    """Connect the ranks and start JAX's devices, unless that has been done or there is
+    only one process.
 
-    A script that runs under ``torchrun``, ``srun`` or ``mpirun`` must call this function before it creates any JAX array. The
-    command ``decentral`` does so by itself. With another launcher, call ``jax.distributed.initialize`` first. From then on, only
-    rank 0 shows this package's warnings.
+    A script that runs under ``torchrun``, ``srun`` or ``mpirun`` must call this function before it
+    creates any JAX array. The command ``decentral`` does so by itself. With another launcher, call
+    ``jax.distributed.initialize`` first. From then on, only rank 0 shows this package's warnings.
 
     Raises:
-        Conflict: JAX started its devices before the ranks were connected, or the address of rank 0 is unusable.
+        Conflict: JAX started its devices before the ranks were connected, or the address of
+            rank 0 is unusable.
     """
     if ranks.connection is not None or count() == 1:
         return
@@ -33,7 +37,8 @@ def initialize() -> None:
 
     launch = current_launch()
     if compat.has_started_devices():
-        # It is too late to configure the devices, so they must already be able to reach the other ranks.
+        # It is too late to configure the devices, so they must already be able to reach
+        # the other ranks.
         backend.check_started_devices(count())
         backend.start_watchdog(distributed_state())
     else:
@@ -66,21 +71,26 @@ def _exchange(value: Any, name: str) -> list[Any]:
     watchdog.count_collective()
     index = next(_exchanges)
     client().key_value_set(f"decentral/exchange/{index}/{rank()}", json.dumps([name, value]))
-    entries = [json.loads(_wait_for(f"decentral/exchange/{index}/{other}")) for other in range(count())]
+    entries = [
+        json.loads(_wait_for(f"decentral/exchange/{index}/{other}")) for other in range(count())
+    ]
     if index > 0 and is_first():
         # All ranks have entered this exchange, so they have read the previous one.
         client().key_value_delete(f"decentral/exchange/{index - 1}")
     for other, (other_name, _) in enumerate(entries):
         if other_name != name:
             raise RunFailed(
-                f"Rank {rank()} is at {name}, but rank {other} is at {other_name}. All ranks must run the same "
-                "simulations in the same order."
+                f"Rank {rank()} is at {name}, but rank {other} is at {other_name}. All ranks must "
+                "run the same simulations in the same order."
             )
     return [other_value for _, other_value in entries]
 
 
 def _wait_for(key: str) -> str:
-    """Return the value of a key once it is set. Python's signal handlers run between the attempts."""
+    """Return the value of a key once it is set.
+
+    Python's signal handlers run between the attempts.
+    """
     while True:
         try:
             return client().blocking_key_value_get(key, _POLL_MS)

@@ -1,8 +1,9 @@
 """Ending all ranks of a job when one of them fails, dies, exits early or receives a signal.
 
-A rank that waits for an array from a failed rank is blocked inside JAX, where no exception can reach it.
-A thread therefore watches the key-value store of ``jax.distributed``, and ends the process once any rank has
-reported a failure there. Files are written atomically, so the run can be resumed whenever that happens.
+A rank that waits for an array from a failed rank is blocked inside JAX, where no exception can
+reach it. A thread therefore watches the key-value store of ``jax.distributed``, and ends the
+process once any rank has reported a failure there. Files are written atomically, so the run can be
+resumed whenever that happens.
 
 In a single process, the functions of this module do nothing.
 """
@@ -28,10 +29,15 @@ from typing import Any
 from decentral.errors import DecentralError, InvalidInput, printable
 
 HEARTBEAT_TIMEOUT_S = 30
-"""The silence after which a rank counts as dead. JAX sends the heartbeats even while Python is busy."""
+"""The silence after which a rank counts as dead.
+
+JAX sends the heartbeats even while Python is busy.
+"""
 _POLL_S = 0.2
 _GRACE_S = 3.0
-"""The time that rank 0 waits for its own main thread to fail, and then for the other ranks to exit."""
+"""The time that rank 0 waits for its own main thread to fail, and then for the
+other ranks to exit.
+"""
 _DEADLINE_S = 20.0
 """The longest time for which a rank outlives a failure that it knows of."""
 _KEYS = "decentral/watchdog/"
@@ -65,7 +71,9 @@ class Failure:
 _SIGNALS: dict[int, Failure] = {
     signal.SIGINT: Failure("Interrupted.", 130),
     signal.SIGTERM: Failure(
-        "Stopped by SIGTERM. Either the job was ended from outside, or its launcher saw a rank die.", 143
+        "Stopped by SIGTERM. Either the job was ended from outside, or its "
+        "launcher saw a rank die.",
+        143,
     ),
 }
 
@@ -73,12 +81,14 @@ _SIGNALS: dict[int, Failure] = {
 class _Watchdog:
     """The threads and the handlers that watch over the job in one rank.
 
-    The ranks communicate through these keys of the store: ``failure``, ``printed`` (rank 0 has explained it), ``ended/RANK``
-    (a rank leaves after it), and ``exited/RANK`` (a rank exits normally, with its ``collectives`` as the value).
+    The ranks communicate through these keys of the store: ``failure``, ``printed`` (rank 0 has
+    explained it), ``ended/RANK`` (a rank leaves after it), and ``exited/RANK`` (a rank exits
+    normally, with its ``collectives`` as the value).
 
     Attributes:
         collectives: How many operations that need all ranks this rank has begun.
-        handlers: The functions that rank 0 calls after a failure. Each returns advice for the message.
+        handlers: The functions that rank 0 calls after a failure. Each returns advice
+            for the message.
     """
 
     def __init__(self, connection: Any, detects_deaths: bool) -> None:
@@ -119,7 +129,9 @@ class _Watchdog:
         self._threads[0].join()
 
     def finish(self) -> None:
-        """Wait at a normal exit until all ranks exit, because they may still need this rank's arrays."""
+        """Wait at a normal exit until all ranks exit, because they may still need
+        this rank's arrays.
+        """
         client = self._connection.client
         if client is None:  # The user has already shut down jax.distributed.
             return
@@ -136,21 +148,28 @@ class _Watchdog:
             client.get_live_nodes(list(range(self._count)))
 
     def _spawn(self, function: Callable[..., None], *arguments: Any) -> None:
-        thread = threading.Thread(target=function, args=arguments, name="decentral-watchdog", daemon=True)
+        thread = threading.Thread(
+            target=function, args=arguments, name="decentral-watchdog", daemon=True
+        )
         self._threads.append(thread)
         thread.start()
 
     def _handle_signals(self) -> None:
         """Take over the signals for which the user has no handler."""
         numbers = [
-            number for number, default in _DEFAULT_HANDLERS.items() if signal.getsignal(number) == default
+            number
+            for number, default in _DEFAULT_HANDLERS.items()
+            if signal.getsignal(number) == default
         ]
-        # Python runs a handler only when the main thread is free, but it writes to this pipe immediately.
+        # Python runs a handler only when the main thread is free, but it writes to this
+        # pipe immediately.
         reader, writer = os.pipe()
         os.set_blocking(writer, False)
         if (previous := signal.set_wakeup_fd(writer)) != -1:
             signal.set_wakeup_fd(previous)
-            return  # The pipe belongs to an event loop. A signal then kills the rank, as it does by default.
+            # The pipe belongs to an event loop. A signal then kills the rank, as it
+            # does by default.
+            return
         for number in numbers:
             signal.signal(number, _on_signal)
         self._spawn(self._watch_signals, reader)
@@ -170,13 +189,16 @@ class _Watchdog:
         with contextlib.suppress(RuntimeError):
             if successor not in self._connection.client.get_live_nodes([self.rank, successor]):
                 message = (
-                    f"Rank {successor} has died or has been unreachable for {HEARTBEAT_TIMEOUT_S} s. Check its "
-                    "output, and whether its machine ran out of memory."
+                    f"Rank {successor} has died or has been unreachable for {HEARTBEAT_TIMEOUT_S} "
+                    "s. Check its output, and whether its machine ran out of memory."
                 )
                 self.report(Failure(message))
 
     def _watch_store(self) -> None:
-        """End the process after a failure. Return once all ranks exit normally, or the user disconnects."""
+        """End the process after a failure.
+
+        Return once all ranks exit normally, or the user disconnects.
+        """
         while self._connection.client is not None:
             if self._failure is not None:
                 self._set("failure", json.dumps(dataclasses.asdict(self._failure)))
@@ -187,11 +209,12 @@ class _Watchdog:
             if len(exited) == self._count:
                 return
             for rank in exited:
-                # A rank that has exited after fewer collectives will never join this rank's latest one.
+                # A rank that has exited after fewer collectives will never join this
+                # rank's latest one.
                 if int(entries[f"exited/{rank}"]) < self.collectives:
                     message = (
-                        f"Rank {rank} has exited, but rank {self.rank} still needs it. All ranks must make the "
-                        "same calls to run and save simulations."
+                        f"Rank {rank} has exited, but rank {self.rank} still needs it. All ranks "
+                        "must make the same calls to run and save simulations."
                     )
                     self.report(Failure(message))
             time.sleep(_POLL_S)
@@ -222,7 +245,8 @@ class _Watchdog:
 
     def _explain(self, failure: Failure) -> str:
         """Run the handlers, and return the message with their advice."""
-        # Most errors are raised on all ranks, and the main thread then closes the run folder itself.
+        # Most errors are raised on all ranks, and the main thread then closes the
+        # run folder itself.
         if failure.rank is not None and self._has_failed.wait(_GRACE_S):
             assert self._failure is not None
             if self._failure.message == failure.message:
@@ -238,7 +262,8 @@ class _Watchdog:
     def _entries(self) -> dict[str, str]:
         entries = []
         if (client := self._connection.client) is not None:
-            with contextlib.suppress(RuntimeError):  # JAX ends the process if the store stays unreachable.
+            # JAX ends the process if the store stays unreachable.
+            with contextlib.suppress(RuntimeError):
                 entries = client.key_value_dir_get(_KEYS)
         return {key.removeprefix(_KEYS): value for key, value in entries}
 
@@ -259,7 +284,8 @@ def start(connection: Any, *, detects_deaths: bool) -> None:
 
     Args:
         connection: The state of ``jax.distributed``.
-        detects_deaths: Whether JAX lets the other ranks outlive a dead one, so that they must end themselves.
+        detects_deaths: Whether JAX lets the other ranks outlive a dead one, so that they
+            must end themselves.
     """
     global _watchdog
     if _watchdog is not None:
@@ -279,31 +305,41 @@ def start(connection: Any, *, detects_deaths: bool) -> None:
 
 
 def end_job(message: str, status: int) -> None:
-    """End all ranks with one message and this exit status. Only in a single process does this call return."""
+    """End all ranks with one message and this exit status.
+
+    Only in a single process does this call return.
+    """
     if _watchdog is not None:
         _watchdog.report(Failure(message, status, _watchdog.rank))
         _watchdog.wait_until_ended()
 
 
 def stop_job(signal_number: int) -> None:
-    """End all ranks because of SIGINT or SIGTERM. Only in a single process does this call return."""
+    """End all ranks because of SIGINT or SIGTERM.
+
+    Only in a single process does this call return.
+    """
     if _watchdog is not None:
         _watchdog.report(_SIGNALS[signal_number])
         _watchdog.wait_until_ended()
 
 
 def count_collective() -> None:
-    """Note that this rank begins something that needs all ranks, so that an early exit can be recognized."""
+    """Note that this rank begins something that needs all ranks, so that an early exit
+    can be recognized.
+    """
     if _watchdog is not None:
         _watchdog.collectives += 1
 
 
 @contextlib.contextmanager
 def collective(*common_errors: type[Exception]) -> Iterator[None]:
-    """Mark a block in which ranks send arrays to each other, so that an exception in it must end the job.
+    """Mark a block in which ranks send arrays to each other, so that an exception in it
+    must end the job.
 
     Args:
-        *common_errors: The errors that all ranks raise at the same point. A script may catch them and go on.
+        *common_errors: The errors that all ranks raise at the same point. A script may
+            catch them and go on.
     """
     count_collective()
     try:
@@ -317,7 +353,10 @@ def collective(*common_errors: type[Exception]) -> Iterator[None]:
 
 @contextlib.contextmanager
 def on_failure(handler: Callable[[Failure], str]) -> Iterator[None]:
-    """Have another thread of rank 0 call ``handler`` if the job ends inside the block. It may return advice."""
+    """Have another thread of rank 0 call ``handler`` if the job ends inside the block.
+
+    It may return advice.
+    """
     handlers = [] if _watchdog is None else _watchdog.handlers
     handlers.append(handler)
     try:
@@ -334,7 +373,9 @@ def _end_for(error: BaseException) -> None:
     elif isinstance(error, DecentralError):
         end_job(str(error), 2 if isinstance(error, InvalidInput) else 1)
     elif type(error).__name__ == "JaxRuntimeError" and _BROKEN_CONNECTION.search(str(error)):
-        end_job(f"The connection to another rank broke, so that rank has probably died ({error}).", 1)
+        end_job(
+            f"The connection to another rank broke, so that rank has probably died ({error}).", 1
+        )
     else:
         end_job("".join(traceback.format_exception(error)).rstrip(), 1)
 
@@ -352,7 +393,9 @@ def _finish() -> None:
 
 
 def _detach() -> None:
-    """Restore the default handling of signals, at exit and in a forked child such as a data loader."""
+    """Restore the default handling of signals, at exit and in a forked child such
+    as a data loader.
+    """
     global _watchdog
     _watchdog = None
     for number, default in _DEFAULT_HANDLERS.items():

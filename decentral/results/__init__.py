@@ -1,1 +1,4 @@
-"""Results, comparisons and the run folders that store them. Reading a folder does not import JAX."""
+"""Results, comparisons and the run folders that store them.
+
+Reading a folder does not import JAX.
+"""

@@ -1,4 +1,6 @@
-"""The settings of JAX and PyTorch that decide how a GPU rounds, and whether it repeats a computation bit for bit."""
+"""The settings of JAX and PyTorch that decide how a GPU rounds, and whether it repeats a
+computation bit for bit.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,10 @@ _DETERMINISTIC_FLAG = "--xla_gpu_deterministic_ops"
 
 
 def arithmetic_settings() -> dict[str, str | bool]:
-    """Return the current settings for a manifest. Those of PyTorch are included only if it has been imported."""
+    """Return the current settings for a manifest.
+
+    Those of PyTorch are included only if it has been imported.
+    """
     import jax
 
     config: Any = jax.config
@@ -32,7 +37,9 @@ def arithmetic_settings() -> dict[str, str | bool]:
         # Only newer versions of PyTorch have separate settings for convolutions.
         settings["torch_convolution_tf32"] = _allows_tf32(getattr(cudnn, "conv", cudnn))
         # In benchmark mode, cuDNN picks its algorithms by timing them, so its choice can vary.
-        settings["torch_deterministic"] = torch.are_deterministic_algorithms_enabled() and not cudnn.benchmark
+        settings["torch_deterministic"] = (
+            torch.are_deterministic_algorithms_enabled() and not cudnn.benchmark
+        )
     return settings
 
 
@@ -57,12 +64,13 @@ def warn_of_inexact_resumption(manifest: Mapping[str, Any]) -> None:
     ]
     if changes:
         warn(
-            f"The resumed run rounds differently than before, because {', and '.join(changes)}. Restore the earlier settings to "
-            "continue with the same arithmetic."
+            f"The resumed run rounds differently than before, because {', and '.join(changes)}. "
+            "Restore the earlier settings to continue with the same arithmetic."
         )
     elif not (settings["jax_deterministic"] and settings.get("torch_deterministic", True)):
         warn(
-            "The GPU's kernels are not deterministic, so the resumed run may round differently than an uninterrupted one. For "
-            f"identical results, start runs with XLA_FLAGS={_DETERMINISTIC_FLAG}=true, and for a PyTorch model also with "
-            "torch.use_deterministic_algorithms(True)."
+            "The GPU's kernels are not deterministic, so the resumed run may round differently "
+            "than an uninterrupted one. For identical results, start runs with "
+            f"XLA_FLAGS={_DETERMINISTIC_FLAG}=true, and for a PyTorch model also "
+            "with torch.use_deterministic_algorithms(True)."
         )

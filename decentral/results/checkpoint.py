@@ -1,8 +1,8 @@
 """The files of a checkpoint, which any number of ranks can write and read.
 
-One process writes a single npz file. With several ranks, that file has only the arrays that all ranks
-hold, and names one shard per rank for the others. It is replaced after all shards have been written, so
-a job that is killed at any moment leaves a complete checkpoint.
+One process writes a single npz file. With several ranks, that file has only the arrays that all
+ranks hold, and names one shard per rank for the others. It is replaced after all shards have been
+written, so a job that is killed at any moment leaves a complete checkpoint.
 """
 
 from __future__ import annotations
@@ -21,15 +21,18 @@ from decentral.results import folder as folders
 
 _BEGIN_AGAIN = "If you delete it, decentral resume restarts that algorithm from the beginning."
 _DAMAGED_SHARD = (
-    f"{folders.DAMAGED} If you delete the npz file whose name begins in the same way, decentral resume "
-    "restarts that algorithm from the beginning."
+    f"{folders.DAMAGED} If you delete the npz file whose name begins in the same way, decentral "
+    "resume restarts that algorithm from the beginning."
 )
 _SHARDS = "shards"
 """The name of the array that lists the suffixes of a checkpoint's shards."""
 
 
 def write_checkpoint(folder: Path, name: str, arrays: Mapping[str, np.ndarray]) -> None:
-    """Replace the checkpoint ``NAME.npz`` atomically. Every rank must call this function with the arrays that it holds."""
+    """Replace the checkpoint ``NAME.npz`` atomically.
+
+    Every rank must call this function with the arrays that it holds.
+    """
     path = folder / f"{name}.npz"
     if ranks.is_first():
         folders.claim(folder, f"{name}.npz")
@@ -51,7 +54,9 @@ def write_checkpoint(folder: Path, name: str, arrays: Mapping[str, np.ndarray]) 
 
 
 def _write_shard(shard: Path, arrays: Mapping[str, np.ndarray]) -> LazyArrays:
-    """Write this rank's shard, wait for the other shards, and return the arrays that all ranks hold."""
+    """Write this rank's shard, wait for the other shards, and return the arrays
+    that all ranks hold.
+    """
     names_by_rank = ranks.all_gather(list(arrays), "the contents of a checkpoint")
     common = set(arrays).intersection(*names_by_rank)
     elsewhere = common.union(*names_by_rank[: ranks.rank()])
@@ -61,7 +66,10 @@ def _write_shard(shard: Path, arrays: Mapping[str, np.ndarray]) -> LazyArrays:
 
 
 def read_checkpoint(path: Path) -> LazyArrays:
-    """Return the arrays of a checkpoint. They are read on demand, so a rank loads only its own states."""
+    """Return the arrays of a checkpoint.
+
+    They are read on demand, so a rank loads only its own states.
+    """
     allowed = "an intact file written by decentral"
     common = files.open_arrays(path, "checkpoint", allowed, f"{folders.DAMAGED} {_BEGIN_AGAIN}")
     shards: dict[str, LazyArrays] = {}
@@ -70,7 +78,9 @@ def read_checkpoint(path: Path) -> LazyArrays:
             raise damaged_checkpoint(path, f"{suffix!r} does not name a shard")
         if suffix in shards:  # A small file could otherwise exhaust memory and file descriptors.
             raise damaged_checkpoint(path, f"it lists the shard {suffix!r} twice")
-        shards[suffix] = files.open_arrays(path.with_suffix(suffix), "checkpoint", allowed, _DAMAGED_SHARD)
+        shards[suffix] = files.open_arrays(
+            path.with_suffix(suffix), "checkpoint", allowed, _DAMAGED_SHARD
+        )
     return LazyArrays.merge(common, *shards.values(), without=[_SHARDS])
 
 

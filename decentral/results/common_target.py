@@ -1,4 +1,6 @@
-"""The target that the results of a run are compared on, and the time that each needs to reach it."""
+"""The target that the results of a run are compared on, and the time that each
+needs to reach it.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,9 @@ if TYPE_CHECKING:
     from decentral.results.record import Record
 
 LEAST_IMPROVEMENT = 0.5
-"""The share of the best method's improvement below which a method does not set the default target."""
+"""The share of the best method's improvement below which a method does not set
+the default target.
+"""
 
 
 def with_target(results: Sequence[Result], record: Record) -> list[Result]:
@@ -42,7 +46,9 @@ def with_target(results: Sequence[Result], record: Record) -> list[Result]:
 
 
 def with_shared_targets(results: Sequence[Result]) -> list[Result]:
-    """Give the results of one problem the same target: the one that the user gave, or else that of a joint run."""
+    """Give the results of one problem the same target: the one that the user gave, or else
+    that of a joint run.
+    """
     targeted = [result for result in results if result.info.get("to_target")]
     if len({result.info["to_target"]["target"] for result in targeted}) < 2:
         return list(results)
@@ -50,7 +56,9 @@ def with_shared_targets(results: Sequence[Result]) -> list[Result]:
     for result in targeted:
         entry = result.info["to_target"]
         direction = require_direction(entry["metric"], entry.get("direction"))
-        groups[result.info.get("problem_hash", result.name), entry["metric"], direction].append(result)
+        groups[result.info.get("problem_hash", result.name), entry["metric"], direction].append(
+            result
+        )
     changed = {}
     for (_, metric, direction), group in groups.items():
         entries = [result.info["to_target"] for result in group]
@@ -88,7 +96,9 @@ def _default_level(results: Sequence[Result], metric: str, direction: str) -> fl
 
 
 def _learners(results: Sequence[Result], metric: str, sign: int) -> Sequence[Result]:
-    """Return the results that end with a fair share of the best improvement in every seed, or all if none improved."""
+    """Return the results that end with a fair share of the best improvement in every seed, or
+    all if none improved.
+    """
     improvements = []
     for result in results:
         curves = sign * result.metrics[metric]
@@ -98,11 +108,15 @@ def _learners(results: Sequence[Result], metric: str, sign: int) -> Sequence[Res
         return results
     required = LEAST_IMPROVEMENT * max(improvements)
     return [
-        result for result, improvement in zip(results, improvements, strict=True) if improvement >= required
+        result
+        for result, improvement in zip(results, improvements, strict=True)
+        if improvement >= required
     ]
 
 
 def _to_target(result: Result, target: dict[str, Any], is_given: bool) -> dict[str, Any]:
     axes = [axis for axis in AXES if axis in result.metrics]
-    summaries = {axis: time_to_target_summary(result.time_to_target(**target, axis=axis)) for axis in axes}
+    summaries = {
+        axis: time_to_target_summary(result.time_to_target(**target, axis=axis)) for axis in axes
+    }
     return {"to_target": target | summaries | ({"is_given": True} if is_given else {})}

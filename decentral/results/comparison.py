@@ -1,4 +1,5 @@
-"""Comparisons of several results, in memory or loaded from folders, as a table, a figure or a data frame.
+"""Comparisons of several results, in memory or loaded from folders, as a table, a figure
+or a data frame.
 
 A result's ``place`` is its location in a run folder, or None if it exists only in memory.
 """
@@ -8,7 +9,16 @@ from __future__ import annotations
 import os
 import tempfile
 from collections import Counter
-from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, Sequence, ValuesView
+from collections.abc import (
+    Callable,
+    ItemsView,
+    Iterable,
+    Iterator,
+    KeysView,
+    Mapping,
+    Sequence,
+    ValuesView,
+)
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -19,7 +29,15 @@ from decentral._internal import files, lazy_names
 from decentral._internal.config.overrides import SHORT
 from decentral.analysis.html import element
 from decentral.analysis.tables import TableFormat
-from decentral.errors import Conflict, InvalidInput, checks_keywords, missing_attribute, quoted, suggest, warn
+from decentral.errors import (
+    Conflict,
+    InvalidInput,
+    checks_keywords,
+    missing_attribute,
+    quoted,
+    suggest,
+    warn,
+)
 from decentral.results import folder as folders
 from decentral.results.common_target import with_shared_targets
 from decentral.results.result import Result, RunFolder, details_html, with_tokens
@@ -46,9 +64,10 @@ class ShownReport(str):
 class Comparison:
     """A collection of named results that can be tabulated and plotted together.
 
-    :func:`decentral.compare`, :func:`decentral.run` and :func:`decentral.load` return one. Iterating over it yields the results.
-    ``comparison["gossip"]`` and ``comparison[0]`` select a result, ``"gossip" in comparison`` tests for a name, and
-    ``dict(comparison)`` maps names to results. A notebook displays it as a summary table and an overview figure.
+    :func:`decentral.compare`, :func:`decentral.run` and :func:`decentral.load` return one.
+    Iterating over it yields the results. ``comparison["gossip"]`` and ``comparison[0]`` select a
+    result, ``"gossip" in comparison`` tests for a name, and ``dict(comparison)`` maps names to
+    results. A notebook displays it as a summary table and an overview figure.
 
     Args:
         results: A list of results with distinct names, or a mapping from new names to results.
@@ -56,16 +75,20 @@ class Comparison:
 
     Attributes:
         results: The results by name.
-        folder: The run folder or sweep folder. It is None if the results were not saved or come from several folders.
+        folder: The run folder or sweep folder. It is None if the results were not saved or come
+            from several folders.
 
     Raises:
-        InvalidInput: There are no results, an item is not a :class:`Result`, or two results have the same name.
+        InvalidInput: There are no results, an item is not a :class:`Result`, or two results
+            have the same name.
 
     Example:
         >>> from decentral import A2CiD2, Comparison, Gossip, problem, simulate, topology
         >>> quadratic = problem.quadratic(n=16, d=5)
         >>> ring = topology.named("ring", n=16)
-        >>> gossip, a2cid2 = (simulate(quadratic, ring, each, stop=10.0) for each in (Gossip(), A2CiD2()))
+        >>> gossip, a2cid2 = (
+        ...     simulate(quadratic, ring, each, stop=10.0) for each in (Gossip(), A2CiD2())
+        ... )
         >>> both = Comparison({"Gossip SGD": gossip, "A2CiD2": a2cid2})
         >>> print(both.table(["time_s", "seeds"]), end="")
         algorithm   simulated time (s)  seeds
@@ -76,20 +99,25 @@ class Comparison:
         >>> figure = both.plot("suboptimality", against="bytes")
     """
 
-    def __init__(self, results: Iterable[Result] | Mapping[str, Result], folder: Path | None = None) -> None:
+    def __init__(
+        self, results: Iterable[Result] | Mapping[str, Result], folder: Path | None = None
+    ) -> None:
         members = tuple(results.values() if isinstance(results, Mapping) else results)
         if not members:
             raise InvalidInput("results", [], "at least one result")
         for result in members:
             if not isinstance(result, Result):
                 advice = "Pass the results that decentral.simulate returns."
-                raise InvalidInput("results", type(result).__name__, "instances of decentral.Result", advice)
+                raise InvalidInput(
+                    "results", type(result).__name__, "instances of decentral.Result", advice
+                )
         if isinstance(results, Mapping):
             members = tuple(replace(result, name=name) for name, result in results.items())
         names = [result.name for result in members]
         if len(set(names)) < len(names):
             advice = (
-                "Name them with a dictionary, as in Comparison({'small steps': one, 'large steps': other})."
+                "Name them with a dictionary, as in Comparison({'small steps': one, 'large "
+                "steps': other})."
             )
             raise InvalidInput("results", names, "results with distinct names", advice)
         self.results = dict(zip(names, members, strict=True))
@@ -105,7 +133,11 @@ class Comparison:
         return iter(self.results.values())
 
     def __contains__(self, item: object) -> bool:
-        return item in self.results if isinstance(item, str) else any(item is result for result in self)
+        return (
+            item in self.results
+            if isinstance(item, str)
+            else any(item is result for result in self)
+        )
 
     def __getitem__(self, key: str | int) -> Result:
         """Return the result with this name, or at this position."""
@@ -139,7 +171,10 @@ class Comparison:
         for name in names:
             if name not in self.results:
                 raise InvalidInput(
-                    "names", name, "the name of a result in this comparison", suggest(name, self.results)
+                    "names",
+                    name,
+                    "the name of a result in this comparison",
+                    suggest(name, self.results),
                 )
         return Comparison([self.results[name] for name in names], self.folder)
 
@@ -148,7 +183,10 @@ class Comparison:
 
     @property
     def metrics(self) -> dict[str, dict[str, np.ndarray]]:
-        """The metrics of all results. ``metrics[result_name][metric_name]`` is a float64 array ``(seeds, evaluations)``."""
+        """The metrics of all results.
+
+        ``metrics[result_name][metric_name]`` is a float64 array ``(seeds, evaluations)``.
+        """
         return {name: result.metrics for name, result in self.results.items()}
 
     def table(
@@ -159,26 +197,32 @@ class Comparison:
         *,
         hours: bool = False,
     ) -> str:
-        """Return a table of each algorithm's final metrics, as means over the seeds with 95% confidence intervals.
+        """Return a table of each algorithm's final metrics, as means over the seeds with 95%
+        confidence intervals.
 
-        In LaTeX and HTML, a mean is bold if it is significantly better than every other mean in its column. The significance test
-        is paired by seed. It therefore requires the results to share the same problem (data and loss), the same number of workers
-        and the same seeds.
+        In LaTeX and HTML, a mean is bold if it is significantly better than every other mean in its
+        column. The significance test is paired by seed. It therefore requires the results to share
+        the same problem (data and loss), the same number of workers and the same seeds.
 
         Args:
-            columns: The columns in the desired order, as a list or a comma-separated string. Each is a key of
-                :attr:`Result.metrics`, or a summary value such as ``"time_s_to_target"``, ``"idle_share"``, ``"seeds"`` or
-                ``"compute_hours"``. By default, CSV and JSON have all standard columns. The other formats show about six columns,
-                preferring those whose values differ between the algorithms.
-            names: New names for algorithms and columns, such as ``{"gossip": "Gossip SGD", "loss": "Loss"}``. A column's unit is
+            columns: The columns in the desired order, as a list or a comma-separated string. Each
+                is a key of :attr:`Result.metrics`, or a summary value such as
+                ``"time_s_to_target"``, ``"idle_share"``, ``"seeds"`` or ``"compute_hours"``. By
+                default, CSV and JSON have all standard columns. The other formats show about six
+                columns, preferring those whose values differ between the algorithms.
+            names: New names for algorithms and columns, such as
+                ``{"gossip": "Gossip SGD", "loss": "Loss"}``. A column's unit is
                 appended to its name.
-            format: The output format. ``"text"``, ``"latex"`` (which needs booktabs) and ``"html"`` show rounded values in
-                readable units. ``"csv"`` and ``"json"`` hold unrounded values. They also have columns such as
-                ``loss_minus_best``, which give each algorithm's mean seed-by-seed difference from the best algorithm.
-            hours: Whether to add a note with the wall time of the runs, in hours. CSV and JSON have no notes.
+            format: The output format. ``"text"``, ``"latex"`` (which needs booktabs) and ``"html"``
+                show rounded values in readable units. ``"csv"`` and ``"json"`` hold unrounded
+                values. They also have columns such as ``loss_minus_best``, which give each
+                algorithm's mean seed-by-seed difference from the best algorithm.
+            hours: Whether to add a note with the wall time of the runs, in hours. CSV and
+                JSON have no notes.
 
         Raises:
-            InvalidInput: The format, a column or a name is unknown. The message lists the valid ones.
+            InvalidInput: The format, a column or a name is unknown. The message
+                lists the valid ones.
 
         Example:
             >>> import decentral
@@ -205,37 +249,47 @@ class Comparison:
         highlight: str | None = None,
         ax: Axes | Sequence[Axes] | None = None,
     ) -> Figure:
-        """Plot a metric with one line per result, which shows the mean over the seeds and its 95% confidence interval.
+        """Plot a metric with one line per result, which shows the mean over the seeds and its 95%
+        confidence interval.
 
         Args:
-            metric: A metric that at least one result has recorded. The default is an overview with up to four panels.
-            against: The horizontal axis. It is simulated ``"seconds"``, ``"minutes"`` or ``"hours"``, or one of the counts
-                ``"gradients"``, ``"samples"``, ``"tokens"``, ``"epochs"``, ``"updates"``, ``"rounds"``, ``"messages"``,
-                ``"exchanges"`` and ``"bytes"``. Any other recorded metric, such as one of your algorithm, can be the axis too.
-                The tokens are those of the cluster's model if the problem has none. For a sweep, a swept key such as
-                ``"topology.n"`` plots the final values.
-            log: Whether the vertical axis is logarithmic. By default it is if the values span more than a factor of ten.
-            names: A dictionary from the names of results to the labels to show, such as ``{"gossip": "Gossip SGD"}``.
+            metric: A metric that at least one result has recorded. The default is an overview with
+                up to four panels.
+            against: The horizontal axis. It is simulated ``"seconds"``, ``"minutes"`` or
+                ``"hours"``, or one of the counts ``"gradients"``, ``"samples"``, ``"tokens"``,
+                ``"epochs"``, ``"updates"``, ``"rounds"``, ``"messages"``, ``"exchanges"`` and
+                ``"bytes"``. Any other recorded metric, such as one of your algorithm, can be the
+                axis too. The tokens are those of the cluster's model if the problem has none. For a
+                sweep, a swept key such as ``"topology.n"`` plots the final values.
+            log: Whether the vertical axis is logarithmic. By default it is if the values span more
+                than a factor of ten.
+            names: A dictionary from the names of results to the labels to show, such
+                as ``{"gossip": "Gossip SGD"}``.
             title: The title of the figure.
-            venue: A publication venue, which is ``"icml"``, ``"neurips"``, ``"iclr"``, ``"jmlr"`` or ``"ieee"``. The figure then
-                has the column width of that venue and no explanatory text. State in your caption that the bands are 95%
-                confidence intervals.
-            highlight: The name of a result, such as that of your own method, whose line is thicker and drawn on top.
-            ax: Your own matplotlib axes to draw on, one per panel. They get labels and a legend, but no notes.
+            venue: A publication venue, which is ``"icml"``, ``"neurips"``, ``"iclr"``, ``"jmlr"``
+                or ``"ieee"``. The figure then has the column width of that venue and no explanatory
+                text. State in your caption that the bands are 95% confidence intervals.
+            highlight: The name of a result, such as that of your own method, whose line is thicker
+                and drawn on top.
+            ax: Your own matplotlib axes to draw on, one per panel. They get labels and a
+                legend, but no notes.
 
         Returns:
             A matplotlib figure. A notebook displays it if it is the last value of a cell, and
             :func:`decentral.plotting.save_figure` writes it to a file.
 
         Raises:
-            InvalidInput: The metric was not recorded, or the axis or the venue is unknown. The error is also raised if a key of
-                ``names`` matches no result, or if ``venue`` is given without ``metric``.
+            InvalidInput: The metric was not recorded, or the axis or the venue is unknown. The
+                error is also raised if a key of ``names`` matches no result, or if ``venue`` is
+                given without ``metric``.
         """
         known = {*self.results, *map(own_name, self.results.values())}
         names = names or {}
         unknown = [name for name in names if name not in known]
         if unknown:
-            raise InvalidInput("names", unknown[0], "the name of a result", suggest(unknown[0], known))
+            raise InvalidInput(
+                "names", unknown[0], "the name of a result", suggest(unknown[0], known)
+            )
         labels = {name: renamed(name, result, names) for name, result in self.results.items()}
         labels = {name: label for name, label in labels.items() if label != name or name in names}
         curves = {name: with_tokens(result) for name, result in self.items()}
@@ -244,8 +298,12 @@ class Comparison:
         # A table shows the keys of algorithms without their prefix.
         against = against.removeprefix("algorithm.")
         against = SHORT.get(against, against)
-        if against not in swept and ("." in against or any(key.endswith(f".{against}") for key in swept)):
-            raise InvalidInput("against", against, "a swept key or a metric", suggest(against, swept))
+        if against not in swept and (
+            "." in against or any(key.endswith(f".{against}") for key in swept)
+        ):
+            raise InvalidInput(
+                "against", against, "a swept key or a metric", suggest(against, swept)
+            )
         if against in swept:
             curves, categories = _sweep_curves(list(self), against, names)
         figure = lazy_names.plot_metric(
@@ -265,19 +323,23 @@ class Comparison:
         return figure
 
     def report(self) -> str:
-        """Return the interactive HTML report, which a notebook displays if it is the last value of a cell.
+        """Return the interactive HTML report, which a notebook displays if it is the last
+        value of a cell.
 
-        The report of results from a folder covers that whole folder, and is also written to its ``report.html``.
+        The report of results from a folder covers that whole folder, and is also written to
+        its ``report.html``.
         """
         with tempfile.TemporaryDirectory() as parent:
             path = lazy_names.report(self.folder or self.save(Path(parent, "comparison")))
             return ShownReport(path.read_text(encoding="utf-8"))
 
     def to_dataframe(self) -> DataFrame:
-        """Return all metrics as a pandas data frame with one row per algorithm, seed and record (evaluation point).
+        """Return all metrics as a pandas data frame with one row per algorithm, seed and record
+        (evaluation point).
 
-        The columns are ``algorithm``, ``seed``, ``record`` (0, 1, ...), ``time_s`` and the other metrics. A metric that an
-        algorithm did not record is NaN. For a sweep, each setting that varies is a further column, named by its dotted key.
+        The columns are ``algorithm``, ``seed``, ``record`` (0, 1, ...), ``time_s`` and the other
+        metrics. A metric that an algorithm did not record is NaN. For a sweep, each setting that
+        varies is a further column, named by its dotted key.
 
         Raises:
             MissingExtra: pandas is not installed.
@@ -290,7 +352,8 @@ class Comparison:
     def save(self, out: str | os.PathLike, *, overwrite: bool = False) -> Path:
         """Write all results to one run folder, which :func:`decentral.load` can read.
 
-        The folder has the same files as one that :meth:`Result.save` writes. All results must have the same seeds.
+        The folder has the same files as one that :meth:`Result.save` writes. All results must
+        have the same seeds.
 
         Args:
             out: The folder, which must be new or empty unless ``overwrite`` is set.
@@ -318,7 +381,9 @@ def with_settings(name: str, settings: Mapping[str, object]) -> str:
 def _sweep_curves(
     results: Sequence[Result], key: str, names: Mapping[str, str]
 ) -> tuple[dict[str, dict[str, np.ndarray]], list[str]]:
-    """Return final metrics ``(seeds, points)`` along a swept key, and the names of its values unless they are numbers."""
+    """Return final metrics ``(seeds, points)`` along a swept key, and the names of its values
+    unless they are numbers.
+    """
     values = {result: _settings(result)[key] for result in results if key in _settings(result)}
     categories = []
     if not all(type(value) in (int, float) for value in values.values()):
@@ -334,32 +399,39 @@ def _sweep_curves(
         n_seeds = min(len(result.seeds) for result in line)
         curves[label] = {key: np.tile(np.array([values[result] for result in line]), (n_seeds, 1))}
         for metric in set.intersection(*(set(result.metrics) for result in line)):
-            curves[label][metric] = np.stack([result.metrics[metric][:n_seeds, -1] for result in line], 1)
+            curves[label][metric] = np.stack(
+                [result.metrics[metric][:n_seeds, -1] for result in line], 1
+            )
     return curves, categories
 
 
 def load(*directories: str | Path) -> Comparison:
     """Read the results of run folders and sweep folders, without importing JAX.
 
-    The event traces and the trained models are read later, when they are first accessed. If a run is still in progress or was
-    interrupted, the metrics that it has recorded so far are loaded, with a warning.
+    The event traces and the trained models are read later, when they are first accessed. If a run
+    is still in progress or was interrupted, the metrics that it has recorded so far are
+    loaded, with a warning.
 
     Args:
-        directories: Paths of run folders or sweep folders. Only the finished runs of a sweep are loaded.
+        directories: Paths of run folders or sweep folders. Only the finished runs of a
+            sweep are loaded.
 
     Returns:
-        A comparison in which each result is named after its algorithm. In a sweep, the name includes the settings that vary, as
-        in ``"gossip (n = 16)"``. Names that occur in several folders are prefixed with the folder's name, as in ``"a: gossip"``.
+        A comparison in which each result is named after its algorithm. In a sweep, the name
+        includes the settings that vary, as in ``"gossip (n = 16)"``. Names that occur in several
+        folders are prefixed with the folder's name, as in ``"a: gossip"``.
 
     Raises:
-        InvalidInput: A folder holds neither a run nor a sweep, is damaged, or is given twice. The error is also raised for a run
-            that has failed or has not yet recorded any metrics.
+        InvalidInput: A folder holds neither a run nor a sweep, is damaged, or is given twice. The
+            error is also raised for a run that has failed or has not yet recorded any metrics.
 
     Example:
         >>> import decentral
         >>> quadratic = decentral.problem.quadratic(n=8, d=5)
         >>> for kind in ("ring", "complete"):
-        ...     result = decentral.simulate(quadratic, {"kind": kind, "n": 8}, decentral.Gossip(), stop=10.0)
+        ...     result = decentral.simulate(
+        ...         quadratic, {"kind": kind, "n": 8}, decentral.Gossip(), stop=10.0
+        ...     )
         ...     folder = result.save(f"runs/{kind}", overwrite=True)
         >>> runs = decentral.load("runs/ring", "runs/complete")
         >>> list(runs.keys())
@@ -376,7 +448,8 @@ def load(*directories: str | Path) -> Comparison:
         listed = " ".join(map(str, paths))
         raise Conflict(
             "DIR",
-            f"The same folder is listed more than once among these paths: {listed}. Give each folder only once.",
+            f"The same folder is listed more than once among these paths: {listed}. Give each "
+            "folder only once.",
             listed,
         )
     results: list[Result] = []
@@ -388,8 +461,8 @@ def load(*directories: str | Path) -> Comparison:
         runs = sweep.having("finished")
         if not runs:
             message = (
-                f"The sweep in {path} has no finished run, so there are no results to load. Repeat the decentral sweep command "
-                "to compute the missing runs."
+                f"The sweep in {path} has no finished run, so there are no results to load. Repeat "
+                "the decentral sweep command to compute the missing runs."
             )
             raise Conflict("DIR", message, str(path))
         missing = len(sweep.having("missing"))
@@ -400,7 +473,9 @@ def load(*directories: str | Path) -> Comparison:
     return Comparison(_with_unique_names(results), paths[0] if len(paths) == 1 else None)
 
 
-def _results_of(path: Path, settings_of: Callable[[str], dict[str, Any]] | None = None) -> Iterator[Result]:
+def _results_of(
+    path: Path, settings_of: Callable[[str], dict[str, Any]] | None = None
+) -> Iterator[Result]:
     """Yield the results of a run. In a sweep, their names include ``settings_of(algorithm)``.
 
     That function returns the values of the settings that the sweep varies, by dotted key.
@@ -424,7 +499,9 @@ def _check_unfinished(run: RunFolder) -> None:
         # The run was made from Python objects, so it has no spec to resume from.
         remedy = "If it is no longer running, repeat the call that wrote it."
     else:
-        remedy = f"If it is no longer running, continue it with: decentral resume {quoted(run.path)}"
+        remedy = (
+            f"If it is no longer running, continue it with: decentral resume {quoted(run.path)}"
+        )
     if status not in ("running", "interrupted") or not run.results:
         if status == "failed":
             advice = f"Its error was: {run.manifest.get('error')}"
@@ -438,12 +515,15 @@ def _check_unfinished(run: RunFolder) -> None:
         f"{name} {result.metrics['time_s'][0, -1]:g} s" for name, result in run.results.items()
     )
     warn(
-        f"{run.path} has not finished (its status is {status!r}). Its metrics so far end at: {last_times}. {remedy}"
+        f"{run.path} has not finished (its status is {status!r}). Its metrics so far end at: "
+        f"{last_times}. {remedy}"
     )
 
 
 def titled(result: Result, manifest: Mapping[str, Any]) -> Result:
-    """Return a result under the name that the user chose, which may differ from the name of its files."""
+    """Return a result under the name that the user chose, which may differ from the
+    name of its files.
+    """
     return replace(result, name=str(manifest.get("titles", {}).get(result.name, result.name)))
 
 

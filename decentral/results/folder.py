@@ -1,10 +1,14 @@
-"""Functions that create, lock, read and write run folders. Every file is written under a temporary name and then renamed.
+"""Functions that create, lock, read and write run folders.
 
-A run folder contains the resolved ``spec.toml``, ``manifest.json`` with the provenance and the status, ``metrics.npz``,
-``summary.json``, ``trace_NAME.npz``, ``model_NAME.safetensors``, the checkpoint ``final_NAME.npz`` from which the run can be
-extended, and PNG plots. An unfinished run also has ``checkpoint/``. All files can be read without this package.
+Every file is written under a temporary name and then renamed.
 
-The folder may also hold the user's files. We therefore claim a name before we first write to it, and delete only claimed files.
+A run folder contains the resolved ``spec.toml``, ``manifest.json`` with the provenance and the
+status, ``metrics.npz``, ``summary.json``, ``trace_NAME.npz``, ``model_NAME.safetensors``, the
+checkpoint ``final_NAME.npz`` from which the run can be extended, and PNG plots. An unfinished run
+also has ``checkpoint/``. All files can be read without this package.
+
+The folder may also hold the user's files. We therefore claim a name before we first write to it,
+and delete only claimed files.
 """
 
 from __future__ import annotations
@@ -30,13 +34,19 @@ from decentral._internal.files import TEMPORARY, replacing
 from decentral.errors import Conflict, InvalidInput
 
 CLAIMS = "decentral-files.txt"
-"""The list of a run folder's claimed names, one per line. A name is relative to the folder, and may have wildcards."""
+"""The list of a run folder's claimed names, one per line.
+
+A name is relative to the folder, and may have wildcards.
+"""
 SHARD_SUFFIX = r"\.[0-9a-f]{8}-[0-9]+\.shard"
 """The end of the name of one rank's part of a checkpoint, with a random version and the rank."""
 LOGS = {"csv": "metrics.csv", "tensorboard": "tensorboard", "wandb": "wandb"}
 """The file or folder of each logger in a run folder."""
 META_TRAINING = "meta-training"
-"""The value of ``kind`` in the manifest of a meta-training. The manifest of an ordinary run has no ``kind``."""
+"""The value of ``kind`` in the manifest of a meta-training.
+
+The manifest of an ordinary run has no ``kind``.
+"""
 SAVED = "saved"
 """The kind in the manifest of results that were saved from Python, which have no runnable spec."""
 BEFORE_EXTENSION = "checkpoint/before_extension"
@@ -44,31 +54,48 @@ BEFORE_EXTENSION = "checkpoint/before_extension"
 
 
 def require_free(out: str | os.PathLike | None, overwrite: bool = False) -> None:
-    """Check that a run can be written to the folder ``out`` without destroying anything by accident."""
+    """Check that a run can be written to the folder ``out`` without destroying
+    anything by accident.
+    """
     if out is None or not os.path.exists(out):
         return
     folder = Path(out)
     if not folder.is_dir():
         raise Conflict(
-            "--out", f"{folder} is a file, but a folder is needed. Choose another path.", str(folder)
+            "--out",
+            f"{folder} is a file, but a folder is needed. Choose another path.",
+            str(folder),
         )
     existing_names = {
-        path.name for path in (*folder.glob("*"), *folder.glob("checkpoint/*")) if not path.match(TEMPORARY)
+        path.name
+        for path in (*folder.glob("*"), *folder.glob("checkpoint/*"))
+        if not path.match(TEMPORARY)
     }
-    if existing_names <= {"checkpoint", "lock", CLAIMS}:  # A run that never began leaves only these.
+    if existing_names <= {"checkpoint", "lock", CLAIMS}:
+        # A run that never began leaves only these.
         return
     if not overwrite:
-        message = f"The folder {folder} is not empty. Choose another folder, or add --overwrite (overwrite=True in Python)."
+        message = (
+            f"The folder {folder} is not empty. Choose another folder, or add --overwrite "
+            "(overwrite=True in Python)."
+        )
         raise Conflict("--out", message, str(folder))
     claims = _read_claims(folder)
     was_run_folder = (folder / CLAIMS).is_file() and not claims
     if "manifest.json" not in claims and not was_run_folder:
-        message = f"Only a run folder can be overwritten, but {folder} has no manifest.json from decentral. Choose another."
+        message = (
+            f"Only a run folder can be overwritten, but {folder} has no manifest.json from "
+            "decentral. Choose another."
+        )
         raise Conflict("--overwrite", message, str(folder))
 
 
 def create(
-    out: str | os.PathLike | None, name: str, manifest: Mapping[str, Any], *, overwrite: bool = False
+    out: str | os.PathLike | None,
+    name: str,
+    manifest: Mapping[str, Any],
+    *,
+    overwrite: bool = False,
 ) -> Path:
     """Create a run folder with its manifest, by default ``runs/NAME-001`` or the next number."""
     require_free(out, overwrite)
@@ -84,7 +111,9 @@ def create(
             write_json(claim(folder, "manifest.json"), manifest)
     except OSError as error:
         where = "runs" if out is None else str(out)
-        raise InvalidInput("--out", where, "a writable folder", f"Writing failed: {error}.") from None
+        raise InvalidInput(
+            "--out", where, "a writable folder", f"Writing failed: {error}."
+        ) from None
     return folder
 
 
@@ -98,16 +127,22 @@ def claim(folder: Path, name: str) -> Path:
     if name in _read_claims(folder):
         return path
     if path.is_file() and not path.is_symlink():  # Replacing a link leaves its target as it is.
-        message = f"decentral needs the name {path}, but {CLAIMS} does not list that file as its own. Move or rename it."
+        message = (
+            f"decentral needs the name {path}, but {CLAIMS} does not list that file as its own. "
+            "Move or rename it."
+        )
         raise Conflict("DIR", message, str(path))
-    # Appending keeps the claims that another process, such as decentral report, makes at the same time.
+    # Appending keeps the claims that another process, such as decentral report, makes
+    # at the same time.
     with open(no_link(folder / CLAIMS), "a") as file:
         file.write(f"{name}\n")
     return path
 
 
 def remove(folder: Path, pattern: str) -> None:
-    """Delete the claimed files whose names match a pattern, and the subfolders that this leaves empty."""
+    """Delete the claimed files whose names match a pattern, and the subfolders that
+    this leaves empty.
+    """
     claims = _read_claims(folder)
     released = fnmatch.filter(claims, pattern)
     if not released:
@@ -135,19 +170,26 @@ def remove_if_empty(folder: Path) -> None:
 
 
 def _claimed_files(folder: Path, claims: Sequence[str]) -> list[Path]:
-    """List the files with claimed names. Links are not followed, so all of them are inside the folder."""
+    """List the files with claimed names.
+
+    Links are not followed, so all of them are inside the folder.
+    """
     by_name = {
         path.relative_to(folder).as_posix(): path
         for path in folder.rglob("*")
         if path.is_symlink() or not path.is_dir()
     }
-    return sorted({by_name[name] for claimed in claims for name in fnmatch.filter(by_name, claimed)})
+    return sorted(
+        {by_name[name] for claimed in claims for name in fnmatch.filter(by_name, claimed)}
+    )
 
 
 def _read_claims(folder: Path) -> list[str]:
     if not os.path.lexists(folder / CLAIMS):
         return []
-    return files.read_text(folder / CLAIMS, "DIR", "an intact file written by decentral", DAMAGED).split()
+    return files.read_text(
+        folder / CLAIMS, "DIR", "an intact file written by decentral", DAMAGED
+    ).split()
 
 
 def _write_claims(folder: Path, names: Sequence[str]) -> None:
@@ -186,7 +228,8 @@ def prepare_extension(folder: Path) -> None:
 
     The backup consists of hard links, which is safe because files are replaced and never modified.
     """
-    remove(folder, "checkpoint/*")  # The finished run may have been killed before it could remove these.
+    # The finished run may have been killed before it could remove these.
+    remove(folder, "checkpoint/*")
     no_link(folder / BEFORE_EXTENSION).mkdir(exist_ok=True)
     # Logs grow in place, so a link would not preserve them.
     claims = [name for name in _read_claims(folder) if name.partition("/")[0] not in LOGS.values()]
@@ -207,11 +250,16 @@ def before_extension_advice(folder: Path, manifest: Mapping[str, Any]) -> str:
     backup = folder / BEFORE_EXTENSION
     if not manifest.get("extended") or not (backup / "manifest.json").is_file():
         return ""
-    return f" The finished run from before the extension is in {backup}. To go back to it, move that folder elsewhere."
+    return (
+        f" The finished run from before the extension is in {backup}. To go back to it, move that "
+        "folder elsewhere."
+    )
 
 
 def tidy(folder: Path) -> None:
-    """Remove the intermediate checkpoints, the temporary files and the lock of work that has ended."""
+    """Remove the intermediate checkpoints, the temporary files and the lock of
+    work that has ended.
+    """
     remove(folder, "checkpoint/*")
     checkpoints = no_link(folder / "checkpoint")
     for path in (*folder.glob(TEMPORARY), *checkpoints.glob(TEMPORARY), checkpoints / "lock"):
@@ -224,25 +272,33 @@ def no_link(path: Path) -> Path:
     if path.is_symlink():
         raise Conflict(
             "DIR",
-            f"{path} is a symbolic link, through which the run's files would be written elsewhere. Remove the link.",
+            f"{path} is a symbolic link, through which the run's files would be written elsewhere. "
+            "Remove the link.",
             str(path),
         )
     return path
 
 
 @contextlib.contextmanager
-def exclusive(folder: Path, *, what: str = "a run", lock: str = "lock", wait: bool = False) -> Iterator[None]:
+def exclusive(
+    folder: Path, *, what: str = "a run", lock: str = "lock", wait: bool = False
+) -> Iterator[None]:
     """Lock a folder until the block ends or the process dies.
 
-    ``lock`` names the lock file in ``checkpoint/``, and ``what`` describes the work for the error message.
+    ``lock`` names the lock file in ``checkpoint/``, and ``what`` describes the work for
+    the error message.
     """
     try:
         lock_folder = no_link(folder / "checkpoint")
         lock_folder.mkdir(exist_ok=True)
         # The file could be a malicious symbolic link, so it is neither truncated nor followed.
-        descriptor = os.open(lock_folder / lock, os.O_RDWR | os.O_CREAT | getattr(os, "O_NOFOLLOW", 0), 0o666)
+        descriptor = os.open(
+            lock_folder / lock, os.O_RDWR | os.O_CREAT | getattr(os, "O_NOFOLLOW", 0), 0o666
+        )
     except OSError as error:
-        raise InvalidInput("DIR", str(folder), "a writable folder", f"Writing failed: {error}.") from None
+        raise InvalidInput(
+            "DIR", str(folder), "a writable folder", f"Writing failed: {error}."
+        ) from None
     try:
         with contextlib.suppress(ImportError):  # Windows has no fcntl.
             import fcntl
@@ -250,7 +306,10 @@ def exclusive(folder: Path, *, what: str = "a run", lock: str = "lock", wait: bo
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
             except BlockingIOError:
-                message = f"Another process is working on {what} in {folder}. Wait until it has finished, or stop it."
+                message = (
+                    f"Another process is working on {what} in {folder}. Wait until it has "
+                    "finished, or stop it."
+                )
                 raise Conflict("DIR", message, str(folder)) from None
             except OSError:  # The file system does not support locks.
                 pass
@@ -284,7 +343,9 @@ def write_arrays(path: Path, arrays: Mapping[str, np.ndarray]) -> None:
 
 
 def shards_of(checkpoint: Path) -> list[Path]:
-    """Return the files that ranks have written for a checkpoint, including those of its other versions."""
+    """Return the files that ranks have written for a checkpoint, including those of
+    its other versions.
+    """
     pattern = re.compile(re.escape(checkpoint.stem) + SHARD_SUFFIX)
     return [path for path in checkpoint.parent.iterdir() if pattern.fullmatch(path.name)]
 
@@ -293,12 +354,17 @@ DAMAGED = "The file is missing or damaged ({error})."
 
 
 def read_arrays(path: Path, what: str) -> dict[str, np.ndarray]:
-    """Return the arrays of a file that :func:`write_arrays` wrote. ``what`` names the file in error messages."""
+    """Return the arrays of a file that :func:`write_arrays` wrote.
+
+    ``what`` names the file in error messages.
+    """
     return files.read_arrays(path, what, "an intact file written by decentral", DAMAGED)
 
 
 def _damaged(what: str, path: Path, reason: str) -> InvalidInput:
-    return InvalidInput(what, str(path), "an intact file written by decentral", DAMAGED.format(error=reason))
+    return InvalidInput(
+        what, str(path), "an intact file written by decentral", DAMAGED.format(error=reason)
+    )
 
 
 def read_metrics(folder: Path) -> dict[str, np.ndarray]:
@@ -307,14 +373,20 @@ def read_metrics(folder: Path) -> dict[str, np.ndarray]:
     arrays = read_arrays(path, "metrics")
     for key, values in arrays.items():
         if values.ndim != 2 or not values.size or values.dtype.kind not in "fiu":
-            raise _damaged("metrics", path, f"{key} has shape {values.shape} and type {values.dtype}")
+            raise _damaged(
+                "metrics", path, f"{key} has shape {values.shape} and type {values.dtype}"
+            )
     return arrays
 
 
 def read_spec(folder: Path) -> str:
     """Return the text of a run's ``spec.toml``, or an empty string if the file is missing."""
     path = folder / "spec.toml"
-    return files.read_text(path, "spec.toml", "the readable spec of a run folder") if path.is_file() else ""
+    return (
+        files.read_text(path, "spec.toml", "the readable spec of a run folder")
+        if path.is_file()
+        else ""
+    )
 
 
 def read_json(path: Path, what: str) -> dict[str, Any]:
@@ -372,14 +444,19 @@ def require_run(folder: str | os.PathLike) -> Path:
 
 
 def check_name(key: str, name: Any) -> None:
-    """Raise :class:`InvalidInput` for a name that cannot be part of the name of a file or folder."""
+    """Raise :class:`InvalidInput` for a name that cannot be part of the name of
+    a file or folder.
+    """
     if not isinstance(name, str) or not _NAME.fullmatch(name):
         allowed = "up to 100 letters, digits, '.', '_' and '-', starting with a letter or digit"
         raise InvalidInput(key, name, allowed, "The name is used for files and folders.")
 
 
 def file_names(titles: Sequence[str]) -> dict[str, str]:
-    """Return for each title a name that can be part of a file name. The names differ even if case is ignored."""
+    """Return for each title a name that can be part of a file name.
+
+    The names differ even if case is ignored.
+    """
     names: dict[str, str] = {}
     for title in titles:
         stem = title

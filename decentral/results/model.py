@@ -1,13 +1,15 @@
 """The final models of a run, and their safetensors file.
 
-The file has a tensor ``seed_S/average/NAME`` for the average model and a tensor ``seed_S/workers/NAME`` with a leading worker
-axis, for every seed ``S`` and every leaf of the parameters. ``NAME`` is the leaf's path in the pytree, joined with dots.
-The sequential executor's workers are separate tensors ``seed_S/worker_W/NAME`` instead, so that they need not be stacked. The
+The file has a tensor ``seed_S/average/NAME`` for the average model and a tensor
+``seed_S/workers/NAME`` with a leading worker axis, for every seed ``S`` and every leaf of the
+parameters. ``NAME`` is the leaf's path in the pytree, joined with dots. The sequential executor's
+workers are separate tensors ``seed_S/worker_W/NAME`` instead, so that they need not be stacked. The
 non-trainable state of a model is stored in the same way under the prefix ``state/``.
 
-Large models are averaged on their devices. The header then has the entry ``workers``, the number of workers whose
-own models are in the file, which may be 0. Otherwise, it may have the entry ``members``, with a mask per seed
-of the workers that count in the average. ``names`` and ``layout`` describe the leaves and their nesting.
+Large models are averaged on their devices. The header then has the entry ``workers``, the number of
+workers whose own models are in the file, which may be 0. Otherwise, it may have the entry
+``members``, with a mask per seed of the workers that count in the average. ``names`` and ``layout``
+describe the leaves and their nesting.
 """
 
 from __future__ import annotations
@@ -32,17 +34,22 @@ BARE = "parameters"
 class FinalModels:
     """The trained model parameters of every worker and every seed at the end of a run.
 
-    The parameter pytree is stored as a flat list of leaves, together with the information that is needed to rebuild it.
+    The parameter pytree is stored as a flat list of leaves, together with the information that is
+    needed to rebuild it.
 
     Attributes:
         names: The name of each leaf, which is its dotted path in the pytree.
         leaves: The parameter arrays, indexed as ``leaves[seed_index][leaf_index][worker]``.
-        layout: The structure of the pytree as nested JSON data, with each leaf replaced by its index. It can be saved to a file.
-        structure: The same structure as a JAX ``PyTreeDef``, or None if the models were read from a file.
-        state: A second ``FinalModels`` that holds the models' non-trainable variables, or None if they have none.
-        members: A mask ``(seeds, workers)`` of the workers that count in the average, or None for all.
-        averages: The average models as ``averages[seed_index][leaf_index]``, if they were computed on the
-            devices. ``leaves`` may then have no workers.
+        layout: The structure of the pytree as nested JSON data, with each leaf replaced by its
+            index. It can be saved to a file.
+        structure: The same structure as a JAX ``PyTreeDef``, or None if the models were
+            read from a file.
+        state: A second ``FinalModels`` that holds the models' non-trainable variables, or None
+            if they have none.
+        members: A mask ``(seeds, workers)`` of the workers that count in the average,
+            or None for all.
+        averages: The average models as ``averages[seed_index][leaf_index]``, if they were computed
+            on the devices. ``leaves`` may then have no workers.
     """
 
     names: Sequence[str]
@@ -55,13 +62,20 @@ class FinalModels:
 
     @classmethod
     def of(cls, parameters: Sequence[Any]) -> FinalModels:
-        """Create the final models from one parameter pytree per seed, whose leaves have a leading worker axis."""
+        """Create the final models from one parameter pytree per seed, whose leaves have a
+        leading worker axis.
+        """
         import jax
 
         paths, structure = jax.tree.flatten_with_path(parameters[0])
-        names = [jax.tree_util.keystr(path, simple=True, separator=".") or BARE for path, _ in paths]
+        names = [
+            jax.tree_util.keystr(path, simple=True, separator=".") or BARE for path, _ in paths
+        ]
         # Different paths can have the same name, for example {"a.b": ...} and {"a": {"b": ...}}.
-        names = [name if names.count(name) == 1 else f"{name}#{index}" for index, name in enumerate(names)]
+        names = [
+            name if names.count(name) == 1 else f"{name}#{index}"
+            for index, name in enumerate(names)
+        ]
         layout = _layout(parameters[0], iter(range(len(names))))
         return cls(names, [jax.tree.leaves(tree) for tree in parameters], layout, structure)
 
@@ -87,7 +101,8 @@ class FinalModels:
     def select(self, seed_index: int, worker: int | None, like: Any = None) -> Any:
         """Return a copy of a worker's parameters, or for None the average, structured as ``like``.
 
-        ``seed_index`` is the index of the seed. Without ``like``, the result has the stored structure.
+        ``seed_index`` is the index of the seed. Without ``like``, the result has the
+        stored structure.
         """
         stacked = self.leaves[seed_index]  # The leaves of one seed, each indexed by worker.
         if worker is None:
@@ -97,8 +112,9 @@ class FinalModels:
             leaves = [np.array(leaf[worker]) for leaf in stacked]
         else:
             raise NotHeld(
-                "This result has only the average model, because the workers' own models are too large. Omit the "
-                "worker. In a job with several ranks, ask for it only if decentral.ranks.is_first() is true."
+                "This result has only the average model, because the workers' own models are too "
+                "large. Omit the worker. In a job with several ranks, ask for it only if "
+                "decentral.ranks.is_first() is true."
             )
         if like is None:
             if self.structure is None:
@@ -120,7 +136,8 @@ class FinalModels:
         if self.averages:
             return np.array(self.averages[seed_index][index])
         return average(
-            self.leaves[seed_index][index], None if self.members is None else self.members[seed_index]
+            self.leaves[seed_index][index],
+            None if self.members is None else self.members[seed_index],
         )
 
     def save(self, path: Path, seeds: Sequence[int]) -> None:
@@ -137,7 +154,9 @@ class FinalModels:
                 raise OSError(f"{path} could not be written: {error}") from error
 
     def contents(self, seeds: Sequence[int]) -> tuple[dict[str, np.ndarray], str]:
-        """Return the tensors of the safetensors file by name, and the JSON text that describes their nesting."""
+        """Return the tensors of the safetensors file by name, and the JSON text that
+        describes their nesting.
+        """
         tensors = {}
         header = {}
         for prefix, models in (("", self), ("state/", self.state)):
@@ -165,7 +184,9 @@ class FinalModels:
 
     @classmethod
     def load(cls, path: Path, seeds: Sequence[int]) -> FinalModels:
-        """Read the final models of the given seeds from a safetensors file that :meth:`save` wrote."""
+        """Read the final models of the given seeds from a safetensors file that
+        :meth:`save` wrote.
+        """
         from safetensors import SafetensorError, safe_open
 
         try:
@@ -175,9 +196,18 @@ class FinalModels:
                 if "state/names" in header:
                     return replace(models, state=_read_models(file, header, "state/", seeds))
                 return models
-        except (SafetensorError, OSError, LookupError, TypeError, ValueError, RecursionError) as error:
+        except (
+            SafetensorError,
+            OSError,
+            LookupError,
+            TypeError,
+            ValueError,
+            RecursionError,
+        ) as error:
             advice = f"The saved models cannot be read, because the file is damaged ({error})."
-            raise InvalidInput("model", str(path), "an intact file written by decentral", advice) from None
+            raise InvalidInput(
+                "model", str(path), "an intact file written by decentral", advice
+            ) from None
 
 
 def _stored_workers(leaves: Sequence[Sequence[np.ndarray | list[np.ndarray]]]) -> int:
@@ -185,19 +215,26 @@ def _stored_workers(leaves: Sequence[Sequence[np.ndarray | list[np.ndarray]]]) -
     return len(leaves[0][0])
 
 
-def _read_models(file: Any, header: dict[str, Any], prefix: str, seeds: Sequence[int]) -> FinalModels:
+def _read_models(
+    file: Any, header: dict[str, Any], prefix: str, seeds: Sequence[int]
+) -> FinalModels:
     """Read the parameters, or with the prefix ``state/`` the model state, from an open file."""
     tensor_names = set(file.keys())
 
     def read_leaf(seed: int, name: str) -> np.ndarray | list[np.ndarray]:
-        """Return a leaf of all stored workers, as one stacked array or as a list with one per worker."""
+        """Return a leaf of all stored workers, as one stacked array or as a list
+        with one per worker.
+        """
         if header.get(f"{prefix}workers") == 0:
             return []
         is_stacked = f"{prefix}seed_{seed}/worker_0/{name}" not in tensor_names
         if is_stacked:
             return file.get_tensor(f"{prefix}seed_{seed}/workers/{name}")
         keys = (f"{prefix}seed_{seed}/worker_{worker}/{name}" for worker in itertools.count())
-        return [file.get_tensor(key) for key in itertools.takewhile(lambda key: key in tensor_names, keys)]
+        return [
+            file.get_tensor(key)
+            for key in itertools.takewhile(lambda key: key in tensor_names, keys)
+        ]
 
     names = header[f"{prefix}names"]
     layout = header[f"{prefix}layout"]
@@ -206,7 +243,8 @@ def _read_models(file: Any, header: dict[str, Any], prefix: str, seeds: Sequence
     was_averaged_on_devices = f"{prefix}workers" in header
     if was_averaged_on_devices:
         averages = [
-            [file.get_tensor(f"{prefix}seed_{seed}/average/{name}") for name in names] for seed in seeds
+            [file.get_tensor(f"{prefix}seed_{seed}/average/{name}") for name in names]
+            for seed in seeds
         ]
         return FinalModels(names, leaves, layout, averages=averages)
     if f"{prefix}members" not in header:
@@ -241,8 +279,8 @@ def average(leaf: np.ndarray | list[np.ndarray], members: np.ndarray | None = No
 def _layout(node: Any, indices: Iterator[int]) -> Any:
     """Describe a pytree's nesting as JSON, with indices for leaves and dicts for custom nodes.
 
-    For example, ``{"w": [a, b]}`` becomes ``{"dict": [["w", {"list": [0, 1]}]]}``. ``indices`` yields the
-    index of each next leaf.
+    For example, ``{"w": [a, b]}`` becomes ``{"dict": [["w", {"list": [0, 1]}]]}``. ``indices``
+    yields the index of each next leaf.
     """
     import jax
 
@@ -250,9 +288,13 @@ def _layout(node: Any, indices: Iterator[int]) -> Any:
         return None
     if isinstance(node, np.ndarray):
         return next(indices)
-    # Flatten only one level. JAX identifies a child by a dictionary key, an attribute name or an index.
+    # Flatten only one level. JAX identifies a child by a dictionary key, an attribute
+    # name or an index.
     children = jax.tree.flatten_with_path(node, is_leaf=lambda child: child is not node)[0]
-    keys = [getattr(key, "key", getattr(key, "name", getattr(key, "idx", None))) for (key,), _ in children]
+    keys = [
+        getattr(key, "key", getattr(key, "name", getattr(key, "idx", None)))
+        for (key,), _ in children
+    ]
     child_layouts = [_layout(child, indices) for _, child in children]
     if type(node) in (list, tuple):
         return {type(node).__name__: child_layouts}

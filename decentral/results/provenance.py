@@ -31,7 +31,10 @@ def provenance(command_line: list[str] | None, *, device: bool = True) -> dict[s
     """
     import jax
 
-    versions: dict[str, str | None] = {"python": platform.python_version(), "decentral": __version__}
+    versions: dict[str, str | None] = {
+        "python": platform.python_version(),
+        "decentral": __version__,
+    }
     for package in PACKAGES:
         try:
             versions[package] = importlib.metadata.version(package)
@@ -47,7 +50,11 @@ def provenance(command_line: list[str] | None, *, device: bool = True) -> dict[s
     }
     if device:
         first = jax.devices()[0]
-        facts["device"] = {"platform": first.platform, "kind": first.device_kind, "count": jax.device_count()}
+        facts["device"] = {
+            "platform": first.platform,
+            "kind": first.device_kind,
+            "count": jax.device_count(),
+        }
     if ranks.count() > 1:
         facts["ranks"] = ranks.count()
     x64 = bool(jax.config.read("jax_enable_x64"))
@@ -56,11 +63,14 @@ def provenance(command_line: list[str] | None, *, device: bool = True) -> dict[s
 
 @cache
 def code_hash(package: Path) -> str:
-    """Return a hash of the package's sources and data, and of the versions of the numerical libraries.
+    """Return a hash of the package's sources and data, and of the versions of the
+    numerical libraries.
 
     It is computed once, because a process keeps running the code that it has imported.
     """
-    digest = hashlib.sha256(" ".join(map(importlib.metadata.version, _NUMERICAL_LIBRARIES)).encode())
+    digest = hashlib.sha256(
+        " ".join(map(importlib.metadata.version, _NUMERICAL_LIBRARIES)).encode()
+    )
     roots = [path for path in package.glob("*") if path.name not in _NOT_HASHED]
     roots += [package.parent / folder for folder in _DATA]
     for path in sorted(path for root in roots for path in (root, *root.rglob("*"))):
@@ -76,7 +86,16 @@ def _commit() -> dict[str, Any] | None:
     checkout = PACKAGE.parent
     if not (checkout / ".git").exists():
         return None
-    command = ["git", "-C", str(checkout), "describe", "--always", "--dirty", "--abbrev=40", "--exclude=*"]
+    command = [
+        "git",
+        "-C",
+        str(checkout),
+        "describe",
+        "--always",
+        "--dirty",
+        "--abbrev=40",
+        "--exclude=*",
+    ]
     try:
         process = subprocess.run(command, capture_output=True, text=True, timeout=10, check=True)
     except (OSError, subprocess.SubprocessError):

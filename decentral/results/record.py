@@ -11,7 +11,14 @@ import numpy as np
 from decentral._internal.config.kinds import as_tuples
 from decentral._internal.metrics import DIRECTIONS, Direction, require_direction, require_recorded
 from decentral.cluster.limits import MOST_EVENTS
-from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, checks_keywords, suggest
+from decentral.errors import (
+    Conflict,
+    InvalidInput,
+    check_choice,
+    check_integer,
+    checks_keywords,
+    suggest,
+)
 from decentral.problem import Problem
 from decentral.trace.stream import Marks, Stream
 from decentral.trace.trace import Trace
@@ -32,47 +39,58 @@ class Record:
     Each evaluation of the metrics becomes one column of the arrays in :attr:`Result.metrics`.
 
     Args:
-        count: The number of evaluations, not counting the initial one at time 0. The last evaluation is at the end of the run.
-            The default is 100, or 20 for a model whose evaluation takes more than a billion FLOPs.
-        spacing: ``"linear"`` for evenly spaced times, or ``"log"`` for logarithmically spaced times that start at a thousandth of
-            the run's duration.
-        times_s: Increasing simulated times in seconds at which to record. They replace ``count`` and ``spacing``.
-        events: Increasing event counts at which to record, instead of times. For example, ``(10, 20)`` records after the 10th and
-            the 20th event.
-        evaluate: Whether to compute losses and accuracies. With False, an evaluation needs no data and costs only O(n d)
-            operations for n workers and d parameters.
-        states: Whether ``Result.states`` keeps every worker's complete state at every evaluation. A worker's state is stored as
-            it was just after the worker's latest event.
-        trace: Whether to keep the list of all events (the trace) and save it in the run folder. The trace is needed for Gantt
-            charts and idle times. With False, only a hash of the events is kept, so memory use does not grow with the length of
-            the run. Runs that use optical processing units or ``executor="sequential"`` still hold all events in memory while
+        count: The number of evaluations, not counting the initial one at time 0. The last
+            evaluation is at the end of the run. The default is 100, or 20 for a model whose
+            evaluation takes more than a billion FLOPs.
+        spacing: ``"linear"`` for evenly spaced times, or ``"log"`` for logarithmically spaced times
+            that start at a thousandth of the run's duration.
+        times_s: Increasing simulated times in seconds at which to record. They replace ``count``
+            and ``spacing``.
+        events: Increasing event counts at which to record, instead of times. For example,
+            ``(10, 20)`` records after the 10th and the 20th event.
+        evaluate: Whether to compute losses and accuracies. With False, an evaluation needs no data
+            and costs only O(n d) operations for n workers and d parameters.
+        states: Whether ``Result.states`` keeps every worker's complete state at every evaluation. A
+            worker's state is stored as it was just after the worker's latest event.
+        trace: Whether to keep the list of all events (the trace) and save it in the run folder. The
+            trace is needed for Gantt charts and idle times. With False, only a hash of the events
+            is kept, so memory use does not grow with the length of the run. Runs that use optical
+            processing units or ``executor="sequential"`` still hold all events in memory while
             they are computed.
-        target: A value of ``target_metric``. The results report how long each algorithm takes to reach it. The default is the
-            most demanding target that all algorithms reach on all seeds.
-        target_metric: The metric that is compared with ``target``. The default is ``"suboptimality"`` if the optimum is known,
-            otherwise ``"validation_loss"`` if it is recorded, and otherwise ``"loss"``.
-        target_direction: ``"below"`` if smaller values of ``target_metric`` are better, and ``"above"`` if larger ones are. It is
-            required only for a custom metric whose name does not imply the direction.
-        gradient_norm: Whether to record ``squared_gradient_norm``, the squared norm of the full gradient at the averaged model.
-            With an L1 term, a proximal gradient step of size 1 takes the place of the gradient.
-            It requires ``evaluate``.
-        workers: The number of randomly chosen workers whose own models are evaluated in addition to the average model. This gives
-            metrics such as ``loss_workers`` and ``loss_worst``. Each of these models costs as much to evaluate as the average
-            model. The default is ``problem.evaluated_workers``, which is 0 for your own model and 16 for small built-in problems.
-        final: What to keep at the end of the run. ``"checkpoint"`` keeps the final models and the workers' complete states, which
-            are needed to extend the run. ``"model"`` keeps only the final models. ``"none"`` writes neither models nor states to
-            the run folder. The default is like ``"checkpoint"``, except that a ``Result`` in memory drops the states if they take
-            more than 1 GiB. With ``"none"``, the sequential executor also drops the workers' own models of that size, and
-            keeps their average.
+        target: A value of ``target_metric``. The results report how long each algorithm takes to
+            reach it. The default is the most demanding target that all algorithms
+            reach on all seeds.
+        target_metric: The metric that is compared with ``target``. The default is
+            ``"suboptimality"`` if the optimum is known, otherwise ``"validation_loss"`` if it is
+            recorded, and otherwise ``"loss"``.
+        target_direction: ``"below"`` if smaller values of ``target_metric`` are better, and
+            ``"above"`` if larger ones are. It is required only for a custom metric whose name does
+            not imply the direction.
+        gradient_norm: Whether to record ``squared_gradient_norm``, the squared norm of the full
+            gradient at the averaged model. With an L1 term, a proximal gradient step of size 1
+            takes the place of the gradient. It requires ``evaluate``.
+        workers: The number of randomly chosen workers whose own models are evaluated in addition to
+            the average model. This gives metrics such as ``loss_workers`` and ``loss_worst``. Each
+            of these models costs as much to evaluate as the average model. The default is
+            ``problem.evaluated_workers``, which is 0 for your own model and 16 for small
+            built-in problems.
+        final: What to keep at the end of the run. ``"checkpoint"`` keeps the final models and the
+            workers' complete states, which are needed to extend the run. ``"model"`` keeps only the
+            final models. ``"none"`` writes neither models nor states to the run folder. The default
+            is like ``"checkpoint"``, except that a ``Result`` in memory drops the states if they
+            take more than 1 GiB. With ``"none"``, the sequential executor also drops the workers'
+            own models of that size, and keeps their average.
 
     Raises:
-        InvalidInput: A value is out of range, both ``times_s`` and ``events`` are given, or ``gradient_norm`` is set without
-            ``evaluate``.
+        InvalidInput: A value is out of range, both ``times_s`` and ``events`` are given, or
+            ``gradient_norm`` is set without ``evaluate``.
 
     Example:
         >>> from decentral import Gossip, Record, problem, simulate, topology
         >>> quadratic = problem.quadratic(n=16, d=5)
-        >>> result = simulate(quadratic, topology.named("ring", n=16), Gossip(), stop=10.0, record=Record(count=4))
+        >>> result = simulate(
+        ...     quadratic, topology.named("ring", n=16), Gossip(), stop=10.0, record=Record(count=4)
+        ... )
         >>> result.metrics["time_s"].tolist()
         [[0.0, 2.5, 5.0, 7.5, 10.0]]
     """
@@ -108,12 +126,16 @@ class Record:
         if self.target_direction is not None:
             check_choice("record.target_direction", self.target_direction, DIRECTIONS)
         if self.gradient_norm and not self.evaluate:
-            message = "The gradient norm is computed together with the loss, but record.evaluate is false. Set it to true."
+            message = (
+                "The gradient norm is computed together with the loss, but record.evaluate is "
+                "false. Set it to true."
+            )
             raise Conflict("record.gradient_norm", message, True)
         if self.times_s is not None and self.events is not None:
             raise Conflict(
                 "record",
-                "Both record.times_s and record.events are set, but only one can be used. Remove one of them.",
+                "Both record.times_s and record.events are set, but only one can be used. "
+                "Remove one of them.",
             )
         for name in ("times_s", "events"):
             values = getattr(self, name)
@@ -127,7 +149,8 @@ class Record:
         return self.count or DEFAULT_COUNT
 
     def for_problem(self, problem: Problem) -> Record:
-        """Return the options with a smaller default ``count`` if a problem is expensive to evaluate.
+        """Return the options with a smaller default ``count`` if a problem is
+        expensive to evaluate.
 
         Args:
             problem: The problem of the run.
@@ -136,9 +159,11 @@ class Record:
         return replace(self, count=COSTLY_COUNT) if is_costly else self
 
     def evaluated_workers(self, problem: Problem) -> int:
-        """Return the maximum number of workers whose own models are evaluated in addition to the average model.
+        """Return the maximum number of workers whose own models are evaluated in addition to
+        the average model.
 
-        The number is ``Record.workers`` if that option is set. The default is ``problem.evaluated_workers``.
+        The number is ``Record.workers`` if that option is set. The default
+        is ``problem.evaluated_workers``.
 
         Args:
             problem: The problem of the run.
@@ -152,7 +177,8 @@ class Record:
             recorded: The names of the metrics that the run records.
 
         Raises:
-            InvalidInput: The metric is not recorded, or it is unknown whether smaller or larger values are better.
+            InvalidInput: The metric is not recorded, or it is unknown whether smaller or larger
+                values are better.
         """
         if self.target_metric is not None:
             require_recorded("record.target_metric", self.target_metric, recorded)
@@ -165,23 +191,28 @@ class Record:
         return self._intervals + 1 if listed is None else len(listed)
 
     def schedule(self, trace: Trace | Stream) -> tuple[np.ndarray, np.ndarray]:
-        """Return the times at which a run evaluates its metrics, and the number of events before each evaluation.
+        """Return the times at which a run evaluates its metrics, and the number of events before
+        each evaluation.
 
-        An event that happens exactly at an evaluation time is executed before the evaluation. The times can differ between seeds,
-        because the evaluations that ``Record.count`` requests are spread over the duration of each seed.
+        An event that happens exactly at an evaluation time is executed before the evaluation. The
+        times can differ between seeds, because the evaluations that ``Record.count`` requests are
+        spread over the duration of each seed.
 
         Args:
             trace: The events of all seeds of the run.
 
         Returns:
-            The times in seconds, of shape ``(seeds, evaluations)``, and the numbers of events, of shape ``(evaluations,)``.
+            The times in seconds, of shape ``(seeds, evaluations)``, and the numbers of events, of
+            shape ``(evaluations,)``.
 
         Raises:
             InvalidInput: An evaluation is requested after the end of the trace.
         """
         if isinstance(trace, Stream):
             return trace.times_s, trace.events
-        marks = self.marks(np.array([seed_run.horizon_s for seed_run in trace.seed_runs]), trace.one_horizon)
+        marks = self.marks(
+            np.array([seed_run.horizon_s for seed_run in trace.seed_runs]), trace.one_horizon
+        )
         if marks.times_s is not None:
             return marks.times_s, marks.before(trace, 0)
         if marks.values[-1] > len(trace):
@@ -192,36 +223,38 @@ class Record:
     def marks(self, horizons_s: np.ndarray, one_horizon: bool) -> Marks:
         """Return the points of a run at which its metrics are evaluated.
 
-        These evaluation points follow from the recording options and from the time at which each seed ends, so they are known
-        before the run starts.
+        These evaluation points follow from the recording options and from the time at which each
+        seed ends, so they are known before the run starts.
 
         Args:
             horizons_s: The end time of each seed in seconds, of shape ``(seeds,)``.
             one_horizon: Whether all seeds end at the same time.
 
         Returns:
-            The evaluation points as a ``Marks`` object. Depending on the recording options, they are times in seconds, fractions
-            of each seed's duration, or numbers of executed events.
+            The evaluation points as a ``Marks`` object. Depending on the recording options, they
+            are times in seconds, fractions of each seed's duration, or numbers of executed events.
         """
         return self.uninterrupted_marks(horizons_s, one_horizon)
 
     def uninterrupted_marks(self, horizons_s: np.ndarray, one_horizon: bool) -> Marks:
-        """Return the points at which a run evaluates its metrics if it runs from start to end in one go.
+        """Return the points at which a run evaluates its metrics if it runs from start
+        to end in one go.
 
-        This method differs from :meth:`marks` only for a run that extends a shorter, finished run. For such a run, ``marks``
-        keeps the evaluation times of the shorter run, whereas this method uses only the recording options and the end times.
+        This method differs from :meth:`marks` only for a run that extends a shorter, finished run.
+        For such a run, ``marks`` keeps the evaluation times of the shorter run, whereas this method
+        uses only the recording options and the end times.
 
         Args:
             horizons_s: The end time of each seed in seconds, of shape ``(seeds,)``.
             one_horizon: Whether all seeds end at the same time.
 
         Returns:
-            The evaluation points as a ``Marks`` object. Depending on the recording options, they are times in seconds, fractions
-            of each seed's duration, or numbers of executed events.
+            The evaluation points as a ``Marks`` object. Depending on the recording options, they
+            are times in seconds, fractions of each seed's duration, or numbers of executed events.
 
         Raises:
-            InvalidInput: ``Record.times_s`` contains a time after the end of the run, or it is set although the seeds end at
-                different times.
+            InvalidInput: ``Record.times_s`` contains a time after the end of the run, or it is set
+                although the seeds end at different times.
         """
         if self.events is not None:
             return Marks(times_s=None, values=np.asarray(self.events, np.int64), kind="events")
@@ -235,8 +268,8 @@ class Record:
                 )
             if not one_horizon:
                 message = (
-                    "Recording at fixed times requires all seeds to end at the same time, but the seeds of this run end at "
-                    "different times. Use record.count instead."
+                    "Recording at fixed times requires all seeds to end at the same time, but the "
+                    "seeds of this run end at different times. Use record.count instead."
                 )
                 raise Conflict("record.times_s", message, list(self.times_s))
             return Marks(np.broadcast_to(times_s, (len(horizons_s), len(times_s))), times_s, "time")
@@ -244,15 +277,18 @@ class Record:
             run_fractions = np.linspace(0.0, 1.0, self._intervals + 1)
         else:
             run_fractions = np.concatenate([[0.0], np.geomspace(1e-3, 1.0, self._intervals)])
-        # With a count of 1, geomspace returns only its start, but the last evaluation must be at the end.
+        # With a count of 1, geomspace returns only its start, but the last evaluation
+        # must be at the end.
         run_fractions[-1] = 1.0
         return Marks(horizons_s[:, None] * run_fractions, run_fractions, "share")
 
     def beyond(self, events: int) -> InvalidInput:
-        """Build the ``InvalidInput`` error that reports a run with too few events for the option ``Record.events``.
+        """Build the ``InvalidInput`` error that reports a run with too few events for the
+        option ``Record.events``.
 
-        ``Record.events`` lists the numbers of events after which the metrics are evaluated. If its last number exceeds the length
-        of the run, the caller raises the error that this method returns.
+        ``Record.events`` lists the numbers of events after which the metrics are evaluated. If its
+        last number exceeds the length of the run, the caller raises the error that
+        this method returns.
 
         Args:
             events: The total number of events in the run.
@@ -272,4 +308,6 @@ def _check_increasing(name: str, values: Sequence[float]) -> None:
         raise InvalidInput(name, values, "a list of numbers") from None
     is_finite_list = array.ndim == 1 and array.size > 0 and np.isfinite(array).all()
     if not is_finite_list or array.min() < 0 or (np.diff(array) <= 0).any():
-        raise InvalidInput(name, as_tuples(values), "a strictly increasing list of non-negative numbers")
+        raise InvalidInput(
+            name, as_tuples(values), "a strictly increasing list of non-negative numbers"
+        )

@@ -1,4 +1,7 @@
-"""The result of one algorithm's run, in memory or in a run folder. Reading a folder does not import JAX."""
+"""The result of one algorithm's run, in memory or in a run folder.
+
+Reading a folder does not import JAX.
+"""
 
 from __future__ import annotations
 
@@ -44,9 +47,11 @@ class Evaluation(NamedTuple):
         name: The name of the algorithm in the run.
         record: The index of the evaluation point, which is the column in :attr:`Result.metrics`.
         seeds: The seeds of the run.
-        metrics: For each key of :attr:`Result.metrics`, such as ``"time_s"`` or ``"loss"``, a float64 array ``(seeds,)``.
-            To record a metric of your own, add a new key with one number per seed. Changes to existing keys are not recorded.
-        state_readers: The function that fetches :attr:`states`, in a sequence that is empty once the run has moved on.
+        metrics: For each key of :attr:`Result.metrics`, such as ``"time_s"`` or ``"loss"``, a
+            float64 array ``(seeds,)``. To record a metric of your own, add a new key with one
+            number per seed. Changes to existing keys are not recorded.
+        state_readers: The function that fetches :attr:`states`, in a sequence that is empty once
+            the run has moved on.
     """
 
     name: str
@@ -57,20 +62,26 @@ class Evaluation(NamedTuple):
 
     @property
     def states(self) -> Any:
-        """The algorithm's own current states, with the workers of all seeds along the first axis. Each access copies them.
+        """The algorithm's own current states, with the workers of all seeds along the first axis.
+
+        Each access copies them.
 
         Raises:
             NotHeld: The callback has already returned, or the run has several ranks.
         """
         if not self.state_readers:
             raise NotHeld(
-                "The states can be read only during the callback, and not on several ranks. Use Record(states=True)."
+                "The states can be read only during the callback, and not on several ranks. "
+                "Use Record(states=True)."
             )
         return self.state_readers[0]()
 
 
 Callback = Callable[[Evaluation], Any]
-"""A function that receives the metrics of every evaluation. It may raise ``StopRun``. Other exceptions make the run fail."""
+"""A function that receives the metrics of every evaluation.
+
+It may raise ``StopRun``. Other exceptions make the run fail.
+"""
 
 
 class Info(Mapping[str, Any]):
@@ -80,7 +91,9 @@ class Info(Mapping[str, Any]):
     """
 
     def __init__(
-        self, values: Mapping[str, Any], deferred: Mapping[Any, Callable[[], Mapping[str, Any]]] | None = None
+        self,
+        values: Mapping[str, Any],
+        deferred: Mapping[Any, Callable[[], Mapping[str, Any]]] | None = None,
     ) -> None:
         self._pending: dict[str, Callable[[], Mapping[str, Any]]] = {}
         if isinstance(values, Info):
@@ -112,26 +125,33 @@ class Info(Mapping[str, Any]):
         return repr(dict(self))
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return Info, (dict(self),)  # The deferred functions hold problems, which often cannot be pickled.
+        # The deferred functions hold problems, which often cannot be pickled.
+        return Info, (dict(self),)
 
 
 @dataclass(frozen=True, eq=False)
 class Session:
-    """The parts of a run's result that are held in memory, such as its problem and its final states.
+    """The parts of a run's result that are held in memory, such as its problem and
+    its final states.
 
-    A :class:`Result` has a session only in the Python process that ran it, and not after it is loaded from a folder. Several
-    attributes are functions without arguments, so that their values are computed only when they are needed.
+    A :class:`Result` has a session only in the Python process that ran it, and not after it is
+    loaded from a folder. Several attributes are functions without arguments, so that their values
+    are computed only when they are needed.
 
     Attributes:
         setup: The inputs of the run, such as its problems and algorithms.
         trace: The events of the run, or None if they were not stored.
         states: The workers' states at each evaluation of the metrics, if they were stored.
-        final: A function that returns the workers' final states, or None if these were too large to keep.
+        final: A function that returns the workers' final states, or None if these were
+            too large to keep.
         models: A function that returns the final model parameters.
         state_bytes: The size of the final states in bytes.
-        checkpoint: A function that returns the arrays from which the run can be continued, or None if there are none.
-        link_load: A function that returns the traffic on each network link, or None if the events or the protocol are unknown.
-        kept: For a run on real processes, the states that were logged for each seed. It is None for a simulated run.
+        checkpoint: A function that returns the arrays from which the run can be continued, or None
+            if there are none.
+        link_load: A function that returns the traffic on each network link, or None if the events
+            or the protocol are unknown.
+        kept: For a run on real processes, the states that were logged for each seed. It is None for
+            a simulated run.
     """
 
     setup: Any
@@ -145,7 +165,9 @@ class Session:
     kept: dict[int, Any] | None = None
 
     def detached(self, models: FinalModels) -> Session:
-        """Return a copy that holds all deferred values, and no longer refers to the problem or to the simulation."""
+        """Return a copy that holds all deferred values, and no longer refers to the problem or
+        to the simulation.
+        """
         return replace(
             self,
             setup=replace(self.setup, problems=()),
@@ -180,7 +202,8 @@ class Place(NamedTuple):
     Attributes:
         run: The run folder.
         algorithm: The name under which the folder stores the result.
-        settings: For a run of a sweep, its values of the varied settings by dotted key. None for any other run.
+        settings: For a run of a sweep, its values of the varied settings by dotted key. None
+            for any other run.
     """
 
     run: RunFolder
@@ -192,40 +215,43 @@ class Place(NamedTuple):
 class Result:
     """The result of running one algorithm with one or more seeds.
 
-    The functions ``simulate``, ``run``, ``sweep`` and ``load`` all produce results of this type. A result provides the metrics,
-    the summary values, the events and the final model.
+    The functions ``simulate``, ``run``, ``sweep`` and ``load`` all produce results of this type. A
+    result provides the metrics, the summary values, the events and the final model.
 
-    A result that was loaded from a folder lacks the run's Python objects, such as the problem instance and the algorithm's
-    states. Accessing one of them then raises the error ``NotHeld``. A pickled result keeps everything except the problem and its
-    data.
+    A result that was loaded from a folder lacks the run's Python objects, such as the problem
+    instance and the algorithm's states. Accessing one of them then raises the error ``NotHeld``. A
+    pickled result keeps everything except the problem and its data.
 
     Attributes:
-        name: The name of the algorithm. If :func:`decentral.load` finds the same name in several folders, it prefixes the name of
-            the folder.
+        name: The name of the algorithm. If :func:`decentral.load` finds the same name in several
+            folders, it prefixes the name of the folder.
         seeds: The seeds of the run.
-        metrics: The recorded metrics by name, each a float64 array of shape ``(seeds, evaluations)``. The metrics include the
-            simulated time ``time_s`` and counters such as ``gradients`` and ``bytes``. The page :doc:`/metrics` defines all of
-            them.
-        info: A read-only mapping of further facts about the run, such as the numbers of events. All values can be written as
-            JSON. The mapping also gives the event rates, both as assumed and as realized. Its keys include:
+        metrics: The recorded metrics by name, each a float64 array of shape
+            ``(seeds, evaluations)``. The metrics include the simulated time ``time_s`` and counters
+            such as ``gradients`` and ``bytes``. The page :doc:`/metrics` defines all of them.
+        info: A read-only mapping of further facts about the run, such as the numbers of events. All
+            values can be written as JSON. The mapping also gives the event rates, both as assumed
+            and as realized. Its keys include:
 
             - ``chi_1`` and ``chi_2``, the connectivity constants of the communication graph.
             - ``hyper_parameters``, the settings of the algorithm.
             - ``protocol``, the protocol that ran, such as ``"Rounds(local_steps=4)"``.
             - ``continued``, which is present if the run continued another with ``resume_from``.
-            - ``stopped``, which is present if the run was stopped or interrupted. The trace, and the entries that are derived
-              from it, still describe the whole planned run.
+            - ``stopped``, which is present if the run was stopped or interrupted. The trace, and
+              the entries that are derived from it, still describe the whole planned run.
             - ``timeline``, statistics of utilization and staleness.
             - ``to_target``, the time and cost to reach the target value of a metric.
             - ``trace_hash``, the hash of each seed's events.
             - ``tuned``, the hyperparameter values that tuning chose.
-        wall_s: The wall time in seconds of each phase of the simulation. The keys are ``timeline`` (generating the events),
-            ``plan`` (planning their execution), ``compile``, ``run`` (executing the events) and ``record`` (evaluating the
-            metrics).
+        wall_s: The wall time in seconds of each phase of the simulation. The keys are ``timeline``
+            (generating the events), ``plan`` (planning their execution), ``compile``, ``run``
+            (executing the events) and ``record`` (evaluating the metrics).
         problem: The name of the problem.
-        topology: The name of the topology. It is empty if recorded events were replayed without a topology.
+        topology: The name of the topology. It is empty if recorded events were replayed
+            without a topology.
         session: The Python objects of the run, or None if the result was loaded from a folder.
-        place: The run folder that stores the result and the result's name in it, or None if the result has no folder.
+        place: The run folder that stores the result and the result's name in it, or None if the
+            result has no folder.
 
     Example:
         >>> from decentral import Gossip, problem, simulate, topology
@@ -254,7 +280,10 @@ class Result:
     def __repr__(self) -> str:
         count = next(iter(self.metrics.values())).shape[1] if self.metrics else 0
         protocol = f"protocol {self.info['protocol']}, " if "protocol" in self.info else ""
-        return f"<Result {self.name}: seeds {list(self.seeds)}, {count} records, {protocol}metrics {', '.join(self.metrics)}>"
+        return (
+            f"<Result {self.name}: seeds {list(self.seeds)}, {count} records, "
+            f"{protocol}metrics {', '.join(self.metrics)}>"
+        )
 
     if not TYPE_CHECKING:  # A type checker would accept every attribute.
         __getattr__ = missing_attribute
@@ -278,16 +307,19 @@ class Result:
         # Unlike a pickle, a copy can share the session, and so keeps the problem.
         return replace(self, metrics=copy.deepcopy(self.metrics, memo), wall_s=dict(self.wall_s))
 
-    # -- Python objects, events and models -----------------------------------------------------------------------------
+    # -- Python objects, events and models ---------------------------------------------------------
 
     @property
     def algorithm(self) -> Any:
-        """The algorithm object that was run for the first seed, including any step sizes that were chosen automatically."""
+        """The algorithm object that was run for the first seed, including any step sizes that
+        were chosen automatically.
+        """
         return self.algorithms[0]
 
     @property
     def algorithms(self) -> tuple[Any, ...]:
-        """The algorithm objects that were run, one per seed, including any step sizes that were chosen automatically.
+        """The algorithm objects that were run, one per seed, including any step sizes that were
+        chosen automatically.
 
         Automatic step sizes can differ between seeds that have different problems or graphs.
         """
@@ -297,7 +329,9 @@ class Result:
 
     @property
     def problems(self) -> tuple[Problem, ...]:
-        """The optimization problem (objective and data) of each seed, in the order of :attr:`seeds`."""
+        """The optimization problem (objective and data) of each seed, in the order
+        of :attr:`seeds`.
+        """
         problems = self._session("the problem and its data").setup.problems
         if not problems:
             raise NotHeld("A pickled result does not store the problem and its data.")
@@ -305,23 +339,28 @@ class Result:
 
     @property
     def environments(self) -> tuple[Environment, ...]:
-        """The :class:`~decentral.Environment` of each seed, which describes the graph, the rates and the cluster of its run.
+        """The :class:`~decentral.Environment` of each seed, which describes the graph, the rates
+        and the cluster of its run.
 
-        Pass these environments to :func:`decentral.replay` to replay the events with the same step sizes and exchange weights.
+        Pass these environments to :func:`decentral.replay` to replay the events with the same step
+        sizes and exchange weights.
         """
         return self._session("the Environment objects").setup.environments
 
     @property
     def protocol(self) -> Protocol | None:
-        """The protocol that decided when the workers computed and communicated, or None if existing events were replayed."""
+        """The protocol that decided when the workers computed and communicated, or None if
+        existing events were replayed.
+        """
         return self._session("the protocol object").setup.protocol
 
     @property
     def states(self) -> list[Any]:
         """The workers' states during the run, as a list with one item per evaluation point.
 
-        The list is empty unless the run was started with ``Record(states=True)``. Each item is a pytree. The workers of all seeds
-        are stacked along the first axis of its arrays, which have the shape ``(seeds * workers, ...)``.
+        The list is empty unless the run was started with ``Record(states=True)``. Each item is a
+        pytree. The workers of all seeds are stacked along the first axis of its arrays, which have
+        the shape ``(seeds * workers, ...)``.
         """
         return self._session("the recorded states").states
 
@@ -329,8 +368,8 @@ class Result:
     def final(self) -> Any:
         """The final states of all workers, as a pytree of NumPy arrays with a leading worker axis.
 
-        A worker's state is everything that the algorithm stores for it, such as parameters and optimizer state. JAX random keys
-        are converted to arrays with ``jax.random.key_data``.
+        A worker's state is everything that the algorithm stores for it, such as parameters and
+        optimizer state. JAX random keys are converted to arrays with ``jax.random.key_data``.
 
         If the run trained a neural network through a ``ModelProblem``, the pytree has three fields:
 
@@ -341,17 +380,20 @@ class Result:
         final = self._session("the final states").final
         if final is None:
             raise NotHeld(
-                f'The states of {self.name} were too large to keep. Run it with Record(final="checkpoint"). '
-                "In a job with several ranks, only rank 0 gets large states."
+                f"The states of {self.name} were too large to keep. Run it with "
+                'Record(final="checkpoint"). In a job with several ranks, only rank 0 '
+                "gets large states."
             )
         return final()
 
     @property
     def trace(self) -> Trace | None:
-        """The trace of the run, which lists its events (such as gradients and exchanges) with their times.
+        """The trace of the run, which lists its events (such as gradients and exchanges)
+        with their times.
 
-        A loaded result reads the trace from its folder. The trace is None if the run was started with ``Record(trace=False)``.
-        Even then, ``info["trace_hash"]`` has the hash of each seed's events.
+        A loaded result reads the trace from its folder. The trace is None if the run was started
+        with ``Record(trace=False)``. Even then, ``info["trace_hash"]`` has the hash of
+        each seed's events.
         """
         if self.session is None and self.place is not None:
             return self.place.run.trace(self.place.algorithm)
@@ -361,18 +403,21 @@ class Result:
         """Return the trained parameters at the end of the run, as a pytree of NumPy arrays.
 
         Args:
-            worker: The index of the worker whose parameters are returned. The default is the average of the workers that
-                are up, which is the model on which the metric ``loss`` is measured.
-                An algorithm with a server has a single model, with index 0.
-                All stages of a pipeline together count as one worker.
+            worker: The index of the worker whose parameters are returned. The default is the
+                average of the workers that are up, which is the model on which the metric ``loss``
+                is measured. An algorithm with a server has a single model, with index 0. All stages
+                of a pipeline together count as one worker.
             seed: One of :attr:`seeds`. The default is the first.
-            like: A template pytree. The parameters are returned with its structure and classes. Use it after
-                :func:`decentral.load` to restore custom pytree classes, which a run folder stores as dictionaries.
+            like: A template pytree. The parameters are returned with its structure and classes. Use
+                it after :func:`decentral.load` to restore custom pytree classes, which a run folder
+                stores as dictionaries.
 
         Raises:
-            InvalidInput: There is no such worker or seed, the shapes in ``like`` do not match, or the saved model is damaged.
-            NotHeld: No model is available. The run has not finished, it had the setting ``record.final = "none"``, or its folder
-                has been extended or overwritten since this result was loaded.
+            InvalidInput: There is no such worker or seed, the shapes in ``like`` do not match, or
+                the saved model is damaged.
+            NotHeld: No model is available. The run has not finished, it had the setting
+                ``record.final = "none"``, or its folder has been extended or overwritten since this
+                result was loaded.
 
         Example:
             >>> from decentral import Gossip, problem, simulate, topology
@@ -384,16 +429,21 @@ class Result:
         models, seed_index = self._models_of(seed)
         return models.select(seed_index, worker, like)
 
-    def model_state(self, worker: int | None = None, *, seed: int | None = None, like: Any = None) -> Any:
-        """Return the non-trainable state of the model, such as BatchNorm statistics, at the end of the run.
+    def model_state(
+        self, worker: int | None = None, *, seed: int | None = None, like: Any = None
+    ) -> Any:
+        """Return the non-trainable state of the model, such as BatchNorm statistics, at
+        the end of the run.
 
-        This method complements :meth:`model`, which returns the trained parameters, and raises the same errors.
+        This method complements :meth:`model`, which returns the trained parameters, and raises
+        the same errors.
 
         Args:
-            worker: The index of the worker whose state is returned. The default is the average over the workers that
-                are up, which is also used to evaluate the average model.
+            worker: The index of the worker whose state is returned. The default is the average over
+                the workers that are up, which is also used to evaluate the average model.
             seed: One of :attr:`seeds`. The default is the first.
-            like: A template pytree. The state is returned with the structure and classes of this template.
+            like: A template pytree. The state is returned with the structure and classes
+                of this template.
 
         Returns:
             A pytree of NumPy arrays, or None if the model has no non-trainable state.
@@ -406,30 +456,36 @@ class Result:
             raise InvalidInput("seed", seed, f"one of the seeds {list(self.seeds)}")
         if self.final_models is None:
             raise NotHeld(
-                f'{self.name} has no final model. It has not finished, or it ran with record.final = "none".'
+                f"{self.name} has no final model. It has not finished, or it ran with "
+                'record.final = "none".'
             )
         return self.final_models, 0 if seed is None else self.seeds.index(seed)
 
     def load_into(self, model: Any, worker: int | None = None, *, seed: int | None = None) -> Any:
-        """Put the trained parameters and the model state, such as BatchNorm statistics, into a model.
+        """Put the trained parameters and the model state, such as BatchNorm
+        statistics, into a model.
 
         Frozen parameters and constant buffers are not part of a result, so the model keeps its own.
 
         Args:
-            model: A model with the architecture that was trained: a PyTorch module, a Flax NNX module, the variables of a Flax
-                Linen module, an Equinox model, or a pair ``(model, state)`` for a stateful Equinox model.
+            model: A model with the architecture that was trained: a PyTorch module, a Flax NNX
+                module, the variables of a Flax Linen module, an Equinox model, or a pair
+                ``(model, state)`` for a stateful Equinox model.
             worker: The index of a worker. The default is the average over all workers.
             seed: One of :attr:`seeds`. The default is the first.
 
         Returns:
-            The PyTorch or NNX module itself, which is updated in place. For Linen and Equinox, a new object like ``model``.
+            The PyTorch or NNX module itself, which is updated in place. For Linen and Equinox, a
+            new object like ``model``.
 
         Raises:
-            InvalidInput: There is no such worker or seed, or the model's parameters have other names or shapes than the trained
-                ones. The model is then left unchanged.
+            InvalidInput: There is no such worker or seed, or the model's parameters have other
+                names or shapes than the trained ones. The model is then left unchanged.
             NotHeld: The result has no final model, see :meth:`model`.
         """
-        return lazy_names.load_into(model, self.model(worker, seed=seed), self.model_state(worker, seed=seed))
+        return lazy_names.load_into(
+            model, self.model(worker, seed=seed), self.model_state(worker, seed=seed)
+        )
 
     @cached_property
     def final_models(self) -> FinalModels | None:
@@ -445,8 +501,9 @@ class Result:
     def checkpoint(self) -> Mapping[str, np.ndarray] | None:
         """Return the final checkpoint as named NumPy arrays, or None if it was not kept.
 
-        :func:`decentral.resume` uses this checkpoint to continue a finished run for longer, without repeating the finished part.
-        On several ranks, a result that is not stored in a run folder has only the states of its own rank.
+        :func:`decentral.resume` uses this checkpoint to continue a finished run for longer, without
+        repeating the finished part. On several ranks, a result that is not stored in a run folder
+        has only the states of its own rank.
         """
         if self.session is not None and self.session.checkpoint is not None:
             return self.session.checkpoint()
@@ -456,12 +513,14 @@ class Result:
         return file and read_checkpoint(file)
 
     def link_load(self) -> dict[str, np.ndarray] | None:
-        """Return the mean traffic and utilization of every network link in the run of the first seed.
+        """Return the mean traffic and utilization of every network link in the run
+        of the first seed.
 
         Returns:
-            A dictionary of arrays, or None if the traffic is unknown, for example because the run did not keep its events. The
-            keys include ``source``, ``target``, ``bytes_per_s`` and ``utilization``, each with one entry per directed link.
-            ``analysis.link_load.LinkLoad`` describes all keys.
+            A dictionary of arrays, or None if the traffic is unknown, for example because the run
+            did not keep its events. The keys include ``source``, ``target``, ``bytes_per_s`` and
+            ``utilization``, each with one entry per directed link. ``analysis.link_load.LinkLoad``
+            describes all keys.
         """
         if self.session is not None:
             return self.session.link_load and self.session.link_load()
@@ -470,15 +529,22 @@ class Result:
             return None
         arrays = folders.read_arrays(file, "links")
         prefix = f"{self.place.algorithm}/"
-        return {key.removeprefix(prefix): values for key, values in arrays.items() if key.startswith(prefix)}
+        return {
+            key.removeprefix(prefix): values
+            for key, values in arrays.items()
+            if key.startswith(prefix)
+        }
 
     def save(self, out: str | os.PathLike, *, overwrite: bool = False) -> Path:
-        """Write the result to a run folder, which :func:`decentral.load`, ``decentral compare`` and ``decentral report`` read.
+        """Write the result to a run folder, which :func:`decentral.load`, ``decentral compare`` and
+        ``decentral report`` read.
 
-        The folder has the metrics, the summary, the events, the final models as safetensors and a checkpoint. It does not have
-        the Python objects. To extend the run later, call ``simulate`` again with ``resume_from=decentral.load(out)[0]``.
+        The folder has the metrics, the summary, the events, the final models as safetensors and a
+        checkpoint. It does not have the Python objects. To extend the run later, call ``simulate``
+        again with ``resume_from=decentral.load(out)[0]``.
 
-        In a job of several ranks, all of them must call this method, because each holds a part of the checkpoint.
+        In a job of several ranks, all of them must call this method, because each holds a part
+        of the checkpoint.
 
         Args:
             out: The folder, which must be new or empty.
@@ -488,7 +554,8 @@ class Result:
             The path of the folder.
 
         Raises:
-            InvalidInput: The folder holds something else, or the name of the result cannot be part of a file name.
+            InvalidInput: The folder holds something else, or the name of the result cannot be
+                part of a file name.
         """
         return save_results([self], out, overwrite=overwrite)
 
@@ -504,30 +571,35 @@ class Result:
         if self.session is None:
             where = "This result" if self.place is None else f"The folder {self.place.run.path}"
             raise NotHeld(
-                f"{where} does not store {what}. Only the Python process that ran the simulation has access to that."
+                f"{where} does not store {what}. Only the Python process that ran the simulation "
+                "has access to that."
             )
         return self.session
 
-    # -- summaries -----------------------------------------------------------------------------------------------------
+    # -- summaries ---------------------------------------------------------------------------------
 
     @property
     def warnings(self) -> tuple[str, ...]:
         """The messages of the :class:`~decentral.RunWarning` warnings that this run issued.
 
-        They report, for example, divergence, a poorly mixing graph, saturated links, or workers that rarely get to communicate.
+        They report, for example, divergence, a poorly mixing graph, saturated links, or workers
+        that rarely get to communicate.
         """
         return tuple(self.info.get("warnings", ()))
 
     @property
     def diverged_seeds(self) -> tuple[int, ...]:
-        """The seeds in which the loss or another error metric grew by orders of magnitude, without becoming NaN or infinite."""
+        """The seeds in which the loss or another error metric grew by orders of magnitude,
+        without becoming NaN or infinite.
+        """
         return tuple(self.info.get("diverged_seeds", ()))
 
     @property
     def performance(self) -> Any:
         """The tokens or samples per second, MFU, memory and power, as means over the seeds.
 
-        It is a :class:`~decentral.cost.Performance`, or None unless the run derived its times from real devices.
+        It is a :class:`~decentral.cost.Performance`, or None unless the run derived its times
+        from real devices.
         """
         cost = self.info.get("cost", {})
         if "samples_per_s" not in cost:
@@ -538,7 +610,8 @@ class Result:
 
     @property
     def optical_units(self) -> tuple[tuple[OpticalUnitUsage, ...], ...]:
-        """The usage statistics of the optical processing units (OPUs), indexed as ``optical_units[seed_index][unit]``.
+        """The usage statistics of the optical processing units (OPUs), indexed
+        as ``optical_units[seed_index][unit]``.
 
         Each item is an ``OpticalUnitUsage``. The tuple is empty if the run used no OPU.
         """
@@ -551,10 +624,12 @@ class Result:
 
     @property
     def idle_share(self) -> float | None:
-        """The fraction of time, from 0 to 1, in which the workers neither computed nor communicated.
+        """The fraction of time, from 0 to 1, in which the workers neither computed
+        nor communicated.
 
-        The fraction is averaged over workers and seeds. It is None if the run did not keep its events. It is also None if
-        computation and communication are instantaneous, as with Poisson clocks and no cluster model.
+        The fraction is averaged over workers and seeds. It is None if the run did not keep its
+        events. It is also None if computation and communication are instantaneous, as with Poisson
+        clocks and no cluster model.
         """
         from decentral.analysis.activity import utilization
 
@@ -568,13 +643,15 @@ class Result:
         return float(np.mean([usage.idle_share for usage in per_seed]))
 
     def interval(self, metric: str) -> tuple[np.ndarray, np.ndarray]:
-        """Return the mean of a metric over the seeds, and the half-width of its 95% confidence interval (Student's t).
+        """Return the mean of a metric over the seeds, and the half-width of its 95% confidence
+        interval (Student's t).
 
         Args:
             metric: A key of :attr:`metrics`.
 
         Returns:
-            Two arrays ``(mean, half_width)`` of shape ``(evaluations,)``. The half-width is NaN if there is only one seed.
+            Two arrays ``(mean, half_width)`` of shape ``(evaluations,)``. The half-width is NaN if
+            there is only one seed.
 
         Raises:
             InvalidInput: The metric was not recorded.
@@ -582,31 +659,44 @@ class Result:
         return mean_interval(self.metrics[require_recorded("metric", metric, self.metrics)])
 
     def time_to_target(
-        self, metric: str, target: float, *, axis: str = "seconds", direction: Direction | None = None
+        self,
+        metric: str,
+        target: float,
+        *,
+        axis: str = "seconds",
+        direction: Direction | None = None,
     ) -> np.ndarray:
-        """Return how long each seed takes to reach a target value of a metric, in simulated time or another measure of cost.
+        """Return how long each seed takes to reach a target value of a metric, in simulated time or
+        another measure of cost.
 
-        The cost is interpolated between the last evaluation that misses the target and the first one that reaches it.
+        The cost is interpolated between the last evaluation that misses the target and the first
+        one that reaches it.
 
         Args:
             metric: A key of :attr:`metrics`.
             target: The value of the metric that is to be reached.
-            axis: The cost that is measured. It is ``"seconds"``, ``"minutes"``, ``"hours"``, or a key of :attr:`metrics` such as
-                ``"gradients"``, ``"tokens"`` or ``"bytes"``.
-            direction: ``"below"`` if smaller values of the metric are better, and ``"above"`` if larger ones are. It is required
-                only for a custom metric whose name does not imply the direction.
+            axis: The cost that is measured. It is ``"seconds"``, ``"minutes"``, ``"hours"``, or a
+                key of :attr:`metrics` such as ``"gradients"``, ``"tokens"`` or ``"bytes"``.
+            direction: ``"below"`` if smaller values of the metric are better, and ``"above"`` if
+                larger ones are. It is required only for a custom metric whose name does not
+                imply the direction.
 
         Returns:
-            An array of shape ``(seeds,)`` in the unit of ``axis``. It is infinite for a seed that never reaches the target.
+            An array of shape ``(seeds,)`` in the unit of ``axis``. It is infinite for a seed that
+            never reaches the target.
 
         Raises:
-            InvalidInput: The metric or the axis was not recorded, or the direction is required but not given.
+            InvalidInput: The metric or the axis was not recorded, or the direction is
+                required but not given.
 
         Example:
             >>> from decentral import Gossip, problem, simulate, topology
             >>> quadratic = problem.quadratic(n=16, d=5)
-            >>> result = simulate(quadratic, topology.named("ring", n=16), Gossip(), stop=10.0, seeds=2)
-            >>> halfway = result.metrics["suboptimality"][0, 50]  # The value of the first seed after 5 s.
+            >>> result = simulate(
+            ...     quadratic, topology.named("ring", n=16), Gossip(), stop=10.0, seeds=2
+            ... )
+            >>> # The value of the first seed after 5 s.
+            >>> halfway = result.metrics["suboptimality"][0, 50]
             >>> round(float(result.time_to_target("suboptimality", halfway)[0]))
             5
             >>> result.time_to_target("suboptimality", 1e-30, axis="bytes")
@@ -616,24 +706,28 @@ class Result:
         require_recorded("metric", metric, self.metrics)
         require_recorded("axis", axis, self.metrics)
         side = require_direction(metric, direction)
-        return np.atleast_1d(time_to_target(self.metrics[axis] / unit, self.metrics[metric], target, side))
+        return np.atleast_1d(
+            time_to_target(self.metrics[axis] / unit, self.metrics[metric], target, side)
+        )
 
     def summary(self) -> dict[str, Any]:
         """Return a summary of the run as a dictionary that can be written as JSON.
 
-        It has the keys ``seeds``, ``problem``, ``topology`` and ``final`` (the final metrics with their confidence intervals),
-        and all entries of :attr:`info`.
+        It has the keys ``seeds``, ``problem``, ``topology`` and ``final`` (the final metrics with
+        their confidence intervals), and all entries of :attr:`info`.
         """
         final = final_metrics(self.metrics)
         described = {"problem": self.problem, "topology": self.topology}
         return {"seeds": list(self.seeds), **described, "final": final, **self.info}
 
-    # -- display -------------------------------------------------------------------------------------------------------
+    # -- display -----------------------------------------------------------------------------------
 
     def to_dataframe(self) -> DataFrame:
-        """Return all metrics as a pandas data frame with one row per seed and record (evaluation point).
+        """Return all metrics as a pandas data frame with one row per seed and record
+        (evaluation point).
 
-        The columns are ``algorithm``, ``seed``, ``record`` (0, 1, ...), ``time_s`` and the other keys of :attr:`metrics`.
+        The columns are ``algorithm``, ``seed``, ``record`` (0, 1, ...), ``time_s`` and the other
+        keys of :attr:`metrics`.
 
         Raises:
             MissingExtra: pandas is not installed.
@@ -641,7 +735,9 @@ class Result:
         Example:
             >>> from decentral import Gossip, problem, simulate, topology
             >>> quadratic = problem.quadratic(n=16, d=5)
-            >>> result = simulate(quadratic, topology.named("ring", n=16), Gossip(), stop=10.0, seeds=3)
+            >>> result = simulate(
+            ...     quadratic, topology.named("ring", n=16), Gossip(), stop=10.0, seeds=3
+            ... )
             >>> result.to_dataframe().groupby("record")["loss"].agg(["mean", "std"]).shape
             (101, 2)
         """
@@ -658,7 +754,9 @@ class Result:
         columns |= {metric: values.ravel() for metric, values in self.metrics.items()}
         settings = (self.place and self.place.settings) or {}
         columns |= {
-            key: [value] * (seeds * evaluations) for key, value in settings.items() if key not in columns
+            key: [value] * (seeds * evaluations)
+            for key, value in settings.items()
+            if key not in columns
         }
         return pandas.DataFrame(columns)
 
@@ -675,10 +773,12 @@ class Result:
 
         Args:
             metric: A key of :attr:`metrics`. The default is an overview with up to four panels.
-            against: The horizontal axis. It is simulated ``"seconds"``, ``"minutes"`` or ``"hours"``, or a count such as
-                ``"gradients"``, ``"tokens"`` or ``"bytes"``.
-            log: Whether the vertical axis is logarithmic. By default it is if the values span more than a factor of ten.
-            ax: Your own matplotlib axes to draw on, one per panel. They get labels and a legend, but no notes.
+            against: The horizontal axis. It is simulated ``"seconds"``, ``"minutes"`` or
+                ``"hours"``, or a count such as ``"gradients"``, ``"tokens"`` or ``"bytes"``.
+            log: Whether the vertical axis is logarithmic. By default it is if the values span more
+                than a factor of ten.
+            ax: Your own matplotlib axes to draw on, one per panel. They get labels and a
+                legend, but no notes.
 
         Returns:
             A matplotlib figure. A notebook displays it if it is the last value of a cell, and
@@ -690,12 +790,16 @@ class Result:
         Example:
             >>> from decentral import Gossip, problem, simulate, topology
             >>> quadratic = problem.quadratic(n=16, d=5)
-            >>> result = simulate(quadratic, topology.named("ring", n=16), Gossip(), stop=10.0, seeds=3)
+            >>> result = simulate(
+            ...     quadratic, topology.named("ring", n=16), Gossip(), stop=10.0, seeds=3
+            ... )
             >>> (axes,) = result.plot("suboptimality", against="bytes", log=True).axes
             >>> axes.get_xlabel(), axes.get_yscale()
             ('bytes sent', 'log')
         """
-        return lazy_names.plot_metric({self.name: with_tokens(self)}, metric, against, log=log, ax=ax)
+        return lazy_names.plot_metric(
+            {self.name: with_tokens(self)}, metric, against, log=log, ax=ax
+        )
 
     def _shown_values(self) -> dict:
         final = final_metrics(self.metrics)
@@ -703,23 +807,34 @@ class Result:
 
     def __str__(self) -> str:
         rows = {
-            metric: {"final value": format_value(value)} for metric, value in self._shown_values().items()
+            metric: {"final value": format_value(value)}
+            for metric, value in self._shown_values().items()
         }
         return comparison_table(rows, first=self.name).rstrip()
 
     def _repr_html_(self) -> str:
-        return comparison_table({self.name: self._shown_values()}, "html") + "\n" + details_html([self])
+        return (
+            comparison_table({self.name: self._shown_values()}, "html")
+            + "\n"
+            + details_html([self])
+        )
 
 
 def with_tokens(result: Result) -> dict[str, np.ndarray]:
-    """Return a result's metrics, with the tokens of the cluster's model if the problem has none of its own."""
+    """Return a result's metrics, with the tokens of the cluster's model if the problem has
+    none of its own.
+    """
     if "tokens_per_gradient" not in result.info:
         return result.metrics
-    return {"tokens": result.info["tokens_per_gradient"] * result.metrics["gradients"]} | result.metrics
+    return {
+        "tokens": result.info["tokens_per_gradient"] * result.metrics["gradients"]
+    } | result.metrics
 
 
 KEPT_STATE_BYTES = 2**30
-"""The largest size in bytes of the workers' final states that a result keeps in memory by default."""
+"""The largest size in bytes of the workers' final states that a result keeps in
+memory by default.
+"""
 
 
 def without_large_state(result: Result) -> Result:
@@ -728,7 +843,9 @@ def without_large_state(result: Result) -> Result:
     if session is None or session.state_bytes <= KEPT_STATE_BYTES:
         return result
     models = session.models()
-    return replace(result, session=replace(session, final=None, checkpoint=None, models=lambda: models))
+    return replace(
+        result, session=replace(session, final=None, checkpoint=None, models=lambda: models)
+    )
 
 
 _SHOWN_METRICS = (
@@ -748,20 +865,29 @@ _SHOWN_METRICS = (
 def details_html(results: Sequence[Result]) -> str:
     """Return the settings and the overview figure that a notebook shows below a table."""
     parts = [
-        folded(f"{result.name}: settings and statistics", facts(how_it_ran(result))) for result in results
+        folded(f"{result.name}: settings and statistics", facts(how_it_ran(result)))
+        for result in results
     ]
     metrics = {result.name: result.metrics for result in results}
     if any(values.size for recorded in metrics.values() for values in recorded.values()):
         content, size = lazy_names.plot_metric(metrics)._repr_png_()
         caption = f"Metrics of {' and '.join(metrics)} against simulated time"
         source = f"data:image/png;base64,{base64.b64encode(content).decode()}"
-        parts.append(element("img", src=source, alt=caption, style="max-width:100%;height:auto", **size))
+        parts.append(
+            element("img", src=source, alt=caption, style="max-width:100%;height:auto", **size)
+        )
     return "\n".join(parts)
 
 
 def how_it_ran(result: Result) -> dict[str, Any]:
-    """Return the settings and the summary values of a result, for display in a notebook or a report."""
-    entries: dict[str, Any] = {"problem": result.problem, "topology": result.topology, "seeds": result.seeds}
+    """Return the settings and the summary values of a result, for display in a
+    notebook or a report.
+    """
+    entries: dict[str, Any] = {
+        "problem": result.problem,
+        "topology": result.topology,
+        "seeds": result.seeds,
+    }
     if result.session:
         entries["algorithm"] = str(result.algorithm)
     hidden = ("to_target", "optical_units", "warnings", "problem_hash")
@@ -777,14 +903,19 @@ _NOT_INFO = ("seeds", "problem", "topology", "final", "trace")
 
 
 class RunFolder:
-    """A run folder whose files are read on first access. An unfinished run may lack some of the files."""
+    """A run folder whose files are read on first access.
+
+    An unfinished run may lack some of the files.
+    """
 
     def __init__(self, path: str | os.PathLike) -> None:
         self.path: Path = folders.require_run(path)
 
     @cached_property
     def manifest(self) -> dict[str, Any]:
-        """The contents of ``manifest.json``, which holds the provenance and the status of the run."""
+        """The contents of ``manifest.json``, which holds the provenance and the
+        status of the run.
+        """
         return folders.read_manifest(self.path)
 
     @property
@@ -798,15 +929,21 @@ class RunFolder:
         return self.manifest.get("status") == "finished"
 
     def is_outdated(self) -> bool:
-        """Return whether the run had finished when it was first read, and has been extended or overwritten since."""
+        """Return whether the run had finished when it was first read, and has been extended or
+        overwritten since.
+        """
         if not self.finished or not (self.path / "manifest.json").is_file():
             return False
         return folders.read_manifest(self.path) != self.manifest
 
     def require_current(self) -> None:
-        """Raise ``NotHeld`` if the folder has been extended or overwritten since this object first read it."""
+        """Raise ``NotHeld`` if the folder has been extended or overwritten since this
+        object first read it.
+        """
         if self.is_outdated():
-            raise NotHeld(f"{self.path} has been extended or overwritten since it was loaded. Load it again.")
+            raise NotHeld(
+                f"{self.path} has been extended or overwritten since it was loaded. Load it again."
+            )
 
     @property
     def diverged(self) -> bool:
@@ -838,7 +975,10 @@ class RunFolder:
         for key, values in folders.read_metrics(self.path).items():
             name, _, metric = key.rpartition("/")
             by_algorithm.setdefault(name, {})[metric] = values
-        order = [*(name for name in self.manifest.get("trace", {}) if name in by_algorithm), *by_algorithm]
+        order = [
+            *(name for name in self.manifest.get("trace", {}) if name in by_algorithm),
+            *by_algorithm,
+        ]
         return {name: by_algorithm[name] for name in dict.fromkeys(order)}
 
     @property
@@ -857,18 +997,23 @@ class RunFolder:
 
     @cached_property
     def summary(self) -> dict[str, Any]:
-        """The contents of the run's ``summary.json``, which include the final metrics of each algorithm.
+        """The contents of the run's ``summary.json``, which include the final metrics
+        of each algorithm.
 
-        For an algorithm that has not finished, the entry is derived from the metrics recorded so far.
+        For an algorithm that has not finished, the entry is derived from the metrics
+        recorded so far.
         """
         if self.finished:
             return folders.read_json(self.path / "summary.json", "summary")
         seeds = self.manifest.get("seeds") or []
         entries = {
-            name: {"seeds": seeds, "final": final_metrics(metrics)} for name, metrics in self.metrics.items()
+            name: {"seeds": seeds, "final": final_metrics(metrics)}
+            for name, metrics in self.metrics.items()
         }
         if (self.path / "summary.json").is_file():
-            entries |= folders.read_json(self.path / "summary.json", "summary").get("algorithms", {})
+            entries |= folders.read_json(self.path / "summary.json", "summary").get(
+                "algorithms", {}
+            )
         return {
             "name": self.name,
             "seeds": seeds,

@@ -1,7 +1,9 @@
-"""Sweep folders, in which ``sweep.json`` lists the runs and ``runs/ID/`` stores each run. Reading one does not import JAX.
+"""Sweep folders, in which ``sweep.json`` lists the runs and ``runs/ID/`` stores each run.
 
-In ``sweep.json``, ``source`` is the base spec. Each run has an ``id``, the number of the ``group`` with which
-it is computed, and under ``set`` its changes to the base spec by dotted key.
+Reading one does not import JAX.
+
+In ``sweep.json``, ``source`` is the base spec. Each run has an ``id``, the number of the ``group``
+with which it is computed, and under ``set`` its changes to the base spec by dotted key.
 """
 
 from __future__ import annotations
@@ -16,7 +18,12 @@ from typing import Any, NamedTuple, Self
 
 from decentral._internal import files
 from decentral._internal.config.grid import on_edge
-from decentral._internal.config.overrides import addressed, algorithm_names, algorithm_tables, changed
+from decentral._internal.config.overrides import (
+    addressed,
+    algorithm_names,
+    algorithm_tables,
+    changed,
+)
 from decentral._internal.metrics import DECIDING, better_direction
 from decentral.errors import InvalidInput, suggest
 from decentral.results import folder as folders
@@ -24,7 +31,10 @@ from decentral.results.result import RunFolder
 
 FILE = "sweep.json"
 DECIDE = ("time_s_to_target", *DECIDING)
-"""The metrics by which the runs of a sweep can be ranked. The first one that all runs have is used."""
+"""The metrics by which the runs of a sweep can be ranked.
+
+The first one that all runs have is used.
+"""
 
 
 def is_sweep(directory: str | Path) -> bool:
@@ -37,12 +47,16 @@ class SweepRun:
     """The settings and the status of one run of a sweep.
 
     Attributes:
-        id: The first 12 hexadecimal digits of the SHA-256 hash of the run's spec (its configuration).
+        id: The first 12 hexadecimal digits of the SHA-256 hash of the run's spec
+            (its configuration).
         set: The values, by dotted key, that this run overrides in the spec of the sweep.
-        varied: This run's values, by dotted key, of the settings that differ between the runs of the sweep.
-        tables: The run's complete spec as a dictionary. It is the spec of the sweep with the values of ``set`` applied.
+        varied: This run's values, by dotted key, of the settings that differ between the
+            runs of the sweep.
+        tables: The run's complete spec as a dictionary. It is the spec of the sweep with the values
+            of ``set`` applied.
         folder: The run folder.
-        status: ``"finished"``, ``"failed"``, or ``"missing"`` for a run that has not started or has not finished.
+        status: ``"finished"``, ``"failed"``, or ``"missing"`` for a run that has not started or
+            has not finished.
         failure: ``{"message": ...}`` for a failed run, and None otherwise.
     """
 
@@ -56,13 +70,16 @@ class SweepRun:
 
     @property
     def label(self) -> str:
-        """The varied settings of the run as text, such as ``"topology.n = 16"``, or its id if none vary."""
+        """The varied settings of the run as text, such as ``"topology.n = 16"``, or its
+        id if none vary.
+        """
         return ", ".join(f"{key} = {value}" for key, value in self.varied.items()) or self.id
 
     def varied_of(self, algorithm: str) -> dict[str, Any]:
         """Return this run's values of the swept settings that affect one algorithm, by dotted key.
 
-        Settings of other algorithms are left out, and the algorithm's own keys lose their prefix ``algorithm.NAME.``.
+        Settings of other algorithms are left out, and the algorithm's own keys lose their
+        prefix ``algorithm.NAME.``.
         """
         settings: dict[str, Any] = {}
         for key, value in self.varied.items():
@@ -78,15 +95,15 @@ class SweepRun:
 class Best(NamedTuple):
     """The run of a sweep in which one algorithm did best.
 
-    Only runs that differ in nothing but the algorithms' settings compete with each other. A sweep over step sizes and
-    topologies thus has one best run per algorithm and topology.
+    Only runs that differ in nothing but the algorithms' settings compete with each other. A sweep
+    over step sizes and topologies thus has one best run per algorithm and topology.
 
     Attributes:
         run: The best run.
         algorithm: The name of the algorithm.
         metric: The metric by which the runs were ranked.
-        edges: Warnings that the search range may be too narrow. There is one for each setting whose best value is the smallest or
-            the largest that was tried.
+        edges: Warnings that the search range may be too narrow. There is one for each setting whose
+            best value is the smallest or the largest that was tried.
     """
 
     run: SweepRun
@@ -101,15 +118,18 @@ class Sweep:
 
     To get the results of the finished runs, pass the sweep's folder to :func:`decentral.load`.
 
-    Iterating over a sweep yields its runs. ``sweep[id]`` and ``sweep[0]`` select a run, and ``id in sweep`` tests for one.
+    Iterating over a sweep yields its runs. ``sweep[id]`` and ``sweep[0]`` select a run, and
+    ``id in sweep`` tests for one.
 
     Attributes:
         folder: The sweep folder.
         name: The name of the experiment.
-        source: The base configuration (spec) of the experiment, as a dictionary. Each run overrides some of its settings.
-        search: The way in which the settings of the runs were chosen: ``"grid"`` or ``"list"``. If runs were added
-            to the sweep later, it describes the latest addition.
-        provenance: The package versions, the commit and the command line with which the sweep was first started.
+        source: The base configuration (spec) of the experiment, as a dictionary. Each run overrides
+            some of its settings.
+        search: The way in which the settings of the runs were chosen: ``"grid"`` or ``"list"``. If
+            runs were added to the sweep later, it describes the latest addition.
+        provenance: The package versions, the commit and the command line with which the sweep
+            was first started.
         runs: All runs, in the order in which they were requested.
     """
 
@@ -135,24 +155,36 @@ class Sweep:
         with files.blaming(folder / FILE, "sweep", advice=folders.DAMAGED):
             specs = [changed(record["source"], run["set"]) for run in record["runs"]]
             keys = dict.fromkeys(key for run in record["runs"] for key in run["set"])
-            # A column holds one setting's value in every run, including the runs that keep the base value.
+            # A column holds one setting's value in every run, including the runs that
+            # keep the base value.
             columns = {key: [value_at(tables, key) for tables in specs] for key in keys}
             for position, run in enumerate(record["runs"]):
                 for key, value in run["set"].items():
-                    if isinstance(columns[key][position], Mapping) and not isinstance(value, Mapping):
+                    if isinstance(columns[key][position], Mapping) and not isinstance(
+                        value, Mapping
+                    ):
                         columns[key][position] = value  # A short form is shown as it was given.
             varied_columns = {
-                key: column for key, column in columns.items() if any(value != column[0] for value in column)
+                key: column
+                for key, column in columns.items()
+                if any(value != column[0] for value in column)
             }
             runs = []
             for position, (run, tables) in enumerate(zip(record["runs"], specs, strict=True)):
                 varied = {key: column[position] for key, column in varied_columns.items()}
                 run_folder = folder / "runs" / run["id"]
                 runs.append(
-                    SweepRun(run["id"], run["set"], varied, tables, run_folder, *status_of(run_folder))
+                    SweepRun(
+                        run["id"], run["set"], varied, tables, run_folder, *status_of(run_folder)
+                    )
                 )
             return cls(
-                folder, record["name"], record["source"], record["search"], record["provenance"], tuple(runs)
+                folder,
+                record["name"],
+                record["source"],
+                record["search"],
+                record["provenance"],
+                tuple(runs),
             )
 
     def __len__(self) -> int:
@@ -174,25 +206,32 @@ class Sweep:
         return by_id[key]
 
     def having(self, status: str) -> list[SweepRun]:
-        """Return the runs whose status is ``status``, which is ``"finished"``, ``"failed"`` or ``"missing"``."""
+        """Return the runs whose status is ``status``, which is ``"finished"``, ``"failed"``
+        or ``"missing"``.
+        """
         return [run for run in self.runs if run.status == status]
 
     def diverged(self) -> list[SweepRun]:
-        """Return the finished runs in which the loss or another error metric of some algorithm grew by orders of magnitude."""
+        """Return the finished runs in which the loss or another error metric of some algorithm
+        grew by orders of magnitude.
+        """
         return [
             run
             for run in self.having("finished")
             if any(
-                entry.get("diverged_seeds") for entry in RunFolder(run.folder).summary["algorithms"].values()
+                entry.get("diverged_seeds")
+                for entry in RunFolder(run.folder).summary["algorithms"].values()
             )
         ]
 
     def best(self) -> list[Best]:
-        """Return a list of the runs with the best algorithm settings, such as the best learning rate.
+        """Return a list of the runs with the best algorithm settings, such as the
+        best learning rate.
 
-        Runs compete only if they differ in nothing but algorithm settings. For example, a sweep over learning rates and
-        topologies gives one entry per algorithm and topology. Each entry has the attributes ``run``, ``algorithm`` (its name) and
-        ``metric`` (the name of the ranking metric). The list is empty if the sweep varies no algorithm setting.
+        Runs compete only if they differ in nothing but algorithm settings. For example, a sweep
+        over learning rates and topologies gives one entry per algorithm and topology. Each entry
+        has the attributes ``run``, ``algorithm`` (its name) and ``metric`` (the name of the ranking
+        metric). The list is empty if the sweep varies no algorithm setting.
 
         The runs are ranked by the first of these metrics that all of them have:
 
@@ -204,10 +243,14 @@ class Sweep:
 
         A run in which the algorithm diverged for some seed is never the best.
         """
-        # The runs of an algorithm compete if they have the same task, meaning all settings outside the
-        # algorithms.
-        candidates = [candidate for run in self.having("finished") for candidate in _candidates(run)]
-        shared_metrics = [name for name in DECIDE if all(name in candidate.means for candidate in candidates)]
+        # The runs of an algorithm compete if they have the same task, meaning all settings
+        # outside the algorithms.
+        candidates = [
+            candidate for run in self.having("finished") for candidate in _candidates(run)
+        ]
+        shared_metrics = [
+            name for name in DECIDE if all(name in candidate.means for candidate in candidates)
+        ]
         varies_algorithms = any(_task(run) != run.varied for run in self.runs)
         if not shared_metrics or not varies_algorithms:
             return []
@@ -249,7 +292,9 @@ def _candidates(run: SweepRun) -> Iterator[_Candidate]:
 
 
 def _edges(best: SweepRun, algorithm: str, tried: Sequence[SweepRun]) -> list[str]:
-    settings = {key: value for key, value in best.varied_of(algorithm).items() if key not in best.varied}
+    settings = {
+        key: value for key, value in best.varied_of(algorithm).items() if key not in best.varied
+    }
     values = {key: [run.varied_of(algorithm).get(key) for run in tried] for key in settings}
     task = ", ".join(f"{key} = {value}" for key, value in _task(best).items())
     where = f"{algorithm} at {task}" if task else algorithm
@@ -278,7 +323,8 @@ def read(folder: Path) -> dict[str, Any]:
                 raise ValueError(f"{key} is {record[key]!r}")
         for run in record["runs"]:
             has_valid_types = isinstance(run["set"], dict) and type(run["group"]) is int
-            if not has_valid_types or not re.fullmatch("[0-9a-f]+", run["id"]):  # The id becomes a path.
+            if not has_valid_types or not re.fullmatch("[0-9a-f]+", run["id"]):
+                # The id becomes a path.
                 raise ValueError(f"a run is {run!r}")
     return record
 
@@ -310,7 +356,8 @@ def _owners(tables: Mapping[str, Any], key: str) -> tuple[dict[str, dict[str, An
     names = algorithm_names(tables)
     selected, setting = addressed(key.removeprefix("algorithm."), names, key, None)
     first, _, deeper = setting.partition(".")
-    # A first part that is not among an algorithm's tables may be the name of an algorithm that only other runs have.
+    # A first part that is not among an algorithm's tables may be the name of an algorithm that only
+    # other runs have.
     pairs = zip(names, algorithm_tables(tables), strict=True)
     return {
         name: table for name, table in pairs if name in selected and (not deeper or first in table)

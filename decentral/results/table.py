@@ -1,15 +1,17 @@
-"""The summary table of several results: the choice of its columns, and the paired test that marks the best value.
+"""The summary table of several results: the choice of its columns, and the paired test that
+marks the best value.
 
-A *raw* table, in CSV or JSON, has plain values under the keys of its columns instead of text for display.
+A *raw* table, in CSV or JSON, has plain values under the keys of its columns instead of
+text for display.
 
-A row holds the cells of one result. Two rows are *paired*, and can be compared seed by seed, if their
-``conditions`` (such as the seeds and the problem) are equal. A result's ``place`` is its location in a run
-folder, with its ``settings`` if it belongs to a sweep. ``names`` holds the user's names for columns and
-results.
+A row holds the cells of one result. Two rows are *paired*, and can be compared seed by seed, if
+their ``conditions`` (such as the seeds and the problem) are equal. A result's ``place`` is its
+location in a run folder, with its ``settings`` if it belongs to a sweep. ``names`` holds the user's
+names for columns and results.
 
-A cell has a ``value`` to show, which may be a dict with a ``mean`` and its ``half_width``, and the values per
-seed in ``seeds``. Its ``side`` is ``"below"`` if lower is better, ``"above"`` if higher is, and otherwise
-empty. A cell that is ``on_request`` appears only if the user asks for its column.
+A cell has a ``value`` to show, which may be a dict with a ``mean`` and its ``half_width``, and the
+values per seed in ``seeds``. Its ``side`` is ``"below"`` if lower is better, ``"above"`` if higher
+is, and otherwise empty. A cell that is ``on_request`` appears only if the user asks for its column.
 """
 
 from __future__ import annotations
@@ -41,7 +43,9 @@ from decentral.results.folder import SAVED
 from decentral.results.result import Result
 
 MAX_COLUMNS = 6
-"""The number of columns, including that of the names, in a printed table for which no columns were requested."""
+"""The number of columns, including that of the names, in a printed table for which no
+columns were requested.
+"""
 PREFERRED = (
     "time_s",
     "time_s_to_target",
@@ -59,8 +63,13 @@ PREFERRED = (
     "updates",
     "samples",
 )
-"""The order in which default columns are chosen, after the metric by which the results are ranked."""
-BOLD = "bold: significantly better than every other row (paired over seeds, 95% level, not corrected for multiple comparisons)"
+"""The order in which default columns are chosen, after the metric by which the
+results are ranked.
+"""
+BOLD = (
+    "bold: significantly better than every other row (paired over seeds, 95% level, not corrected "
+    "for multiple comparisons)"
+)
 PERFORMANCE = {
     "tokens_per_s": Column("tokens/s"),
     "samples_per_s": Column("samples/s"),
@@ -77,7 +86,9 @@ DEVICE_DETAILS = {
 }
 """The further columns of such a run."""
 LOST_SHARE = 0.1
-"""The share of its way to the default target that a run must fall back for the target to count as lost."""
+"""The share of its way to the default target that a run must fall back for the target
+to count as lost.
+"""
 TUNED = "tuned_"
 """The prefix of the columns with tuned hyperparameters."""
 ALIASES = {"seconds": "time_s"}
@@ -88,12 +99,16 @@ class Cell(NamedTuple):
     """The entry of one result in one column of the summary table.
 
     Attributes:
-        column: The column's printed heading, and the quantity (such as bytes or seconds) that determines its unit.
-        value: Text, a number, a mean with its interval, or None. An expensive value is given as a function that computes it.
-        seeds: The value for each seed, shape ``(seeds,)``, which is used to test whether two results differ significantly.
-        side: ``"below"`` if smaller values are better, ``"above"`` if larger ones are, and empty if neither is.
-        target: For a time-to-target column, the metric and the value that had to be reached. Times to different targets are not
-            compared with each other.
+        column: The column's printed heading, and the quantity (such as bytes or seconds) that
+            determines its unit.
+        value: Text, a number, a mean with its interval, or None. An expensive value is given as a
+            function that computes it.
+        seeds: The value for each seed, shape ``(seeds,)``, which is used to test whether two
+            results differ significantly.
+        side: ``"below"`` if smaller values are better, ``"above"`` if larger ones are, and
+            empty if neither is.
+        target: For a time-to-target column, the metric and the value that had to be reached. Times
+            to different targets are not compared with each other.
         on_request: Whether the column appears only if it is requested.
         note: A caveat to print under the table.
     """
@@ -110,7 +125,8 @@ class Cell(NamedTuple):
 class Row(NamedTuple):
     """A result with its cells by column key.
 
-    Rows can be compared seed by seed if their ``conditions`` are equal. ``events`` identifies the trace.
+    Rows can be compared seed by seed if their ``conditions`` are equal. ``events``
+    identifies the trace.
     """
 
     result: Result
@@ -121,7 +137,9 @@ class Row(NamedTuple):
     def differences(self, other: Row) -> str:
         """Name the conditions in which two rows differ, such as ``"problem and seeds"``."""
         keys = sorted(self.conditions | other.conditions)
-        return " and ".join(key for key in keys if self.conditions.get(key) != other.conditions.get(key))
+        return " and ".join(
+            key for key in keys if self.conditions.get(key) != other.conditions.get(key)
+        )
 
 
 def table(
@@ -132,7 +150,8 @@ def table(
     *,
     hours: bool = False,
 ) -> str:
-    """Return the summary table of several results, as described in :meth:`decentral.Comparison.table`.
+    """Return the summary table of several results, as described
+    in :meth:`decentral.Comparison.table`.
 
     With ``hours``, a note gives the wall time that the runs took.
     """
@@ -147,7 +166,9 @@ def table(
         shown_keys = [key_of_column_name[column] for column in columns]
     elif is_raw:
         shown_keys = list(
-            dict.fromkeys(name for row in rows for name, cell in row.cells.items() if not cell.on_request)
+            dict.fromkeys(
+                name for row in rows for name, cell in row.cells.items() if not cell.on_request
+            )
         )
     else:
         shown_keys = _default_columns(rows)
@@ -176,7 +197,9 @@ def table(
     if not_shown and columns is None and format != "html":
         note = f"more columns (decentral compare --columns): {', '.join(not_shown)}"
         notes.append(textwrap.shorten(note, text_width(), placeholder=" ..."))
-    has_bold_value = (format == "latex" and r"\mathbf" in text) or (format == "html" and "<b>" in text)
+    has_bold_value = (format == "latex" and r"\mathbf" in text) or (
+        format == "html" and "<b>" in text
+    )
     if has_bold_value:
         notes.append(BOLD)
     if hours:
@@ -202,12 +225,16 @@ def _check_request(
     keys = set(column_keys.values())
     unknown = [column for column in columns if column not in column_keys]
     if unknown:
-        raise InvalidInput("columns", ", ".join(unknown), "columns of this table", suggest(unknown[0], keys))
+        raise InvalidInput(
+            "columns", ", ".join(unknown), "columns of this table", suggest(unknown[0], keys)
+        )
     algorithms = {name for result in results for name in (result.name, own_name(result))}
     unknown = [name for name in names if name not in {*algorithms, *column_keys, "algorithm"}]
     if unknown:
         advice = suggest(unknown[0], algorithms | keys)
-        raise InvalidInput("names", ", ".join(unknown), "algorithms or columns of this table", advice)
+        raise InvalidInput(
+            "names", ", ".join(unknown), "algorithms or columns of this table", advice
+        )
 
 
 def _format_notes(notes: Sequence[str], format: TableFormat) -> str:
@@ -218,7 +245,12 @@ def _format_notes(notes: Sequence[str], format: TableFormat) -> str:
 
 
 def _entries(
-    rows: Sequence[Row], chosen: Sequence[str], names: Mapping[str, str], *, is_raw: bool, differences: bool
+    rows: Sequence[Row],
+    chosen: Sequence[str],
+    names: Mapping[str, str],
+    *,
+    is_raw: bool,
+    differences: bool,
 ) -> tuple[dict[str, dict[str, Any]], dict[str, Column]]:
     """Return the values as ``entries[result name][heading]``, and the column of each heading.
 
@@ -231,14 +263,16 @@ def _entries(
     column_of_heading: dict[str, Column] = {}
     for column_key in chosen:
         rows_and_cells = [(row, row.cells[column_key]) for row in rows if column_key in row.cells]
-        # One key can have several headings, because the heading of a time to target names the target.
+        # One key can have several headings, because the heading of a time to target
+        # names the target.
         headings = [_heading(column_key, cell.column, names, is_raw) for _, cell in rows_and_cells]
         # Every result gets every heading, so that all have their columns in the same order.
         for entry in entries.values():
             entry |= dict.fromkeys(headings)
         for heading, (row, cell) in zip(headings, rows_and_cells, strict=True):
             column_of_heading[heading] = cell.column._replace(heading=heading)
-            # Expensive values are computed on demand. Dicts are copied, because _mark_best modifies them.
+            # Expensive values are computed on demand. Dicts are copied, because
+            # _mark_best modifies them.
             value = cell.value() if callable(cell.value) else cell.value
             entries[row.result.name][heading] = dict(value) if isinstance(value, Mapping) else value
             if cell.side:  # Either lower or higher values are better.
@@ -268,7 +302,9 @@ def renamed(label: str, result: Result, names: Mapping[str, str]) -> str:
     algorithm = own_name(result)
     if label in names or algorithm not in names:
         return names.get(label, label)
-    return re.sub(rf"(?:(?<=: )|^){re.escape(algorithm)}(?= \(|$)", lambda _: names[algorithm], label)
+    return re.sub(
+        rf"(?:(?<=: )|^){re.escape(algorithm)}(?= \(|$)", lambda _: names[algorithm], label
+    )
 
 
 def own_name(result: Result) -> str:
@@ -279,10 +315,13 @@ def own_name(result: Result) -> str:
 def _rows(results: Sequence[Result], is_raw: bool) -> list[Row]:
     """Return one row per result, with its conditions and a cell that says how it is paired."""
     runs = [result.place.run if result.place else None for result in results]
-    # Problems are compared by their tables in the specs, else as objects, and else by their hashes, which
-    # depend on the version of JAX. Folders of the kind SAVED come from Python objects, and have no such spec.
+    # Problems are compared by their tables in the specs, else as objects, and else by their hashes,
+    # which depend on the version of JAX. Folders of the kind SAVED come from Python objects, and
+    # have no such spec.
     have_specs = all(run and run.manifest.get("kind") != SAVED for run in runs)
-    have_problem_objects = all(result.session and result.session.setup.problems for result in results)
+    have_problem_objects = all(
+        result.session and result.session.setup.problems for result in results
+    )
     share_problem_objects = (
         have_problem_objects and len({tuple(map(id, result.problems)) for result in results}) == 1
     )
@@ -297,10 +336,13 @@ def _rows(results: Sequence[Result], is_raw: bool) -> list[Row]:
         else:
             # Only equality matters. Without a hash, the result's unique name leaves it unpaired.
             conditions["problem"] = (
-                "the same" if share_problem_objects else result.info.get("problem_hash", result.name)
+                "the same"
+                if share_problem_objects
+                else result.info.get("problem_hash", result.name)
             )
             conditions["workers"] = result.info.get("workers")
-        # Only an algorithm that has finished has a hash. The others may have progressed by different amounts.
+        # Only an algorithm that has finished has a hash. The others may have progressed by
+        # different amounts.
         if run is not None and not run.finished and "problem_hash" not in result.info:
             conditions["end"] = result.metrics["time_s"][:, -1].tolist()
         rows.append(Row(result, conditions, _events_id(result), dict(_cells(result, is_raw))))
@@ -358,7 +400,9 @@ def _metric_cells(result: Result) -> Iterator[tuple[str, Cell]]:
         if metric in final:
             per_seed = result.metrics[metric][:, -1]
             side = better_direction(metric) or ""
-            cell = Cell(column_of(metric), final[metric], per_seed, side, on_request=metric not in COLUMNS)
+            cell = Cell(
+                column_of(metric), final[metric], per_seed, side, on_request=metric not in COLUMNS
+            )
             yield metric, cell
 
 
@@ -421,7 +465,10 @@ def _performance_cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell
     yield "evidence", Cell(PERFORMANCE["evidence"], result.info["cost"].get("evidence"))
     for key, column in DEVICE_DETAILS.items():
         yield key, Cell(column, result.info["cost"][key], on_request=key != "memory_bytes")
-    yield "mfu", Cell(PERFORMANCE["mfu"], performance.mfu if is_raw else f"{100 * performance.mfu:.3g}%")
+    yield (
+        "mfu",
+        Cell(PERFORMANCE["mfu"], performance.mfu if is_raw else f"{100 * performance.mfu:.3g}%"),
+    )
 
 
 def _run_cells(result: Result) -> Iterator[tuple[str, Cell]]:
@@ -432,7 +479,9 @@ def _run_cells(result: Result) -> Iterator[tuple[str, Cell]]:
     others |= {
         "seeds": len(result.seeds),
         "paired": "-",  # This is filled in once all rows are known.
-        "steps": None if place is None else place.run.manifest.get("steps", {}).get(place.algorithm),
+        "steps": None
+        if place is None
+        else place.run.manifest.get("steps", {}).get(place.algorithm),
         "compute_hours": sum(result.wall_s.values()) / 3600 if result.wall_s else None,
         "tuning_hours": _tuning_hours(result),
     }
@@ -458,13 +507,20 @@ def _default_columns(rows: Sequence[Row]) -> list[str]:
             if not cell.on_request:
                 cells_by_column.setdefault(name, []).append(cell)
     values = {
-        name: [cell.value["mean"] if isinstance(cell.value, Mapping) else cell.value for cell in column]
+        name: [
+            cell.value["mean"] if isinstance(cell.value, Mapping) else cell.value for cell in column
+        ]
         for name, column in cells_by_column.items()
     }
-    differs = {name: len({*map(format_value, column_values)}) > 1 for name, column_values in values.items()}
+    differs = {
+        name: len({*map(format_value, column_values)}) > 1 for name, column_values in values.items()
+    }
 
     def useful(name: str) -> bool:
-        """Return whether a column has one heading and a nonzero value. Seed counts must also differ."""
+        """Return whether a column has one heading and a nonzero value.
+
+        Seed counts must also differ.
+        """
         # The runs of a sweep may have different targets, and so different headings.
         headings = {cell.column.heading for cell in cells_by_column.get(name, [])}
         return len(headings) == 1 and any(values[name]) and (differs[name] or name != "seeds")
@@ -472,10 +528,12 @@ def _default_columns(rows: Sequence[Row]) -> list[str]:
     places = [row.result.place for row in rows]
     swept_settings = dict.fromkeys(key for place in places if place for key in place.settings or ())
     tuned = [name for name in cells_by_column if name.startswith(TUNED)]
-    # The column "steps" says how the step sizes were chosen, which matters only if the rows differ in it.
+    # The column "steps" says how the step sizes were chosen, which matters only if the
+    # rows differ in it.
     step_size_columns = ["steps"] if differs["steps"] else []
     target_metrics = {cell.value for cell in cells_by_column.get("target_metric", [])}
-    # The main metric is the target metric if there is only one, or else the first useful default metric.
+    # The main metric is the target metric if there is only one, or else the first
+    # useful default metric.
     main_candidates = [*target_metrics, *DECIDING] if len(target_metrics) == 1 else DECIDING
     main_metric = [name for name in main_candidates if useful(name)][:1]
     others = [name for name in PREFERRED if useful(name) and name not in main_metric]
@@ -484,19 +542,26 @@ def _default_columns(rows: Sequence[Row]) -> list[str]:
     by_priority = [*swept_settings, *main_metric, *differing, *constant]
     performance = [name for name in PERFORMANCE if name in cells_by_column]
     # One column holds the names. The settings and one more column are always shown.
-    max_prioritized = max(MAX_COLUMNS - 1 - len(step_size_columns + performance), len(swept_settings) + 1)
+    max_prioritized = max(
+        MAX_COLUMNS - 1 - len(step_size_columns + performance), len(swept_settings) + 1
+    )
     return [*by_priority[:max_prioritized], *performance, *tuned, *step_size_columns]
 
 
 def _mark_best(
-    heading: str, column: Sequence[tuple[Row, Cell]], entries: dict[str, dict[str, Any]], *, differences: bool
+    heading: str,
+    column: Sequence[tuple[Row, Cell]],
+    entries: dict[str, dict[str, Any]],
+    *,
+    differences: bool,
 ) -> None:
     """Mark in ``entries`` the result that beats all others in a paired test, if there is one.
 
     With ``differences``, each result's difference from the best mean is added as a column.
     """
     _, first_cell = column[0]
-    sign = 1 if first_cell.side == "below" else -1  # After multiplying by the sign, lower is better.
+    # After multiplying by the sign, lower is better.
+    sign = 1 if first_cell.side == "below" else -1
 
     def ranking_score(row_and_cell: tuple[Row, Cell]) -> float:
         _, cell = row_and_cell
@@ -508,7 +573,9 @@ def _mark_best(
     for row, cell in column:
         if row is best_row:
             continue
-        difference = paired(cell.seeds, best_cell.seeds) if row.conditions == best_row.conditions else None
+        difference = (
+            paired(cell.seeds, best_cell.seeds) if row.conditions == best_row.conditions else None
+        )
         # difference.sign is the sign of this row minus the best, or 0 if that is not significant.
         is_beaten_by_best.append(difference is not None and difference.sign == sign)
         if not differences:
@@ -531,11 +598,16 @@ def _notes(rows: Sequence[Row]) -> Iterator[str]:
     """Yield the notes on the number of seeds and on which rows are paired."""
     seed_counts = sorted({len(row.result.seeds) for row in rows})
     if seed_counts[-1] > 1:
-        number = str(seed_counts[0]) if len(seed_counts) == 1 else f"{seed_counts[0]} to {seed_counts[-1]}"
+        number = (
+            str(seed_counts[0])
+            if len(seed_counts) == 1
+            else f"{seed_counts[0]} to {seed_counts[-1]}"
+        )
         note = f"mean ± 95% confidence interval over {number} seeds"
     else:
         note = "one seed"
-    # A pairing is "trace" for the same events, "random_streams" for the same draws, or "-" for none.
+    # A pairing is "trace" for the same events, "random_streams" for the same draws,
+    # or "-" for none.
     pairings = {row.cells["paired"].value for row in rows}
     if all(row.conditions == rows[0].conditions for row in rows) and "-" not in pairings:
         note += ", on the same events" if pairings == {"trace"} else ", with common random numbers"
@@ -550,25 +622,36 @@ def _notes(rows: Sequence[Row]) -> Iterator[str]:
         yield f"not paired by seed, because they differ in {' or '.join(reasons)}: {names}"
 
 
-def _result_notes(rows: Sequence[Row], names: Mapping[str, str], shown_keys: Sequence[str]) -> list[str]:
-    """Return each distinct note of the results and of their shown cells, with the names of those that have it."""
+def _result_notes(
+    rows: Sequence[Row], names: Mapping[str, str], shown_keys: Sequence[str]
+) -> list[str]:
+    """Return each distinct note of the results and of their shown cells, with the names of
+    those that have it.
+    """
     labels: dict[str, list[str]] = {}
     for row in rows:
         info = row.result.info
         of_cells = [row.cells[key].note for key in shown_keys if key in row.cells]
-        for note in dict.fromkeys(filter(None, [*info.get("notes", ()), info.get("stand_in"), *of_cells])):
+        for note in dict.fromkeys(
+            filter(None, [*info.get("notes", ()), info.get("stand_in"), *of_cells])
+        ):
             labels.setdefault(note, []).append(renamed(row.result.name, row.result, names))
     return [
-        note if len(users) == len(rows) else f"{', '.join(users)}: {note}" for note, users in labels.items()
+        note if len(users) == len(rows) else f"{', '.join(users)}: {note}"
+        for note, users in labels.items()
     ]
 
 
 def _protocol_notes(results: Sequence[Result], names: Mapping[str, str]) -> list[str]:
-    """Return a note that states which protocol each result ran under, or no note if none is known."""
+    """Return a note that states which protocol each result ran under, or no note
+    if none is known.
+    """
     labels: dict[str, list[str]] = {}
     for result in results:
         if "protocol" in result.info:
-            labels.setdefault(result.info["protocol"], []).append(renamed(result.name, result, names))
+            labels.setdefault(result.info["protocol"], []).append(
+                renamed(result.name, result, names)
+            )
     parts = [
         protocol if len(users) == len(results) else f"{protocol} for {', '.join(users)}"
         for protocol, users in labels.items()
@@ -589,7 +672,9 @@ def _wall_time_note(results: Sequence[Result]) -> str:
     if unknown:
         return f"compute: the wall time is unknown for {', '.join(unknown)}"
     manifests = [result.place.run.manifest if result.place else {} for result in results]
-    devices = dict.fromkeys(str(manifest.get("device", {}).get("kind", "?")) for manifest in manifests)
+    devices = dict.fromkeys(
+        str(manifest.get("device", {}).get("kind", "?")) for manifest in manifests
+    )
     tuning_hours = sum(map(_tuning_hours, results))
     total_hours = tuning_hours + sum(sum(result.wall_s.values()) / 3600 for result in results)
     note = f"compute: {total_hours:.3g} hours on {', '.join(devices)}"

@@ -1,4 +1,7 @@
-"""The only writer of run folders. Runs, batches of a sweep, meta-trainings and ``Result.save`` all use it."""
+"""The only writer of run folders.
+
+Runs, batches of a sweep, meta-trainings and ``Result.save`` all use it.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,9 @@ if TYPE_CHECKING:
     from decentral.trace.trace import Trace
 
 
-NOT_RUNNABLE = "# These results were saved from Python. This file describes them, but it cannot be run.\n"
+NOT_RUNNABLE = (
+    "# These results were saved from Python. This file describes them, but it cannot be run.\n"
+)
 """The first line of the ``spec.toml`` of a run whose inputs were Python objects."""
 
 
@@ -31,7 +36,10 @@ def new_manifest(
     """Return the manifest of a run that starts now, with any further ``entries``."""
     manifest = {"status": "running", "name": name, "start": folders.now(), "end": None}
     return (
-        manifest | provenance(command_line, device=device) | {"warnings": [], "warning_kinds": {}} | entries
+        manifest
+        | provenance(command_line, device=device)
+        | {"warnings": [], "warning_kinds": {}}
+        | entries
     )
 
 
@@ -43,8 +51,8 @@ def mark_resumed(manifest: dict[str, Any]) -> None:
     }
     if current["package_hash"] != manifest.get("package_hash"):
         warn(
-            "The sources of decentral or its libraries have changed since this run began, so its results mix two versions. "
-            "For those of the present one, start a new run."
+            "The sources of decentral or its libraries have changed since this run began, so its "
+            "results mix two versions. For those of the present one, start a new run."
         )
         manifest.pop("call_hash", None)  # No call would compute these results.
     if "ranks" in current:
@@ -73,7 +81,8 @@ def keeping_warnings(manifest: dict[str, Any], *, aloud: bool = True) -> Iterato
         if aloud or not is_user_warning:
             original_show(message, category, filename, lineno, file, line)
 
-    # This makes Python forget which warnings it has shown, so that a second run in the same process shows them again.
+    # This makes Python forget which warnings it has shown, so that a second run in the same process
+    # shows them again.
     with warnings.catch_warnings():
         warnings.showwarning = show
         # If the caller reports the warnings, the filters must not hide or raise them here.
@@ -86,7 +95,9 @@ def keeping_warnings(manifest: dict[str, Any], *, aloud: bool = True) -> Iterato
 def locked_for_job(path: Path) -> Iterator[None]:
     """Lock a run folder against other jobs. Rank 0 holds the lock for all ranks."""
     with contextlib.ExitStack() as stack:
-        ranks.on_first(lambda: stack.enter_context(folders.exclusive(path)), "the locking of a run folder")
+        ranks.on_first(
+            lambda: stack.enter_context(folders.exclusive(path)), "the locking of a run folder"
+        )
         yield
 
 
@@ -99,8 +110,8 @@ def require_shared(path: Path) -> None:
     for rank, other in enumerate(starts):
         if other != starts[0]:
             message = (
-                f"Rank {rank} does not see the same folder at {path} as rank 0. All ranks write checkpoints there, so choose a "
-                "folder on a file system that all machines share."
+                f"Rank {rank} does not see the same folder at {path} as rank 0. All ranks write "
+                "checkpoints there, so choose a folder on a file system that all machines share."
             )
             raise Conflict("DIR", message, str(path))
 
@@ -126,12 +137,16 @@ class RunWriter:
         overwrite: bool = False,
         exists: bool = False,
     ) -> Iterator[RunWriter]:
-        """Create a run folder unless it ``exists``, lock it, yield its writer, and record how the block ended."""
+        """Create a run folder unless it ``exists``, lock it, yield its writer, and record how
+        the block ended.
+        """
         # If only rank 0 makes this call, the job must fail before an earlier run is overwritten.
         ranks.barrier("the creation of a run folder")
         path = ranks.on_first(
             lambda: str(
-                out if exists else folders.create(out, manifest["name"], manifest, overwrite=overwrite)
+                out
+                if exists
+                else folders.create(out, manifest["name"], manifest, overwrite=overwrite)
             ),
             "the creation of a run folder",
         )
@@ -151,7 +166,8 @@ class RunWriter:
         except (Exception, KeyboardInterrupt) as error:
             is_interrupt = isinstance(error, KeyboardInterrupt)
             message = "interrupted" if is_interrupt else described(error)
-            with contextlib.suppress(OSError):  # On a full disk, the original error is the one to report.
+            # On a full disk, the original error is the one to report.
+            with contextlib.suppress(OSError):
                 self.end("interrupted" if is_interrupt else "failed", message)
             raise
         ranks.barrier("the end of a run")  # The checkpoints stay until every rank has finished.
@@ -167,7 +183,10 @@ class RunWriter:
         return ""
 
     def claim(self, name: str) -> Path:
-        """Return the path of a file that rank 0 is about to write. See :func:`decentral.results.folder.claim`."""
+        """Return the path of a file that rank 0 is about to write.
+
+        See :func:`decentral.results.folder.claim`.
+        """
         return folders.claim(self.path, name)
 
     def end(self, status: str, error: str | None = None) -> None:
@@ -187,7 +206,9 @@ class RunWriter:
 
     @ranks.first_only
     def write_trace(self, name: str, trace: Trace) -> None:
-        """Write the events of a run to ``trace_NAME.npz`` in the run folder, where ``NAME`` is ``name``."""
+        """Write the events of a run to ``trace_NAME.npz`` in the run folder, where
+        ``NAME`` is ``name``.
+        """
         trace.save(self.claim(f"trace_{name}.npz"))
 
     @ranks.first_only
@@ -196,13 +217,17 @@ class RunWriter:
     ) -> None:
         """Store an algorithm's metrics. Unless complete, they never replace longer ones."""
         file = self.claim("metrics.npz")
-        if self._metrics is None:  # The caller holds the lock, so the file needs to be read only once.
+        if self._metrics is None:
+            # The caller holds the lock, so the file needs to be read only once.
             self._metrics = folders.read_metrics(self.path) if file.exists() else {}
         arrays = self._metrics
         for key, values in metrics.items():
-            # A run that resumes from a checkpoint has fewer evaluations than the file until it has caught up.
+            # A run that resumes from a checkpoint has fewer evaluations than the file until
+            # it has caught up.
             before = arrays.get(f"{name}/{key}")
-            if values.size and (is_complete or before is None or before.shape[1] <= values.shape[1]):
+            if values.size and (
+                is_complete or before is None or before.shape[1] <= values.shape[1]
+            ):
                 arrays[f"{name}/{key}"] = values
         if arrays:
             folders.write_arrays(file, arrays)
@@ -220,11 +245,15 @@ class RunWriter:
 
     @ranks.first_only
     def add_to_summary(self, result: Any) -> None:
-        """Add a finished algorithm to ``summary.json``, so that it can be compared even if the run never ends."""
+        """Add a finished algorithm to ``summary.json``, so that it can be compared even if
+        the run never ends.
+        """
         file = self.claim("summary.json")
         summary = summary_of(self.manifest, [result])
         if file.exists():
-            summary["algorithms"] = folders.read_json(file, "summary")["algorithms"] | summary["algorithms"]
+            summary["algorithms"] = (
+                folders.read_json(file, "summary")["algorithms"] | summary["algorithms"]
+            )
         folders.write_json(file, summary)
 
     @ranks.first_only
@@ -234,8 +263,12 @@ class RunWriter:
         loads = {}
         arrays = {}
         for result in results:
-            # Algorithms that share their events and message sizes have the same load, which takes time to compute.
-            traffic = self.manifest["trace"][result.name], result.session and result.session.message_sizes
+            # Algorithms that share their events and message sizes have the same load, which takes
+            # time to compute.
+            traffic = (
+                self.manifest["trace"][result.name],
+                result.session and result.session.message_sizes,
+            )
             if traffic not in loads:
                 loads[traffic] = result.link_load() or {}
             arrays |= {f"{result.name}/{field}": values for field, values in loads[traffic].items()}
@@ -251,7 +284,8 @@ def event_entries(
 ) -> dict[str, Any]:
     """Return the manifest's entries for each algorithm's trace and each trace's hashes.
 
-    ``paired`` says what several algorithms have in common: the whole trace, or only their random draws.
+    ``paired`` says what several algorithms have in common: the whole trace, or only
+    their random draws.
     """
     if len(trace_names) == 1:
         paired = None
@@ -269,7 +303,8 @@ def event_entries(
 def summary_of(manifest: Mapping[str, Any], results: Sequence[Any]) -> dict[str, Any]:
     """Return the contents of ``summary.json`` for the results of a run."""
     algorithms = {
-        result.name: result.summary() | {"trace": manifest["trace"][result.name]} for result in results
+        result.name: result.summary() | {"trace": manifest["trace"][result.name]}
+        for result in results
     }
     return {
         "name": manifest["name"],

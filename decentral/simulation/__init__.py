@@ -1,1 +1,4 @@
-"""The code that sets up a run from Python objects, simulates it and returns its result. This package writes no files."""
+"""The code that sets up a run from Python objects, simulates it and returns its result.
+
+This package writes no files.
+"""

@@ -1,7 +1,7 @@
 """The check that all ranks of a job are about to compute the same simulation.
 
-Each rank builds the inputs itself. Different events would make the ranks wait for each other forever, and different data or
-models would silently give a wrong result.
+Each rank builds the inputs itself. Different events would make the ranks wait for each other
+forever, and different data or models would silently give a wrong result.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ from decentral.version import __version__
 
 _SAME_ARGUMENTS = "Pass the same arguments on all ranks."
 _SAME_MACHINES = (
-    "Derived values can also differ by rounding, unless all machines have the same kind of processor."
+    "Derived values can also differ by rounding, unless all machines have the same "
+    "kind of processor."
 )
 
 
@@ -29,15 +30,19 @@ def require_same_on_ranks(setup: Setup) -> None:
     _require_same(
         "version of decentral or JAX, or kind of device",
         [__version__, jax.__version__, jax.local_devices()[0].device_kind],
-        "Use the same Python environment on all ranks, and give each rank a device of the same kind.",
+        "Use the same Python environment on all ranks, and give each rank a device "
+        "of the same kind.",
     )
     _require_same(
         "sequence of events",
         [setup.events.hashes, tree_hash(setup.seeds)],
-        "Pass the same seeds, topology, cluster, protocol and stop on all ranks, and seed whatever you draw at random.",
+        "Pass the same seeds, topology, cluster, protocol and stop on all ranks, and seed whatever "
+        "you draw at random.",
     )
     _require_same_problems(setup)
-    _require_same("value of initial or states", tree_hash((setup.initial, setup.states)), _SAME_ARGUMENTS)
+    _require_same(
+        "value of initial or states", tree_hash((setup.initial, setup.states)), _SAME_ARGUMENTS
+    )
     _require_same(
         "algorithm or step size", tree_hash(setup.algorithms), f"{_SAME_ARGUMENTS} {_SAME_MACHINES}"
     )
@@ -50,8 +55,8 @@ def require_same_on_ranks(setup: Setup) -> None:
 
 def _require_same_problems(setup: Setup) -> None:
     advice = (
-        "Give every rank the data of all workers, and seed whatever generates, shuffles or splits them in the same way on all "
-        f"ranks. {_SAME_MACHINES}"
+        "Give every rank the data of all workers, and seed whatever generates, shuffles or splits "
+        f"them in the same way on all ranks. {_SAME_MACHINES}"
     )
     difference = _difference(
         "data set or loss function", [problem.digest for problem in setup.problems], advice
@@ -62,7 +67,8 @@ def _require_same_problems(setup: Setup) -> None:
     _require_same(
         "initial model",
         [array_digest(problem.initial(jax.random.key(0))) for problem in setup.problems],
-        "Set the same seed on all ranks before you create the model, for example with torch.manual_seed(0).",
+        "Set the same seed on all ranks before you create the model, for example "
+        "with torch.manual_seed(0).",
     )
     raise difference
 
@@ -74,7 +80,9 @@ def _require_same(subject: str, value: object, advice: str) -> None:
 
 
 def _difference(subject: str, value: object, advice: str) -> Conflict | None:
-    """Return an error that names the first rank whose JSON value differs from that of rank 0, if there is one."""
+    """Return an error that names the first rank whose JSON value differs from that of rank 0,
+    if there is one.
+    """
     values = ranks.all_gather(value, "the start of a simulation")
     for rank, other in enumerate(values):
         if other != values[0]:

@@ -70,60 +70,78 @@ def simulate(
 ) -> Result:
     """Simulate the training of a model by a set of workers that communicate over a graph.
 
-    All seeds are computed together, but are independent of each other. A seed has the same events and random numbers whether it
-    runs alone or with others, so its results agree up to rounding.
+    All seeds are computed together, but are independent of each other. A seed has the same events
+    and random numbers whether it runs alone or with others, so its results agree up to rounding.
 
-    Instead of an object, you can pass a dictionary of settings, such as ``protocol={"kind": "rounds", "local_steps": 4}``. This
-    works for ``problem``, ``topology``, ``algorithm``, ``protocol``, ``cluster``, ``stop``, ``record`` and ``devices``. The keys
-    are the same as in an experiment's TOML file. If the dictionary of a random graph or problem has no key ``seed``, a new graph
-    or problem is drawn for every seed.
+    Instead of an object, you can pass a dictionary of settings, such as
+    ``protocol={"kind": "rounds", "local_steps": 4}``. This works for ``problem``, ``topology``,
+    ``algorithm``, ``protocol``, ``cluster``, ``stop``, ``record`` and ``devices``. The keys are the
+    same as in an experiment's TOML file. If the dictionary of a random graph or problem has no key
+    ``seed``, a new graph or problem is drawn for every seed.
 
     Args:
         problem: The objective and the workers' data, or a list with one problem per seed.
-        topology: The communication graph, as a networkx graph, an adjacency matrix, a :class:`Topology` or a name such as
-            ``"ring"``. A named graph gets the problem's number of workers. A list gives one graph per seed. It can also be
-            a graph file or a cluster file. Attributes such as ``speed`` and ``latency_s`` add to the cluster (docs/clusters.md).
-        algorithm: The algorithm. Step sizes that are None are derived from the problem, the topology and the cluster.
-        protocol: The protocol, which decides when workers compute and communicate. The default is the algorithm's own
-            (:meth:`Algorithm.default_protocol`), and a dictionary without ``kind`` changes the settings of that default.
-            ``result.info["protocol"]`` states which protocol ran.
-        cluster: The simulated machines, with their compute times, links and failures. Without a cluster, communication takes no
-            time, and a gradient takes one second (or no time, if the protocol uses Poisson clocks). A graph or its file is
-            the physical network over which the messages of the topology are routed.
-        stop: The end of the run. It is a number of simulated seconds, :class:`StopAtTime`, :class:`StopAtGradients`, or a budget
-            of data such as :class:`StopAtSamples`, :class:`StopAtEpochs` or :class:`StopAtTokens`.
-        record: A :class:`Record`, which specifies when metrics are evaluated and what is kept. The default is 101 evenly spaced
-            evaluations.
-        initial: The initial parameters, either common to all workers or with a leading worker axis. The default is the problem's.
+        topology: The communication graph, as a networkx graph, an adjacency matrix, a
+            :class:`Topology` or a name such as ``"ring"``. A named graph gets the problem's number
+            of workers. A list gives one graph per seed. It can also be a graph file or a cluster
+            file. Attributes such as ``speed`` and ``latency_s`` add to the
+            cluster (docs/clusters.md).
+        algorithm: The algorithm. Step sizes that are None are derived from the problem, the
+            topology and the cluster.
+        protocol: The protocol, which decides when workers compute and communicate. The default is
+            the algorithm's own (:meth:`Algorithm.default_protocol`), and a dictionary without
+            ``kind`` changes the settings of that default. ``result.info["protocol"]`` states
+            which protocol ran.
+        cluster: The simulated machines, with their compute times, links and failures. Without a
+            cluster, communication takes no time, and a gradient takes one second (or no time, if
+            the protocol uses Poisson clocks). A graph or its file is the physical network over
+            which the messages of the topology are routed.
+        stop: The end of the run. It is a number of simulated seconds, :class:`StopAtTime`,
+            :class:`StopAtGradients`, or a budget of data such as :class:`StopAtSamples`,
+            :class:`StopAtEpochs` or :class:`StopAtTokens`.
+        record: A :class:`Record`, which specifies when metrics are evaluated and what is kept. The
+            default is 101 evenly spaced evaluations.
+        initial: The initial parameters, either common to all workers or with a leading worker axis.
+            The default is the problem's.
         seeds: The list of random seeds, or an integer k for the seeds 0 to k - 1.
-        constants: The choice of communication rates from which unset step sizes are derived. With ``"assumed"``, they are the
-            rates that the protocol predicts. With ``"realized"``, they are the rates at which the workers actually communicate in
-            this run.
-        name: The name of the result. The default is the name of the algorithm's class in lower case.
-        devices: The JAX devices over which the workers are spread, as a number or a :class:`Devices`. The default is one.
-        executor: How the events (gradient steps, exchanges and so on) are computed. ``"batched"`` computes independent events
-            together, which is fastest for small models. ``"sequential"`` computes one event at a time, which needs the least
-            memory and is fastest for large models. ``"auto"`` chooses by the size of the model. Results agree up to rounding.
-        progress: Whether to show a progress bar. By default, long runs show one in terminals and notebooks.
-        callback: A function, or a list of functions, that receives an :class:`~decentral.Evaluation` whenever metrics are
-            recorded. It can read the states, add metrics, and end the run by raising :class:`~decentral.errors.StopRun`.
+        constants: The choice of communication rates from which unset step sizes are derived. With
+            ``"assumed"``, they are the rates that the protocol predicts. With ``"realized"``, they
+            are the rates at which the workers actually communicate in this run.
+        name: The name of the result. The default is the name of the algorithm's
+            class in lower case.
+        devices: The JAX devices over which the workers are spread, as a number or a
+            :class:`Devices`. The default is one.
+        executor: How the events (gradient steps, exchanges and so on) are computed. ``"batched"``
+            computes independent events together, which is fastest for small models.
+            ``"sequential"`` computes one event at a time, which needs the least memory and is
+            fastest for large models. ``"auto"`` chooses by the size of the model. Results
+            agree up to rounding.
+        progress: Whether to show a progress bar. By default, long runs show one in
+            terminals and notebooks.
+        callback: A function, or a list of functions, that receives an
+            :class:`~decentral.Evaluation` whenever metrics are recorded. It can read the states,
+            add metrics, and end the run by raising :class:`~decentral.errors.StopRun`.
             :mod:`decentral.loggers` has callbacks for CSV, TensorBoard and Weights & Biases.
-        resume_from: The result of a shorter or stopped run, whose states, clock and random streams this run continues. Only
-            ``stop`` and the algorithm's hyperparameters may differ. The result may be in memory or loaded from a run folder.
+        resume_from: The result of a shorter or stopped run, whose states, clock and random streams
+            this run continues. Only ``stop`` and the algorithm's hyperparameters may differ. The
+            result may be in memory or loaded from a run folder.
 
     Returns:
-        The metrics, the final model and the events of the run. :meth:`Result.save` writes them to a run folder.
+        The metrics, the final model and the events of the run. :meth:`Result.save` writes them
+        to a run folder.
 
     Raises:
-        InvalidInput: An argument is invalid, two arguments are incompatible, the run does not fit into memory, or
-            ``resume_from`` cannot be continued.
+        InvalidInput: An argument is invalid, two arguments are incompatible, the run does not fit
+            into memory, or ``resume_from`` cannot be continued.
         Interrupted: Ctrl-C was pressed. The exception's ``result`` has the run so far.
-        Diverged: A state became NaN or infinite. The error's ``result`` has the metrics that were recorded until then.
+        Diverged: A state became NaN or infinite. The error's ``result`` has the metrics that were
+            recorded until then.
 
     Warns:
-        RunWarning: The run ended clearly worse than it began or before its first communication, the workers communicated much
-            less than assumed, links were saturated, some workers were starved, or evaluation would take far longer than
-            training. ``Result.warnings`` keeps the messages.
+        RunWarning: The run ended clearly worse than it began or before its first communication, the
+            workers communicated much less than assumed, links were saturated, some workers were
+            starved, or evaluation would take far longer than training. ``Result.warnings``
+            keeps the messages.
 
     Example:
         >>> from decentral import A2CiD2, problem, simulate
@@ -167,7 +185,8 @@ def run_setup(
 ) -> Result:
     """Generate the events of a run, execute them to the end, and return the result.
 
-    ``may_restart`` says that ``resume_from`` ran with this setup throughout, so that it can be computed again.
+    ``may_restart`` says that ``resume_from`` ran with this setup throughout, so that it can
+    be computed again.
     """
     if resume_from is None:
         simulation = Simulation(with_events([setup])[0])
@@ -178,7 +197,9 @@ def run_setup(
         setup = extended(setup, resume_from.metrics["time_s"], resume_from.info)
         simulation = Simulation(with_events([setup])[0])
         continue_from(simulation, resume_from.checkpoint(), None if may_restart else resume_from)
-    return run_all([simulation], partial(run_interruptibly, progress=progress, callback=callback))[0]
+    return run_all([simulation], partial(run_interruptibly, progress=progress, callback=callback))[
+        0
+    ]
 
 
 def prepare(*arguments: Any, **options: Any) -> Simulation:
@@ -203,40 +224,54 @@ def replay(
     progress: bool | None = None,
     callback: Callback | Sequence[Callback] = (),
 ) -> Result:
-    """Run an algorithm on an existing trace of events, such as that of a real cluster or of an earlier simulation.
+    """Run an algorithm on an existing trace of events, such as that of a real cluster or of an
+    earlier simulation.
 
-    Some algorithms, such as A2CiD2, also change their state continuously between events, at rates that are given per time unit.
-    If ``environment`` is an :class:`Environment`, it defines this time unit. Otherwise the unit that the trace stores is used, or
-    one second if the trace stores none.
+    Some algorithms, such as A2CiD2, also change their state continuously between events, at rates
+    that are given per time unit. If ``environment`` is an :class:`Environment`, it defines this
+    time unit. Otherwise the unit that the trace stores is used, or one second if the
+    trace stores none.
 
     Args:
-        trace: The list of timed events, such as gradients and exchanges. It may hold the events of several seeds.
+        trace: The list of timed events, such as gradients and exchanges. It may hold the events
+            of several seeds.
         problem: The objective and the workers' data, or a list with one problem per seed.
-        algorithm: The algorithm, or a list with one per seed. The algorithms in a list must have the same class, and may differ
-            only in fields that JAX traces, such as step sizes.
-        environment: The communication graph and its exchange rates, from which unset step sizes are derived. Pass a
-            :class:`Topology`, an :class:`Environment`, or a list with one ``Environment`` per seed.
+        algorithm: The algorithm, or a list with one per seed. The algorithms in a list must have
+            the same class, and may differ only in fields that JAX traces, such as step sizes.
+        environment: The communication graph and its exchange rates, from which unset step sizes are
+            derived. Pass a :class:`Topology`, an :class:`Environment`, or a list with one
+            ``Environment`` per seed.
         record: A :class:`Record`, which specifies when metrics are evaluated and what is kept.
-        initial: The initial parameters, either common to all workers or with a leading worker axis. The default is the problem's.
-            Non-trainable state, such as BatchNorm statistics, is not part of the parameters.
-        states: The complete initial states of all workers, such as ``Result.final`` of another run. They replace ``initial``.
+        initial: The initial parameters, either common to all workers or with a leading worker axis.
+            The default is the problem's. Non-trainable state, such as BatchNorm statistics, is not
+            part of the parameters.
+        states: The complete initial states of all workers, such as ``Result.final`` of another run.
+            They replace ``initial``.
         executor: ``"auto"``, ``"batched"`` or ``"sequential"``, as in :func:`simulate`.
-        name: The name of the result. The default is the name of the algorithm's class in lower case.
-        devices: The JAX devices over which the workers are spread, as a number or a :class:`Devices`. The default is one.
-        progress: Whether to show a progress bar. By default, long runs show one in terminals and notebooks.
-        callback: A function, or a list of functions, that receives an :class:`~decentral.Evaluation` whenever metrics are
-            recorded. :mod:`decentral.loggers` has callbacks for CSV, TensorBoard and Weights & Biases.
+        name: The name of the result. The default is the name of the algorithm's
+            class in lower case.
+        devices: The JAX devices over which the workers are spread, as a number or a
+            :class:`Devices`. The default is one.
+        progress: Whether to show a progress bar. By default, long runs show one in
+            terminals and notebooks.
+        callback: A function, or a list of functions, that receives an
+            :class:`~decentral.Evaluation` whenever metrics are recorded. :mod:`decentral.loggers`
+            has callbacks for CSV, TensorBoard and Weights & Biases.
 
     Returns:
-        The metrics, the final model and the events of the run. :meth:`Result.save` writes them to a run folder.
+        The metrics, the final model and the events of the run. :meth:`Result.save` writes them
+        to a run folder.
 
     Raises:
-        InvalidInput: The trace does not match the problem or the algorithm, or an unset step size cannot be derived.
-        Diverged: A state became NaN or infinite. The error's ``result`` has the metrics that were recorded until then.
+        InvalidInput: The trace does not match the problem or the algorithm, or an unset step size
+            cannot be derived.
+        Diverged: A state became NaN or infinite. The error's ``result`` has the metrics that were
+            recorded until then.
 
     Example:
         >>> from decentral import A2CiD2, Record, Trace, problem, replay
-        >>> trace = Trace.from_arrays([0.3, 0.5], [0, 1], [[2, -1], [0, 1]], n_workers=3)  # A gradient and an exchange.
+        >>> # A gradient and an exchange.
+        >>> trace = Trace.from_arrays([0.3, 0.5], [0, 1], [[2, -1], [0, 1]], n_workers=3)
         >>> algorithm = A2CiD2({"kind": "sgd", "learning_rate": 0.05}, eta=0.14, alpha_tilde=1.87)
         >>> quadratic = problem.quadratic(n=3, d=5)
         >>> result = replay(trace, quadratic, algorithm, record=Record(events=(1, 2), states=True))
@@ -260,4 +295,6 @@ def replay(
     checks = REPLAY_CHECKS if has_time_unit else (missing_time_unit, *REPLAY_CHECKS)
     simulation = Simulation(setup)
     simulation.warnings += [*noticed, *named(setup.name, findings_of(setup, checks))]
-    return run_all([simulation], partial(run_interruptibly, progress=progress, callback=callback))[0]
+    return run_all([simulation], partial(run_interruptibly, progress=progress, callback=callback))[
+        0
+    ]

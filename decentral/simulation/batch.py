@@ -1,4 +1,6 @@
-"""Batched execution of several runs as independent seeds in one simulation, for tuning trials and small runs of a sweep."""
+"""Batched execution of several runs as independent seeds in one simulation, for tuning trials
+and small runs of a sweep.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,8 @@ def kind_of(setup: Setup) -> tuple:
     environments = setup.environments
     algorithms = setup.algorithms
     environment = environments[0]
-    # A simulation reads its time unit, cluster and message sizes from its first seed, so they must agree.
+    # A simulation reads its time unit, cluster and message sizes from its first seed, so
+    # they must agree.
     has_unequal_speeds = environment.cluster is not None and environment.cluster.unequal
     timing = environment.time_unit_s, has_unequal_speeds, trace.duration_s is None
     sizes = (
@@ -44,11 +47,21 @@ def kind_of(setup: Setup) -> tuple:
         environment.neighbors.shape if environment.requirements.per_neighbor else None,
     )
     weights = exchange_weights(algorithms, environments, np.float32)
-    # One environment that does not specify whether its exchanges overlap would switch off the step weights of all seeds.
+    # One environment that does not specify whether its exchanges overlap would switch off the step
+    # weights of all seeds.
     missing_weights = environment.exchanges_overlap is None, weights is None
-    # The communication patterns that occur decide where the model is stored and how gradients are scaled.
+    # The communication patterns that occur decide where the model is stored and how
+    # gradients are scaled.
     patterns = {op.pattern for op in trace.ops if trace.counts[op.name]}
-    return trace.ops, trace.banks, timing, sizes, missing_weights, patterns, jax.tree.structure(algorithms[0])
+    return (
+        trace.ops,
+        trace.banks,
+        timing,
+        sizes,
+        missing_weights,
+        patterns,
+        jax.tree.structure(algorithms[0]),
+    )
 
 
 def group_by_kind(kinds: Mapping[Key, Sequence]) -> list[list[Key]]:
@@ -65,7 +78,9 @@ def group_by_kind(kinds: Mapping[Key, Sequence]) -> list[list[Key]]:
 
 
 def together(setups: Sequence[Setup], name: str, shapes: BatchShapes | None = None) -> Simulation:
-    """Return one tolerant simulation of runs of the same kind, reusing code compiled for ``shapes``."""
+    """Return one tolerant simulation of runs of the same kind, reusing code
+    compiled for ``shapes``.
+    """
 
     def joined(field: str) -> tuple:
         return tuple(item for setup in setups for item in getattr(setup, field))

@@ -1,4 +1,6 @@
-"""Conversion between gradients and the other units of stops and schedules, such as rounds, epochs and tokens."""
+"""Conversion between gradients and the other units of stops and schedules, such as rounds,
+epochs and tokens.
+"""
 
 from __future__ import annotations
 
@@ -49,34 +51,46 @@ def resolved_stop(
     protocol: Protocol | None,
     environment: Environment | None,
 ) -> Stop:
-    """Convert a budget to the smallest number of gradients that uses it up and ends on a whole step."""
+    """Convert a budget to the smallest number of gradients that uses it up and ends
+    on a whole step.
+    """
     stop = _in_gradients(stop, problems, algorithm, protocol, environment)
     if protocol is None or environment is None:
         return stop
     return in_whole_steps(stop, protocol, environment)
 
 
-def stop_at_bytes(budget: StopAtBytes, protocol: Protocol, environment: Environment, seed: int) -> StopAtTime:
+def stop_at_bytes(
+    budget: StopAtBytes, protocol: Protocol, environment: Environment, seed: int
+) -> StopAtTime:
     """Return the time of the event with which one seed uses up a budget of bytes."""
     trace, sent_bytes = _first_traffic(protocol, environment, seed)
     for _ in range(_MOST_TRIES):
         if sent_bytes[-1] >= budget.bytes:
-            # Some protocols leave out the events at the very end, so the run lasts one tick of the clock longer.
+            # Some protocols leave out the events at the very end, so the run lasts one tick of
+            # the clock longer.
             return StopAtTime(float(trace.time_s[np.searchsorted(sent_bytes, budget.bytes)]) + 1e-9)
         horizon_s = 1.2 * trace.horizon_s * budget.bytes / sent_bytes[-1]
         trace, sent_bytes = _traffic(protocol, environment, seed, horizon_s)
-    message = f"The workers send only {sent_bytes[-1]:.3g} bytes in {trace.horizon_s:.3g} s. {_OTHER_STOP}"
+    message = (
+        f"The workers send only {sent_bytes[-1]:.3g} bytes in {trace.horizon_s:.3g} "
+        f"s. {_OTHER_STOP}"
+    )
     raise Conflict("stop.bytes", message, budget.bytes)
 
 
-def _first_traffic(protocol: Protocol, environment: Environment, seed: int) -> tuple[Trace, np.ndarray]:
+def _first_traffic(
+    protocol: Protocol, environment: Environment, seed: int
+) -> tuple[Trace, np.ndarray]:
     """Return the result of :func:`_traffic` for a short horizon in which something is sent."""
     horizons_s = environment.time_unit_s * 4.0 ** np.arange(1, _MOST_TRIES)
     for horizon_s in horizons_s.tolist():
         trace, sent_bytes = _traffic(protocol, environment, seed, horizon_s)
         if sent_bytes.any():
             return trace, sent_bytes
-    raise Conflict("stop.bytes", f"The workers send nothing in {horizons_s[-1]:.3g} s. {_OTHER_STOP}")
+    raise Conflict(
+        "stop.bytes", f"The workers send nothing in {horizons_s[-1]:.3g} s. {_OTHER_STOP}"
+    )
 
 
 def _traffic(
@@ -106,7 +120,9 @@ def _in_gradients(
         most_bytes = float(sent_bytes[-1]) * MOST_EVENTS / len(trace)
         if stop.bytes > most_bytes:
             raise InvalidInput(
-                "stop.bytes", stop.bytes, f"at most {most_bytes:.2g}, which takes {MOST_EVENTS:.2g} events"
+                "stop.bytes",
+                stop.bytes,
+                f"at most {most_bytes:.2g}, which takes {MOST_EVENTS:.2g} events",
             )
         # This estimate serves to check the run's size before its events are known.
         return StopAtTime(float(trace.horizon_s * stop.bytes / sent_bytes[-1]))
@@ -114,9 +130,9 @@ def _in_gradients(
         per_round = round_gradients(protocol, environment)
         if per_round is None:
             reason = (
-                f"This run of {type(algorithm).__name__} under {type(protocol).__name__} has no synchronous rounds with a "
-                "fixed number of gradients. AllReduce, Rounds without round_s and Federated with a full quorum have "
-                "them, if there are no crashes."
+                f"This run of {type(algorithm).__name__} under {type(protocol).__name__} has no "
+                "synchronous rounds with a fixed number of gradients. AllReduce, Rounds without "
+                "round_s and Federated with a full quorum have them, if there are no crashes."
             )
             raise Conflict("stop.rounds", f"{reason} {_OTHER_STOP}", stop.rounds)
         return StopAtGradients(stop.rounds * per_round)
@@ -125,12 +141,16 @@ def _in_gradients(
     name = f"stop.{unit}"
     requirements = declared_requirements(algorithm)
     if "dual_exchange" in requirements.patterns:
-        reason = f"{type(algorithm).__name__} also computes gradients for its messages, which a budget of {unit} cannot count."
+        reason = (
+            f"{type(algorithm).__name__} also computes gradients for its messages, which a budget "
+            f"of {unit} cannot count."
+        )
         raise Conflict(name, f"{reason} {_OTHER_STOP}", amount)
     counts = {_gradients(unit, amount, problem) for problem in problems}
     if len(counts) > 1:
         reason = (
-            f"The problems of the seeds need {min(counts):,} to {max(counts):,} gradients for this budget"
+            f"The problems of the seeds need {min(counts):,} to {max(counts):,} "
+            "gradients for this budget"
         )
         raise Conflict(
             name,
@@ -141,9 +161,16 @@ def _in_gradients(
 
 
 def schedule_positions(
-    unit: str, problems: Sequence[Problem], gradients_per_batch: int, events_per_update: int, trace: Trace
+    unit: str,
+    problems: Sequence[Problem],
+    gradients_per_batch: int,
+    events_per_update: int,
+    trace: Trace,
 ) -> np.ndarray:
-    """Return the progress in a schedule's unit at each event. Only that of an asynchronous run depends on the clock."""
+    """Return the progress in a schedule's unit at each event.
+
+    Only that of an asynchronous run depends on the clock.
+    """
     if unit == "seconds":
         return trace.time_s
     if unit == "updates":
@@ -156,19 +183,25 @@ def schedule_positions(
         if unit not in ("gradients", "budget"):
             amounts = problem.samples_of_workers
         if run.has_stages:
-            progress = _pipeline_progress(run, amounts.sum() / problem.workers_per_model, events_per_update)
+            progress = _pipeline_progress(
+                run, amounts.sum() / problem.workers_per_model, events_per_update
+            )
         else:
             progress = _progress(run, amounts, gradients_per_batch, events_per_update)
         if unit == "budget":
             progress /= max(1, run.gradients_of_events.sum())
         elif unit != "gradients":
-            progress /= samples_per_unit(unit, problem, "optimizer.schedule.unit") * gradients_per_batch
+            progress /= (
+                samples_per_unit(unit, problem, "optimizer.schedule.unit") * gradients_per_batch
+            )
         positions[trace.seed_of_event == seed_index] = progress
     return positions
 
 
 def _earlier_updates(trace: Trace, events_per_update: int) -> np.ndarray:
-    """Return the updates that the model of each event has had, which is that of its seed or of its worker."""
+    """Return the updates that the model of each event has had, which is that of its seed
+    or of its worker.
+    """
     if trace.has_stages:
         return _pipeline_progress(trace, 1 / events_per_update, events_per_update)
     is_update = where(trace, lambda op: op.is_reduction or op.gradients)
@@ -180,7 +213,10 @@ def _earlier_updates(trace: Trace, events_per_update: int) -> np.ndarray:
 
 
 def _pipeline_progress(run: Trace, amount: float, accumulate: int) -> np.ndarray:
-    """Return the progress before the update of each stage's latest backward pass. One batch of all pipelines is ``amount``."""
+    """Return the progress before the update of each stage's latest backward pass.
+
+    One batch of all pipelines is ``amount``.
+    """
     workers = run.operands[:, 0]
     is_backward = np.array([op.ends_computation for op in run.ops])[run.op]
     of_same_type = earlier_occurrences(2 * workers + is_backward)
@@ -193,7 +229,9 @@ def _pipeline_progress(run: Trace, amount: float, accumulate: int) -> np.ndarray
 def _progress(
     run: Trace, amounts: np.ndarray, gradients_per_batch: int, events_per_update: int
 ) -> np.ndarray:
-    """Return the progress before the step to which each event belongs, or else before its instant."""
+    """Return the progress before the step to which each event belongs, or else
+    before its instant.
+    """
     event, worker = run.applied
     # Entry k is the progress before event k.
     totals = np.append(0.0, np.bincount(event, amounts[worker], len(run)).cumsum())
@@ -202,7 +240,9 @@ def _progress(
     if any(op.is_reduction for op in run.ops):
         rounds = np.arange(len(applying)) // events_per_update
     elif step_gradients is not None:
-        ends_round = np.array([op.is_group or op in _REPLIES_AND_EXCHANGES for op in run.ops])[run.op]
+        ends_round = np.array([op.is_group or op in _REPLIES_AND_EXCHANGES for op in run.ops])[
+            run.op
+        ]
         rounds = np.cumsum(ends_round)[applying]
     else:
         return totals[np.searchsorted(run.time_s, run.time_s)]
@@ -224,16 +264,23 @@ def _progress(
 
 
 def samples_per_unit(unit: str, problem: Problem, name: str) -> float:
-    """Return the samples in one of the units ``"samples"``, ``"epochs"`` and ``"tokens"``. Errors blame ``name``."""
+    """Return the samples in one of the units ``"samples"``, ``"epochs"`` and ``"tokens"``.
+
+    Errors blame ``name``.
+    """
     if problem.samples_per_epoch is None:
-        reason = f"Counting samples, epochs or tokens needs a fixed data set, but the problem {problem.name!r} has none."
+        reason = (
+            "Counting samples, epochs or tokens needs a fixed data set, but the problem "
+            f"{problem.name!r} has none."
+        )
         raise Conflict(name, f"{reason} Count simulated seconds or gradients instead.")
     if unit != "tokens":
         return problem.samples_per_epoch if unit == "epochs" else 1
     if problem.tokens_per_sample is None:
         message = (
-            f"The problem {problem.name!r} does not count tokens. Train on decentral.problem.Tokens, pass tokens_per_sample "
-            "to Problem.from_loss, or count samples or epochs instead."
+            f"The problem {problem.name!r} does not count tokens. Train on "
+            "decentral.problem.Tokens, pass tokens_per_sample to Problem.from_loss, or count "
+            "samples or epochs instead."
         )
         raise Conflict(name, message)
     return 1 / problem.tokens_per_sample
@@ -246,8 +293,9 @@ def _gradients(unit: str, amount: float, problem: Problem) -> int:
     batch_sizes = problem.samples_of_workers
     if batch_sizes.min() != batch_sizes.max():
         message = (
-            "Stopping by samples, epochs or tokens needs the same number of samples in every gradient, but the workers have "
-            "different batch sizes. Give all workers the same batch_size, or stop by time or by gradients."
+            "Stopping by samples, epochs or tokens needs the same number of samples in every "
+            "gradient, but the workers have different batch sizes. Give all workers the same "
+            "batch_size, or stop by time or by gradients."
         )
         raise Conflict(name, message, amount)
     # Without the tolerance, rounding would turn 1.1 epochs of 100 gradients into 111 gradients.

@@ -50,7 +50,9 @@ def run_all(
 def run_interruptibly(
     simulation: Simulation, progress: bool | None, callback: Callback | Sequence[Callback]
 ) -> Result:
-    """Run a simulation to its end, and answer Ctrl-C with an ``Interrupted`` that has the result so far."""
+    """Run a simulation to its end, and answer Ctrl-C with an ``Interrupted`` that has
+    the result so far.
+    """
     presses = []
 
     def on_ctrl_c(number: int, frame: object) -> None:
@@ -66,7 +68,9 @@ def run_interruptibly(
     if is_unhandled and threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGINT, on_ctrl_c)
     try:
-        return run_to_end(simulation, progress=progress, callback=callback, after_step=raise_if_pressed)
+        return run_to_end(
+            simulation, progress=progress, callback=callback, after_step=raise_if_pressed
+        )
     except KeyboardInterrupt as cause:
         if simulation.is_in_step:
             raise
@@ -96,18 +100,24 @@ def run_to_end(
     is_stopped = False
     # This also detects ranks that have restored different checkpoints.
     ranks.barrier(f"step {simulation.position} of {simulation.name}")
-    # In a collective block, an error on one rank ends the job, since the others would wait for it forever.
-    # Diverged is exempt below, because all ranks raise it together.
+    # In a collective block, an error on one rank ends the job, since the others would wait for it
+    # forever. Diverged is exempt below, because all ranks raise it together.
     with ranks.collective(), collected_warnings() as noticed:
         simulation.warm_up()
     simulation.warnings += noticed
     issue(simulation.warnings)
-    bar_format = "{desc} {percentage:3.0f}%|{bar}| {n:.1f}/{total:.1f} s simulated [{elapsed}<{remaining}]"
+    bar_format = (
+        "{desc} {percentage:3.0f}%|{bar}| {n:.1f}/{total:.1f} s simulated [{elapsed}<{remaining}]"
+    )
     total_s = simulation.trace.horizon_s
     with (
         ranks.collective(Diverged),
         bar(
-            shown=progress, total=total_s, desc=simulation.name, mininterval=0.2, bar_format=bar_format
+            shown=progress,
+            total=total_s,
+            desc=simulation.name,
+            mininterval=0.2,
+            bar_format=bar_format,
         ) as progress_bar,
     ):
         while not simulation.done and not is_stopped:
@@ -119,14 +129,18 @@ def run_to_end(
                 is_stopped = _report(outcome, index, callbacks)
             progress_bar.update(simulation.reached_s - progress_bar.n)
             if progress is None:
-                log_progress(f"{simulation.name}: {simulation.reached_s:.1f} of {total_s:.1f} s simulated")
+                log_progress(
+                    f"{simulation.name}: {simulation.reached_s:.1f} of {total_s:.1f} s simulated"
+                )
             after_step()
     issue(outcome.warnings)
     return outcome.result()
 
 
 def _report(outcome: RunOutcome, index: int, callbacks: Sequence[Callback]) -> bool:
-    """Pass an evaluation to the callbacks, record the metrics that they add, and return whether one stops the run."""
+    """Pass an evaluation to the callbacks, record the metrics that they add, and return whether
+    one stops the run.
+    """
     run = outcome.run
     seeds = outcome.setup.seeds
     metrics = {name: column[:, 0] for name, column in outcome.metrics(first=index).items()}
@@ -147,7 +161,8 @@ def _report(outcome: RunOutcome, index: int, callbacks: Sequence[Callback]) -> b
             if np.size(values) != len(seeds):
                 raise InvalidInput(f"evaluation.metrics[{name!r}]", values, "one number per seed")
             metrics[name] = run.recorded[index][name] = np.array(values, float).ravel()
-    state_readers.clear()  # An evaluation that is kept must not show later states, or keep them in memory.
+    # An evaluation that is kept must not show later states, or keep them in memory.
+    state_readers.clear()
     return is_stopped
 
 
@@ -163,7 +178,9 @@ def as_callbacks(callback: Callback | Sequence[Callback] | None) -> list[Callbac
     for function in callbacks:
         if not callable(function) or isinstance(function, type):
             raise InvalidInput(
-                "callback", function, "a function of one decentral.Evaluation, or a list of such functions"
+                "callback",
+                function,
+                "a function of one decentral.Evaluation, or a list of such functions",
             )
     return callbacks  # type: ignore[return-value]
 
@@ -178,8 +195,13 @@ def _divergence_error(run: Simulation) -> Diverged:
     seed_index, worker = divmod(largest_model, run.layout.holders.per_seed)
     seed_run = run.trace.seed_runs[seed_index]
     # A finite state can still overflow its loss, which may be a sum of squares.
-    symptom = "too large for a finite loss" if np.isfinite(magnitudes[largest_model]) else "NaN or infinite"
-    # The state diverged between the latest record and the next. run.events counts the events before each.
+    symptom = (
+        "too large for a finite loss"
+        if np.isfinite(magnitudes[largest_model])
+        else "NaN or infinite"
+    )
+    # The state diverged between the latest record and the next. run.events counts the
+    # events before each.
     n_evaluations = len(run.recorded)
     since_s = run.times_s[seed_index, n_evaluations - 1] if n_evaluations else 0.0
     if n_evaluations == len(run.events):  # The divergence followed the last evaluation.
@@ -198,9 +220,10 @@ def _divergence_error(run: Simulation) -> Diverged:
     )
     if run.executed_events == 0:
         message = (
-            f"a metric or the state (seed {seed_run.seed}) is NaN or infinite before the first update. Check the initial "
-            "parameters, the loss function, and the training and validation data. Class labels must be integers from 0 to the "
-            "number of classes minus 1."
+            f"a metric or the state (seed {seed_run.seed}) is NaN or infinite before the first "
+            "update. Check the initial parameters, the loss function, and the training and "
+            "validation data. Class labels must be integers from 0 to the number of "
+            "classes minus 1."
         )
     return Diverged(
         f"{run.name}: {message}",

@@ -1,4 +1,6 @@
-"""The rates, compute times and message sizes with which an algorithm runs on a topology and a cluster."""
+"""The rates, compute times and message sizes with which an algorithm runs on a
+topology and a cluster.
+"""
 
 from __future__ import annotations
 
@@ -41,9 +43,10 @@ def environment_of(
 ) -> Environment:
     """Return the rates, durations and message sizes of an algorithm's run.
 
-    If the cluster names a model, the sizes are that model's, and ``problem`` may be None. ``stages`` is then the length
-    of a pipeline, by default all workers. If the cluster has hardware, the durations are those of a worker's fastest
-    layout that fits into memory, and ``TooLarge`` is raised if none does.
+    If the cluster names a model, the sizes are that model's, and ``problem`` may be None.
+    ``stages`` is then the length of a pipeline, by default all workers. If the cluster has
+    hardware, the durations are those of a worker's fastest layout that fits into memory, and
+    ``TooLarge`` is raised if none does.
     """
     topology = _graph_for(algorithm, topology)
     stages = stages_with_cuts(algorithm, stages, topology.n)
@@ -51,7 +54,9 @@ def environment_of(
     if problem is not None:
         problem = arranged_for(algorithm, problem, topology, stages)
     if problem is None or _needs_cost_model(algorithm, cluster):
-        return lazy_names.ModeledSteps(protocol, topology, algorithm, problem, cluster, stages).environment()
+        return lazy_names.ModeledSteps(
+            protocol, topology, algorithm, problem, cluster, stages
+        ).environment()
     return Steps(protocol, topology, algorithm, problem, cluster).environment()
 
 
@@ -60,7 +65,8 @@ def _warn_of_cuts(algorithm: Algorithm, cluster: Cluster | None) -> None:
         return
     if isinstance(algorithm, PETRA) and algorithm.stash_policy != VARIANTS[algorithm.variant]:
         warn(
-            "PETRA cannot invert compressed activations, so every stage stores its inputs, which takes memory."
+            "PETRA cannot invert compressed activations, so every stage stores its inputs, "
+            "which takes memory."
         )
     if cluster is None or cluster.hardware:
         return
@@ -68,13 +74,18 @@ def _warn_of_cuts(algorithm: Algorithm, cluster: Cluster | None) -> None:
         algorithm, StageAlgorithm
     ):
         warn(
-            "The activations between the stages of a worker count as bytes, but take no time beyond cluster.compute "
-            "and have no price. To derive both, name the devices in cluster.hardware."
+            "The activations between the stages of a worker count as bytes, but take no time "
+            "beyond cluster.compute and have no price. To derive both, name the devices "
+            "in cluster.hardware."
         )
 
 
-def _graph_for(algorithm: Algorithm, topology: Topology | DirectedTopology) -> Topology | DirectedTopology:
-    """Return a symmetric directed graph as an undirected one, unless the algorithm uses push-sum."""
+def _graph_for(
+    algorithm: Algorithm, topology: Topology | DirectedTopology
+) -> Topology | DirectedTopology:
+    """Return a symmetric directed graph as an undirected one, unless the
+    algorithm uses push-sum.
+    """
     undirected = topology.undirected() if isinstance(topology, DirectedTopology) else None
     if undirected is None or "push_sum" in algorithm.requirements(Environment(undirected)).patterns:
         return topology
@@ -82,12 +93,16 @@ def _graph_for(algorithm: Algorithm, topology: Topology | DirectedTopology) -> T
 
 
 def _needs_cost_model(algorithm: Algorithm, cluster: Cluster | None) -> bool:
-    """Return whether times or sizes follow from devices, a named model, OPUs, a feedback or a learned optimizer."""
+    """Return whether times or sizes follow from devices, a named model, OPUs, a feedback or a
+    learned optimizer.
+    """
     if algorithm.feedback is not None or has_learned_optimizer(algorithm):
         return True
     if cluster is None:
         return False
-    compressors = [value for value in settings_of(algorithm).values() if isinstance(value, Compressor)]
+    compressors = [
+        value for value in settings_of(algorithm).values() if isinstance(value, Compressor)
+    ]
     needs_opu = any(compressor.needs_opu for compressor in compressors)
     return bool(
         needs_opu
@@ -103,10 +118,12 @@ def has_learned_optimizer(algorithm: Algorithm) -> bool:
 
 
 class Steps:
-    """The derivation of an environment from the cluster's stated compute times and the problem's own message sizes.
+    """The derivation of an environment from the cluster's stated compute times and the problem's
+    own message sizes.
 
-    Rates, step sizes, message sizes and durations depend on each other, so the protocol builds the environment again whenever
-    ``costs`` and ``cluster`` have more of them. The cost model overrides the three stages of this derivation.
+    Rates, step sizes, message sizes and durations depend on each other, so the protocol builds the
+    environment again whenever ``costs`` and ``cluster`` have more of them. The cost model overrides
+    the three stages of this derivation.
     """
 
     def __init__(
@@ -130,7 +147,8 @@ class Steps:
         """Return the final rates, durations and sizes."""
         self.prepare()
         environment = self.built()
-        # With time-varying graphs or a mixing matrix, the required communication rate follows from those instead of the topology.
+        # With time-varying graphs or a mixing matrix, the required communication rate follows from
+        # those instead of the topology.
         if environment.worst is not None or environment.schedule is not None:
             revised_requirements = _requirements(self.algorithm, environment)
             if revised_requirements != self.requirements:
@@ -156,7 +174,9 @@ class Steps:
         self.add_stages()
 
     def add_stages(self) -> None:
-        """Check that the algorithm can train the problem, and set the sizes of a pipeline's stages."""
+        """Check that the algorithm can train the problem, and set the sizes of a
+        pipeline's stages.
+        """
         problem = self.problem
         check_trains_model(problem, self.algorithm)
         if self.is_pipeline:
@@ -164,10 +184,14 @@ class Steps:
             elements = slot_shapes(problem, resolved, shapes_of(problem, resolved))
             self.costs = pipeline_costs(problem, resolved, elements)
         elif self.algorithm.cuts is not None:
-            self.costs = StepCosts(cut_bytes=float(bytes_at_cuts(problem, self.algorithm.cuts).sum()))
+            self.costs = StepCosts(
+                cut_bytes=float(bytes_at_cuts(problem, self.algorithm.cuts).sum())
+            )
 
     def add_sizes(self, environment: Environment) -> None:
-        """Set the sizes of the messages, for which JAX traces the algorithm with the step sizes that the rates determine."""
+        """Set the sizes of the messages, for which JAX traces the algorithm with the step sizes
+        that the rates determine.
+        """
         resolved = self.algorithm.resolve(self.problem, environment)
         check_hyperparameter_shapes(resolved, self.problem.n_workers)
         self.costs = dataclasses.replace(
@@ -198,7 +222,9 @@ def _requirements(algorithm: Algorithm, environment: Environment) -> Requirement
 
 
 def with_common_ports(environments: list[Environment]) -> list[Environment]:
-    """Give the workers of all seeds the same number of ports, so that their states have the same shapes."""
+    """Give the workers of all seeds the same number of ports, so that their states have
+    the same shapes.
+    """
     if not environments[0].requirements.per_neighbor:
         return environments
     ports = max(environment.neighbors.shape[1] for environment in environments)

@@ -1,4 +1,6 @@
-"""Generation of a run's events by its protocol, and the checks that are possible only once the events are known."""
+"""Generation of a run's events by its protocol, and the checks that are possible only once the
+events are known.
+"""
 
 from __future__ import annotations
 
@@ -30,20 +32,29 @@ from decentral.trace.stream import Stream
 from decentral.trace.trace import SeedRun, Trace
 
 MANY_GRADIENTS = 10
-"""The expected number of gradients per worker at or above which a run without any gradient is an error."""
+"""The expected number of gradients per worker at or above which a run without any
+gradient is an error.
+"""
 
 
 class NoGradients(Conflict):
-    """The error for a run that ends before any worker completes a gradient, and so would learn nothing."""
+    """The error for a run that ends before any worker completes a gradient, and so
+    would learn nothing.
+    """
 
 
-@explained_wait("Simulating the events. The first run after an installation also compiles the simulator.")
-def with_events(setups: Sequence[Setup], checks: Sequence[Callable] = after_events.CHECKS) -> list[Setup]:
+@explained_wait(
+    "Simulating the events. The first run after an installation also compiles the simulator."
+)
+def with_events(
+    setups: Sequence[Setup], checks: Sequence[Callable] = after_events.CHECKS
+) -> list[Setup]:
     """Generate and check the events of runs. Those with the same timing share their events.
 
     With ``constants="realized"``, the step sizes are derived again from the rates in the events.
     """
-    # A source is the first setup with a given timing, with what its protocol has noticed. Later ones reuse both.
+    # A source is the first setup with a given timing, with what its protocol has noticed. Later
+    # ones reuse both.
     sources: dict[Hashable, tuple[Setup, list[UserWarning]]] = {}
     completed = []
     for setup in setups:
@@ -56,7 +67,9 @@ def with_events(setups: Sequence[Setup], checks: Sequence[Callable] = after_even
             wall_s = time.perf_counter() - began_s
         source, noticed = sources[key]
         assert source.events is not None
-        setup = dataclasses.replace(setup, events=source.events, events_wall_s=wall_s, trace_name=source.name)
+        setup = dataclasses.replace(
+            setup, events=source.events, events_wall_s=wall_s, trace_name=source.name
+        )
         has_absences = source.events.counts.get(LEAVE.name) or (
             setup.cluster and setup.cluster.faults.partitions
         )
@@ -74,17 +87,23 @@ def with_events(setups: Sequence[Setup], checks: Sequence[Callable] = after_even
 
 
 def _with_gradients_without_outages(setup: Setup) -> Setup:
-    """Generate the events once more, because an absence also changes the rates of the workers that would have waited."""
+    """Generate the events once more, because an absence also changes the rates of the workers
+    that would have waited.
+    """
     if isinstance(setup.protocol, Recorded):
         return setup
     steady = []
     for environment in setup.environments:
         cluster = environment.cluster_or_default
         faults = dataclasses.replace(cluster.faults, down=(), partitions=(), crash_every_s=math.inf)
-        steady.append(dataclasses.replace(environment, cluster=dataclasses.replace(cluster, faults=faults)))
+        steady.append(
+            dataclasses.replace(environment, cluster=dataclasses.replace(cluster, faults=faults))
+        )
     with collected_warnings():
         events = _events_of(
-            dataclasses.replace(setup, environments=tuple(steady), record=Record(trace=setup.record.trace))
+            dataclasses.replace(
+                setup, environments=tuple(steady), record=Record(trace=setup.record.trace)
+            )
         )
     counts = events.gradients_of_workers.reshape(len(steady), -1).tolist()
     environments = tuple(
@@ -98,7 +117,11 @@ def _timing_key(setup: Setup) -> Hashable:
     """Return a key that is equal for runs that can share their events."""
     if isinstance(setup.given_stop, StopAtBytes):  # Its end depends on the sizes of the messages.
         return setup.name
-    key = (setup.protocol, setup.graph_id, *(environment.timing_key for environment in setup.environments))
+    key = (
+        setup.protocol,
+        setup.graph_id,
+        *(environment.timing_key for environment in setup.environments),
+    )
     try:
         hash(key)
     except TypeError:
@@ -107,10 +130,13 @@ def _timing_key(setup: Setup) -> Hashable:
 
 
 def _generated(setup: Setup) -> tuple[Setup, list[UserWarning]]:
-    """Return a setup with its own events, and its protocol's warnings without those that differ only in numbers."""
+    """Return a setup with its own events, and its protocol's warnings without those that differ
+    only in numbers.
+    """
     with collected_warnings() as noticed:
         events = _events_of(setup)
-        if not isinstance(setup.protocol, Recorded):  # Its number of gradients does not follow from any rate.
+        if not isinstance(setup.protocol, Recorded):
+            # Its number of gradients does not follow from any rate.
             _require_gradients(events, setup.environments)
     setup.record.schedule(events)  # This rejects evaluations beyond the end.
     by_template: dict[str, UserWarning] = {}
@@ -125,7 +151,12 @@ def _events_of(setup: Setup) -> Trace | Stream:
     assert setup.size is not None
     is_long = setup.size.events > windows.window_events(environment.topology.n * len(setup.seeds))
     budget = setup.given_stop if isinstance(setup.given_stop, StopAtBytes) else None
-    if is_long and setup.may_stream and not budget and can_stream(setup.protocol, setup.record, environment):
+    if (
+        is_long
+        and setup.may_stream
+        and not budget
+        and can_stream(setup.protocol, setup.record, environment)
+    ):
         return _stream_of(setup)
     traces = []
     for environment, seed in zip(setup.environments, setup.seeds, strict=True):
@@ -135,7 +166,9 @@ def _events_of(setup: Setup) -> Trace | Stream:
 
 
 def _stream_of(setup: Setup) -> Stream:
-    """Return the events of all seeds as a stream, which generates them in parts instead of storing them."""
+    """Return the events of all seeds as a stream, which generates them in parts instead
+    of storing them.
+    """
     sources = []
     seed_runs = []
     for environment, seed in zip(setup.environments, setup.seeds, strict=True):
@@ -172,7 +205,8 @@ def _require_gradients(trace: Trace | Stream, environments: Sequence[Environment
         if environment.cluster_or_default.faults.outage:
             advice = f"Check the outages in cluster.faults (down, crash_every_s, down_s). {advice}"
         message = (
-            f"No worker computed a gradient in {seed_run.horizon_s:.3g} s, although each would compute about {expected:.3g} if "
-            f"it never waited. Workers may be down, or waiting for messages that do not arrive in time. {advice}"
+            f"No worker computed a gradient in {seed_run.horizon_s:.3g} s, although each would "
+            f"compute about {expected:.3g} if it never waited. Workers may be down, or waiting for "
+            f"messages that do not arrive in time. {advice}"
         )
         raise NoGradients("cluster", message)

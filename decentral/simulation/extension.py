@@ -1,10 +1,12 @@
 """Extension of a finished run to a later stop.
 
-The events are generated again up to the new stop, and the simulation continues from the final state of the shorter run. This
-is exact only if the shorter run did the same arithmetic as the beginning of the longer one, which their fingerprints show.
-Otherwise the longer run is computed from its beginning, so the result never depends on whether a run was extended.
+The events are generated again up to the new stop, and the simulation continues from the final state
+of the shorter run. This is exact only if the shorter run did the same arithmetic as the beginning
+of the longer one, which their fingerprints show. Otherwise the longer run is computed from its
+beginning, so the result never depends on whether a run was extended.
 
-With ``resume_from``, the hyperparameters may change. The beginning then cannot be computed again, so any obstacle is an error.
+With ``resume_from``, the hyperparameters may change. The beginning then cannot be computed again,
+so any obstacle is an error.
 """
 
 from __future__ import annotations
@@ -28,19 +30,24 @@ from decentral.trace.stream import Marks, Stream
 from decentral.trace.trace import Trace
 
 MOST_NEW_EVALUATIONS = 10
-"""The maximum number of evaluation points that extending a run adds, as a multiple of ``Record.count``."""
+"""The maximum number of evaluation points that extending a run adds, as a multiple
+of ``Record.count``.
+"""
 
 
 @dataclasses.dataclass(frozen=True)
 class ExtendedRecord(Record):
-    """The options that say when to evaluate the metrics of a finished run that is continued to a later stop.
+    """The options that say when to evaluate the metrics of a finished run that is continued
+    to a later stop.
 
-    The evaluation times of the finished run are kept. Further evaluations follow at the same interval until the new stop.
+    The evaluation times of the finished run are kept. Further evaluations follow at the same
+    interval until the new stop.
 
     Attributes:
         earlier_times_s: The evaluation times of the finished run, in simulated seconds.
-        earlier_stops: The points at which the run has stopped so far, of which there are several if it was continued before.
-            Each is a pair of the index of the last evaluation and the number of events executed until then.
+        earlier_stops: The points at which the run has stopped so far, of which there are several if
+            it was continued before. Each is a pair of the index of the last evaluation and the
+            number of events executed until then.
     """
 
     earlier_times_s: tuple[float, ...] = ()
@@ -50,8 +57,9 @@ class ExtendedRecord(Record):
         """Return the time of each evaluation and the number of events before it."""
         times_s, events = super().schedule(trace)
         if isinstance(trace, Trace) and trace.one_horizon and self.events is None:
-            # A stop by gradients ends a run before other events of the same instant, and so does its last evaluation.
-            # If the next event is earlier than that evaluation, the count belongs to other events and must not be used.
+            # A stop by gradients ends a run before other events of the same instant, and so does
+            # its last evaluation. If the next event is earlier than that evaluation, the count
+            # belongs to other events and must not be used.
             events = events.copy()
             for last, done in self.earlier_stops:
                 if done < events[last] and trace.time_s[done] == self.earlier_times_s[last]:
@@ -65,7 +73,10 @@ class ExtendedRecord(Record):
         if not one_horizon or self.events is not None:
             return self.uninterrupted_marks(horizons_s, one_horizon)
         if horizon_s <= earlier[-1]:
-            message = f"The new stop is at {horizon_s:g} s, but {earlier[-1]:g} s were already simulated. Choose a later stop."
+            message = (
+                f"The new stop is at {horizon_s:g} s, but {earlier[-1]:g} s were already "
+                "simulated. Choose a later stop."
+            )
             raise Conflict("stop", message)
         times_s = np.concatenate([earlier, self._later_times_s(earlier, horizon_s)])
         return Marks(np.broadcast_to(times_s, (len(horizons_s), len(times_s))), times_s, "time")
@@ -90,7 +101,8 @@ class ExtendedRecord(Record):
 def extended(setup: Setup, earlier_times_s: ArrayLike, earlier: Mapping[str, Any]) -> Setup:
     """Return a setup that keeps a finished run's evaluation times, if its seeds share them.
 
-    ``earlier_times_s`` has the shape ``(seeds, evaluations)``, and ``earlier`` is that run's ``Result.info``.
+    ``earlier_times_s`` has the shape ``(seeds, evaluations)``, and ``earlier`` is that
+    run's ``Result.info``.
     """
     times_s = np.asarray(earlier_times_s, float)
     if not times_s.size or (times_s != times_s[:1]).any():
@@ -119,18 +131,26 @@ def with_added_schedules(algorithm: Algorithm, earlier: Result) -> Algorithm:
         if schedule is None or settings.get(name, {}).get("schedule") is not None:
             continue
         if name != "optimizer" and not schedule.follows_run:
-            message = "The earlier run has not counted its outer steps. State the added schedule in a unit such as 'gradients'."
+            message = (
+                "The earlier run has not counted its outer steps. State the added schedule in a "
+                "unit such as 'gradients'."
+            )
             raise Conflict(f"{name}.schedule.unit", message)
-        changes[name] = Optimizer(optimizer.kind, **optimizer.arguments | {"schedule": schedule.as_added()})
+        changes[name] = Optimizer(
+            optimizer.kind, **optimizer.arguments | {"schedule": schedule.as_added()}
+        )
     return dataclasses.replace(algorithm, **changes) if changes else algorithm  # type: ignore[type-var]
 
 
 def continue_from(
-    simulation: Simulation, checkpoint: Mapping[str, np.ndarray] | None, earlier: Result | None = None
+    simulation: Simulation,
+    checkpoint: Mapping[str, np.ndarray] | None,
+    earlier: Result | None = None,
 ) -> None:
     """Load a shorter run's final state, or else warn of a restart.
 
-    An ``earlier`` result may have had other hyperparameters, so an obstacle then raises ``Conflict``.
+    An ``earlier`` result may have had other hyperparameters, so an obstacle then
+    raises ``Conflict``.
     """
     may_restart = earlier is None
     if earlier is not None:
@@ -147,16 +167,25 @@ def continue_from(
         difference = simulation.continue_after(checkpoint)
         if not difference:
             # optax.inject_hyperparams stores them in a named tuple, whose name the structure shows.
-            if not may_restart and "HyperparamsState" in str(jax.tree.structure(simulation.layout.elements)):
-                message = "optax.inject_hyperparams keeps its constants in the state, so the earlier run's values continue."
+            if not may_restart and "HyperparamsState" in str(
+                jax.tree.structure(simulation.layout.elements)
+            ):
+                message = (
+                    "optax.inject_hyperparams keeps its constants in the state, so the earlier "
+                    "run's values continue."
+                )
                 simulation.warnings.append(RunWarning(f"{simulation.name}: {message}"))
             return
         reason = f"the two runs differ in {difference}"
     if not may_restart:
-        message = f"The earlier run cannot be continued, because {reason}. To start again from time 0, omit resume_from."
+        message = (
+            f"The earlier run cannot be continued, because {reason}. To start again from time 0, "
+            "omit resume_from."
+        )
         raise Conflict("resume_from", message)
     message = (
-        f"{simulation.name}: the shorter run cannot be continued exactly, because {reason}. It is computed again from the "
-        "beginning, which takes longer and gives the result of an uninterrupted run."
+        f"{simulation.name}: the shorter run cannot be continued exactly, because {reason}. It is "
+        "computed again from the beginning, which takes longer and gives the result of an "
+        "uninterrupted run."
     )
     simulation.warnings.append(RestartWarning(message))

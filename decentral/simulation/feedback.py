@@ -15,7 +15,8 @@ from decentral.trace.trace import Trace
 
 
 def feedback_keys(trace: Trace, algorithm: Algorithm, keys: jax.Array) -> jax.Array | None:
-    """Return the key of each worker's feedback matrix, or None if the model computes its own gradient.
+    """Return the key of each worker's feedback matrix, or None if the model computes
+    its own gradient.
 
     A matrix belongs to a seed, to a worker, or to the optical unit that serves the worker.
 
@@ -33,12 +34,14 @@ def feedback_keys(trace: Trace, algorithm: Algorithm, keys: jax.Array) -> jax.Ar
         for seed_run in trace.seed_runs
     ]
     shared_keys = jnp.repeat(jnp.stack(seed_keys), trace.n_workers)
-    unit_of_worker = np.zeros(trace.total_workers, np.uint32)  # The first OPU has the shared matrix.
+    # The first OPU has the shared matrix.
+    unit_of_worker = np.zeros(trace.total_workers, np.uint32)
     if request_codes:
         requests = trace.operands[np.isin(trace.op, request_codes)]
         workers, units = requests[:, :2].T  # The operands of a request are (worker, OPU).
         unit_of_worker[workers] = units
-        if trace.has_stages:  # The last stage of a pipeline requests the projections of all its stages.
+        if trace.has_stages:
+            # The last stage of a pipeline requests the projections of all its stages.
             stages = pipeline_length(trace)
             unit_of_last_stage = unit_of_worker[stages - 1 :: stages]
             unit_of_worker = np.repeat(unit_of_last_stage, stages)

@@ -1,4 +1,6 @@
-"""Hashes that identify a problem, and hashes that identify the computations of a simulation up to a given event."""
+"""Hashes that identify a problem, and hashes that identify the computations of a simulation up
+to a given event.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,8 @@ from decentral.trace.trace import ColumnHash, Trace
 
 _HYPERPARAMETERS = "their hyperparameters"
 _EVENTS = (
-    "their events before the earlier stop (on unequal workers, that stop must lie at the end of a round)"
+    "their events before the earlier stop (on unequal workers, that stop must lie at "
+    "the end of a round)"
 )
 _ARRAYS = "the arrays that they store, such as an optimizer's momentum or the counter of a schedule"
 _BATCHING = "how their events are batched, which affects the rounding"
@@ -30,23 +33,26 @@ _ADDRESS = re.compile(r"0x[0-9a-f]+")
 
 
 class Fingerprint(NamedTuple):
-    """The inputs of a simulation that must be unchanged if a finished run is to be continued to a later stop.
+    """The inputs of a simulation that must be unchanged if a finished run is to be continued
+    to a later stop.
 
-    A run stores the hashes of these inputs in its final checkpoint. A longer run may continue from that checkpoint only if its
-    own inputs have the same hashes. What includes code is hashed at once, because the user may edit it later.
+    A run stores the hashes of these inputs in its final checkpoint. A longer run may continue from
+    that checkpoint only if its own inputs have the same hashes. What includes code is hashed at
+    once, because the user may edit it later.
 
     Attributes:
         past: The hash of the early events of a long run, which have been dropped from memory.
         events: The remaining events, up to the point at which the runs are compared.
-        batching: The settings that affect floating-point rounding, such as the number of events that are computed at once.
+        batching: The settings that affect floating-point rounding, such as the number of events
+            that are computed at once.
         problem_hash: The hash of the seeds' problems.
         algorithm_hash: The hash of the algorithms with their step sizes.
         executor: The name of the executor.
         algorithm: The name of the algorithm's class.
         elements: The shapes of the states and messages.
         initial: The initial parameters and states that the user gave.
-        weights: The random keys, and the factors that scale gradients and exchanges. Some factors depend on the event rates over
-            the whole run, so a later stop can change them.
+        weights: The random keys, and the factors that scale gradients and exchanges. Some factors
+            depend on the event rates over the whole run, so a later stop can change them.
         positions: The position of each event on the schedules that follow the run, or None.
         metrics: The options that decide which metrics are recorded.
     """
@@ -66,7 +72,10 @@ class Fingerprint(NamedTuple):
 
     def arrays(self) -> dict[str, np.ndarray]:
         """Return the hashes as named arrays for a checkpoint."""
-        return {f"fingerprint_{k}": np.array(digest) for k, digest in enumerate(self._digests().values())}
+        return {
+            f"fingerprint_{k}": np.array(digest)
+            for k, digest in enumerate(self._digests().values())
+        }
 
     def difference(self, arrays: Mapping[str, np.ndarray], *, may_change: bool) -> str:
         """Name the first input whose hash differs from a checkpoint's, or return ``""``.
@@ -93,14 +102,18 @@ class Fingerprint(NamedTuple):
             "the unit of their schedules, or the length of a schedule over the budget": tree_hash(
                 self.positions
             ),
-            "their seeds, or in values that depend on the whole run (rescale)": tree_hash(self.weights),
+            "their seeds, or in values that depend on the whole run (rescale)": tree_hash(
+                self.weights
+            ),
             _BATCHING: repr(self.batching),
             "which metrics they record": repr(self.metrics),
         }
 
 
 def _named_shapes(elements: PyTree) -> list[str]:
-    """Describe each array without its positions in tuples, which an added stateless step such as clipping changes."""
+    """Describe each array without its positions in tuples, which an added stateless step such as
+    clipping changes.
+    """
     return [
         f"{[key for key in path if not isinstance(key, jax.tree_util.SequenceKey)]} {leaf}"
         for path, leaf in jax.tree.leaves_with_path(elements)
@@ -108,13 +121,17 @@ def _named_shapes(elements: PyTree) -> list[str]:
 
 
 def problem_hash(problems: Sequence[Problem]) -> str:
-    """Return a hash that is equal for problems that compute the same loss and gradient on the same data."""
+    """Return a hash that is equal for problems that compute the same loss and gradient
+    on the same data.
+    """
     digests = dict.fromkeys(problem.digest for problem in problems)
     return hashlib.sha256("".join(digests).encode()).hexdigest()
 
 
 def tree_hash(tree: PyTree) -> str:
-    """Hash the structure and the leaves of a pytree, including the code of the functions and user classes in it."""
+    """Hash the structure and the leaves of a pytree, including the code of the functions and
+    user classes in it.
+    """
     leaves, structure = jax.tree.flatten(unwrap_keys(tree))
     digest = hashlib.sha256(b"".join(_contents(structure)))
     for leaf in leaves:
@@ -126,8 +143,9 @@ def tree_hash(tree: PyTree) -> str:
 def _contents(value: Any, parents: tuple[Any, ...] = ()) -> Iterator[bytes]:
     """Yield bytes from which a Python value can be hashed, and which are the same in every process.
 
-    A function is described by its code, its defaults and its closure, but not by the global variables that it uses. Its name
-    would not be enough, because ``optax.sgd(0.1)`` and ``optax.sgd(0.2)`` differ only in their closures.
+    A function is described by its code, its defaults and its closure, but not by the global
+    variables that it uses. Its name would not be enough, because ``optax.sgd(0.1)`` and
+    ``optax.sgd(0.2)`` differ only in their closures.
     """
     # The parents are the values that contain this one, so this ends a reference cycle.
     if any(value is parent for parent in parents):
@@ -149,9 +167,14 @@ def _contents(value: Any, parents: tuple[Any, ...] = ()) -> Iterator[bytes]:
     elif isinstance(value, partial):
         parts = value.func, value.args, value.keywords
     elif isinstance(value, type):
-        user_classes = [cls for cls in value.__mro__ if cls.__module__.partition(".")[0] != "decentral"]
+        user_classes = [
+            cls for cls in value.__mro__ if cls.__module__.partition(".")[0] != "decentral"
+        ]
         methods = [
-            item for cls in user_classes for name, item in vars(cls).items() if not name.startswith("__")
+            item
+            for cls in user_classes
+            for name, item in vars(cls).items()
+            if not name.startswith("__")
         ]
         parts = value.__qualname__, [item for item in methods if isinstance(item, FunctionType)]
     elif isinstance(value, list | tuple | dict):

@@ -1,4 +1,6 @@
-"""The connectivity constants chi_1 and chi_2 that a run assumed, and those of its realized exchanges."""
+"""The connectivity constants chi_1 and chi_2 that a run assumed, and those of its
+realized exchanges.
+"""
 
 from __future__ import annotations
 
@@ -14,25 +16,32 @@ from decentral.trace.trace import Trace
 
 GRAPH_CONSTANTS = ("chi_1", "realized_chi_1", "chi_2", "realized_chi_2")
 MOST_WORKERS_FOR_CHI = 1000
-"""The largest number of workers for which a run computes and reports the graph constants chi_1 and chi_2.
+"""The largest number of workers for which a run computes and reports the graph constants
+chi_1 and chi_2.
 
-On larger graphs, this takes longer than a small run. ``decentral topology`` prints the constants of a graph.
+On larger graphs, this takes longer than a small run. ``decentral topology`` prints the
+constants of a graph.
 """
 
 
-def realized_environments(trace: Trace | Stream, environments: Sequence[Environment]) -> list[Environment]:
+def realized_environments(
+    trace: Trace | Stream, environments: Sequence[Environment]
+) -> list[Environment]:
     """Return each seed's environment with the exchange rates that occurred in the trace."""
     of_seeds = []
     for index, environment in enumerate(environments):
         realized = trace.realized_topology(environment.time_unit_s, index)
         if realized is None:
             message = (
-                "With constants='realized', step sizes are derived from the pairwise exchanges that occur in the run, but this "
-                "run has too few or none. Use constants='assumed', or run for longer."
+                "With constants='realized', step sizes are derived from the pairwise exchanges "
+                "that occur in the run, but this run has too few or none. Use constants='assumed', "
+                "or run for longer."
             )
             raise Conflict("constants", message, "realized")
         nominal = None if environment.exchanges_overlap is None else environment.undirected
-        of_seeds.append(dataclasses.replace(environment, topology=realized, nominal_topology=nominal))
+        of_seeds.append(
+            dataclasses.replace(environment, topology=realized, nominal_topology=nominal)
+        )
     return of_seeds
 
 
@@ -54,5 +63,7 @@ def graph_constants(trace: Trace | Stream, environments: Sequence[Environment]) 
     constants = {}
     for name in ("chi_1", "chi_2"):
         constants[name] = [getattr(environment, name) for environment in environments]
-        constants[f"realized_{name}"] = [None if graph is None else getattr(graph, name) for graph in graphs]
+        constants[f"realized_{name}"] = [
+            None if graph is None else getattr(graph, name) for graph in graphs
+        ]
     return constants

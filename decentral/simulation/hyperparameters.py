@@ -22,7 +22,9 @@ from decentral.simulation.shapes import check_hyperparameter_shapes, check_train
 
 
 def resolve_all(
-    algorithms: Sequence[Algorithm], problems: Sequence[Problem], environments: Sequence[Environment | None]
+    algorithms: Sequence[Algorithm],
+    problems: Sequence[Problem],
+    environments: Sequence[Environment | None],
 ) -> tuple[Algorithm, ...]:
     """Derive each seed's step sizes, only once for seeds that have the same inputs."""
     by_identity: dict[tuple[int, int, int], Algorithm] = {}
@@ -47,7 +49,8 @@ def hyperparameters(algorithms: Sequence[Algorithm]) -> dict[str, Any]:
 
 def _plain_fields(algorithm: Algorithm) -> dict[str, Any]:
     settings = settings_of(algorithm)
-    # Proximal steps and arrays, such as a step size per edge, are derived from the other values again.
+    # Proximal steps and arrays, such as a step size per edge, are derived from the
+    # other values again.
     return {
         name: _plain(value)
         for name, value in settings.items()
@@ -56,7 +59,9 @@ def _plain_fields(algorithm: Algorithm) -> dict[str, Any]:
 
 
 def _plain(value: Any) -> Any:
-    """Convert a part of an algorithm to a table without None, and leave other values as they are."""
+    """Convert a part of an algorithm to a table without None, and leave other
+    values as they are.
+    """
     if isinstance(value, Compressor):
         value = compressor_table(value)
     elif isinstance(value, Recipe | Feedback | Cuts):
@@ -85,8 +90,9 @@ def _check_proximal(algorithm: Algorithm, problem: Problem) -> None:
     steps = [value for value in settings_of(algorithm).values() if isinstance(value, Proximal)]
     if problem.proximal not in steps:
         message = (
-            f"{type(algorithm).__name__} does not take the proximal step of the L1 term, so it would minimize another "
-            "objective. Use EXTRA, or remove problem.l1. In your own algorithm, let resolve store problem.proximal in a "
-            "field, and apply it after each gradient step."
+            f"{type(algorithm).__name__} does not take the proximal step of the L1 term, so it "
+            "would minimize another objective. Use EXTRA, or remove problem.l1. In your own "
+            "algorithm, let resolve store problem.proximal in a field, and apply it after "
+            "each gradient step."
         )
         raise Conflict("problem.l1", message, problem.l1)

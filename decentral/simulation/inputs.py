@@ -1,4 +1,6 @@
-"""The one route from the user's objects to setups, which ``simulate``, ``compare`` and ``run`` all take."""
+"""The one route from the user's objects to setups, which ``simulate``, ``compare`` and
+``run`` all take.
+"""
 
 from __future__ import annotations
 
@@ -86,7 +88,9 @@ class Method:
 
 
 class Cache:
-    """The graphs and problems that seeds and runs share, each with the warnings that building it has caused."""
+    """The graphs and problems that seeds and runs share, each with the warnings that
+    building it has caused.
+    """
 
     def __init__(self) -> None:
         self._entries: dict[Hashable, tuple[Any, list[UserWarning]]] = {}
@@ -99,7 +103,9 @@ class Cache:
                     self._entries[key] = build(), noticed
                 except MemoryError as error:
                     message = f"The graph or the data do not fit into the free memory ({error})."
-                    raise Conflict("memory", f"{message} Use fewer workers or a smaller problem.") from None
+                    raise Conflict(
+                        "memory", f"{message} Use fewer workers or a smaller problem."
+                    ) from None
         return self._entries[key]
 
 
@@ -107,7 +113,8 @@ class Cache:
 class Inputs:
     """The objects that define the runs of some methods on the same seeds.
 
-    The graph and the problem of each seed are kept as the user gave them, because tuning draws them for further seeds.
+    The graph and the problem of each seed are kept as the user gave them, because tuning draws them
+    for further seeds.
 
     Attributes:
         name: The name under which all errors are reported together, or None to raise the first one.
@@ -158,7 +165,9 @@ class Inputs:
         workers = topologies[0].get("n") if isinstance(topologies[0], Mapping) else None
         # A graph whose size is stated is built only after the run is known to fit into memory.
         if not isinstance(workers, int) or is_network(topologies[0]):
-            workers, _ = _topology(cache, topologies[0], seed_list[0], workers_of(problems[0]), cluster)
+            workers, _ = _topology(
+                cache, topologies[0], seed_list[0], workers_of(problems[0]), cluster
+            )
         return cls(
             problems=problems,
             topologies=topologies,
@@ -181,7 +190,11 @@ class Inputs:
     @property
     def n_data_sets(self) -> int:
         """The number of distinct problems."""
-        return len(self.seeds) if takes_seed(self.problems[0], PROBLEMS) else len(set(map(id, self.problems)))
+        return (
+            len(self.seeds)
+            if takes_seed(self.problems[0], PROBLEMS)
+            else len(set(map(id, self.problems)))
+        )
 
     def topology_at(self, index: int) -> tuple[Topology | DirectedTopology, list[UserWarning]]:
         """Return the graph of the seed at a position, and the warnings about it."""
@@ -193,8 +206,12 @@ class Inputs:
             self.given_cluster,
         )
 
-    def cluster_of(self, topology: Topology | DirectedTopology) -> tuple[Cluster | None, list[UserWarning]]:
-        """Return the cluster with the attributes and the names of a graph, and the warnings about these."""
+    def cluster_of(
+        self, topology: Topology | DirectedTopology
+    ) -> tuple[Cluster | None, list[UserWarning]]:
+        """Return the cluster with the attributes and the names of a graph, and the
+        warnings about these.
+        """
         cluster, noticed = _cluster(self.cache, self.given_cluster, topology)
         if cluster and self.cluster and isinstance(self.cluster.compute, MeasuredTime):
             cluster = dataclasses.replace(
@@ -210,7 +227,9 @@ class Inputs:
         return self.cache.get(key, partial(as_problem, given, seed, self.n_workers))
 
     def call_all(self, calls: Mapping[str, Sequence[Callable[[], Any]]]) -> list[Any]:
-        """Return the results of functions that are grouped by the prefix of their errors, such as ``"seed 3: "``."""
+        """Return the results of functions that are grouped by the prefix of their errors, such
+        as ``"seed 3: "``.
+        """
         if self.name is None:
             return [call() for functions in calls.values() for call in functions]
         errors: list[str] = []
@@ -241,7 +260,9 @@ def _topology(
 
 
 def _cluster(
-    cache: Cache, given: Cluster | nx.Graph | Mapping | str | None, workers: Topology | DirectedTopology | int
+    cache: Cache,
+    given: Cluster | nx.Graph | Mapping | str | None,
+    workers: Topology | DirectedTopology | int,
 ) -> tuple[Any, list[UserWarning]]:
     if not isinstance(workers, int) and workers.network is None and not workers.labels:
         workers = workers.n  # All such graphs share one cluster.
@@ -251,7 +272,8 @@ def _cluster(
 def check_seeds(seeds: int | Sequence[int]) -> Sequence[int]:
     """Return the seeds, given either their number or the seeds themselves."""
     if not isinstance(seeds, Sequence | np.ndarray):
-        return range(check_integer("seeds", seeds))  # Too many for a list must reach the check of the memory.
+        # Too many for a list must reach the check of the memory.
+        return range(check_integer("seeds", seeds))
     if not len(seeds):
         raise InvalidInput("seeds", seeds, "at least one seed")
     seed_list = [check_integer("seeds", seed, 0) for seed in seeds]
@@ -282,7 +304,9 @@ def setup_of(
         protocol = protocol_for(algorithm, inputs.n_workers, inputs.cluster, protocol)
     name = name or type(algorithm).__name__.lower()
     method = Method(name, algorithm, protocol, constants, warnings=tuple(noticed))
-    return setups_of(inputs.with_methods([method]), may_stream=may_stream, check_unused=check_unused)[0]
+    return setups_of(
+        inputs.with_methods([method]), may_stream=may_stream, check_unused=check_unused
+    )[0]
 
 
 def setups_of(
@@ -290,8 +314,9 @@ def setups_of(
 ) -> list[Setup]:
     """Return one setup per method, without events, and issue the warnings about them.
 
-    With ``may_stream``, the events may be generated piece by piece. With ``dry``, all seeds reuse the first seed's graph and
-    problem, so the setups serve only to check a run and to estimate its memory. ``check_unused`` finds settings without effect.
+    With ``may_stream``, the events may be generated piece by piece. With ``dry``, all seeds reuse
+    the first seed's graph and problem, so the setups serve only to check a run and to estimate its
+    memory. ``check_unused`` finds settings without effect.
     """
     topologies, problems, shared_warnings = _topologies_and_problems(inputs, dry)
     make = partial(_checked_setup, inputs, topologies, problems, may_stream)
@@ -312,8 +337,12 @@ def setups_of(
     ]
 
 
-def _topologies_and_problems(inputs: Inputs, dry: bool) -> tuple[list, list[Problem], list[UserWarning]]:
-    """Build each seed's graph and problem, if the first seed shows that the data will fit, and return their warnings too."""
+def _topologies_and_problems(
+    inputs: Inputs, dry: bool
+) -> tuple[list, list[Problem], list[UserWarning]]:
+    """Build each seed's graph and problem, if the first seed shows that the data will fit, and
+    return their warnings too.
+    """
 
     def builders(index: int) -> list[Callable[[], Any]]:
         return [partial(inputs.topology_at, index), partial(inputs.problem_at, index)]
@@ -342,13 +371,19 @@ def _topologies_and_problems(inputs: Inputs, dry: bool) -> tuple[list, list[Prob
 def _components(inputs: Inputs, method: Method, setup: Setup) -> dict[str, Any]:
     """Return a run's cluster, protocol and algorithm by their dotted keys in a spec."""
     # The name of a tuning trial starts with its algorithm's.
-    algorithm = "algorithm" if inputs.name is None else f"algorithm.{method.name.partition(' (')[0]}"
+    algorithm = (
+        "algorithm" if inputs.name is None else f"algorithm.{method.name.partition(' (')[0]}"
+    )
     protocol = f"{algorithm}.protocol" if method.has_own_protocol else "protocol"
     return {"cluster": setup.cluster, protocol: setup.protocol, algorithm: setup.given}
 
 
 def _checked_setup(
-    inputs: Inputs, topologies: Sequence, problems: Sequence[Problem], may_stream: bool, method: Method
+    inputs: Inputs,
+    topologies: Sequence,
+    problems: Sequence[Problem],
+    may_stream: bool,
+    method: Method,
 ) -> tuple[Setup, list[UserWarning]]:
     """Return a method's setup and the warnings about it."""
     with collected_warnings() as noticed:
@@ -360,9 +395,12 @@ def _checked_setup(
 def _clusters(
     inputs: Inputs, topologies: Sequence, problem: Problem, protocol: Protocol
 ) -> dict[Any, Cluster | None]:
-    """Return the cluster of each distinct graph, with a compute time that may depend on the problem."""
+    """Return the cluster of each distinct graph, with a compute time that may
+    depend on the problem.
+    """
     clusters: dict[Any, Cluster | None] = dict.fromkeys(topologies)
-    if isinstance(protocol, Recorded) and inputs.given_cluster is None:  # Its events have their times.
+    if isinstance(protocol, Recorded) and inputs.given_cluster is None:
+        # Its events have their times.
         return clusters
     for topology in clusters:
         cluster, noticed = inputs.cluster_of(topology)
@@ -374,7 +412,11 @@ def _clusters(
 
 
 def _setup(
-    inputs: Inputs, topologies: Sequence, problems: Sequence[Problem], may_stream: bool, method: Method
+    inputs: Inputs,
+    topologies: Sequence,
+    problems: Sequence[Problem],
+    may_stream: bool,
+    method: Method,
 ) -> Setup:
     """Derive a method's rates and step sizes, and check its memory."""
     check_choice("constants", method.constants, CONSTANTS)
@@ -386,7 +428,10 @@ def _setup(
                 inputs.cache, method.topology, seed, inputs.n_workers, inputs.given_cluster
             )
             if topology.n != problems[0].n_workers:
-                message = f"This graph has {topology.n} nodes, but all graphs of a comparison need {problems[0].n_workers}."
+                message = (
+                    f"This graph has {topology.n} nodes, but all graphs of a comparison "
+                    f"need {problems[0].n_workers}."
+                )
                 raise Conflict("topology", message)
             topologies.append(topology)
             issue(noticed)
@@ -399,14 +444,16 @@ def _setup(
     clusters = _clusters(inputs, topologies, problems[0], method.protocol)
     if starts_differ(problems, inputs.initial):
         algorithm = for_unequal_starts(algorithm)
-    # Seeds that share their graph and problem share this work, for which JAX has to trace the algorithm.
+    # Seeds that share their graph and problem share this work, for which JAX has to
+    # trace the algorithm.
     environment_cache: dict[tuple[int, int], Environment] = {}
     environments = []
     for topology, problem, seed in zip(topologies, problems, inputs.seeds, strict=True):
         if problem.n_workers != topology.n:
             message = (
-                f"The problem is split over {problem.n_workers} workers, but the topology has {topology.n}. Build the problem "
-                f"with n={topology.n}, or pass a graph with {problem.n_workers} nodes."
+                f"The problem is split over {problem.n_workers} workers, but the topology has "
+                f"{topology.n}. Build the problem with n={topology.n}, or pass a graph with "
+                f"{problem.n_workers} nodes."
             )
             raise Conflict("problem.n_workers", message, problem.n_workers)
         key = id(topology), id(problem)

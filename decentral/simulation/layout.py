@@ -41,8 +41,11 @@ from decentral.trace.trace import Trace
 
 
 def layout_of(setup: Setup) -> RunLayout:
-    """Check that a setup's algorithm fits its events, and derive the code, shapes and arrays of its run."""
-    trace: Trace = setup.events  # type: ignore[assignment]  # A stream has the same totals as a trace.
+    """Check that a setup's algorithm fits its events, and derive the code, shapes and
+    arrays of its run.
+    """
+    # A stream has the same totals as a trace.
+    trace: Trace = setup.events  # type: ignore[assignment]
     problem = setup.problems[0]
     check_workers(setup.problems, trace)
     # Hyperparameters that differ between the seeds get a leading seed axis.
@@ -103,7 +106,8 @@ def _context(setup: Setup, start: Start, algorithm: Algorithm) -> ExecutionConte
         check_neighbors(trace, neighbors)
     keys = start.keys_of([jax.random.key(seed_run.seed or 0) for seed_run in trace.seed_runs])
     seed_of, worker_in_seed = np.divmod(np.arange(trace.total_workers), trace.n_workers)
-    n_shards = jax.tree.leaves(problem.shards)[0].shape[0]  # This is 1 if all workers share their data.
+    # This is 1 if all workers share their data.
+    n_shards = jax.tree.leaves(problem.shards)[0].shape[0]
     model_of = worker_in_seed // problem.workers_per_model  # A pipeline's stages share one model.
     shard_of = np.minimum(model_of, n_shards - 1)
     if has_several(setup.problems):
@@ -127,7 +131,9 @@ def _context(setup: Setup, start: Start, algorithm: Algorithm) -> ExecutionConte
         keys=keys,
         gradient_scale=scales.gradients,
         feedback_keys=feedback_keys(trace, setup.algorithms[0], keys),
-        exchange_weights=exchange_weights(setup.algorithms, setup.environments, np.dtype(problem.dtype)),
+        exchange_weights=exchange_weights(
+            setup.algorithms, setup.environments, np.dtype(problem.dtype)
+        ),
         step_scale=scales.steps,
         neighbors=neighbors,
         model_state=initial_model_states(setup.problems),
@@ -141,9 +147,15 @@ def _context(setup: Setup, start: Start, algorithm: Algorithm) -> ExecutionConte
 def _shards(setup: Setup, program: Program) -> PyTree:
     """Return the data on the device, or None if a model's batches are read by index."""
     may_read = program.model_state is not None and setup.executor == "sequential"
-    if may_read and (program.readers or not has_small_gradients(setup.problems, as_devices(setup.devices))):
+    if may_read and (
+        program.readers or not has_small_gradients(setup.problems, as_devices(setup.devices))
+    ):
         return None
-    return stack_shards(setup.problems) if has_several(setup.problems) else setup.problems[0].device_shards
+    return (
+        stack_shards(setup.problems)
+        if has_several(setup.problems)
+        else setup.problems[0].device_shards
+    )
 
 
 def _elements(setup: Setup, shapes: Shapes, context: ExecutionContext) -> dict[str, PyTree]:
@@ -158,7 +170,9 @@ def _elements(setup: Setup, shapes: Shapes, context: ExecutionContext) -> dict[s
     return elements
 
 
-def _sent_bytes(setup: Setup, trace: Trace, shapes: Shapes, elements: dict[str, PyTree]) -> SentBytes:
+def _sent_bytes(
+    setup: Setup, trace: Trace, shapes: Shapes, elements: dict[str, PyTree]
+) -> SentBytes:
     """Return the sizes on the wire, which are those of the cluster's workload if it has one."""
     environment = setup.environments[0]
     cuts = setup.algorithms[0].cuts
@@ -207,7 +221,8 @@ def _wire_bytes(op: Op, element_bytes: dict[str, int]) -> int:
 
 
 def _targets(setup: Setup, trace: Trace, holders: Holders) -> Targets:
-    # This depends on the cluster and not on the realized rates, so that a seed's metrics do not depend on the other seeds.
+    # This depends on the cluster and not on the realized rates, so that a seed's metrics do not
+    # depend on the other seeds.
     cluster = None if setup.environments[0] is None else setup.environments[0].cluster
     unequal_rates = (
         relative_rates(trace, holders.per_seed) if cluster is not None and cluster.unequal else None
@@ -219,15 +234,17 @@ def _targets(setup: Setup, trace: Trace, holders: Holders) -> Targets:
 
 
 def _positions(setup: Setup, program: Program) -> Callable[[Trace], np.ndarray] | None:
-    """Return the function that places events on the learning-rate schedules, if these follow the run."""
+    """Return the function that places events on the learning-rate schedules, if
+    these follow the run.
+    """
     unit = run_unit(setup.algorithms[0])
     if unit is None:
         return None
     faults = setup.cluster.faults if setup.cluster else None
     if unit == "updates" and faults and faults.outage and faults.on_return in ("reset", "copy"):
         message = (
-            "The earlier run has not counted the updates of workers that lose their state in an outage. "
-            "State the added schedule in a unit such as 'gradients'."
+            "The earlier run has not counted the updates of workers that lose their state in an "
+            "outage. State the added schedule in a unit such as 'gradients'."
         )
         raise Conflict("optimizer.schedule.unit", message)
     return partial(

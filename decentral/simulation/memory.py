@@ -1,4 +1,6 @@
-"""Memory estimates, which reject a run that is too large before the operating system would kill it without a message."""
+"""Memory estimates, which reject a run that is too large before the operating system would kill
+it without a message.
+"""
 
 from __future__ import annotations
 
@@ -19,15 +21,22 @@ from decentral.results.record import Record
 from decentral.trace.stream import window_events
 
 BYTES_PER_EVENT = 200
-"""The bytes of trace and execution plan per event with up to four operands, and per gradient in an all-reduce."""
+"""The bytes of trace and execution plan per event with up to four operands, and per gradient
+in an all-reduce.
+"""
 BYTES_PER_EVALUATION = 4000
-"""The measured bytes of one evaluation's metrics and their names. Each worker's last update time is counted separately."""
+"""The measured bytes of one evaluation's metrics and their names.
+
+Each worker's last update time is counted separately.
+"""
 BYTES_PER_WORKER = 700
 """The bytes per worker that are needed to build a graph, measured with networkx on a ring."""
 
 
 class Size(NamedTuple):
-    """The expected size of one algorithm's run: its number of events over all seeds, and its memory in bytes."""
+    """The expected size of one algorithm's run: its number of events over all seeds, and its
+    memory in bytes.
+    """
 
     events: float
     memory_bytes: float
@@ -71,9 +80,9 @@ def check_memory(
 ) -> Size:
     """Check that a run fits into memory before its events exist, and return its expected size.
 
-    ``n`` overrides the workers per seed, and ``data_sets`` is the number of different problems. States and data count only
-    if ``problem`` and a resolved ``algorithm`` are given. The executors later check the data in flight, and the sequential
-    one also its states.
+    ``n`` overrides the workers per seed, and ``data_sets`` is the number of different problems.
+    States and data count only if ``problem`` and a resolved ``algorithm`` are given. The executors
+    later check the data in flight, and the sequential one also its states.
     """
     n = environment.topology.n if n is None else n
     workers = n * n_seeds
@@ -91,7 +100,9 @@ def check_memory(
     device_bytes = 0.0
     if problem is not None and algorithm is not None:
         params = jax.eval_shape(problem.initial, jax.random.key(0))
-        state = jax.eval_shape(of_first_worker(algorithm, problem.dtype).init, params, jax.random.key(0))
+        state = jax.eval_shape(
+            of_first_worker(algorithm, problem.dtype).init, params, jax.random.key(0)
+        )
         state_bytes = workers * size_of(state) / problem.workers_per_model
         if is_batched and environment.requirements.per_neighbor:
             ports = environment.neighbors.shape[1]
@@ -105,7 +116,9 @@ def check_memory(
         else:
             # These bytes enter the returned size, but are left for the executor to check.
             has_global_model = {"gradient", "batches"} & set(environment.requirements.patterns)
-            sequential_bytes = state_bytes / (n if has_global_model else 1) + COPIES * size_of(params)
+            sequential_bytes = state_bytes / (n if has_global_model else 1) + COPIES * size_of(
+                params
+            )
         # The problem's own arrays, and the run's.
         bytes_by_purpose["data"] = 2 * data_sets * size_of(problem.shards)
     advice = (
@@ -118,8 +131,8 @@ def check_memory(
     check_integer("topology.n * seeds", workers, maximum=MOST_EVENTS)
     if events > MOST_EVENTS:
         message = (
-            f"The run would have about {events:.3g} events, but at most {MOST_EVENTS:,} are supported. Stop earlier, or use "
-            "fewer workers or lower rates."
+            f"The run would have about {events:.3g} events, but at most {MOST_EVENTS:,} are "
+            "supported. Stop earlier, or use fewer workers or lower rates."
         )
         raise Conflict("stop", message)
     return Size(events, checked_bytes + sequential_bytes)

@@ -1,4 +1,6 @@
-"""Assembly of a :class:`~decentral.Result` from a simulation: metrics, counters, summary values and final models."""
+"""Assembly of a :class:`~decentral.Result` from a simulation: metrics, counters, summary values
+and final models.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,11 @@ from decentral.simulation.diagnostics.notes import notes_on
 from decentral.simulation.environment import has_learned_optimizer
 from decentral.simulation.extension import ExtendedRecord
 from decentral.simulation.fingerprint import Fingerprint, problem_hash
-from decentral.simulation.graph_constants import GRAPH_CONSTANTS, graph_constants, has_graph_constants
+from decentral.simulation.graph_constants import (
+    GRAPH_CONSTANTS,
+    graph_constants,
+    has_graph_constants,
+)
 from decentral.simulation.hyperparameters import hyperparameters
 from decentral.simulation.setup import Setup
 from decentral.simulation.simulation import Simulation
@@ -49,11 +55,11 @@ from decentral.trace.trace import Trace
 class RunOutcome:
     """The metrics, warnings and ``Result`` of a simulation, which may still be in progress.
 
-    If the simulation computes several runs, ``member`` selects one, whose seeds begin at the position ``first``. Wall times
-    and execution statistics still cover the whole simulation.
+    If the simulation computes several runs, ``member`` selects one, whose seeds begin at the
+    position ``first``. Wall times and execution statistics still cover the whole simulation.
 
-    ``times_s`` and ``events`` give the time of each evaluation and the number of events before it. ``slots`` counts the buffers
-    in each bank.
+    ``times_s`` and ``events`` give the time of each evaluation and the number of events before it.
+    ``slots`` counts the buffers in each bank.
     """
 
     def __init__(self, run: Simulation, first: int = 0, member: Setup | None = None) -> None:
@@ -74,7 +80,9 @@ class RunOutcome:
         self.problems = run.problems[self._seed_range]
         self.algorithms = run.algorithms[self._seed_range]
         self.environments = run.environments[self._seed_range]
-        self._gradients_per_message = "dual_exchange" in declared_requirements(self.algorithms[0]).patterns
+        self._gradients_per_message = (
+            "dual_exchange" in declared_requirements(self.algorithms[0]).patterns
+        )
         self.ending = after_run.Ending(run, self.setup, self.trace, self._seed_range, self.times_s)
 
     @cached_property
@@ -83,19 +91,25 @@ class RunOutcome:
         return named(self.setup.name, findings_of(self.ending, after_run.CHECKS))
 
     def metrics(self, first: int = 0) -> dict[str, np.ndarray]:
-        """Return the metrics from the evaluation ``first`` on, each of shape ``(seeds, evaluations)``."""
+        """Return the metrics from the evaluation ``first`` on, each of
+        shape ``(seeds, evaluations)``.
+        """
         evaluations = slice(first, len(self.run.recorded))
         metrics = {"time_s": self.times_s[:, evaluations].copy()}
         for name, values in self._counts.items():
             metrics[name] = values[:, evaluations].copy()
         if not self._has_exchanges:
             del metrics["exchanges"]  # A count of zero would wrongly suggest that nothing was sent.
-        # Some algorithms compute further gradients for their messages, which are not events of the trace.
+        # Some algorithms compute further gradients for their messages, which are not
+        # events of the trace.
         metrics["gradients"] += self._gradients_per_message * metrics["messages"]
-        if "samples" in metrics:  # Samples are counted per event only if the workers' batch sizes differ.
+        if "samples" in metrics:
+            # Samples are counted per event only if the workers' batch sizes differ.
             metrics["samples"] += self._gradients_per_message * metrics.pop("sent_samples")
         else:
-            samples_per_gradient = np.array([problem.samples_per_gradient for problem in self.problems])
+            samples_per_gradient = np.array(
+                [problem.samples_per_gradient for problem in self.problems]
+            )
             metrics["samples"] = metrics["gradients"] * samples_per_gradient[:, None]
         metrics["samples"] /= self.run.layout.program.gradients_per_batch
         if all(problem.model is not None for problem in self.problems):
@@ -107,16 +121,20 @@ class RunOutcome:
 
         for name, values in self.run.recorded_metrics(first).items():
             metrics[name] = values.T[self._seed_range].copy()
-        # Pipelines and servers send messages of several sizes, so their bytes were counted by event type.
+        # Pipelines and servers send messages of several sizes, so their bytes were
+        # counted by event type.
         metrics["bytes"] = metrics.pop(
             "activation_bytes", metrics["messages"] * self.run.layout.sent.message_bytes
         )
         attempts = (self.setup.cluster or Cluster()).faults.mean_attempts
         if has_collectives(self.trace.ops):
             metrics["bytes"] *= attempts
-        metrics["bytes"] += attempts * metrics.pop("state_bytes", 0)  # These are the downloads after outages.
+        # These are the downloads after outages.
+        metrics["bytes"] += attempts * metrics.pop("state_bytes", 0)
         if self.run.layout.sent.cut_bytes:
-            metrics["bytes"] = metrics["bytes"] + self.run.layout.sent.cut_bytes * metrics["gradients"]
+            metrics["bytes"] = (
+                metrics["bytes"] + self.run.layout.sent.cut_bytes * metrics["gradients"]
+            )
         return metrics
 
     def result(self) -> Result:
@@ -127,7 +145,9 @@ class RunOutcome:
         checkpoint = self._checkpoint()
         if run.recorded and not run.done and run.stream is None:
             # The trace and the totals of a stopped run end where its metrics do.
-            self.trace = self.trace.cut(self.events[len(run.recorded) - 1], list(metrics["time_s"][:, -1]))
+            self.trace = self.trace.cut(
+                self.events[len(run.recorded) - 1], list(metrics["time_s"][:, -1])
+            )
         model_range = slice(
             self._seed_range.start * run.layout.holders.per_seed,
             self._seed_range.stop * run.layout.holders.per_seed,
@@ -142,7 +162,9 @@ class RunOutcome:
         get_models = partial(_with_members, get_models, layout.among_models(members))
         if run.layout.program.model_state is not None:
             # A neural network may also have non-trainable state, such as BatchNorm statistics.
-            model_states = jax.tree.map(lambda leaf: leaf[self._seed_range], run.executor.model_states())
+            model_states = jax.tree.map(
+                lambda leaf: leaf[self._seed_range], run.executor.model_states()
+            )
             get_models = partial(
                 _with_model_states,
                 get_models,
@@ -198,7 +220,10 @@ class RunOutcome:
         return sum(layout.element_bytes[bank] * count for bank, count in layout.state_banks.items())
 
     def _info(self) -> Info:
-        """Return the mapping that becomes ``Result.info``. Its expensive entries are computed when they are first read."""
+        """Return the mapping that becomes ``Result.info``.
+
+        Its expensive entries are computed when they are first read.
+        """
         trace = self.trace
         # The hash is not deferred, because the problem's code may be edited before it is read.
         values: dict[str, Any] = self._constants() | {"problem_hash": problem_hash(self.problems)}
@@ -210,14 +235,20 @@ class RunOutcome:
             values["cost"] = money | values.get("cost", {})
         opu_usage = accounts_of(trace, self.environments) if self.run.stream is None else ()
         if opu_usage:
-            values["optical_units"] = [[unit._asdict() for unit in seed_usage] for seed_usage in opu_usage]
+            values["optical_units"] = [
+                [unit._asdict() for unit in seed_usage] for seed_usage in opu_usage
+            ]
         # Each function computes the entries that its tuple of keys names.
         deferred = {("hyper_parameters",): partial(_hyperparameters, self.algorithms)}
         deferred_from_trace = {("trace_hash",): partial(_trace_hash, trace)}
         if has_graph_constants(self.environments[0]):
-            deferred_from_trace[GRAPH_CONSTANTS] = partial(graph_constants, trace, self.environments)  # type: ignore[index]
+            deferred_from_trace[GRAPH_CONSTANTS] = partial(  # type: ignore[index]
+                graph_constants, trace, self.environments
+            )
         if self.run.record.trace:
-            return Info(values, deferred | deferred_from_trace | {("timeline",): partial(_timeline, trace)})
+            return Info(
+                values, deferred | deferred_from_trace | {("timeline",): partial(_timeline, trace)}
+            )
         # Deferring these would keep the trace in memory.
         computed_now = dict(Info({}, deferred=deferred_from_trace))
         return Info(values | computed_now, deferred)
@@ -229,7 +260,9 @@ class RunOutcome:
 
     @cached_property
     def _counts(self) -> dict[str, np.ndarray]:
-        """The cumulative counters, such as gradients and messages, as float64 arrays of shape ``(seeds, evaluations)``."""
+        """The cumulative counters, such as gradients and messages, as float64 arrays of
+        shape ``(seeds, evaluations)``.
+        """
         trace = self.trace
         evaluations = len(self.events)
         if self.run.stream is not None:
@@ -237,7 +270,9 @@ class RunOutcome:
         else:
             # Each event is counted at the first evaluation that follows it.
             next_evaluation = np.searchsorted(self.events, np.arange(len(trace)), side="right")
-            totals = count_events(trace, next_evaluation, evaluations + 1, unequal_samples(self.problems))
+            totals = count_events(
+                trace, next_evaluation, evaluations + 1, unequal_samples(self.problems)
+            )
         # The slice drops the extra column of the events after the last evaluation.
         counts = {name: values.cumsum(-1)[..., :evaluations] for name, values in totals.items()}
         # A model that accumulates gradients is updated only once per events_per_update events.
@@ -248,16 +283,20 @@ class RunOutcome:
         counts |= self._rounds(counts_by_op, counts["gradients"])
         # A worker fetches another one's state after an outage.
         if FETCH in trace.ops:
-            counts["state_bytes"] = counts_by_op[trace.ops.index(FETCH)] * self.run.layout.sent.state_bytes
+            counts["state_bytes"] = (
+                counts_by_op[trace.ops.index(FETCH)] * self.run.layout.sent.state_bytes
+            )
         if self.run.layout.holders.kind == "stage" or self.run.layout.holders.is_served:
-            # Here the size of a message depends on its event type. Despite its name, this counter also covers
-            # the messages of servers.
+            # Here the size of a message depends on its event type. Despite its name, this counter
+            # also covers the messages of servers.
             counts["activation_bytes"] = np.tensordot(
                 np.array(self.run.layout.sent.op_bytes, float), counts_by_op, 1
             )
         if self.run.layout.program.periods:
             shares = np.array(self.environments[0].costs.message_shares)
-            averages = counts_by_op[[op.pattern for op in trace.ops].index(AVERAGE.pattern)].astype(int)
+            averages = counts_by_op[[op.pattern for op in trace.ops].index(AVERAGE.pattern)].astype(
+                int
+            )
             cycles, rest = np.divmod(averages, len(shares))
             whole_messages = cycles * shares.sum() + np.append(0, shares.cumsum())[rest]
             bytes_per_average = (
@@ -271,7 +310,8 @@ class RunOutcome:
         ops = self.trace.ops
         environment = self.environments[0]
         is_collective = [op.is_group for op in ops]
-        # Servers and spanning trees also sum gradients, but their workers send them at their own pace.
+        # Servers and spanning trees also sum gradients, but their workers send them
+        # at their own pace.
         if any(is_collective) and not any(op.sends for op in ops):
             mixings = 1 if environment is None else environment.requirements.mixings
             return {"rounds": counts_by_op[is_collective].sum(0) // mixings}
@@ -287,11 +327,14 @@ class RunOutcome:
         if environment is None or cluster is None or not cluster.prices.devices:
             return {}
         sent_bytes = 0.0
-        # The price of traffic depends on its routes, which are arrays (source, target, relative traffic).
+        # The price of traffic depends on its routes, which are arrays (source, target,
+        # relative traffic).
         routes = None
         if cluster.prices.traffic_gb is not None:
             metrics = self.metrics()
-            between_workers_bytes = metrics["bytes"] - self.run.layout.sent.cut_bytes * metrics["gradients"]
+            between_workers_bytes = (
+                metrics["bytes"] - self.run.layout.sent.cut_bytes * metrics["gradients"]
+            )
             sent_bytes = float(between_workers_bytes[:, -1:].sum()) / len(trace.seed_runs)
             if self.run.stream is None and not trace.has_stages:
                 routes = traffic_routes(trace.of_seed(0), self.setup.protocol, environment)
@@ -304,14 +347,21 @@ class RunOutcome:
         if traffic_money is not None and environment.worker_step is not None:
             gradients = trace.gradients_of_workers.sum() / len(trace.seed_runs)
             traffic_money += environment.worker_step.traffic_money(cluster.prices, float(gradients))
-        return {"money": cluster.prices.of_devices(self._mean_horizon_s), "traffic_money": traffic_money}
+        return {
+            "money": cluster.prices.of_devices(self._mean_horizon_s),
+            "traffic_money": traffic_money,
+        }
 
     def _constants(self) -> dict[str, Any]:
-        """Return the entries of ``Result.info`` that describe the run's sizes, rates and settings."""
+        """Return the entries of ``Result.info`` that describe the run's sizes,
+        rates and settings.
+        """
         run = self.run
         trace = self.trace
         environment = self.environments[0]
-        relative_gradient_rates = relative_rates(run.trace, run.layout.holders.per_seed)[self._seed_range]
+        relative_gradient_rates = relative_rates(run.trace, run.layout.holders.per_seed)[
+            self._seed_range
+        ]
         constants: dict[str, Any] = {
             "workers": trace.n_workers,
             "events": len(trace),
@@ -345,7 +395,8 @@ class RunOutcome:
         # Only learned optimizers have costs.
         if has_learned_optimizer(self.algorithms[0]):
             costs = StepCosts() if environment is None else environment.costs
-            constants["optimizer"] = {  # The values are zero if the optimizer's time is not simulated.
+            # The values are zero if the optimizer's time is not simulated.
+            constants["optimizer"] = {
                 "share_of_gradient": costs.optimizer_share,
                 "after_meeting_s": costs.optimizer_s,
             }
@@ -369,8 +420,8 @@ class RunOutcome:
     def _cluster_entries(self) -> dict[str, float]:
         """Return the gradient time if it was derived, and the goodput if workers can fail.
 
-        The goodput is the share of applied gradients among those that workers could compute without any
-        pause.
+        The goodput is the share of applied gradients among those that workers could compute
+        without any pause.
         """
         entries = {}
         cluster = self.setup.cluster
@@ -379,9 +430,14 @@ class RunOutcome:
         environment = self.environments[0]
         if environment and environment.worker_step:
             cluster = environment.cluster  # Only this one has the compute times of the hardware.
-        if cluster is not None and cluster.faults.outage and self.run.layout.holders.kind != "stage":
+        if (
+            cluster is not None
+            and cluster.faults.outage
+            and self.run.layout.holders.kind != "stage"
+        ):
             possible_gradients = sum(
-                seed_run.horizon_s * (1 / cluster.gradient_s(self.trace.n_workers, seed_run.seed or 0)).sum()
+                seed_run.horizon_s
+                * (1 / cluster.gradient_s(self.trace.n_workers, seed_run.seed or 0)).sum()
                 for seed_run in self.trace.seed_runs
             )
             entries["goodput"] = float(self.trace.gradients_of_workers.sum() / possible_gradients)
@@ -389,7 +445,8 @@ class RunOutcome:
 
     def _assumed_rates(self, environment: Environment) -> dict[str, float]:
         rates = {"gradient": environment.gradients_per_s}
-        # In a pipeline, the protocol counts the passes between exchanges instead of assuming a rate.
+        # In a pipeline, the protocol counts the passes between exchanges instead of
+        # assuming a rate.
         if self.run.layout.holders.kind != "stage" and self._has_exchanges:
             rates["exchange"] = environment.exchanges_per_s
         return rates
@@ -413,10 +470,13 @@ class RunOutcome:
         timed = float(step.estimate.model.parameters)
         if cluster.workload and cluster.workload.model and not 0.5 < timed / trained < 2:
             entries["stand_in"] = (
-                f"The loss is a {format_number(trained)}-parameter model's, and the times are a {format_number(timed)} model's."
+                f"The loss is a {format_number(trained)}-parameter model's, and the times are a "
+                f"{format_number(timed)} model's."
             )
         return entries | {
-            "cost": dataclasses.asdict(achieved) | achieved.totals(duration_s) | {"evidence": evidence},
+            "cost": dataclasses.asdict(achieved)
+            | achieved.totals(duration_s)
+            | {"evidence": evidence},
             "gradient_s": step.step_s if step.stages > 1 else cluster.compute.mean_s,
         }
 
@@ -463,7 +523,9 @@ def _timeline(trace: Trace) -> dict[str, Any]:
 
 
 def _link_load(setup: Setup) -> dict[str, np.ndarray]:
-    """Return the first seed's load of each link, which a report cannot compute without user code."""
+    """Return the first seed's load of each link, which a report cannot compute
+    without user code.
+    """
     load = link_load(setup.trace.of_seed(0), setup.protocol, setup.environments[0])
     return {field: np.asarray(value) for field, value in load._asdict().items()}
 

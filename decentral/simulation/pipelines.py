@@ -15,16 +15,27 @@ from decentral.trace.trace import Trace
 
 
 def _longest_pipeline(problem: Problem, topology: Topology) -> int | None:
-    """Return the most stages for which the graph links the consecutive workers of every pipeline."""
-    linked_to_previous = {second for first, second in topology.edges.tolist() if second == first + 1}
-    # Each of the other workers must start a pipeline, so its index must be a multiple of the length.
+    """Return the most stages for which the graph links the consecutive workers
+    of every pipeline.
+    """
+    linked_to_previous = {
+        second for first, second in topology.edges.tolist() if second == first + 1
+    }
+    # Each of the other workers must start a pipeline, so its index must be a
+    # multiple of the length.
     starts = set(range(topology.n)) - linked_to_previous
-    lengths = [length for length in pipeline_lengths(problem) if all(start % length == 0 for start in starts)]
+    lengths = [
+        length
+        for length in pipeline_lengths(problem)
+        if all(start % length == 0 for start in starts)
+    ]
     return max(lengths, default=None)
 
 
 def stages_with_cuts(algorithm: Algorithm, stages: int | None, n_workers: int) -> int | None:
-    """Return the workers per pipeline, which an algorithm's cuts fix, after checking that they suit the algorithm."""
+    """Return the workers per pipeline, which an algorithm's cuts fix, after checking that they
+    suit the algorithm.
+    """
     cuts = algorithm.cuts
     if cuts is None:
         return stages
@@ -32,7 +43,8 @@ def stages_with_cuts(algorithm: Algorithm, stages: int | None, n_workers: int) -
         algorithm.feedback is not None and algorithm.feedback.kind != "backprop"
     ):
         message = (
-            f"Cuts need backpropagation, which this {type(algorithm).__name__} does not use. Remove them."
+            f"Cuts need backpropagation, which this {type(algorithm).__name__} does not "
+            "use. Remove them."
         )
         raise Conflict("algorithm.cuts", message)
     if not isinstance(algorithm, StageAlgorithm):
@@ -42,7 +54,9 @@ def stages_with_cuts(algorithm: Algorithm, stages: int | None, n_workers: int) -
             "algorithm.cuts.stages", cuts.stages, f"{stages}, the length of the run's pipelines"
         )
     if n_workers % cuts.stages:
-        raise InvalidInput("algorithm.cuts.stages", cuts.stages, f"a divisor of the {n_workers} workers")
+        raise InvalidInput(
+            "algorithm.cuts.stages", cuts.stages, f"a divisor of the {n_workers} workers"
+        )
     return cuts.stages
 
 
@@ -58,7 +72,9 @@ def arranged_for(
     """
     name = type(algorithm).__name__
     if not isinstance(algorithm, StageAlgorithm) and problem.workers_per_model > 1:
-        message = f"{name} trains whole models, but the problem is pipelined. Pass the original problem."
+        message = (
+            f"{name} trains whole models, but the problem is pipelined. Pass the original problem."
+        )
         raise Conflict("problem", message, problem.name)
     if stages is None and problem.workers_per_model > 1:
         stages = problem.workers_per_model
@@ -71,18 +87,26 @@ def arranged_for(
     required_stages(problem, f"The pipeline of {name}")  # This raises if the model cannot be split.
     if stages is None and isinstance(topology, Topology):
         stages = _longest_pipeline(problem, topology)
-    # Parameter groups can give equal stages different optimizer settings, so each stage needs its own code.
+    # Parameter groups can give equal stages different optimizer settings, so each stage
+    # needs its own code.
     return problem.pipelined(stages, distinct=as_optimizer(algorithm.optimizer).has_groups)
 
 
 def arranged_for_trace(algorithm: Algorithm, problem: Problem, trace: Trace | Stream) -> Problem:
-    """Return the problem in the form that the algorithm trains, with the number of stages that the trace has."""
+    """Return the problem in the form that the algorithm trains, with the number of stages
+    that the trace has.
+    """
     if trace.has_stages != isinstance(algorithm, StageAlgorithm):
         name = type(algorithm).__name__
         held = "the stages of a pipeline" if trace.has_stages else "whole models"
-        message = f"The workers of the trace hold {held}, which {name} does not train. Use a trace of this algorithm."
+        message = (
+            f"The workers of the trace hold {held}, which {name} does not train. Use a trace "
+            "of this algorithm."
+        )
         raise Conflict("algorithm", message, name)
-    return arranged_for(algorithm, problem, None, pipeline_length(trace) if trace.has_stages else None)
+    return arranged_for(
+        algorithm, problem, None, pipeline_length(trace) if trace.has_stages else None
+    )
 
 
 def pipeline_length(trace: Trace | Stream) -> int:

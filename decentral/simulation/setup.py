@@ -1,4 +1,6 @@
-"""The setup of one algorithm's run, which validates its problems, rates and step sizes and estimates its size in advance."""
+"""The setup of one algorithm's run, which validates its problems, rates and step sizes and
+estimates its size in advance.
+"""
 
 from __future__ import annotations
 
@@ -41,43 +43,51 @@ from decentral.trace.trace import Trace
 class Setup:
     """Everything that defines the run of one algorithm on all its seeds.
 
-    A setup is created in two steps. First, :func:`decentral.simulation.inputs.setups_of` checks and collects the inputs. Then
-    :func:`decentral.simulation.events.with_events` adds the events (gradients, messages and so on), which a ``Simulation`` can
-    execute.
+    A setup is created in two steps. First, :func:`decentral.simulation.inputs.setups_of` checks and
+    collects the inputs. Then :func:`decentral.simulation.events.with_events` adds the events
+    (gradients, messages and so on), which a ``Simulation`` can execute.
 
     Attributes:
         name: The name of the result.
         seeds: The seeds, which repeat if several runs are batched.
         problems: The problem of each seed.
-        environments: The rates and message sizes of each seed. They are None if a trace is replayed without a topology.
+        environments: The rates and message sizes of each seed. They are None if a trace is replayed
+            without a topology.
         algorithms: The algorithm of each seed, with resolved step sizes.
-        given: The algorithm of the first seed as the user gave it, before its unset step sizes were derived.
+        given: The algorithm of the first seed as the user gave it, before its unset step
+            sizes were derived.
         record: The recording options.
-        graph_id: A number that differs between the setups of one call if they have different graphs.
+        graph_id: A number that differs between the setups of one call if they have
+            different graphs.
         protocol: The protocol, or None if a trace is replayed.
-        cluster: The user's cluster. If its compute time depends on the problem, that time has been filled in.
+        cluster: The user's cluster. If its compute time depends on the problem, that time
+            has been filled in.
         stop: The stop condition in seconds or gradients, or None if a trace is replayed.
-        given_stop: The stop condition as the user gave it, which may be a budget of samples, epochs or tokens.
-        constants: The communication rates from which unset step sizes are derived: ``"assumed"`` (predicted by the protocol) or
-            ``"realized"`` (measured in the events).
-        may_stream: Whether the events may be generated part by part to save memory, provided that the run does not keep its
-            trace.
+        given_stop: The stop condition as the user gave it, which may be a budget of samples,
+            epochs or tokens.
+        constants: The communication rates from which unset step sizes are derived: ``"assumed"``
+            (predicted by the protocol) or ``"realized"`` (measured in the events).
+        may_stream: Whether the events may be generated part by part to save memory, provided that
+            the run does not keep its trace.
         size: The expected number of events and bytes of memory.
         initial: The initial parameters that the user gave, or None to use those of the problem.
-        states: The workers' initial states that the user gave, or None to create them with the algorithm's ``init``.
+        states: The workers' initial states that the user gave, or None to create them with the
+            algorithm's ``init``.
         executor: ``"batched"`` or ``"sequential"``.
         devices: The devices over which the workers are spread.
-        shapes: The array shapes for which an earlier run was compiled, so that this run can reuse the compiled code. An empty
-            ``BatchShapes()`` marks the first run of such a series, which allocates spare message buffers for the sake of later
-            runs.
+        shapes: The array shapes for which an earlier run was compiled, so that this run can reuse
+            the compiled code. An empty ``BatchShapes()`` marks the first run of such a series,
+            which allocates spare message buffers for the sake of later runs.
         events: The events of all seeds, once they are known.
         is_live: Whether the events were measured on real processes.
-        trace_name: The name under which the events are saved. If several setups share their events, it is the name of the first
-            of these setups.
+        trace_name: The name under which the events are saved. If several setups share their events,
+            it is the name of the first of these setups.
         events_wall_s: The wall time in which the events were generated.
         warnings: The messages of the warnings that were issued about the inputs.
-        event_warnings: The same for the events. They are replaced with the events when a run is extended.
-        tuned: The hyperparameter values that tuning chose, by dotted key, or None if the algorithm was not tuned.
+        event_warnings: The same for the events. They are replaced with the events when a
+            run is extended.
+        tuned: The hyperparameter values that tuning chose, by dotted key, or None if the
+            algorithm was not tuned.
     """
 
     name: str
@@ -185,7 +195,9 @@ def replay_setup(
         executor = "batched"
     else:
         is_asynchronous_gossip = any(op.pattern in ("exchange", "push") for op in trace.ops)
-        executor = checked_executor(executor, problems, record, fields.get("devices"), is_asynchronous_gossip)
+        executor = checked_executor(
+            executor, problems, record, fields.get("devices"), is_asynchronous_gossip
+        )
     return Setup(
         name=name,
         seeds=tuple(seed_run.seed or 0 for seed_run in trace.seed_runs),
@@ -207,12 +219,17 @@ def _with_message_format(environments: tuple, algorithm: Algorithm) -> tuple:
     if not requirements.needs_environment:
         return environments
     if environments[0] is None or requirements.periods != environments[0].requirements.periods:
-        message = f"{type(algorithm).__name__} needs the graph and the message sizes of the recorded run."
+        message = (
+            f"{type(algorithm).__name__} needs the graph and the message sizes of the recorded run."
+        )
         raise Conflict(
-            "environment", f"{message} Pass its environment, or use simulate with the protocol Recorded."
+            "environment",
+            f"{message} Pass its environment, or use simulate with the protocol Recorded.",
         )
     return tuple(
-        with_common_ports([replace(environment, requirements=requirements) for environment in environments])
+        with_common_ports(
+            [replace(environment, requirements=requirements) for environment in environments]
+        )
     )
 
 
@@ -244,7 +261,8 @@ def _check_compatible(problems: Sequence[Problem]) -> None:
         for name in first:
             if first[name] != second.get(name):
                 reason = (
-                    f"The problems of the seeds differ in their {name}, which must be the same within a run."
+                    f"The problems of the seeds differ in their {name}, which must be the "
+                    "same within a run."
                 )
                 raise Conflict("problem", f"{reason} Simulate them in separate runs.")
 
@@ -263,8 +281,8 @@ def check_workers(problems: Sequence[Problem], trace: Trace | Stream) -> None:
     for problem in problems:
         if problem.n_workers != trace.n_workers:
             message = (
-                f"The problem is split over {problem.n_workers} workers, but the trace has {trace.n_workers}. Build the problem "
-                f"with n={trace.n_workers}."
+                f"The problem is split over {problem.n_workers} workers, but the trace has "
+                f"{trace.n_workers}. Build the problem with n={trace.n_workers}."
             )
             raise Conflict("problem.n_workers", message, problem.n_workers)
 
@@ -274,6 +292,9 @@ def one_per_seed(name: str, value: Any, count: int) -> tuple:
     if not isinstance(value, list | tuple) or hasattr(value, "_fields"):
         return (value,) * count
     if len(value) != count:
-        message = f"The list has length {len(value)}, but the number of seeds is {count}. Pass a single value or one per seed."
+        message = (
+            f"The list has length {len(value)}, but the number of seeds is {count}. Pass a single "
+            "value or one per seed."
+        )
         raise Conflict(name, message)
     return tuple(value)

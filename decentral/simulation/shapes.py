@@ -26,23 +26,33 @@ from decentral.executor.memory import size_of
 from decentral.executor.program import of_first_worker
 from decentral.problem import Problem
 from decentral.problem.model_state import StateMessage, with_start
-from decentral.problem.stage_pass import JointGradient, StagePass, for_problem, read_batches, stage_banks
+from decentral.problem.stage_pass import (
+    JointGradient,
+    StagePass,
+    for_problem,
+    read_batches,
+    stage_banks,
+)
 from decentral.protocol import StepCosts
 
 
 class Shapes(NamedTuple):
-    """The shapes of an algorithm's states and messages, as trees of ``jax.ShapeDtypeStruct``. Absent parts are None.
+    """The shapes of an algorithm's states and messages, as trees of ``jax.ShapeDtypeStruct``.
+
+    Absent parts are None.
 
     Attributes:
         params: The parameters of one worker.
-        point: The parameters at which a gradient is computed, which have the same shapes as the gradient. For a ``ModelProblem``,
-            they include the non-trainable state, such as BatchNorm statistics.
-        model: The payload that carries a whole model or gradient. It consists of the parameters, plus the non-trainable state if
-            the workers average that state.
+        point: The parameters at which a gradient is computed, which have the same shapes as the
+            gradient. For a ``ModelProblem``, they include the non-trainable state, such as
+            BatchNorm statistics.
+        model: The payload that carries a whole model or gradient. It consists of the parameters,
+            plus the non-trainable state if the workers average that state.
         state: The state of one worker, or of the single global model.
         recovery: The parts of a state that a worker downloads when it returns after an outage.
         message: The message that a worker sends.
-        server: The state of a server, for algorithms in which both the servers and the workers have states.
+        server: The state of a server, for algorithms in which both the servers and the
+            workers have states.
         reply: The server's reply to a message.
     """
 
@@ -63,14 +73,17 @@ def check_trains_model(problem: Problem, algorithm: Algorithm) -> None:
     name = type(algorithm).__name__
     if algorithm.oracle not in ("gradient", algorithm.feedback):
         message = (
-            f"{name} needs the conjugate of each worker's objective, but this problem provides only mini-batch gradients. Build "
-            "the problem with Problem.from_sample_loss and the argument dual, or use another algorithm."
+            f"{name} needs the conjugate of each worker's objective, but this problem provides "
+            "only mini-batch gradients. Build the problem with Problem.from_sample_loss and the "
+            "argument dual, or use another algorithm."
         )
         raise Conflict("algorithm", message, name)
 
 
 def check_hyperparameter_shapes(algorithm: Any, n_workers: int) -> None:
-    """Reject an array in place of a number, which would act per coordinate, and a wrong number of values per worker."""
+    """Reject an array in place of a number, which would act per coordinate, and a wrong number
+    of values per worker.
+    """
     for field in dataclasses.fields(algorithm):
         name = f"algorithm.{field.name}"
         value = getattr(algorithm, field.name)
@@ -80,7 +93,10 @@ def check_hyperparameter_shapes(algorithm: Any, n_workers: int) -> None:
             if n_values != n_workers:
                 raise InvalidInput(name, value, f"one value for each of the {n_workers} workers")
         if shape and field.type in (float, float | None, "float", "float | None"):
-            advice = "For one number per worker, pass decentral.PerWorker(values) with a vector of values."
+            advice = (
+                "For one number per worker, pass decentral.PerWorker(values) with a "
+                "vector of values."
+            )
             raise InvalidInput(name, value, "a number", advice)
 
 
@@ -88,9 +104,9 @@ def check_hyperparameter_shapes(algorithm: Any, n_workers: int) -> None:
 def shapes_of(problem: Problem, algorithm: Algorithm) -> Shapes:
     """Return the shapes of a resolved algorithm's states and messages on a problem.
 
-    For a neural network, the algorithm is executed in a wrapper that carries the non-trainable state.
-    ``point`` is where a gradient is computed, ``model`` the payload of a whole model, and ``recovery`` what a
-    worker downloads after an outage.
+    For a neural network, the algorithm is executed in a wrapper that carries the non-trainable
+    state. ``point`` is where a gradient is computed, ``model`` the payload of a whole model, and
+    ``recovery`` what a worker downloads after an outage.
     """
     key = jax.eval_shape(lambda: jax.random.key(0))
     algorithm = of_first_worker(algorithm, problem.dtype)
@@ -105,16 +121,20 @@ def shapes_of(problem: Problem, algorithm: Algorithm) -> Shapes:
         if state_rule.local_state and problem.workers_per_model > 1:
             raise Conflict(
                 "problem.local",
-                f"The argument local needs a whole model on each worker, which {type(algorithm).__name__} does not have. "
-                "Use a method such as LocalSGD, DiLoCo, FedBuff or Gossip, or remove the argument.",
+                "The argument local needs a whole model on each worker, which "
+                f"{type(algorithm).__name__} does not have. Use a method such as LocalSGD, DiLoCo, "
+                "FedBuff or Gossip, or remove the argument.",
             )
         assert problem.model is not None
-        executed_algorithm = state_rule.wrap(for_problem(algorithm, problem), problem.model.initial_state())
+        executed_algorithm = state_rule.wrap(
+            for_problem(algorithm, problem), problem.model.initial_state()
+        )
         state = jax.eval_shape(executed_algorithm.init, params, key)
         point = jax.eval_shape(executed_algorithm.query_point, state)
         model = params, executed_algorithm.sent_state(state.model_state)
         recovery_state = algorithm.recovery_state(state.algorithm), state.model_state
-    # Step counters are left out, so that methods which store the same vectors download the same bytes.
+    # Step counters are left out, so that methods which store the same vectors
+    # download the same bytes.
     recovery = [
         leaf
         for leaf in jax.tree.leaves(recovery_state)
@@ -125,8 +145,11 @@ def shapes_of(problem: Problem, algorithm: Algorithm) -> Shapes:
     if not defines_message:
         return shapes
 
-    message = jax.eval_shape(partial(_first_message, problem, executed_algorithm), state, key, problem.shards)
-    if state_rule is not None and message.payload is None:  # The wrapped algorithm has a single global model.
+    message = jax.eval_shape(
+        partial(_first_message, problem, executed_algorithm), state, key, problem.shards
+    )
+    if state_rule is not None and message.payload is None:
+        # The wrapped algorithm has a single global model.
         message = None
     if isinstance(algorithm, ServerAlgorithm):
         server = jax.eval_shape(executed_algorithm.init_server, params, key)
@@ -142,29 +165,42 @@ def shapes_of(problem: Problem, algorithm: Algorithm) -> Shapes:
     return shapes._replace(message=message)
 
 
-def _first_message(problem: Problem, algorithm: Any, state: PyTree, key: jax.Array, shards: PyTree) -> PyTree:
+def _first_message(
+    problem: Problem, algorithm: Any, state: PyTree, key: jax.Array, shards: PyTree
+) -> PyTree:
     points = []
 
     def oracle(params, key, count):
         points.append(params)
-        is_counted = len(points) == 1 and "dual_exchange" in declared_requirements(algorithm).patterns
+        is_counted = (
+            len(points) == 1 and "dual_exchange" in declared_requirements(algorithm).patterns
+        )
         if not is_counted or problem.model is not None:
             raise Conflict("algorithm", FREE_GRADIENT)
-        return problem.oracle(algorithm.oracle)(params, shards, jnp.zeros((), jnp.int32), key, count)
+        return problem.oracle(algorithm.oracle)(
+            params, shards, jnp.zeros((), jnp.int32), key, count
+        )
 
-    actor = Actor(state, jnp.zeros((), problem.dtype), jnp.zeros((), jnp.uint32), algorithm, oracle, key)
+    actor = Actor(
+        state, jnp.zeros((), problem.dtype), jnp.zeros((), jnp.uint32), algorithm, oracle, key
+    )
     return algorithm.message(state, ActorLocal(actor, jnp.int32(0), is_collective=True), key)[0]
 
 
 def message_shares(
     problem: Problem | None, algorithm: Algorithm, periods: tuple[int, ...]
 ) -> tuple[float, ...]:
-    """Return the share of a message's bytes that each average of a cycle sends. No problem stands for a large model."""
+    """Return the share of a message's bytes that each average of a cycle sends.
+
+    No problem stands for a large model.
+    """
     message = shapes_of(problem or _LARGE, algorithm).message
     parts = message.payload if isinstance(message, StateMessage) else message
     if not isinstance(parts, tuple) or len(parts) != len(periods):
         advice = f"The method message must return a tuple of {len(periods)} parts as its message."
-        raise InvalidInput("requirements.periods", periods, "one period per part of the message", advice)
+        raise InvalidInput(
+            "requirements.periods", periods, "one period per part of the message", advice
+        )
     averages = np.arange(1, math.lcm(*periods) + 1)
     is_skipped = averages[:, None] % periods != 0
     skipped_bytes = is_skipped @ [size_of(part) for part in parts]
@@ -246,8 +282,9 @@ def slot_shapes(problem: Problem, algorithm: Algorithm, shapes: Shapes) -> dict[
 def _pipeline_elements(problem: Problem, algorithm: Any, state: PyTree) -> dict[str, Any]:
     """Trace one batch through a pipeline, and return an example of each kind of state and buffer.
 
-    A *stage token* is an activation, a *cotoken* its gradient, and a *stash* what a forward pass saves for the
-    backward pass. ``takes`` and ``gives`` label the shapes of a stage's input and output.
+    A *stage token* is an activation, a *cotoken* its gradient, and a *stash* what a forward pass
+    saves for the backward pass. ``takes`` and ``gives`` label the shapes of a stage's
+    input and output.
     """
     banks = stage_banks(problem.stages, state)
     # A bank stacks the states of all stages of one kind, so its first serves as the example.
@@ -279,8 +316,8 @@ def _pipeline_elements(problem: Problem, algorithm: Any, state: PyTree) -> dict[
             stage=stage,
         )
 
-    # An instruction takes the worker and its stage, which are one actor here, then its input buffers, and
-    # None for each output buffer. It returns the output buffers last.
+    # An instruction takes the worker and its stage, which are one actor here, then its input
+    # buffers, and None for each output buffer. It returns the output buffers last.
     *earlier_stages, last = problem.stages.shapes
     actors = {kind: actor(kind) for kind in dict.fromkeys(problem.stages.kinds)}
     for kind, takes, gives in dict.fromkeys(earlier_stages):
@@ -289,7 +326,9 @@ def _pipeline_elements(problem: Problem, algorithm: Any, state: PyTree) -> dict[
         elements[f"token:{gives}"], elements[f"stash:{kind}"] = results[-2:]
     arguments = (actors[last.kind], actors[last.kind], elements[f"token:{last.takes}"], None)
     if algorithm.broadcasts_error:  # Direct feedback alignment has no backward pass.
-        elements[f"stash:{last.kind}"], elements["error"] = instructions.error(*arguments, None)[-2:]
+        elements[f"stash:{last.kind}"], elements["error"] = instructions.error(*arguments, None)[
+            -2:
+        ]
         return elements
     # `turn` is the forward and backward pass of the last stage. The first stage sends no cotoken.
     elements[f"cotoken:{last.takes}"] = instructions.turn(*arguments)[-1]
@@ -302,12 +341,18 @@ def _pipeline_elements(problem: Problem, algorithm: Any, state: PyTree) -> dict[
 
 
 def bytes_at_cuts(problem: Any, cuts: Cuts) -> np.ndarray:
-    """Return the bytes that one gradient sends forward and backward at each cut, shape ``(stages - 1, 2)``."""
-    return problem.accumulate * np.array(list(map(cuts.message_bytes, problem.stages.boundaries)), np.int64)
+    """Return the bytes that one gradient sends forward and backward at each cut,
+    shape ``(stages - 1, 2)``.
+    """
+    return problem.accumulate * np.array(
+        list(map(cuts.message_bytes, problem.stages.boundaries)), np.int64
+    )
 
 
 def pipeline_costs(problem: Problem, algorithm: Any, elements: dict[str, Any]) -> StepCosts:
-    """Return the stages of a pipeline and the sizes of their messages, given its :func:`slot_shapes`."""
+    """Return the stages of a pipeline and the sizes of their messages, given
+    its :func:`slot_shapes`.
+    """
     stages = problem.stages
     boundaries = [shape.gives for shape in stages.shapes if shape.gives]
     norm_bytes = 0 if algorithm.clip is None else problem.dtype.itemsize

@@ -32,16 +32,20 @@ from decentral.trace.stream import Stream, Window
 from decentral.trace.trace import ColumnHash, Trace
 
 _SCORES = ("train_", "validation_", "batch_")
-"""The prefixes of metrics that may be NaN or infinite in a run that has not diverged, except for ``validation_loss``."""
+"""The prefixes of metrics that may be NaN or infinite in a run that has not diverged, except
+for ``validation_loss``.
+"""
 
 
 class Simulation:
     """A run in progress: its states, its position in the events, and its metrics so far.
 
-    The mask ``bad`` marks the seeds that became NaN or infinite. If the run is ``tolerant``, the others continue.
+    The mask ``bad`` marks the seeds that became NaN or infinite. If the run is ``tolerant``, the
+    others continue.
 
-    A window is executed in ``pieces``, one per step, and ``position`` is the index of the next. ``times_s`` and ``events`` give
-    the time of each evaluation and the number of events before it. Whatever does not change is in ``layout``.
+    A window is executed in ``pieces``, one per step, and ``position`` is the index of the next.
+    ``times_s`` and ``events`` give the time of each evaluation and the number of events before it.
+    Whatever does not change is in ``layout``.
     """
 
     @explained_wait("Preparing the data, the initial states and any optimum.")
@@ -57,18 +61,23 @@ class Simulation:
         self.environments = setup.environments
         self.algorithms = setup.algorithms
         self.problems = setup.problems
-        self.trace: Trace = trace  # type: ignore[assignment]  # A stream has the same totals as a trace.
+        # A stream has the same totals as a trace.
+        self.trace: Trace = trace  # type: ignore[assignment]
         self.stream = trace if isinstance(trace, Stream) else None
         self.name = setup.name
         self.record = setup.record
         self.tolerant = tolerant
         self.is_in_step = False  # This stays true if an exception has left the states inconsistent.
-        # The end and the settings of each run that this one continues, whose hyperparameters may have differed.
+        # The end and the settings of each run that this one continues, whose hyperparameters
+        # may have differed.
         self.earlier_segments: list[dict[str, Any]] = []
-        # The metrics of the initial and the final state, if no evaluation falls there. They serve to detect divergence.
+        # The metrics of the initial and the final state, if no evaluation falls there. They serve
+        # to detect divergence.
         self.unrecorded: dict[str, dict[str, np.ndarray]] = {}
         self.dtype = np.dtype(self.problems[0].dtype)
-        self.wall_s: dict[str, float] = dict.fromkeys(("timeline", "plan", "compile", "run", "record"), 0.0)
+        self.wall_s: dict[str, float] = dict.fromkeys(
+            ("timeline", "plan", "compile", "run", "record"), 0.0
+        )
         self.wall_s["timeline"] = setup.events_wall_s
         self.recorded: list[dict[str, np.ndarray]] = []  # The metrics of each evaluation so far.
         self.states: list[PyTree] = []  # The states at each evaluation, if record.states is set.
@@ -93,7 +102,9 @@ class Simulation:
         self._past_windows = ColumnHash()  # The hash of the events before the current window.
         self._membership: Membership | None = None  # This tracks which workers are up.
         if stream is None:
-            self._windows = iter([Window(trace, first=0, evaluations=self.events, first_evaluation=0)])
+            self._windows = iter(
+                [Window(trace, first=0, evaluations=self.events, first_evaluation=0)]
+            )
             self.last_window = 0
         else:
             self._windows = stream.windows()
@@ -106,7 +117,8 @@ class Simulation:
         """Load the next window, and plan its execution."""
         if self.window_number >= 0:
             self._past_windows.add(self.window.trace)
-        # A stream is simulated again here, and its first pass has already reported the protocol's warnings.
+        # A stream is simulated again here, and its first pass has already reported the
+        # protocol's warnings.
         with self._timed("timeline"), collected_warnings():
             self.window = next(self._windows)
         self.window_number += 1
@@ -115,9 +127,11 @@ class Simulation:
             self._membership = Membership(self.window.trace, self._membership)
         with self._timed("plan"):
             trace = with_objective_weights(self.window.trace, self._weights)
-            self.pieces = self.executor.plan_window(self.window, trace, self.events, self.window_number == 0)
+            self.pieces = self.executor.plan_window(
+                self.window, trace, self.events, self.window_number == 0
+            )
 
-    # -- running -------------------------------------------------------------------------------------------------------
+    # -- running -----------------------------------------------------------------------------------
 
     @contextlib.contextmanager
     def _timed(self, stage: str) -> Iterator[None]:
@@ -140,7 +154,9 @@ class Simulation:
     @property
     def is_paused(self) -> bool:
         """Whether the run is unfinished, and its states are those of its latest evaluation."""
-        return not self.done and self.position > 0 and self.pieces[self.position - 1].evaluation >= 0
+        return (
+            not self.done and self.position > 0 and self.pieces[self.position - 1].evaluation >= 0
+        )
 
     def step(self) -> None:
         """Execute the next piece of events, and record the metrics if an evaluation is due."""
@@ -172,12 +188,15 @@ class Simulation:
         return np.zeros(self.layout.holders.per_seed * len(self.trace.seed_runs), self.dtype)
 
     def members_after(self, events: int) -> np.ndarray | None:
-        """Return a mask ``(seeds, workers)`` of the workers that count in the model, or None if none can fail.
+        """Return a mask ``(seeds, workers)`` of the workers that count in the model, or None
+        if none can fail.
 
-        ``events`` is a number of events since the start of the run. It is clipped to the current window. An algorithm's
-        ``model_priority`` narrows the mask by the present states.
+        ``events`` is a number of events since the start of the run. It is clipped to the current
+        window. An algorithm's ``model_priority`` narrows the mask by the present states.
         """
-        is_up = None if self._membership is None else self._membership.after(events - self.window.first)
+        is_up = (
+            None if self._membership is None else self._membership.after(events - self.window.first)
+        )
         if not names_its_model(self.algorithms[0]):
             return is_up
         priorities = np.nan_to_num(self.executor.priorities().astype(float)).reshape(
@@ -189,7 +208,9 @@ class Simulation:
 
     @property
     def executed_events(self) -> int:
-        """The number of events until the end of the run, or until the evaluation at which it stopped."""
+        """The number of events until the end of the run, or until the evaluation at
+        which it stopped.
+        """
         evaluation = len(self.recorded) - self.is_paused
         return int(self.events[evaluation]) if evaluation < len(self.events) else len(self.trace)
 
@@ -200,13 +221,16 @@ class Simulation:
 
     def elapsed_at(self, evaluation: int) -> np.ndarray:
         """Return the time units from each model's last update to an evaluation."""
-        if self.layout.holders.kind == "stage":  # Stages are written at different times and have no flow.
+        if self.layout.holders.kind == "stage":
+            # Stages are written at different times and have no flow.
             return self._no_time
         written_s = self.executor.last_write_s(evaluation - self.window.first_evaluation)
         return self._elapsed(written_s, self.times_s[:, evaluation])
 
     def elapsed_at_end(self) -> np.ndarray:
-        """Return the time units from each model's last update to the end or to a pause, and otherwise zeros."""
+        """Return the time units from each model's last update to the end or to a pause, and
+        otherwise zeros.
+        """
         if self.is_paused:
             return self.elapsed_at(len(self.recorded) - 1)
         if self.layout.holders.kind == "stage" or self.has_diverged or not self.done:
@@ -228,7 +252,8 @@ class Simulation:
         metrics = self.executor.measure(
             self.elapsed_at(evaluation), self.members_after(self.events[evaluation])
         )
-        # A finite state can still have an infinite loss. The problem's other scores do not indicate divergence.
+        # A finite state can still have an infinite loss. The problem's other scores do not
+        # indicate divergence.
         numbers = [
             value
             for name, value in metrics.items()
@@ -241,16 +266,22 @@ class Simulation:
         if self.record.states:
             self.states.append(self.executor.states())
 
-    @explained_wait("Compiling the updates and the metrics. Later runs of the same shapes reuse them.")
+    @explained_wait(
+        "Compiling the updates and the metrics. Later runs of the same shapes reuse them."
+    )
     def warm_up(self) -> None:
-        """Compile the run, and measure the initial state as a reference for detecting divergence."""
+        """Compile the run, and measure the initial state as a reference for
+        detecting divergence.
+        """
         if self.done:
             return
         is_start = self.window_number == self.position == 0
         with self._timed("compile"):
             self.executor.compile()
             # Evaluating a large model only in order to compile that code would take too long.
-            is_large = self.executor.name == "sequential" or self.layout.program.model_state is not None
+            is_large = (
+                self.executor.name == "sequential" or self.layout.program.model_state is not None
+            )
             if is_large and not (is_start and self.times_s[0, 0] > 0):
                 return
             metrics = self.executor.measure(self._no_time, self.members_after(0))
@@ -263,28 +294,38 @@ class Simulation:
 
     @property
     def reached_s(self) -> float:
-        """The simulated time that the run has reached, in seconds. It is an estimate for the progress bar."""
+        """The simulated time that the run has reached, in seconds.
+
+        It is an estimate for the progress bar.
+        """
         if self.done:
             return self.trace.horizon_s
         trace = self.window.trace
         events = len(trace) * self.position // max(1, len(self.pieces))
         return float(trace.time_s[events - 1]) if events else 0.0
 
-    # -- checkpoints ---------------------------------------------------------------------------------------------------
+    # -- checkpoints -------------------------------------------------------------------------------
 
     def snapshot(self) -> Mapping[str, np.ndarray]:
-        """Return a checkpoint of the run's position, states and metrics, which :meth:`restore` accepts.
+        """Return a checkpoint of the run's position, states and metrics, which
+        :meth:`restore` accepts.
 
-        The states are fetched from their devices on demand, which is possible only until the next step.
+        The states are fetched from their devices on demand, which is possible only
+        until the next step.
         """
         arrays = {"position": np.array(self.position), "pieces": np.array(self.pieces)}
-        return LazyArrays.merge(arrays, {"window": np.array(self.window_number)}, self.state_arrays())
+        return LazyArrays.merge(
+            arrays, {"window": np.array(self.window_number)}, self.state_arrays()
+        )
 
     def recorded_metrics(self, first: int = 0) -> dict[str, np.ndarray]:
-        """Return the metrics from the evaluation ``first`` on, each of shape ``(evaluations, seeds)``."""
+        """Return the metrics from the evaluation ``first`` on, each of
+        shape ``(evaluations, seeds)``.
+        """
         entries = self.recorded[first:]
         names = dict.fromkeys(name for entry in entries for name in entry)
-        missing = np.full(len(self.bad), np.nan)  # A callback need not add its metric at every evaluation.
+        # A callback need not add its metric at every evaluation.
+        missing = np.full(len(self.bad), np.nan)
         return {name: np.stack([entry.get(name, missing) for entry in entries]) for name in names}
 
     def state_arrays(self) -> Mapping[str, np.ndarray]:
@@ -297,26 +338,33 @@ class Simulation:
         return LazyArrays.merge(arrays, self.executor.arrays())
 
     def restore(self, arrays: Mapping[str, np.ndarray]) -> None:
-        """Restore a :meth:`snapshot` of the same run, which lacks the history of ``Record.states``."""
+        """Restore a :meth:`snapshot` of the same run, which lacks the history
+        of ``Record.states``.
+        """
         # The state that earlier windows pass on is derived again.
         for _ in range(self.window_number, min(int(arrays["window"]), self.last_window)):
             self.next_window()
-        # Another version of the package may cut the run elsewhere, and its position would then be meaningless.
+        # Another version of the package may cut the run elsewhere, and its position would
+        # then be meaningless.
         if not np.array_equal(arrays["pieces"], self.pieces):
             raise Conflict(
                 "checkpoint",
-                "The position that the checkpoint stores does not match the events of this run. The checkpoint was written by "
-                "another run or by another version of decentral. Use the version that wrote it, or start a new run.",
+                "The position that the checkpoint stores does not match the events of this run. "
+                "The checkpoint was written by another run or by another version of decentral. Use "
+                "the version that wrote it, or start a new run.",
             )
         self._load(arrays)
         self.position = int(arrays["position"])
         n_evaluations = self.window.first_evaluation + sum(
             piece.evaluation >= 0 for piece in self.pieces[: self.position]
         )
-        is_in_window = 0 <= self.position <= len(self.pieces) and arrays["window"] == self.window_number
+        is_in_window = (
+            0 <= self.position <= len(self.pieces) and arrays["window"] == self.window_number
+        )
         if not is_in_window or n_evaluations != len(self.recorded):
             raise Conflict(
-                "checkpoint", "Its position is not in this run, or does not fit its number of evaluations."
+                "checkpoint",
+                "Its position is not in this run, or does not fit its number of evaluations.",
             )
 
     def fingerprint(self, events: int) -> Fingerprint:
@@ -327,10 +375,13 @@ class Simulation:
         done = self.window.trace.part(0, events - self.window.first)
         # An added schedule had no effect on the earlier events.
         has_positions = any(
-            schedule.follows_run and not schedule.is_added for schedule in schedules_of(self.algorithms[0])
+            schedule.follows_run and not schedule.is_added
+            for schedule in schedules_of(self.algorithms[0])
         )
         settings = (
-            self.layout.context._replace(algorithm=None, shards=None, model_state=None, position=None),
+            self.layout.context._replace(
+                algorithm=None, shards=None, model_state=None, position=None
+            ),
             self.layout.targets.recorded,
             self.setup.unit_s,
         )
@@ -358,10 +409,13 @@ class Simulation:
     def continue_after(self, arrays: Mapping[str, np.ndarray]) -> str:
         """Load the final checkpoint of a shorter run with the same beginning, and return ``""``.
 
-        If the runs differ, load nothing and return a phrase that says how, such as ``"their problem"``.
+        If the runs differ, load nothing and return a phrase that says how, such
+        as ``"their problem"``.
         """
         # Each array "metric_*" has one row per evaluation of the shorter run.
-        n_evaluations = max((len(arrays[key]) for key in arrays if key.startswith("metric_")), default=0)
+        n_evaluations = max(
+            (len(arrays[key]) for key in arrays if key.startswith("metric_")), default=0
+        )
         if not 0 < n_evaluations <= len(self.events):
             return "their evaluations"
         # Move to the window of the shorter run's last evaluation, and compare the runs up to there.
@@ -374,7 +428,8 @@ class Simulation:
             if self.window_number > 0:  # Rewind to the first window.
                 self._begin()
             return difference
-        # The shorter run's final state is not the final state of this run, so its metrics are dropped.
+        # The shorter run's final state is not the final state of this run, so its
+        # metrics are dropped.
         final_metrics = [key for key in arrays if key.startswith("final_")]
         self._load(LazyArrays.merge(arrays, without=final_metrics), grow=True)
         last_executed_piece = [piece.evaluation for piece in self.pieces].index(n_evaluations - 1)
@@ -382,14 +437,18 @@ class Simulation:
         return ""
 
     def _load(self, arrays: Mapping[str, np.ndarray], *, grow: bool = False) -> None:
-        """Load :meth:`state_arrays`, which may have fewer buffers than this run if ``grow`` is true."""
+        """Load :meth:`state_arrays`, which may have fewer buffers than this run if
+        ``grow`` is true.
+        """
         self.executor.load(arrays, grow=grow)
         self.bad = stored_array(arrays, "bad", self.bad.dtype).copy()
         for key in arrays:
             end, _, metric = key.partition("_")
             if end in ("initial", "final"):
                 self.unrecorded.setdefault(end, {})[metric] = arrays[key]
-        columns = {key.removeprefix("metric_"): arrays[key] for key in arrays if key.startswith("metric_")}
+        columns = {
+            key.removeprefix("metric_"): arrays[key] for key in arrays if key.startswith("metric_")
+        }
         shapes = {values.shape for values in columns.values()}
         seed_shapes = {self.bad.shape, *(shape[1:] for shape in shapes)}
         has_numbers = all(values.dtype.kind in "biuf" for values in columns.values())

@@ -1,7 +1,7 @@
 """Conversion of the tables of a spec into objects, for specs and for the arguments of ``simulate``.
 
-Every function returns an object of the right type as it is, and raises :class:`~decentral.InvalidInput` for a value that is
-neither such an object nor a valid table.
+Every function returns an object of the right type as it is, and raises
+:class:`~decentral.InvalidInput` for a value that is neither such an object nor a valid table.
 """
 
 from __future__ import annotations
@@ -21,22 +21,38 @@ from decentral._internal.config.overrides import table_of_name
 from decentral.algorithm.base import Algorithm
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.graph_files import is_graph
-from decentral.cluster.network import network_topology, topology_of_table, topology_table, workers_of_network
+from decentral.cluster.network import (
+    network_topology,
+    topology_of_table,
+    topology_table,
+    workers_of_network,
+)
 from decentral.errors import Conflict, InvalidInput, check_choice, check_keys
 from decentral.problem import PROBLEMS, Problem
 from decentral.protocol import PROTOCOLS, Protocol
 from decentral.results.record import Record
-from decentral.topology import DIRECTED, TOPOLOGIES, DirectedTopology, Topology, named, named_directed
+from decentral.topology import (
+    DIRECTED,
+    TOPOLOGIES,
+    DirectedTopology,
+    Topology,
+    named,
+    named_directed,
+)
 
 Table = Mapping[str, Any]
 ALL_TOPOLOGIES: ChainMap[str, Any] = ChainMap(TOPOLOGIES, DIRECTED, {"network": network_topology})
 RECORDS = {"uniform": Record}
 
 
-def protocol_for(algorithm: Algorithm, n_workers: int, cluster: Cluster | None, *choices: Any) -> Protocol:
-    """Return an algorithm's protocol, given the user's choices from the most general to the most specific.
+def protocol_for(
+    algorithm: Algorithm, n_workers: int, cluster: Cluster | None, *choices: Any
+) -> Protocol:
+    """Return an algorithm's protocol, given the user's choices from the most general to
+    the most specific.
 
-    None leaves the earlier choice or the algorithm's default in place, and a table without ``kind`` changes its settings.
+    None leaves the earlier choice or the algorithm's default in place, and a table without ``kind``
+    changes its settings.
     """
     if not choices:
         return algorithm.default_protocol(n_workers, cluster)
@@ -44,7 +60,9 @@ def protocol_for(algorithm: Algorithm, n_workers: int, cluster: Cluster | None, 
     if choice is None:
         return protocol_for(algorithm, n_workers, cluster, *earlier)
     if isinstance(choice, Mapping) and "kind" not in choice:
-        return _with_settings(protocol_for(algorithm, n_workers, cluster, *earlier), choice, algorithm)
+        return _with_settings(
+            protocol_for(algorithm, n_workers, cluster, *earlier), choice, algorithm
+        )
     return as_protocol(choice)
 
 
@@ -63,7 +81,9 @@ def _with_settings(protocol: Any, settings: Table, algorithm: Algorithm) -> Prot
     names = [field.name for field in dataclasses.fields(protocol)]
     owner = f"The protocol {type(protocol).__name__} of {type(algorithm).__name__}"
     check_keys("protocol", settings, names, names, of=owner, also=["kind"])
-    return dataclasses.replace(protocol, **{key: as_tuples(value) for key, value in settings.items()})
+    return dataclasses.replace(
+        protocol, **{key: as_tuples(value) for key, value in settings.items()}
+    )
 
 
 def as_record(value: Record | Mapping | None) -> Record:
@@ -72,22 +92,32 @@ def as_record(value: Record | Mapping | None) -> Record:
 
 
 def as_topology(
-    value: Any, seed: int, n: int | None = None, cluster: Cluster | nx.Graph | Mapping | str | None = None
+    value: Any,
+    seed: int,
+    n: int | None = None,
+    cluster: Cluster | nx.Graph | Mapping | str | None = None,
 ) -> Topology | DirectedTopology:
-    """Convert a graph, its file, its name or a table. ``seed``, ``n`` and the cluster's network apply unless it has its own."""
+    """Convert a graph, its file, its name or a table.
+
+    ``seed``, ``n`` and the cluster's network apply unless it has its own.
+    """
     if isinstance(value, Topology | DirectedTopology):
         return value
     table = topology_table(value)
     if not isinstance(table, Mapping):
         return _from_matrix(value)
     if table.get("kind") == "network":
-        return topology_of_table(table if is_graph(table.get("name")) else {"n": n, **table}, cluster)
+        return topology_of_table(
+            table if is_graph(table.get("name")) else {"n": n, **table}, cluster
+        )
     kind, arguments = split_table("topology", table, ALL_TOPOLOGIES)
     check_choice("topology.kind", kind, ALL_TOPOLOGIES)
     if arguments.get("n") is None:
         arguments["n"] = workers_of_network(cluster) if n is None else n
     if arguments["n"] is None:
-        raise Conflict("topology.n", f"The topology {kind!r} needs the number of workers. Set topology.n.")
+        raise Conflict(
+            "topology.n", f"The topology {kind!r} needs the number of workers. Set topology.n."
+        )
     build = named_directed if kind in DIRECTED else named
     return build(kind, **_seeded(ALL_TOPOLOGIES[kind], arguments, seed))
 
@@ -99,11 +129,16 @@ def _from_matrix(graph: Any) -> Topology | DirectedTopology:
     if isinstance(graph, np.ndarray):
         if graph.ndim != 2 or graph.shape[0] != graph.shape[1] or not np.isin(graph, (0, 1)).all():
             advice = "To average with a mixing matrix W, pass protocol=Rounds(mixing=W)."
-            raise InvalidInput("topology", graph, "a square adjacency matrix of zeros and ones", advice)
+            raise InvalidInput(
+                "topology", graph, "a square adjacency matrix of zeros and ones", advice
+            )
         is_symmetric = np.array_equal(graph, graph.T)
         graph = nx.from_numpy_array(graph, create_using=nx.Graph if is_symmetric else nx.DiGraph)
     if not isinstance(graph, nx.Graph):
-        allowed = "a networkx graph or its file, a name such as 'ring', a decentral.Topology, or a dictionary with the key 'kind'"
+        allowed = (
+            "a networkx graph or its file, a name such as 'ring', a decentral.Topology, or a "
+            "dictionary with the key 'kind'"
+        )
         raise InvalidInput("topology", graph, allowed)
     if isinstance(graph, nx.DiGraph):
         return DirectedTopology.from_graph(graph)
@@ -111,7 +146,9 @@ def _from_matrix(graph: Any) -> Topology | DirectedTopology:
 
 
 def workers_of(problem: Problem | Mapping | str) -> int | None:
-    """Return the number of workers of a problem or of its table, or None if it does not state one."""
+    """Return the number of workers of a problem or of its table, or None if it
+    does not state one.
+    """
     if isinstance(problem, Mapping):
         return problem.get("n")
     return problem.n_workers if isinstance(problem, Problem) else None
@@ -135,8 +172,12 @@ def takes_seed(table: Any, kinds: Mapping[str, Callable]) -> bool:
     if not isinstance(table, Mapping):
         return False
     build = kinds.get(str(table.get("kind")))
-    return build is not None and "seed" in inspect.signature(build).parameters and "seed" not in table
+    return (
+        build is not None and "seed" in inspect.signature(build).parameters and "seed" not in table
+    )
 
 
 def _seeded(build: Callable, arguments: dict[str, Any], seed: int) -> dict[str, Any]:
-    return {"seed": seed} | arguments if "seed" in inspect.signature(build).parameters else arguments
+    return (
+        {"seed": seed} | arguments if "seed" in inspect.signature(build).parameters else arguments
+    )

@@ -19,20 +19,36 @@ from decentral.executor.holders import Holders
 from decentral.executor.program import Program
 from decentral.problem import Problem
 from decentral.simulation.shapes import Shapes, shapes_of
-from decentral.trace.ops import COLLECT, COPY, SEND, SYNC, Op, feedback_ops, pipeline_ops, synchronization_ops
+from decentral.trace.ops import (
+    COLLECT,
+    COPY,
+    SEND,
+    SYNC,
+    Op,
+    feedback_ops,
+    pipeline_ops,
+    synchronization_ops,
+)
 from decentral.trace.stream import Stream
 from decentral.trace.trace import Trace
 
 ONE_MODEL = {"server": "a single global model at a server", "stage": "the stages of a pipeline"}
-"""Descriptions, for error messages, of the ways to store a model other than one state per worker."""
+"""Descriptions, for error messages, of the ways to store a model other than one
+state per worker.
+"""
 
 
-def checked_shapes(program: Program, trace: Trace, algorithm: Algorithm, holders: Holders) -> Shapes:
-    """Check that an algorithm can run on a trace, and return the shapes of its states and messages."""
+def checked_shapes(
+    program: Program, trace: Trace, algorithm: Algorithm, holders: Holders
+) -> Shapes:
+    """Check that an algorithm can run on a trace, and return the shapes of its
+    states and messages.
+    """
     if holders.kind != "worker" and names_its_model(algorithm):
         raise Conflict(
             "algorithm",
-            "model_priority needs a model on each worker, but this run has a global one. Remove it.",
+            "model_priority needs a model on each worker, but this run has a "
+            "global one. Remove it.",
         )
     name = type(algorithm).__name__
     worker_ops = [op for op in trace.ops if op.name in program.occurs and op.is_of_workers]
@@ -41,19 +57,23 @@ def checked_shapes(program: Program, trace: Trace, algorithm: Algorithm, holders
     def reject(ops: Sequence[Op], conflict: str) -> None:
         names = ", ".join(op.name for op in ops)
         message = (
-            f"The trace does not fit the algorithm. It has events ({names}) {conflict}. Use a trace that was generated for this "
-            "kind of algorithm."
+            f"The trace does not fit the algorithm. It has events ({names}) {conflict}. Use a "
+            "trace that was generated for this kind of algorithm."
         )
         raise Conflict("trace", message, names)
 
     if worker_ops and "worker" not in holders.banks:
         reject(
-            worker_ops, f"that need one model per worker, but its other events need {ONE_MODEL[holders.kind]}"
+            worker_ops,
+            f"that need one model per worker, but its other events need {ONE_MODEL[holders.kind]}",
         )
-    has_values_per_worker = any(map(is_per_worker, jax.tree.leaves(algorithm, is_leaf=is_per_worker)))
+    has_values_per_worker = any(
+        map(is_per_worker, jax.tree.leaves(algorithm, is_leaf=is_per_worker))
+    )
     if has_values_per_worker and "worker" not in holders.banks:
         raise Conflict(
-            "algorithm", f"{name} trains {ONE_MODEL[holders.kind]} here, so it cannot have values per worker."
+            "algorithm",
+            f"{name} trains {ONE_MODEL[holders.kind]} here, so it cannot have values per worker.",
         )
     if holders.kind == "stage":
         _check_pipeline(trace, program.problem, algorithm)
@@ -69,7 +89,8 @@ def checked_shapes(program: Program, trace: Trace, algorithm: Algorithm, holders
     if COLLECT.name in program.occurs and not isinstance(algorithm, QuorumAlgorithm):
         reject(
             [COLLECT],
-            f"in which a server waits for a quorum before it replies, but {name} does not support that",
+            f"in which a server waits for a quorum before it replies, but {name} does "
+            "not support that",
         )
     if sending_ops and shapes.message is None:
         reject(sending_ops, f"in which workers send messages, but {name} defines no message")
@@ -77,8 +98,13 @@ def checked_shapes(program: Program, trace: Trace, algorithm: Algorithm, holders
 
 
 def check_neighbors(trace: Trace | Stream, neighbors: np.ndarray) -> None:
-    """Check that messages per neighbor follow the graph, given the rows of ``Environment.neighbors`` of all seeds."""
-    advice = "Messages per neighbor need a protocol or a trace whose messages name their receivers and follow the graph."
+    """Check that messages per neighbor follow the graph, given the rows of
+    ``Environment.neighbors`` of all seeds.
+    """
+    advice = (
+        "Messages per neighbor need a protocol or a trace whose messages name their receivers and "
+        "follow the graph."
+    )
     if trace.counts.get(SEND.name) or trace.counts.get(COPY.name):
         raise Conflict("protocol", f"The run has 'send' or 'copy' events. {advice}")
     events = trace if isinstance(trace, Trace) else next(trace.windows()).trace
@@ -86,20 +112,25 @@ def check_neighbors(trace: Trace | Stream, neighbors: np.ndarray) -> None:
         traffic = bytes_per_link(events.of_seed(seed_index), 0)
         if not (table[traffic.sender] == traffic.receiver[:, None]).any(1).all():
             raise Conflict(
-                "protocol", f"Some messages are sent between workers that are not neighbors. {advice}"
+                "protocol",
+                f"Some messages are sent between workers that are not neighbors. {advice}",
             )
 
 
 def _check_pipeline(trace: Trace, problem: Problem, algorithm: Algorithm) -> None:
-    """Check that the events of a pipeline-parallel run fit the algorithm and the stages of the problem."""
+    """Check that the events of a pipeline-parallel run fit the algorithm and the
+    stages of the problem.
+    """
     stages = problem.stages.shapes
     name = type(algorithm).__name__
     broadcasts = broadcasts_errors(trace)
     if not isinstance(algorithm, StageAlgorithm) or algorithm.broadcasts_error != broadcasts:
-        action, example = ("broadcasts the error", "DFA") if broadcasts else ("backpropagates", "PETRA")
+        action, example = (
+            ("broadcasts the error", "DFA") if broadcasts else ("backpropagates", "PETRA")
+        )
         message = (
-            f"The events were generated for a pipeline that {action}, but {name} does not support this kind of backward "
-            f"pass. Use an algorithm that does, such as {example}."
+            f"The events were generated for a pipeline that {action}, but {name} does not support "
+            f"this kind of backward pass. Use an algorithm that does, such as {example}."
         )
         raise Conflict("algorithm", message, name)
     # `trace.banks` must have these sizes. Each stage has one worker in every pipeline.
@@ -111,19 +142,26 @@ def _check_pipeline(trace: Trace, problem: Problem, algorithm: Algorithm) -> Non
     available_ops = {*pipeline_ops(stages), *feedback_ops(stages), *synchronization_ops(stages)}
     if dict(trace.banks) != workers_per_kind or not required_ops <= available_ops:
         message = (
-            f"The event types of the trace ({', '.join(op.name for op in trace.ops)}) do not match the {len(stages)} pipeline "
-            "stages of the problem. Use a trace that was generated for the same kinds, shapes and number of stages."
+            f"The event types of the trace ({', '.join(op.name for op in trace.ops)}) do not match "
+            f"the {len(stages)} pipeline stages of the problem. Use a trace that was generated for "
+            "the same kinds, shapes and number of stages."
         )
         raise Conflict("trace", message)
     is_coupled = bool(problem.stages.params.tied) or algorithm.clip is not None
     steps = sum(trace.counts[op.name] for op in trace.ops if op.instruction.endswith("step"))
     passes = sum(
-        trace.counts[op.name] for op in trace.ops if op.instruction in ("backward", "turn", "update")
+        trace.counts[op.name]
+        for op in trace.ops
+        if op.instruction in ("backward", "turn", "update")
     )
     # Each worker may be in the middle of an update when the trace ends.
     has_other_updates = (
-        algorithm.steps_jointly and not 0 <= passes / algorithm.accumulate - steps <= trace.n_workers
+        algorithm.steps_jointly
+        and not 0 <= passes / algorithm.accumulate - steps <= trace.n_workers
     )
     if is_coupled != any(op.instruction == "joint_step" for op in trace.ops) or has_other_updates:
-        message = "The trace and the algorithm differ in clipping, tied weights or accumulate. Use a trace of this algorithm."
+        message = (
+            "The trace and the algorithm differ in clipping, tied weights or accumulate. Use a "
+            "trace of this algorithm."
+        )
         raise Conflict("trace", message)

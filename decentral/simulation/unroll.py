@@ -1,10 +1,12 @@
-"""A run as a pure function of its hyperparameters, to which ``jax.grad`` and ``jax.vmap`` can be applied.
+"""A run as a pure function of its hyperparameters, to which ``jax.grad`` and
+``jax.vmap`` can be applied.
 
-The events are stored as arrays in chunks of equal shape. They are executed by the same functions as in the batched executor,
-``wave_step`` and ``group_step``, but in a ``lax.scan`` instead of a loop that updates its state in place.
+The events are stored as arrays in chunks of equal shape. They are executed by the same functions as
+in the batched executor, ``wave_step`` and ``group_step``, but in a ``lax.scan`` instead of a loop
+that updates its state in place.
 
-A chunk consists of *checkpointed blocks*, the units of gradient checkpointing. A block consists of *frames*, each of which has a
-fixed number of waves and then any group operations.
+A chunk consists of *checkpointed blocks*, the units of gradient checkpointing. A block consists of
+*frames*, each of which has a fixed number of waves and then any group operations.
 """
 
 from __future__ import annotations
@@ -50,15 +52,19 @@ class Chunk(NamedTuple):
     The leading axes of the arrays correspond to three loops, from the outermost to the innermost:
 
     * ``blocks`` are the units of gradient checkpointing.
-    * ``frames`` each execute a fixed number of batches, and then any collective operations, such as an all-reduce.
+    * ``frames`` each execute a fixed number of batches, and then any collective operations, such
+      as an all-reduce.
     * ``batches`` each consist of independent events that are executed at once.
 
     Attributes:
         waves: The batches of events, with the leading axes ``(blocks, frames, batches)``.
         groups: The collective operations, with the leading axes ``(blocks, frames)``.
-        elapsed: The time from each model's last event to the evaluation, of shape ``(models,)``, in the algorithm's time unit.
-        members: A mask ``(seeds, workers)`` of the workers that are up at the evaluation, or None if none can fail.
-        recorded: The workers that are evaluated individually, of shape ``(seeds, recorded workers)``.
+        elapsed: The time from each model's last event to the evaluation, of shape ``(models,)``, in
+            the algorithm's time unit.
+        members: A mask ``(seeds, workers)`` of the workers that are up at the evaluation, or None
+            if none can fail.
+        recorded: The workers that are evaluated individually, of
+            shape ``(seeds, recorded workers)``.
     """
 
     waves: PyTree
@@ -69,26 +75,33 @@ class Chunk(NamedTuple):
 
 
 class Unroll:
-    """A simulation as pure functions of the algorithm's hyperparameters, so that a whole run can be differentiated.
+    """A simulation as pure functions of the algorithm's hyperparameters, so that a whole run can
+    be differentiated.
 
     Every method works under ``jax.jit``, ``jax.vmap`` and ``jax.grad``.
 
-    The events are divided into chunks, each of which ends at an evaluation of the metrics. Events after the last evaluation are
-    omitted. All chunks are padded to the length of the longest, so it is most efficient to space the evaluations evenly.
+    The events are divided into chunks, each of which ends at an evaluation of the metrics. Events
+    after the last evaluation are omitted. All chunks are padded to the length of the longest, so it
+    is most efficient to space the evaluations evenly.
 
-    To save memory, reverse-mode differentiation uses gradient checkpointing. For a run of N events, the states are stored about
-    every sqrt(N) events, and the states in between are recomputed in the backward pass.
+    To save memory, reverse-mode differentiation uses gradient checkpointing. For a run of N events,
+    the states are stored about every sqrt(N) events, and the states in between are recomputed in
+    the backward pass.
 
     Args:
-        simulation: A simulation that was prepared for the batched executor. Its own state is not modified.
+        simulation: A simulation that was prepared for the batched executor. Its own state
+            is not modified.
 
     Attributes:
-        algorithm: The algorithm with its hyperparameters as arrays. Those that differ between seeds have a leading seed axis.
+        algorithm: The algorithm with its hyperparameters as arrays. Those that differ between seeds
+            have a leading seed axis.
         chunks: A :class:`Chunk` whose arrays have a leading axis over all chunks.
-        times_s: The time of the evaluation that ends each chunk, in seconds, as a float64 array of shape ``(seeds, chunks)``.
+        times_s: The time of the evaluation that ends each chunk, in seconds, as a float64 array of
+            shape ``(seeds, chunks)``.
 
     Raises:
-        InvalidInput: The simulation uses the sequential executor, or it never evaluates its metrics after its first event.
+        InvalidInput: The simulation uses the sequential executor, or it never evaluates its metrics
+            after its first event.
 
     Example:
         >>> import dataclasses
@@ -97,7 +110,15 @@ class Unroll:
         >>> from decentral.simulation.api import prepare
         >>> from decentral.simulation.unroll import Unroll
         >>> quadratic = problem.quadratic(n=16, d=5)
-        >>> unroll = Unroll(prepare(quadratic, topology.named("ring", n=16), A2CiD2(), stop=5.0, record=Record(count=1)))
+        >>> unroll = Unroll(
+        ...     prepare(
+        ...         quadratic,
+        ...         topology.named("ring", n=16),
+        ...         A2CiD2(),
+        ...         stop=5.0,
+        ...         record=Record(count=1),
+        ...     )
+        ... )
         >>> def loss(rate):
         ...     algorithm = dataclasses.replace(unroll.algorithm, eta=rate)
         ...     return unroll.values(algorithm, unroll.start(algorithm), "loss")[-1].mean()
@@ -106,11 +127,15 @@ class Unroll:
 
     def __init__(self, simulation: Simulation) -> None:
         if not isinstance(simulation.executor, BatchedExecutor):
-            message = "A run with the sequential executor cannot be differentiated. Prepare it with executor='batched'."
+            message = (
+                "A run with the sequential executor cannot be differentiated. Prepare it "
+                "with executor='batched'."
+            )
             raise Conflict("simulation.executor", message, simulation.executor.name)
         if names_its_model(simulation.algorithms[0]):
             raise Conflict(
-                "algorithm", "A run whose algorithm defines model_priority cannot be differentiated."
+                "algorithm",
+                "A run whose algorithm defines model_priority cannot be differentiated.",
             )
         self._executor = simulation.executor
         self.simulation = simulation
@@ -126,8 +151,8 @@ class Unroll:
         )
         if not chunk_ends.size:
             message = (
-                "The run records no metrics after its first event, so there is nothing to differentiate. Use Record(count=1) to "
-                "record them at the end."
+                "The run records no metrics after its first event, so there is nothing to "
+                "differentiate. Use Record(count=1) to record them at the end."
             )
             raise Conflict("record", message)
         self.times_s = simulation.times_s[:, chunk_ends]
@@ -138,10 +163,14 @@ class Unroll:
         dtype = simulation.dtype
         waves = plan.waves(0, plan.n_waves, plan.n_waves + 1, dtype)
         groups = (
-            plan.group_inputs(0, n_sections, n_sections + 1, dtype) if self.program.active_groups() else {}
+            plan.group_inputs(0, n_sections, n_sections + 1, dtype)
+            if self.program.active_groups()
+            else {}
         )
         members = [
-            self._executor.layout.among_models(simulation.members_after(events_before_evaluation[end]))
+            self._executor.layout.among_models(
+                simulation.members_after(events_before_evaluation[end])
+            )
             for end in chunk_ends
         ]
         self.chunks = Chunk(
@@ -188,13 +217,16 @@ class Unroll:
                 banks = group_step(self.program, banks, groups, context)
             return banks, None
 
-        # Without recomputation, the gradient of a long run would need all its states in memory at once.
+        # Without recomputation, the gradient of a long run would need all its states
+        # in memory at once.
         @jax.checkpoint
         def block(banks, frames):
             return lax.scan(frame, banks, frames)[0]
 
         banks, _ = lax.scan(
-            lambda state, frames: (block(state, frames), None), moment.banks, (chunk.waves, chunk.groups)
+            lambda state, frames: (block(state, frames), None),
+            moment.banks,
+            (chunk.waves, chunk.groups),
         )
         return moment._replace(banks=banks)
 
@@ -212,7 +244,11 @@ class Unroll:
             len(indices),
         )
         return flowed_params(
-            self.program, context, states, chunk.elapsed, *divmod(indices, simulation.layout.holders.per_seed)
+            self.program,
+            context,
+            states,
+            chunk.elapsed,
+            *divmod(indices, simulation.layout.holders.per_seed),
         )
 
     def values(self, algorithm: Any, moment: Moment, metric: str = "loss") -> jax.Array:
@@ -244,8 +280,8 @@ class Unroll:
 def _frames(plan: BatchPlan, ends: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Return the waves and the sections of the chunks that end at the evaluations ``ends``.
 
-    The shapes are ``(chunks, blocks, frames, waves)`` and ``(chunks, blocks, frames)``, as in :class:`Chunk`. An index one
-    past the end marks padding.
+    The shapes are ``(chunks, blocks, frames, waves)`` and ``(chunks, blocks, frames)``, as in
+    :class:`Chunk`. An index one past the end marks padding.
     """
     # `segment_sections[e + 1]` is the first section after the evaluation e.
     section_bounds = [0, *plan.segment_sections[ends + 1].tolist()]
@@ -255,7 +291,8 @@ def _frames(plan: BatchPlan, ends: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     has_group = np.any(plan.group_event >= 0, axis=1)
     waves_per_frame = _frame_waves(waves_per_section[used]) if has_group[used].any() else 1
 
-    # A section gets as many frames as its waves need, and its group operations go into the last of them.
+    # A section gets as many frames as its waves need, and its group operations go into
+    # the last of them.
     frames_for_waves = (waves_per_section + waves_per_frame - 1) // waves_per_frame
     frames_per_section = np.maximum(frames_for_waves, has_group)
     frames_per_chunk = [int(frames_per_section[first:last].sum()) for first, last in chunks]
@@ -265,7 +302,9 @@ def _frames(plan: BatchPlan, ends: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     frames_per_block = math.ceil(max(frames_per_chunk) / blocks)
 
     # Both arrays start as padding. The frames of a chunk are split into blocks only at the end.
-    waves = np.full((len(chunks), blocks * frames_per_block, waves_per_frame), plan.n_waves, np.int64)
+    waves = np.full(
+        (len(chunks), blocks * frames_per_block, waves_per_frame), plan.n_waves, np.int64
+    )
     sections = np.full(waves.shape[:2], len(waves_per_section), np.int64)
     for chunk, (first, last) in enumerate(chunks):
         frame = 0

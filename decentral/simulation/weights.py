@@ -32,18 +32,22 @@ def unequal_samples(problems: Sequence[Problem]) -> np.ndarray | None:
 def with_objective_weights(trace: Trace, weights: np.ndarray | None) -> Trace:
     """Return a trace whose averages weigh each model like its worker's loss in the objective.
 
-    The second operand of an averaging event selects a group table in ``trace.groups``, with one entry (sender,
-    weight) per participant. ``weights`` covers the workers of all seeds.
+    The second operand of an averaging event selects a group table in ``trace.groups``, with one
+    entry (sender, weight) per participant. ``weights`` covers the workers of all seeds.
     """
-    average_code = next((code for code, op in enumerate(trace.ops) if op.pattern == AVERAGE.pattern), None)
+    average_code = next(
+        (code for code, op in enumerate(trace.ops) if op.pattern == AVERAGE.pattern), None
+    )
     if weights is None or average_code is None:
         return trace
-    # Seeds may share a table of participants, but weigh them differently. So each gets a copy, after the originals.
+    # Seeds may share a table of participants, but weigh them differently. So each gets a copy,
+    # after the originals.
     average_events = np.flatnonzero(trace.op == average_code)
     n_originals = len(trace.groups)
     # Encode each pair (seed, table) as one integer, to find the distinct pairs.
     uses = (
-        trace.seed_of_event[average_events].astype(np.int64) * n_originals + trace.operands[average_events, 1]
+        trace.seed_of_event[average_events].astype(np.int64) * n_originals
+        + trace.operands[average_events, 1]
     )
     distinct_uses, copy_of_average = np.unique(uses, return_inverse=True)
     seed_of_copy, original_of_copy = np.divmod(distinct_uses, max(1, n_originals))
@@ -60,13 +64,16 @@ def with_objective_weights(trace: Trace, weights: np.ndarray | None) -> Trace:
     weight = np.where(is_in_copy, reweighted * (old_sums / new_sums)[table_of_entry], groups.weight)
     operands = trace.operands.copy()
     operands[average_events, 1] = n_originals + copy_of_average
-    return dataclasses.replace(trace, operands=operands, groups=dataclasses.replace(groups, weight=weight))
+    return dataclasses.replace(
+        trace, operands=operands, groups=dataclasses.replace(groups, weight=weight)
+    )
 
 
 def relative_rates(trace: Trace, models: int) -> np.ndarray:
     """Return each worker's gradients relative to the mean, of shape ``(seeds, workers)``.
 
-    The stages of each of the ``models`` pipelines share their mean. A seed without gradients gets ones.
+    The stages of each of the ``models`` pipelines share their mean. A seed without
+    gradients gets ones.
     """
     applied = trace.gradients_of_workers.reshape(len(trace.seed_runs), -1).astype(float)
     if trace.has_stages:

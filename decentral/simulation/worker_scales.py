@@ -1,7 +1,9 @@
-"""The factors that weight each worker's contribution, and the check that its optimizer does not undo them.
+"""The factors that weight each worker's contribution, and the check that its optimizer
+does not undo them.
 
-``problem.weights = "samples"`` is part of the objective, so it scales gradients. ``rescale = "realized_rate"`` corrects the
-number of steps, so it scales the optimizer's steps, where normalization and clipping cannot remove it.
+``problem.weights = "samples"`` is part of the objective, so it scales gradients.
+``rescale = "realized_rate"`` corrects the number of steps, so it scales the optimizer's steps,
+where normalization and clipping cannot remove it.
 """
 
 from __future__ import annotations
@@ -33,14 +35,19 @@ from decentral.trace.trace import Trace
 _LARGE_GRADIENT = 1e6
 """The size of a gradient's entries that exceeds any useful clipping threshold."""
 _PROBE_STEPS = 3
-"""The number of steps that show how an optimizer treats a gradient. The first step of a warm-up is zero."""
+"""The number of steps that show how an optimizer treats a gradient.
+
+The first step of a warm-up is zero.
+"""
 
 _PROBE_POSITION = 0.01
 """An early point of a schedule of the run, at which its factor is positive."""
 
 
 class WorkerScales(NamedTuple):
-    """The factors of each worker's gradients and of its optimizer's steps, of shape ``(seeds * workers,)`` or None."""
+    """The factors of each worker's gradients and of its optimizer's steps, of shape
+    ``(seeds * workers,)`` or None.
+    """
 
     gradients: jax.Array | None
     steps: jax.Array | None
@@ -65,7 +72,8 @@ def worker_scales(
 ) -> WorkerScales:
     """Return the factors of a run, or raise an error if its optimizer would undo them.
 
-    ``program.occurs`` names the event types that the run executes, and ``active_groups`` are its collectives.
+    ``program.occurs`` names the event types that the run executes, and ``active_groups`` are
+    its collectives.
     """
     problem = problems[0]
     gradient_scales = None
@@ -86,29 +94,39 @@ def worker_scales(
         ) and not _averages_accumulators(algorithm, problem):
             step_scales = inverse_rates
         else:
-            # Fast workers would dominate a shared momentum, so the correction has to precede the optimizer.
+            # Fast workers would dominate a shared momentum, so the correction has to
+            # precede the optimizer.
             _check_rescaled_gradients(algorithm, problem)
-            gradient_scales = inverse_rates if gradient_scales is None else gradient_scales * inverse_rates
-    arrays = jax.tree.map(lambda factors: to_device(factors, problem.dtype), (gradient_scales, step_scales))
+            gradient_scales = (
+                inverse_rates if gradient_scales is None else gradient_scales * inverse_rates
+            )
+    arrays = jax.tree.map(
+        lambda factors: to_device(factors, problem.dtype), (gradient_scales, step_scales)
+    )
     return WorkerScales(*arrays)
 
 
 def _inverse_speeds(trace: Trace, environments: Sequence[Environment | None]) -> np.ndarray:
     """Return the mean gradient rate over that of each worker, both without outages."""
     counts = trace.gradients_of_workers.reshape(len(trace.seed_runs), -1)
-    of_seeds = [environment.gradients_without_outages for environment in environments if environment]
+    of_seeds = [
+        environment.gradients_without_outages for environment in environments if environment
+    ]
     if of_seeds and all(of_seeds):
         counts = np.array(of_seeds)
     elif trace.counts.get(LEAVE.name):
         warn(
-            "These events have outages, which rescale takes for slowness, so the steps of absent workers are too long. Pass "
-            "environment=result.environments of a run with rescale, or simulate on the original cluster."
+            "These events have outages, which rescale takes for slowness, so the steps of absent "
+            "workers are too long. Pass environment=result.environments of a run with rescale, or "
+            "simulate on the original cluster."
         )
     return (counts.mean(1, keepdims=True) / np.maximum(counts, 1)).ravel()
 
 
 def _steps_with_optimizer(algorithm: Algorithm, problem: Problem) -> bool:
-    """Return whether scaling the optimizer's steps reaches the update, which a subclass may have replaced."""
+    """Return whether scaling the optimizer's steps reaches the update, which a subclass
+    may have replaced.
+    """
     if not isinstance(algorithm, WithOptimizer):
         return False
 
@@ -124,20 +142,21 @@ def _check_sample_weights(algorithm: Algorithm, problem: Problem, has_one_optimi
     response = _response(algorithm, problem)
     effect = "With weights = 'samples', each worker's gradients are scaled by its share of the data"
     alternatives = (
-        "Alternatively, use local_sgd, diloco or an all-reduce, which apply the weights when they average."
+        "Alternatively, use local_sgd, diloco or an all-reduce, which apply the weights "
+        "when they average."
     )
     if response is _Response.CLIPPED:
         message = (
-            f"{effect}, but clipping them or taking their sign would undo that. Remove this part of the optimizer "
-            f"(optimizer.clip), or set weights = 'workers'. {alternatives}"
+            f"{effect}, but clipping them or taking their sign would undo that. Remove this part "
+            f"of the optimizer (optimizer.clip), or set weights = 'workers'. {alternatives}"
         )
         raise Conflict("problem.weights", message, "samples")
     if response is _Response.NORMALIZED and not (
         has_one_optimizer or _averages_accumulators(algorithm, problem)
     ):
         message = (
-            f"{effect}. But the worker's optimizer normalizes them again, so the weights would have no effect. Set "
-            f"weights = 'workers', or use the optimizer sgd. {alternatives}"
+            f"{effect}. But the worker's optimizer normalizes them again, so the weights would "
+            f"have no effect. Set weights = 'workers', or use the optimizer sgd. {alternatives}"
         )
         raise Conflict("problem.weights", message, "samples")
 
@@ -150,8 +169,9 @@ def _check_rescaled_gradients(algorithm: Any, problem: Problem) -> None:
     is_named = not isinstance(algorithm.optimizer.kind, optax.GradientTransformation)
     if response is _Response.CLIPPED or (response is _Response.NORMALIZED and not is_named):
         message = (
-            "With accumulators = 'average', rescale = 'realized_rate' has to scale the gradients, which this optimizer may undo. "
-            "Set accumulators = 'local', or give the optimizer by name and without clipping."
+            "With accumulators = 'average', rescale = 'realized_rate' has to scale the gradients, "
+            "which this optimizer may undo. Set accumulators = 'local', or give the optimizer by "
+            "name and without clipping."
         )
         raise Conflict("algorithm.rescale", message, "realized_rate")
 
@@ -164,7 +184,9 @@ def _averages_accumulators(algorithm: Any, problem: Problem) -> bool:
 
 
 def _response(algorithm: Algorithm, problem: Problem) -> _Response:
-    """Classify an algorithm's optimizer by trying it, because an optax transformation cannot be inspected."""
+    """Classify an algorithm's optimizer by trying it, because an optax transformation
+    cannot be inspected.
+    """
     optimizer = optimizers_of(algorithm).get("optimizer")
     if optimizer is None:
         return _Response.PROPORTIONAL
@@ -181,17 +203,23 @@ def _response(algorithm: Algorithm, problem: Problem) -> _Response:
             step, state = transformation.update(gradient, state, params)
         return jax.tree.map(lambda leaf: leaf / size, step), accumulators_of(state)
 
-    # If doubling the gradient does not double the step, the gradient was either clipped before it reached the
-    # accumulators (such as momentum), or normalized afterward.
+    # If doubling the gradient does not double the step, the gradient was either clipped before it
+    # reached the accumulators (such as momentum), or normalized afterward.
     step_per_unit, accumulators = probe(_LARGE_GRADIENT)
     other_step_per_unit, other_accumulators = probe(2 * _LARGE_GRADIENT)
     if _are_close(step_per_unit, other_step_per_unit):
         return _Response.PROPORTIONAL
-    return _Response.CLIPPED if _are_close(accumulators, other_accumulators) else _Response.NORMALIZED
+    return (
+        _Response.CLIPPED if _are_close(accumulators, other_accumulators) else _Response.NORMALIZED
+    )
 
 
-def scheduled_step_lengths(algorithm: Algorithm, problem: Problem, counts: np.ndarray) -> np.ndarray | None:
-    """Return the lengths of an optimizer's step at several counts of its schedule, or None if no schedule counts its steps."""
+def scheduled_step_lengths(
+    algorithm: Algorithm, problem: Problem, counts: np.ndarray
+) -> np.ndarray | None:
+    """Return the lengths of an optimizer's step at several counts of its schedule, or None if no
+    schedule counts its steps.
+    """
     optimizer = optimizers_of(algorithm).get("optimizer")
     if optimizer is None or run_unit(algorithm) is not None:
         return None
@@ -212,16 +240,24 @@ def scheduled_step_lengths(algorithm: Algorithm, problem: Problem, counts: np.nd
         step, _ = transformation.update(optax.tree.ones_like(params), state, params)
         return optax.tree.norm(step)
 
-    if not any(map(is_counter, jax.tree.leaves(jax.eval_shape(transformation.init, params), is_counter))):
+    if not any(
+        map(is_counter, jax.tree.leaves(jax.eval_shape(transformation.init, params), is_counter))
+    ):
         return None
     return np.asarray(jax.lax.map(length_at, counts.astype(np.int32)))
 
 
 def _small_params(problem: Problem) -> Any:
-    """Return zeros with the structure of the parameters, on which masks depend, and at most two entries per axis."""
+    """Return zeros with the structure of the parameters, on which masks depend, and at most two
+    entries per axis.
+    """
     shapes = jax.eval_shape(problem.initial, jax.random.key(0))
-    return jax.tree.map(lambda leaf: np.zeros([min(size, 2) for size in leaf.shape], leaf.dtype), shapes)
+    return jax.tree.map(
+        lambda leaf: np.zeros([min(size, 2) for size in leaf.shape], leaf.dtype), shapes
+    )
 
 
 def _are_close(first: PyTree, second: PyTree) -> bool:
-    return jax.tree.all(jax.tree.map(lambda a, b: np.allclose(a, b, rtol=1e-2, atol=0), first, second))
+    return jax.tree.all(
+        jax.tree.map(lambda a, b: np.allclose(a, b, rtol=1e-2, atol=0), first, second)
+    )

@@ -1,4 +1,6 @@
-"""Communication graphs (static or time-varying, directed or undirected), and their spectral constants."""
+"""Communication graphs (static or time-varying, directed or undirected), and their
+spectral constants.
+"""
 
 from decentral.topology.base import Topology, named
 from decentral.topology.directed import DirectedTopology, named_directed, neighbors

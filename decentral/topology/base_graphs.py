@@ -36,7 +36,8 @@ def _cliques(groups: Iterable[Sequence[int]]) -> list[Link]:
 def _smooth_part(n: int, k: int) -> int:
     """Return the largest divisor of ``n`` that has no prime factor above ``k + 1``."""
     smooth = 1
-    for factor in range(2, k + 2):  # Composite factors have no effect, because their primes are gone.
+    # Composite factors have no effect, because their primes are gone.
+    for factor in range(2, k + 2):
         while n % factor == 0:
             n = n // factor
             smooth = smooth * factor
@@ -59,8 +60,9 @@ def _hyper_hypercube(nodes: Sequence[int], k: int) -> list[list[Link]]:
 def _simple_base(nodes: Sequence[int], k: int) -> list[list[Link]]:
     """Return the Simple Base-(k+1) graph (Algorithm 2), which suits any number of nodes.
 
-    Each nonzero digit d of n in base k + 1, at position p, gives a part of d *blocks* with (k + 1)^p nodes
-    each. A *cube* (hyper-hypercube) is a list of rounds that averages a part or a block exactly.
+    Each nonzero digit d of n in base k + 1, at position p, gives a part of d *blocks* with (k +
+    1)^p nodes each. A *cube* (hyper-hypercube) is a list of rounds that averages a part or
+    a block exactly.
     """
     n = len(nodes)
     base = k + 1
@@ -70,14 +72,16 @@ def _simple_base(nodes: Sequence[int], k: int) -> list[list[Link]]:
     nodes_by_part = [list(itertools.chain.from_iterable(blocks)) for blocks in parts]
     part_cubes = [_hyper_hypercube(part, k) for part in nodes_by_part]
     block_cubes = [[_hyper_hypercube(block, k) for block in blocks] for blocks in parts]
-    # 1. Every part reaches consensus. The first part takes longest, and repeating the rounds of the others changes nothing.
+    # 1. Every part reaches consensus. The first part takes longest, and repeating the rounds of the
+    #    others changes nothing.
     steps = range(len(part_cubes[0]))
     rounds = _in_parallel([[_cyclic_round(cube, step) for step in steps] for cube in part_cubes])
-    # 2. Each part in turn exchanges with all later parts. Afterwards, the mean of the later parts and the mean of each of its own
-    #    blocks both equal the mean over this part and the later ones.
-    # 3. Every block then reaches consensus.
-    # Phases 2 and 3 overlap. Part number `step` exchanges while the blocks of earlier parts run their cubes.
-    # The parts shrink, so the first one sets the length: one exchange, and the cube of one block.
+    # 2. Each part in turn exchanges with all later parts. Afterwards, the mean of the later parts
+    #    and the mean of each of its own blocks both equal the mean over this part
+    #    and the later ones.
+    # 3. Every block then reaches consensus. Phases 2 and 3 overlap. Part number `step` exchanges
+    #    while the blocks of earlier parts run their cubes. The parts shrink, so the first one sets
+    #    the length: one exchange, and the cube of one block.
     largest_block_cube = block_cubes[0][0]
     for step in range(len(largest_block_cube) + 1):
         links: list[Link] = []
@@ -93,7 +97,9 @@ def _simple_base(nodes: Sequence[int], k: int) -> list[list[Link]]:
 
 
 def _digit_parts(nodes: Sequence[int], base: int) -> list[list[Sequence[int]]]:
-    """Return one part per nonzero digit of the number of nodes: that many blocks of its place value."""
+    """Return one part per nonzero digit of the number of nodes: that many blocks of
+    its place value.
+    """
     parts = []
     start = 0
     for exponent in range(int(math.log(len(nodes), base)) + 1, -1, -1):
@@ -101,7 +107,9 @@ def _digit_parts(nodes: Sequence[int], base: int) -> list[list[Sequence[int]]]:
         digit = (len(nodes) - start) // block_size
         end = start + digit * block_size
         if digit:
-            parts.append([nodes[first : first + block_size] for first in range(start, end, block_size)])
+            parts.append(
+                [nodes[first : first + block_size] for first in range(start, end, block_size)]
+            )
         start = end
     return parts
 
@@ -115,7 +123,8 @@ def _links_to_later(blocks: list[Sequence[int]], later: list[int], base: int) ->
     for node in later:
         partners = [block.pop() for block in unmatched]
         links += [(partner, node, weight) for partner in partners]
-    # The remaining workers are already in consensus. Averaging them is free, and helps if gradient steps intervene.
+    # The remaining workers are already in consensus. Averaging them is free, and helps if gradient
+    # steps intervene.
     idle = list(itertools.chain.from_iterable(unmatched))
     return links + _cliques(idle[i : i + base] for i in range(0, len(idle), base))
 

@@ -21,16 +21,19 @@ from decentral.topology.nodes import Workers, network_of, read_graph, require_co
 class DirectedTopology(Workers):
     """A strongly connected directed communication graph of n workers.
 
-    Most users create one with :func:`named_directed` or :meth:`from_graph` instead of calling the constructor. If every arc
-    has its reverse, a run treats the graph as undirected, unless its algorithm uses push-sum.
+    Most users create one with :func:`named_directed` or :meth:`from_graph` instead of calling the
+    constructor. If every arc has its reverse, a run treats the graph as undirected, unless its
+    algorithm uses push-sum.
 
     Args:
         name: The name shown in tables and stored in files.
         n: The number of workers.
-        arcs: The pairs ``(sender, receiver)``, as integers of shape ``(A, 2)``. They must be in lexicographic order, without
-            duplicates and without self-loops.
-        labels: The user's name for each worker, or an empty tuple if the workers are simply 0, 1, and so on.
-        network: The graph or the cluster file from which the topology comes, or None. See :class:`Topology`.
+        arcs: The pairs ``(sender, receiver)``, as integers of shape ``(A, 2)``. They must be in
+            lexicographic order, without duplicates and without self-loops.
+        labels: The user's name for each worker, or an empty tuple if the workers are simply
+            0, 1, and so on.
+        network: The graph or the cluster file from which the topology comes, or None.
+            See :class:`Topology`.
 
     Raises:
         InvalidInput: The arcs do not have the format above, or some workers cannot reach others.
@@ -52,15 +55,20 @@ class DirectedTopology(Workers):
         """Create a directed topology from a directed networkx graph.
 
         Args:
-            graph: A strongly connected graph. Worker k is its k-th node, as in :meth:`Topology.from_graph`. Parallel arcs count
-                once.
-            name: The name of the topology. The default is the name of the graph, or ``"graph"`` if it has none.
+            graph: A strongly connected graph. Worker k is its k-th node, as in
+                :meth:`Topology.from_graph`. Parallel arcs count once.
+            name: The name of the topology. The default is the name of the graph, or
+                ``"graph"`` if it has none.
 
         Raises:
-            InvalidInput: The graph is undirected, empty or not strongly connected, or it has self-loops.
+            InvalidInput: The graph is undirected, empty or not strongly connected, or
+                it has self-loops.
         """
         if not isinstance(graph, nx.Graph) or not graph.is_directed():
-            advice = "Convert an undirected graph with graph.to_directed(), which replaces each edge with two arcs."
+            advice = (
+                "Convert an undirected graph with graph.to_directed(), which replaces each "
+                "edge with two arcs."
+            )
             raise InvalidInput("graph", type(graph).__name__, "a directed networkx graph", advice)
         nodes, labels, ends = read_graph(graph)
         arcs = np.unique(ends, axis=0)
@@ -77,7 +85,9 @@ class DirectedTopology(Workers):
         return np.bincount(self.arcs[:, 1], minlength=self.n)
 
     def undirected(self) -> Topology | None:
-        """Return the same graph as an undirected topology if every arc has its reverse, and otherwise None."""
+        """Return the same graph as an undirected topology if every arc has its reverse,
+        and otherwise None.
+        """
         has_arc = self.column_stochastic() != 0
         if (has_arc != has_arc.T).nnz:
             return None
@@ -87,11 +97,12 @@ class DirectedTopology(Workers):
         return dataclasses.replace(topology, labels=self.labels, network=self.network)
 
     def column_stochastic(self) -> sp.csr_matrix:
-        """Return the column-stochastic mixing matrix of push-sum, as a sparse ``(n, n)`` matrix whose rows are receivers.
+        """Return the column-stochastic mixing matrix of push-sum, as a sparse ``(n, n)`` matrix
+        whose rows are receivers.
 
-        The weight is ``W_ij = 1 / (1 + out-degree of j)`` if j sends to i or if i = j (Kempe, Dobra and Gehrke 2003; Nedić and
-        Olshevsky 2015). This formula was checked against ``UniformMixing`` in
-        https://github.com/facebookresearch/stochastic_gradient_push.
+        The weight is ``W_ij = 1 / (1 + out-degree of j)`` if j sends to i or if i = j (Kempe, Dobra
+        and Gehrke 2003; Nedić and Olshevsky 2015). This formula was checked against
+        ``UniformMixing`` in https://github.com/facebookresearch/stochastic_gradient_push.
         """
         return push_sum_weights(self.n, self.arcs)
 
@@ -125,7 +136,9 @@ def push_sum_weights(n: int, arcs: np.ndarray) -> sp.csr_matrix:
 
 
 def arcs_of(topology: Topology | DirectedTopology) -> np.ndarray:
-    """Return the sorted pairs ``(sender, receiver)``, of which an undirected edge in use gives two."""
+    """Return the sorted pairs ``(sender, receiver)``, of which an undirected edge
+    in use gives two.
+    """
     if isinstance(topology, DirectedTopology):
         return topology.arcs
     arcs = np.concatenate([topology.edges_in_use, topology.edges_in_use[:, ::-1]])
@@ -135,12 +148,12 @@ def arcs_of(topology: Topology | DirectedTopology) -> np.ndarray:
 def neighbors(topology: Topology | DirectedTopology) -> tuple[np.ndarray, np.ndarray]:
     """Return the workers to which each worker sends, in compressed sparse row format.
 
-    In an undirected topology, a worker sends over all its edges that have a positive exchange rate. Each such edge therefore
-    appears twice, once for each direction.
+    In an undirected topology, a worker sends over all its edges that have a positive exchange rate.
+    Each such edge therefore appears twice, once for each direction.
 
     Returns:
-        A tuple ``(start, targets)`` of an int64 array of shape ``(n + 1,)`` and an int32 array. Worker i sends to the sorted
-        workers ``targets[start[i]:start[i + 1]]``.
+        A tuple ``(start, targets)`` of an int64 array of shape ``(n + 1,)`` and an int32 array.
+        Worker i sends to the sorted workers ``targets[start[i]:start[i + 1]]``.
     """
     arcs = arcs_of(topology)
     start = np.concatenate([[0], np.cumsum(np.bincount(arcs[:, 0], minlength=topology.n))])
@@ -148,12 +161,15 @@ def neighbors(topology: Topology | DirectedTopology) -> tuple[np.ndarray, np.nda
 
 
 def named_directed(kind: str, *, n: int, **arguments: object) -> DirectedTopology:
-    """Create a directed topology from the name of a graph family, as in ``named_directed("random_digraph", n=16, degree=3)``.
+    """Create a directed topology from the name of a graph family, as
+    in ``named_directed("random_digraph", n=16, degree=3)``.
 
     Args:
-        kind: The name of the family, such as ``"directed_ring"``. The valid names are the keys of ``DIRECTED``.
+        kind: The name of the family, such as ``"directed_ring"``. The valid names are the keys
+            of ``DIRECTED``.
         n: The number of workers. With 1, every kind gives a single worker without neighbors.
-        **arguments: Further arguments of the function that builds the graph, such as ``degree`` for ``"random_digraph"``.
+        **arguments: Further arguments of the function that builds the graph, such as ``degree``
+            for ``"random_digraph"``.
 
     Raises:
         InvalidInput: The kind or an argument is unknown or invalid.

@@ -1,8 +1,9 @@
 """Named graph families. Each is a function that returns a ``networkx`` graph on the nodes 0 to n-1.
 
 An edge that counts more than once has the edge attribute ``multiplicity``. Invalid arguments raise
-:class:`decentral.errors.InvalidInput`. A random family may return a disconnected graph, unless its docstring states otherwise.
-:class:`decentral.topology.Topology` rejects such a graph with an error that lists its smallest components.
+:class:`decentral.errors.InvalidInput`. A random family may return a disconnected graph, unless its
+docstring states otherwise. :class:`decentral.topology.Topology` rejects such a graph with an error
+that lists its smallest components.
 """
 
 from __future__ import annotations
@@ -33,8 +34,8 @@ def check_edge_count(
     if edges > maximum:
         message = (
             f"The graph '{graph}' on {n:,} nodes would have about {edges:,.0f} edges and need "
-            f"{edges * bytes_per_edge / 1e9:.1f} GB of memory, but the limit is {maximum:,} edges. Use fewer nodes or a "
-            "sparser graph."
+            f"{edges * bytes_per_edge / 1e9:.1f} GB of memory, but the limit is {maximum:,} edges. "
+            "Use fewer nodes or a sparser graph."
         )
         raise Conflict("topology.n", message, n)
 
@@ -72,11 +73,15 @@ def _power_of_two(n: int, graph: str) -> int:
 
 @_listed
 def ring(n: int) -> nx.Graph:
-    """Return a ring of ``n`` nodes, in which node i is adjacent to i - 1 and i + 1 modulo n. With two nodes, it is a single edge.
+    """Return a ring of ``n`` nodes, in which node i is adjacent to i - 1 and i + 1 modulo n.
 
-    If each worker takes part in one gossip exchange per unit time, the ring has these spectral constants:
+    With two nodes, it is a single edge.
 
-    - ``chi_1 = 1 / (1 - cos(2 pi / n))`` is the inverse of the Laplacian's smallest positive eigenvalue.
+    If each worker takes part in one gossip exchange per unit time, the ring has these
+    spectral constants:
+
+    - ``chi_1 = 1 / (1 - cos(2 pi / n))`` is the inverse of the Laplacian's smallest
+      positive eigenvalue.
     - ``chi_2 = (n - 1) / n`` is half the largest effective resistance of an edge.
 
     The code of the A2CiD2 paper gives the same values.
@@ -106,14 +111,16 @@ def binary_tree(n: int) -> nx.Graph:
 def complete(n: int) -> nx.Graph:
     """Return the complete graph on ``n`` nodes, in which every pair of nodes is adjacent.
 
-    If each worker takes part in one gossip exchange per unit time, the graph has these spectral constants:
+    If each worker takes part in one gossip exchange per unit time, the graph has these
+    spectral constants:
 
     - ``chi_1 = (n - 1) / n`` is the inverse of the Laplacian's smallest positive eigenvalue.
     - ``chi_2 = (n - 1) / n`` is half the largest effective resistance of an edge.
 
     Raises:
-        InvalidInput: ``n`` is above 4,472, so the graph would exceed the limit of ``MAX_NETWORKX_EDGES`` edges. For more workers,
-            use ``named("complete", n=...)``, which does not build a networkx graph.
+        InvalidInput: ``n`` is above 4,472, so the graph would exceed the limit of
+            ``MAX_NETWORKX_EDGES`` edges. For more workers, use ``named("complete", n=...)``, which
+            does not build a networkx graph.
     """
     check_edge_count("complete", n, n * (n - 1) / 2)
     return nx.complete_graph(n)
@@ -121,10 +128,12 @@ def complete(n: int) -> nx.Graph:
 
 @_listed
 def exponential(n: int) -> nx.Graph:
-    """Return the undirected exponential graph, in which node i is adjacent to ``i ± 2**k`` modulo n for every ``2**k < n``.
+    """Return the undirected exponential graph, in which node i is adjacent to ``i ± 2**k`` modulo n
+    for every ``2**k < n``.
 
-    Both offsets +n/2 and -n/2 produce the edge between i and ``i + n/2``. As in the code of the A2CiD2 paper, it counts twice
-    (``multiplicity = 2``). With one exchange per worker and unit time, ``chi_1 = log2(n) / 2``.
+    Both offsets +n/2 and -n/2 produce the edge between i and ``i + n/2``. As in the code of the
+    A2CiD2 paper, it counts twice (``multiplicity = 2``). With one exchange per worker and unit
+    time, ``chi_1 = log2(n) / 2``.
 
     Args:
         n: The number of nodes, which must be a power of two.
@@ -140,9 +149,15 @@ def _lattice(n: int, rows: int | None, graph: str, *, periodic: bool) -> nx.Grap
     if rows is None:
         rows = next(r for r in range(math.isqrt(n), 0, -1) if n % r == 0)
         if rows == 1 and n > 3:
-            advice = "A prime number of nodes fits only in a single row. Change n, or set topology.kind to path or ring."
+            advice = (
+                "A prime number of nodes fits only in a single row. Change n, or set topology.kind "
+                "to path or ring."
+            )
             raise InvalidInput(
-                "topology.n", n, f"a number that is not prime, because the graph is a {graph}", advice
+                "topology.n",
+                n,
+                f"a number that is not prime, because the graph is a {graph}",
+                advice,
             )
     rows = _divisor(n, "rows", rows)
     return nx.convert_node_labels_to_integers(nx.grid_2d_graph(rows, n // rows, periodic=periodic))
@@ -156,35 +171,45 @@ def _divisor(n: int, name: str, value: int) -> int:
 
 @_listed
 def grid(n: int, rows: int | None = None) -> nx.Graph:
-    """Return a two-dimensional grid, in which the node at ``(row, column)`` has the index ``row * columns + column``.
+    """Return a two-dimensional grid, in which the node at ``(row, column)`` has the
+    index ``row * columns + column``.
 
     Args:
         n: The number of nodes.
-        rows: The number of rows. The default is the largest divisor of ``n`` that is at most ``sqrt(n)``.
+        rows: The number of rows. The default is the largest divisor of ``n`` that is at
+            most ``sqrt(n)``.
 
     Raises:
-        InvalidInput: ``rows`` does not divide ``n``, or it is omitted and ``n`` is a prime above 3, which would give a path.
+        InvalidInput: ``rows`` does not divide ``n``, or it is omitted and ``n`` is a prime above 3,
+            which would give a path.
     """
     return _lattice(n, rows, "grid", periodic=False)
 
 
 @_listed
 def torus(n: int, rows: int | None = None) -> nx.Graph:
-    """Return a two-dimensional grid whose rows and columns wrap around. A row or column of two nodes has one edge, not two.
+    """Return a two-dimensional grid whose rows and columns wrap around.
+
+    A row or column of two nodes has one edge, not two.
 
     Args:
         n: The number of nodes.
-        rows: The number of rows. The default is the largest divisor of ``n`` that is at most ``sqrt(n)``.
+        rows: The number of rows. The default is the largest divisor of ``n`` that is at
+            most ``sqrt(n)``.
 
     Raises:
-        InvalidInput: ``rows`` does not divide ``n``, or it is omitted and ``n`` is a prime above 3, which would give a ring.
+        InvalidInput: ``rows`` does not divide ``n``, or it is omitted and ``n`` is a prime above 3,
+            which would give a ring.
     """
     return _lattice(n, rows, "torus", periodic=True)
 
 
 @_listed
 def hypercube(n: int) -> nx.Graph:
-    """Return the hypercube, in which two nodes are adjacent if their indices differ in one bit. ``n`` must be a power of two."""
+    """Return the hypercube, in which two nodes are adjacent if their indices differ in one bit.
+
+    ``n`` must be a power of two.
+    """
     dimensions = _power_of_two(n, "hypercube")
     check_edge_count("hypercube", n, n * dimensions // 2)
     return nx.convert_node_labels_to_integers(nx.hypercube_graph(dimensions))
@@ -192,11 +217,12 @@ def hypercube(n: int) -> nx.Graph:
 
 @_listed
 def barbell(n: int) -> nx.Graph:
-    """Return a barbell graph, which consists of two cliques of n/2 nodes that are joined by a single edge.
+    """Return a barbell graph, which consists of two cliques of n/2 nodes that are joined
+    by a single edge.
 
     Args:
-        n: The number of nodes, which must be even. Nodes 0 to ``n/2 - 1`` form the first clique, and the joining edge is
-            ``(n/2 - 1, n/2)``.
+        n: The number of nodes, which must be even. Nodes 0 to ``n/2 - 1`` form the first clique,
+            and the joining edge is ``(n/2 - 1, n/2)``.
     """
     if n % 2:
         raise InvalidInput("topology.n", n, "an even number for barbell (two cliques of n/2)")
@@ -223,27 +249,34 @@ def ring_of_cliques(n: int, clique: int = 4) -> nx.Graph:
 
 @_listed
 def pipelines(n: int, stages: int | None = None, broadcast: bool = False) -> nx.Graph:
-    """Return the graph of data-parallel pipelines, which is the Cartesian product of a ring and a path.
+    """Return the graph of data-parallel pipelines, which is the Cartesian product of a
+    ring and a path.
 
-    Worker ``d * stages + s`` is stage s of pipeline d. Each pipeline is a path through its stages. For each s, the workers that
-    hold stage s in the different pipelines form a ring. With only two pipelines, this ring is a single edge.
+    Worker ``d * stages + s`` is stage s of pipeline d. Each pipeline is a path through its stages.
+    For each s, the workers that hold stage s in the different pipelines form a ring. With only two
+    pipelines, this ring is a single edge.
 
     Args:
         n: The number of workers.
-        stages: The number of workers per pipeline, a divisor of ``n``. By default, all workers form one pipeline, which is a
-            path.
-        broadcast: Whether the last stage of each pipeline is also adjacent to all other stages of that pipeline.
+        stages: The number of workers per pipeline, a divisor of ``n``. By default, all workers form
+            one pipeline, which is a path.
+        broadcast: Whether the last stage of each pipeline is also adjacent to all other stages
+            of that pipeline.
     """
     stages = n if stages is None else _divisor(n, "stages", stages)
     graph = nx.grid_2d_graph(n // stages, stages, periodic=(True, False))  # type: ignore[arg-type]
     if broadcast:
-        graph.add_edges_from(((d, s), (d, stages - 1)) for d in range(n // stages) for s in range(stages - 1))
+        graph.add_edges_from(
+            ((d, s), (d, stages - 1)) for d in range(n // stages) for s in range(stages - 1)
+        )
     return nx.convert_node_labels_to_integers(graph)
 
 
 @_listed
 def lollipop(n: int, clique: int | None = None) -> nx.Graph:
-    """Return a lollipop graph. Its first nodes form a clique, and the others form a path attached to the clique's last node.
+    """Return a lollipop graph.
+
+    Its first nodes form a clique, and the others form a path attached to the clique's last node.
 
     Args:
         n: The number of nodes.
@@ -257,18 +290,22 @@ def lollipop(n: int, clique: int | None = None) -> nx.Graph:
 
 
 @_listed
-def random_geometric(n: int, radius: float | None = None, connect: bool = True, seed: int = 0) -> nx.Graph:
-    """Return a random geometric graph, whose nodes are uniform points in the unit square and are adjacent if they are close.
+def random_geometric(
+    n: int, radius: float | None = None, connect: bool = True, seed: int = 0
+) -> nx.Graph:
+    """Return a random geometric graph, whose nodes are uniform points in the unit square and are
+    adjacent if they are close.
 
     The node attribute ``pos`` holds the coordinates.
 
     Args:
         n: The number of nodes.
-        radius: The largest distance between adjacent nodes. With the default, ``sqrt(2 ln(n) / (pi n))``, the graph is connected
-            with high probability. This default is ``sqrt(2)`` times the connectivity threshold of Gupta and Kumar 1998 (not
-            checked against the paper).
-        connect: Whether to add edges if the graph is disconnected. Each component is then joined to the next by an edge between
-            two random nodes, as in the code of the DADAO paper.
+        radius: The largest distance between adjacent nodes. With the default,
+            ``sqrt(2 ln(n) / (pi n))``, the graph is connected with high probability. This default
+            is ``sqrt(2)`` times the connectivity threshold of Gupta and Kumar 1998 (not checked
+            against the paper).
+        connect: Whether to add edges if the graph is disconnected. Each component is then joined to
+            the next by an edge between two random nodes, as in the code of the DADAO paper.
         seed: The seed of the positions and of the added edges.
     """
     if radius is None:
@@ -288,11 +325,13 @@ def random_geometric(n: int, radius: float | None = None, connect: bool = True, 
 
 @_listed
 def erdos_renyi(n: int, probability: float | None = None, seed: int = 0) -> nx.Graph:
-    """Return an Erdős-Rényi graph G(n, p), in which each pair of nodes is adjacent independently with probability p.
+    """Return an Erdős-Rényi graph G(n, p), in which each pair of nodes is adjacent independently
+    with probability p.
 
     Args:
         n: The number of nodes.
-        probability: The probability p. The default is ``2 ln(n) / n``, which is twice the connectivity threshold.
+        probability: The probability p. The default is ``2 ln(n) / n``, which is twice the
+            connectivity threshold.
         seed: The seed of the graph.
     """
     probability = min(1.0, 2 * math.log(n) / n) if probability is None else probability
@@ -315,7 +354,8 @@ def random_regular(n: int, degree: int = 4, seed: int = 0) -> nx.Graph:
         raise InvalidInput(
             "topology.degree",
             degree,
-            f"an even number, because a regular graph on an odd number of nodes (n = {n}) cannot have an odd degree",
+            f"an even number, because a regular graph on an odd number of nodes (n = {n}) cannot "
+            "have an odd degree",
         )
     check_edge_count("random_regular", n, n * degree / 2)
     graph = nx.empty_graph(n)  # This keeps the nodes sorted, which random_regular_graph does not.
@@ -324,12 +364,16 @@ def random_regular(n: int, degree: int = 4, seed: int = 0) -> nx.Graph:
 
 
 @_listed
-def watts_strogatz(n: int, degree: int = 4, rewiring_probability: float = 0.1, seed: int = 0) -> nx.Graph:
-    """Return a Watts-Strogatz small-world graph, which is a ring lattice with randomly rewired edges.
+def watts_strogatz(
+    n: int, degree: int = 4, rewiring_probability: float = 0.1, seed: int = 0
+) -> nx.Graph:
+    """Return a Watts-Strogatz small-world graph, which is a ring lattice with
+    randomly rewired edges.
 
     Args:
         n: The number of nodes.
-        degree: The number of neighbors of each node before the rewiring. It must be even and below ``n``.
+        degree: The number of neighbors of each node before the rewiring. It must be even
+            and below ``n``.
         rewiring_probability: The probability that an edge is rewired.
         seed: The seed of the graph.
     """
@@ -338,7 +382,8 @@ def watts_strogatz(n: int, degree: int = 4, rewiring_probability: float = 0.1, s
         raise InvalidInput(
             "topology.degree",
             degree,
-            "an even number, because the ring lattice of watts_strogatz has equally many neighbors on both sides",
+            "an even number, because the ring lattice of watts_strogatz has equally many "
+            "neighbors on both sides",
         )
     rewiring_probability = check_number("topology.rewiring_probability", rewiring_probability, 0, 1)
     check_edge_count("watts_strogatz", n, n * degree / 2)
@@ -353,11 +398,13 @@ def directed_ring(n: int) -> nx.DiGraph:
 
 @_listed_directed
 def directed_exponential(n: int) -> nx.DiGraph:
-    """Return the directed exponential graph, in which node i sends to ``i + 2**k`` modulo n for every ``2**k < n``.
+    """Return the directed exponential graph, in which node i sends to ``i + 2**k`` modulo n for
+    every ``2**k < n``.
 
-    ``n`` need not be a power of two. This is the static version of the graph in Assran et al. 2019, "Stochastic gradient push".
-    The offsets were checked against ``NPeerDynamicDirectedExponentialGraph`` with one peer, from
-    https://github.com/facebookresearch/stochastic_gradient_push.
+    ``n`` need not be a power of two. This is the static version of the graph in Assran et al. 2019,
+    "Stochastic gradient push". The offsets were checked against
+    ``NPeerDynamicDirectedExponentialGraph`` with one peer,
+    from https://github.com/facebookresearch/stochastic_gradient_push.
     """
     hops = [1 << k for k in range((n - 1).bit_length())]
     check_edge_count("directed_exponential", n, n * len(hops))
@@ -368,9 +415,11 @@ def directed_exponential(n: int) -> nx.DiGraph:
 
 @_listed_directed
 def random_digraph(n: int, degree: int = 2, seed: int = 0) -> nx.DiGraph:
-    """Return a random, strongly connected directed graph in which every node sends to ``degree`` others.
+    """Return a random, strongly connected directed graph in which every node sends to
+    ``degree`` others.
 
-    Each node sends to its successor on a random cycle through all nodes, and to ``degree - 1`` other nodes chosen at random.
+    Each node sends to its successor on a random cycle through all nodes, and to ``degree - 1``
+    other nodes chosen at random.
 
     Args:
         n: The number of nodes.

@@ -14,7 +14,14 @@ import numpy as np
 import scipy.sparse as sp
 from scipy.sparse.csgraph import connected_components
 
-from decentral.errors import Conflict, DecentralError, InvalidInput, check_integer, check_number, warn
+from decentral.errors import (
+    Conflict,
+    DecentralError,
+    InvalidInput,
+    check_integer,
+    check_number,
+    warn,
+)
 
 _MOST_NAMED = 10
 
@@ -29,7 +36,9 @@ class Workers:
     labels: tuple[Hashable, ...]
 
     def _check_and_freeze(self, name: str) -> None:
-        """Check and freeze ``n``, ``labels`` and the pairs in ``name``, which is "edges" or "arcs"."""
+        """Check and freeze ``n``, ``labels`` and the pairs in ``name``, which is
+        "edges" or "arcs".
+        """
         n = check_integer("topology.n", self.n, 1)
         labels = tuple(self.labels)
         pairs = np.array(getattr(self, name))
@@ -39,8 +48,8 @@ class Workers:
             )
         if pairs.ndim != 2 or pairs.shape[1] != 2 or not np.issubdtype(pairs.dtype, np.integer):
             message = (
-                f"The array has shape {pairs.shape} and dtype {pairs.dtype}. Give an integer array of shape (E, 2), with one "
-                "pair of workers for each of the E edges."
+                f"The array has shape {pairs.shape} and dtype {pairs.dtype}. Give an integer array "
+                "of shape (E, 2), with one pair of workers for each of the E edges."
             )
             raise Conflict(name, message, pairs.shape)
         pairs = pairs.astype(np.int64, copy=False)
@@ -54,7 +63,10 @@ class Workers:
         lexicographic_keys = i * n + j
         in_order = is_proper.all() and np.all(np.diff(lexicographic_keys) > 0)
         if not in_order or pairs.min(initial=0) < 0 or pairs.max(initial=0) >= n:
-            allowed = f"pairs (i, j) of workers from 0 to {n - 1} with {order}, in lexicographic order and without duplicates"
+            allowed = (
+                f"pairs (i, j) of workers from 0 to {n - 1} with {order}, in lexicographic order "
+                "and without duplicates"
+            )
             advice = f"{type(self).__name__}.from_graph accepts {name} in any order."
             raise InvalidInput(name, pairs[:5].tolist(), allowed, advice)
         pairs.setflags(write=False)
@@ -72,13 +84,16 @@ def worker_name(labels: Sequence, worker: int) -> str:
 
 
 def listed_workers(labels: Sequence, workers: np.ndarray) -> str:
-    """Name ascending workers for a message, with ranges such as "4 to 31" if they have no labels."""
+    """Name ascending workers for a message, with ranges such as "4 to 31" if
+    they have no labels.
+    """
     if labels:
         names = [f"{worker} ({labels[worker]})" for worker in workers]
     else:
         ranges = np.split(workers, np.flatnonzero(np.diff(workers) > 1) + 1)
         names = [
-            f"{members[0]} to {members[-1]}" if len(members) > 1 else str(members[0]) for members in ranges
+            f"{members[0]} to {members[-1]}" if len(members) > 1 else str(members[0])
+            for members in ranges
         ]
     return ", ".join(names[:_MOST_NAMED]) + (", and others" if len(names) > _MOST_NAMED else "")
 
@@ -91,7 +106,9 @@ def naming(labels: Sequence) -> Iterator[None]:
     except DecentralError as error:
         if labels:
             message = re.sub(
-                r"\bworker (\d+)\b(?! \()", lambda match: worker_name(labels, int(match[1])), str(error)
+                r"\bworker (\d+)\b(?! \()",
+                lambda match: worker_name(labels, int(match[1])),
+                str(error),
             )
             error.args = (message,)
         raise
@@ -101,20 +118,29 @@ def require_neighbors(n: int, constant: str) -> None:
     """Reject a single worker, for which a graph constant is undefined."""
     if n == 1:
         message = (
-            f"A graph of 1 worker has no {constant}. Use at least 2 workers, or use SGD() as the single-worker baseline. "
-            "Alternatively, give explicit values for the settings whose defaults are computed from the graph, such as "
-            "optimizer.learning_rate."
+            f"A graph of 1 worker has no {constant}. Use at least 2 workers, or use SGD() as the "
+            "single-worker baseline. Alternatively, give explicit values for the settings whose "
+            "defaults are computed from the graph, such as optimizer.learning_rate."
         )
         raise Conflict("topology.n", message, 1)
 
 
 def require_connected(
-    name: str, n: int, pairs: np.ndarray, advice: str, labels: Sequence = (), *, directed: bool = False
+    name: str,
+    n: int,
+    pairs: np.ndarray,
+    advice: str,
+    labels: Sequence = (),
+    *,
+    directed: bool = False,
 ) -> None:
-    """Reject edges ``pairs`` that do not (strongly) connect all workers, and list small components."""
+    """Reject edges ``pairs`` that do not (strongly) connect all workers, and list
+    small components.
+    """
     if not directed and len(pairs) == n * (n - 1) // 2:
-        # A complete graph needs no search, but duplicate edges can give another graph as many pairs.
-        # So check that worker 0 is adjacent to all others. Halving a flat index gives the index of its pair.
+        # A complete graph needs no search, but duplicate edges can give another graph as many
+        # pairs. So check that worker 0 is adjacent to all others. Halving a flat index gives the
+        # index of its pair.
         edges_of_worker_0 = pairs[np.flatnonzero(pairs == 0) // 2]
         if n == 1 or len(np.unique(edges_of_worker_0)) == n:
             return
@@ -145,32 +171,34 @@ def require_connected(
 def read_graph(graph: nx.Graph) -> tuple[list, tuple, np.ndarray]:
     """Return a graph's nodes, its labels, and the two workers of each edge, shape ``(E, 2)``.
 
-    Worker k is the k-th node. There are no labels if the nodes are 0, 1, ... in this order. These numbers
-    in another order cause a warning.
+    Worker k is the k-th node. There are no labels if the nodes are 0, 1, ... in this order. These
+    numbers in another order cause a warning.
     """
     if not len(graph):
         raise Conflict("graph", "The graph has 0 nodes. Give a graph with at least 1 node.")
     loop = next(nx.selfloop_edges(graph), None)
     if loop:
         message = (
-            f"The graph has a self-loop at node {loop[0]!r}, but workers cannot communicate with themselves. Remove all "
-            "self-loops with graph.remove_edges_from(list(networkx.selfloop_edges(graph)))."
+            f"The graph has a self-loop at node {loop[0]!r}, but workers cannot communicate with "
+            "themselves. Remove all self-loops "
+            "with graph.remove_edges_from(list(networkx.selfloop_edges(graph)))."
         )
         raise Conflict("graph", message)
     nodes = list(graph)
     indices = list(range(len(graph)))
     worker_of_node = dict(zip(nodes, indices, strict=True))
-    ends = np.array([(worker_of_node[u], worker_of_node[v]) for u, v in graph.edges()], np.int64).reshape(
-        -1, 2
-    )
+    ends = np.array(
+        [(worker_of_node[u], worker_of_node[v]) for u, v in graph.edges()], np.int64
+    ).reshape(-1, 2)
     if nodes == indices:
         return nodes, (), ends
     if set(nodes) == set(indices):
         mismatch = next(k for k in indices if nodes[k] != k)
         warn(
-            f"The graph has its nodes in the order {', '.join(map(str, nodes[:8]))}{', ...' * (len(nodes) > 8)}. Workers are "
-            f"numbered in this order, so worker {mismatch} is node {nodes[mismatch]}. To make worker k "
-            f"node k, pass networkx.compose(networkx.empty_graph({len(nodes)}), graph)."
+            "The graph has its nodes in the order "
+            f"{', '.join(map(str, nodes[:8]))}{', ...' * (len(nodes) > 8)}. Workers are numbered "
+            f"in this order, so worker {mismatch} is node {nodes[mismatch]}. To make worker k node "
+            f"k, pass networkx.compose(networkx.empty_graph({len(nodes)}), graph)."
         )
     return nodes, tuple(nodes), ends
 
@@ -182,13 +210,18 @@ def edge_values(graph: nx.Graph, key: str) -> np.ndarray | None:
     if missing == len(values):
         return None
     if missing:
-        message = f"The edge attribute {key} is missing on {missing} of {len(values)} edges. Set it on all edges or on none."
+        message = (
+            f"The edge attribute {key} is missing on {missing} of {len(values)} edges. Set it on "
+            "all edges or on none."
+        )
         raise Conflict("graph", message)
     return np.array([check_number(f"edge attribute {key}", value, 0, math.inf) for value in values])
 
 
 def network_of(graph: nx.Graph) -> nx.Graph | None:
-    """Return a copy of a graph whose attributes may describe a cluster, or None if it is only a topology."""
+    """Return a copy of a graph whose attributes may describe a cluster, or None if it is
+    only a topology.
+    """
     parts = itertools.chain(graph.nodes(data=True), graph.edges(data=True))
     keys = {key for *_, attributes in parts for key in attributes}
     return graph.copy() if keys - {"pos", "rate", "multiplicity", "weight"} else None

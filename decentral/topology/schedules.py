@@ -1,8 +1,9 @@
 """Time-varying communication graphs, represented as periodic sequences of sparse mixing matrices.
 
-Each round has a matrix W of shape ``(n, n)`` whose rows are receivers. The update is ``x_i <- sum_j W_ij x_j``, so ``W_ij`` is
-the weight that worker i gives to the message of worker j. The rows sum to 1, except in push-sum, where the columns do. A matrix
-that is doubly stochastic preserves the mean of the workers' parameters.
+Each round has a matrix W of shape ``(n, n)`` whose rows are receivers. The update is
+``x_i <- sum_j W_ij x_j``, so ``W_ij`` is the weight that worker i gives to the message of worker j.
+The rows sum to 1, except in push-sum, where the columns do. A matrix that is doubly stochastic
+preserves the mean of the workers' parameters.
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ from decentral.topology.nodes import require_connected, require_neighbors, worke
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class Schedule:
-    """A periodic sequence of gossip mixing matrices, which describes a time-varying communication graph.
+    """A periodic sequence of gossip mixing matrices, which describes a time-varying
+    communication graph.
 
     Communication round k uses the matrix ``rounds[k % len(rounds)]``.
 
@@ -39,14 +41,16 @@ class Schedule:
     Args:
         name: The name shown in tables.
         n: The number of workers.
-        rounds: Sparse nonnegative matrices of shape ``(n, n)``. In each, all rows or all columns must sum to 1, within 1e-9. A
-            worker that does not communicate in a round has a 1 on the diagonal.
-        on_graph: Whether the schedule may use only the edges of the topology on which it is run. With True, a nonzero weight
-            between two workers without an edge is an error. With False, any two workers may communicate directly.
+        rounds: Sparse nonnegative matrices of shape ``(n, n)``. In each, all rows or all columns
+            must sum to 1, within 1e-9. A worker that does not communicate in a round has a 1
+            on the diagonal.
+        on_graph: Whether the schedule may use only the edges of the topology on which it is run.
+            With True, a nonzero weight between two workers without an edge is an error. With False,
+            any two workers may communicate directly.
 
     Raises:
-        InvalidInput: There are no rounds, a matrix has the wrong shape or is neither row- nor column-stochastic, or the union of
-            all rounds does not connect the workers.
+        InvalidInput: There are no rounds, a matrix has the wrong shape or is neither row- nor
+            column-stochastic, or the union of all rounds does not connect the workers.
     """
 
     name: str
@@ -58,11 +62,16 @@ class Schedule:
         n = check_integer("schedule.n", self.n, 1)
         rounds = tuple(sp.csr_matrix(matrix, dtype=np.float64, copy=True) for matrix in self.rounds)
         if not rounds:
-            raise Conflict("schedule.rounds", "The schedule has no rounds. Give at least one mixing matrix.")
+            raise Conflict(
+                "schedule.rounds", "The schedule has no rounds. Give at least one mixing matrix."
+            )
         for k, matrix in enumerate(rounds):
             name = "protocol.mixing" if self.on_graph else f"schedule.rounds[{k}]"
             if matrix.shape != (n, n):
-                message = f"A mixing matrix has shape {matrix.shape}, but {n} workers need shape ({n}, {n})."
+                message = (
+                    f"A mixing matrix has shape {matrix.shape}, but {n} workers need "
+                    f"shape ({n}, {n})."
+                )
                 raise Conflict(name, message, matrix.shape)
             matrix.sum_duplicates()
             matrix.eliminate_zeros()
@@ -71,36 +80,48 @@ class Schedule:
             ):
                 sums = matrix.sum(axis=1)
                 message = (
-                    "A mixing matrix must be nonnegative, and all its rows or all its columns must sum to 1. In the given "
-                    f"matrix, all entries are at least {matrix.data.min(initial=0):g}, and the row sums range from "
-                    f"{sums.min():.9g} to {sums.max():.9g}."
+                    "A mixing matrix must be nonnegative, and all its rows or all its columns must "
+                    "sum to 1. In the given matrix, all entries are at least "
+                    f"{matrix.data.min(initial=0):g}, and the row sums range from {sums.min():.9g} "
+                    f"to {sums.max():.9g}."
                 )
                 raise Conflict(name, message)
         object.__setattr__(self, "n", n)
         object.__setattr__(self, "rounds", rounds)
-        advice = "This graph is the union of all rounds of the schedule. Use more rounds, more links per round, or another seed."
-        require_connected("schedule", n, np.stack(self._union.nonzero(), axis=1), advice, directed=True)
+        advice = (
+            "This graph is the union of all rounds of the schedule. Use more rounds, more links "
+            "per round, or another seed."
+        )
+        require_connected(
+            "schedule", n, np.stack(self._union.nonzero(), axis=1), advice, directed=True
+        )
 
     @classmethod
     def of(cls, matrices: Any, name: str = "your matrix") -> Schedule:
-        """Create a schedule (a periodic sequence of mixing matrices) from one or more matrices of your own.
+        """Create a schedule (a periodic sequence of mixing matrices) from one or more
+        matrices of your own.
 
-        The matrices must have nonzero weights only on the diagonal and on the edges of the topology on which they are run.
+        The matrices must have nonzero weights only on the diagonal and on the edges of the topology
+        on which they are run.
 
         Args:
-            matrices: A NumPy array or SciPy sparse matrix of shape ``(n, n)``, with rows and columns in the order of the
-                topology's workers. For several rounds, pass a list of matrices or an array of shape ``(period, n, n)``. If
-                rounding makes the row or column sums differ from 1 by less than 1e-5, the difference is added to the diagonal.
+            matrices: A NumPy array or SciPy sparse matrix of shape ``(n, n)``, with rows and
+                columns in the order of the topology's workers. For several rounds, pass a list of
+                matrices or an array of shape ``(period, n, n)``. If rounding makes the row or
+                column sums differ from 1 by less than 1e-5, the difference is added
+                to the diagonal.
             name: The name shown in messages.
 
         Raises:
-            InvalidInput: The input is not a sequence of square numeric matrices, or does not form a valid :class:`Schedule`.
+            InvalidInput: The input is not a sequence of square numeric matrices, or does not form a
+                valid :class:`Schedule`.
         """
         rounds = [sp.csr_matrix(matrix, dtype=np.float64) for matrix in _as_rounds(matrices)]
         for k, matrix in enumerate(rounds):
             if matrix.shape[0] != matrix.shape[1]:
                 message = (
-                    f"A mixing matrix has shape {matrix.shape}. Give a square matrix with one row per worker."
+                    f"A mixing matrix has shape {matrix.shape}. Give a square matrix with "
+                    "one row per worker."
                 )
                 raise Conflict("protocol.mixing", message, matrix.shape)
             deficits = [1 - np.asarray(matrix.sum(axis=axis)).ravel() for axis in (1, 0)]
@@ -116,8 +137,9 @@ class Schedule:
         The matrices must meet the same requirements as those passed to :meth:`Schedule.of`.
 
         Args:
-            path: A ``.npy``, ``.npz`` or ``.csv`` file. A ``.npz`` file must hold a single array, or a sparse matrix written by
-                ``scipy.sparse.save_npz``. A ``.csv`` file must be comma-separated and have no header.
+            path: A ``.npy``, ``.npz`` or ``.csv`` file. A ``.npz`` file must hold a single array,
+                or a sparse matrix written by ``scipy.sparse.save_npz``. A ``.csv`` file must be
+                comma-separated and have no header.
 
         Raises:
             InvalidInput: The file does not exist or does not contain valid mixing matrices.
@@ -133,8 +155,8 @@ class Schedule:
         """Check that the mixing matrices have nonzero weights only on the edges of a topology.
 
         Raises:
-            InvalidInput: A matrix has a nonzero weight between two workers that have no edge. The message names the first such
-                pair.
+            InvalidInput: A matrix has a nonzero weight between two workers that have no edge. The
+                message names the first such pair.
         """
         start, targets = neighbors(topology)
         adjacency = sp.csr_matrix((np.ones(len(targets)), targets, start), shape=(self.n, self.n)).T
@@ -144,20 +166,22 @@ class Schedule:
                 worker_name(topology.labels, int(ends[0])) for ends in (receiver, sender)
             )
             advice = (
-                "Check that the rows are in the order of the topology's workers. To use edges that the topology does not have, "
-                "pass Schedule(name, n, matrices)."
+                "Check that the rows are in the order of the topology's workers. To use edges that "
+                "the topology does not have, pass Schedule(name, n, matrices)."
             )
             if (self._union.T.multiply(adjacency) != self._union.T).nnz == 0:
                 advice = "Pass the transpose of the matrix, because its rows must be the receivers."
             message = (
-                f"According to the mixing weights of {self.name}, {receiver_name} receives from {sender_name}, but the topology "
-                f"{topology.name} has no such edge. {advice}"
+                f"According to the mixing weights of {self.name}, {receiver_name} receives from "
+                f"{sender_name}, but the topology {topology.name} has no such edge. {advice}"
             )
             raise Conflict("protocol.mixing", message, self.name)
 
     @cached_property
     def _union(self) -> sp.csr_matrix:
-        """A sparse ``(n, n)`` matrix with a 1 at ``(i, j)`` if worker i receives from another worker j in any round."""
+        """A sparse ``(n, n)`` matrix with a 1 at ``(i, j)`` if worker i receives from another
+        worker j in any round.
+        """
         union = sp.csr_matrix((self.n, self.n))
         for matrix in self.rounds:
             union = union + matrix
@@ -177,25 +201,32 @@ class Schedule:
 
     @cached_property
     def row_stochastic(self) -> bool:
-        """Whether the rows of every mixing matrix sum to 1, so that each worker computes a weighted average.
+        """Whether the rows of every mixing matrix sum to 1, so that each worker computes a
+        weighted average.
 
-        If they do not, mixing biases the workers' values, and an algorithm needs push-sum to correct them.
+        If they do not, mixing biases the workers' values, and an algorithm needs push-sum
+        to correct them.
         """
         return all(_sums_to_one(matrix, 1) for matrix in self.rounds)
 
     @cached_property
     def column_stochastic(self) -> bool:
-        """Whether the columns of every mixing matrix sum to 1, so that mixing preserves the sum over the workers."""
+        """Whether the columns of every mixing matrix sum to 1, so that mixing preserves the sum
+        over the workers.
+        """
         return all(_sums_to_one(matrix, 0) for matrix in self.rounds)
 
     @cached_property
     def symmetric(self) -> bool:
-        """Whether every mixing matrix is symmetric, so that each link has the same weight in both directions."""
+        """Whether every mixing matrix is symmetric, so that each link has the same weight in
+        both directions.
+        """
         return all(abs(matrix - matrix.T).max() <= 1e-12 for matrix in self.rounds)
 
     @cached_property
     def matchings_only(self) -> bool:
-        """Whether, in every round, each worker averages with at most one other worker, with the weights 1/2.
+        """Whether, in every round, each worker averages with at most one other worker, with
+        the weights 1/2.
 
         Such a schedule can run as pairwise exchanges.
         """
@@ -207,7 +238,8 @@ class Schedule:
 
     @cached_property
     def gossip_spectrum(self) -> tuple[float, float]:
-        """The smallest positive and the largest eigenvalue of ``I - W`` over all mixing matrices W of the schedule, as a pair.
+        """The smallest positive and the largest eigenvalue of ``I - W`` over all mixing matrices W
+        of the schedule, as a pair.
 
         Raises:
             InvalidInput: A matrix is not symmetric, or the graph of a round is disconnected.
@@ -217,30 +249,34 @@ class Schedule:
                 "protocol.mixing",
                 self.name,
                 "a schedule whose mixing matrices are all symmetric",
-                "The algorithm needs the eigenvalues of the mixing matrices, which are computed only for symmetric matrices. "
-                "Use symmetric weights, such as 'metropolis'.",
+                "The algorithm needs the eigenvalues of the mixing matrices, which are computed "
+                "only for symmetric matrices. Use symmetric weights, such as 'metropolis'.",
             )
         require_neighbors(self.n, "eigenvalues of I - W")
         gossip = [sp.csr_matrix(sp.identity(self.n) - matrix) for matrix in self.rounds]
         for k, matrix in enumerate(self.rounds):
             if connected_components(matrix, directed=False)[0] > 1:
                 message = (
-                    f"The graph is disconnected in round {k} of the schedule {self.name}, but the algorithm needs a spectral gap "
-                    "in every round. Use a schedule whose rounds are all connected, such as 'metropolis'."
+                    f"The graph is disconnected in round {k} of the schedule {self.name}, but the "
+                    "algorithm needs a spectral gap in every round. Use a schedule whose rounds "
+                    "are all connected, such as 'metropolis'."
                 )
                 raise Conflict("protocol.mixing", message, self.name)
-        return min(map(spectra.second_eigenvalue, gossip)), max(map(spectra.largest_eigenvalue, gossip))
+        return min(map(spectra.second_eigenvalue, gossip)), max(
+            map(spectra.largest_eigenvalue, gossip)
+        )
 
     def pairs(self, k: int) -> np.ndarray:
-        """Return the sorted pairs of workers ``i < j`` that exchange in round ``k``, as int64 of shape ``(P, 2)``.
+        """Return the sorted pairs of workers ``i < j`` that exchange in round ``k``, as int64 of
+        shape ``(P, 2)``.
 
         Raises:
             InvalidInput: The mixing matrices are not symmetric.
         """
         if not self.symmetric:
             advice = (
-                "This schedule is not symmetric, so its rounds cannot be described by undirected edges. Read the mixing matrix "
-                "of round k with schedule[k] instead."
+                "This schedule is not symmetric, so its rounds cannot be described by undirected "
+                "edges. Read the mixing matrix of round k with schedule[k] instead."
             )
             raise InvalidInput(
                 "schedule", self.name, "a schedule whose mixing matrices are all symmetric", advice
@@ -249,11 +285,13 @@ class Schedule:
         return np.stack([upper.row, upper.col], axis=1).astype(np.int64)
 
     def union(self) -> Topology:
-        """Return the undirected topology that contains every edge that any round of the schedule uses.
+        """Return the undirected topology that contains every edge that any round of
+        the schedule uses.
 
-        The exchange rate of an edge in this topology is the average of its rates in the individual rounds. Within one round, the
-        edges in use all have the same rate, and the other edges have the rate 0. The rates of a round sum to ``n / 2`` exchanges
-        per unit time, where n is the number of workers.
+        The exchange rate of an edge in this topology is the average of its rates in the individual
+        rounds. Within one round, the edges in use all have the same rate, and the other edges have
+        the rate 0. The rates of a round sum to ``n / 2`` exchanges per unit time, where n is the
+        number of workers.
 
         Raises:
             InvalidInput: The mixing matrices are not symmetric.
@@ -262,13 +300,16 @@ class Schedule:
         return Topology(self.name, self.n, edges, rates.mean(axis=0))
 
     def topologies(self) -> tuple[Topology, ...]:
-        """Return the communication graph of each round of the schedule, as a :class:`Topology` with equal rates on all edges.
+        """Return the communication graph of each round of the schedule, as a :class:`Topology` with
+        equal rates on all edges.
 
-        The graph of every round must be connected. If your schedule has disconnected rounds, use :meth:`union` instead, which
-        returns one graph with the edges of all rounds. :meth:`edge_rates` gives the rates of these edges in each round.
+        The graph of every round must be connected. If your schedule has disconnected rounds, use
+        :meth:`union` instead, which returns one graph with the edges of all rounds.
+        :meth:`edge_rates` gives the rates of these edges in each round.
 
         Raises:
-            InvalidInput: The mixing matrices are not symmetric, or the graph of a round is disconnected.
+            InvalidInput: The mixing matrices are not symmetric, or the graph of a round
+                is disconnected.
         """
         edges, rates = self._edges_and_rates(1.0)
         return tuple(
@@ -279,19 +320,22 @@ class Schedule:
     def edge_rates(self, rate: float = 1.0) -> np.ndarray:
         """Return the rate of gossip exchanges on each edge in each round of the schedule.
 
-        The edges that a round uses share the total rate ``n * rate / 2`` equally. The other edges have the rate 0 in that round.
+        The edges that a round uses share the total rate ``n * rate / 2`` equally. The other edges
+        have the rate 0 in that round.
 
         Args:
             rate: The mean number of exchanges per worker and unit time.
 
         Returns:
-            The exchanges per unit time, with one row per round and one column per edge of the topology that :meth:`union`
-            returns.
+            The exchanges per unit time, with one row per round and one column per edge of the
+            topology that :meth:`union` returns.
 
         Raises:
             InvalidInput: The mixing matrices are not symmetric.
         """
-        return self._edges_and_rates(check_number("topology.rate", rate, 0, math.inf, above=True))[1]
+        return self._edges_and_rates(check_number("topology.rate", rate, 0, math.inf, above=True))[
+            1
+        ]
 
     def _edges_and_rates(self, rate: float) -> tuple[np.ndarray, np.ndarray]:
         pairs = [self.pairs(k) for k in range(self.period)]
@@ -315,7 +359,8 @@ def _as_rounds(matrices: Any) -> Iterable:
         dense = np.empty(0)
     if dense.ndim not in (2, 3) or not dense.size:
         allowed = (
-            "the name of a mixing schedule, a Schedule object, a file, or a numeric matrix of shape (n, n)"
+            "the name of a mixing schedule, a Schedule object, a file, or a numeric "
+            "matrix of shape (n, n)"
         )
         raise InvalidInput("protocol.mixing", matrices, allowed)
     return [dense] if dense.ndim == 2 else dense
@@ -338,7 +383,8 @@ def _edges(topology: Topology) -> np.ndarray:
             "topology",
             type(topology).__name__,
             "an undirected Topology",
-            "The chosen mixing weights are defined only for undirected graphs. For a directed graph, use 'push_sum'.",
+            "The chosen mixing weights are defined only for undirected graphs. For a directed "
+            "graph, use 'push_sum'.",
         )
     return topology.edges_in_use
 
@@ -384,7 +430,8 @@ def _laplacian(n: int, edges: bytes) -> Schedule:
 def push_sum(topology: Topology | DirectedTopology) -> Schedule:
     """Return a mixing schedule that uses the push-sum matrix of a topology in every round.
 
-    Each message has the weight ``1 / (1 + out-degree of the sender)``. An undirected edge counts as two arcs.
+    Each message has the weight ``1 / (1 + out-degree of the sender)``. An undirected edge
+    counts as two arcs.
     """
     return Schedule("push_sum", topology.n, (push_sum_weights(topology.n, arcs_of(topology)),))
 
@@ -411,17 +458,17 @@ def edge_matchings(n: int, edges: np.ndarray) -> list[np.ndarray]:
 def _free_color(partner: list[dict[int, int]], u: int, v: int, n_colors: int) -> int:
     """Return a color for the edge (u, v), recoloring a path if that avoids a new color.
 
-    ``partner[worker][color]`` is the other end of the worker's edge of that color. The edges of a worker must
-    all have different colors.
+    ``partner[worker][color]`` is the other end of the worker's edge of that color. The edges of a
+    worker must all have different colors.
     """
     free_at_u = [color for color in range(n_colors) if color not in partner[u]]
     free_at_v = [color for color in range(n_colors) if color not in partner[v]]
     for color in free_at_u:
         if color not in partner[v]:
             return color
-    # Swapping two colors along their alternating path from v frees `color` at v, and keeps it free at u
-    # unless the path ends there.
-    # This always succeeds in a bipartite graph, which therefore gets the minimum number of colors.
+    # Swapping two colors along their alternating path from v frees `color` at v, and keeps it free
+    # at u unless the path ends there. This always succeeds in a bipartite graph, which therefore
+    # gets the minimum number of colors.
     for color, spare in itertools.product(free_at_u, free_at_v):
         path = _alternating_path(partner, v, color, spare)
         if path[-1] != u:
@@ -432,7 +479,9 @@ def _free_color(partner: list[dict[int, int]], u: int, v: int, n_colors: int) ->
     return n_colors
 
 
-def _alternating_path(partner: list[dict[int, int]], start: int, color: int, next_color: int) -> list[int]:
+def _alternating_path(
+    partner: list[dict[int, int]], start: int, color: int, next_color: int
+) -> list[int]:
     """Follow edges of two alternating colors from a node that has none of ``next_color``."""
     path = [start]
     while color in partner[path[-1]]:
@@ -442,27 +491,38 @@ def _alternating_path(partner: list[dict[int, int]], start: int, color: int, nex
 
 
 def matchings(topology: Topology) -> Schedule:
-    """Return a schedule that partitions the edges of a topology into matchings and uses them in turn.
+    """Return a schedule that partitions the edges of a topology into matchings and
+    uses them in turn.
 
-    Matched workers average their parameters with weights 1/2. For a bipartite graph, the period equals the largest degree, so a
-    ring with an even number of workers has two rounds. For other graphs, it rarely exceeds the largest degree by more than one.
+    Matched workers average their parameters with weights 1/2. For a bipartite graph, the period
+    equals the largest degree, so a ring with an even number of workers has two rounds. For other
+    graphs, it rarely exceeds the largest degree by more than one.
     """
     edges = _edges(topology)
     parts = edge_matchings(topology.n, edges)
-    return Schedule("matchings", topology.n, tuple(spectra.metropolis(topology.n, pairs) for pairs in parts))
+    return Schedule(
+        "matchings", topology.n, tuple(spectra.metropolis(topology.n, pairs) for pairs in parts)
+    )
 
 
-def one_peer_exponential(topology: Topology | DirectedTopology | int, directed: bool = False) -> Schedule:
-    """Return the one-peer exponential schedule, in which every worker averages with one peer at distance ``2**k`` in round k.
+def one_peer_exponential(
+    topology: Topology | DirectedTopology | int, directed: bool = False
+) -> Schedule:
+    """Return the one-peer exponential schedule, in which every worker averages with one peer at
+    distance ``2**k`` in round k.
 
-    If n is a power of two, all workers hold the exact average after ``log2(n)`` rounds. See Ying et al. 2021, "Exponential graph
-    is provably efficient for decentralized deep training". The peers and weights of the directed schedule are checked against the
-    authors' code, https://github.com/Bluefog-Lib/bluefog and https://github.com/Bluefog-Lib/NeurIPS2021-Exponential-Graph.
+    If n is a power of two, all workers hold the exact average after ``log2(n)`` rounds. See Ying et
+    al. 2021, "Exponential graph is provably efficient for decentralized deep training". The peers
+    and weights of the directed schedule are checked against the authors' code,
+    https://github.com/Bluefog-Lib/bluefog and
+    https://github.com/Bluefog-Lib/NeurIPS2021-Exponential-Graph.
 
     Args:
-        topology: The number of workers n, or a topology from which only the number of workers is taken.
-        directed: Whether messages go one way. With True, worker i receives from worker ``i - 2**k`` modulo n. This works for any
-            n and has ``ceil(log2(n))`` rounds. With False, workers i and ``i XOR 2**k`` exchange, and n must be a power of two.
+        topology: The number of workers n, or a topology from which only the number of
+            workers is taken.
+        directed: Whether messages go one way. With True, worker i receives from worker ``i - 2**k``
+            modulo n. This works for any n and has ``ceil(log2(n))`` rounds. With False, workers i
+            and ``i XOR 2**k`` exchange, and n must be a power of two.
     """
     n = _workers(topology)
     nodes = np.arange(n)
@@ -476,18 +536,23 @@ def one_peer_exponential(topology: Topology | DirectedTopology | int, directed: 
     # Each row has two entries of 1/2, for the worker itself and for its peer.
     weights = np.full(2 * n, 0.5)
     rows = np.tile(nodes, 2)
-    rounds = [sp.csr_matrix((weights, (rows, np.concatenate([nodes, peer]))), (n, n)) for peer in peers]
+    rounds = [
+        sp.csr_matrix((weights, (rows, np.concatenate([nodes, peer]))), (n, n)) for peer in peers
+    ]
     return Schedule("one_peer_exponential", n, tuple(rounds))
 
 
 def base_k(topology: Topology | DirectedTopology | int, k: int = 1) -> Schedule:
-    """Return the Base-(k+1) schedule, which gives the exact average after one period for any number of workers.
+    """Return the Base-(k+1) schedule, which gives the exact average after one period for any
+    number of workers.
 
-    The schedule is Algorithm 3 of Takezawa et al. 2023, "Beyond exponential graph". It builds on that paper's Algorithms 1
-    (k-peer hyper-hypercube) and 2 (Simple Base-(k+1)). All three follow the authors' released code.
+    The schedule is Algorithm 3 of Takezawa et al. 2023, "Beyond exponential graph". It builds on
+    that paper's Algorithms 1 (k-peer hyper-hypercube) and 2 (Simple Base-(k+1)). All three follow
+    the authors' released code.
 
     Args:
-        topology: The number of workers, or a topology from which only the number of workers is taken.
+        topology: The number of workers, or a topology from which only the number of
+            workers is taken.
         k: The maximum number of peers of a worker in one round.
     """
     n = _workers(topology)
@@ -501,13 +566,15 @@ def _from_links(n: int, links: Sequence[Link]) -> sp.csr_matrix:
 
 
 def matcha(topology: Topology, budget: float = 0.5, rounds: int = 100, seed: int = 0) -> Schedule:
-    """Return a mixing schedule that splits a graph into matchings and activates a random subset of them in each round.
+    """Return a mixing schedule that splits a graph into matchings and activates a random subset of
+    them in each round.
 
     Each matching is active independently with probability ``budget``.
 
-    This is a simplified MATCHA (Wang et al. 2019; checked against https://github.com/JYWa/MATCHA). Here, all matchings have the
-    same probability, and each round uses the Metropolis weights of its active edges. The original optimizes the probabilities
-    for the connectivity of the expected graph, and uses a single optimized weight.
+    This is a simplified MATCHA (Wang et al. 2019; checked against https://github.com/JYWa/MATCHA).
+    Here, all matchings have the same probability, and each round uses the Metropolis weights of its
+    active edges. The original optimizes the probabilities for the connectivity of the expected
+    graph, and uses a single optimized weight.
 
     Args:
         topology: The graph whose edges are partitioned into matchings.
@@ -522,27 +589,37 @@ def matcha(topology: Topology, budget: float = 0.5, rounds: int = 100, seed: int
     none = np.empty((0, 2), dtype=np.int64)
     active = np.random.default_rng(seed).random((rounds, len(parts))) < budget
     drawn = [np.concatenate([none, *itertools.compress(parts, row)]) for row in active]
-    return Schedule("matcha", topology.n, tuple(spectra.metropolis(topology.n, edges) for edges in drawn))
+    return Schedule(
+        "matcha", topology.n, tuple(spectra.metropolis(topology.n, edges) for edges in drawn)
+    )
 
 
 def random_geometric(
-    topology: Topology | DirectedTopology | int, rounds: int = 50, radius: float | None = None, seed: int = 0
+    topology: Topology | DirectedTopology | int,
+    rounds: int = 50,
+    radius: float | None = None,
+    seed: int = 0,
 ) -> Schedule:
     """Return a schedule with a new random geometric graph in each round, with Metropolis weights.
 
     If a graph is disconnected, its components are joined by random edges.
 
-    This construction follows the code of the DADAO paper, which uses 50 graphs with a radius of 0.4 for 10 workers.
+    This construction follows the code of the DADAO paper, which uses 50 graphs with a radius of
+    0.4 for 10 workers.
 
     Args:
-        topology: The number of workers, or a topology from which only the number of workers is taken.
+        topology: The number of workers, or a topology from which only the number of
+            workers is taken.
         rounds: The number of graphs, after which the schedule repeats.
-        radius: The largest distance between adjacent workers. See :func:`decentral.topology.random_geometric`.
+        radius: The largest distance between adjacent workers.
+            See :func:`decentral.topology.random_geometric`.
         seed: The seed of the graphs.
     """
     n = _workers(topology)
     rounds = check_integer("schedule.rounds", rounds, 1)
-    seeds = np.random.SeedSequence(check_integer("schedule.seed", seed, 0, SEEDS)).generate_state(rounds)
+    seeds = np.random.SeedSequence(check_integer("schedule.seed", seed, 0, SEEDS)).generate_state(
+        rounds
+    )
     drawn = [graphs.random_geometric(n, radius, seed=int(s)) for s in seeds]
     edges = [np.unique(np.sort(list(graph.edges()), axis=1), axis=0) for graph in drawn]
     return Schedule("random_geometric", n, tuple(spectra.metropolis(n, pairs) for pairs in edges))

@@ -1,8 +1,9 @@
-"""Eigenvalues and effective resistances of weighted graph Laplacians, with dense or sparse methods depending on the size.
+"""Eigenvalues and effective resistances of weighted graph Laplacians, with dense or sparse methods
+depending on the size.
 
-In this module, ``laplacian`` is the sparse ``(n, n)`` matrix ``sum_e w_e (e_i - e_j)(e_i - e_j)^T`` of a connected graph, and
-``edges`` is an integer array of shape ``(E, 2)`` with ``i < j``. Randomized methods use a fixed seed, so their results are
-reproducible.
+In this module, ``laplacian`` is the sparse ``(n, n)`` matrix ``sum_e w_e (e_i - e_j)(e_i - e_j)^T``
+of a connected graph, and ``edges`` is an integer array of shape ``(E, 2)`` with ``i < j``.
+Randomized methods use a fixed seed, so their results are reproducible.
 """
 
 from __future__ import annotations
@@ -20,8 +21,8 @@ from scipy.special import gammaincinv
 
 from decentral.errors import Conflict, InvalidInput
 
-# Measured on one core: all eigenvalues of a dense matrix take 0.25 s at n = 1,500 and 8 s at 5,000; a dense
-# inverse takes 4 s and 200 MB at 5,000.
+# Measured on one core: all eigenvalues of a dense matrix take 0.25 s at n = 1,500 and 8 s at 5,000;
+# a dense inverse takes 4 s and 200 MB at 5,000.
 DENSE_EIGENVALUES_MAX_N = 1_500
 EXACT_RESISTANCES_MAX_N = 5_000
 ESTIMATE_CONFIDENCE = 0.99
@@ -45,13 +46,15 @@ def nearly_disconnected(laplacian: sp.csr_matrix) -> InvalidInput:
     rates = -laplacian.data[laplacian.data < 0]
     return Conflict(
         "edge_rates",
-        f"The rates range from {rates.min():.3g} to {rates.max():.3g}, which makes the graph numerically disconnected. The "
-        "eigenvalue lambda_2 of the Laplacian must be above 1e-13 times its largest diagonal entry. Raise the smallest rates.",
+        f"The rates range from {rates.min():.3g} to {rates.max():.3g}, which makes the graph "
+        "numerically disconnected. The eigenvalue lambda_2 of the Laplacian must be above 1e-13 "
+        "times its largest diagonal entry. Raise the smallest rates.",
     )
 
 
 def metropolis(n: int, edges: np.ndarray) -> sp.csr_matrix:
-    """Return the sparse Metropolis mixing matrix of a graph on ``n`` nodes, which need not be connected.
+    """Return the sparse Metropolis mixing matrix of a graph on ``n`` nodes, which need
+    not be connected.
 
     The weight of the edge (i, j) is ``1 / (1 + max(d_i, d_j))``, where d are the degrees.
     """
@@ -67,9 +70,9 @@ def mixing(n: int, edges: np.ndarray, weights: np.ndarray) -> sp.csr_matrix:
 def second_eigenvalue(laplacian: sp.csr_matrix) -> float:
     """Return the smallest positive eigenvalue lambda_2 of a Laplacian.
 
-    Graphs with more than ``DENSE_EIGENVALUES_MAX_N`` nodes use the Lanczos method. For a good expander, the method is applied to
-    the Laplacian itself. For other graphs, it is applied to the Laplacian's pseudo-inverse, whose largest eigenvalue 1/lambda_2
-    is well separated from the rest.
+    Graphs with more than ``DENSE_EIGENVALUES_MAX_N`` nodes use the Lanczos method. For a good
+    expander, the method is applied to the Laplacian itself. For other graphs, it is applied to the
+    Laplacian's pseudo-inverse, whose largest eigenvalue 1/lambda_2 is well separated from the rest.
     """
     n = laplacian.shape[0]
     diagonal = laplacian.diagonal()
@@ -79,13 +82,21 @@ def second_eigenvalue(laplacian: sp.csr_matrix) -> float:
     elif _expands(laplacian):
         # This moves the constant vector's eigenvalue from 0 to the top of the spectrum.
         shift = 2 * diagonal.max()
-        lifted = sla.LinearOperator((n, n), matvec=lambda x: laplacian @ x + shift * x.mean(), dtype=float)
-        value = sla.eigsh(lifted, 1, which="SA", v0=start, ncv=40, tol=1e-9, return_eigenvectors=False)[0]
+        lifted = sla.LinearOperator(
+            (n, n), matvec=lambda x: laplacian @ x + shift * x.mean(), dtype=float
+        )
+        value = sla.eigsh(
+            lifted, 1, which="SA", v0=start, ncv=40, tol=1e-9, return_eigenvectors=False
+        )[0]
     else:
         solve = eliminate(laplacian)
-        inverse = sla.LinearOperator((n, n), matvec=lambda x: solve(x.reshape(n, 1))[:, 0], dtype=float)
+        inverse = sla.LinearOperator(
+            (n, n), matvec=lambda x: solve(x.reshape(n, 1))[:, 0], dtype=float
+        )
         start -= start.mean()
-        value = 1 / sla.eigsh(inverse, 1, which="LA", v0=start, tol=1e-12, return_eigenvectors=False)[0]
+        value = (
+            1 / sla.eigsh(inverse, 1, which="LA", v0=start, tol=1e-12, return_eigenvectors=False)[0]
+        )
     if not value > 1e-13 * diagonal.max():
         raise nearly_disconnected(laplacian)
     return float(value)
@@ -98,7 +109,9 @@ def largest_eigenvalue(laplacian: sp.csr_matrix) -> float:
         return float(np.linalg.eigvalsh(laplacian.toarray())[-1])
     start = np.random.default_rng(_SEED).standard_normal(n)
     return float(
-        sla.eigsh(laplacian, 1, which="LA", v0=start, ncv=40, tol=1e-6, return_eigenvectors=False)[0]
+        sla.eigsh(laplacian, 1, which="LA", v0=start, ncv=40, tol=1e-6, return_eigenvectors=False)[
+            0
+        ]
     )
 
 
@@ -107,7 +120,9 @@ def largest_ratio(numerator: sp.csr_matrix, laplacian: sp.csr_matrix) -> float:
     n = laplacian.shape[0]
     if n <= DENSE_EIGENVALUES_MAX_N:
         # Removing one node removes the constant vector, which is in the kernel of both matrices.
-        return float(scipy.linalg.eigvalsh(numerator.toarray()[1:, 1:], laplacian.toarray()[1:, 1:])[-1])
+        return float(
+            scipy.linalg.eigvalsh(numerator.toarray()[1:, 1:], laplacian.toarray()[1:, 1:])[-1]
+        )
     solve = _solver(laplacian)
 
     def apply(x: np.ndarray) -> np.ndarray:
@@ -115,7 +130,9 @@ def largest_ratio(numerator: sp.csr_matrix, laplacian: sp.csr_matrix) -> float:
 
     start = np.random.default_rng(_SEED).standard_normal(n)
     operator = sla.LinearOperator((n, n), apply, dtype=float)
-    return float(sla.eigs(operator, 1, which="LR", v0=start, tol=1e-2, return_eigenvectors=False)[0].real)
+    return float(
+        sla.eigs(operator, 1, which="LR", v0=start, tol=1e-2, return_eigenvectors=False)[0].real
+    )
 
 
 def _solver(laplacian: sp.csr_matrix) -> Callable[[np.ndarray, float], np.ndarray]:
@@ -132,12 +149,15 @@ def _solver(laplacian: sp.csr_matrix) -> Callable[[np.ndarray, float], np.ndarra
 
 
 def eliminate(laplacian: sp.csr_matrix) -> Callable[[np.ndarray], np.ndarray]:
-    """Return a function that applies the pseudo-inverse of a Laplacian to an array of shape ``(n, k)``.
+    """Return a function that applies the pseudo-inverse of a Laplacian to an array of
+    shape ``(n, k)``.
 
     It uses a sparse LU factorization of the Laplacian without its last row and column.
     """
     grounded = sp.csc_matrix(laplacian[:-1, :-1])
-    factor = sla.splu(grounded, "MMD_AT_PLUS_A", diag_pivot_thresh=0.0, options={"SymmetricMode": True})
+    factor = sla.splu(
+        grounded, "MMD_AT_PLUS_A", diag_pivot_thresh=0.0, options={"SymmetricMode": True}
+    )
 
     def solve(right: np.ndarray) -> np.ndarray:
         right = right - right.mean(axis=0)
@@ -156,7 +176,9 @@ def conjugate_gradients(
 
     def stacked(function: Callable) -> sla.LinearOperator:
         size = right.size, right.size
-        return sla.LinearOperator(size, lambda x: function(x.reshape(right.shape)).ravel(), dtype=float)
+        return sla.LinearOperator(
+            size, lambda x: function(x.reshape(right.shape)).ravel(), dtype=float
+        )
 
     product = stacked(laplacian.__matmul__)
     preconditioner = stacked(lambda x: x / diagonal)
@@ -169,16 +191,19 @@ def conjugate_gradients(
 def _expands(laplacian: sp.csr_matrix) -> bool:
     """Return whether conjugate gradients converge quickly, as they do on expanders.
 
-    There, a factorization fills in: it takes 30 s for 10,000 nodes of degree 18. On paths and grids it is faster.
+    There, a factorization fills in: it takes 30 s for 10,000 nodes of degree 18. On paths and
+    grids it is faster.
     """
     right = np.random.default_rng(_SEED).standard_normal((laplacian.shape[0], 1))
     return conjugate_gradients(laplacian, right, 1e-7, 60) is not None
 
 
 def exact_resistances(laplacian: sp.csr_matrix, edges: np.ndarray) -> np.ndarray:
-    """Return the exact effective resistance of each edge, shape ``(edges,)``, by inverting a dense matrix.
+    """Return the exact effective resistance of each edge, shape ``(edges,)``, by
+    inverting a dense matrix.
 
-    A positive constant is added to all entries of the Laplacian, which makes it invertible without changing the resistances.
+    A positive constant is added to all entries of the Laplacian, which makes it invertible without
+    changing the resistances.
     """
     n = laplacian.shape[0]
     dense = laplacian.toarray(order="F")
@@ -203,11 +228,12 @@ class Resistances(NamedTuple):
     """The exact or estimated effective resistances of the edges of a graph.
 
     Attributes:
-        values: The resistance of each edge, shape ``(E,)``. The values are estimates if ``relative_error`` is not 0.
-        largest: The largest resistance found among the edges of positive weight. It is always the computed resistance of an
-            actual edge, so it never exceeds the true maximum.
-        relative_error: The error bound. With probability ``ESTIMATE_CONFIDENCE``, the true maximum is at most
-            ``largest * (1 + relative_error)``.
+        values: The resistance of each edge, shape ``(E,)``. The values are estimates if
+            ``relative_error`` is not 0.
+        largest: The largest resistance found among the edges of positive weight. It is always the
+            computed resistance of an actual edge, so it never exceeds the true maximum.
+        relative_error: The error bound. With probability ``ESTIMATE_CONFIDENCE``, the true maximum
+            is at most ``largest * (1 + relative_error)``.
     """
 
     values: np.ndarray
@@ -223,22 +249,27 @@ def estimated_resistances(
     The notation is as follows:
 
     - B is the incidence matrix, and W is the diagonal matrix of the edge weights.
-    - A is the weighted adjacency matrix with entries ``a_ij``, and D is the diagonal matrix of the weighted degrees ``d_i``.
+    - A is the weighted adjacency matrix with entries ``a_ij``, and D is the diagonal matrix of the
+      weighted degrees ``d_i``.
     - ``Lambda^+`` is the pseudo-inverse of the Laplacian.
     - ``b_e = e_i - e_j`` is the difference of two unit vectors for the edge e = (i, j).
 
     The resistance of edge e is ``R_e = ||W^{1/2} B Lambda^+ b_e||^2``. The basic estimator is
-    ``||G W^{1/2} B Lambda^+ b_e||^2 / q``, where G is a Gaussian matrix with q rows. It is distributed as ``R_e chi^2_q / q``.
+    ``||G W^{1/2} B Lambda^+ b_e||^2 / q``, where G is a Gaussian matrix with q rows. It is
+    distributed as ``R_e chi^2_q / q``.
 
-    To reduce the variance, this function splits off the first two steps of the random walk ``P = A D^{-1}``, which it computes
-    exactly. Only the last term of the following sum is estimated::
+    To reduce the variance, this function splits off the first two steps of the random walk
+    ``P = A D^{-1}``, which it computes exactly. Only the last term of the following
+    sum is estimated::
 
         R_e = 1/d_i + 1/d_j - 2 a_ij/(d_i d_j) + ||W^{1/2} B Lambda^+ P b_e||^2
 
-    Finally, the resistances of the ``candidates`` edges with the largest upper confidence bounds are computed exactly.
+    Finally, the resistances of the ``candidates`` edges with the largest upper confidence bounds
+    are computed exactly.
 
-    The method is that of Spielman and Srivastava 2011, SIAM J. Comput. 40(6). The basic estimator, without our variance
-    reduction, is checked against Spielman's code, https://github.com/danspielman/Laplacians.jl (``src/sparsify.jl``).
+    The method is that of Spielman and Srivastava 2011, SIAM J. Comput. 40(6). The basic estimator,
+    without our variance reduction, is checked against Spielman's code,
+    https://github.com/danspielman/Laplacians.jl (``src/sparsify.jl``).
     """
     n = laplacian.shape[0]
     n_edges = len(edges)
@@ -249,8 +280,10 @@ def estimated_resistances(
     solve = _solver(laplacian)
 
     weighted_incidence = (sp.diags_array(np.sqrt(weights)) @ _incidence(n, edges)).T
-    walk_transposed = sp.identity(n, format="csr") - sp.diags_array(1 / degree) @ laplacian  # D^{-1} A
-    # The remainder is the last term of R_e. It is smaller in denser graphs, which need fewer projections q.
+    # D^{-1} A
+    walk_transposed = sp.identity(n, format="csr") - sp.diags_array(1 / degree) @ laplacian
+    # The remainder is the last term of R_e. It is smaller in denser graphs, which need
+    # fewer projections q.
     projections = int(np.clip(5e7 / n_edges, 16, 1_000))
     batch_size = int(np.clip(2e7 / n_edges, 1, 64))  # This bounds the memory of G.
     remainder = np.zeros(n_edges)
@@ -259,8 +292,8 @@ def estimated_resistances(
         potentials = walk_transposed @ solve(weighted_incidence @ gaussian, 1e-4)
         remainder += np.square(potentials[i] - potentials[j]).sum(axis=1) / projections
     exact_terms = 1 / degree[i] + 1 / degree[j] - 2 * weights / (degree[i] * degree[j])
-    # By a union bound over the edges, every true remainder is below its estimate divided by this quantile.
-    # The p-quantile of chi^2_q is 2 gammaincinv(q/2, p).
+    # By a union bound over the edges, every true remainder is below its estimate divided by this
+    # quantile. The p-quantile of chi^2_q is 2 gammaincinv(q/2, p).
     quantile = 2 / projections * gammaincinv(projections / 2, (1 - ESTIMATE_CONFIDENCE) / n_edges)
     resistances = exact_terms + remainder
     upper_bounds = np.where(weights > 0, exact_terms + remainder / quantile, 0.0)
@@ -270,7 +303,8 @@ def estimated_resistances(
     edge_vectors = _incidence(n, edges[exact_edges]).T.toarray()
     resistances[exact_edges] = (edge_vectors * solve(edge_vectors, 1e-7)).sum(axis=0)
     largest = float(resistances[exact_edges].max())
-    # The true maximum can exceed `largest` only at an estimated edge, and only up to its confidence bound.
+    # The true maximum can exceed `largest` only at an estimated edge, and only up to its
+    # confidence bound.
     bound_of_others = upper_bounds[order[len(exact_edges)]] if len(exact_edges) < n_edges else 0.0
     relative_error = max(float(bound_of_others) / largest - 1, 1e-6)
     return Resistances(resistances, largest, relative_error)
@@ -284,10 +318,12 @@ def _incidence(n: int, edges: np.ndarray) -> sp.csr_matrix:
 
 
 def is_edge_transitive(n: int, edges: np.ndarray) -> bool:
-    """Return whether a connected graph without repeated edges is a ring, a complete graph, a hypercube or a square torus.
+    """Return whether a connected graph without repeated edges is a ring, a complete graph, a
+    hypercube or a square torus.
 
-    These graphs are edge-transitive, which means that all their edges are equivalent by symmetry. Other edge-transitive graphs
-    are not recognized. Hypercubes and tori are recognized only in the node order of :mod:`decentral.topology.graphs`.
+    These graphs are edge-transitive, which means that all their edges are equivalent by symmetry.
+    Other edge-transitive graphs are not recognized. Hypercubes and tori are recognized only in the
+    node order of :mod:`decentral.topology.graphs`.
     """
     n_edges = len(edges)
     i, j = edges.T
@@ -296,7 +332,8 @@ def is_edge_transitive(n: int, edges: np.ndarray) -> bool:
     # In a ring, every node has two neighbors.
     if n_edges == n:
         return bool(np.all(np.bincount(edges.ravel(), minlength=n) == 2))
-    # In a hypercube, the ends of an edge differ in one bit. x & (x - 1) clears the lowest set bit of x.
+    # In a hypercube, the ends of an edge differ in one bit. x & (x - 1) clears the
+    # lowest set bit of x.
     bits = n.bit_length() - 1
     if n == 1 << bits and 2 * n_edges == n * bits and not np.any((i ^ j) & ((i ^ j) - 1)):
         return True

@@ -27,26 +27,31 @@ LOST = -2
 class Groups:
     """The tables of participants and weights of the all-reduces and mixing steps in a trace.
 
-    Each such event computes weighted sums, and its table has one entry per term. The tables differ in length and are
-    concatenated, so that table g consists of the entries ``start[g] ... start[g + 1] - 1``.
+    Each such event computes weighted sums, and its table has one entry per term. The tables differ
+    in length and are concatenated, so that table g consists of the
+    entries ``start[g] ... start[g + 1] - 1``.
 
     The meaning of an entry depends on the type of the event:
 
-    * The types ``step`` and ``reduce`` sum gradients. An entry is one gradient of ``sender``, multiplied by ``weight``. A worker
-      that has computed several gradients has several entries.
-    * The type ``average`` is an all-reduce of messages. An entry is the message of ``sender``, multiplied by ``weight``. Every
-      worker listed in ``receiver`` gets the sum over all entries.
-    * The type ``mix`` is a gossip step. An entry is an element of the mixing matrix. Each ``receiver`` gets the sum, over its own
-      entries, of ``weight`` times the message of ``sender``. A lost message to the worker i has the receiver
-      ``LOST - i`` and the weight 0, which is counted but enters no sum.
+    * The types ``step`` and ``reduce`` sum gradients. An entry is one gradient of ``sender``,
+      multiplied by ``weight``. A worker that has computed several gradients has several entries.
+    * The type ``average`` is an all-reduce of messages. An entry is the message of ``sender``,
+      multiplied by ``weight``. Every worker listed in ``receiver`` gets the sum over all entries.
+    * The type ``mix`` is a gossip step. An entry is an element of the mixing matrix. Each
+      ``receiver`` gets the sum, over its own entries, of ``weight`` times the message of
+      ``sender``. A lost message to the worker i has the receiver ``LOST - i`` and the weight 0,
+      which is counted but enters no sum.
 
     Attributes:
-        start: The offset of each table, followed by the number of entries, int64 of shape ``(tables + 1,)``.
-        receiver: The index of the receiver within its seed, or a negative number for none, int32 of shape ``(entries,)``.
+        start: The offset of each table, followed by the number of entries, int64 of
+            shape ``(tables + 1,)``.
+        receiver: The index of the receiver within its seed, or a negative number for none, int32 of
+            shape ``(entries,)``.
         sender: The index of the sender within its seed, int32 of shape ``(entries,)``.
         weight: The weight of each entry, float64 of shape ``(entries,)``.
-        duration_s: The seconds that the sender spent computing each gradient, float64 of shape ``(entries,)``. It is 0 for
-            entries that are messages. Like ``Trace.duration_s``, it is used only for charts and summaries.
+        duration_s: The seconds that the sender spent computing each gradient, float64 of shape
+            ``(entries,)``. It is 0 for entries that are messages. Like ``Trace.duration_s``, it is
+            used only for charts and summaries.
     """
 
     start: np.ndarray
@@ -60,7 +65,9 @@ class Groups:
 
     @classmethod
     def of(cls, tables: Sequence[tuple]) -> Groups:
-        """Concatenate tables ``(receiver, sender, weight)``, each with an optional ``duration_s``."""
+        """Concatenate tables ``(receiver, sender, weight)``, each with an
+        optional ``duration_s``.
+        """
         sizes = [len(table[1]) for table in tables]
         padded = [(*table, np.zeros(size))[:4] for table, size in zip(tables, sizes, strict=True)]
         columns = []
@@ -84,7 +91,9 @@ class Groups:
 
     @cached_property
     def addressee(self) -> np.ndarray:
-        """The receiver of each entry, which for a lost message is the worker that it did not reach."""
+        """The receiver of each entry, which for a lost message is the worker that
+        it did not reach.
+        """
         return np.maximum(self.receiver, LOST - self.receiver)
 
     @cached_property
@@ -109,7 +118,9 @@ class Groups:
 
     def used(self, tables: np.ndarray) -> tuple[Groups, np.ndarray]:
         """Return the distinct tables among ``tables`` by first use, and the indices into them."""
-        duration_digests = _digests(self.start, self.receiver, self.sender, self.duration_s.view(np.uint64))
+        duration_digests = _digests(
+            self.start, self.receiver, self.sender, self.duration_s.view(np.uint64)
+        )
         digests = (self.digests ^ (duration_digests >> np.uint64(1)))[tables]
         _, first_use, distinct_index = np.unique(digests, return_index=True, return_inverse=True)
         order = np.argsort(first_use)
@@ -118,8 +129,8 @@ class Groups:
     def messages(self, op: Op) -> np.ndarray:
         """Return the number of messages that each table causes in an event of the type ``op``.
 
-        A mixing step sends one per off-diagonal entry, even if it is lost. With k contributing workers, an all-reduce sends the
-        equivalent of 2 (k - 1), and an all-gather k (k - 1).
+        A mixing step sends one per off-diagonal entry, even if it is lost. With k contributing
+        workers, an all-reduce sends the equivalent of 2 (k - 1), and an all-gather k (k - 1).
         """
         if op.pattern == MIX.pattern:
             return self._count((self.receiver != self.sender) & (self.addressee >= 0))

@@ -1,44 +1,55 @@
 """The import of event logs (CSV or npz) from real clusters as traces.
 
-Each row of a CSV file with a header, or each index of equally long npz arrays, is one event. Rows must be in order of time.
+Each row of a CSV file with a header, or each index of equally long npz arrays, is one event. Rows
+must be in order of time.
 
-========================  ============================================================================================
+========================  ==========================================================================
 Column                    Content
-========================  ============================================================================================
-``time_s`` (or ``time``)  The time in seconds on any clock. It must be finite, non-negative and non-decreasing.
+========================  ==========================================================================
+``time_s`` (or ``time``)  The time in seconds on any clock. It must be finite,
+                          non-negative and non-decreasing.
 ``op``                    The type of the event; see below.
 ``worker``                The worker at which the event occurs, from 0 to n - 1.
 ``peer``                  The other worker, or empty (-1 in npz) if there is none.
-``id``                    Optional. Any text that matches a start with its end, or a send with its receive.
-``duration_s``            Optional. The duration of the activity that ends with this event, or empty (NaN in npz).
-========================  ============================================================================================
+``id``                    Optional. Any text that matches a start with its end,
+                          or a send with its receive.
+``duration_s``            Optional. The duration of the activity that ends with
+                          this event, or empty (NaN in npz).
+========================  ==========================================================================
 
-Other columns are ignored. Times are converted to seconds since the beginning of the log, so the clock may be Unix time, for
-example. The log begins at its first event, or earlier if ``duration_s`` shows that an activity started before that. To set
-another beginning, add a first row with the op ``start``.
+Other columns are ignored. Times are converted to seconds since the beginning of the log, so the
+clock may be Unix time, for example. The log begins at its first event, or earlier if ``duration_s``
+shows that an activity started before that. To set another beginning, add a first row with
+the op ``start``.
 
 The event types are:
 
-* ``gradient`` is a gradient that is computed and applied at one instant. A gradient that takes time is a ``gradient_start``,
-  followed by ``gradient_commit`` or ``abandon``.
-* ``exchange`` is an instantaneous exchange with ``peer``. An exchange that takes time is an ``exchange_start`` with ``peer``,
-  followed by ``exchange_commit`` or ``cancel`` at each of the two workers.
-* ``send`` is a one-sided message to ``peer``, followed at that worker by ``receive`` or ``drop`` with the sender as ``peer``.
-  The peer may be omitted if there is an ``id``.
-* ``pull``, ``evaluate``, and then ``push`` or ``abandon`` are the steps of a gradient for a parameter server. Without
-  ``evaluate``, the gradient is evaluated at its ``push``.
-* ``sync`` is an instantaneous round trip between a server and a worker that has its own parameters. A round trip that takes time
-  consists of ``upload``, ``answer`` (the server's reply) and ``accept`` with the same ``id``, with an ``upload_again`` or
-  ``answer_again`` for each lost message. If the server waits for a quorum, ``collect`` and ``respond`` replace ``answer``.
-  ``download`` is a reply without an upload, and ``discard`` replaces ``accept`` if a reply is not used.
-* ``copy`` replaces the worker's state with that of ``peer``, and ``reset`` replaces it with its initial state.
-* ``leave`` and ``join`` enclose a time in which the worker is down, and ``fetch`` is the arrival of a state from ``peer``.
+* ``gradient`` is a gradient that is computed and applied at one instant. A gradient that takes time
+  is a ``gradient_start``, followed by ``gradient_commit`` or ``abandon``.
+* ``exchange`` is an instantaneous exchange with ``peer``. An exchange that takes time is an
+  ``exchange_start`` with ``peer``, followed by ``exchange_commit`` or ``cancel`` at each of
+  the two workers.
+* ``send`` is a one-sided message to ``peer``, followed at that worker by ``receive`` or ``drop``
+  with the sender as ``peer``. The peer may be omitted if there is an ``id``.
+* ``pull``, ``evaluate``, and then ``push`` or ``abandon`` are the steps of a gradient for a
+  parameter server. Without ``evaluate``, the gradient is evaluated at its ``push``.
+* ``sync`` is an instantaneous round trip between a server and a worker that has its own parameters.
+  A round trip that takes time consists of ``upload``, ``answer`` (the server's reply) and
+  ``accept`` with the same ``id``, with an ``upload_again`` or ``answer_again`` for each lost
+  message. If the server waits for a quorum, ``collect`` and ``respond`` replace ``answer``.
+  ``download`` is a reply without an upload, and ``discard`` replaces ``accept`` if a
+  reply is not used.
+* ``copy`` replaces the worker's state with that of ``peer``, and ``reset`` replaces it with
+  its initial state.
+* ``leave`` and ``join`` enclose a time in which the worker is down, and ``fetch`` is the arrival of
+  a state from ``peer``.
 * ``request`` and ``serve`` are events at an optical processing unit, whose index is the ``id``.
 
-Events without an ``id`` are matched first in, first out: gradients per worker, exchanges per worker and peer, and messages per
-sender and receiver. An ``id`` may be reused after its activity has ended, and gradients of different workers may share one.
-Activities that have not ended by the last row remain in progress. All-reduces and mixing steps (``step``, ``average``, ``mix``)
-cannot be written in this format.
+Events without an ``id`` are matched first in, first out: gradients per worker, exchanges per worker
+and peer, and messages per sender and receiver. An ``id`` may be reused after its activity has
+ended, and gradients of different workers may share one. Activities that have not ended by the last
+row remain in progress. All-reduces and mixing steps (``step``, ``average``, ``mix``) cannot be
+written in this format.
 
 Example::
 
@@ -127,7 +138,9 @@ _OPENERS = {
     COLLECT: (UPLOAD,),
     RESPOND: (COLLECT,),
 }
-"""For each event type that continues or ends a gradient or a message, the event types that can have started it."""
+"""For each event type that continues or ends a gradient or a message, the event types that can
+have started it.
+"""
 _MESSAGES = {"pair", "message", "held", "reply"}
 """The names of the arrays of buffer slots that hold messages, as opposed to gradients."""
 
@@ -140,25 +153,30 @@ _COLUMNS = ("time_s", "op", "worker", "peer", "id", "duration_s")
 
 
 def import_trace(path: str | os.PathLike[str], n_workers: int | None = None) -> Trace:
-    """Read an event log of a real cluster, or a log of the PyTorch profiler, as a trace (a list of timed events).
+    """Read an event log of a real cluster, or a log of the PyTorch profiler, as a trace (a list
+    of timed events).
 
-    The format of event logs is described in :mod:`decentral.trace.import_trace`. If the file gives no duration for a computation
-    or a transfer, the time between its start event and its end event is used.
+    The format of event logs is described in :mod:`decentral.trace.import_trace`. If the file gives
+    no duration for a computation or a transfer, the time between its start event and its
+    end event is used.
 
     An event log is valid if it meets these conditions:
 
-    * All required columns are present, all values have the right type, and all event types are known.
+    * All required columns are present, all values have the right type, and all event
+      types are known.
     * The rows are in order of time.
     * Every row that ends a gradient computation or a message follows a row that starts it.
     * Worker indices range from 0 to ``n_workers - 1``.
 
     Args:
-        path: A ``.csv`` or ``.npz`` event log, or a file or folder that the PyTorch profiler has written.
-        n_workers: The number of workers. The default is the highest worker index in the log plus one. With the default, every
-            worker must appear in the log.
+        path: A ``.csv`` or ``.npz`` event log, or a file or folder that the PyTorch
+            profiler has written.
+        n_workers: The number of workers. The default is the highest worker index in the log plus
+            one. With the default, every worker must appear in the log.
 
     Returns:
-        A trace that ends at its last event. It can be replayed with :func:`decentral.replay`, plotted and saved like any other.
+        A trace that ends at its last event. It can be replayed with :func:`decentral.replay`,
+        plotted and saved like any other.
 
     Raises:
         InvalidInput: The file is missing or invalid. If one row is at fault, the message names it.
@@ -174,7 +192,9 @@ def read_log(path: str | os.PathLike[str], n_workers: int | None = None) -> tupl
     columns["time_s"], start_s = _from_beginning(columns)
     n_workers = _count_workers(columns["worker"], columns["peer"], n_workers)
     events = _EventBuilder()
-    for number, cells in enumerate(zip(*(columns[name].tolist() for name in _COLUMNS), strict=True)):
+    for number, cells in enumerate(
+        zip(*(columns[name].tolist() for name in _COLUMNS), strict=True)
+    ):
         row = _Row(number, *cells)
         if number > 0 or row.op != "start":  # A leading `start` row only sets the origin of time.
             events.add(row)
@@ -183,7 +203,8 @@ def read_log(path: str | os.PathLike[str], n_workers: int | None = None) -> tupl
     trace = Trace.from_arrays(
         events.time_s,
         np.array(events.op, "U16"),
-        np.array(events.operands, np.int64).reshape(-1, 4),  # Every event is padded to four operands.
+        # Every event is padded to four operands.
+        np.array(events.operands, np.int64).reshape(-1, 4),
         n_workers=n_workers,
         ops=used_op_names or ("gradient", "exchange"),
         duration_s=duration_s if duration_s.any() else None,
@@ -198,7 +219,9 @@ def _from_beginning(columns: dict[str, np.ndarray]) -> tuple[np.ndarray, float]:
     is_invalid = ~(np.isfinite(time_s) & (time_s >= 0))
     if is_invalid.any():
         row = int(is_invalid.argmax())
-        raise InvalidInput("time_s", float(time_s[row]), "a finite time of at least 0 seconds", _at(row))
+        raise InvalidInput(
+            "time_s", float(time_s[row]), "a finite time of at least 0 seconds", _at(row)
+        )
     if not len(cells):
         return time_s, 0.0
     # Subtract before rounding, because a Unix time in float64 has no digits left for nanoseconds.
@@ -210,7 +233,8 @@ def _from_beginning(columns: dict[str, np.ndarray]) -> tuple[np.ndarray, float]:
         row = int(is_invalid.argmax())
         message = f"The time {time_s[row]} is earlier than the preceding time {time_s[row - 1]}."
         raise Conflict("time_s", f"{message} {_at(row)} Sort the rows by time.")
-    # Without a `start` row, the log begins with its earliest activity, which may precede the first event.
+    # Without a `start` row, the log begins with its earliest activity, which may precede
+    # the first event.
     lead_s = 0.0
     if columns["op"][0] != "start":
         lead_s = float(np.nanmax(columns["duration_s"] - since_first_row_s, initial=0.0))
@@ -237,7 +261,10 @@ class _Slot:
 
 
 class _Row(NamedTuple):
-    """One row of a log. A missing peer is -1, a missing ID is empty, and a missing duration is NaN."""
+    """One row of a log.
+
+    A missing peer is -1, a missing ID is empty, and a missing duration is NaN.
+    """
 
     number: int
     time_s: float
@@ -251,8 +278,8 @@ class _Row(NamedTuple):
 class _EventBuilder:
     """A converter of rows to events, which matches the end of each activity with its start.
 
-    A slot's ``element`` is its ID in the trace. One event opens it, and later ones continue or close it. ``_OPENERS`` maps each
-    such later op to the ops that can have opened its slot.
+    A slot's ``element`` is its ID in the trace. One event opens it, and later ones continue or
+    close it. ``_OPENERS`` maps each such later op to the ops that can have opened its slot.
     """
 
     def __init__(self) -> None:
@@ -267,7 +294,8 @@ class _EventBuilder:
         """Append the event of the next row."""
         op = _checked_op(row)
         banks = _banks(op)
-        # The order is: the worker, its peer or server, the slot that the event continues, and new slots.
+        # The order is: the worker, its peer or server, the slot that the event
+        # continues, and new slots.
         operands = [row.worker]
         if banks.count("worker") > 1:
             operands.append(row.peer)
@@ -298,8 +326,13 @@ class _EventBuilder:
         """Start a gradient or message, and return its ID in the trace."""
         queue = self._in_progress.setdefault(_matching_key(op, worker, peer, row.id), deque())
         if row.id and queue:
-            message = f"The id {row.id!r} belongs to a gradient or message that has not ended yet, so it cannot be reused."
-            raise Conflict("id", f"{message} {_at(row.number)} Give this row another id.", got=row.id)
+            message = (
+                f"The id {row.id!r} belongs to a gradient or message that has not ended yet, so it "
+                "cannot be reused."
+            )
+            raise Conflict(
+                "id", f"{message} {_at(row.number)} Give this row another id.", got=row.id
+            )
         queue.append(_Slot(self._n_opened, op, row.time_s, (worker, peer)))
         self._n_opened += 1
         return queue[-1].element
@@ -324,11 +357,13 @@ class _EventBuilder:
     def _match(self, row: _Row, op: Op) -> _Slot:
         """Return the oldest slot that a row can continue, and forget it if the row closes it."""
         openers = _OPENERS[op]
-        # Order the two workers as in the opening row, which for a one-sided message is that of the sender.
+        # Order the two workers as in the opening row, which for a one-sided message is
+        # that of the sender.
         ends = (row.peer, row.worker) if op in (RECEIVE, DROP) else (row.worker, row.peer)
         key = _matching_key(openers[0], *ends, row.id)
         queue = self._in_progress.get(key) or deque()
-        # An event that leaves its slot open, such as `evaluate`, skips gradients that are evaluated already.
+        # An event that leaves its slot open, such as `evaluate`, skips gradients that are
+        # evaluated already.
         slot = next((slot for slot in queue if op.closes_slots or not slot.evaluated), None)
         if slot is None or slot.opener not in openers:
             raise _unmatched(row, openers)
@@ -356,7 +391,10 @@ def _checked_op(row: _Row) -> Op:
         message = f"An event of the type {row.op} involves a second worker."
         raise Conflict("peer", f"{message} Enter its index in the column 'peer'. {_at(row.number)}")
     if row.peer == row.worker:
-        allowed = f"the index of another worker, because worker {row.worker} cannot communicate with itself"
+        allowed = (
+            f"the index of another worker, because worker {row.worker} cannot "
+            "communicate with itself"
+        )
         raise InvalidInput("peer", row.peer, allowed, _at(row.number))
     return op
 
@@ -381,8 +419,9 @@ def _unmatched(row: _Row, openers: Sequence[Op]) -> Conflict:
         cells += f", id {row.id}"
     starts = " or ".join(opener.name for opener in openers)
     message = (
-        f"The event {row.op} ({cells}) has no matching gradient computation or message in progress. "
-        f"{_at(row.number)} Add an earlier {starts} event, or correct the worker, peer or id of this row."
+        f"The event {row.op} ({cells}) has no matching gradient computation or message in "
+        f"progress. {_at(row.number)} Add an earlier {starts} event, or correct the worker, peer "
+        "or id of this row."
     )
     return Conflict("op", message, got=row.op)
 
@@ -404,26 +443,35 @@ def _count_workers(worker: np.ndarray, peer: np.ndarray, n_workers: int | None) 
         if n_workers <= highest:
             row = np.flatnonzero((worker == highest) | (peer == highest))[0]
             raise InvalidInput(
-                "n_workers", n_workers, f"more than {highest}, the highest worker index in the log", _at(row)
+                "n_workers",
+                n_workers,
+                f"more than {highest}, the highest worker index in the log",
+                _at(row),
             )
         return n_workers
-    present = np.unique(np.concatenate([worker, peer, [-1]]))[1:]  # Drop the -1 that marks a missing peer.
+    # Drop the -1 that marks a missing peer.
+    present = np.unique(np.concatenate([worker, peer, [-1]]))[1:]
     if len(present) <= highest:
         first_missing = int(np.flatnonzero(present != np.arange(len(present)))[0])
         raise Conflict(
             "worker",
             f"The log has worker indices up to {highest}, but worker {first_missing} never occurs. "
-            "Number the workers from 0 without gaps, or pass n_workers if some workers have no events.",
+            "Number the workers from 0 without gaps, or pass n_workers if some "
+            "workers have no events.",
         )
     return highest + 1
 
 
 def _read(path: Path) -> dict[str, np.ndarray]:
-    """Read the columns of a CSV or npz event log, with defaults for the optional columns that are missing."""
+    """Read the columns of a CSV or npz event log, with defaults for the optional columns
+    that are missing.
+    """
     suffix = path.suffix.lower()
     if suffix not in (".csv", ".npz"):
         raise InvalidInput(
-            "trace file", str(path), "a .csv or .npz file, or logs of the PyTorch profiler (.json, .json.gz)"
+            "trace file",
+            str(path),
+            "a .csv or .npz file, or logs of the PyTorch profiler (.json, .json.gz)",
         )
     if suffix == ".npz":
         arrays = files.read_arrays(path, "trace file", "a CSV or npz file")
@@ -434,14 +482,24 @@ def _read(path: Path) -> dict[str, np.ndarray]:
         columns.setdefault("time_s", columns["time"])
     for name in ("time_s", "op", "worker"):
         if name not in columns:
-            message = f"The log needs a column {name!r}, but has only the columns {sorted(columns)}. Add or rename a column."
+            message = (
+                f"The log needs a column {name!r}, but has only the columns {sorted(columns)}. Add "
+                "or rename a column."
+            )
             raise Conflict("columns", message, got=sorted(columns))
     rows = len(columns["op"])
-    defaults = {"peer": np.full(rows, -1), "id": np.full(rows, ""), "duration_s": np.full(rows, np.nan)}
+    defaults = {
+        "peer": np.full(rows, -1),
+        "id": np.full(rows, ""),
+        "duration_s": np.full(rows, np.nan),
+    }
     complete = {name: np.asarray(columns.get(name, defaults.get(name))) for name in _COLUMNS}
     for name, column in complete.items():
         if column.shape != (rows,):
-            message = f"This column has the shape {column.shape}, but needs one value per event, so the shape must be ({rows},)."
+            message = (
+                f"This column has the shape {column.shape}, but needs one value per event, so the "
+                f"shape must be ({rows},)."
+            )
             raise Conflict(f"column {name!r}", message)
     return {
         "time_s": complete["time_s"],
@@ -462,7 +520,9 @@ def _read_csv(path: Path) -> dict[str, np.ndarray]:
         for row, line in enumerate(lines):
             if len(line) != len(header):
                 message = f"A row has {len(line)} values, but the header has {len(header)} columns."
-                raise Conflict("trace file", f"{message} {_at(row)} Give every row one value per column.")
+                raise Conflict(
+                    "trace file", f"{message} {_at(row)} Give every row one value per column."
+                )
         return {
             name.strip().lower(): np.array([line[position].strip() for line in lines], np.str_)
             for position, name in enumerate(header)

@@ -1,4 +1,7 @@
-"""The workers whose average is a run's model at each point of its trace. This module does not import JAX."""
+"""The workers whose average is a run's model at each point of its trace.
+
+This module does not import JAX.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +12,11 @@ from decentral.trace.trace import Trace
 
 
 class Membership:
-    """The members of a run during one part of its trace, according to the ``leave`` and ``join`` events.
+    """The members of a run during one part of its trace, according to the ``leave`` and
+    ``join`` events.
 
-    The members are the workers that are up. While all workers are down, they are those that left last.
+    The members are the workers that are up. While all workers are down, they are
+    those that left last.
 
     ``earlier`` is the membership during the preceding part, if there is one.
     """
@@ -30,7 +35,9 @@ class Membership:
             self._initial_left_s = earlier._left_s_after(earlier._length)
 
     def after(self, events: int) -> np.ndarray:
-        """Return a mask ``(seeds, workers)`` of the members after the first ``events`` events of this part."""
+        """Return a mask ``(seeds, workers)`` of the members after the first ``events``
+        events of this part.
+        """
         left_s = self._left_s_after(events).reshape(-1, self._n_workers)
         return left_s == left_s.max(axis=1, keepdims=True)
 

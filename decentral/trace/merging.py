@@ -38,13 +38,19 @@ def merge(traces: Sequence[Trace]) -> Trace:
     seed_runs = tuple(seed_run for trace in traces for seed_run in trace.seed_runs)
     first_indices = np.cumsum([0, *(len(trace.seed_runs) for trace in traces)])
     return in_order(
-        [among(trace, int(index), seed_runs) for trace, index in zip(traces, first_indices, strict=False)]
+        [
+            among(trace, int(index), seed_runs)
+            for trace, index in zip(traces, first_indices, strict=False)
+        ]
     )
 
 
 def _describe_structure(trace: Trace) -> str:
     names = [op.name for op in trace.ops]
-    return f"{trace.n_workers} workers, the event types {names} and the state arrays {trace.persistent}"
+    return (
+        f"{trace.n_workers} workers, the event types {names} and the state "
+        f"arrays {trace.persistent}"
+    )
 
 
 def among(trace: Trace, index: int, seed_runs: tuple[SeedRun, ...]) -> Trace:
@@ -76,8 +82,9 @@ def joined(parts: Sequence[Trace]) -> Trace:
     if not has_groups:
         return whole
 
-    # A group event (an all-reduce or mixing step) has an operand that indexes its table of participants. The
-    # tables are concatenated, so these indices shift by the number of tables in earlier parts.
+    # A group event (an all-reduce or mixing step) has an operand that indexes its table of
+    # participants. The tables are concatenated, so these indices shift by the number of tables
+    # in earlier parts.
     table_offsets = np.cumsum([0, *(len(part.groups) for part in parts[:-1])])
     group_events_per_part = [int(bank_mask(part, "group").sum()) for part in parts]
     whole.operands[bank_mask(whole, "group")] += np.repeat(table_offsets, group_events_per_part)
@@ -87,5 +94,7 @@ def joined(parts: Sequence[Trace]) -> Trace:
 
 def _joined_groups(parts: Sequence[Groups]) -> Groups:
     start = np.cumsum(np.concatenate([[0], *(part.sizes for part in parts)]))
-    columns = [np.concatenate([getattr(part, name) for part in parts]) for name, _ in GROUP_COLUMNS[1:]]
+    columns = [
+        np.concatenate([getattr(part, name) for part in parts]) for name, _ in GROUP_COLUMNS[1:]
+    ]
     return Groups(start, *columns)

@@ -1,11 +1,12 @@
 """The types of events (ops), and what each of them reads, writes, computes and sends.
 
-An op declares the bank that each of its operands indexes, and whether it reads, writes, opens or closes that element. This module
-does not depend on any algorithm.
+An op declares the bank that each of its operands indexes, and whether it reads, writes, opens or
+closes that element. This module does not depend on any algorithm.
 
-The names of ops and banks are stored in traces and enter their hash, so they must not change. Four of them need an explanation.
-The op ``answer`` is the server's reply, and the op ``turn`` is the forward and backward pass of a pipeline's last stage. The
-bank ``token`` holds activations, and the bank ``cotoken`` holds activation gradients.
+The names of ops and banks are stored in traces and enter their hash, so they must not change. Four
+of them need an explanation. The op ``answer`` is the server's reply, and the op ``turn`` is the
+forward and backward pass of a pipeline's last stage. The bank ``token`` holds activations, and the
+bank ``cotoken`` holds activation gradients.
 """
 
 from __future__ import annotations
@@ -25,8 +26,9 @@ __all__ = ["OPS", "Op", "Operand"]
 class Operand:
     """The description of one operand of an event type, and of how the events access that operand.
 
-    An operand is something that an event acts on, such as a worker, a server or a message in transit. For example, a pairwise
-    exchange has two operands. Both are workers, and the exchange reads and writes their states.
+    An operand is something that an event acts on, such as a worker, a server or a message in
+    transit. For example, a pairwise exchange has two operands. Both are workers, and the exchange
+    reads and writes their states.
 
     The attribute ``bank`` gives the kind of operand:
 
@@ -35,18 +37,20 @@ class Operand:
     * ``"stage:TYPE"`` is a pipeline stage of the given type.
     * ``"group"`` is the list of the workers in an all-reduce or in a round of synchronous gossip.
     * ``"unit"`` is an optical processing unit.
-    * Any other name, such as ``"gradient"`` or ``"message"``, is a temporary value, which one event stores for a later event.
+    * Any other name, such as ``"gradient"`` or ``"message"``, is a temporary value, which one event
+      stores for a later event.
 
     Attributes:
         bank: The kind of operand, from the list above.
         reads: Whether the event reads the operand's state or value.
         writes: Whether the event replaces the operand's state or value.
         opens: Whether the event creates this temporary value, as sending a message does.
-        closes: Whether the event consumes this temporary value and frees its memory, as receiving a message does.
+        closes: Whether the event consumes this temporary value and frees its memory, as
+            receiving a message does.
     """
 
-    # In a trace, temporary values that are stored at the same time have different IDs. Optical processing units have the same
-    # indices in every seed.
+    # In a trace, temporary values that are stored at the same time have different IDs. Optical
+    # processing units have the same indices in every seed.
     bank: str
     reads: bool = True
     writes: bool = True
@@ -55,7 +59,9 @@ class Operand:
 
 
 SERVER = -1
-"""The server as the sender or receiver of a message, in place of an operand position or a worker index."""
+"""The server as the sender or receiver of a message, in place of an operand position
+or a worker index.
+"""
 UNKNOWN = -2
 """A receiver that is known only when the message arrives."""
 
@@ -63,14 +69,18 @@ UNKNOWN = -2
 class OpMessage(NamedTuple):
     """A description of who sends a message to whom in events of one type.
 
-    Every event has a list of arguments, such as the two workers of an exchange. The attributes are positions in that list, and
-    not worker indices. For example, ``OpMessage(0, 1)`` means that the event's first worker sends a message to its second worker.
+    Every event has a list of arguments, such as the two workers of an exchange. The attributes are
+    positions in that list, and not worker indices. For example, ``OpMessage(0, 1)`` means that the
+    event's first worker sends a message to its second worker.
 
     Attributes:
-        sender: The position of the sending worker or pipeline stage, or the constant :data:`SERVER`.
-        receiver: The position of the receiving worker or stage, or :data:`SERVER`. It is :data:`UNKNOWN` if the receiver is named
-            only by the later event in which the message arrives.
-        slot: The position of the argument that stores the message while it is in transit, or -1 if it arrives in this event.
+        sender: The position of the sending worker or pipeline stage, or the
+            constant :data:`SERVER`.
+        receiver: The position of the receiving worker or stage, or :data:`SERVER`. It is
+            :data:`UNKNOWN` if the receiver is named only by the later event in which the
+            message arrives.
+        slot: The position of the argument that stores the message while it is in transit, or -1 if
+            it arrives in this event.
     """
 
     sender: int
@@ -84,30 +94,37 @@ _DERIVED: Any = None
 
 @dataclass(frozen=True)
 class Op:
-    """A type of event (an op), such as a gradient step or an exchange, with the data needed to execute, count and draw it.
+    """A type of event (an op), such as a gradient step or an exchange, with the data needed to
+    execute, count and draw it.
 
     The first operand is always a worker, whose data and random keys the event uses.
 
-    All-reduces and mixing steps (rounds of synchronous gossip) involve too many workers to list as operands. The trace lists
-    their workers in ``Trace.groups``, and their numbers of gradients and messages are computed from those lists.
+    All-reduces and mixing steps (rounds of synchronous gossip) involve too many workers to list as
+    operands. The trace lists their workers in ``Trace.groups``, and their numbers of gradients and
+    messages are computed from those lists.
 
     Attributes:
-        name: The name of the event type. In a pipeline, the type of the stage follows after a colon, as in ``"forward:block"``.
+        name: The name of the event type. In a pipeline, the type of the stage follows after a
+            colon, as in ``"forward:block"``.
         operands: A description of each operand, in order.
-        gradients: The number of gradients that one event applies. For an all-reduce, the computed number is used instead.
-        messages: The number of messages that one event sends. For an all-reduce or a mixing step, a value above 1 is instead a
-            factor that multiplies the computed number of messages.
+        gradients: The number of gradients that one event applies. For an all-reduce, the computed
+            number is used instead.
+        messages: The number of messages that one event sends. For an all-reduce or a mixing step, a
+            value above 1 is instead a factor that multiplies the computed number of messages.
         computes: When the worker is busy computing, relative to the event:
 
-            * ``"before"`` means that the computation ends with the event. This is the default for events that apply a gradient,
-              and for events that change a state without communicating.
+            * ``"before"`` means that the computation ends with the event. This is the default for
+              events that apply a gradient, and for events that change a state
+              without communicating.
             * ``"after"`` means that the computation starts with the event.
             * ``"until used"`` means that the computation lasts until a later event uses its result.
             * ``""`` means that there is no computation.
-        sends: The sender and the receiver of each message of the event. The default is derived from the operands. An empty tuple
-            means that the event sends nothing, or that the receivers are unknown.
-        pattern: The communication pattern that the event type belongs to, such as ``"exchange"`` or ``"mix"``, or an empty string
-            if there is none. ``decentral.protocol.base.COMMUNICATION_PATTERNS`` lists the patterns.
+        sends: The sender and the receiver of each message of the event. The default is derived from
+            the operands. An empty tuple means that the event sends nothing, or that the
+            receivers are unknown.
+        pattern: The communication pattern that the event type belongs to, such as ``"exchange"`` or
+            ``"mix"``, or an empty string if there is none.
+            ``decentral.protocol.base.COMMUNICATION_PATTERNS`` lists the patterns.
     """
 
     name: str
@@ -135,10 +152,16 @@ class Op:
         """Infer the messages from the operands, or return none if their number does not match."""
         if self.opens_slots or self.closes_slots:
             sends = [
-                OpMessage(0, UNKNOWN, slot) for slot, operand in enumerate(self.operands) if operand.opens
+                OpMessage(0, UNKNOWN, slot)
+                for slot, operand in enumerate(self.operands)
+                if operand.opens
             ]
         else:
-            workers = [position for position, operand in enumerate(self.operands) if operand.bank == "worker"]
+            workers = [
+                position
+                for position, operand in enumerate(self.operands)
+                if operand.bank == "worker"
+            ]
             sends = [
                 OpMessage(sender, receiver)
                 for sender, receiver in itertools.permutations(workers, 2)
@@ -148,15 +171,18 @@ class Op:
 
     @cached_property
     def is_group(self) -> bool:
-        """Whether events of this type involve many workers at once, as an all-reduce or a mixing step does."""
+        """Whether events of this type involve many workers at once, as an all-reduce or a
+        mixing step does.
+        """
         return any(operand.bank == "group" for operand in self.operands)
 
     @property
     def is_reduction(self) -> bool:
-        """Whether events of this type sum the gradients of many workers to update a single global model.
+        """Whether events of this type sum the gradients of many workers to update a
+        single global model.
 
-        An example is a step of synchronous data-parallel SGD. Model averaging is not a reduction in this sense, because every
-        worker keeps and updates its own model.
+        An example is a step of synchronous data-parallel SGD. Model averaging is not a reduction in
+        this sense, because every worker keeps and updates its own model.
         """
         return self.is_group and any(operand.bank == "server" for operand in self.operands)
 
@@ -169,7 +195,8 @@ class Op:
         if self.is_group:
             return not self.is_reduction
         return any(
-            operand.bank == "worker" and (operand.reads or operand.writes) for operand in self.operands
+            operand.bank == "worker" and (operand.reads or operand.writes)
+            for operand in self.operands
         )
 
     @cached_property
@@ -184,40 +211,57 @@ class Op:
 
     @property
     def ends_computation(self) -> bool:
-        """Whether events of this type occur at the end of a computation, as a gradient step does."""
+        """Whether events of this type occur at the end of a computation, as a
+        gradient step does.
+        """
         return self.computes == "before"
 
     @property
     def starts_timed_computation(self) -> bool:
-        """Whether events of this type start a computation and record its duration, as a forward pass does."""
+        """Whether events of this type start a computation and record its duration, as a
+        forward pass does.
+        """
         return self.computes == "after"
 
     @property
     def starts_open_ended_computation(self) -> bool:
-        """Whether events of this type start a computation that lasts until a later event uses its result."""
+        """Whether events of this type start a computation that lasts until a later event
+        uses its result.
+        """
         return self.computes == "until used"
 
     @cached_property
     def is_mark(self) -> bool:
-        """Whether events of this type are only markers for statistics and charts, which change nothing and are not executed."""
+        """Whether events of this type are only markers for statistics and charts, which change
+        nothing and are not executed.
+        """
         return not self.is_group and not any(
-            operand.reads or operand.writes or operand.opens or operand.closes for operand in self.operands
+            operand.reads or operand.writes or operand.opens or operand.closes
+            for operand in self.operands
         )
 
     @cached_property
     def opens_slots(self) -> bool:
-        """Whether events of this type create a gradient or message that is stored (in a buffer slot) until a later event."""
+        """Whether events of this type create a gradient or message that is stored (in a buffer
+        slot) until a later event.
+        """
         return any(operand.opens for operand in self.operands)
 
     @property
     def closes_slots(self) -> bool:
-        """Whether events of this type consume or discard a stored gradient or message, which frees its storage (buffer slot)."""
+        """Whether events of this type consume or discard a stored gradient or message, which
+        frees its storage (buffer slot).
+        """
         return any(operand.closes for operand in self.operands)
 
     @property
     def discards(self) -> bool:
-        """Whether events of this type throw away a stored gradient or message without using it, as when a message is lost."""
-        return self.closes_slots and not any(operand.closes and operand.reads for operand in self.operands)
+        """Whether events of this type throw away a stored gradient or message without using it,
+        as when a message is lost.
+        """
+        return self.closes_slots and not any(
+            operand.closes and operand.reads for operand in self.operands
+        )
 
     @property
     def communicates(self) -> bool:
@@ -225,7 +269,8 @@ class Op:
         return bool(self.messages or self.pattern) or self.reads("reply")
 
     def reads(self, bank: str) -> bool:
-        """Return whether events of this type read a worker's state, a server's state or another type of stored value.
+        """Return whether events of this type read a worker's state, a server's state or another
+        type of stored value.
 
         Args:
             bank: The type of stored value, such as ``"worker"``, ``"server"`` or ``"message"``.
@@ -233,10 +278,12 @@ class Op:
         return any(operand.bank == bank and operand.reads for operand in self.operands)
 
     def changes(self, bank: str) -> bool:
-        """Return whether events of this type update the state of a given kind of participant, such as a worker or a server.
+        """Return whether events of this type update the state of a given kind of participant, such
+        as a worker or a server.
 
-        The result is false for events that store a message or another value for a later event and apply no gradient. For example,
-        sending a message is not an update of the sender, although the event may modify the sender's state.
+        The result is false for events that store a message or another value for a later event and
+        apply no gradient. For example, sending a message is not an update of the sender, although
+        the event may modify the sender's state.
 
         Args:
             bank: The kind of participant, such as ``"worker"`` or ``"server"``.
@@ -248,12 +295,15 @@ class Op:
 
     @cached_property
     def instruction(self) -> str:
-        """The name of this event type without its suffix for a pipeline stage, such as ``"forward"`` for ``"forward:block"``."""
+        """The name of this event type without its suffix for a pipeline stage, such as
+        ``"forward"`` for ``"forward:block"``.
+        """
         return self.name.partition(":")[0]
 
     @property
     def kind(self) -> str:
-        """The type of pipeline stage on which these events run, such as ``"block"`` for the event type ``"forward:block"``.
+        """The type of pipeline stage on which these events run, such as ``"block"`` for the event
+        type ``"forward:block"``.
 
         It is an empty string for events outside pipelines.
         """
@@ -261,14 +311,16 @@ class Op:
 
     @property
     def title(self) -> str:
-        """The label of this event type in charts, such as ``"gradient"`` for the type ``"gradient_start"``.
+        """The label of this event type in charts, such as ``"gradient"`` for the
+        type ``"gradient_start"``.
 
         It is the name without the suffix ``_start`` or ``_commit``.
         """
         return self.name.removesuffix("_commit").removesuffix("_start")
 
     def as_dict(self) -> dict[str, Any]:
-        """Return the description of this event type that is stored in trace files, as a dictionary for JSON.
+        """Return the description of this event type that is stored in trace files, as a
+        dictionary for JSON.
 
         The dictionary has these keys:
 
@@ -277,9 +329,12 @@ class Op:
         * ``"gradients"`` is the number of gradients that an event applies.
         * ``"messages"`` is the number of messages that an event sends.
 
-        A trace's hash depends on this dictionary. Attributes that are used only in charts and summaries are omitted.
+        A trace's hash depends on this dictionary. Attributes that are used only in charts and
+        summaries are omitted.
         """
-        operands = [{name: getattr(operand, name) for name in _OPERAND_FIELDS} for operand in self.operands]
+        operands = [
+            {name: getattr(operand, name) for name in _OPERAND_FIELDS} for operand in self.operands
+        ]
         return {
             "name": self.name,
             "operands": operands,
@@ -318,7 +373,9 @@ EXCHANGE_START = Op(
     pattern="exchange",
 )
 OFFER = Op("offer", (_WORKER, _opens("pair")))
-"""The op in which one worker of a live exchange computes its message, independently of its partner."""
+"""The op in which one worker of a live exchange computes its message,
+independently of its partner.
+"""
 MATCH = Op(
     "match",
     (_OWNER, _OWNER, Operand("pair"), Operand("pair")),
@@ -326,7 +383,9 @@ MATCH = Op(
     sends=EXCHANGE_START.sends,
     pattern="exchange",
 )
-"""The op that pairs the two ``offer`` messages of a live exchange, which then continues as after ``exchange_start``."""
+"""The op that pairs the two ``offer`` messages of a live exchange, which then continues as
+after ``exchange_start``.
+"""
 EXCHANGE_COMMIT = Op("exchange_commit", (_WORKER, _closes("pair")))
 CANCEL = Op("cancel", (_OWNER, _closes("pair", reads=False)))
 SEND = Op("send", (_WORKER, _opens("message")), messages=1, pattern="push")
@@ -352,22 +411,37 @@ PUSH = Op("push", (_OWNER, _SERVER, _closes("gradient")), gradients=1, computes=
 ABANDON = Op("abandon", (_OWNER, _closes("gradient", reads=False)))
 STEP = Op("step", (_OWNER, _SERVER, _GROUP), pattern="gradient")
 LOAD = Op("load", (_OWNER, Operand("server", writes=False), _opens("gradient")))
-"""The op in which all workers read the global parameters at which they compute their next gradients."""
+"""The op in which all workers read the global parameters at which they compute
+their next gradients.
+"""
 REDUCE = Op("reduce", (_OWNER, _SERVER, _closes("gradient"), _GROUP), pattern="batches")
-"""The op that ends an overlapped all-reduce of gradients, computed at the parameters of an earlier ``load``.
+"""The op that ends an overlapped all-reduce of gradients, computed at the parameters of an
+earlier ``load``.
 
 Its counterpart without overlap is ``step``.
 """
 AVERAGE = Op("average", (_OWNER, _GROUP), pattern="average")
 GATHER = Op("gather", (_OWNER, _GROUP), pattern="average")
-"""The op that averages messages by an all-gather, because they cannot be summed in transit as in an all-reduce."""
+"""The op that averages messages by an all-gather, because they cannot be summed in transit as
+in an all-reduce.
+"""
 MIX = Op("mix", (_OWNER, _GROUP), pattern="mix")
 SYNC = Op(
-    "sync", (_WORKER, _SERVER), messages=2, sends=(OpMessage(0, SERVER), OpMessage(SERVER, 0)), pattern="sync"
+    "sync",
+    (_WORKER, _SERVER),
+    messages=2,
+    sends=(OpMessage(0, SERVER), OpMessage(SERVER, 0)),
+    pattern="sync",
 )
-"""The op in which a worker with its own state sends a message to a server and receives the reply, all at one instant."""
-UPLOAD = Op("upload", (_WORKER, _opens("message")), messages=1, sends=(OpMessage(0, SERVER, slot=1),))
-"""The op in which a worker with its own state sends a message that takes time to reach the server."""
+"""The op in which a worker with its own state sends a message to a server and receives the
+reply, all at one instant.
+"""
+UPLOAD = Op(
+    "upload", (_WORKER, _opens("message")), messages=1, sends=(OpMessage(0, SERVER, slot=1),)
+)
+"""The op in which a worker with its own state sends a message that takes time to
+reach the server.
+"""
 ANSWER = Op(
     "answer",
     (_OWNER, _SERVER, _closes("message"), _opens("reply")),
@@ -375,9 +449,13 @@ ANSWER = Op(
     sends=(OpMessage(SERVER, 0, slot=3),),
     pattern="sync",
 )
-"""The op of the server's reply: a worker's message arrives at the server, which applies it and sends the reply."""
+"""The op of the server's reply: a worker's message arrives at the server, which applies it and
+sends the reply.
+"""
 COLLECT = Op("collect", (_OWNER, _SERVER, _closes("message"), _opens("held")), pattern="sync")
-"""The op in which a worker's message arrives at a server that waits for a quorum before it replies."""
+"""The op in which a worker's message arrives at a server that waits for a quorum
+before it replies.
+"""
 RESPOND = Op(
     "respond",
     (_OWNER, _SERVER, _closes("held"), _opens("reply")),
@@ -387,10 +465,16 @@ RESPOND = Op(
 """The op in which a server that has reached its quorum sends the reply to a collected message."""
 ACCEPT = Op("accept", (_WORKER, _closes("reply")))
 """The op in which a worker applies the server's reply to its current state."""
-RELAY = Op("relay", (_OWNER, _SERVER, _opens("message")), messages=1, sends=(OpMessage(0, SERVER, slot=2),))
-"""The op in which a regional server, located at the first of its workers, sends its own message to the server above it."""
+RELAY = Op(
+    "relay", (_OWNER, _SERVER, _opens("message")), messages=1, sends=(OpMessage(0, SERVER, slot=2),)
+)
+"""The op in which a regional server, located at the first of its workers, sends its own message
+to the server above it.
+"""
 ADOPT = Op("adopt", (_OWNER, _SERVER, _closes("reply")))
-"""The op in which a regional server applies the reply of the server above it, as a worker does in ``accept``."""
+"""The op in which a regional server applies the reply of the server above it, as a worker
+does in ``accept``.
+"""
 DELIVER = Op("deliver", (_OWNER, _SERVER, _closes("message")), pattern="sync")
 """The op in which the server applies a worker's message and does not reply."""
 DOWNLOAD = Op(
@@ -399,7 +483,9 @@ DOWNLOAD = Op(
     messages=1,
     sends=(OpMessage(SERVER, 0, slot=2),),
 )
-"""The op in which the server sends its current model to an idle worker, which will ``accept`` it like a reply."""
+"""The op in which the server sends its current model to an idle worker, which will ``accept``
+it like a reply.
+"""
 DISCARD = Op("discard", (_OWNER, _closes("reply", reads=False)))
 """The op in which a downloaded model is discarded, because it arrives at a worker that is down."""
 UPLOAD_AGAIN = Op(
@@ -421,22 +507,36 @@ RESET = Op("reset", (Operand("worker", reads=False),), computes="")
 LEAVE = Op("leave", (_OWNER,))
 """The op that marks when a worker goes down, and so stops being part of the evaluated model."""
 JOIN = Op("join", (_OWNER,))
-"""The op that marks when a worker takes part again after an outage, which is after any download of a state."""
+"""The op that marks when a worker takes part again after an outage, which is after any
+download of a state.
+"""
 FETCH = Op("fetch", (_OWNER, _OWNER))
-"""The op that marks the arrival of a state, which a returning worker (the first) has downloaded from the second."""
+"""The op that marks the arrival of a state, which a returning worker (the first) has downloaded
+from the second.
+"""
 SUBMIT = Op(
-    "submit", (_OWNER,), messages=2, computes="before", sends=(OpMessage(SERVER, 0), OpMessage(0, SERVER))
+    "submit",
+    (_OWNER,),
+    messages=2,
+    computes="before",
+    sends=(OpMessage(SERVER, 0), OpMessage(0, SERVER)),
 )
-"""The op that marks a gradient which was computed at the server's parameters and sent to the server.
+"""The op that marks a gradient which was computed at the server's parameters and
+sent to the server.
 
 The gradient is applied only if the table of a ``step`` lists it.
 """
 UNUSED_PULL = Op("unused_pull", (_OWNER,), messages=1, sends=(OpMessage(SERVER, 0),))
-"""The op that marks parameters which a server has sent but which lead to no ``submit``, because of a loss or a crash."""
+"""The op that marks parameters which a server has sent but which lead to no ``submit``, because
+of a loss or a crash.
+"""
 WORK = Op("work", (_OWNER,), computes="before")
-"""The op that marks the computation of a gradient, which is discarded unless the table of a ``step`` lists it."""
+"""The op that marks the computation of a gradient, which is discarded unless the table of a
+``step`` lists it.
+"""
 HOP = Op("hop", (_OWNER, _OWNER), messages=1, sends=(OpMessage(0, 1),))
-"""The op that marks the transfer of parameters, or of a sum of gradients for a ``step``, from one worker to the next.
+"""The op that marks the transfer of parameters, or of a sum of gradients for a ``step``, from one
+worker to the next.
 
 In rounds, it marks a message of an exchange that has failed.
 """
@@ -446,7 +546,8 @@ REQUEST = Op("request", (_OWNER, _UNIT))
 The duration of the event is the time that the request spent waiting for the link and in transit.
 """
 SERVE = Op("serve", (_OWNER, _UNIT))
-"""The op that marks when an optical processing unit has captured all frames of a request and sends the reply.
+"""The op that marks when an optical processing unit has captured all frames of a request and
+sends the reply.
 
 Requests are served in the order of their arrival.
 """
@@ -502,12 +603,29 @@ OPS = {
         FETCH,
     )
 }
-"""All event types (ops) that the executors implement, by name, except those that :func:`pipeline_ops` creates for pipelines."""
+"""All event types (ops) that the executors implement, by name, except those that
+:func:`pipeline_ops` creates for pipelines.
+"""
 
 
-_PASSES = {"forward": "after", "error": "after", "turn": "before", "backward": "before", "update": "before"}
+_PASSES = {
+    "forward": "after",
+    "error": "after",
+    "turn": "before",
+    "backward": "before",
+    "update": "before",
+}
 """The pipeline ops that compute, with their values of ``Op.computes``."""
-STAGE_INSTRUCTIONS = (*_PASSES, "release", "exchange", "pool", "copy", "report", "step", "joint_step")
+STAGE_INSTRUCTIONS = (
+    *_PASSES,
+    "release",
+    "exchange",
+    "pool",
+    "copy",
+    "report",
+    "step",
+    "joint_step",
+)
 """The names of the pipeline ops, without the kind of stage."""
 
 
@@ -516,9 +634,10 @@ class StageShape(NamedTuple):
 
     Attributes:
         kind: The kind of the stage. Stages of the same kind have the same code and array shapes.
-        takes: A label that identifies the array shape of the stage's input activations. It is empty for the first stage, whose
-            input is the data.
-        gives: A label that identifies the array shape of the stage's output activations. It is empty for the last stage.
+        takes: A label that identifies the array shape of the stage's input activations. It is empty
+            for the first stage, whose input is the data.
+        gives: A label that identifies the array shape of the stage's output activations. It is
+            empty for the last stage.
     """
 
     kind: str
@@ -527,25 +646,31 @@ class StageShape(NamedTuple):
 
 
 def pipeline_ops(stages: Sequence[StageShape]) -> tuple[Op, ...]:
-    """Return the event types (ops) of a pipeline: a forward and a backward pass for each kind of stage.
+    """Return the event types (ops) of a pipeline: a forward and a backward pass for
+    each kind of stage.
 
-    Each event type is listed below with its operands, which are the worker, the stages and the stored values that it involves.
-    ``KIND`` is the type of a stage, ``token`` is an activation, ``cotoken`` is an activation gradient, and ``stash`` holds the
-    values that a forward pass saves for the backward pass.
+    Each event type is listed below with its operands, which are the worker, the stages and the
+    stored values that it involves. ``KIND`` is the type of a stage, ``token`` is an activation,
+    ``cotoken`` is an activation gradient, and ``stash`` holds the values that a forward pass saves
+    for the backward pass.
 
-    * ``forward:KIND(worker, stage, token, token, stash)`` occurs at the start of a forward pass. It consumes the incoming
-      activations, sends the outgoing ones and fills the stash. The first stage has no incoming activations.
-    * ``turn:KIND(worker, stage, token, cotoken)`` is the forward and backward pass of the last stage, and occurs at their end.
-    * ``backward:KIND(worker, stage, cotoken, stash, cotoken)`` occurs at the end of a backward pass. The first stage sends no
-      activation gradient.
-    * ``exchange:KIND(worker, stage, stage)`` is instantaneous gossip between corresponding stages of two pipelines.
+    * ``forward:KIND(worker, stage, token, token, stash)`` occurs at the start of a forward pass. It
+      consumes the incoming activations, sends the outgoing ones and fills the stash. The first
+      stage has no incoming activations.
+    * ``turn:KIND(worker, stage, token, cotoken)`` is the forward and backward pass of the last
+      stage, and occurs at their end.
+    * ``backward:KIND(worker, stage, cotoken, stash, cotoken)`` occurs at the end of a backward
+      pass. The first stage sends no activation gradient.
+    * ``exchange:KIND(worker, stage, stage)`` is instantaneous gossip between corresponding stages
+      of two pipelines.
 
-    The states of the stages are in the arrays ``stage:KIND`` (see ``Trace.banks``). The values that wait between two events are
-    in the arrays ``token:SHAPE``, ``cotoken:SHAPE`` and ``stash:KIND``.
+    The states of the stages are in the arrays ``stage:KIND`` (see ``Trace.banks``). The values that
+    wait between two events are in the arrays ``token:SHAPE``, ``cotoken:SHAPE`` and ``stash:KIND``.
     """
     ops = []
     for shape in dict.fromkeys(stages):
-        # The first stage has no input shape, and the last has no output shape. _OWNER is the stage's worker.
+        # The first stage has no input shape, and the last has no output shape. _OWNER is
+        # the stage's worker.
         kind, input_shape, output_shape = shape
         stage = Operand(f"stage:{kind}")
         if output_shape:
@@ -560,34 +685,44 @@ def pipeline_ops(stages: Sequence[StageShape]) -> tuple[Op, ...]:
             )
             ops.append(_stage_op(f"backward:{kind}", operands, messages=len(outgoing)))
         else:
-            operands = (_OWNER, stage, _closes(f"token:{input_shape}"), _opens(f"cotoken:{input_shape}"))
+            operands = (
+                _OWNER,
+                stage,
+                _closes(f"token:{input_shape}"),
+                _opens(f"cotoken:{input_shape}"),
+            )
             ops.append(_stage_op(f"turn:{kind}", operands, gradients=1, messages=1))
     return tuple(ops)
 
 
 def feedback_ops(stages: Sequence[StageShape]) -> tuple[Op, ...]:
-    """Return the event types (ops) of a pipeline that trains with direct feedback alignment instead of backpropagation.
+    """Return the event types (ops) of a pipeline that trains with direct feedback alignment instead
+    of backpropagation.
 
-    Such a pipeline has no backward pass. The last stage broadcasts the output error, and each stage updates itself from it.
+    Such a pipeline has no backward pass. The last stage broadcasts the output error, and each stage
+    updates itself from it.
 
-    Each event type is listed below with the things that it acts on. ``KIND`` is the type of a stage, ``token`` is an activation,
-    and ``stash`` holds the values that a forward pass saves for the stage's update.
+    Each event type is listed below with the things that it acts on. ``KIND`` is the type of a
+    stage, ``token`` is an activation, and ``stash`` holds the values that a forward pass saves for
+    the stage's update.
 
-    * ``forward:KIND`` (a forward pass) and ``exchange:KIND`` (gossip) are the same as for backpropagation, which
-      :func:`pipeline_ops` describes.
-    * ``error:KIND(worker, stage, token, stash, error)`` occurs at the start of the last stage's forward pass. It computes the
-      output error, which is the gradient of the loss with respect to the model's output, and sends it to every other stage.
-    * ``update:KIND(worker, stage, error, stash)`` occurs at the end of a stage's update. Only the update of the last stage is
-      counted as a gradient, so that each mini-batch counts once.
-    * ``release:KIND(worker, error)`` frees the memory of an error after all stages have read it. It is a separate event because
-      any stage can be the last reader.
+    * ``forward:KIND`` (a forward pass) and ``exchange:KIND`` (gossip) are the same as for
+      backpropagation, which :func:`pipeline_ops` describes.
+    * ``error:KIND(worker, stage, token, stash, error)`` occurs at the start of the last stage's
+      forward pass. It computes the output error, which is the gradient of the loss with respect to
+      the model's output, and sends it to every other stage.
+    * ``update:KIND(worker, stage, error, stash)`` occurs at the end of a stage's update. Only the
+      update of the last stage is counted as a gradient, so that each mini-batch counts once.
+    * ``release:KIND(worker, error)`` frees the memory of an error after all stages have read it. It
+      is a separate event because any stage can be the last reader.
 
-    The states and the stored values are in the same arrays as for backpropagation, except that the array ``error`` replaces the
-    arrays of activation gradients.
+    The states and the stored values are in the same arrays as for backpropagation, except that the
+    array ``error`` replaces the arrays of activation gradients.
     """
     ops = []
     for shape in dict.fromkeys(stages):
-        # The first stage has no input shape, and the last has no output shape. _OWNER is the stage's worker.
+        # The first stage has no input shape, and the last has no output shape. _OWNER is
+        # the stage's worker.
         kind, input_shape, output_shape = shape
         if output_shape:
             ops.append(_forward(shape))
@@ -619,11 +754,13 @@ def _forward(stage: StageShape) -> Op:
 
 
 def synchronization_ops(stages: Sequence[StageShape]) -> tuple[Op, ...]:
-    """Return the event types (ops) with which the stages of pipelines share their parameters or gradients.
+    """Return the event types (ops) with which the stages of pipelines share their
+    parameters or gradients.
 
-    Two replicas of a stage gossip in an ``exchange``. An all-reduce of replicas consists of a ``pool`` into the first one and a
-    ``copy`` back, for each of the others. A ``step`` then updates a stage. For clipping and tied weights, every stage
-    makes a ``report`` and then a ``joint_step`` instead. A ``pool`` or a ``report`` counts the messages in both directions.
+    Two replicas of a stage gossip in an ``exchange``. An all-reduce of replicas consists of a
+    ``pool`` into the first one and a ``copy`` back, for each of the others. A ``step`` then updates
+    a stage. For clipping and tied weights, every stage makes a ``report`` and then a ``joint_step``
+    instead. A ``pool`` or a ``report`` counts the messages in both directions.
     """
     ops = []
     for kind, takes, gives in dict.fromkeys(stages):
@@ -643,8 +780,13 @@ def synchronization_ops(stages: Sequence[StageShape]) -> tuple[Op, ...]:
     return tuple(ops)
 
 
-def _stage_op(name: str, operands: tuple[Operand, ...], gradients: int = 0, messages: int = 0) -> Op:
-    """Create an op of a pipeline stage. Every slot that a pass opens is a message, except the stash."""
+def _stage_op(
+    name: str, operands: tuple[Operand, ...], gradients: int = 0, messages: int = 0
+) -> Op:
+    """Create an op of a pipeline stage.
+
+    Every slot that a pass opens is a message, except the stash.
+    """
     instruction = name.partition(":")[0]
     if instruction == "exchange":
         return Op(
@@ -662,7 +804,12 @@ def _stage_op(name: str, operands: tuple[Operand, ...], gradients: int = 0, mess
         if computes and operand.opens and not operand.bank.startswith("stash:")
     ]
     return Op(
-        name, operands, gradients, messages, computes, tuple(OpMessage(0, UNKNOWN, slot) for slot in outgoing)
+        name,
+        operands,
+        gradients,
+        messages,
+        computes,
+        tuple(OpMessage(0, UNKNOWN, slot) for slot in outgoing),
     )
 
 
@@ -671,15 +818,21 @@ def read_op(entry: dict) -> Op:
     operands = tuple(Operand(**operand) for operand in entry["operands"])
     # All fields of an operand after its bank are flags.
     if any(type(flag) is not bool for operand in operands for flag in astuple(operand)[1:]):
-        raise ValueError(f"The access flags of the operands of {entry['name']} must be true or false.")
-    # Files in a format older than version 2 do not store the numbers of gradients and messages of an event.
+        raise ValueError(
+            f"The access flags of the operands of {entry['name']} must be true or false."
+        )
+    # Files in a format older than version 2 do not store the numbers of gradients and
+    # messages of an event.
     arguments = entry["name"], operands, entry.get("gradients", 0), entry.get("messages", 0)
     built_in = OPS.get(entry["name"])
     # Pipeline ops are named "instruction:kind" after a model's stages, so OPS cannot list them.
     if built_in is None and entry["name"].partition(":")[0] in STAGE_INSTRUCTIONS:
         return _stage_op(*arguments)
     if built_in is None:
-        message = f"The file contains the event type (op) {entry['name']!r}, which this version of decentral does not know."
+        message = (
+            f"The file contains the event type (op) {entry['name']!r}, which this version of "
+            "decentral does not know."
+        )
         raise Conflict("trace file", f"{message} {suggest(entry['name'], OPS)}", got=entry["name"])
     return built_in if built_in.operands == operands else Op(*arguments)
 
@@ -689,13 +842,19 @@ def op_of(name: str | Op) -> Op:
     if isinstance(name, Op):
         return name
     if name not in OPS:
-        raise InvalidInput("ops", name, "the name of a built-in event type", suggest(str(name), OPS))
+        raise InvalidInput(
+            "ops", name, "the name of a built-in event type", suggest(str(name), OPS)
+        )
     return OPS[name]
 
 
 def has_collectives(ops: Sequence[Op]) -> bool:
-    """Return whether ops communicate by all-reduces or all-gathers, rather than by single messages or by mixing."""
-    return any(op.is_group and op.pattern != MIX.pattern for op in ops) and not any(op.sends for op in ops)
+    """Return whether ops communicate by all-reduces or all-gathers, rather than by single
+    messages or by mixing.
+    """
+    return any(op.is_group and op.pattern != MIX.pattern for op in ops) and not any(
+        op.sends for op in ops
+    )
 
 
 def group_position(op: Op) -> int:

@@ -1,6 +1,7 @@
 """The assignment of storage positions (slots) to the gradients and messages that are in transit.
 
-A trace names each gradient or message by an *ID*. An ID has a slot from the event that opens it to the one that closes it.
+A trace names each gradient or message by an *ID*. An ID has a slot from the event that opens it to
+the one that closes it.
 """
 
 from __future__ import annotations
@@ -44,7 +45,9 @@ def persistent_banks(trace: Trace) -> dict[str, int]:
 
 
 def assign_slots(trace: Trace) -> tuple[np.ndarray, dict[str, int]]:
-    """Return a trace's operands with slots in place of IDs, and the number of slots of each bank."""
+    """Return a trace's operands with slots in place of IDs, and the number of
+    slots of each bank.
+    """
     book = SlotBook()
     return book.assign(trace), book.sizes
 
@@ -65,7 +68,9 @@ def slot_roles(ops: Sequence[Op], arity: int, bank: str) -> np.ndarray:
 def slot_banks(trace: Trace) -> list[str]:
     """Return the names of the banks that hold gradients in progress or messages in flight."""
     fixed = {"group", "unit", *persistent_banks(trace)}
-    return sorted({operand.bank for op in trace.ops for operand in op.operands if operand.bank not in fixed})
+    return sorted(
+        {operand.bank for op in trace.ops for operand in op.operands if operand.bank not in fixed}
+    )
 
 
 class SlotBook:
@@ -83,7 +88,8 @@ class SlotBook:
         """Return the operands of the next part of the trace, with slots in place of IDs."""
         operands = window.operands.copy()
         n_seeds = len(window.seed_runs)
-        # With group ops, one seed's events can be scheduled ahead of another's, so seeds must not share slots.
+        # With group ops, one seed's events can be scheduled ahead of another's, so seeds must
+        # not share slots.
         n_free_lists = n_seeds if any(op.is_group for op in window.ops) else 1
         for bank in slot_banks(window):
             role = slot_roles(window.ops, operands.shape[1], bank)
@@ -100,10 +106,10 @@ class SlotBook:
                 ids = window.operands[invalid_event].tolist()
                 raise Conflict(
                     f"{bank} element",
-                    f"Event {invalid_event} of the trace ({op}, operands {ids}) refers to a gradient or "
-                    f"message of the type {bank!r} by an invalid ID. An event may consume only a gradient or "
-                    "message that is in transit, and a new one needs an ID that is not in use. "
-                    "Correct the IDs in the trace.",
+                    f"Event {invalid_event} of the trace ({op}, operands {ids}) refers to a "
+                    f"gradient or message of the type {bank!r} by an invalid ID. An event may "
+                    "consume only a gradient or message that is in transit, and a new one needs an "
+                    "ID that is not in use. Correct the IDs in the trace.",
                 )
         return operands
 
@@ -114,30 +120,37 @@ def _empty_tables(n_free_lists: int) -> _Tables:
 
 
 def _with_room(tables: _Tables, arity: int) -> _Tables:
-    """Double the tables if they are too small for another event. The hash table stays at most half full."""
+    """Double the tables if they are too small for another event.
+
+    The hash table stays at most half full.
+    """
     capacity = len(tables.keys)
     if 2 * (tables.size[0] + arity) <= capacity:
         return tables
     keys, slots = np.full((2, 2 * capacity), -1)
     _rehash(tables.keys, tables.slots, keys, slots)
-    return tables._replace(keys=keys, slots=slots, next_free=enlarged(tables.next_free, 2 * capacity))
+    return tables._replace(
+        keys=keys, slots=slots, next_free=enlarged(tables.next_free, 2 * capacity)
+    )
 
 
 @kernel
 def _allocate(op, seed_index, role, operands, first, keys, slots, next_free, first_free, size):
-    """Replace the IDs of one bank by slots in place, from the event ``first`` on, as long as the tables have room.
+    """Replace the IDs of one bank by slots in place, from the event ``first`` on, as long as the
+    tables have room.
 
     The result is the next event, or the complement of an event with an invalid ID.
 
-    ``op`` and ``seed_index`` have one entry per event. ``role[op, position]`` has the flags ``_OPENS`` and
-    ``_CLOSES``, or is -1 for an operand of another bank.
+    ``op`` and ``seed_index`` have one entry per event. ``role[op, position]`` has the flags
+    ``_OPENS`` and ``_CLOSES``, or is -1 for an operand of another bank.
     """
     for event in range(first, op.size):
         if 2 * (size[0] + operands.shape[1]) > keys.size:
             return event
         free_list = seed_index[event] if first_free.size > 1 else 0
         key_offset = np.int64(seed_index[event]) << 32
-        # An event opens its slots before it closes any, so that it never reuses a slot that it frees.
+        # An event opens its slots before it closes any, so that it never reuses a
+        # slot that it frees.
         for is_closing_pass in (False, True):
             for position in range(operands.shape[1]):
                 access = role[op[event], position]
@@ -147,7 +160,8 @@ def _allocate(op, seed_index, role, operands, first, keys, slots, next_free, fir
                 bucket = _find(keys, key)
                 opens = (access & _OPENS) != 0
                 is_new = keys[bucket] < 0
-                if is_new != opens:  # The event opens an ID that is in use, or uses one that is not open.
+                if is_new != opens:
+                    # The event opens an ID that is in use, or uses one that is not open.
                     return ~event
                 if opens:
                     # Reuse the most recently freed slot, or else add a new one.

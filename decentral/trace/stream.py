@@ -1,14 +1,17 @@
-"""Streaming of traces that are generated twice instead of being stored, so that memory does not limit their length.
+"""Streaming of traces that are generated twice instead of being stored, so that memory does not
+limit their length.
 
-Event generation is deterministic. The first pass collects what must be known before training starts: the number of events, the
-positions of the evaluation points, the largest number of buffer slots in use, each worker's number of gradients, and the hash.
-The second pass yields windows of consecutive events, which are batched and executed one after the other.
+Event generation is deterministic. The first pass collects what must be known before training
+starts: the number of events, the positions of the evaluation points, the largest number of buffer
+slots in use, each worker's number of gradients, and the hash. The second pass yields windows of
+consecutive events, which are batched and executed one after the other.
 
-If a window holds whole segments, it is batched exactly as the whole trace would be. A longer segment is split, and the batching
-starts afresh at the split. This module does not import JAX.
+If a window holds whole segments, it is batched exactly as the whole trace would be. A longer
+segment is split, and the batching starts afresh at the split. This module does not import JAX.
 
-A *source* generates the events of one seed in pieces of any length. *Evaluation marks* are the positions of
-the evaluation points, as times, as shares of the run, or (with the kind ``"events"``) as numbers of events.
+A *source* generates the events of one seed in pieces of any length. *Evaluation marks* are the
+positions of the evaluation points, as times, as shares of the run, or (with the kind ``"events"``)
+as numbers of events.
 """
 
 from __future__ import annotations
@@ -28,12 +31,17 @@ from decentral.trace.slots import SlotBook
 from decentral.trace.trace import ColumnHash, PairCounts, SeedRun, Trace
 
 SAMPLED_EVENTS = 2**17
-"""The number of initial events from which the parallelism of a trace is estimated. At least eight per worker are used."""
+"""The number of initial events from which the parallelism of a trace is estimated.
+
+At least eight per worker are used.
+"""
 
 WINDOW_EVENTS = 2**20
-"""The default limit on the number of events that are batched together, which take about 200 MB with their schedule.
+"""The default limit on the number of events that are batched together, which take about 200 MB
+with their schedule.
 
-The limit is raised to eight events per worker if that is more. If events apply many gradients each, it counts gradients instead.
+The limit is raised to eight events per worker if that is more. If events apply many gradients each,
+it counts gradients instead.
 """
 PIECE_EVENTS = 2**18
 """The number of events that are generated at a time, over all seeds."""
@@ -48,10 +56,11 @@ class Marks(NamedTuple):
     """The positions in a trace at which the metrics are evaluated.
 
     Attributes:
-        times_s: The evaluation times in seconds, shape ``(seeds, evaluations)``, or None if ``kind`` is ``"events"``.
+        times_s: The evaluation times in seconds, shape ``(seeds, evaluations)``, or None if
+            ``kind`` is ``"events"``.
         values: The positions, shape ``(evaluations,)``, in the unit that ``kind`` specifies.
-        kind: The unit of ``values``, which is ``"time"`` for seconds, ``"share"`` for fractions of each seed's end time, or
-            ``"events"`` for numbers of events.
+        kind: The unit of ``values``, which is ``"time"`` for seconds, ``"share"`` for fractions of
+            each seed's end time, or ``"events"`` for numbers of events.
     """
 
     times_s: np.ndarray | None
@@ -59,7 +68,9 @@ class Marks(NamedTuple):
     kind: str
 
     def before(self, trace: Trace, first: int) -> np.ndarray:
-        """Count the events before each mark in a part of the trace that starts at the event ``first``."""
+        """Count the events before each mark in a part of the trace that starts at the
+        event ``first``.
+        """
         if self.kind == "events":
             return np.clip(self.values - first, 0, len(trace))
         positions = trace.time_s if self.kind == "time" else trace.progress
@@ -67,12 +78,15 @@ class Marks(NamedTuple):
 
 
 class Window(NamedTuple):
-    """A chunk of consecutive events of a trace that is too long to store. Its events are batched and executed together.
+    """A chunk of consecutive events of a trace that is too long to store.
+
+    Its events are batched and executed together.
 
     Attributes:
         trace: The events of the window.
         first: The number of events before the window.
-        evaluations: For each evaluation point in the window, the number of the window's events that precede it.
+        evaluations: For each evaluation point in the window, the number of the window's events
+            that precede it.
         first_evaluation: The number of evaluation points before the window.
     """
 
@@ -83,11 +97,12 @@ class Window(NamedTuple):
 
 
 class Stream:
-    """A trace (a run's sequence of events) that is generated again on demand instead of being stored, to save memory.
+    """A trace (a run's sequence of events) that is generated again on demand instead of being
+    stored, to save memory.
 
-    A stream can replace a :class:`Trace` wherever only totals are needed, and not the individual events. The attributes
-    ``seeds``, ``ops``, ``n_workers``, ``banks``, ``counts``, ``gradients_of_workers``, ``hashes`` and ``pair_counts`` have the
-    same meaning as in a trace.
+    A stream can replace a :class:`Trace` wherever only totals are needed, and not the individual
+    events. The attributes ``seeds``, ``ops``, ``n_workers``, ``banks``, ``counts``,
+    ``gradients_of_workers``, ``hashes`` and ``pair_counts`` have the same meaning as in a trace.
 
     ``marks`` places the evaluation points, given the seeds' end times and whether these are equal.
     ``samples`` is the argument of :func:`count_events`.
@@ -95,10 +110,14 @@ class Stream:
     Attributes:
         times_s: The time in seconds of each evaluation point, shape ``(seeds, evaluation points)``.
         events: The number of events before each evaluation point, shape ``(evaluation points,)``.
-        totals: The numbers of events, gradients and messages between evaluation points, as :func:`count_events` returns them.
-        slots: For each type of gradient or message, the number of storage positions that are needed to hold them in transit.
-        group_entries: For each type of all-reduce or mixing step, the largest number of weighted terms in one such event.
-        sample: The first events of the trace, from which the size of the batches of events is chosen.
+        totals: The numbers of events, gradients and messages between evaluation points, as
+            :func:`count_events` returns them.
+        slots: For each type of gradient or message, the number of storage positions that are needed
+            to hold them in transit.
+        group_entries: For each type of all-reduce or mixing step, the largest number of weighted
+            terms in one such event.
+        sample: The first events of the trace, from which the size of the batches of
+            events is chosen.
     """
 
     persistent = Trace.persistent
@@ -122,7 +141,8 @@ class Stream:
         self._length = 0
         self.totals: dict[str, np.ndarray] = {}
         self.events = np.zeros(len(points.values), np.int64)
-        self.gradients_of_workers = np.zeros(1, np.int64)  # The first sum broadcasts it to all workers.
+        # The first sum broadcasts it to all workers.
+        self.gradients_of_workers = np.zeros(1, np.int64)
         self.pair_counts = PairCounts()
         self.group_entries: dict[str, int] = {}
         self._read(points)
@@ -135,18 +155,26 @@ class Stream:
         self.counts = {op.name: count for op, count in zip(self.ops, counts, strict=True)}
 
     def _read(self, marks: Marks) -> None:
-        """Make the first pass, which counts and hashes the events and locates the evaluation points."""
+        """Make the first pass, which counts and hashes the events and locates the
+        evaluation points.
+        """
         slot_book = SlotBook()
         hashers = [ColumnHash() for _ in self.seed_runs]
         first_pieces = []
         mark_times_s = []
         for piece in _interleaved(self._sources, self.seed_runs):
-            # The first pieces form the sample. Gradients count toward its size, as an all-reduce holds many.
-            if self.gradients_of_workers.sum() + self._length < 2 * sampled_events(piece.total_workers):
+            # The first pieces form the sample. Gradients count toward its size, as an
+            # all-reduce holds many.
+            if self.gradients_of_workers.sum() + self._length < 2 * sampled_events(
+                piece.total_workers
+            ):
                 first_pieces.append(piece)
             if marks.kind == "events":
-                # A mark after m events has the time of the m-th one. self._length events precede this piece.
-                is_in_piece = (marks.values > self._length) & (marks.values <= self._length + len(piece))
+                # A mark after m events has the time of the m-th one. self._length events
+                # precede this piece.
+                is_in_piece = (marks.values > self._length) & (
+                    marks.values <= self._length + len(piece)
+                )
                 mark_times_s.append(piece.time_s[marks.values[is_in_piece] - self._length - 1])
             self._count(piece, marks)
             slot_book.assign(piece)  # Only the number of slots is needed.
@@ -181,7 +209,7 @@ class Stream:
             self.group_entries[name] = max(self.group_entries.get(name, 0), entries)
         self._length += len(piece)
 
-    # -- the interface shared with Trace -------------------------------------------------------------------------------
+    # -- the interface shared with Trace -----------------------------------------------------------
 
     def __len__(self) -> int:
         return self._length
@@ -203,7 +231,9 @@ class Stream:
 
     def realized_rates(self) -> dict[str, float]:
         """Return the rates that :meth:`Trace.realized_rates` describes."""
-        worker_seconds = sum(seed_run.horizon_s for seed_run in self.seed_runs) * self.n_workers or np.inf
+        worker_seconds = (
+            sum(seed_run.horizon_s for seed_run in self.seed_runs) * self.n_workers or np.inf
+        )
         sums = {name: float(values.sum()) for name, values in self.totals.items()}
         return {
             "gradient": sums["gradients"] / worker_seconds,
@@ -223,11 +253,14 @@ class Stream:
         groups = [op.is_group for op in self.ops]
         return int(self.totals["ops"][groups].sum(0).max(initial=0)) + 1
 
-    # -- windows -------------------------------------------------------------------------------------------------------
+    # -- windows -----------------------------------------------------------------------------------
 
     @cached_property
     def cuts(self) -> np.ndarray:
-        """The first event of each window, and then the number of events. Only long segments are cut."""
+        """The first event of each window, and then the number of events.
+
+        Only long segments are cut.
+        """
         # If an event holds many gradients, as an all-reduce does, a window gets fewer events.
         gradients = int(self.gradients_of_workers.sum())
         events_per_gradient = min(1.0, len(self) / max(1, gradients))
@@ -235,7 +268,8 @@ class Stream:
         cuts = [0]
         segment_ends = [*np.unique(self.events).tolist(), len(self)]
         for start, end in zip([0, *segment_ends], segment_ends, strict=False):
-            # A segment joins the current window if it fits, or else starts a new one, or else is split.
+            # A segment joins the current window if it fits, or else starts a new one,
+            # or else is split.
             if end - cuts[-1] <= max_events:
                 continue
             if end - start <= max_events:
@@ -261,12 +295,19 @@ class Stream:
                 n_generated += len(pending[-1])
             available = joined(pending)
             # Events beyond this window's end are kept for the next one.
-            pending = [available.part(end_event - first_event, None)] if n_generated > end_event else []
+            pending = (
+                [available.part(end_event - first_event, None)] if n_generated > end_event else []
+            )
             points = np.flatnonzero(window_of_point == window_index)
-            first_point = int(points[0]) if points.size else int((window_of_point < window_index).sum())
+            first_point = (
+                int(points[0]) if points.size else int((window_of_point < window_index).sum())
+            )
             events_before_points = self.events[points] - first_event
             yield Window(
-                available.part(0, end_event - first_event), first_event, events_before_points, first_point
+                available.part(0, end_event - first_event),
+                first_event,
+                events_before_points,
+                first_point,
             )
 
 
@@ -279,15 +320,23 @@ def _interleaved(sources: Sequence[Source], seed_runs: tuple[SeedRun, ...]) -> I
     pending = [next(generator) for generator in generators]
     unfinished = list(range(len(seed_runs)))
     while unfinished:
-        # Events are ordered by time or, if the seeds end at different times, by the share of their run.
+        # Events are ordered by time or, if the seeds end at different times, by the
+        # share of their run.
         keys = [part.time_s if part.one_horizon else part.progress for part in pending]
-        # An unfinished seed may have more events from its last key on, so only earlier events are ready.
-        last_keys = {index: keys[index][-1] if len(keys[index]) else -np.inf for index in unfinished}
+        # An unfinished seed may have more events from its last key on, so only earlier
+        # events are ready.
+        last_keys = {
+            index: keys[index][-1] if len(keys[index]) else -np.inf for index in unfinished
+        }
         earliest_last_key = min(last_keys.values())
         ready_counts = [int(np.searchsorted(key, earliest_last_key, side="left")) for key in keys]
-        yield in_order([part.part(0, count) for part, count in zip(pending, ready_counts, strict=True)])
+        yield in_order(
+            [part.part(0, count) for part, count in zip(pending, ready_counts, strict=True)]
+        )
 
-        pending = [part.part(count, None) for part, count in zip(pending, ready_counts, strict=True)]
+        pending = [
+            part.part(count, None) for part, count in zip(pending, ready_counts, strict=True)
+        ]
         # Generate more events of the seeds that hold the others back.
         for index, last_key in last_keys.items():
             if last_key == earliest_last_key:
@@ -303,7 +352,9 @@ def _seed_pieces(source: Source, index: int, seed_runs: tuple[SeedRun, ...]) -> 
     """Yield the pieces of one seed, renumbered for merging and without durations and lags."""
     for piece in source.pieces(max(1, PIECE_EVENTS // len(seed_runs))):
         groups = dataclasses.replace(piece.groups, duration_s=np.zeros(len(piece.groups.sender)))
-        yield among(dataclasses.replace(piece, groups=groups, duration_s=None, lag_s=None), index, seed_runs)
+        yield among(
+            dataclasses.replace(piece, groups=groups, duration_s=None, lag_s=None), index, seed_runs
+        )
 
 
 def count_events(
@@ -314,12 +365,15 @@ def count_events(
     Besides ``gradients``, ``exchanges`` and ``messages``, the keys are:
 
     * ``ops``: the events of each type, shape ``(ops, seeds, segments)``.
-    * ``updates``: the events that apply gradients. In a pipeline, the shape is ``(total_workers, segments)``.
-    * ``samples`` and ``sent_samples``: the samples in applied and in exchanged gradients. They are present if
-      the argument ``samples`` gives the samples per gradient of each worker.
+    * ``updates``: the events that apply gradients. In a pipeline, the shape
+      is ``(total_workers, segments)``.
+    * ``samples`` and ``sent_samples``: the samples in applied and in exchanged gradients. They are
+      present if the argument ``samples`` gives the samples per gradient of each worker.
     """
 
-    def summed(category: np.ndarray, n_categories: int, values: np.ndarray | None = None) -> np.ndarray:
+    def summed(
+        category: np.ndarray, n_categories: int, values: np.ndarray | None = None
+    ) -> np.ndarray:
         """Sum the events' values, or count the events, by category and segment."""
         bin_of_event = category.astype(np.int64) * segments + segment
         return (
@@ -378,10 +432,12 @@ def sampled_events(total_workers: int) -> int:
 
 
 class Source(TypingProtocol):
-    """The interface of objects that generate the trace of one seed in consecutive parts, so that it need not fit in memory.
+    """The interface of objects that generate the trace of one seed in consecutive parts, so that it
+    need not fit in memory.
 
-    A source can be read any number of times. A protocol provides one through a method ``stream(environment, stop, seed)``, and
-    the parts together equal the trace that its method ``timeline`` returns. A :class:`~decentral.Trace` is also a source.
+    A source can be read any number of times. A protocol provides one through a method
+    ``stream(environment, stop, seed)``, and the parts together equal the trace that its method
+    ``timeline`` returns. A :class:`~decentral.Trace` is also a source.
     """
 
     @property
@@ -390,5 +446,8 @@ class Source(TypingProtocol):
         ...
 
     def pieces(self, events: int) -> Iterator[Trace]:
-        """Yield the trace in consecutive parts of about ``events`` events each. At least one part is yielded."""
+        """Yield the trace in consecutive parts of about ``events`` events each.
+
+        At least one part is yielded.
+        """
         ...

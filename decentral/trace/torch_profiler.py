@@ -1,9 +1,12 @@
-"""Conversion of PyTorch profiler (Kineto) logs of data-parallel training to traces of ``gradient`` and ``average`` events.
+"""Conversion of PyTorch profiler (Kineto) logs of data-parallel training to traces of ``gradient``
+and ``average`` events.
 
-The profiler writes one file per rank. ``docs/file_formats.md`` describes what is read, how time is counted and what is rejected.
+The profiler writes one file per rank. ``docs/file_formats.md`` describes what is read, how time is
+counted and what is rejected.
 
-A *span* is a timed operator, kernel or annotation, and its ``place`` is the host or the device if it ran there. Arrays of
-intervals have a last axis of (start, end). The times of a profile count from its ``zero_s``.
+A *span* is a timed operator, kernel or annotation, and its ``place`` is the host or the device if
+it ran there. Arrays of intervals have a last axis of (start, end). The times of a profile count
+from its ``zero_s``.
 """
 
 from __future__ import annotations
@@ -31,16 +34,25 @@ _ALLOWED = "a log of the PyTorch profiler"
 _FILE = re.compile(r"[^.].*\.json(\.gz)?", re.IGNORECASE)
 _STEP = "ProfilerStep#"
 _COLLECTIVE = re.compile(r"gloo:|(void )?[nr]ccl\w*Kernel")
-_NO_WORK = ("c10d::", "_c10d_functional::", "record_param_comms", "nccl:", "[pytorch|", "## ", _STEP)
+_NO_WORK = (
+    "c10d::",
+    "_c10d_functional::",
+    "record_param_comms",
+    "nccl:",
+    "[pytorch|",
+    "## ",
+    _STEP,
+)
 _PLACES = {"cpu_op": "host", "operator": "host", "user_annotation": "label", "kernel": "device"}
-"""The location (host, device or annotation) of each lowercase event category of the PyTorch profiler.
+"""The location (host, device or annotation) of each lowercase event category of the
+PyTorch profiler.
 
 Older versions of PyTorch write "Operator" and "Kernel".
 """
 _LAUNCHES = ("cuda_runtime", "cuda_driver", "runtime")
 _DATA_PARALLEL = (
-    "Only data-parallel training, in which all ranks take part in every all-reduce, can be imported. "
-    "Tensor, pipeline and expert parallelism and sharding (FSDP) are not supported."
+    "Only data-parallel training, in which all ranks take part in every all-reduce, can be "
+    "imported. Tensor, pipeline and expert parallelism and sharding (FSDP) are not supported."
 )
 
 
@@ -49,11 +61,14 @@ class _Span(NamedTuple):
 
     Attributes:
         name: The name of the operator, kernel or annotation.
-        place: ``"host"`` or ``"device"`` for work that ran there, or ``"label"`` for an annotation, which does not count as work.
+        place: ``"host"`` or ``"device"`` for work that ran there, or ``"label"`` for an annotation,
+            which does not count as work.
         start_s: The start time in seconds.
         end_s: The end time in seconds.
-        launched_s: The time at which the host launched it. A device can lag several steps behind its host.
-        elements: The number of elements in the tensor of a collective, or None if the log does not give it.
+        launched_s: The time at which the host launched it. A device can lag several steps
+            behind its host.
+        elements: The number of elements in the tensor of a collective, or None if the log
+            does not give it.
     """
 
     name: str
@@ -120,20 +135,24 @@ def read_profiles(path: Path, n_workers: int | None = None) -> tuple[Trace, floa
     profiles.sort(key=lambda profile: profile.rank or 0)
     if not profiles:
         advice = (
-            "No such log was found at this path. Create one with the profiler's export_chrome_trace method."
+            "No such log was found at this path. Create one with the profiler's "
+            "export_chrome_trace method."
         )
         raise InvalidInput(_NAME, str(path), _ALLOWED, advice)
     with files.blaming(path, _NAME, _ALLOWED):
         steps, start_s = _on_one_clock(profiles)
         events = list(_profiled(steps, start_s))
-        # The events leave out the time before the first kernel and after the last all-reduce. Both belong to every step, so
-        # the trace begins that much earlier and lasts as long as the profiled steps.
+        # The events leave out the time before the first kernel and after the last all-reduce. Both
+        # belong to every step, so the trace begins that much earlier and lasts as long as
+        # the profiled steps.
         end_s = max(event.time_s for event in events)
         profiled_s = min(map(_elapsed_s, steps))
         start_s = min(start_s, end_s - profiled_s)
         trace = _trace(events, len(profiles), start_s)
     if n_workers not in (None, trace.n_workers):
-        raise InvalidInput("n_workers", n_workers, f"{trace.n_workers}, the number of ranks in {path}")
+        raise InvalidInput(
+            "n_workers", n_workers, f"{trace.n_workers}, the number of ranks in {path}"
+        )
     return trace, start_s + profiles[0].zero_s
 
 
@@ -144,13 +163,20 @@ def _natural_order(path: Path) -> list[str]:
 
 def _elapsed_s(steps: Sequence[_Step]) -> float:
     """Return the wall time of a rank's steps on the host or on the device, whichever is longer."""
-    work_s = np.concatenate([times_s for step in steps for times_s in (step.compute_s, step.all_reduces_s)])
+    work_s = np.concatenate(
+        [times_s for step in steps for times_s in (step.compute_s, step.all_reduces_s)]
+    )
     return float(max(steps[-1].host_s[1] - steps[0].host_s[0], np.ptp(work_s)))
 
 
 def _trace(events: Iterable[_Event], n_workers: int, start_s: float) -> Trace:
-    """Build a trace from profiled events, with times relative to ``start_s``. Simultaneous events keep their order."""
-    time_s, ops, workers, duration_s = zip(*sorted(events, key=lambda event: event.time_s), strict=True)
+    """Build a trace from profiled events, with times relative to ``start_s``.
+
+    Simultaneous events keep their order.
+    """
+    time_s, ops, workers, duration_s = zip(
+        *sorted(events, key=lambda event: event.time_s), strict=True
+    )
     tables: dict[tuple[int, ...], int] = {}
     operands = []
     for op, ranks in zip(ops, workers, strict=True):
@@ -167,7 +193,7 @@ def _trace(events: Iterable[_Event], n_workers: int, start_s: float) -> Trace:
     )
 
 
-# -- the files ---------------------------------------------------------------------------------------------
+# -- the files -------------------------------------------------------------------------------------
 
 
 def _read(path: Path) -> _Profile | None:
@@ -179,20 +205,31 @@ def _read(path: Path) -> _Profile | None:
             with gzip.open(io.BytesIO(data)) as packed:
                 data = packed.read(most_bytes + 1)
             if len(data) > most_bytes:
-                raise ValueError(f"The decompressed file would exceed the limit of {most_bytes:,} bytes.")
+                raise ValueError(
+                    f"The decompressed file would exceed the limit of {most_bytes:,} bytes."
+                )
         log = json.loads(data.decode(errors="replace"), strict=False)
         return _kineto(log) if "traceEvents" in log else None
 
 
-def _span(name: str, place: str, start_us: float, duration_us: float, launched_us: float, shapes) -> _Span:
-    """Create a :class:`_Span` from a profiler event's times in microseconds and the shapes of its inputs."""
+def _span(
+    name: str, place: str, start_us: float, duration_us: float, launched_us: float, shapes
+) -> _Span:
+    """Create a :class:`_Span` from a profiler event's times in microseconds and the
+    shapes of its inputs.
+    """
     if not math.isfinite(start_us + duration_us + launched_us) or duration_us < 0:
         raise ValueError(
-            f"The event {name[:80]!r} has an invalid start ({start_us}) or duration ({duration_us}) in microseconds."
+            f"The event {name[:80]!r} has an invalid start ({start_us}) or duration "
+            f"({duration_us}) in microseconds."
         )
-    has_tensor = _COLLECTIVE.match(name) and shapes and all(isinstance(size, int) for size in shapes[0])
+    has_tensor = (
+        _COLLECTIVE.match(name) and shapes and all(isinstance(size, int) for size in shapes[0])
+    )
     elements = math.prod(shapes[0]) if has_tensor else None
-    return _Span(name, place, start_us / 1e6, (start_us + duration_us) / 1e6, launched_us / 1e6, elements)
+    return _Span(
+        name, place, start_us / 1e6, (start_us + duration_us) / 1e6, launched_us / 1e6, elements
+    )
 
 
 def _kineto(log: dict[str, Any]) -> _Profile:
@@ -207,7 +244,8 @@ def _kineto(log: dict[str, Any]) -> _Profile:
         for event in log["traceEvents"]
         if event.get("ph") == "X"
     ]
-    # A kernel and the host's call that launched it share a correlation ID, which increases with time.
+    # A kernel and the host's call that launched it share a correlation ID, which
+    # increases with time.
     launches_us = {
         args["correlation"]: float(event["ts"])
         for category, event, args in events
@@ -229,12 +267,14 @@ def _kineto(log: dict[str, Any]) -> _Profile:
         shapes = args.get("Input Dims", args.get("Input dims"))
         if "In msg nelems" in args:
             shapes = [[args["In msg nelems"]]]
-        spans.append(_span(name, _PLACES[category], start_us, float(event["dur"]), launched_us, shapes))
+        spans.append(
+            _span(name, _PLACES[category], start_us, float(event["dur"]), launched_us, shapes)
+        )
     zero_s = int(log.get("baseTimeNanoseconds", 0)) / 1e9
     return _Profile(int(info["rank"]) if "rank" in info else None, group_sizes, spans, zero_s)
 
 
-# -- from steps to events ----------------------------------------------------------------------------------
+# -- from steps to events --------------------------------------------------------------------------
 
 
 def _steps(profile: _Profile) -> dict[str, _Step]:
@@ -245,11 +285,12 @@ def _steps(profile: _Profile) -> dict[str, _Step]:
     if place == "host" and any(span.name.startswith("nccl:") for span in spans):
         raise Conflict(
             rank_name,
-            "The profile contains NCCL calls but no GPU kernels, so the times on the device are unknown. "
-            "Add ProfilerActivity.CUDA to the profiler's activities.",
+            "The profile contains NCCL calls but no GPU kernels, so the times on the device are "
+            "unknown. Add ProfilerActivity.CUDA to the profiler's activities.",
         )
     annotations_of_steps = [span for span in spans if span.name.startswith(_STEP)]
-    # A step has the spans that were launched between the start of its annotation and that of the next.
+    # A step has the spans that were launched between the start of its annotation and
+    # that of the next.
     first_spans = [
         bisect.bisect_left(spans, annotation.start_s, key=lambda span: span.launched_s)
         for annotation in annotations_of_steps
@@ -260,7 +301,9 @@ def _steps(profile: _Profile) -> dict[str, _Step]:
     ):
         step_spans = spans[first:last]
         all_reduces_s = _all_reduces_s(step_spans, rank_name)
-        compute_s = [(span.start_s, span.end_s) for span in step_spans if _is_computation(span, place)]
+        compute_s = [
+            (span.start_s, span.end_s) for span in step_spans if _is_computation(span, place)
+        ]
         if compute_s:
             host_s = np.array([annotation.start_s, annotation.end_s])
             steps[annotation.name] = _Step(np.array(compute_s), all_reduces_s, host_s)
@@ -268,18 +311,27 @@ def _steps(profile: _Profile) -> dict[str, _Step]:
         advice = "Give the profiler a schedule, and call its step() after each training step."
         raise Conflict(
             rank_name,
-            f"The profile has no training steps (annotations named {_STEP}N) that contain computations. {advice}",
+            f"The profile has no training steps (annotations named {_STEP}N) that contain "
+            f"computations. {advice}",
         )
     return steps
 
 
 def _is_computation(span: _Span, place: str) -> bool:
-    return span.place == place and not span.name.startswith(_NO_WORK) and not _COLLECTIVE.match(span.name)
+    return (
+        span.place == place
+        and not span.name.startswith(_NO_WORK)
+        and not _COLLECTIVE.match(span.name)
+    )
 
 
 def _all_reduces_s(spans: Sequence[_Span], rank_name: str) -> np.ndarray:
-    """Return the start and end of each gradient all-reduce of a step, and reject other parallelism."""
-    backward_start_s = next((span.start_s for span in spans if span.name.startswith("autograd::")), -math.inf)
+    """Return the start and end of each gradient all-reduce of a step, and reject
+    other parallelism.
+    """
+    backward_start_s = next(
+        (span.start_s for span in spans if span.name.startswith("autograd::")), -math.inf
+    )
     intervals_s = []
     for span in spans:
         if not _COLLECTIVE.match(span.name):
@@ -288,20 +340,23 @@ def _all_reduces_s(spans: Sequence[_Span], rank_name: str) -> np.ndarray:
         if span.elements == 1 or re.search("(?i)broadcast|barrier", span.name):
             continue
         if not re.search("(?i)all_?reduce", span.name):
-            message = f"The profile contains the collective {span.name!r}, which is not an all-reduce."
+            message = (
+                f"The profile contains the collective {span.name!r}, which is not an all-reduce."
+            )
             raise Conflict(rank_name, f"{message} {_DATA_PARALLEL}", got=span.name)
         if span.launched_s < backward_start_s:
             raise Conflict(
                 rank_name,
-                "The profile contains an all-reduce before the backward pass. Such an all-reduce cannot be an "
-                f"average of gradients. {_DATA_PARALLEL}",
+                "The profile contains an all-reduce before the backward pass. Such an all-reduce "
+                f"cannot be an average of gradients. {_DATA_PARALLEL}",
             )
         intervals_s.append((span.start_s, span.end_s))
     return np.reshape(intervals_s, (-1, 2))
 
 
 def _on_one_clock(profiles: list[_Profile]) -> tuple[list[list[_Step]], float]:
-    """Return the steps of every rank on the clock of rank 0, and the time at which the first step began.
+    """Return the steps of every rank on the clock of rank 0, and the time at which the
+    first step began.
 
     The clocks are aligned by assuming that an all-reduce ends at the same time on all ranks.
     """
@@ -309,7 +364,8 @@ def _on_one_clock(profiles: list[_Profile]) -> tuple[list[list[_Step]], float]:
     if len(group_sizes) > 1:
         raise Conflict(
             "process groups",
-            f"The profiles have process groups of different sizes, {sorted(group_sizes)}. {_DATA_PARALLEL}",
+            "The profiles have process groups of different sizes, "
+            f"{sorted(group_sizes)}. {_DATA_PARALLEL}",
         )
     steps = [_steps(profile) for profile in profiles]
     _drop_incomplete_step(steps)
@@ -317,13 +373,15 @@ def _on_one_clock(profiles: list[_Profile]) -> tuple[list[list[_Step]], float]:
         {name: len(step.all_reduces_s) for name, step in rank_steps.items()} for rank_steps in steps
     ]
     has_all_reduces = any(all_reduce_counts[0].values())
-    # If no process group states the number of ranks, count the files. An all-reduce implies at least two.
+    # If no process group states the number of ranks, count the files. An all-reduce
+    # implies at least two.
     fewest_ranks = 2 if has_all_reduces else 1
     n_ranks = max(group_sizes, default=max(len(profiles), fewest_ranks))
     _check_ranks([profile.rank for profile in profiles], n_ranks, all_reduce_counts)
 
     all_reduce_ends_s = [
-        np.concatenate([step.all_reduces_s[:, 1] for step in rank_steps.values()]) for rank_steps in steps
+        np.concatenate([step.all_reduces_s[:, 1] for step in rank_steps.values()])
+        for rank_steps in steps
     ]
     aligned = []
     starts_s = []
@@ -332,7 +390,10 @@ def _on_one_clock(profiles: list[_Profile]) -> tuple[list[list[_Step]], float]:
         if has_all_reduces:
             clock_offset_s = np.median(all_reduce_ends_s[0] - all_reduce_ends_s[rank])
         aligned.append(
-            [_Step(*(times_s + clock_offset_s for times_s in step)) for step in steps[rank].values()]
+            [
+                _Step(*(times_s + clock_offset_s for times_s in step))
+                for step in steps[rank].values()
+            ]
         )
         first_step = aligned[rank][0]
         starts_s.append(first_step.compute_s.min())
@@ -344,7 +405,8 @@ def _drop_incomplete_step(steps: list[dict[str, _Step]]) -> None:
     last_steps = [list(rank_steps.values())[-1] for rank_steps in steps]
     last_counts = {len(step.all_reduces_s) for step in last_steps}
     if len(last_counts) > 1 and min(map(len, steps)) > 1:
-        for rank_steps in steps:  # The recording ended before some rank had logged its last all-reduce.
+        # The recording ended before some rank had logged its last all-reduce.
+        for rank_steps in steps:
             rank_steps.popitem()
 
 
@@ -353,22 +415,25 @@ def _check_ranks(ranks: list[int | None], n_ranks: int, counts: list[dict[str, i
     if len(ranks) != n_ranks or ranks != list(range(n_ranks)):
         raise Conflict(
             "ranks",
-            f"The job has the ranks 0 to {n_ranks - 1}, but the profiles are of the ranks {ranks}. Pass a folder with one file "
-            "per rank, because all ranks are needed to distinguish waiting time from communication time.",
+            f"The job has the ranks 0 to {n_ranks - 1}, but the profiles are of the ranks {ranks}. "
+            "Pass a folder with one file per rank, because all ranks are needed to distinguish "
+            "waiting time from communication time.",
             got=ranks,
         )
     for rank in range(n_ranks):
         if list(counts[rank].items()) != list(counts[0].items()):
             raise Conflict(
                 f"all-reduces of rank {rank}",
-                f"The numbers of all-reduces per step are {counts[rank]} on rank {rank}, but {counts[0]} on rank 0. "
-                "Profile the same steps on every rank.",
+                f"The numbers of all-reduces per step are {counts[rank]} on rank {rank}, but "
+                f"{counts[0]} on rank 0. Profile the same steps on every rank.",
                 got=counts[rank],
             )
 
 
 def _union_length_s(intervals_s: np.ndarray, since_s: float, until_s: float) -> float:
-    """Return the length in seconds of the union of the given intervals, clipped to ``[since_s, until_s]``."""
+    """Return the length in seconds of the union of the given intervals, clipped
+    to ``[since_s, until_s]``.
+    """
     start_s, end_s = intervals_s[np.argsort(intervals_s[:, 0])].clip(since_s, until_s).T
     reached_s = np.maximum.accumulate(np.append(since_s, end_s))
     return float((reached_s[1:] - np.maximum(start_s, reached_s[:-1])).sum())
@@ -384,7 +449,8 @@ def _profiled(steps: list[list[_Step]], start_s: float) -> Iterator[_Event]:
     for rank_steps in zip(*steps, strict=True):
         # The shape is (ranks, all-reduces, 2).
         all_reduces_s = np.array([step.all_reduces_s for step in rank_steps])
-        # The rank that arrived last did not wait, so the shortest duration of an all-reduce is its transfer time.
+        # The rank that arrived last did not wait, so the shortest duration of an all-reduce is
+        # its transfer time.
         last_rank = (all_reduces_s[..., 1] - all_reduces_s[..., 0]).argmin(0)
         transfer_intervals_s = all_reduces_s[last_rank, np.arange(len(last_rank))]
         step_start_s = max(previous_end_s)
@@ -392,24 +458,28 @@ def _profiled(steps: list[list[_Step]], start_s: float) -> Iterator[_Event]:
         transfer_intervals_s = transfer_intervals_s.clip(step_start_s, None)
         total_transfer_s = _union_length_s(transfer_intervals_s, step_start_s, averaging_end_s)
         for rank, step in enumerate(rank_steps):
-            # If the previous averaging ends after the middle of this step, the step did not wait for it.
+            # If the previous averaging ends after the middle of this step, the step did
+            # not wait for it.
             midpoint_s = (step.compute_s.min() + step.compute_s.max()) / 2
             if previous_end_s[rank] > midpoint_s:
                 raise Conflict(
                     f"rank {rank}",
-                    "An all-reduce in the profile overlaps with the next training step. Delayed averaging cannot be imported, "
-                    "so profile a run in which each step waits for its all-reduces.",
+                    "An all-reduce in the profile overlaps with the next training step. Delayed "
+                    "averaging cannot be imported, so profile a run in which each step waits for "
+                    "its all-reduces.",
                 )
-            # Kernels that run after the last all-reduce of a step count toward the gradient of the next step.
+            # Kernels that run after the last all-reduce of a step count toward the gradient
+            # of the next step.
             compute_intervals_s = np.concatenate([carried_over_s[rank], step.compute_s])
             until_s = averaging_end_s if transfer_intervals_s.size else compute_intervals_s.max()
             busy_s = _union_length_s(compute_intervals_s, previous_end_s[rank], until_s)
             active_intervals_s = np.concatenate(
                 [compute_intervals_s, transfer_intervals_s, step.all_reduces_s]
             )
-            # The gradient ends when the rank would have finished without communication: at the averaging, minus the time spent
-            # in all-reduces without computing. Time in which the GPU waits for the host is not subtracted. The gradient's
-            # duration is the total time in which the rank's kernels ran.
+            # The gradient ends when the rank would have finished without communication: at the
+            # averaging, minus the time spent in all-reduces without computing. Time in which the
+            # GPU waits for the host is not subtracted. The gradient's duration is the total time in
+            # which the rank's kernels ran.
             active_s = _union_length_s(active_intervals_s, previous_end_s[rank], until_s)
             exposed_communication_s = max(active_s - busy_s, 0)
             end_s = until_s - exposed_communication_s

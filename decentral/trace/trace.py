@@ -1,10 +1,13 @@
-"""The trace of a run, which is the table of its events in order of time. This module does not import JAX.
+"""The trace of a run, which is the table of its events in order of time.
 
-An event is a tuple (time, op, operands). The op is the type of the event, and the operands are the workers, servers and
-buffer slots that it involves; see :mod:`decentral.trace.ops`. Simultaneous events keep the order in which they were generated.
+This module does not import JAX.
 
-The last operand of an all-reduce or a mixing step is the index of a group table in ``Trace.groups``, whose entries each have a
-sender and a receiver, numbered within their seed.
+An event is a tuple (time, op, operands). The op is the type of the event, and the operands are the
+workers, servers and buffer slots that it involves; see :mod:`decentral.trace.ops`. Simultaneous
+events keep the order in which they were generated.
+
+The last operand of an all-reduce or a mixing step is the index of a group table in
+``Trace.groups``, whose entries each have a sender and a receiver, numbered within their seed.
 """
 
 from __future__ import annotations
@@ -23,7 +26,14 @@ import numpy as np
 import numpy.typing as npt
 
 from decentral._internal import files
-from decentral.errors import Conflict, InvalidInput, InvalidInputs, check_integer, check_number, suggest
+from decentral.errors import (
+    Conflict,
+    InvalidInput,
+    InvalidInputs,
+    check_integer,
+    check_number,
+    suggest,
+)
 from decentral.topology.base import Topology
 from decentral.trace.groups import GROUP_COLUMNS, LOST, NO_GROUPS, Groups
 from decentral.trace.ops import EXCHANGE, MIX, Op, op_of, read_op
@@ -41,14 +51,15 @@ class SeedRun:
 
     Attributes:
         seed: The seed of the run's random draws, or None for an imported trace.
-        horizon_s: The end time in seconds, at or after the last event. If a run stops after a number of gradients, each seed
-            has its own end time.
-        labels: The user's names of workers 0, 1, ..., or an empty tuple if the workers are just numbered. They are used in charts
-            and messages, and do not enter the trace hash.
-        unit_s: The length in seconds of the time unit of ``Algorithm.flow`` (the continuous dynamics between events), or None if
-            it is unknown. It does not enter the trace hash.
-        step_gradients: The number of gradients in one step of a synchronous run, as in ``ProtocolTraits.step_gradients``, or
-            None. Learning-rate schedules advance by it. It does not enter the trace hash.
+        horizon_s: The end time in seconds, at or after the last event. If a run stops after a
+            number of gradients, each seed has its own end time.
+        labels: The user's names of workers 0, 1, ..., or an empty tuple if the workers are just
+            numbered. They are used in charts and messages, and do not enter the trace hash.
+        unit_s: The length in seconds of the time unit of ``Algorithm.flow`` (the continuous
+            dynamics between events), or None if it is unknown. It does not enter the trace hash.
+        step_gradients: The number of gradients in one step of a synchronous run, as in
+            ``ProtocolTraits.step_gradients``, or None. Learning-rate schedules advance by it. It
+            does not enter the trace hash.
     """
 
     seed: int | None = None
@@ -60,36 +71,43 @@ class SeedRun:
 
 @dataclass(frozen=True, eq=False, repr=False)
 class Trace:
-    """The events of a run (gradients, exchanges, messages and so on), stored as NumPy columns in order of time.
+    """The events of a run (gradients, exchanges, messages and so on), stored as NumPy columns
+    in order of time.
 
-    A trace records when each event happened and which workers took part, but no parameter values. You get one from
-    ``result.trace``, from a protocol, from :meth:`from_arrays` or from :meth:`load`, and can run an algorithm on it with
-    :func:`decentral.replay`.
+    A trace records when each event happened and which workers took part, but no parameter values.
+    You get one from ``result.trace``, from a protocol, from :meth:`from_arrays` or from
+    :meth:`load`, and can run an algorithm on it with :func:`decentral.replay`.
 
     One trace can hold several independent runs, usually one per seed. Each of them has its own
-    workers. The events of all seeds are interleaved in order of time, and simultaneous events keep their order. If the
-    seeds end at different times, each event's time is taken as a fraction of its seed's end time (:attr:`progress`) for
-    this sorting.
+    workers. The events of all seeds are interleaved in order of time, and simultaneous events keep
+    their order. If the seeds end at different times, each event's time is taken as a fraction of
+    its seed's end time (:attr:`progress`) for this sorting.
 
     Attributes:
-        time_s: The time of each event in seconds, float64 of shape ``(events,)``. It does not decrease within a seed.
+        time_s: The time of each event in seconds, float64 of shape ``(events,)``. It does not
+            decrease within a seed.
         op: The type of each event as an index into ``ops``, uint8 of shape ``(events,)``.
-        operands: The participants of each event, int32 of shape ``(events, max participants)``. An entry is the index of a worker
-            or a server, or the ID of a gradient or a message. Unused entries are -1.
+        operands: The participants of each event, int32 of shape ``(events, max participants)``. An
+            entry is the index of a worker or a server, or the ID of a gradient or a message.
+            Unused entries are -1.
         ops: The event types that ``op`` refers to.
-        n_workers: The number of workers in one seed. Run r has the workers ``r * n_workers ... (r + 1) * n_workers - 1``.
+        n_workers: The number of workers in one seed. Run r has the
+            workers ``r * n_workers ... (r + 1) * n_workers - 1``.
         seed_runs: The seed and the end time of each run.
-        groups: The lists of the workers that take part in each all-reduce and each mixing step (round of synchronous gossip),
-            with their weights.
-        duration_s: The duration in seconds of the computation, transfer or all-reduce that ends with each event, float64 of
-            shape ``(events,)``, or None if all events are instantaneous. Durations are used for charts and summaries. They do not
-            affect the training results and do not enter the hash.
-        banks: The number of servers, and of pipeline stages of each type, in one seed. Each entry is a pair ``(name, size)``.
-            For example, ``("server", 3)`` means that run 0 has the servers 0 to 2, run 1 has the servers 3 to 5, and so
-            on. The entry for servers can be omitted if there is only one.
-        lag_s: How many seconds after its actual time each event is recorded, float64 of shape ``(events,)``, or None if no event
-            is recorded late. :class:`~decentral.Rounds` records a round only after all workers have finished the previous one,
-            so the events of a worker that runs ahead have a lag. Like durations, lags are used only for charts and summaries.
+        groups: The lists of the workers that take part in each all-reduce and each mixing step
+            (round of synchronous gossip), with their weights.
+        duration_s: The duration in seconds of the computation, transfer or all-reduce that ends
+            with each event, float64 of shape ``(events,)``, or None if all events are
+            instantaneous. Durations are used for charts and summaries. They do not affect the
+            training results and do not enter the hash.
+        banks: The number of servers, and of pipeline stages of each type, in one seed. Each entry
+            is a pair ``(name, size)``. For example, ``("server", 3)`` means that run 0 has the
+            servers 0 to 2, run 1 has the servers 3 to 5, and so on. The entry for servers can be
+            omitted if there is only one.
+        lag_s: How many seconds after its actual time each event is recorded, float64 of shape
+            ``(events,)``, or None if no event is recorded late. :class:`~decentral.Rounds` records
+            a round only after all workers have finished the previous one, so the events of a worker
+            that runs ahead have a lag. Like durations, lags are used only for charts and summaries.
 
     Example:
         Workers 0 and 2 each compute a gradient, and then workers 0 and 1 exchange messages.
@@ -120,7 +138,9 @@ class Trace:
 
     @cached_property
     def actual_time_s(self) -> np.ndarray:
-        """The time in seconds at which each event took place, which is ``time_s - lag_s``, shape ``(events,)``."""
+        """The time in seconds at which each event took place, which is ``time_s - lag_s``,
+        shape ``(events,)``.
+        """
         return self.time_s if self.lag_s is None else self.time_s - self.lag_s
 
     @property
@@ -135,24 +155,28 @@ class Trace:
 
     @cached_property
     def progress(self) -> np.ndarray:
-        """The time of each event as a fraction of the run's duration, float64 of shape ``(events,)``.
+        """The time of each event as a fraction of the run's duration, float64 of
+        shape ``(events,)``.
 
-        If the trace holds several seeds, each event's time is divided by the end time of its own seed. A trace stores its events
-        in ascending order of this fraction.
+        If the trace holds several seeds, each event's time is divided by the end time of its own
+        seed. A trace stores its events in ascending order of this fraction.
         """
         horizons = np.array([seed_run.horizon_s or 1.0 for seed_run in self.seed_runs])
         return self.time_s / horizons[self.seed_of_event]
 
     @property
     def has_stages(self) -> bool:
-        """Whether this is a pipeline-parallel trace, in which each worker holds one stage of a model."""
+        """Whether this is a pipeline-parallel trace, in which each worker holds one
+        stage of a model.
+        """
         return any(name != "server" for name, _ in self.banks)
 
     @property
     def persistent(self) -> dict[str, int]:
         """The number of workers, servers and pipeline stages in one seed, as a dictionary.
 
-        Its keys are ``"worker"``, ``"server"`` and, for each type of pipeline stage, ``"stage:TYPE"``.
+        Its keys are ``"worker"``, ``"server"`` and, for each type of pipeline
+        stage, ``"stage:TYPE"``.
         """
         return {"worker": self.n_workers, "server": 1} | dict(self.banks)
 
@@ -160,8 +184,9 @@ class Trace:
     def names(self) -> tuple[str, ...]:
         """The names of the workers in charts.
 
-        If the nodes of the communication graph have labels, these labels are the names. Otherwise each worker is named by its
-        index. A trace with several seeds uses the labels of the first seed.
+        If the nodes of the communication graph have labels, these labels are the names. Otherwise
+        each worker is named by its index. A trace with several seeds uses the labels
+        of the first seed.
         """
         return self.seed_runs[0].labels or tuple(map(str, range(self.n_workers)))
 
@@ -180,32 +205,40 @@ class Trace:
         duration_s: np.ndarray | None = None,
         banks: Sequence[tuple[str, int]] = (),
     ) -> Trace:
-        """Create the trace of a single seed from your own arrays of events, such as a cluster's log or a hand-written test case.
+        """Create the trace of a single seed from your own arrays of events, such as a cluster's log
+        or a hand-written test case.
 
         The times are kept exactly as given.
 
         Args:
-            time_s: The time of each event in seconds, shape ``(events,)``. Times must be finite, non-negative and non-decreasing.
+            time_s: The time of each event in seconds, shape ``(events,)``. Times must be finite,
+                non-negative and non-decreasing.
             op: The type of each event, shape ``(events,)``, as a name or as an index into ``ops``.
-            operands: The workers that each event involves, with one row per event and one column per worker. If an event needs
-                fewer columns, the rest of its row is ignored. For example, a gradient uses only the first column.
+            operands: The workers that each event involves, with one row per event and one column
+                per worker. If an event needs fewer columns, the rest of its row is ignored. For
+                example, a gradient uses only the first column.
             n_workers: The number of workers.
-            ops: The event types, as names or :class:`Op` objects, in the order of their indices. By default, 0 is a gradient of
-                worker ``operands[:, 0]``, and 1 is an exchange between workers ``operands[:, 0]`` and ``operands[:, 1]``.
-            horizon_s: The end time of the run in seconds. The default is the time of the last event.
+            ops: The event types, as names or :class:`Op` objects, in the order of their indices. By
+                default, 0 is a gradient of worker ``operands[:, 0]``, and 1 is an exchange between
+                workers ``operands[:, 0]`` and ``operands[:, 1]``.
+            horizon_s: The end time of the run in seconds. The default is the time
+                of the last event.
             seed: The seed of the random draws (mini-batches and noise) of a run on this trace.
-            groups: The workers and weights of each all-reduce and each mixing step (round of synchronous gossip), as a
-                ``decentral.trace.groups.Groups`` object. This argument is needed only if the trace has such events.
-            duration_s: The duration in seconds of the computation or transfer that ends with each event, shape ``(events,)``.
-            banks: The numbers of servers and pipeline stages, as pairs ``(name, number)`` such as ``("server", 3)``. This
-                argument is needed only for a pipeline or for several servers.
+            groups: The workers and weights of each all-reduce and each mixing step (round of
+                synchronous gossip), as a ``decentral.trace.groups.Groups`` object. This argument is
+                needed only if the trace has such events.
+            duration_s: The duration in seconds of the computation or transfer that ends with each
+                event, shape ``(events,)``.
+            banks: The numbers of servers and pipeline stages, as pairs ``(name, number)`` such as
+                ``("server", 3)``. This argument is needed only for a pipeline or for
+                several servers.
 
         Returns:
             The validated trace.
 
         Raises:
-            InvalidInput: An event type is unknown, an operand is out of range, the times decrease, or the columns differ in
-                length.
+            InvalidInput: An event type is unknown, an operand is out of range, the times decrease,
+                or the columns differ in length.
 
         Example:
             >>> from decentral import Trace
@@ -219,7 +252,8 @@ class Trace:
         if time_s.ndim != 1:
             raise Conflict(
                 "time_s",
-                f"The event times must be a one-dimensional array, but have the shape {time_s.shape}.",
+                "The event times must be a one-dimensional array, but have the "
+                f"shape {time_s.shape}.",
             )
         op = np.asarray(op)
         if op.dtype.kind in "UO":
@@ -230,8 +264,8 @@ class Trace:
         if not (len(time_s) == len(op) == len(operands)):
             raise Conflict(
                 "columns",
-                "The arrays time_s, op and operands must have one entry per event, but their lengths are "
-                f"{len(time_s)}, {len(op)} and {len(operands)}.",
+                "The arrays time_s, op and operands must have one entry per event, but their "
+                f"lengths are {len(time_s)}, {len(op)} and {len(operands)}.",
             )
         if op.size and (op.min() < 0 or op.max() >= len(event_types)):
             bad = int(np.flatnonzero((op < 0) | (op >= len(event_types)))[0])
@@ -256,7 +290,8 @@ class Trace:
         return trace
 
     def validate(self) -> None:
-        """Check that the trace's arrays have matching lengths, that its times are in order, and that its indices are valid.
+        """Check that the trace's arrays have matching lengths, that its times are in order, and
+        that its indices are valid.
 
         Raises:
             InvalidInput: The trace is inconsistent. The message names the first invalid event.
@@ -269,20 +304,24 @@ class Trace:
             self._check_operands(op, np.flatnonzero(self.op == code))
 
     def _check_shapes(self) -> None:
-        """Check that the columns of the events, and those of the group tables, have consistent sizes."""
+        """Check that the columns of the events, and those of the group tables, have
+        consistent sizes.
+        """
         groups = self.groups
         for name, column in _event_columns(self).items():
             if len(column) != len(self):
                 raise Conflict(
                     name,
-                    f"The trace has {len(self)} events, but this array has {len(column)} values. Give one value per event.",
+                    f"The trace has {len(self)} events, but this array has {len(column)} values. "
+                    "Give one value per event.",
                 )
         arity = max((len(op.operands) for op in self.ops), default=0)
         if self.operands.shape[1] < arity:
             raise Conflict(
                 "operands",
-                f"The array operands, which lists the workers and messages of each event, needs {arity} columns for the "
-                f"event types of this trace, but has the shape {self.operands.shape}. Add columns filled with -1.",
+                "The array operands, which lists the workers and messages of each event, needs "
+                f"{arity} columns for the event types of this trace, but has the shape "
+                f"{self.operands.shape}. Add columns filled with -1.",
             )
         check_integer("n_workers", self.n_workers, 1)
         # All columns but the first, `start`, have one value per entry.
@@ -290,9 +329,9 @@ class Trace:
         if groups.start[0] != 0 or lengths != {int(groups.start[-1])} or (groups.sizes < 0).any():
             raise Conflict(
                 "groups",
-                f"The {len(groups)} tables that list the participants of all-reduces and mixing steps have invalid offsets. "
-                "The array groups.start must begin at 0, "
-                "must not decrease, and must end at the common length of the other columns of groups.",
+                f"The {len(groups)} tables that list the participants of all-reduces and mixing "
+                "steps have invalid offsets. The array groups.start must begin at 0, must not "
+                "decrease, and must end at the common length of the other columns of groups.",
             )
 
     def _check_times(self) -> None:
@@ -300,19 +339,25 @@ class Trace:
         if not np.isfinite(time_s).all():
             bad = int(np.flatnonzero(~np.isfinite(time_s))[0])
             raise InvalidInput(
-                "time_s", float(time_s[bad]), "a finite time in seconds", f"This value is in event {bad}."
+                "time_s",
+                float(time_s[bad]),
+                "a finite time in seconds",
+                f"This value is in event {bad}.",
             )
         if time_s.size and time_s[0] < 0:
             raise InvalidInput(
-                "time_s", float(time_s[0]), "a time of at least 0 seconds", "This value is in event 0."
+                "time_s",
+                float(time_s[0]),
+                "a time of at least 0 seconds",
+                "This value is in event 0.",
             )
         backwards = np.flatnonzero(np.diff(time_s if self.one_horizon else self.progress) < 0)
         if backwards.size:
             bad = int(backwards[0]) + 1
             raise Conflict(
                 "time_s",
-                f"Event {bad} occurs at {time_s[bad]} s, before the preceding event at {time_s[bad - 1]} s. "
-                "Sort the events by time.",
+                f"Event {bad} occurs at {time_s[bad]} s, before the preceding event at "
+                f"{time_s[bad - 1]} s. Sort the events by time.",
             )
 
     def _check_seed_runs(self) -> None:
@@ -320,20 +365,25 @@ class Trace:
         time_s = self.time_s
         for seed_run in self.seed_runs:
             if not 0 <= seed_run.horizon_s < math.inf:
-                raise InvalidInput("horizon_s", seed_run.horizon_s, "a finite end time of at least 0 seconds")
+                raise InvalidInput(
+                    "horizon_s", seed_run.horizon_s, "a finite end time of at least 0 seconds"
+                )
             if seed_run.unit_s is not None:
                 check_number("unit_s", seed_run.unit_s, 0, math.inf, above=True)
             if seed_run.step_gradients is not None:
                 check_integer("step_gradients", seed_run.step_gradients, 0)
         if time_s.size and self.horizon_s < time_s.max():
             raise InvalidInput(
-                "horizon_s", self.horizon_s, f"an end time at or after the last event ({time_s.max()} s)"
+                "horizon_s",
+                self.horizon_s,
+                f"an end time at or after the last event ({time_s.max()} s)",
             )
         for seed_run in self.seed_runs:
             if len(seed_run.labels) not in (0, self.n_workers):
                 raise Conflict(
                     "labels",
-                    f"The trace has {self.n_workers} workers, but {len(seed_run.labels)} labels. Give one per worker, or none.",
+                    f"The trace has {self.n_workers} workers, but {len(seed_run.labels)} labels. "
+                    "Give one per worker, or none.",
                 )
 
     def _check_indices(self) -> None:
@@ -342,7 +392,9 @@ class Trace:
             column = getattr(self.groups, name)
             if column.size and (column.max() >= self.n_workers or column.min() < lowest):
                 bad = int(column.max() if column.max() >= self.n_workers else column.min())
-                raise InvalidInput(f"groups.{name}", bad, f"a worker index from 0 to {self.n_workers - 1}")
+                raise InvalidInput(
+                    f"groups.{name}", bad, f"a worker index from 0 to {self.n_workers - 1}"
+                )
         if self.op.size and self.op.max() >= len(self.ops):
             bad = int(np.flatnonzero(self.op >= len(self.ops))[0])
             allowed = f"the index of an event type, from 0 to {len(self.ops) - 1}"
@@ -370,8 +422,8 @@ class Trace:
                     element = int(column[duplicates[0]])
                     raise Conflict(
                         f"operands of {op.name}",
-                        f"Event {event} lists {operand.bank} {element} twice, but the participants of an event must be "
-                        "distinct. Correct this row of the array operands.",
+                        f"Event {event} lists {operand.bank} {element} twice, but the participants "
+                        "of an event must be distinct. Correct this row of the array operands.",
                     )
 
     def _operand_limit(self, bank: str) -> tuple[int, str]:
@@ -389,28 +441,36 @@ class Trace:
 
     def __repr__(self) -> str:
         counts = ", ".join(f"{count} {op}" for op, count in self.counts.items() if count)
-        return f"<Trace: {len(self.seed_runs)} x {self.n_workers} workers, {self.horizon_s:.6g} s: {counts or 'no events'}>"
+        return (
+            f"<Trace: {len(self.seed_runs)} x {self.n_workers} workers, {self.horizon_s:.6g} "
+            f"s: {counts or 'no events'}>"
+        )
 
     @cached_property
     def counts(self) -> dict[str, int]:
-        """The number of events of each type, such as ``"gradient"`` or ``"exchange"``, summed over all seeds."""
+        """The number of events of each type, such as ``"gradient"`` or ``"exchange"``,
+        summed over all seeds.
+        """
         numbers = np.bincount(self.op, minlength=len(self.ops))
         return {op.name: int(number) for op, number in zip(self.ops, numbers, strict=True)}
 
     @cached_property
     def gradients_of_events(self) -> np.ndarray:
         """The number of gradients that each event applies, int64 of shape ``(events,)``."""
-        return self._per_event(lambda op: op.gradients, lambda op: self.groups.sizes * op.is_reduction)
+        return self._per_event(
+            lambda op: op.gradients, lambda op: self.groups.sizes * op.is_reduction
+        )
 
     @cached_property
     def messages_of_events(self) -> np.ndarray:
         """The number of messages that each event sends, int64 of shape ``(events,)``.
 
-        The traffic of an all-reduce is expressed in units of one worker's whole message. For example, a ring all-reduce among k
-        workers counts as 2 (k - 1) messages.
+        The traffic of an all-reduce is expressed in units of one worker's whole message. For
+        example, a ring all-reduce among k workers counts as 2 (k - 1) messages.
 
-        A synchronous update of the global model normally counts as such an all-reduce. If the trace records the transfers for the
-        update as separate events, the messages are counted only at those events.
+        A synchronous update of the global model normally counts as such an all-reduce. If the trace
+        records the transfers for the update as separate events, the messages are counted only
+        at those events.
         """
         has_transfer_events = any(op.sends for op in self.ops)
         return self._per_event(
@@ -422,8 +482,12 @@ class Trace:
             ),
         )
 
-    def _per_event(self, plain: Callable[[Op], int], of_table: Callable[[Op], np.ndarray]) -> np.ndarray:
-        """Return a count for each event, which depends on its op and, for group ops, on its table."""
+    def _per_event(
+        self, plain: Callable[[Op], int], of_table: Callable[[Op], np.ndarray]
+    ) -> np.ndarray:
+        """Return a count for each event, which depends on its op and, for group
+        ops, on its table.
+        """
         values = np.array([plain(op) for op in self.ops], np.int64)[self.op]
         for code, op in enumerate(self.ops):
             if op.is_group:
@@ -433,9 +497,11 @@ class Trace:
 
     @property
     def applied(self) -> tuple[np.ndarray, np.ndarray]:
-        """All gradients that were applied, as two arrays ``(event, worker)`` with one entry per gradient.
+        """All gradients that were applied, as two arrays ``(event, worker)`` with one
+        entry per gradient.
 
-        ``event`` is the index of the event that applied the gradient, and ``worker`` is the worker that computed it.
+        ``event`` is the index of the event that applied the gradient, and ``worker`` is the worker
+        that computed it.
         """
         events = []
         workers = []
@@ -456,18 +522,21 @@ class Trace:
 
     @cached_property
     def gradients_of_workers(self) -> np.ndarray:
-        """The number of applied gradients that each worker has computed, int64 of shape ``(total_workers,)``."""
+        """The number of applied gradients that each worker has computed, int64 of
+        shape ``(total_workers,)``.
+        """
         return np.bincount(self.applied[1], minlength=self.total_workers)
 
     def part(self, first: int, last: int | None) -> Trace:
         """Return a trace that contains only a range of consecutive events of this one.
 
-        Only the events are selected. The seeds, the end time of each seed and the lists of workers in all-reduces and mixing
-        steps (:attr:`groups`) are the same as in the whole trace.
+        Only the events are selected. The seeds, the end time of each seed and the lists of workers
+        in all-reduces and mixing steps (:attr:`groups`) are the same as in the whole trace.
 
         Args:
             first: The index of the first event to keep.
-            last: The index after the last event to keep, or None to keep all events from ``first`` on.
+            last: The index after the last event to keep, or None to keep all events
+                from ``first`` on.
         """
         return select_events(self, slice(first, last))
 
@@ -488,7 +557,8 @@ class Trace:
 
         Args:
             events: The number of events to keep.
-            horizons_s: The new end time of each seed. For a single seed, the default is the time of the last event that is kept.
+            horizons_s: The new end time of each seed. For a single seed, the default is the time of
+                the last event that is kept.
         """
         if horizons_s is None:
             horizons_s = [self.time_s[events - 1] if events else 0.0]
@@ -499,15 +569,18 @@ class Trace:
         return dataclasses.replace(self.part(0, events), seed_runs=seed_runs)
 
     def up_to(self, gradients: int, *, completes_round: bool = False) -> tuple[int, Trace]:
-        """Shorten a trace with one seed, so that it ends once a given number of gradients has been applied.
+        """Shorten a trace with one seed, so that it ends once a given number of gradients
+        has been applied.
 
         Args:
-            gradients: The number of gradients to keep. A few more are kept if the last event applies several at once.
-            completes_round: Whether to also keep the communication events that directly follow the last kept gradient.
+            gradients: The number of gradients to keep. A few more are kept if the last event
+                applies several at once.
+            completes_round: Whether to also keep the communication events that directly follow the
+                last kept gradient.
 
         Returns:
-            A tuple ``(number of kept gradients, shortened trace)``. A trace with fewer gradients than requested
-            is returned whole.
+            A tuple ``(number of kept gradients, shortened trace)``. A trace with fewer gradients
+            than requested is returned whole.
         """
         applied = np.cumsum(self.gradients_of_events)
         last = int(np.searchsorted(applied, gradients))
@@ -519,16 +592,18 @@ class Trace:
         return int(applied[last]), self.cut(n_events)
 
     def end_of_communication(self, first: int) -> int:
-        """Find the end of a phase of communication, so that the trace can be cut there without interrupting that phase.
+        """Find the end of a phase of communication, so that the trace can be cut there without
+        interrupting that phase.
 
-        The phase consists of the communication events from the index ``first`` up to the next event that applies a gradient.
-        In a pipeline, it includes all passes of the other stages.
+        The phase consists of the communication events from the index ``first`` up to the next event
+        that applies a gradient. In a pipeline, it includes all passes of the other stages.
 
         Args:
             first: The index of the event at which the phase starts.
 
         Returns:
-            The index just after the last communication event of the phase, or ``first`` if the phase has no such event.
+            The index just after the last communication event of the phase, or ``first`` if the
+            phase has no such event.
         """
         before_gradient = np.cumsum(self.gradients_of_events[first:]) == 0
         communicates = np.array([op.communicates or op.is_of_pipeline for op in self.ops], bool)[
@@ -558,12 +633,15 @@ class Trace:
 
     @cached_property
     def seed_of_event(self) -> np.ndarray:
-        """The index of the seed that each event belongs to, an integer array of shape ``(events,)``."""
+        """The index of the seed that each event belongs to, an integer array of
+        shape ``(events,)``.
+        """
         return self.operands[:, 0] // self.n_workers
 
     @cached_property
     def hash(self) -> str:
-        """The SHA-256 hash of the events, the event types, the number of workers and the end time, as a hexadecimal string.
+        """The SHA-256 hash of the events, the event types, the number of workers and the end time,
+        as a hexadecimal string.
 
         The seed and the durations do not enter the hash.
         """
@@ -573,19 +651,24 @@ class Trace:
 
     @property
     def hashes(self) -> tuple[str, ...]:
-        """One SHA-256 hash per seed, each computed like :attr:`hash` from that seed's events alone."""
+        """One SHA-256 hash per seed, each computed like :attr:`hash` from that
+        seed's events alone.
+        """
         return tuple(self.of_seed(index).hash for index in range(len(self.seed_runs)))
 
     def realized_rates(self) -> dict[str, float]:
-        """Return the mean rates of gradients, exchanges and messages in this trace, per worker and per simulated second.
+        """Return the mean rates of gradients, exchanges and messages in this trace, per worker and
+        per simulated second.
 
         For the rate of each edge, see :meth:`realized_topology`.
 
         Returns:
-            A dictionary with the keys ``"gradient"`` (applied gradients), ``"exchange"`` (each exchange counts for both of its
-            workers) and ``"message"``.
+            A dictionary with the keys ``"gradient"`` (applied gradients), ``"exchange"`` (each
+            exchange counts for both of its workers) and ``"message"``.
         """
-        worker_seconds = sum(seed_run.horizon_s for seed_run in self.seed_runs) * self.n_workers or np.inf
+        worker_seconds = (
+            sum(seed_run.horizon_s for seed_run in self.seed_runs) * self.n_workers or np.inf
+        )
         exchanges = sum(self.counts[op.name] for op in self.ops if op.pattern == EXCHANGE.pattern)
         return {
             "gradient": float(self.gradients_of_events.sum() / worker_seconds),
@@ -594,15 +677,17 @@ class Trace:
         }
 
     def workers_at(self, rows: np.ndarray, place: int) -> np.ndarray:
-        """Return one of the participating workers for each of the given events, such as the second worker of each exchange.
+        """Return one of the participating workers for each of the given events, such as the second
+        worker of each exchange.
 
-        The participants of an event are listed in its row of :attr:`operands`, and ``place`` selects one of them. In
-        pipeline-parallel training, the selected participant may be a pipeline stage. The worker that runs this stage is then
-        returned.
+        The participants of an event are listed in its row of :attr:`operands`, and ``place``
+        selects one of them. In pipeline-parallel training, the selected participant may be a
+        pipeline stage. The worker that runs this stage is then returned.
 
         Args:
             rows: The indices of the events, which must all have the same type.
-            place: The position in the list of participants. For example, 0 and 1 select the two workers of an exchange.
+            place: The position in the list of participants. For example, 0 and 1 select the two
+                workers of an exchange.
 
         Returns:
             The worker indices, int64 of shape ``(len(rows),)``.
@@ -611,7 +696,8 @@ class Trace:
         bank = self.ops[self.op[rows[0]]].operands[place].bank if len(rows) else "worker"
         if bank == "worker":
             return column
-        # Stages of one kind are ordered by pipeline, and operand 1 is the stage that the worker in operand 0 holds.
+        # Stages of one kind are ordered by pipeline, and operand 1 is the stage that the worker in
+        # operand 0 holds.
         worker_and_stage = self.operands[rows, :2].astype(np.int64)
         return (
             worker_and_stage[:, 0]
@@ -619,10 +705,12 @@ class Trace:
         )
 
     def ends_of_exchanges(self, rows: np.ndarray) -> np.ndarray:
-        """Return the indices of the two workers in each of the given exchanges, int64 of shape ``(len(rows), 2)``.
+        """Return the indices of the two workers in each of the given exchanges, int64 of
+        shape ``(len(rows), 2)``.
 
         Args:
-            rows: The positions of the exchanges in the trace. They must all be events of the same type.
+            rows: The positions of the exchanges in the trace. They must all be events
+                of the same type.
         """
         ends = self.ops[self.op[rows[0]]].sends[0][:2] if len(rows) else (0, 1)
         return np.stack([self.workers_at(rows, place) for place in ends], axis=1)
@@ -631,36 +719,43 @@ class Trace:
     def pair_counts(self) -> PairCounts:
         """The number of exchanges between each pair of workers, as a ``PairCounts`` object.
 
-        Its array ``pairs`` lists the pairs, each encoded as the integer ``i << 32 | j`` for workers i < j. Its array ``times``
-        holds the number of exchanges of each pair.
+        Its array ``pairs`` lists the pairs, each encoded as the integer ``i << 32 | j`` for workers
+        i < j. Its array ``times`` holds the number of exchanges of each pair.
         """
         counts = PairCounts()
         counts.add(self)
         return counts
 
     def realized_topology(self, unit_s: float = 1.0, seed_index: int = 0) -> Topology | None:
-        """Return the communication graph that was observed in this trace, with the measured exchange rate on each edge.
+        """Return the communication graph that was observed in this trace, with the measured
+        exchange rate on each edge.
 
-        Use this graph to compute the Laplacian or the spectral gap of the communication that actually took place. The rate of an
-        edge is its number of exchanges per time unit, where exchanges are counted as follows:
+        Use this graph to compute the Laplacian or the spectral gap of the communication that
+        actually took place. The rate of an edge is its number of exchanges per time unit, where
+        exchanges are counted as follows:
 
         * An exchange that both workers completed counts as 1.
         * An exchange that one worker completed and the other canceled counts as 1/2.
-        * In a mixing step (a round of synchronous gossip), each message between the two workers counts as 1/2.
+        * In a mixing step (a round of synchronous gossip), each message between the two
+          workers counts as 1/2.
 
         Args:
-            unit_s: The time unit of the rates, in seconds. With 1, the rates are exchanges per second.
+            unit_s: The time unit of the rates, in seconds. With 1, the rates are
+                exchanges per second.
             seed_index: The index of the seed.
 
         Returns:
-            The graph, or None if the workers do not communicate in pairs, or do so too rarely to form a connected graph.
+            The graph, or None if the workers do not communicate in pairs, or do so too rarely to
+            form a connected graph.
         """
         return self.pair_counts.topology(
             self.n_workers, seed_index, self.seed_runs[seed_index].horizon_s, unit_s
         )
 
     def save(self, path: str | os.PathLike) -> None:
-        """Write the trace to an ``.npz`` file that can be read with NumPy alone. An existing file is replaced atomically.
+        """Write the trace to an ``.npz`` file that can be read with NumPy alone.
+
+        An existing file is replaced atomically.
 
         Args:
             path: The file to write.
@@ -686,7 +781,8 @@ class Trace:
             path: The file to read.
 
         Raises:
-            InvalidInput: The file is missing or damaged, has a newer format, or refers to workers that do not exist.
+            InvalidInput: The file is missing or damaged, has a newer format, or refers to workers
+                that do not exist.
         """
         name_and_allowed = "trace file", "a trace written by Trace.save"
         with files.blaming(path, *name_and_allowed):
@@ -695,8 +791,8 @@ class Trace:
             if header["version"] > FORMAT_VERSION:
                 raise Conflict(
                     "trace file",
-                    f"The file has format {header['version']}, but this version of decentral reads only formats up to "
-                    f"{FORMAT_VERSION}. Upgrade decentral.",
+                    f"The file has format {header['version']}, but this version of decentral reads "
+                    f"only formats up to {FORMAT_VERSION}. Upgrade decentral.",
                 )
             trace = cls._from_file(header, arrays)
             try:
@@ -707,7 +803,8 @@ class Trace:
                         "n_workers",
                         trace.n_workers,
                         f"a number of workers of which at most {MOST_IDLE:,} have no events",
-                        "The file declares far more workers than its events use, so it may be damaged.",
+                        "The file declares far more workers than its events use, so "
+                        "it may be damaged.",
                     )
             except InvalidInput as error:
                 raise InvalidInputs(str(path), [str(error)]) from None
@@ -719,7 +816,9 @@ class Trace:
         seed_runs = tuple(map(_read_seed_run, header["replicas"]))
         groups = NO_GROUPS
         if "group_start" in arrays:
-            groups = Groups(*(_column(arrays, f"group_{name}", dtype) for name, dtype in GROUP_COLUMNS))
+            groups = Groups(
+                *(_column(arrays, f"group_{name}", dtype) for name, dtype in GROUP_COLUMNS)
+            )
         return cls(
             _column(arrays, "time_s", "<f8"),
             _column(arrays, "op", "<u1"),
@@ -736,7 +835,11 @@ class Trace:
 
 def _seed_run_entry(seed_run: SeedRun) -> dict[str, object]:
     """Describe a seed for the header of a file, without the optional fields that are unset."""
-    return {key: value for key, value in asdict(seed_run).items() if key == "seed" or value not in (None, ())}
+    return {
+        key: value
+        for key, value in asdict(seed_run).items()
+        if key == "seed" or value not in (None, ())
+    }
 
 
 def _read_seed_run(entry: Mapping[str, Any]) -> SeedRun:
@@ -772,8 +875,9 @@ def _padded_operands(operands: np.ndarray, codes: np.ndarray, ops: Sequence[Op])
             if rows.any():
                 raise Conflict(
                     "operands",
-                    f"Events of the type {op.name!r} need {len(op.operands)} columns of operands, but the array "
-                    f"has the shape {operands.shape}. Add the missing columns, with -1 for events that do not use them.",
+                    f"Events of the type {op.name!r} need {len(op.operands)} columns of operands, "
+                    f"but the array has the shape {operands.shape}. Add the missing columns, with "
+                    "-1 for events that do not use them.",
                 )
             continue
         padded[rows, : len(op.operands)] = operands[rows, : len(op.operands)]
@@ -781,19 +885,22 @@ def _padded_operands(operands: np.ndarray, codes: np.ndarray, ops: Sequence[Op])
 
 
 class PairCounts:
-    """The number of exchanges between each pair of workers, accumulated over consecutive pieces of a trace.
+    """The number of exchanges between each pair of workers, accumulated over consecutive
+    pieces of a trace.
 
     :meth:`Trace.realized_topology` describes how exchanges are counted.
 
     Attributes:
-        pairs: The pairs in ascending order, each encoded as ``lower worker << 32 | higher worker``, int64 of shape ``(pairs,)``.
+        pairs: The pairs in ascending order, each encoded as ``lower worker << 32 | higher worker``,
+            int64 of shape ``(pairs,)``.
         times: The number of exchanges of each pair, float64 of shape ``(pairs,)``.
     """
 
     def __init__(self) -> None:
         self.pairs = np.zeros(0, np.int64)
         self.times = np.zeros(0)
-        # For each exchange message in flight: a key that encodes its seed, bank and slot, and its pair of workers.
+        # For each exchange message in flight: a key that encodes its seed, bank and slot, and its
+        # pair of workers.
         self._open = np.zeros((2, 0), np.int64)
 
     def add(self, piece: Trace) -> None:
@@ -822,9 +929,15 @@ class PairCounts:
         ``exchange_pairs`` maps the code of each exchange op to the pairs of its events.
         """
         exchange_ops = [piece.ops[code] for code in exchange_pairs]
-        # `sent.slot` is the operand that holds a message in flight, or -1 if the message arrives at once.
+        # `sent.slot` is the operand that holds a message in flight, or -1 if the message
+        # arrives at once.
         message_banks = sorted(
-            {op.operands[sent.slot].bank for op in exchange_ops for sent in op.sends if sent.slot >= 0}
+            {
+                op.operands[sent.slot].bank
+                for op in exchange_ops
+                for sent in op.sends
+                if sent.slot >= 0
+            }
         )
         # Each message in flight is a column (key, pair), whose key encodes its seed, bank and ID.
         # self._open carries these columns from one piece to the next.
@@ -858,7 +971,8 @@ class PairCounts:
         """Return one seed's sorted pairs, shape ``(pairs, 2)``, and their numbers of exchanges."""
         first, last = np.searchsorted(self.pairs, np.array([seed_index, seed_index + 1]) * n << 32)
         ends = (
-            np.stack([self.pairs[first:last] >> 32, self.pairs[first:last] & (2**32 - 1)], 1) - seed_index * n
+            np.stack([self.pairs[first:last] >> 32, self.pairs[first:last] & (2**32 - 1)], 1)
+            - seed_index * n
         )
         return ends, self.times[first:last]
 
@@ -880,7 +994,8 @@ def _pair_codes(ends: np.ndarray) -> np.ndarray:
 
 
 def _mixing_exchanges(trace: Trace, events: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Return the pairs that communicate in mixing steps, with repeats, and their numbers of exchanges.
+    """Return the pairs that communicate in mixing steps, with repeats, and their
+    numbers of exchanges.
 
     A message counts as half an exchange.
     """
@@ -901,7 +1016,10 @@ def _mixing_exchanges(trace: Trace, events: np.ndarray) -> tuple[np.ndarray, np.
 
 
 class ColumnHash:
-    """A running hash of a trace. Columns are hashed apart, so the cuts between pieces do not matter."""
+    """A running hash of a trace.
+
+    Columns are hashed apart, so the cuts between pieces do not matter.
+    """
 
     def __init__(self) -> None:
         self._digests: dict[str, Any] = {}
@@ -920,16 +1038,21 @@ class ColumnHash:
             "operands": (piece.operands, "<i4"),
         }
         if any(op.is_group for op in piece.ops):
-            # An all-reduce or a mixing step refers to its table of participants by an index. The table is hashed instead of the
-            # index, so that the hash does not depend on how the tables are numbered.
+            # An all-reduce or a mixing step refers to its table of participants by an index. The
+            # table is hashed instead of the index, so that the hash does not depend on how the
+            # tables are numbered.
             is_table = bank_mask(piece, "group")
             columns["operands"] = np.where(is_table, 0, piece.operands), "<i4"
             columns["groups"] = piece.groups.digests[piece.operands[is_table]], "<u8"
         for name, (column, dtype) in columns.items():
-            self._digests.setdefault(name, hashlib.sha256()).update(np.ascontiguousarray(column, dtype).data)
+            self._digests.setdefault(name, hashlib.sha256()).update(
+                np.ascontiguousarray(column, dtype).data
+            )
 
     def hexdigest(self, trace: Trace, horizon_s: float) -> str:
-        """Return the hash of the events so far, the end time, and the ops and sizes of ``trace``."""
+        """Return the hash of the events so far, the end time, and the ops and
+        sizes of ``trace``.
+        """
         header = {
             "version": FORMAT_VERSION,
             "ops": [op.as_dict() for op in trace.ops],

@@ -1,7 +1,9 @@
-"""The time that feedback alignment, learned optimizers and optical processing units (OPUs) add to a step.
+"""The time that feedback alignment, learned optimizers and optical processing units
+(OPUs) add to a step.
 
-A *service* describes a gradient as computation ``before`` and ``after`` an optional OPU request, its
-``task``. These times, and every *time share*, are fractions of the time of a gradient by backpropagation.
+A *service* describes a gradient as computation ``before`` and ``after`` an optional OPU request,
+its ``task``. These times, and every *time share*, are fractions of the time of a gradient
+by backpropagation.
 """
 
 from __future__ import annotations
@@ -37,8 +39,8 @@ def with_sketches(
 ) -> StepCosts:
     """Add the OPU requests that sketch ``message_rate`` messages per gradient.
 
-    A sketch compresses a message by projecting each block of it to ``sketch.fraction`` of its size. The
-    blocks are the largest that fit every OPU.
+    A sketch compresses a message by projecting each block of it to ``sketch.fraction`` of its size.
+    The blocks are the largest that fit every OPU.
     """
     if message_rate == 0:
         return costs
@@ -49,20 +51,29 @@ def with_sketches(
     gradients_per_request = max(round(1 / message_rate), 1)
     blocks_per_message = math.ceil(parameters / block_size)
     # Rounding keeps a floating-point error from adding a block.
-    blocks_per_request = math.ceil(round(blocks_per_message * message_rate * gradients_per_request, 6))
+    blocks_per_request = math.ceil(
+        round(blocks_per_message * message_rate * gradients_per_request, 6)
+    )
     # The mode "anchor" recovers a linear projection from the intensities that an OPU measures.
     task = RandomProjection(
-        block_size, sketch.kept(block_size), blocks_per_request, "anchor", bits=PRECISION, signed=True
+        block_size,
+        sketch.kept(block_size),
+        blocks_per_request,
+        "anchor",
+        bits=PRECISION,
+        signed=True,
     )
     step = costs.worker_step
     if step is not None:
         warning = (
-            "The time and memory for decoding optical sketches are not counted. Each receiver would have to store "
-            f"and apply a matrix of {task.inputs:,} x {task.outputs:,} values."
+            "The time and memory for decoding optical sketches are not counted. Each receiver "
+            f"would have to store and apply a matrix of {task.inputs:,} x {task.outputs:,} values."
         )
         step = dataclasses.replace(step, uses_opus=True, warnings=(*step.warnings, warning))
     return dataclasses.replace(
-        costs, service=Service(task, before=1.0, after=0.0, every=gradients_per_request), worker_step=step
+        costs,
+        service=Service(task, before=1.0, after=0.0, every=gradients_per_request),
+        worker_step=step,
     )
 
 
@@ -77,7 +88,8 @@ def with_compute_costs(
 ) -> tuple[StepCosts, Cluster | None]:
     """Adjust explicit compute times, which assume backpropagation and an ordinary optimizer.
 
-    Feedback alignment takes two thirds of the time, and may wait for OPUs. A learned optimizer adds its step.
+    Feedback alignment takes two thirds of the time, and may wait for OPUs. A learned
+    optimizer adds its step.
     """
     # Recorded events already have their times.
     if isinstance(protocol, Recorded):
@@ -85,11 +97,13 @@ def with_compute_costs(
     feedback = as_feedback(algorithm.feedback)
     service = None if feedback is None else feedback.service(feedback.projection(problem))
     uses_opus = bool(service and service.task and cluster and cluster.optical_units)
-    if cluster is None and isinstance(protocol, Poisson):  # The events of ideal clocks take no time.
+    if cluster is None and isinstance(protocol, Poisson):
+        # The events of ideal clocks take no time.
         return costs, cluster
     cluster_or_default = cluster or Cluster()
     is_pipeline = bool({"stages", "feedback"} & set(requirements.patterns))
-    # A learned optimizer adds the first share to every gradient, and the second to every synchronization.
+    # A learned optimizer adds the first share to every gradient, and the second to
+    # every synchronization.
     optimizer_share, synchronization_share = _optimizer_shares(
         algorithm, problem, cluster_or_default, requirements, topology.n, is_pipeline
     )
@@ -102,9 +116,11 @@ def with_compute_costs(
             service, after=service.after + optimizer_share, stages=len(costs.stages) or 1
         )
         return dataclasses.replace(costs, service=service), cluster_or_default
-    # Without a queue at an OPU, scaling the cluster's speed has the same effect as changing the step's work.
+    # Without a queue at an OPU, scaling the cluster's speed has the same effect as changing
+    # the step's work.
     step_share = optimizer_share + (1.0 if service is None else service.share)
-    # The times of pipeline stages are specified separately, and are not adjusted for feedback alignment.
+    # The times of pipeline stages are specified separately, and are not adjusted for
+    # feedback alignment.
     if is_pipeline or step_share == 1.0:
         return costs, cluster
     return costs, cluster_or_default.faster(1 / step_share)
@@ -119,13 +135,16 @@ def needs_opus(protocol: Protocol, algorithm: Algorithm, cluster: Cluster) -> bo
     return has_optical_feedback or optical_sketch(algorithm) is not None
 
 
-def check_optical_units(protocol: Protocol, topology: Topology | DirectedTopology, cluster: Cluster) -> None:
+def check_optical_units(
+    protocol: Protocol, topology: Topology | DirectedTopology, cluster: Cluster
+) -> None:
     """Check that every worker can send requests to an optical processing unit."""
     if not cluster.optical_units:
         raise Conflict(
             "cluster.optical_units",
-            "The algorithm needs an optical processing unit (OPU), but the cluster has none. Set this key, use "
-            "the cluster opu_rack, or project on the GPUs with the matrix or projector 'gaussian'.",
+            "The algorithm needs an optical processing unit (OPU), but the cluster has none. Set "
+            "this key, use the cluster opu_rack, or project on the GPUs with the matrix or "
+            "projector 'gaussian'.",
         )
     if not isinstance(protocol, ClusterProtocol):
         message = f"{type(protocol).__name__} has no queue for OPUs. Derive it from NodeProtocol."
@@ -141,7 +160,9 @@ def _optimizer_shares(
     n_workers: int,
     is_pipeline: bool,
 ) -> tuple[float, float]:
-    """Return the shares that learned optimizers add to each gradient and to each synchronization."""
+    """Return the shares that learned optimizers add to each gradient and to
+    each synchronization.
+    """
     inner_cost, outer_cost = optimizer_costs(algorithm)
     inner_share = _share_of_gradient(inner_cost, problem, cluster, is_pipeline)
     outer_share = _share_of_gradient(outer_cost, problem, cluster, is_pipeline)
@@ -159,7 +180,9 @@ def _optimizer_shares(
 def _share_of_gradient(
     cost: OptimizerCost | None, problem: Problem, cluster: Cluster, is_pipeline: bool
 ) -> float:
-    """Return the time of a learned optimizer's step relative to a gradient, or 0 for an ordinary optimizer."""
+    """Return the time of a learned optimizer's step relative to a gradient, or 0 for an
+    ordinary optimizer.
+    """
     if cost is None:
         return 0.0
     parameters = parameters_of(problem)
@@ -167,9 +190,12 @@ def _share_of_gradient(
     if not isinstance(compute, DeviceTime):
         # The device is unknown, so the ratio of the FLOPs stands in for the ratio of the times.
         return parameters * cost.flops / product_flops(problem)
-    # A DeviceTime with given FLOPs describes no model, but its device still limits the memory bandwidth.
+    # A DeviceTime with given FLOPs describes no model, but its device still limits the
+    # memory bandwidth.
     hardware = device(compute.name)
     flops_per_s = hardware.peak_flops(compute.dtype) * compute.efficiency
-    optimizer_step_s = cost.seconds(parameters, flops_per_s, hardware.memory_bytes_per_s * MEMORY_FRACTION)
+    optimizer_step_s = cost.seconds(
+        parameters, flops_per_s, hardware.memory_bytes_per_s * MEMORY_FRACTION
+    )
     gradient_s = product_flops(problem) / flops_per_s if is_pipeline else compute.mean_s
     return optimizer_step_s / gradient_s

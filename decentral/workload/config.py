@@ -18,13 +18,19 @@ from decentral.errors import InvalidInput, InvalidInputs, check_choice, check_nu
 from decentral.workload.huggingface import Translation, read_config, translate_config
 from decentral.workload.models import LatentAttention, Measured, MoE, ResNet, Transformer, Workload
 
-MODELS: dict[str, Any] = json.loads(files("decentral.cost").joinpath("models.json").read_text("utf-8"))
+MODELS: dict[str, Any] = json.loads(
+    files("decentral.cost").joinpath("models.json").read_text("utf-8")
+)
 """The packaged transformers by name, each with its dimensions and their source."""
 COUNTS = {"k": 1e3, "m": 1e6, "b": 1e9, "t": 1e12}
 WORKLOADS = {"transformer": Transformer, "resnet": ResNet, "measured": Measured}
 TYPES: dict[str, Any] = {
-    **dict.fromkeys(("layers", "hidden", "heads", "vocab", "sequence", "kv_heads", "head_dim"), Count),
-    **dict.fromkeys(("experts", "top_k", "node_limit", "imbalance", "kv_rank", "window"), AtLeastOne),
+    **dict.fromkeys(
+        ("layers", "hidden", "heads", "vocab", "sequence", "kv_heads", "head_dim"), Count
+    ),
+    **dict.fromkeys(
+        ("experts", "top_k", "node_limit", "imbalance", "kv_rank", "window"), AtLeastOne
+    ),
     "windowed": Share,
     "positions": Count,
     "lora_rank": Count,
@@ -33,32 +39,42 @@ TYPES: dict[str, Any] = {
     **dict.fromkeys(("gated", "tied"), bool),
     **dict.fromkeys(("moe", "latent"), dict),
 }
-"""The types of the model's keys that are not plain non-negative numbers. Python callers may pass arrays for most of them."""
+"""The types of the model's keys that are not plain non-negative numbers.
+
+Python callers may pass arrays for most of them.
+"""
 
 
 def read_model(
     key: str, description: object, problems: list[str], notes: list[str] | None = None
 ) -> Workload | None:
-    """Convert the setting ``key`` to a model, and append its errors to ``problems`` and remarks to ``notes``."""
+    """Convert the setting ``key`` to a model, and append its errors to ``problems`` and
+    remarks to ``notes``.
+    """
     if isinstance(description, Workload):
         return description
     table = expand_model(description, notes)
     kind = check_choice(f"{key}.kind", table.pop("kind", "transformer"), WORKLOADS)
     nested_types = {"moe": MoE, "latent": LatentAttention} if kind == "transformer" else {}
     parts = {
-        part: schema.build(f"{key}.{part}", table.pop(part), build, problems, types=TYPES, number=NotNegative)
+        part: schema.build(
+            f"{key}.{part}", table.pop(part), build, problems, types=TYPES, number=NotNegative
+        )
         for part, build in nested_types.items()
         if part in table
     }
     if None in parts.values():
         return None
-    return schema.build(key, table, WORKLOADS[kind], problems, types=TYPES, number=NotNegative, **parts)
+    return schema.build(
+        key, table, WORKLOADS[kind], problems, types=TYPES, number=NotNegative, **parts
+    )
 
 
 def expand_model(description: object, notes: list[str] | None = None) -> dict[str, Any]:
     """Expand any description that :func:`model_from` accepts into a table of dimensions.
 
-    Keys beside a ``name`` override the named model. ``notes`` receives the source of the dimensions.
+    Keys beside a ``name`` override the named model. ``notes`` receives the source
+    of the dimensions.
     """
     if isinstance(description, str | os.PathLike):
         description = {"name": description}
@@ -102,7 +118,9 @@ def _named_model(name: str) -> Translation:
 
 
 def is_config_path(name: object) -> bool:
-    """Return whether a model's name is really the path of a Hugging Face ``config.json`` or of its folder."""
+    """Return whether a model's name is really the path of a Hugging Face ``config.json``
+    or of its folder.
+    """
     if not isinstance(name, str):
         return isinstance(name, os.PathLike)
     if name in MODELS:
@@ -121,12 +139,13 @@ def _of_size(name: str) -> dict[str, Any]:
         width_multiple = 512
     else:
         width_multiple = 1024
-    # A layer has 12 hidden^2 parameters, and there are about hidden / 100 layers. Using 14 instead of 12
-    # leaves room for the embedding.
+    # A layer has 12 hidden^2 parameters, and there are about hidden / 100 layers. Using 14 instead
+    # of 12 leaves room for the embedding.
     hidden = width_multiple * max(round((parameters * 100 / 14) ** (1 / 3) / width_multiple), 1)
     layer_parameters = parameters - vocab * hidden
     usual_layers = max(layer_parameters / (12 * hidden**2), 1)
-    # Depths such as 24, 32 or 80 suit many pipelines. The feed-forward width then restores the size.
+    # Depths such as 24, 32 or 80 suit many pipelines. The feed-forward width then
+    # restores the size.
     depth_multiple = 2 ** max(int(math.log2(usual_layers)) - 2, 0)
     layers = depth_multiple * round(usual_layers / depth_multiple)
     ffn = 128 * round((layer_parameters / layers - 4 * hidden**2) / (2 * hidden) / 128)
@@ -150,13 +169,16 @@ def amount(name: str, quantity: str | float, units: Mapping[str, float]) -> floa
         value = float(digits) * (units[suffix] if suffix else 1)
     except (ValueError, KeyError):
         raise InvalidInput(
-            name, quantity, f"a number, optionally followed by one of the suffixes {', '.join(units)}"
+            name,
+            quantity,
+            f"a number, optionally followed by one of the suffixes {', '.join(units)}",
         ) from None
     return check_number(name, value, 0, 1e30, above=True)
 
 
 def model_from(given: str | os.PathLike | Mapping[str, Any]) -> Workload:
-    """Return a model's shape for cost estimates, given its name, its size, its dimensions or a Hugging Face configuration.
+    """Return a model's shape for cost estimates, given its name, its size, its dimensions or a
+    Hugging Face configuration.
 
     Args:
         given: The model, in one of these forms:
@@ -167,7 +189,8 @@ def model_from(given: str | os.PathLike | Mapping[str, Any]) -> Workload:
             - A Hugging Face ``config.json``, given by its path, its folder or its contents.
 
     Raises:
-        InvalidInput: The description is invalid, or the model has layers that the cost model does not support.
+        InvalidInput: The description is invalid, or the model has layers that the cost model
+            does not support.
     """
     problems: list[str] = []
     model = read_model("model", given, problems)

@@ -1,10 +1,10 @@
 """The durations, sizes and memory of an algorithm's steps for a model on real devices.
 
-If the cluster's workload (``job``) names a model, that model's costs replace those of the problem being trained. A *resolved*
-algorithm has all its step sizes.
+If the cluster's workload (``job``) names a model, that model's costs replace those of the problem
+being trained. A *resolved* algorithm has all its step sizes.
 
-A step's work and memory (``MethodCosts``) determine the fastest *parallel layout*, which is the data, tensor and
-pipeline parallelism among the devices of one worker.
+A step's work and memory (``MethodCosts``) determine the fastest *parallel layout*, which is the
+data, tensor and pipeline parallelism among the devices of one worker.
 """
 
 from __future__ import annotations
@@ -38,7 +38,12 @@ from decentral.protocol.service import Service
 from decentral.protocol.synchronous.collectives import communicator_of
 from decentral.simulation.shapes import bytes_at_cuts, bytes_per_parameter, shapes_of, state_vectors
 from decentral.workload.models import ProjectionSize, StageWorkload, Transformer, Workload
-from decentral.workload.of_problem import computed_samples, projection_of, stage_workloads, workload_of
+from decentral.workload.of_problem import (
+    computed_samples,
+    projection_of,
+    stage_workloads,
+    workload_of,
+)
 from decentral.workload.step.estimate import PASSES, Estimate, optimizer_step_s
 from decentral.workload.step.method import OPTIMIZER_BYTES, GradientAllReduce, MethodCosts
 from decentral.workload.step.optimizers import OptimizerCost, learned
@@ -50,14 +55,22 @@ NORM_BYTES = 4
 STATE_BYTES = 4
 """The size of one value of an algorithm's state, which is float32."""
 BUFFERED_SHARE = 0.999
-"""The share of the time for which the buffers of the busiest worker hold all its exchanges in flight."""
+"""The share of the time for which the buffers of the busiest worker hold all its
+exchanges in flight.
+"""
 LEARNED_STATE_BYTES = 8
-"""The bytes per parameter that a learned optimizer's four moving averages need beyond Adam's two."""
+"""The bytes per parameter that a learned optimizer's four moving averages need
+beyond Adam's two.
+"""
 
 
-def with_optimizers(algorithm: Algorithm, change: Callable[[str, Optimizer], Optimizer]) -> Algorithm:
+def with_optimizers(
+    algorithm: Algorithm, change: Callable[[str, Optimizer], Optimizer]
+) -> Algorithm:
     """Apply ``change(name, optimizer)`` to the optimizers of an algorithm."""
-    changed = {name: change(name, optimizer) for name, optimizer in optimizers_of(algorithm).items()}
+    changed = {
+        name: change(name, optimizer) for name, optimizer in optimizers_of(algorithm).items()
+    }
     return dataclasses.replace(algorithm, **changed)  # type: ignore[type-var]
 
 
@@ -75,7 +88,8 @@ def for_any_model(algorithm: Algorithm) -> Algorithm:
         algorithm = dataclasses.replace(algorithm, compressor=digital)  # type: ignore[type-var]
     adam = Optimizer("adam", learning_rate=0.01)
     return with_optimizers(
-        algorithm, lambda _, optimizer: adam if optimizer.kind == "learned" else optimizer.without_groups()
+        algorithm,
+        lambda _, optimizer: adam if optimizer.kind == "learned" else optimizer.without_groups(),
     )
 
 
@@ -89,10 +103,16 @@ def optimizer_costs(algorithm: Algorithm) -> tuple[OptimizerCost | None, Optimiz
     return costs.get("optimizer"), costs.get("outer_optimizer")
 
 
-def with_model_sizes(costs: StepCosts, resolved: Algorithm, parameters: float, bits: float) -> StepCosts:
-    """Return the costs with the messages of a model of another size, at ``bits`` per uncompressed value."""
+def with_model_sizes(
+    costs: StepCosts, resolved: Algorithm, parameters: float, bits: float
+) -> StepCosts:
+    """Return the costs with the messages of a model of another size, at ``bits`` per
+    uncompressed value.
+    """
     sizes = bytes_per_parameter(for_any_model(resolved), bits)
-    return dataclasses.replace(costs, **{name: round(size * parameters) for name, size in sizes.items()})
+    return dataclasses.replace(
+        costs, **{name: round(size * parameters) for name, size in sizes.items()}
+    )
 
 
 def on_devices(
@@ -105,8 +125,9 @@ def on_devices(
 ) -> tuple[StepCosts, Cluster]:
     """Derive every duration of an algorithm's steps from the cluster's hardware and workload.
 
-    ``resolved`` is ``algorithm`` with its step sizes. ``environment`` has the message sizes, but no durations yet.
-    ``timed`` has the durations of an earlier call, which show how many of the requested exchanges the links carry.
+    ``resolved`` is ``algorithm`` with its step sizes. ``environment`` has the message sizes, but no
+    durations yet. ``timed`` has the durations of an earlier call, which show how many of the
+    requested exchanges the links carry.
     """
     cluster = environment.cluster_or_default
     costs = environment.costs
@@ -137,7 +158,9 @@ def on_devices(
         optimizer_bytes=_optimizer_bytes(job, algorithm, resolved, problem),
         state_shards=n_workers if may_shard and traits_of(protocol).shards_state else 1,
         optimizer=optimizer_cost,
-        optimizer_steps=algorithm.optimizer_steps if has_global_model else 1 / algorithm.events_per_update,
+        optimizer_steps=algorithm.optimizer_steps
+        if has_global_model
+        else 1 / algorithm.events_per_update,
         gradient_share=1.0 if service is None else service.share,
         projection=projection,
     )
@@ -148,22 +171,31 @@ def on_devices(
             environment.requirements
         )
         method, job = _as_stage(method, job, model, pipeline, algorithm, stages)
-        if job.model is None and not all(stage.is_reversible for stage in problem.stages.stages[1:-1]):
+        if job.model is None and not all(
+            stage.is_reversible for stage in problem.stages.stages[1:-1]
+        ):
             method = dataclasses.replace(method, is_reversible=False)
-        # Concurrent passes share the devices, so a batch occupies its stage for the sum of their times.
+        # Concurrent passes share the devices, so a batch occupies its stage for the
+        # sum of their times.
         occupancy = pipeline.occupancy
         if job.model is not None:
             _warn_of_own_messages(algorithm, problem, costs)
             costs = _with_stage_sizes(costs, algorithm, job, batch_size)
-        elif {"forward_fraction", "backward_fraction"} & dict((cluster.workload or Job()).parallelism).keys():
+        elif {"forward_fraction", "backward_fraction"} & dict(
+            (cluster.workload or Job()).parallelism
+        ).keys():
             message = (
-                "A pipeline sends the problem's own activations. Name cluster.model, or use algorithm.cuts."
+                "A pipeline sends the problem's own activations. Name cluster.model, or "
+                "use algorithm.cuts."
             )
             raise Conflict("cluster.parallelism.forward_fraction", message)
     else:
         message_bytes = costs.message_bytes / float(model.trainable_parameters)
-        # The state of an outer optimizer is needed once per round. Other state may be needed in every step.
-        has_rare_state = "outer_learning_rate" in settings_of(algorithm) or "offload_state" in parallelism
+        # The state of an outer optimizer is needed once per round. Other state may be
+        # needed in every step.
+        has_rare_state = (
+            "outer_learning_rate" in settings_of(algorithm) or "offload_state" in parallelism
+        )
         method = dataclasses.replace(
             method,
             state_uses=1 / environment.requirements.local_steps if has_rare_state else 1.0,
@@ -192,16 +224,22 @@ def on_devices(
         # Other protocols communicate after the devices of a worker have reduced their gradients.
         replicas = step.estimate.replicas if isinstance(protocol, AllReduce) else Communicator()
         costs = dataclasses.replace(
-            costs, optimizer_s=learned_optimizer_s, replicas=Communicator._make(map(float, replicas))
+            costs,
+            optimizer_s=learned_optimizer_s,
+            replicas=Communicator._make(map(float, replicas)),
         )
     elif costs.stages:
         compute_s = gradient_s
         # A pipeline adds the optimizer's share itself, relative to three forward passes.
         three_passes_s = 3 * setting_of(protocol, "forward", 1.0) * gradient_s / occupancy
-        costs = _with_local_optimizer(costs, algorithm, step.estimate, learned_optimizer_s / three_passes_s)
+        costs = _with_local_optimizer(
+            costs, algorithm, step.estimate, learned_optimizer_s / three_passes_s
+        )
     else:
         compute_s = step.step_s
-        costs = _with_local_optimizer(costs, algorithm, step.estimate, learned_optimizer_s / gradient_s)
+        costs = _with_local_optimizer(
+            costs, algorithm, step.estimate, learned_optimizer_s / gradient_s
+        )
     costs = _with_passes(costs, step, service, compute_s)
     return costs, _with_compute_time(cluster, job, step, compute_s / occupancy)
 
@@ -213,9 +251,12 @@ def _with_cuts(job: Job, algorithm: Algorithm, problem: Problem | None, cluster:
     if problem is not None:
         activations = problem.stages.boundaries
     elif isinstance(job.model, Transformer):
-        activations = jax.ShapeDtypeStruct((int(job.model.sequence), int(job.model.hidden)), np.float32)
+        activations = jax.ShapeDtypeStruct(
+            (int(job.model.sequence), int(job.model.hidden)), np.float32
+        )
     else:
-        activations = jax.ShapeDtypeStruct((1024, 1024), np.float32)  # Only the ratio of the sizes is used.
+        # Only the ratio of the sizes is used.
+        activations = jax.ShapeDtypeStruct((1024, 1024), np.float32)
     float_bytes = job.value_bits / 8
     fractions = cuts.message_bytes(activations, float_bytes) / Cuts(cuts.stages).message_bytes(
         activations, float_bytes
@@ -227,31 +268,41 @@ def _with_cuts(job: Job, algorithm: Algorithm, problem: Problem | None, cluster:
         devices = math.gcd(*(worker.devices for worker in cluster.hardware))
         if devices % cuts.stages:
             advice = (
-                "Set cluster.workers and cluster.devices so that each worker has a multiple of the stages."
+                "Set cluster.workers and cluster.devices so that each worker has a "
+                "multiple of the stages."
             )
             raise InvalidInput(
-                "algorithm.cuts.stages", cuts.stages, f"a divisor of a worker's {devices} devices", advice
+                "algorithm.cuts.stages",
+                cuts.stages,
+                f"a divisor of a worker's {devices} devices",
+                advice,
             )
         fixed |= {"pp": cuts.stages, "virtual": 1}
     for name, value in job.parallelism:
         if fixed.get(name, value) != value:
             raise Conflict(
-                f"cluster.parallelism.{name}", f"algorithm.cuts implies {fixed[name]:g}. Remove this key."
+                f"cluster.parallelism.{name}",
+                f"algorithm.cuts implies {fixed[name]:g}. Remove this key.",
             )
     return dataclasses.replace(job, parallelism=tuple((dict(job.parallelism) | fixed).items()))
 
 
 def _warn_of_own_messages(algorithm: Algorithm, problem: Problem, costs: StepCosts) -> None:
-    """Warn if a user's pipeline may send other activations than those by which a named model is priced."""
+    """Warn if a user's pipeline may send other activations than those by which a named
+    model is priced.
+    """
     if problem.stages is None:
         may_differ = not type(algorithm).forward.__module__.startswith("decentral.")  # type: ignore[attr-defined]
     else:
         expected_bytes = bytes_at_cuts(problem, algorithm.cuts or Cuts(len(costs.stages)))
-        may_differ = not np.array_equal(np.array(costs.activation_bytes)[:, 0], expected_bytes[:, 0])
+        may_differ = not np.array_equal(
+            np.array(costs.activation_bytes)[:, 0], expected_bytes[:, 0]
+        )
     if may_differ:
         warn(
-            f"The activations of cluster.model are priced without what {type(algorithm).__name__}.forward does to their "
-            "size. Compress them with algorithm.cuts, or set forward_fraction and backward_fraction in cluster.parallelism."
+            "The activations of cluster.model are priced without what "
+            f"{type(algorithm).__name__}.forward does to their size. Compress them with "
+            "algorithm.cuts, or set forward_fraction and backward_fraction in cluster.parallelism."
         )
 
 
@@ -265,23 +316,33 @@ def _gradient_all_reduce(protocol: Protocol, environment: Environment) -> Gradie
     return GradientAllReduce(workers, environment.costs.model_bytes, gradients, protocol.overlap)
 
 
-def _with_local_optimizer(costs: StepCosts, algorithm: Algorithm, best: Estimate, share: float) -> StepCosts:
+def _with_local_optimizer(
+    costs: StepCosts, algorithm: Algorithm, best: Estimate, share: float
+) -> StepCosts:
     """Add the optimizers' times for workers that each step a model of their own."""
     _, outer_cost = optimizer_costs(algorithm)
-    outer_s = optimizer_step_s(outer_cost, best.step, best.layout, best.machine) if outer_cost else 0.0
+    outer_s = (
+        optimizer_step_s(outer_cost, best.step, best.layout, best.machine) if outer_cost else 0.0
+    )
     return dataclasses.replace(
         costs, optimizer_share=share, optimizer_s=float(outer_s), replicas=Communicator()
     )
 
 
-def _with_passes(costs: StepCosts, step: WorkerStep, service: Service | None, compute_s: float) -> StepCosts:
-    """Add a worker's step, with the shares of ``compute_s`` before an OPU request and in the backward pass."""
+def _with_passes(
+    costs: StepCosts, step: WorkerStep, service: Service | None, compute_s: float
+) -> StepCosts:
+    """Add a worker's step, with the shares of ``compute_s`` before an OPU request and in
+    the backward pass.
+    """
     best = step.estimate
     stages = len(costs.stages) or 1
     if service is not None and service.task is not None:
         forward_s = sum(float(best.parts[name]) for name in PASSES) * service.before / service.share
         before = forward_s / compute_s
-        costs = dataclasses.replace(costs, service=Service(service.task, before, 1 - before, stages=stages))
+        costs = dataclasses.replace(
+            costs, service=Service(service.task, before, 1 - before, stages=stages)
+        )
     step = dataclasses.replace(step, stages=stages, uses_opus=costs.service is not None)
     return dataclasses.replace(
         costs, backward_share=min(float(best.backward_s) / compute_s, 1.0), worker_step=step
@@ -309,7 +370,8 @@ def _check_hardware(cluster: Cluster, workers: int) -> None:
 def _feedback(
     algorithm: Algorithm, model: Workload, batch: float, problem: Problem | None
 ) -> tuple[Service | None, ProjectionSize | None]:
-    """Return the work of a gradient by feedback alignment, and the projection that no OPU takes over.
+    """Return the work of a gradient by feedback alignment, and the projection that
+    no OPU takes over.
 
     ``problem`` is None if the job names the model.
     """
@@ -323,39 +385,53 @@ def _feedback(
         required_stages(problem, f"The feedback {feedback.kind!r}")
     projection = model.projection if problem is None else projection_of(problem)
     if projection is None:
-        message = "Feedback alignment needs the widths of the model's layers. Name a transformer or a ResNet."
+        message = (
+            "Feedback alignment needs the widths of the model's layers. Name a "
+            "transformer or a ResNet."
+        )
         raise Conflict("cluster.model", message)
     if feedback.shares_projection:
         projection = projection._replace(outputs=projection.widest)
-    opu_task = feedback.optical_task(projection.inputs, projection.outputs, round(projection.vectors * batch))
+    opu_task = feedback.optical_task(
+        projection.inputs, projection.outputs, round(projection.vectors * batch)
+    )
     local_projection = None if opu_task else projection
     return feedback.service(opu_task), local_projection
 
 
-def _optimizer_bytes(job: Job, algorithm: Algorithm, resolved: Algorithm, problem: Problem) -> float:
-    """Return the bytes per parameter of the optimizer's state and of its float32 master copy of the model.
+def _optimizer_bytes(
+    job: Job, algorithm: Algorithm, resolved: Algorithm, problem: Problem
+) -> float:
+    """Return the bytes per parameter of the optimizer's state and of its float32 master
+    copy of the model.
 
     ``OPTIMIZER_BYTES`` is this size for Adam.
     """
     if job.optimizer_bytes is not None:
         return job.optimizer_bytes
     optimizer = optimizers_of(algorithm).get("optimizer")
-    if optimizer is None:  # The algorithm has its own update rule, whose state is counted separately.
+    if optimizer is None:
+        # The algorithm has its own update rule, whose state is counted separately.
         return STATE_BYTES
     if optimizer.kind == "learned":
         return OPTIMIZER_BYTES + LEARNED_STATE_BYTES
-    # Plain SGD is the default of every algorithm, but the models that a cluster names are trained with Adam.
-    # In DeMo, it only computes the gradient for the method's own momentum.
+    # Plain SGD is the default of every algorithm, but the models that a cluster names are trained
+    # with Adam. In DeMo, it only computes the gradient for the method's own momentum.
     is_plain_sgd = optimizer.kind == "sgd" and optimizer.arguments.get("momentum") is None
     if job.model is not None and is_plain_sgd and not isinstance(algorithm, DeMo):
         return OPTIMIZER_BYTES
     if job.model is None:
-        # The optimizer's state is what the algorithm stores in addition to its state with plain SGD.
-        state_copies = _state_copies(resolved, problem) - _state_copies(_with_plain_sgd(resolved), problem)
+        # The optimizer's state is what the algorithm stores in addition to its
+        # state with plain SGD.
+        state_copies = _state_copies(resolved, problem) - _state_copies(
+            _with_plain_sgd(resolved), problem
+        )
     else:
-        # The job's model is never built, so the state is measured on a stand-in, with any learning rate.
+        # The job's model is never built, so the state is measured on a stand-in, with
+        # any learning rate.
         if optimizer.has_groups:
-            optimizer = optimizers_of(resolved)["optimizer"]  # This one knows the sizes of its groups.
+            # This one knows the sizes of its groups.
+            optimizer = optimizers_of(resolved)["optimizer"]
         if optimizer.needs_learning_rate:
             optimizer = optimizer.with_learning_rate(1.0)
         state_copies = _state_copies(SGD(optimizer), problem=None)
@@ -364,7 +440,9 @@ def _optimizer_bytes(job: Job, algorithm: Algorithm, resolved: Algorithm, proble
 
 def _with_plain_sgd(algorithm: Algorithm) -> Algorithm:
     sgd = Optimizer("sgd", learning_rate=1.0)
-    return with_optimizers(algorithm, lambda name, optimizer: sgd if name == "optimizer" else optimizer)
+    return with_optimizers(
+        algorithm, lambda name, optimizer: sgd if name == "optimizer" else optimizer
+    )
 
 
 def _state_copies(resolved: Algorithm, problem: Problem | None) -> float:
@@ -389,22 +467,30 @@ def _message_rate(protocol: Protocol, environment: Environment, timed: Environme
 def _moved_bytes(
     method: MethodCosts, algorithm: Algorithm, message_rate: float, message_bytes: float
 ) -> float:
-    """Return the bytes per parameter and gradient that fused kernels read and write, beyond those of the optimizer."""
+    """Return the bytes per parameter and gradient that fused kernels read and write, beyond
+    those of the optimizer.
+    """
     settings = settings_of(algorithm)
     # A gradient reads and writes the method's own state, unless only an outer optimizer needs it.
     of_gradient = 0.0 if "outer_learning_rate" in settings else 2 * method.state_bytes
-    # Sending reads the master copy. Receiving reads and writes it and the state, and writes the weights in 16 bits.
+    # Sending reads the master copy. Receiving reads and writes it and the state, and writes the
+    # weights in 16 bits.
     of_model = (3 * STATE_BYTES + 2 * method.state_bytes + 2) / settings.get("fragments", 1)
     # The own message is written, and both messages are read.
     return round(of_gradient + message_rate * (of_model + 3 * message_bytes), 2)
 
 
-def _message_buffers(protocol: Protocol, environment: Environment, timed: Environment | None) -> int:
+def _message_buffers(
+    protocol: Protocol, environment: Environment, timed: Environment | None
+) -> int:
     """Return the number of messages that a worker holds while it computes."""
     if timed is not None and timed.exchanges_overlap and timed.delayed.delays is not None:
-        # By Little's law, this many exchanges are in flight on average. Their number has about a Poisson distribution.
+        # By Little's law, this many exchanges are in flight on average. Their number has about a
+        # Poisson distribution.
         graph = timed.undirected
-        in_flight = np.bincount(graph.edges.ravel(), np.repeat(graph.edge_rates * timed.delayed.delays, 2))
+        in_flight = np.bincount(
+            graph.edges.ravel(), np.repeat(graph.edge_rates * timed.delayed.delays, 2)
+        )
         return 2 * max(math.ceil(scipy.special.pdtrik(BUFFERED_SHARE, in_flight.max())), 1)
     if traits_of(protocol).gossips_asynchronously:
         return 2  # One is being sent while another is received.
@@ -419,18 +505,24 @@ def _as_stage(
     algorithm: Algorithm,
     stages: Sequence[StageWorkload],
 ) -> tuple[MethodCosts, Job]:
-    """Restrict a method to the largest of the stages, and fix the layout that the schedule implies."""
+    """Restrict a method to the largest of the stages, and fix the layout that the
+    schedule implies.
+    """
     batches_in_flight = protocol.most_in_flight(len(stages))
-    # `reconstruct` is the time to restore activations that were not stored. By default, only PETRA does so.
+    # `reconstruct` is the time to restore activations that were not stored. By default,
+    # only PETRA does so.
     if protocol.reconstruct is None:
         recomputes = protocol.schedule == "petra"
     else:
         recomputes = protocol.reconstruct > 0
-    # With weight stashing, a stage keeps every version of its weights that a batch in flight has used.
+    # With weight stashing, a stage keeps every version of its weights that a batch in
+    # flight has used.
     keeps_weights = settings_of(algorithm).get("keep_weights", False)
     if isinstance(algorithm, Backpropagation):
         keeps_weights = algorithm.stash_policy.weights != "none" and not protocol.has_flushes
-    weight_versions = math.ceil(batches_in_flight / algorithm.events_per_update) if keeps_weights else 0
+    weight_versions = (
+        math.ceil(batches_in_flight / algorithm.events_per_update) if keeps_weights else 0
+    )
     method = dataclasses.replace(
         method,
         stage_flops_share=max(stage.share for stage in stages),
@@ -439,7 +531,8 @@ def _as_stage(
         is_reversible=recomputes and _rebuilds_inputs(algorithm),
         state_bytes=2.0 * weight_versions,  # Each version has 16 bits per parameter.
     )
-    parallelism = dict(job.parallelism) | {"pp": 1}  # A stage is not pipelined again within its worker.
+    # A stage is not pipelined again within its worker.
+    parallelism = dict(job.parallelism) | {"pp": 1}
     if recomputes:
         parallelism["recompute"] = "full"
     return method, dataclasses.replace(job, parallelism=tuple(parallelism.items()))
@@ -463,21 +556,29 @@ def _rebuilds_inputs(algorithm: Algorithm) -> bool:
 
 
 def _with_stage_sizes(costs: StepCosts, algorithm: Algorithm, job: Job, batch: float) -> StepCosts:
-    """Return the costs with the sizes of the activations, errors and stages of a model in a pipeline."""
+    """Return the costs with the sizes of the activations, errors and stages of a
+    model in a pipeline.
+    """
     model = job.model
     bits = job.message_bits or job.value_bits
     stages = model.stages(len(costs.stages))
     dense_bytes = [batch * stage.output_bytes * job.value_bits / 16 for stage in stages[:-1]]
     forward_fraction = float(dict(job.parallelism).get("forward_fraction", 1))
     backward_fraction = float(dict(job.parallelism).get("backward_fraction", 1))
-    if _rebuilds_inputs(algorithm):  # The reconstructed input travels back together with its gradient.
+    if _rebuilds_inputs(algorithm):
+        # The reconstructed input travels back together with its gradient.
         backward_fraction += forward_fraction
     error_bytes = 0
-    if isinstance(algorithm, StageAlgorithm) and algorithm.broadcasts_error and model.projection is not None:
+    if (
+        isinstance(algorithm, StageAlgorithm)
+        and algorithm.broadcasts_error
+        and model.projection is not None
+    ):
         backward_fraction = 0
         error_bytes = round(batch * model.projection.vectors * model.projection.inputs * bits / 8)
     joint_bytes = costs.joint_bytes
-    if joint_bytes and isinstance(model, Transformer):  # Only the last stage shares weights with the first.
+    if joint_bytes and isinstance(model, Transformer):
+        # Only the last stage shares weights with the first.
         tied_bytes = round(model.tied * model.vocab * model.hidden * bits / 8)
         joint_bytes = (*[NORM_BYTES] * (len(stages) - 1), NORM_BYTES + tied_bytes)
     trainable_share = float(model.trainable_parameters / model.parameters)
@@ -486,7 +587,8 @@ def _with_stage_sizes(costs: StepCosts, algorithm: Algorithm, job: Job, batch: f
         joint_bytes=joint_bytes,
         stage_bytes=tuple(round(stage.parameters * trainable_share * bits / 8) for stage in stages),
         activation_bytes=tuple(
-            (round(forward_fraction * size), round(backward_fraction * size)) for size in dense_bytes
+            (round(forward_fraction * size), round(backward_fraction * size))
+            for size in dense_bytes
         ),
         error_bytes=error_bytes,
         message_bytes=round(float(model.trainable_parameters) * bits / 8 / len(stages)),

@@ -24,7 +24,8 @@ TIMING_S = 0.5
 def measured_gradient_s(problem: Problem) -> float:
     """Return the median wall time of worker 0's gradient on rank 0's default device.
 
-    It is stored on the problem, so that all algorithms that are compared on it get the same time until its code changes.
+    It is stored on the problem, so that all algorithms that are compared on it get the same time
+    until its code changes.
     """
     times_s = vars(problem).setdefault("_gradient_times_s", {})
     if problem.digest not in times_s:

@@ -1,10 +1,11 @@
 """Translation of a Hugging Face ``config.json`` into the table ``cluster.model``.
 
-The defaults of omitted keys and the layers of each architecture follow the ``transformers`` library (version 5.27), which
-is not imported.
+The defaults of omitted keys and the layers of each architecture follow the ``transformers`` library
+(version 5.27), which is not imported.
 
-``config.count(key, default)`` reads an integer, and ``config.flag(key)`` a Boolean. ``config.defaults`` holds
-the defaults of the architecture ``config.kind``, so its keys show which features that architecture has.
+``config.count(key, default)`` reads an integer, and ``config.flag(key)`` a Boolean.
+``config.defaults`` holds the defaults of the architecture ``config.kind``, so its keys show which
+features that architecture has.
 """
 
 from __future__ import annotations
@@ -18,11 +19,17 @@ from typing import Any, NamedTuple
 from decentral.errors import InvalidInput, check_flag, check_integer, suggest
 
 LONGEST_PRETRAINING_SEQUENCE = 8192
-"""The longest context that is taken as the training length. Longer ones usually come from a short final phase."""
+"""The longest context that is taken as the training length.
+
+Longer ones usually come from a short final phase.
+"""
 DEFAULT_SEQUENCE = 4096
 """The training length that is assumed for a longer context."""
 LARGEST_FILE_BYTES = 2**24
-"""The largest ``config.json`` that is read, in bytes. It guards against a weights file that is given by mistake."""
+"""The largest ``config.json`` that is read, in bytes.
+
+It guards against a weights file that is given by mistake.
+"""
 MAX_LAYERS = 10_000
 
 SHAPE_KEYS = (
@@ -55,38 +62,49 @@ _LATENT = {
 ARCHITECTURES: dict[str, dict[str, Any]] = {
     "llama": _defaults(32, 4096, 32, None, None, 11008, 32000, 2048),
     "mistral": _defaults(32, 4096, 32, 8, None, 14336, 32000, 131072, sliding_window=4096),
-    "mixtral": _defaults(32, 4096, 32, 8, None, 14336, 32000, 131072, sliding_window=None, num_experts=8, num_experts_per_tok=2),
+    "mixtral": _defaults(32, 4096, 32, 8, None, 14336, 32000, 131072,
+        sliding_window=None, num_experts=8, num_experts_per_tok=2),
     "qwen2": _defaults(32, 4096, 32, 32, None, 22016, 151936, 32768, **_QWEN, qkv_bias=True),
     "qwen2_moe": _defaults(
-        24, 2048, 16, 16, None, 5632, 151936, 32768, **_QWEN, qkv_bias=True, num_experts=60, num_experts_per_tok=4,
+        24, 2048, 16, 16, None, 5632, 151936, 32768, **_QWEN, qkv_bias=True,
+        num_experts=60, num_experts_per_tok=4,
         moe_intermediate_size=1408, shared_expert_intermediate_size=5632,
     ),
     "qwen3": _defaults(32, 4096, 32, 32, 128, 22016, 151936, 32768, **_QWEN, query_norm="head"),
     "qwen3_moe": _defaults(
-        24, 2048, 32, 4, None, 6144, 151936, 32768, sliding_window=4096, num_experts=128, num_experts_per_tok=8,
+        24, 2048, 32, 4, None, 6144, 151936, 32768, sliding_window=4096,
+        num_experts=128, num_experts_per_tok=8,
         moe_intermediate_size=768, use_sliding_window=False, query_norm="head",
     ),
     "gemma": _defaults(28, 3072, 16, 16, 256, 24576, 256000, 8192, tie_word_embeddings=True),
-    "gemma2": _defaults(26, 2304, 8, 4, 256, 9216, 256000, 8192, **_GEMMA, sliding_window_pattern=2),
-    "gemma3_text": _defaults(26, 2304, 8, 4, 256, 9216, 262208, 131072, **_GEMMA, sliding_window_pattern=6, query_norm="head"),
+    "gemma2": _defaults(26, 2304, 8, 4, 256, 9216, 256000, 8192, **_GEMMA,
+        sliding_window_pattern=2),
+    "gemma3_text": _defaults(26, 2304, 8, 4, 256, 9216, 262208, 131072,
+        **_GEMMA, sliding_window_pattern=6, query_norm="head"),
     "deepseek_v2": _defaults(
-        32, 4096, 32, None, None, 11008, 102400, 2048, **_LATENT, num_experts=64, n_shared_experts=2,
+        32, 4096, 32, None, None, 11008, 102400, 2048, **_LATENT,
+        num_experts=64, n_shared_experts=2,
         moe_intermediate_size=1407,
     ),
     "deepseek_v3": _defaults(
-        61, 7168, 128, None, None, 18432, 129280, 4096, **_LATENT, num_experts=256, num_experts_per_tok=8,
-        n_shared_experts=1, moe_intermediate_size=2048, first_k_dense_replace=3, n_group=8, topk_group=4,
+        61, 7168, 128, None, None, 18432, 129280, 4096, **_LATENT,
+        num_experts=256, num_experts_per_tok=8,
+        n_shared_experts=1, moe_intermediate_size=2048,
+        first_k_dense_replace=3, n_group=8, topk_group=4,
     ),
     "gpt_oss": _defaults(
-        36, 2880, 64, 8, 64, 2880, 201088, 131072, num_experts=128, num_experts_per_tok=4, attention_bias=True,
+        36, 2880, 64, 8, 64, 2880, 201088, 131072, num_experts=128,
+        num_experts_per_tok=4, attention_bias=True,
         sliding_window=128, sliding_window_pattern=2,
     ),
     "gpt2": _defaults(12, 768, 12, None, None, None, 50257, 1024, **_GPT2),
     "gpt_neo": _defaults(
-        24, 2048, 16, None, None, None, 50257, 2048, **_GPT2, qkv_bias=False, sliding_window=256, sliding_window_pattern=2
+        24, 2048, 16, None, None, None, 50257, 2048, **_GPT2, qkv_bias=False,
+        sliding_window=256, sliding_window_pattern=2
     ),
     "gpt_neox": _defaults(44, 6144, 64, None, None, 24576, 50432, 2048, **_GPT),
-    "gptj": _defaults(28, 4096, 16, None, None, None, 50400, 2048, **_GPT, norms=1, logit_bias=True) | {"attention_bias": False},
+    "gptj": _defaults(28, 4096, 16, None, None, None, 50400, 2048, **_GPT,
+        norms=1, logit_bias=True) | {"attention_bias": False},
     "olmo": _defaults(32, 4096, 32, None, None, 11008, 50304, 2048, norms=0),
     "olmo2": _defaults(32, 4096, 32, None, None, 11008, 50304, 2048, query_norm="all"),
     "phi": _defaults(24, 2048, 32, None, None, 8192, 51200, 2048, **_GPT, norms=1, logit_bias=True),
@@ -95,8 +113,9 @@ ARCHITECTURES: dict[str, dict[str, Any]] = {
 }  # fmt: skip
 """The known values of ``model_type``, each with the defaults of its keys.
 
-Some keys state what a family's code fixes: ``gated``, ``learned_positions``, ``norms`` (per layer, with weights), ``norm_bias``,
-``logit_bias`` and ``query_norm`` (of queries and keys, over one "head" or over "all").
+Some keys state what a family's code fixes: ``gated``, ``learned_positions``, ``norms`` (per layer,
+with weights), ``norm_bias``, ``logit_bias`` and ``query_norm`` (of queries and keys, over one
+"head" or over "all").
 """
 SYNONYMS = {
     "n_layer": "num_hidden_layers",
@@ -124,12 +143,11 @@ UNSUPPORTED_LAYERS = {
 }
 """Patterns of the keys that reveal layers without a cost model, and the names of these layers."""
 HARMLESS_KEYS = re.compile(
-    "drop|_eps|token_id|tokenizer|rope|rotary|init|dtype|version|^_|cache|summary|_act$|activation|architectures|model_type"
-    "|label|^output_|^return_|softcap|scal|router_|topk_|scoring|auto_map|task_specific|n_ctx|pretraining_tp|parallel_residual"
-    "|attention_types|aux|swiglu_|is_decoder|implementation|checkpointing|chunk_size_feed_forward|clip_qkv|norm_type|ep_size"
-    "|layer_types|qk_head_dim|original_max"
+    "drop|_eps|token_id|tokenizer|rope|rotary|init|dtype|version|^_|cache|summary|_act$|activation|architectures|model_type|label|^output_|^return_|softcap|scal|router_|topk_|scoring|auto_map|task_specific|n_ctx|pretraining_tp|parallel_residual|attention_types|aux|swiglu_|is_decoder|implementation|checkpointing|chunk_size_feed_forward|clip_qkv|norm_type|ep_size|layer_types|qk_head_dim|original_max"
 )
-"""A pattern of the keys that are not read because they change neither the parameters nor the FLOPs."""
+"""A pattern of the keys that are not read because they change neither the
+parameters nor the FLOPs.
+"""
 
 
 class Translation(NamedTuple):
@@ -148,14 +166,19 @@ def read_config(path: str | Path) -> dict[str, Any]:
         with (file / "config.json" if file.is_dir() else file).open("rb") as stream:
             config = json.loads(stream.read(LARGEST_FILE_BYTES))
     except OSError as error:
-        advice = f"Cannot read {error.filename}: {error.strerror}. Models are not downloaded, so give a local path."
+        advice = (
+            f"Cannot read {error.filename}: {error.strerror}. Models are not downloaded, so "
+            "give a local path."
+        )
         raise InvalidInput("model.name", str(path), allowed, advice) from None
     except (ValueError, RuntimeError) as error:
         raise InvalidInput(
             "model.name", str(path), allowed, f"The file is not valid JSON: {error}."
         ) from None
     if not isinstance(config, dict):
-        raise InvalidInput("model.name", str(path), allowed, "The file does not hold a JSON object.")
+        raise InvalidInput(
+            "model.name", str(path), allowed, "The file does not hold a JSON object."
+        )
     return config
 
 
@@ -166,9 +189,14 @@ class _Config:
         self.kind: str = contents["model_type"]
         self._spelling = {SYNONYMS[key]: key for key in contents if key in SYNONYMS}
         # In other families, SiLU almost always belongs to a gated network.
-        guessed = {"gated": contents.get("hidden_act") in ("silu", "swiglu"), "sliding_window": None}
+        guessed = {
+            "gated": contents.get("hidden_act") in ("silu", "swiglu"),
+            "sliding_window": None,
+        }
         self.defaults = {"gated": True, "norms": 2} | ARCHITECTURES.get(self.kind, guessed)
-        self.values = self.defaults | {SYNONYMS.get(key, key): value for key, value in contents.items()}
+        self.values = self.defaults | {
+            SYNONYMS.get(key, key): value for key, value in contents.items()
+        }
         self._unread = {SYNONYMS.get(key, key) for key, value in contents.items() if value}
 
     def get(self, key: str, default: Any = None) -> Any:
@@ -179,28 +207,37 @@ class _Config:
     def unknown_keys(self) -> list[str]:
         """List the keys that are set, have not been read and may change the counts."""
         return sorted(
-            key for key in map(str, self._unread - self.defaults.keys()) if not HARMLESS_KEYS.search(key)
+            key
+            for key in map(str, self._unread - self.defaults.keys())
+            if not HARMLESS_KEYS.search(key)
         )
 
     def count(self, key: str, default: int | None = None, maximum: int = 2**31 - 1) -> int:
-        """Return the positive integer under ``key`` in the configuration, or ``default`` if the key is absent or null.
+        """Return the positive integer under ``key`` in the configuration, or ``default`` if the key
+        is absent or null.
 
         If ``default`` is 0, the configuration may also give 0.
         """
         value = self.get(key)
         if value is None and default is not None:
             return default
-        return check_integer(f"model.{self._spelling.get(key, key)}", value, int(default != 0), maximum)
+        return check_integer(
+            f"model.{self._spelling.get(key, key)}", value, int(default != 0), maximum
+        )
 
     def flag(self, key: str) -> bool:
-        """Return the Boolean under ``key`` in the configuration, or False if the key is absent or null."""
+        """Return the Boolean under ``key`` in the configuration, or False if the key
+        is absent or null.
+        """
         value = self.get(key)
         if value is not None:
             check_flag(f"model.{key}", value)
         return bool(value)
 
     def items(self, key: str) -> list[Any]:
-        """Return the list under ``key`` in the configuration, or an empty list if the key is absent or null."""
+        """Return the list under ``key`` in the configuration, or an empty list if the key
+        is absent or null.
+        """
         value = self.get(key) or []
         if not isinstance(value, list | tuple):
             raise InvalidInput(f"model.{key}", value, "a list")
@@ -211,9 +248,12 @@ def translate_config(contents: Mapping[str, Any]) -> Translation:
     """Translate the contents of a ``config.json`` into a model's dimensions."""
     caveats = []
     if contents.get("model_type") == "gemma3" and isinstance(contents.get("text_config"), Mapping):
-        # Gemma 3 is published only together with its vision tower from 4B on, but training on text does not run it.
+        # Gemma 3 is published only together with its vision tower from 4B on, but training on text
+        # does not run it.
         if contents.get("vision_config") is not None:
-            caveats.append("Only text_config is priced; the vision tower (vision_config) is not included.")
+            caveats.append(
+                "Only text_config is priced; the vision tower (vision_config) is not included."
+            )
         contents = {**contents["text_config"], "model_type": "gemma3_text"}
     _check_supported(contents)
     config = _Config(contents)
@@ -235,8 +275,9 @@ def translate_config(contents: Mapping[str, Any]) -> Translation:
     }
     if config.kind not in ARCHITECTURES:
         caveats.append(
-            f"The architecture {config.kind} is read as a plain decoder with model.gated = {json.dumps(table['gated'])} and "
-            f"model.tied = {json.dumps(table['tied'])}. Check the number of parameters."
+            f"The architecture {config.kind} is read as a plain decoder with model.gated = "
+            f"{json.dumps(table['gated'])} and model.tied = {json.dumps(table['tied'])}. Check the "
+            "number of parameters."
         )
     table |= _attention(config, layers, heads, context)
     if "num_experts" in config.defaults and config.count("num_experts", 0):
@@ -245,35 +286,43 @@ def translate_config(contents: Mapping[str, Any]) -> Translation:
     prediction_layers = config.count("num_nextn_predict_layers", 0)
     if prediction_layers:
         caveats.append(
-            "Multi-token prediction (num_nextn_predict_layers) is not included, as in the published parameter count. "
-            f"To approximate it, set model.layers = {layers + prediction_layers}."
+            "Multi-token prediction (num_nextn_predict_layers) is not included, as in the "
+            "published parameter count. To approximate it, set model.layers "
+            f"= {layers + prediction_layers}."
         )
     unknown_keys = config.unknown_keys()
     if unknown_keys:
         caveats.append(
-            f"These keys are ignored, but may change the parameters or the FLOPs: {', '.join(unknown_keys)}."
+            "These keys are ignored, but may change the parameters or the "
+            f"FLOPs: {', '.join(unknown_keys)}."
         )
     source = (
-        f"{config.kind} with a context of {context} tokens; model.sequence is {sequence} unless it is set"
+        f"{config.kind} with a context of {context} tokens; model.sequence is {sequence} "
+        "unless it is set"
     )
     return Translation(table, source, caveats)
 
 
 def _check_layers(contents: Mapping[str, Any], kind: object) -> None:
     """Reject layers that have no cost model."""
-    allowed = "a decoder with full or sliding-window attention and dense or mixture-of-experts layers"
+    allowed = (
+        "a decoder with full or sliding-window attention and dense or mixture-of-experts layers"
+    )
     layer_types = contents.get("layer_types")
     if isinstance(layer_types, list | tuple):
         for layer_type in layer_types:
             if layer_type not in ("full_attention", "sliding_attention"):
                 advice = (
-                    f"The architecture {kind} has layers of this type, which the cost model does not support."
+                    f"The architecture {kind} has layers of this type, which the cost model "
+                    "does not support."
                 )
                 raise InvalidInput("model.layer_types", layer_type, allowed, advice)
     for pattern, layer in UNSUPPORTED_LAYERS.items():
         for key, value in contents.items():
             if value not in (None, False) and re.match(pattern, str(key)):
-                advice = f"The architecture {kind} has {layer}, which the cost model does not support."
+                advice = (
+                    f"The architecture {kind} has {layer}, which the cost model does not support."
+                )
                 raise InvalidInput(f"model.{key}", value, allowed, advice)
 
 
@@ -284,9 +333,13 @@ def _check_supported(contents: Mapping[str, Any]) -> None:
     if isinstance(contents.get("text_config"), Mapping):
         _check_layers(contents["text_config"], kind)
     has_common_keys = contents.keys() >= {"hidden_act", "intermediate_size", "num_attention_heads"}
-    has_other_layers = any(re.search("expert|moe|lora_rank|block_types", str(key)) for key in contents)
+    has_other_layers = any(
+        re.search("expert|moe|lora_rank|block_types", str(key)) for key in contents
+    )
     is_plain_decoder = (
-        "ForCausalLM" in str(contents.get("architectures")) and has_common_keys and not has_other_layers
+        "ForCausalLM" in str(contents.get("architectures"))
+        and has_common_keys
+        and not has_other_layers
     )
     if not isinstance(kind, str) or not (kind in ARCHITECTURES or is_plain_decoder):
         suggestion = suggest(str(kind), ARCHITECTURES)
@@ -391,8 +444,8 @@ def _vector_parameters(config: _Config, table: Mapping[str, Any]) -> float:
     ffn = table["ffn"]
     norms_per_layer = config.count("norms", 0)
     norm_size = hidden * (1 + config.flag("norm_bias")) if norms_per_layer else 0
-    # The final norm and the bias of the logits are spread over the layers. The class Transformer already
-    # counts `hidden` parameters for the scale of a final norm, so they are subtracted here.
+    # The final norm and the bias of the logits are spread over the layers. The class Transformer
+    # already counts `hidden` parameters for the scale of a final norm, so they are subtracted here.
     after_last_layer = norm_size - hidden + table["vocab"] * config.flag("logit_bias")
     total = max(norms_per_layer * norm_size + after_last_layer / table["layers"], 0)
     latent = table.get("latent")
@@ -405,7 +458,8 @@ def _vector_parameters(config: _Config, table: Mapping[str, Any]) -> float:
     if query_norm:
         # Queries and keys each have a norm, whose scale covers one head or all heads.
         total += head_dim * (2 if query_norm == "head" else heads + kv_heads)
-    # Add the biases of the query, key and value projections, of the output projection, and of the MLP.
+    # Add the biases of the query, key and value projections, of the output
+    # projection, and of the MLP.
     if config.flag("qkv_bias" if "qkv_bias" in config.values else "attention_bias"):
         total += (heads + 2 * kv_heads) * head_dim
     total += hidden * config.flag("attention_bias")

@@ -1,7 +1,7 @@
 """The parameter counts, FLOPs and memory traffic of transformers, ResNets and measured workloads.
 
-Every workload has ``parameters``, ``trainable_parameters``, ``tokens_per_sample``, ``gradient_flops``, ``projection`` and
-``stages``. A sample is a sequence or an image.
+Every workload has ``parameters``, ``trainable_parameters``, ``tokens_per_sample``,
+``gradient_flops``, ``projection`` and ``stages``. A sample is a sequence or an image.
 
 A multiply-add counts as 2 FLOPs. The numeric attributes of a workload may be NumPy
 arrays that broadcast together. All derived quantities then have the broadcast shape.
@@ -24,14 +24,18 @@ RESNETS = {
     101: ("bottleneck", (3, 4, 23, 3)),
     152: ("bottleneck", (3, 8, 36, 3)),
 }
-"""The block type and the blocks per group of each ResNet depth (He et al., https://arxiv.org/abs/1512.03385, table 1)."""
+"""The block type and the blocks per group of each ResNet depth (He et al.,
+https://arxiv.org/abs/1512.03385, table 1).
+"""
 
 Quantity = float | np.ndarray
 """A number, or an array of them that describes many workloads at once."""
 
 
 class Product(NamedTuple):
-    """A product of a ``(rows, inputs)`` and an ``(inputs, outputs)`` matrix that is computed ``calls`` times in sequence."""
+    """A product of a ``(rows, inputs)`` and an ``(inputs, outputs)`` matrix that is computed
+    ``calls`` times in sequence.
+    """
 
     rows: float
     inputs: float
@@ -48,10 +52,12 @@ class ProjectionSize(NamedTuple):
     """The random projection that direct feedback alignment needs for one sample.
 
     Attributes:
-        inputs: The size of an error vector, which is the number of classes or the size of the vocabulary.
+        inputs: The size of an error vector, which is the number of classes or the size
+            of the vocabulary.
         outputs: The sum of the widths of the hidden layers.
         vectors: The number of error vectors per sample.
-        widest: The largest width of a hidden layer, which is the size of a projection that all layers share.
+        widest: The largest width of a hidden layer, which is the size of a projection that
+            all layers share.
     """
 
     inputs: int
@@ -66,7 +72,8 @@ class StageWorkload(NamedTuple):
     Attributes:
         share: The stage's fraction of the model's FLOPs.
         parameters: The number of its parameters.
-        output_bytes: The bytes of 16-bit activations per sample that it sends to the next stage, or 0 for the last stage.
+        output_bytes: The bytes of 16-bit activations per sample that it sends to the next stage, or
+            0 for the last stage.
     """
 
     share: float
@@ -75,11 +82,13 @@ class StageWorkload(NamedTuple):
 
 
 def _split(layers: Sequence[StageWorkload], count: int) -> tuple[StageWorkload, ...]:
-    """Group consecutive layers, whose shares need not sum to 1, into ``count`` stages of about equally many layers."""
+    """Group consecutive layers, whose shares need not sum to 1, into ``count`` stages of about
+    equally many layers.
+    """
     if count > len(layers):
         message = (
-            f"The pipeline has {count} stages, but only {len(layers)} layers of the model are known. Use fewer stages, or "
-            "name a deeper model."
+            f"The pipeline has {count} stages, but only {len(layers)} layers of the model are "
+            "known. Use fewer stages, or name a deeper model."
         )
         raise Conflict("model", message)
     flops, parameters, output_bytes = np.array(layers, float).T
@@ -96,16 +105,19 @@ def _split(layers: Sequence[StageWorkload], count: int) -> tuple[StageWorkload, 
 
 
 class MatrixProduct(NamedTuple):
-    """The shape of one linear layer, which maps ``inputs`` features of a token to ``outputs`` features.
+    """The shape of one linear layer, which maps ``inputs`` features of a token to
+    ``outputs`` features.
 
     Attributes:
         name: The role of the layer, such as "attention output".
         inputs: The number of input features.
         outputs: The number of output features.
         split: The dimension that tensor parallelism splits: "outputs", "inputs", or "" for neither.
-        tokens: The number of matrices that each token is multiplied with: 1 in a dense layer, and top_k for experts.
+        tokens: The number of matrices that each token is multiplied with: 1 in a dense layer, and
+            top_k for experts.
         experts: The number of matrices of this shape, which is 1 in a dense layer.
-        merged: The number of the model's matrices that are computed as one, such as 3 for queries, keys and values.
+        merged: The number of the model's matrices that are computed as one, such as 3 for queries,
+            keys and values.
         is_frozen: Whether the weights need no gradient.
     """
 
@@ -138,16 +150,21 @@ class MoE:
         top_k: The number of experts to which each token is sent.
         ffn: The feed-forward width of one expert.
         shared_ffn: The total width of the shared experts, which process every token.
-        capacity_factor: The most tokens that an expert accepts, divided by the mean number per expert. Unused capacity is padded
-            and computed. With 0, there is no limit and no padding (dropless routing).
-        dense_layers: The number of initial layers that have the transformer's dense ``ffn`` instead of experts.
-        skew: The exponent s of a Zipf law for the routing: the i-th most popular expert gets a share of the tokens proportional
-            to i^-s. With 0, routing is uniform. The most popular experts are assumed to share a device.
-        imbalance: A lower bound on the load imbalance, which is the busiest device's load divided by the mean load. Set it if you
-            know this ratio. The cost model uses a higher ratio if it predicts one from ``skew`` or from the randomness of
-            routing. The value has no effect with a ``capacity_factor`` or without expert parallelism.
-        node_limit: The largest number of nodes that a token's experts may span, or None for no limit. It reduces traffic only if
-            ``Layout.dispatcher`` is "deepep" or "hybridep", which send a token once to each node.
+        capacity_factor: The most tokens that an expert accepts, divided by the mean number per
+            expert. Unused capacity is padded and computed. With 0, there is no limit and no padding
+            (dropless routing).
+        dense_layers: The number of initial layers that have the transformer's dense ``ffn``
+            instead of experts.
+        skew: The exponent s of a Zipf law for the routing: the i-th most popular expert gets a
+            share of the tokens proportional to i^-s. With 0, routing is uniform. The most popular
+            experts are assumed to share a device.
+        imbalance: A lower bound on the load imbalance, which is the busiest device's load divided
+            by the mean load. Set it if you know this ratio. The cost model uses a higher ratio if
+            it predicts one from ``skew`` or from the randomness of routing. The value has no effect
+            with a ``capacity_factor`` or without expert parallelism.
+        node_limit: The largest number of nodes that a token's experts may span, or None for no
+            limit. It reduces traffic only if ``Layout.dispatcher`` is "deepep" or "hybridep", which
+            send a token once to each node.
     """
 
     experts: Quantity
@@ -163,16 +180,19 @@ class MoE:
 
 @dataclass(frozen=True)
 class LatentAttention:
-    """The dimensions of multi-head latent attention (MLA), which has low-rank queries, keys and values.
+    """The dimensions of multi-head latent attention (MLA), which has low-rank queries,
+    keys and values.
 
-    The structure follows DeepSeek-V2, https://arxiv.org/abs/2405.04434. The shapes of the projections are checked against
-    ``DeepseekV2Attention`` in DeepSeek's code (https://github.com/deepseek-ai/ESFT).
+    The structure follows DeepSeek-V2, https://arxiv.org/abs/2405.04434. The shapes of the
+    projections are checked against ``DeepseekV2Attention`` in DeepSeek's
+    code (https://github.com/deepseek-ai/ESFT).
 
     Args:
         query_rank: The rank of the compressed queries, or 0 if they are not compressed.
         kv_rank: The rank of the jointly compressed keys and values.
         nope_dim: The query and key dimensions per head that have no positional encoding.
-        rope_dim: The query and key dimensions per head with rotary encoding. All heads share this part of the key.
+        rope_dim: The query and key dimensions per head with rotary encoding. All heads share this
+            part of the key.
         value_dim: The value dimension per head.
     """
 
@@ -185,9 +205,11 @@ class LatentAttention:
 
 @dataclass(frozen=True)
 class Transformer:
-    """The shape of a decoder-only transformer, dense or with a mixture of experts, for cost estimates.
+    """The shape of a decoder-only transformer, dense or with a mixture of experts,
+    for cost estimates.
 
-    Numeric arguments may be arrays. :func:`model_from` creates one from a name or a Hugging Face ``config.json``.
+    Numeric arguments may be arrays. :func:`model_from` creates one from a name or a Hugging
+    Face ``config.json``.
 
     Args:
         layers: The number of blocks, each with attention and a feed-forward network.
@@ -196,26 +218,39 @@ class Transformer:
         ffn: The width of the feed-forward network.
         vocab: The vocabulary size.
         sequence: The sequence length in tokens.
-        kv_heads: The number of key-value heads, for grouped-query attention. The default is ``heads``.
+        kv_heads: The number of key-value heads, for grouped-query attention. The
+            default is ``heads``.
         head_dim: The dimension of a head. The default is hidden / heads.
         gated: Whether the feed-forward network has three matrices (SwiGLU, GeGLU) instead of two.
         tied: Whether the output matrix shares its weights with the embedding.
         learned_positions: Whether the model has a learned embedding for each position.
-        causal: Whether a token attends only to earlier ones, which halves the required FLOPs of attention.
-        flash: Whether the model uses flash attention, which stores no scores and skips masked blocks.
+        causal: Whether a token attends only to earlier ones, which halves the required
+            FLOPs of attention.
+        flash: Whether the model uses flash attention, which stores no scores and
+            skips masked blocks.
         moe: The mixture-of-experts layers, or None for a dense model.
-        latent: The dimensions of latent attention, or None for multi-head or grouped-query attention.
+        latent: The dimensions of latent attention, or None for multi-head or
+            grouped-query attention.
         window: The size of the sliding attention window in tokens, or None for full attention.
         windowed: The fraction of the layers that use the window.
         positions: The number of learned position embeddings. The default is ``sequence``.
-        vector_parameters: The number of parameters per layer in norms and biases. The default is two norms without biases.
-        lora_rank: The rank of the LoRA adapters (https://arxiv.org/abs/2106.09685), or None to train all weights. Every matrix of
-            a block has an adapter, except for routers and routed experts. All other weights are frozen.
+        vector_parameters: The number of parameters per layer in norms and biases. The default is
+            two norms without biases.
+        lora_rank: The rank of the LoRA adapters (https://arxiv.org/abs/2106.09685), or None to
+            train all weights. Every matrix of a block has an adapter, except for routers and routed
+            experts. All other weights are frozen.
 
     Example:
         >>> from decentral import cost
         >>> llama = cost.Transformer(
-        ...     layers=32, hidden=4096, heads=32, kv_heads=8, ffn=14336, vocab=128256, sequence=8192, gated=True
+        ...     layers=32,
+        ...     hidden=4096,
+        ...     heads=32,
+        ...     kv_heads=8,
+        ...     ffn=14336,
+        ...     vocab=128256,
+        ...     sequence=8192,
+        ...     gated=True,
         ... )
         >>> int(llama.parameters)
         8030261248
@@ -260,14 +295,20 @@ class Transformer:
         return self.latent.value_dim if self.latent else self.query_dim
 
     def attention_linears(self) -> list[MatrixProduct]:
-        """Return the linear layers of one attention block: the query, key, value and output projections."""
+        """Return the linear layers of one attention block: the query, key, value and
+        output projections.
+        """
         hidden = self.hidden
         heads = self.heads
         output = MatrixProduct("attention output", heads * self.value_dim, hidden, "inputs")
         if self.latent is None:
             return [
                 MatrixProduct(
-                    "query, key, value", hidden, (heads + 2 * self.kv) * self.query_dim, "outputs", merged=3
+                    "query, key, value",
+                    hidden,
+                    (heads + 2 * self.kv) * self.query_dim,
+                    "outputs",
+                    merged=3,
                 ),
                 output,
             ]
@@ -280,7 +321,10 @@ class Transformer:
             MatrixProduct("query up", rank, queries, "outputs"),
             MatrixProduct("key, value down", hidden, latent.kv_rank + latent.rope_dim, ""),
             MatrixProduct(
-                "key, value up", latent.kv_rank, heads * (latent.nope_dim + latent.value_dim), "outputs"
+                "key, value up",
+                latent.kv_rank,
+                heads * (latent.nope_dim + latent.value_dim),
+                "outputs",
             ),
             output,
         ]
@@ -290,7 +334,9 @@ class Transformer:
     ) -> list[MatrixProduct]:
         branches = 1 + np.asarray(self.gated, int)
         return [
-            MatrixProduct(f"{name} up", self.hidden, branches * width, "outputs", tokens, experts, branches),
+            MatrixProduct(
+                f"{name} up", self.hidden, branches * width, "outputs", tokens, experts, branches
+            ),
             MatrixProduct(f"{name} down", width, self.hidden, "inputs", tokens, experts),
         ]
 
@@ -302,7 +348,9 @@ class Transformer:
         for linear in linears:
             if np.any(linear.parameters) and not linear.name.startswith(("router", "expert")):
                 adapted += [
-                    MatrixProduct("adapter down", linear.inputs, self.lora_rank * linear.merged, "inputs"),
+                    MatrixProduct(
+                        "adapter down", linear.inputs, self.lora_rank * linear.merged, "inputs"
+                    ),
                     MatrixProduct("adapter up", self.lora_rank, linear.outputs, "outputs"),
                 ]
         return adapted
@@ -312,7 +360,9 @@ class Transformer:
         return self._with_adapters([*self.attention_linears(), *self._ffn("ffn", self.ffn)])
 
     def sparse_linears(self) -> list[MatrixProduct]:
-        """Return the shapes of the linear layers of one mixture-of-experts block: attention, router and experts."""
+        """Return the shapes of the linear layers of one mixture-of-experts block: attention,
+        router and experts.
+        """
         assert self.moe is not None
         moe = self.moe
         shared = self._ffn("shared", moe.shared_ffn)
@@ -321,15 +371,19 @@ class Transformer:
         return self._with_adapters([*self.attention_linears(), router, *shared, *experts])
 
     def kinds(self) -> list[tuple[Any, list[MatrixProduct]]]:
-        """Return the transformer's blocks grouped by type, as a list of pairs ``(number of blocks, linear layers of one block)``.
+        """Return the transformer's blocks grouped by type, as a list of
+        pairs ``(number of blocks, linear layers of one block)``.
 
-        The first pair describes the dense blocks. If the model is a mixture of experts, a second pair describes the blocks with
-        experts.
+        The first pair describes the dense blocks. If the model is a mixture of experts, a second
+        pair describes the blocks with experts.
         """
         if self.moe is None:
             return [(self.layers, self.dense_linears())]
         dense = self.moe.dense_layers
-        return [(dense, self.dense_linears()), (np.asarray(self.layers) - dense, self.sparse_linears())]
+        return [
+            (dense, self.dense_linears()),
+            (np.asarray(self.layers) - dense, self.sparse_linears()),
+        ]
 
     @property
     def logits(self) -> MatrixProduct:
@@ -338,7 +392,7 @@ class Transformer:
             "logits", self.hidden, self.vocab, "outputs", is_frozen=self.lora_rank is not None
         )
 
-    # -- parameters -------------------------------------------------------------------------------------------------------
+    # -- parameters --------------------------------------------------------------------------------
 
     @property
     def position_parameters(self) -> Quantity:
@@ -348,7 +402,9 @@ class Transformer:
 
     @property
     def embedding_parameters(self) -> Quantity:
-        """The number of parameters in the input embedding, including learned position embeddings."""
+        """The number of parameters in the input embedding, including learned
+        position embeddings.
+        """
         return np.asarray(self.vocab, float) * self.hidden + self.position_parameters
 
     @property
@@ -358,7 +414,9 @@ class Transformer:
             return np.zeros(())
         layers = np.asarray(self.layers, float) - self.moe.dense_layers
         return layers * sum(
-            linear.parameters for linear in self.sparse_linears() if linear.name.startswith("expert")
+            linear.parameters
+            for linear in self.sparse_linears()
+            if linear.name.startswith("expert")
         )
 
     @property
@@ -379,7 +437,9 @@ class Transformer:
 
     @property
     def trainable_parameters(self) -> Quantity:
-        """The number of parameters that have gradients and optimizer state, and that workers exchange."""
+        """The number of parameters that have gradients and optimizer state, and that
+        workers exchange.
+        """
         if self.lora_rank is None:
             return self.parameters
         return sum(
@@ -391,7 +451,8 @@ class Transformer:
 
     @property
     def active_parameters(self) -> Quantity:
-        """The number of parameters that are used to process one token, including the input embedding.
+        """The number of parameters that are used to process one token, including the
+        input embedding.
 
         In a mixture of experts, this excludes the experts to which the token is not sent.
         """
@@ -400,11 +461,13 @@ class Transformer:
             idle = self.expert_parameters * (1 - np.asarray(self.moe.top_k) / self.moe.experts)
         return self.parameters - idle
 
-    # -- FLOPs ------------------------------------------------------------------------------------------------------------
+    # -- FLOPs -------------------------------------------------------------------------------------
 
     @property
     def linear_flops(self) -> Quantity:
-        """The FLOPs per token that the linear layers of all transformer blocks need in the forward pass."""
+        """The FLOPs per token that the linear layers of all transformer blocks need in
+        the forward pass.
+        """
         return sum(
             np.asarray(count, float) * sum(linear.flops for linear in linears)
             for count, linears in self.kinds()
@@ -413,10 +476,12 @@ class Transformer:
     def core_flops(self, *, full: bool) -> Quantity:
         """Return the FLOPs per token of attention in the forward pass, summed over all layers.
 
-        Only the attention scores and the weighted sums of values are counted, not the linear projections.
+        Only the attention scores and the weighted sums of values are counted, not the
+        linear projections.
 
         Args:
-            full: Whether to also count the positions that the causal mask or the sliding window excludes.
+            full: Whether to also count the positions that the causal mask or the sliding
+                window excludes.
         """
         tokens = np.asarray(self.sequence, float)
         attended = tokens if full or not self.causal else tokens / 2
@@ -429,12 +494,17 @@ class Transformer:
 
     @property
     def forward_flops(self) -> Quantity:
-        """The FLOPs per token that the forward pass requires. Masked attention scores are not counted."""
+        """The FLOPs per token that the forward pass requires.
+
+        Masked attention scores are not counted.
+        """
         return self.linear_flops + self.core_flops(full=False) + self.logits.flops
 
     @property
     def frozen_flops(self) -> Quantity:
-        """The FLOPs per token that the backward pass saves because frozen weights need no gradient."""
+        """The FLOPs per token that the backward pass saves because frozen weights
+        need no gradient.
+        """
         if self.lora_rank is None:
             return 0.0
         return self.linear_flops + self.logits.flops - 2 * self.trainable_parameters
@@ -451,32 +521,44 @@ class Transformer:
 
     @property
     def projection(self) -> ProjectionSize:
-        """The projection of direct feedback alignment, from the error of each token's logits to every block."""
+        """The projection of direct feedback alignment, from the error of each token's
+        logits to every block.
+        """
         return ProjectionSize(
             int(self.vocab), int(self.layers * self.hidden), int(self.sequence), int(self.hidden)
         )
 
     def stages(self, count: int) -> tuple[StageWorkload, ...]:
-        """Divide the blocks among pipeline stages. The first stage also has the embedding, and the last the logits.
+        """Divide the blocks among pipeline stages.
+
+        The first stage also has the embedding, and the last the logits.
 
         Args:
             count: The number of stages, at most ``layers``.
         """
         blocks = []
         for repeats, linears in self.kinds():
-            flops = sum(linear.flops for linear in linears) + self.core_flops(full=False) / self.layers
+            flops = (
+                sum(linear.flops for linear in linears) + self.core_flops(full=False) / self.layers
+            )
             parameters = sum(linear.parameters for linear in linears)
             blocks += [
-                StageWorkload(float(flops), float(parameters), float(2 * self.sequence * self.hidden))
+                StageWorkload(
+                    float(flops), float(parameters), float(2 * self.sequence * self.hidden)
+                )
             ] * int(repeats)
         blocks[0] = blocks[0]._replace(parameters=blocks[0].parameters + self.embedding_parameters)
         remaining = self.parameters - sum(block.parameters for block in blocks[:-1])
-        blocks[-1] = StageWorkload(blocks[-1].share + float(self.logits.flops), float(remaining), 0.0)
+        blocks[-1] = StageWorkload(
+            blocks[-1].share + float(self.logits.flops), float(remaining), 0.0
+        )
         return _split(blocks, count)
 
 
 class _Network:
-    """The derived quantities of a model that is described per sample, by its matrix products and its memory traffic."""
+    """The derived quantities of a model that is described per sample, by its matrix products and
+    its memory traffic.
+    """
 
     parameters: Any
     forward_flops: Any
@@ -490,12 +572,16 @@ class _Network:
 
     @property
     def active_parameters(self) -> Quantity:
-        """The number of parameters that are used to process one sample, which is assumed to be all of them."""
+        """The number of parameters that are used to process one sample, which is assumed
+        to be all of them.
+        """
         return self.parameters
 
     @property
     def trainable_parameters(self) -> Quantity:
-        """The number of parameters that have gradients and optimizer state, and that workers exchange."""
+        """The number of parameters that have gradients and optimizer state, and that
+        workers exchange.
+        """
         return self.parameters - self.frozen_parameters
 
     @property
@@ -508,7 +594,8 @@ class _Network:
     @property
     def activation_bytes(self) -> Quantity:
         """The bytes per sample that are stored for the backward pass."""
-        # By default, each activation crosses memory three times in the forward pass, and is stored once.
+        # By default, each activation crosses memory three times in the forward pass,
+        # and is stored once.
         return self.forward_bytes / 3 if self.saved_bytes is None else self.saved_bytes
 
     def stages(self, count: int) -> tuple[StageWorkload, ...]:
@@ -522,7 +609,10 @@ class _Network:
 
 @dataclass(frozen=True)
 class ResNet(_Network):
-    """The shape of an ImageNet ResNet (He et al., https://arxiv.org/abs/1512.03385), for cost estimates. A sample is an image.
+    """The shape of an ImageNet ResNet (He et al., https://arxiv.org/abs/1512.03385),
+    for cost estimates.
+
+    A sample is an image.
 
     Args:
         depth: The number of layers: 18, 34, 50, 101 or 152.
@@ -542,10 +632,13 @@ class ResNet(_Network):
             raise InvalidInput("model.depth", self.depth, ", ".join(map(str, RESNETS)))
 
     def convolutions(self) -> list[tuple[int, int, int, int]]:
-        """Return ``(input channels, output channels, kernel size, output height)`` for every convolution."""
+        """Return ``(input channels, output channels, kernel size, output height)`` for
+        every convolution.
+        """
         kind, blocks_per_stage = RESNETS[self.depth]
         side = self.side // 4
-        shapes = [(3, 64, 7, self.side // 2)]  # The stem, after which pooling halves the side again.
+        # The stem, after which pooling halves the side again.
+        shapes = [(3, 64, 7, self.side // 2)]
         channels = 64
         for stage, blocks in enumerate(blocks_per_stage):
             width = 64 << stage  # The width doubles from stage to stage.
@@ -570,10 +663,14 @@ class ResNet(_Network):
 
     @property
     def parameters(self) -> float:
-        """The number of parameters, including batch norms and the last layer's bias. ResNet-50 has 25.6 million."""
+        """The number of parameters, including batch norms and the last layer's bias.
+
+        ResNet-50 has 25.6 million.
+        """
         convolutions = self.convolutions()
         weights = sum(
-            inputs * outputs * kernel * kernel + 2 * outputs for inputs, outputs, kernel, _ in convolutions
+            inputs * outputs * kernel * kernel + 2 * outputs
+            for inputs, outputs, kernel, _ in convolutions
         )
         return float(weights + (convolutions[-1][1] + 1) * self.classes)
 
@@ -589,21 +686,29 @@ class ResNet(_Network):
     def layers(self) -> tuple[StageWorkload, ...]:
         """The FLOPs, weights and output bytes of each convolution."""
         return tuple(
-            StageWorkload(product.flops, product.inputs * product.outputs, 2 * product.rows * product.outputs)
+            StageWorkload(
+                product.flops, product.inputs * product.outputs, 2 * product.rows * product.outputs
+            )
             for product in self.products
         )
 
     @property
     def projection(self) -> ProjectionSize:
-        """The projection of direct feedback alignment, from the error of the logits to the output of every convolution."""
+        """The projection of direct feedback alignment, from the error of the logits to the
+        output of every convolution.
+        """
         widths = [int(product.rows * product.outputs) for product in self.products]
         return ProjectionSize(self.classes, sum(widths), 1, max(widths))
 
     @property
     def forward_flops(self) -> float:
-        """The FLOPs of the forward pass for one image. For ResNet-50, they are 8.2e9 (4.1 billion multiply-adds)."""
+        """The FLOPs of the forward pass for one image.
+
+        For ResNet-50, they are 8.2e9 (4.1 billion multiply-adds).
+        """
         return (
-            sum(product.flops for product in self.products) + 2.0 * self.products[-1].outputs * self.classes
+            sum(product.flops for product in self.products)
+            + 2.0 * self.products[-1].outputs * self.classes
         )
 
     @property
@@ -617,23 +722,30 @@ class ResNet(_Network):
 
 @dataclass(frozen=True)
 class Measured(_Network):
-    """A model of any architecture, described for cost estimates by its operations on an average sample.
+    """A model of any architecture, described for cost estimates by its operations on
+    an average sample.
 
-    ``decentral.workload.of_problem.workload_of`` counts these quantities for a problem of the simulator.
+    ``decentral.workload.of_problem.workload_of`` counts these quantities for a problem
+    of the simulator.
 
     Args:
         parameters: The number of model parameters, including frozen ones.
         forward_flops: The FLOPs of the forward pass per sample.
-        forward_bytes: The memory traffic of the forward pass outside matrix products, in bytes per sample. The backward pass is
-            assumed to cause twice as much.
+        forward_bytes: The memory traffic of the forward pass outside matrix products, in bytes per
+            sample. The backward pass is assumed to cause twice as much.
         name: A description of the workload.
-        backward_flops: The FLOPs of the backward pass per sample. The default is twice ``forward_flops``.
-        saved_bytes: The activations that the largest sample stores for the backward pass. The default is ``forward_bytes / 3``.
+        backward_flops: The FLOPs of the backward pass per sample. The default is
+            twice ``forward_flops``.
+        saved_bytes: The activations that the largest sample stores for the backward pass. The
+            default is ``forward_bytes / 3``.
         frozen_parameters: The number of parameters that are not trained.
         attention_flops: The part of ``forward_flops`` that runs in fused attention kernels.
-        tokens_per_sample: The mean number of tokens in a sample including padding, or None if samples have no tokens.
-        products: The matrix products of one sample's forward pass. FLOPs beyond these run at the rate of a large product.
-        projection: The projection of direct feedback alignment, or None if the layers are not known.
+        tokens_per_sample: The mean number of tokens in a sample including padding, or None if
+            samples have no tokens.
+        products: The matrix products of one sample's forward pass. FLOPs beyond these run at the
+            rate of a large product.
+        projection: The projection of direct feedback alignment, or None if the
+            layers are not known.
         layers: The parts into which a pipeline can split the model, if they are known.
     """
 

@@ -33,9 +33,14 @@ from decentral.workload.models import (
 )
 
 VALUE_BYTES = 2
-"""The size of an activation. Models are priced in 16-bit mixed precision, whatever the precision of the simulation."""
+"""The size of an activation.
+
+Models are priced in 16-bit mixed precision, whatever the precision of the simulation.
+"""
 CONFIG_TOLERANCE = 0.05
-"""The relative difference in parameters or FLOPs above which a module is not the model that its configuration describes."""
+"""The relative difference in parameters or FLOPs above which a module is not the model that its
+configuration describes.
+"""
 
 
 def computed_samples(problem: Problem) -> float:
@@ -46,9 +51,10 @@ def computed_samples(problem: Problem) -> float:
 def workload_of(problem: Problem) -> Workload:
     """Describe a problem's whole model for the cost model, without compiling it.
 
-    Elementwise operations are assumed to be fused, so the activations are the inputs and outputs of the matrix products. For a
-    transformer, this gives the counts of Korthikanti et al. (https://arxiv.org/abs/2205.05198) without dropout masks. If
-    micro-batches differ in size, FLOPs and traffic are means over the data set, and memory is that of the largest one surveyed.
+    Elementwise operations are assumed to be fused, so the activations are the inputs and outputs of
+    the matrix products. For a transformer, this gives the counts of Korthikanti et al.
+    (https://arxiv.org/abs/2205.05198) without dropout masks. If micro-batches differ in size, FLOPs
+    and traffic are means over the data set, and memory is that of the largest one surveyed.
     """
     if "_workload" not in vars(problem):
         mean, largest = _sample_operations(problem)
@@ -56,8 +62,9 @@ def workload_of(problem: Problem) -> Workload:
         transformer = _as_transformer(problem, measured)
         if transformer is None and mean.has_routing:
             warn(
-                "The model seems to be a mixture of experts. Its experts are priced, but sending tokens to them is not, so the "
-                "throughput may be too high. Describe its shape in cluster.model, with a moe table."
+                "The model seems to be a mixture of experts. Its experts are priced, but sending "
+                "tokens to them is not, so the throughput may be too high. Describe its shape in "
+                "cluster.model, with a moe table."
             )
         vars(problem)["_workload"] = transformer or measured
     return vars(problem)["_workload"]
@@ -74,8 +81,9 @@ def product_flops(problem: Problem) -> float:
         operations = count_operations(*_traced(problem, problem.gradient))
     if operations.unknown:
         warn(
-            f"The cost of these operations of the model is unknown: {', '.join(sorted(operations.unknown))}. Each is counted as "
-            "a single pass, so the simulated compute time may be too short. Give a measured time in cluster.compute."
+            "The cost of these operations of the model is unknown: "
+            f"{', '.join(sorted(operations.unknown))}. Each is counted as a single pass, so the "
+            "simulated compute time may be too short. Give a measured time in cluster.compute."
         )
     return operations.flops or 6.0 * parameters_of(problem) * computed_samples(problem)
 
@@ -92,9 +100,12 @@ def _measured(problem: Problem, mean: Operations, largest: Operations) -> Measur
     calls_by_shape: dict[tuple[float, float, float], float] = defaultdict(float)
     for product in mean.products:
         calls_by_shape[product.rows, product.inputs, product.outputs] += product.calls
-    products = tuple(Product(*shape, count) for shape, count in calls_by_shape.items() if all(shape))
+    products = tuple(
+        Product(*shape, count) for shape, count in calls_by_shape.items() if all(shape)
+    )
     forward_flops = sum(product.flops for product in products) + mean.attention_flops
-    if not 0 < forward_flops < gradient_flops:  # The gradient is a formula that has no forward pass.
+    if not 0 < forward_flops < gradient_flops:
+        # The gradient is a formula that has no forward pass.
         forward_flops = gradient_flops / 3  # A backward pass usually costs two forward passes.
         products = ()
     frozen_parameters = problem.model.frozen_parameters if isinstance(problem, ModelProblem) else 0
@@ -116,17 +127,23 @@ def _measured(problem: Problem, mean: Operations, largest: Operations) -> Measur
 
 def _sample_operations(problem: Problem) -> tuple[Operations, Operations]:
     """Return the operations per sample of the average and of the largest micro-batch."""
-    # Adding to empty Operations with rows=1 / samples rescales a batch's operations to a single sample.
+    # Adding to empty Operations with rows=1 / samples rescales a batch's operations to
+    # a single sample.
     mean = Operations()
     if isinstance(problem, ModelProblem):
         mean.add(problem.operations, rows=1 / computed_samples(problem))
         largest = Operations()
-        largest_batch = problem.typical_batches[-1].largest  # The size classes are in ascending order.
+        # The size classes are in ascending order.
+        largest_batch = problem.typical_batches[-1].largest
         largest.add(problem.model.operations(largest_batch), rows=1 / problem.batch_size)
         return mean, largest
-    if isinstance(problem, FiniteSum) and not problem.is_stochastic and computed_samples(problem) > AT_ONCE:
-        # The simulator splits a full gradient into chunks of AT_ONCE samples. That is not a property of the
-        # model, so a single chunk is measured.
+    if (
+        isinstance(problem, FiniteSum)
+        and not problem.is_stochastic
+        and computed_samples(problem) > AT_ONCE
+    ):
+        # The simulator splits a full gradient into chunks of AT_ONCE samples. That is not a
+        # property of the model, so a single chunk is measured.
         problem = dataclasses.replace(problem, batch_size=AT_ONCE)
     operations = gradient_operations(*_traced(problem, problem.value_and_gradient))
     mean.add(operations, rows=1 / computed_samples(problem))
@@ -134,8 +151,12 @@ def _sample_operations(problem: Problem) -> tuple[Operations, Operations]:
 
 
 def _activation_bytes(operations: Operations) -> float:
-    """Return the bytes of the activations, and of the float32 copy of the last product's result that the loss makes."""
-    logits = sum(product.rows * product.outputs * product.calls for product in operations.products[-1:])
+    """Return the bytes of the activations, and of the float32 copy of the last product's result
+    that the loss makes.
+    """
+    logits = sum(
+        product.rows * product.outputs * product.calls for product in operations.products[-1:]
+    )
     return VALUE_BYTES * operations.activations + 4 * logits
 
 
@@ -144,7 +165,9 @@ def _mean_tokens(problem: Problem) -> float | None:
     if isinstance(problem, ModelProblem):
         batches = problem.typical_batches
         if all(isinstance(batch, dict) and "input_ids" in batch for batch, _, _ in batches):
-            tokens = sum(batch["input_ids"].size * frequency * scale for batch, frequency, scale in batches)
+            tokens = sum(
+                batch["input_ids"].size * frequency * scale for batch, frequency, scale in batches
+            )
             return tokens / problem.batch_size
     if problem.tokens_per_sample is None and problem.stages is not None:
         inputs = jax.tree.leaves(problem.stages.activations[0])[0]
@@ -161,19 +184,24 @@ def projection_of(problem: Problem) -> ProjectionSize | None:
     shape = stages.scores.shape
     vectors = math.prod(shape[:-1] or shape) // sample_count(stages.batch)
     return ProjectionSize(
-        shape[-1] if len(shape) > 1 else 1, sum(stages.widths), vectors, max(stages.widths, default=0)
+        shape[-1] if len(shape) > 1 else 1,
+        sum(stages.widths),
+        vectors,
+        max(stages.widths, default=0),
     )
 
 
 def stage_workloads(problem: Problem) -> tuple[StageWorkload, ...]:
-    """Return the share of the FLOPs, the parameters and the output bytes per sample of each of a model's stages."""
+    """Return the share of the FLOPs, the parameters and the output bytes per sample of each of
+    a model's stages.
+    """
     stages = problem.stages
     if stages is None or problem.model is None:
         return ()
     # The first activation is the model's input.
     output_sizes = [_size(output) for output in stages.activations[1:]]
-    # A stage without products, such as an embedding, still writes its output. It is charged one FLOP per
-    # value in the forward pass and two in the backward pass.
+    # A stage without products, such as an embedding, still writes its output. It is charged one
+    # FLOP per value in the forward pass and two in the backward pass.
     flops = [
         (operations.flops - operations.redundant_flops) or 3 * output_size
         for operations, output_size in zip(stages.operations, output_sizes, strict=True)
@@ -181,7 +209,8 @@ def stage_workloads(problem: Problem) -> tuple[StageWorkload, ...]:
     workloads = []
     for stage, (params, _, _) in enumerate(stages.arguments):
         flop_share = flops[stage] / sum(flops)
-        # Frozen parameters are known only for the whole model, and are assumed to be spread like the FLOPs.
+        # Frozen parameters are known only for the whole model, and are assumed to be
+        # spread like the FLOPs.
         parameters = _size(params) + flop_share * problem.model.frozen_parameters
         output_bytes = VALUE_BYTES * output_sizes[stage] / sample_count(stages.batch)
         workloads.append(StageWorkload(flop_share, parameters, output_bytes))
@@ -193,9 +222,11 @@ def _size(shapes: Any) -> int:
 
 
 def _as_transformer(problem: Problem, measured: Measured) -> Transformer | None:
-    """Return the transformer of a module's Hugging Face configuration, or None if it does not describe what was measured.
+    """Return the transformer of a module's Hugging Face configuration, or None if it does not
+    describe what was measured.
 
-    Unlike a list of products, a ``Transformer`` can be split by tensor, pipeline and expert parallelism.
+    Unlike a list of products, a ``Transformer`` can be split by tensor, pipeline and
+    expert parallelism.
     """
     if (
         not isinstance(problem, ModelProblem)
@@ -203,7 +234,8 @@ def _as_transformer(problem: Problem, measured: Measured) -> Transformer | None:
         or not measured.tokens_per_sample
     ):
         return None
-    # Batches of equal length form one size class, whose frequency and fill (mean / largest size) are both 1.
+    # Batches of equal length form one size class, whose frequency and fill (mean / largest
+    # size) are both 1.
     lengths_vary = any(frequency * fill != 1 for _, frequency, fill in problem.typical_batches)
     if lengths_vary:
         return None  # A Transformer has a single sequence length.
@@ -217,7 +249,8 @@ def _as_transformer(problem: Problem, measured: Measured) -> Transformer | None:
             arguments[key] = part_class(**arguments[key])
     model = Transformer(**arguments)
     if measured.frozen_parameters:
-        # Adapters on only some matrices are priced as thinner adapters on all, with as many parameters.
+        # Adapters on only some matrices are priced as thinner adapters on all, with as
+        # many parameters.
         parameters_per_lora_rank = dataclasses.replace(model, lora_rank=1).trainable_parameters
         model = dataclasses.replace(
             model, lora_rank=float(measured.trainable_parameters / parameters_per_lora_rank)
@@ -229,13 +262,17 @@ def _agrees(model: Transformer, measured: Measured) -> bool:
     # Whether masked scores are computed depends on the attention kernel of this machine.
     masked_flops = 3 * model.sequence * (model.core_flops(full=True) - model.core_flops(full=False))
     margin = CONFIG_TOLERANCE * model.gradient_flops
-    has_same_flops = -margin <= measured.gradient_flops - model.gradient_flops <= masked_flops + margin
+    has_same_flops = (
+        -margin <= measured.gradient_flops - model.gradient_flops <= masked_flops + margin
+    )
     has_same_size = math.isclose(model.parameters, measured.parameters, rel_tol=CONFIG_TOLERANCE)
     return bool(has_same_flops and has_same_size)
 
 
 def _traced(problem: Problem, oracle: Callable) -> tuple[Jaxpr, list[bool]]:
-    """Return the jaxpr of a problem's gradient function, and for each of its inputs whether it holds data."""
+    """Return the jaxpr of a problem's gradient function, and for each of its inputs
+    whether it holds data.
+    """
     params = jax.eval_shape(problem.initial, jax.random.key(0))
     data = (problem.shards, jnp.int32(0), jax.random.key(0), jnp.uint32(0))
     is_data = [False] * len(jax.tree.leaves(params)) + [True] * len(jax.tree.leaves(data))

@@ -1,4 +1,5 @@
-"""The times and sizes of steps that follow from real devices, a named model, OPUs, a feedback or a learned optimizer.
+"""The times and sizes of steps that follow from real devices, a named model, OPUs, a feedback or a
+learned optimizer.
 
 ``job`` is the cluster's workload.
 """
@@ -47,8 +48,8 @@ from decentral.workload.step.worker import WorkerStep
 class ModeledSteps(Steps):
     """The derivation of an environment with the cost model.
 
-    Without a problem, the message sizes are traced on a small stand-in and scaled to the job's model. ``traced`` is the copy of
-    the algorithm that JAX traces for them.
+    Without a problem, the message sizes are traced on a small stand-in and scaled to the job's
+    model. ``traced`` is the copy of the algorithm that JAX traces for them.
     """
 
     def __init__(
@@ -76,17 +77,25 @@ class ModeledSteps(Steps):
             self.traced = _for_stand_in(self.algorithm)
             return
         super().add_stages()
-        if self.is_pipeline and self.cluster is not None and isinstance(self.cluster.compute, MeasuredTime):
+        if (
+            self.is_pipeline
+            and self.cluster is not None
+            and isinstance(self.cluster.compute, MeasuredTime)
+        ):
             # The time is that of the whole model's gradient, which counts as three forward passes.
             scales = tuple(stage.share / 3 for stage in stage_workloads(self.problem))
             self.costs = dataclasses.replace(self.costs, stage_scales=scales)
 
     def _stand_in_stages(self) -> StepCosts:
-        """Return the stages of the job's model, with placeholders for the sizes that they exchange before an update."""
+        """Return the stages of the job's model, with placeholders for the sizes that they
+        exchange before an update.
+        """
         has_flushes = (
-            isinstance(self.protocol, Pipeline) and self.protocol.completed(self.requirements).has_flushes
+            isinstance(self.protocol, Pipeline)
+            and self.protocol.completed(self.requirements).has_flushes
         )
-        # Without flushes, a model can only be trained with untied weights, so it is priced like that.
+        # Without flushes, a model can only be trained with untied weights, so it is
+        # priced like that.
         is_tied = has_flushes and isinstance(self.job.model, Transformer) and self.job.model.tied
         is_coupled = is_tied or optimizers_of(self.algorithm)["optimizer"].clips
         return StepCosts(
@@ -97,7 +106,9 @@ class ModeledSteps(Steps):
         cluster = self.cluster
         super().prepare()
         # Without a cluster, only the accuracy of optical methods is simulated.
-        is_timed = cluster is not None and cluster != Cluster() and not isinstance(self.protocol, Recorded)
+        is_timed = (
+            cluster is not None and cluster != Cluster() and not isinstance(self.protocol, Recorded)
+        )
         if cluster is not None and is_timed and needs_opus(self.protocol, self.algorithm, cluster):
             check_optical_units(self.protocol, self.topology, cluster)
         if not self.has_hardware:
@@ -114,14 +125,16 @@ class ModeledSteps(Steps):
     def add_sizes(self, environment: Environment) -> None:  # noqa: D102
         if self.algorithm.cuts and self.job.model and not self.has_hardware:
             raise Conflict(
-                "cluster.hardware", "The cuts of cluster.model can be priced only on real devices. Name one."
+                "cluster.hardware",
+                "The cuts of cluster.model can be priced only on real devices. Name one.",
             )
         if not self.is_pipeline or self.job.model is None:
             self.traced = self.traced.resolve(self.problem, environment)
             self.costs = _with_sizes(environment.costs, self.traced, self.problem, self.job)
         elif not self.has_hardware:
             raise Conflict(
-                "cluster.hardware", "A pipeline can simulate cluster.model only on real devices. Name one."
+                "cluster.hardware",
+                "A pipeline can simulate cluster.model only on real devices. Name one.",
             )
 
     def revised(self, environment: Environment) -> Environment:  # noqa: D102
@@ -129,7 +142,8 @@ class ModeledSteps(Steps):
         if self.has_hardware:
             untimed = environment
             timed = None
-            # The time of a gradient sets the exchanges, whose buffers and passes over memory change that time again.
+            # The time of a gradient sets the exchanges, whose buffers and passes over memory change
+            # that time again.
             for _ in range(2):
                 self.costs, self.cluster = on_devices(
                     protocol, self.algorithm, self.traced, self.problem, untimed, timed
@@ -140,7 +154,8 @@ class ModeledSteps(Steps):
                     break
         else:
             environment = super().revised(environment)
-        # Communication can also slow the gradients, through optical sketches or by sharing their devices.
+        # Communication can also slow the gradients, through optical sketches or by
+        # sharing their devices.
         if self.cluster is not None and isinstance(protocol, ClusterProtocol):
             sketch = _timed_sketch(self.algorithm, self.cluster)
             if sketch:
@@ -160,7 +175,9 @@ class ModeledSteps(Steps):
 
 
 def with_gradient_time(cluster: Cluster | None, problem: Problem) -> Cluster | None:
-    """Complete a compute model that needs the problem, by describing its hardware or timing a gradient."""
+    """Complete a compute model that needs the problem, by describing its hardware or
+    timing a gradient.
+    """
     if cluster is None or not cluster.compute.needs_problem:
         return cluster
     compute = cluster.compute
@@ -171,7 +188,9 @@ def with_gradient_time(cluster: Cluster | None, problem: Problem) -> Cluster | N
         hardware = Hardware(
             dataclasses.replace(chip, peaks=peaks, ceilings={}), efficiency=compute.efficiency
         )
-        return dataclasses.replace(cluster, compute=Constant(), hardware=(hardware,) * problem.n_workers)
+        return dataclasses.replace(
+            cluster, compute=Constant(), hardware=(hardware,) * problem.n_workers
+        )
     assert isinstance(compute, MeasuredTime)
     return dataclasses.replace(
         cluster, compute=dataclasses.replace(compute, measured_s=measured_gradient_s(problem))
@@ -195,7 +214,9 @@ def _timed_sketch(algorithm: Algorithm, cluster: Cluster) -> Sketch | None:
     return sketch
 
 
-def _slowed_by_overlap(cluster: Cluster, background_s: float, step: WorkerStep, *, waits: bool) -> Cluster:
+def _slowed_by_overlap(
+    cluster: Cluster, background_s: float, step: WorkerStep, *, waits: bool
+) -> Cluster:
     """Lengthen the gradients, whose devices and NICs also communicate in the background."""
     if not background_s:
         return cluster
@@ -205,47 +226,65 @@ def _slowed_by_overlap(cluster: Cluster, background_s: float, step: WorkerStep, 
         # A step ends only when its NICs have carried both kinds of traffic.
         factor = max(factor, (step.sending_s + background_s) / gradient_s)
     elif step.between_sites_bytes:
-        # A worker's own traffic and its exchanges share its NICs fairly, so either gets at least half if it needs it.
+        # A worker's own traffic and its exchanges share its NICs fairly, so either gets at least
+        # half if it needs it.
         factor = max(factor, (step.sending_s + min(background_s, step.sending_s)) / gradient_s)
         free_share = 1 - step.sending_s / (factor * gradient_s)
-        cluster = dataclasses.replace(cluster, links=scaled_links(cluster.links, "bytes_per_s", free_share))
-    return dataclasses.replace(cluster, compute=cluster.compute.with_mean(factor * cluster.compute.mean_s))
+        cluster = dataclasses.replace(
+            cluster, links=scaled_links(cluster.links, "bytes_per_s", free_share)
+        )
+    return dataclasses.replace(
+        cluster, compute=cluster.compute.with_mean(factor * cluster.compute.mean_s)
+    )
 
 
 def _with_sizes(costs: StepCosts, resolved: Algorithm, problem: Problem, job: Job) -> StepCosts:
-    """Return the costs with the sizes of the messages of the job's model, or else of the problem."""
+    """Return the costs with the sizes of the messages of the job's model, or
+    else of the problem.
+    """
     if job.model is not None:
         return with_model_sizes(
-            costs, resolved, float(job.model.trainable_parameters), job.message_bits or job.value_bits
+            costs,
+            resolved,
+            float(job.model.trainable_parameters),
+            job.message_bits or job.value_bits,
         )
     if job.message_bits is None:
         return dataclasses.replace(costs, **wire_bytes(shapes_of(problem, resolved), size_of))
     if costs.stages:
         raise Conflict(
-            "cluster.message_bits", "A pipeline sends the problem's own activations. Remove this key."
+            "cluster.message_bits",
+            "A pipeline sends the problem's own activations. Remove this key.",
         )
     return with_model_sizes(costs, resolved, parameters_of(problem), job.message_bits)
 
 
 def _check_needs_no_problem(algorithm: Algorithm, job: Job, has_hardware: bool) -> None:
     if job.model is None:
-        raise Conflict("cluster.model", 'There is no model to price. Set this key, for example to "7b".')
+        raise Conflict(
+            "cluster.model", 'There is no model to price. Set this key, for example to "7b".'
+        )
     if algorithm.feedback is not None and algorithm.oracle != algorithm.feedback:
         message = (
-            f"{type(algorithm).__name__} cannot use this setting. Remove it, or choose another algorithm."
+            f"{type(algorithm).__name__} cannot use this setting. Remove it, or choose "
+            "another algorithm."
         )
         raise Conflict("algorithm.feedback", message)
-    if not has_hardware and (algorithm.feedback or algorithm.cuts or any(optimizer_costs(algorithm))):
+    if not has_hardware and (
+        algorithm.feedback or algorithm.cuts or any(optimizer_costs(algorithm))
+    ):
         raise Conflict(
             "cluster.hardware",
-            "The time of a learned optimizer, feedback alignment or cuts depends on the devices. Name a device.",
+            "The time of a learned optimizer, feedback alignment or cuts depends on the "
+            "devices. Name a device.",
         )
 
 
 def _stage_shapes(count: int) -> tuple[StageShape, ...]:
     if count < 2:
         raise Conflict(
-            "stages", "A pipeline needs at least 2 stages, each on its own worker. Add workers or devices."
+            "stages",
+            "A pipeline needs at least 2 stages, each on its own worker. Add workers or devices.",
         )
     middle = [StageShape("middle", "hidden", "hidden")] * (count - 2)
     return (StageShape("first", "", "hidden"), *middle, StageShape("last", "hidden", ""))
@@ -253,20 +292,27 @@ def _stage_shapes(count: int) -> tuple[StageShape, ...]:
 
 @lru_cache(maxsize=8)
 def _stand_in(n: int) -> Problem:
-    """Return a small problem with which an algorithm can be resolved, to find the sizes of its messages."""
-    # Its curvatures span a wide range, so that it suits the step sizes that are meant for any real problem.
+    """Return a small problem with which an algorithm can be resolved, to find the sizes
+    of its messages.
+    """
+    # Its curvatures span a wide range, so that it suits the step sizes that are meant for
+    # any real problem.
     return quadratic(n, d=64, condition_number=1e6, structure="diagonal", dtype="float32")
 
 
 def _for_stand_in(algorithm: Algorithm) -> Algorithm:
-    """Return an algorithm with the same messages that needs neither a neural network nor tuned learning rates."""
+    """Return an algorithm with the same messages that needs neither a neural network nor
+    tuned learning rates.
+    """
     if algorithm.feedback is not None:
         algorithm = dataclasses.replace(algorithm, feedback=None)  # type: ignore[type-var]
     return with_learning_rates(for_any_model(algorithm))
 
 
 def with_learning_rates(algorithm: Algorithm) -> Algorithm:
-    """Fill in missing learning rates with a placeholder, which does not affect the times of events."""
+    """Fill in missing learning rates with a placeholder, which does not affect the
+    times of events.
+    """
     if settings_of(algorithm).get("learning_rate", 0.0) is None:
         algorithm = dataclasses.replace(algorithm, learning_rate=0.01)  # type: ignore[type-var]
     # The outer optimizer needs no placeholder if the algorithm has a separate outer_learning_rate.

@@ -1,4 +1,7 @@
-"""Sphinx extension that turns ``notebooks/`` into pages. Nothing is executed, so only stored outputs are shown."""
+"""Sphinx extension that turns ``notebooks/`` into pages.
+
+Nothing is executed, so only stored outputs are shown.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,9 @@ NOTE = "> This page has no outputs. To see them, run `make notebooks` and open `
 
 
 def write_notebooks(app: Sphinx) -> None:
-    """Write each notebook to ``generated/notebooks/``, with its links redirected to the built pages."""
+    """Write each notebook to ``generated/notebooks/``, with its links redirected to
+    the built pages.
+    """
     folder = Path(app.srcdir) / "generated" / "notebooks"
     folder.mkdir(parents=True, exist_ok=True)
     for path in sorted((Path(app.srcdir).parent / "notebooks").glob("[0-9]*")):
@@ -29,5 +34,6 @@ def write_notebooks(app: Sphinx) -> None:
 
 
 def setup(app: Sphinx) -> dict:
-    app.connect("builder-inited", write_notebooks, priority=900)  # `spec_keys` first empties the folder.
+    # `spec_keys` first empties the folder.
+    app.connect("builder-inited", write_notebooks, priority=900)
     return {"parallel_read_safe": True, "parallel_write_safe": True}

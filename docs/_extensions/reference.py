@@ -1,11 +1,14 @@
-"""Sphinx extension that supplements ``sphinx.ext.autosummary``, which generates the API pages from ``docs/api.rst``.
+"""Sphinx extension that supplements ``sphinx.ext.autosummary``, which generates the API pages
+from ``docs/api.rst``.
 
-A name is public if the ``__all__`` of a package or module lists it. This extension gives the template
-``_templates/autosummary/module.rst`` the public names of each module, because autosummary omits re-exported constants and
-would document a name once for every module that exports it. A public name without a docstring causes a warning.
+A name is public if the ``__all__`` of a package or module lists it. This extension gives the
+template ``_templates/autosummary/module.rst`` the public names of each module, because autosummary
+omits re-exported constants and would document a name once for every module that exports it. A
+public name without a docstring causes a warning.
 
-A cross-reference links to the place where its target is documented, whichever import path it uses. A target that can be
-imported but has no page, such as ``numpy.ndarray``, is shown as text. A target that does not exist causes a warning.
+A cross-reference links to the place where its target is documented, whichever import path it uses.
+A target that can be imported but has no page, such as ``numpy.ndarray``, is shown as text. A target
+that does not exist causes a warning.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ logger = logging.getLogger(__name__)
 ROOT = Path(decentral.__file__).parent
 
 
-# -- public names ------------------------------------------------------------------------------------------------------
+# -- public names ----------------------------------------------------------------------------------
 
 
 class Entry(typing.NamedTuple):
@@ -45,21 +48,26 @@ class Entry(typing.NamedTuple):
 
     name: str  # The dotted name that users write.
     directive: str
-    documented: str  # The argument of the directive. For a constant, it names the module that defines it.
+    # The argument of the directive. For a constant, it names the module that defines it.
+    documented: str
     line: str  # The first line of the docstring.
     object: object
 
 
 @cache
 def public_modules() -> list[types.ModuleType]:
-    """Return the packages and modules that define ``__all__``. Each package comes before its modules, and the top level last."""
+    """Return the packages and modules that define ``__all__``.
+
+    Each package comes before its modules, and the top level last.
+    """
     names = [
         ".".join(path.relative_to(ROOT.parent).with_suffix("").parts).removesuffix(".__init__")
         for path in ROOT.rglob("*.py")
         if re.search(r"^[\w, ]*\b__all__ = ", path.read_text(), re.MULTILINE)
     ]
     return [
-        importlib.import_module(name) for name in sorted(names, key=lambda name: (name == "decentral", name))
+        importlib.import_module(name)
+        for name in sorted(names, key=lambda name: (name == "decentral", name))
     ]
 
 
@@ -71,18 +79,23 @@ def entry(module: types.ModuleType, name: str, thing: object) -> Entry:
     if inspect.isclass(plain) or inspect.isroutine(plain):
         directive, documented = ("autoclass" if inspect.isclass(plain) else "autofunction"), dotted
         text = vars(plain).get("__doc__") if inspect.isclass(plain) else plain.__doc__
-        if text and text.startswith(f"{name}("):  # Dataclasses and named tuples generate such a docstring.
+        if text and text.startswith(f"{name}("):
+            # Dataclasses and named tuples generate such a docstring.
             text = None
     else:
         directive = "autodata"
         documented, text = constant(module, name)
     if not text:
-        logger.warning("%s is public and has no docstring", dotted, type="api", subtype="undocumented")
+        logger.warning(
+            "%s is public and has no docstring", dotted, type="api", subtype="undocumented"
+        )
     return Entry(dotted, directive, documented, summary_of(text), thing)
 
 
 def constant(module: types.ModuleType, name: str) -> tuple[str, str | None]:
-    """Return the dotted name of a constant in the module that defines it, and the docstring below its assignment."""
+    """Return the dotted name of a constant in the module that defines it, and the docstring
+    below its assignment.
+    """
     below = [key for key in sorted(sys.modules) if key.startswith(f"{module.__name__}.")]
     # A package may also export a constant of another one.
     value = getattr(module, name)
@@ -101,7 +114,10 @@ def constant(module: types.ModuleType, name: str) -> tuple[str, str | None]:
 
 @cache
 def everything() -> Mapping[str, list[Entry]]:
-    """Return the entries of each public module. A name that several modules export belongs to the first of them."""
+    """Return the entries of each public module.
+
+    A name that several modules export belongs to the first of them.
+    """
     found: dict[str, list[Entry]] = {}
     seen: set[str] = set()
     for module in public_modules():
@@ -109,7 +125,9 @@ def everything() -> Mapping[str, list[Entry]]:
         seen.update(names)
         things = {name: getattr(module, name) for name in names}
         found[module.__name__] = [
-            entry(module, name, thing) for name, thing in things.items() if not inspect.ismodule(thing)
+            entry(module, name, thing)
+            for name, thing in things.items()
+            if not inspect.ismodule(thing)
         ]
     return found
 
@@ -130,11 +148,16 @@ def prepare_autosummary(app: Sphinx, config: Config) -> None:
     top_level = sorted(
         (one for one in entries() if one.name.count(".") == 1), key=lambda one: one.name.lower()
     )
-    config.autosummary_context = {"public": public, "top_level": [one.documented for one in top_level]}
-    config.autosummary_filename_map = {module: module.removeprefix("decentral.") for module in public}
+    config.autosummary_context = {
+        "public": public,
+        "top_level": [one.documented for one in top_level],
+    }
+    config.autosummary_filename_map = {
+        module: module.removeprefix("decentral.") for module in public
+    }
 
 
-# -- references --------------------------------------------------------------------------------------------------------
+# -- references ------------------------------------------------------------------------------------
 
 
 @cache
@@ -144,7 +167,10 @@ def documented() -> Mapping[int, Entry]:
 
 
 def resolve(app: Sphinx, env, node, contnode):
-    """Resolve a reference that Sphinx did not find by importing its target. A target without a page becomes plain text."""
+    """Resolve a reference that Sphinx did not find by importing its target.
+
+    A target without a page becomes plain text.
+    """
     if node.get("refdomain") != "py":
         return None
     target = node["reftarget"].lstrip("~.").replace("jax.jaxlib", "jaxlib")
@@ -153,7 +179,9 @@ def resolve(app: Sphinx, env, node, contnode):
         not module and node["refdoc"].partition("/")[0] == "api"
     ):  # The tables of summaries have no current module.
         module = f"decentral.{node['refdoc'][4:]}".removesuffix(".decentral").rstrip(".")
-    found = imported(target, tuple(filter(None, (module and owner and f"{module}.{owner}", module, owner))))
+    found = imported(
+        target, tuple(filter(None, (module and owner and f"{module}.{owner}", module, owner)))
+    )
     if found is None:
         return None
     thing, owner, attribute = found
@@ -163,7 +191,9 @@ def resolve(app: Sphinx, env, node, contnode):
         for name in () if one is None else (one.documented + suffix, one.documented):
             if name in objects:
                 to = objects[name]
-                return make_refnode(app.builder, node["refdoc"], to.docname, to.node_id, contnode, name)
+                return make_refnode(
+                    app.builder, node["refdoc"], to.docname, to.node_id, contnode, name
+                )
     return contnode
 
 
@@ -177,7 +207,9 @@ class Found(typing.NamedTuple):
 
 @cache
 def imported(target: str, scopes: tuple[str, ...]) -> Found | None:
-    """Look up a name in the given scopes, then in their submodules, and then among the package's imports."""
+    """Look up a name in the given scopes, then in their submodules, and then among the
+    package's imports.
+    """
     for scope in scopes:
         places = [scope, *(key for key in sorted(sys.modules) if key.startswith(f"{scope}."))]
         for place in places:
@@ -189,7 +221,12 @@ def imported(target: str, scopes: tuple[str, ...]) -> Found | None:
                     return Found(vars(thing)[target], thing, target)
     first, dot, rest = target.partition(".")
     where = imports().get(first)
-    for candidate in (target, f"builtins.{target}", f"typing.{target}", where and where + dot + rest):
+    for candidate in (
+        target,
+        f"builtins.{target}",
+        f"typing.{target}",
+        where and where + dot + rest,
+    ):
         if candidate and (found := looked_up(candidate)) is not None:
             return found
     return None
@@ -222,16 +259,20 @@ def looked_up(dotted: str) -> Found | None:
 
 @cache
 def imports() -> Mapping[str, str]:
-    """Return the full dotted name of every name that the package imports, including under ``TYPE_CHECKING``."""
+    """Return the full dotted name of every name that the package imports, including
+    under ``TYPE_CHECKING``.
+    """
     found = {}
     for path in sorted(ROOT.rglob("*.py")):
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.ImportFrom) and not node.level:
-                found |= {name.asname or name.name: f"{node.module}.{name.name}" for name in node.names}
+                found |= {
+                    name.asname or name.name: f"{node.module}.{name.name}" for name in node.names
+                }
     return found
 
 
-# -- docstrings --------------------------------------------------------------------------------------------------------
+# -- docstrings ------------------------------------------------------------------------------------
 
 
 def summary_of(docstring: str | None) -> str:
@@ -240,9 +281,13 @@ def summary_of(docstring: str | None) -> str:
 
 
 def arguments_of(build: object) -> dict[str, str]:
-    """Return each argument's description from the ``Args`` or ``Attributes`` of a function, or of a class and its bases."""
+    """Return each argument's description from the ``Args`` or ``Attributes`` of a function, or
+    of a class and its bases.
+    """
     found: dict[str, str] = {}
-    for text in (inspect.getdoc(base) or "" for base in reversed(getattr(build, "__mro__", (build,)))):
+    for text in (
+        inspect.getdoc(base) or "" for base in reversed(getattr(build, "__mro__", (build,)))
+    ):
         for part in re.findall(r"^(?:Args|Attributes):\n((?:[ ]{4}.*\n?|\n)+)", text, re.MULTILINE):
             for names, description in re.findall(
                 r"^ {4}([\w, ]+): ((?:.*\n?)(?:^\n*^ {5,}.*\n?)*)", part, re.MULTILINE
@@ -265,32 +310,48 @@ def add_inherited_arguments(
             lines[place:place] = f"    {argument}: {description}".rstrip().splitlines()
 
 
-def escape_markup(app: Sphinx, what: str, name: str, thing: object, options, lines: list[str]) -> None:
-    """Keep Sphinx from reading ``|x|`` as a substitution, and the text before a colon in a summary line as a type."""
+def escape_markup(
+    app: Sphinx, what: str, name: str, thing: object, options, lines: list[str]
+) -> None:
+    """Keep Sphinx from reading ``|x|`` as a substitution, and the text before a colon in a
+    summary line as a type.
+    """
     lines[:] = map(escape_bars, lines)
     if what in ("attribute", "data", "property") and lines and lines[0]:
         lines[0] = (
-            f": {lines[0]}"  # Napoleon reads the text before the first colon as a type, which is now empty.
+            # Napoleon reads the text before the first colon as a type, which is now empty.
+            f": {lines[0]}"
         )
 
 
 def escape_bars(line: str) -> str:
-    """Return a line with the vertical bars outside of code escaped, so that ``|x|`` is shown as an absolute value."""
+    """Return a line with the vertical bars outside of code escaped, so that ``|x|`` is shown as
+    an absolute value.
+    """
     pieces = re.split(r"(``.*?``|`[^`]*`)", line)
     pieces[::2] = [piece.replace("|", r"\|") for piece in pieces[::2]]
     return "".join(pieces)
 
 
-def join_argument_names(app: Sphinx, what: str, name: str, thing: object, options, lines: list[str]) -> None:
-    """Show ``a, b: text`` as the description of two arguments. Sphinx would read ``a,`` as the type of ``b``."""
+def join_argument_names(
+    app: Sphinx, what: str, name: str, thing: object, options, lines: list[str]
+) -> None:
+    """Show ``a, b: text`` as the description of two arguments.
+
+    Sphinx would read ``a,`` as the type of ``b``.
+    """
     for number, line in enumerate(lines):
         if (field := re.match(r":(param|ivar) (\w+(?:, \w+)+):", line)) is not None:
             names = field[2].replace(", ", ",\N{ZERO WIDTH SPACE}")
             lines[number] = f":{field[1]} {names}:{line[field.end() :]}"
 
 
-def skip_tuple_fields(app: Sphinx, what: str, name: str, thing: object, skip: bool, options) -> bool | None:
-    """Skip the fields of named tuples, whose generated docstrings read "Alias for field number 0"."""
+def skip_tuple_fields(
+    app: Sphinx, what: str, name: str, thing: object, skip: bool, options
+) -> bool | None:
+    """Skip the fields of named tuples, whose generated docstrings read "Alias for
+    field number 0".
+    """
     return True if isinstance(thing, type(Found.thing)) else None
 
 
@@ -298,7 +359,9 @@ def setup(app: Sphinx) -> dict:
     app.connect("autodoc-skip-member", skip_tuple_fields)
     app.connect("config-inited", prepare_autosummary)
     app.connect("autodoc-process-docstring", add_inherited_arguments, priority=90)
-    app.connect("autodoc-process-docstring", escape_markup, priority=100)  # This runs before napoleon.
-    app.connect("autodoc-process-docstring", join_argument_names, priority=900)  # This runs after napoleon.
+    # This runs before napoleon.
+    app.connect("autodoc-process-docstring", escape_markup, priority=100)
+    # This runs after napoleon.
+    app.connect("autodoc-process-docstring", join_argument_names, priority=900)
     app.connect("missing-reference", resolve)
     return {"parallel_read_safe": True, "parallel_write_safe": True}

@@ -1,4 +1,6 @@
-"""Sphinx extension that generates the page of spec keys, ``generated/spec.rst``, from the code that reads specs."""
+"""Sphinx extension that generates the page of spec keys, ``generated/spec.rst``, from the code
+that reads specs.
+"""
 
 from __future__ import annotations
 
@@ -21,8 +23,16 @@ NESTED = {
         "COMPUTE",
         "The distribution of the time that a gradient takes.",
     ),
-    "cluster.links": ("decentral.cluster", "LINKS", "The latencies and bandwidths of the links and NICs."),
-    "cluster.faults": ("decentral.cluster", "Faults", "Message loss, crashes and network partitions."),
+    "cluster.links": (
+        "decentral.cluster",
+        "LINKS",
+        "The latencies and bandwidths of the links and NICs.",
+    ),
+    "cluster.faults": (
+        "decentral.cluster",
+        "Faults",
+        "Message loss, crashes and network partitions.",
+    ),
     "cluster.optical_units": (
         "decentral.cluster.optical_units",
         "optical_units_from",
@@ -44,7 +54,10 @@ NESTED = {
         "The compression of messages.",
     ),
 }
-"""The nested tables. Each maps to the module and name of the object that reads it, and to a description."""
+"""The nested tables.
+
+Each maps to the module and name of the object that reads it, and to a description.
+"""
 
 
 def write_spec_page(app: Sphinx) -> None:
@@ -61,20 +74,29 @@ def write_spec_page(app: Sphinx) -> None:
         if default and len(kinds) > 1:
             text += f"The default ``kind`` is ``{default}``.\n\n"
         if package == "protocol":
-            text += "Without ``kind``, the other keys change the settings of each algorithm's default protocol.\n\n"
+            text += (
+                "Without ``kind``, the other keys change the settings of each algorithm's "
+                "default protocol.\n\n"
+            )
         keys = {
-            kind: [field.name for field in dataclasses.fields(tables.table_type(package, kind, build))]
+            kind: [
+                field.name for field in dataclasses.fields(tables.table_type(package, kind, build))
+            ]
             for kind, build in kinds.items()
         }
         shared = [
-            key for key in COMMON if package in COMMON[key] and any(key in own for own in keys.values())
+            key
+            for key in COMMON
+            if package in COMMON[key] and any(key in own for own in keys.values())
         ]
         if shared:
             text += "These keys are accepted in addition to ``kind`` and the keys of each kind:\n\n"
             text += listed((key, *COMMON[key][package]) for key in shared)
         for kind, build in kinds.items():
             own = [key for key in keys[kind] if key != "kind" and key not in shared]
-            otherwise = "A key of a cluster file (see :doc:`../clusters`)." if package == "cluster" else ""
+            otherwise = (
+                "A key of a cluster file (see :doc:`../clusters`)." if package == "cluster" else ""
+            )
             text += table(kind, build, own, len(kinds) > 1, otherwise)
     for name, (module, attribute, description) in NESTED.items():
         text += heading(f"``{name}``", "-") + description + "\n\n"
@@ -102,41 +124,53 @@ The option ``--set`` overrides dotted keys, as in ``--set topology.n=64``. The k
 algorithms, and ``algorithm.NAME.X`` sets it in one. The table ``[smoke]`` holds the dotted keys and values that the option
 ``--smoke`` sets. The table ``[tune]`` is described in :doc:`../many_runs`.
 
-"""
+"""  # noqa: E501
 COMMON: dict[str, dict[str, tuple[str, str]]] = {
     "name": {"algorithm": ("its kind", "The name of the algorithm in tables and files.")},
     "constants": {
         "algorithm": (
             '``"assumed"``',
-            'Whether default step sizes are computed from the ``"assumed"`` or the ``"realized"`` rates.',
+            'Whether default step sizes are computed from the ``"assumed"`` or the '
+            '``"realized"`` rates.',
         )
     },
-    "protocol": {"algorithm": ("the spec's", "A table that gives this algorithm its own protocol.")},
+    "protocol": {
+        "algorithm": ("the spec's", "A table that gives this algorithm its own protocol.")
+    },
     "n": {"topology": ("*required*", "The number of workers.")},
     "rates": {
         "topology": (
             '``"uniform"``',
-            'The distribution of the exchange rate over undirected edges: ``"uniform"``, ``"degree"`` or ``"optimal"``.',
+            'The distribution of the exchange rate over undirected edges: ``"uniform"``, '
+            '``"degree"`` or ``"optimal"``.',
         )
     },
     "rates_budget": {
         "topology": (
             '``"total"``',
-            'The constraint on the edge rates: their sum (``"total"``) or the time of each NIC (``"nic"``).',
+            'The constraint on the edge rates: their sum (``"total"``) or the time of each '
+            'NIC (``"nic"``).',
         )
     },
     "edge_time_s": {
         "topology": ("", "The duration of an exchange in seconds, if ``rates_budget`` is ``nic``.")
     },
 }
-"""The keys that all kinds of a table accept. Each maps the name of the table to a default and a description."""
+"""The keys that all kinds of a table accept.
+
+Each maps the name of the table to a default and a description.
+"""
 
 
-def table(kind: str | None, build: object, keys: list[str], titled: bool, otherwise: str = "") -> str:
-    """Return the section for one kind, with each key's default and its description from the docstring.
+def table(
+    kind: str | None, build: object, keys: list[str], titled: bool, otherwise: str = ""
+) -> str:
+    """Return the section for one kind, with each key's default and its description
+    from the docstring.
 
-    A key that the docstring does not list gets a reference to the function that the docstring names for its other arguments,
-    or else the text ``otherwise``. If there is neither, the build gives a warning.
+    A key that the docstring does not list gets a reference to the function that the docstring names
+    for its other arguments, or else the text ``otherwise``. If there is neither, the build
+    gives a warning.
     """
     if base := re.search(r"described\s+in\s+:func:`(\w+)`", inspect.getdoc(build) or ""):
         otherwise = f"As for ``{base[1]}``."
@@ -160,11 +194,17 @@ def table(kind: str | None, build: object, keys: list[str], titled: bool, otherw
         parameter = parameters.get(key)
         if parameter is not None and parameter.kind is parameter.VAR_KEYWORD:
             rows.append(
-                ("...", "", f"The other keys are described in :py:obj:`{documented()[id(build)].name}`.")
+                (
+                    "...",
+                    "",
+                    f"The other keys are described in :py:obj:`{documented()[id(build)].name}`.",
+                )
             )
             continue
         if not (description := described.get(key, otherwise)):
-            getLogger(__name__).warning(f"The docstring of {build} does not describe the spec key {key}.")
+            getLogger(__name__).warning(
+                f"The docstring of {build} does not describe the spec key {key}."
+            )
         rows.append((key, "" if parameter is None else written(parameter.default), description))
     return text + listed(rows)
 

@@ -1,8 +1,10 @@
-"""The implementation of ``decentral figures``: run experiments, draw figures, and write the table of claims.
+"""The implementation of ``decentral figures``: run experiments, draw figures, and write the
+table of claims.
 
-A script is a module ``paper_figures/PAPER/NAME.py`` whose name does not start with an underscore. It defines ``EXPERIMENTS``
-(a sequence of :class:`Experiment`), ``draw(runs)`` (which returns a figure, or a mapping from names to figures) and optionally
-``SMOKE_EXPERIMENTS`` (a subset for ``--smoke``) and ``claims(runs)``.
+A script is a module ``paper_figures/PAPER/NAME.py`` whose name does not start with an underscore.
+It defines ``EXPERIMENTS`` (a sequence of :class:`Experiment`), ``draw(runs)`` (which returns a
+figure, or a mapping from names to figures) and optionally ``SMOKE_EXPERIMENTS`` (a subset for
+``--smoke``) and ``claims(runs)``.
 """
 
 from __future__ import annotations
@@ -22,7 +24,12 @@ from decentral.experiment.launchers import launcher_from, run_tasks
 from decentral.plotting.style import save_figure
 from decentral.results import folder as folders
 from paper_figures._lib.claims import Claim
-from paper_figures._lib.claims_table import ClaimsByScript, changed_verdicts, read_table, write_table
+from paper_figures._lib.claims_table import (
+    ClaimsByScript,
+    changed_verdicts,
+    read_table,
+    write_table,
+)
 from paper_figures._lib.runs import Experiment, Runs
 
 RUNS = Path("runs") / "figures"
@@ -42,8 +49,9 @@ GALLERY = (
 def find_scripts(paper: str | None = None, package: Path = SCRIPTS) -> list[Path]:
     """Return the sorted files of the scripts that match ``paper``, or of all scripts.
 
-    ``paper`` is a paper (``"a2cid2"``), one of its scripts (``"a2cid2/order"``), or the name of a script alone
-    (``"slow_links"``). The first words of a name are enough. ``"gallery"`` selects :data:`GALLERY`.
+    ``paper`` is a paper (``"a2cid2"``), one of its scripts (``"a2cid2/order"``), or the name of a
+    script alone (``"slow_links"``). The first words of a name are enough. ``"gallery"``
+    selects :data:`GALLERY`.
     """
     scripts = sorted(package.glob("[!_]*/[!_]*.py"))
     if paper is None:
@@ -127,15 +135,18 @@ def make_figures(
     package: Path = SCRIPTS,
     log: Callable[[str], None] = print,
 ) -> int:
-    """Run the missing experiments, draw the figures, check their claims, and write the table of claims.
+    """Run the missing experiments, draw the figures, check their claims, and write the
+    table of claims.
 
-    The output ends with the verdicts that differ from the previous table, and with the CPU time and the wall time. The CPU time
-    is that of this process and of all experiments and scripts that finished.
+    The output ends with the verdicts that differ from the previous table, and with the CPU time and
+    the wall time. The CPU time is that of this process and of all experiments and
+    scripts that finished.
 
     Args:
         paper: The selection of scripts, as in :func:`find_scripts`.
         smoke: Whether to use the small smoke-test runs. The table of claims is then not changed.
-        recompute: Whether to run the experiments that have a committed table too, and to replace their tables.
+        recompute: Whether to run the experiments that have a committed table too, and to
+            replace their tables.
         runs: The directory in which run folders are looked up and created.
         out: The directory to which the figures are written. The default is ``runs``.
         jobs: The number of processes. The default is one per GPU or core.
@@ -157,12 +168,15 @@ def make_figures(
 
     queue = _TaskQueue(root, scripts, runs, out or runs, smoke, recompute)
     log(
-        f"Figure scripts: {len(scripts)}. Experiments: {len(queue.experiments)}, of which {len(queue.missing)} must be run."
+        f"Figure scripts: {len(scripts)}. Experiments: {len(queue.experiments)}, of which "
+        f"{len(queue.missing)} must be run."
     )
     queue.set_aside_outdated_runs(log)
     reports, failed = _run_queue(queue, jobs, log)
     if not smoke:
-        claims = {name: report.claims for name, report in reports.items() if name not in queue.experiments}
+        claims = {
+            name: report.claims for name, report in reports.items() if name not in queue.experiments
+        }
         _update_table(package, earlier_claims, claims, log)
 
     cpu_s = sum(report.cpu_s for report in reports.values()) + time.process_time() - start_cpu_s
@@ -183,11 +197,18 @@ class _TaskReport(NamedTuple):
 class _TaskQueue:
     """The missing experiments, and the scripts that wait for them.
 
-    ``tasks`` holds ``(function, *arguments)`` by name. The launcher consumes it while it is changed in place.
+    ``tasks`` holds ``(function, *arguments)`` by name. The launcher consumes it while it is
+    changed in place.
     """
 
     def __init__(
-        self, root: Path, scripts: Sequence[Path], runs: Path, out: Path, smoke: bool, recompute: bool
+        self,
+        root: Path,
+        scripts: Sequence[Path],
+        runs: Path,
+        out: Path,
+        smoke: bool,
+        recompute: bool,
     ) -> None:
         self.root = root
         self.runs = runs
@@ -209,7 +230,8 @@ class _TaskQueue:
 
     def set_aside_outdated_runs(self, log: Callable[[str], None]) -> None:
         for name in sorted(self.missing):
-            with contextlib.suppress(InvalidInput):  # An invalid spec is reported when its run fails.
+            # An invalid spec is reported when its run fails.
+            with contextlib.suppress(InvalidInput):
                 message = self.experiments[name].set_aside(self.runs, smoke=self.smoke)
                 if message:
                     log(message)
@@ -252,7 +274,10 @@ def _run_queue(
 
 
 def _update_table(
-    package: Path, earlier_claims: ClaimsByScript, claims: ClaimsByScript, log: Callable[[str], None]
+    package: Path,
+    earlier_claims: ClaimsByScript,
+    claims: ClaimsByScript,
+    log: Callable[[str], None],
 ) -> None:
     """Write the table of claims, and log the verdicts that changed."""
     root = package.parent

@@ -1,6 +1,7 @@
 """Statements that a figure checks, with their origin, their measurement and their verdict.
 
-Claims of papers are kept apart from our own conjectures. Statements that fail are kept. Nothing here needs JAX.
+Claims of papers are kept apart from our own conjectures. Statements that fail are kept.
+Nothing here needs JAX.
 """
 
 from __future__ import annotations
@@ -18,11 +19,19 @@ from decentral.analysis.statistics import Paired, in_pairs, mean_interval
 from decentral.errors import InvalidInput, suggest
 
 ORIGINS = {
-    "paper": "A paper states it, or its authors published it with the paper. The accepted range may be ours.",
-    "ours": "It is our own expectation or derivation, a value from an independent measurement, or an extension of a "
-    "paper's statement to a setting that the paper does not discuss.",
+    "paper": (
+        "A paper states it, or its authors published it with the paper. The accepted "
+        "range may be ours."
+    ),
+    "ours": (
+        "It is our own expectation or derivation, a value from an independent measurement, or an "
+        "extension of a paper's statement to a setting that the paper does not discuss."
+    ),
 }
-"""The possible origins of a statement. A paper's statement is called a claim, and one of ours is called a conjecture."""
+"""The possible origins of a statement.
+
+A paper's statement is called a claim, and one of ours is called a conjecture.
+"""
 TAGS = {
     "read": "read in the paper",
     "code": "read in the authors' published code, or in its output",
@@ -33,15 +42,24 @@ TAGS = {
 TIERS = {
     "exact": "a deterministic computation",
     "convex": "simulations of convex problems",
-    "toy network": "simulations of small neural networks, which can show a mechanism but cannot reproduce a published result",
-    "real data": "simulations of small neural networks on real images or text, which can show a paper's effect but not its "
-    "numbers",
+    "toy network": (
+        "simulations of small neural networks, which can show a mechanism but cannot reproduce a "
+        "published result"
+    ),
+    "real data": (
+        "simulations of small neural networks on real images or text, which can show a paper's "
+        "effect but not its numbers"
+    ),
     "network on GPU": "simulations of neural networks of a realistic size",
 }
 """The kinds of evidence with which a statement is checked."""
 VERDICTS = ("holds", "does not hold", "undecided")
 TOY_VERDICTS = {"holds": "mechanism shown", "does not hold": "mechanism not shown"}
-CONJECTURE_VERDICTS = {"holds": "confirmed", "does not hold": "not confirmed", "undecided": "inconclusive"}
+CONJECTURE_VERDICTS = {
+    "holds": "confirmed",
+    "does not hold": "not confirmed",
+    "undecided": "inconclusive",
+}
 RULES = ("inside", "overlaps")
 NOT_JUDGED = "smoke test: not judged"
 _CONTAINS_BOUND = "the interval contains a bound of the accepted range"
@@ -60,18 +78,24 @@ class Claim:
         origin: The author of the statement, a key of :data:`ORIGINS`.
         statement: One sentence that names the measured quantity.
         source: The place where the statement is made, or the argument that it rests on.
-        tag: The way in which the source was verified, a key of :data:`TAGS`. A paper's statement cannot be ``"derived"``.
+        tag: The way in which the source was verified, a key of :data:`TAGS`. A paper's statement
+            cannot be ``"derived"``.
         tier: The kind of evidence, a key of :data:`TIERS`.
-        accepted: The accepted range ``(low, high)``, including its bounds. A bound of None is unlimited.
-        rule: The condition on the confidence interval. With ``"inside"`` it must lie within the accepted range, and the
-            statement is undecided if it contains a bound. With ``"overlaps"`` it only has to intersect the range, which suits
-            statements that two things are equal.
-        measured: The measured value. If it is not finite, the statement does not hold, whatever the range.
-        interval: The 95% confidence interval ``(low, high)`` of the value, or None if there is none.
-        undecided: The reason why no verdict can be given, such as an optimum on the edge of a tuning grid or too few seeds. It
-            is empty if a verdict can be given.
+        accepted: The accepted range ``(low, high)``, including its bounds. A bound of
+            None is unlimited.
+        rule: The condition on the confidence interval. With ``"inside"`` it must lie within the
+            accepted range, and the statement is undecided if it contains a bound. With
+            ``"overlaps"`` it only has to intersect the range, which suits statements that two
+            things are equal.
+        measured: The measured value. If it is not finite, the statement does not hold,
+            whatever the range.
+        interval: The 95% confidence interval ``(low, high)`` of the value, or None
+            if there is none.
+        undecided: The reason why no verdict can be given, such as an optimum on the edge of a
+            tuning grid or too few seeds. It is empty if a verdict can be given.
         note: Additional information that is needed to interpret the value.
-        cause: One sentence that attributes a failed or undecided statement to our setting, our expectation, or the paper.
+        cause: One sentence that attributes a failed or undecided statement to our setting, our
+            expectation, or the paper.
     """
 
     id: str
@@ -93,13 +117,18 @@ class Claim:
         for name, allowed in (("origin", ORIGINS), ("tag", TAGS), ("tier", TIERS), ("rule", RULES)):
             value = getattr(self, name)
             if value not in allowed:
-                raise InvalidInput(f"claim.{name}", value, ", ".join(allowed), suggest(str(value), allowed))
+                raise InvalidInput(
+                    f"claim.{name}", value, ", ".join(allowed), suggest(str(value), allowed)
+                )
         if self.origin == "paper" and self.tag == "derived":
-            raise InvalidInput("claim.origin", self.origin, '"ours" for a statement that we derived')
+            raise InvalidInput(
+                "claim.origin", self.origin, '"ours" for a statement that we derived'
+            )
         low, high = self._range
         if not low <= high:
             raise InvalidInput("claim.accepted", self.accepted, "(low, high) with low <= high")
-        if self.interval is not None and not np.isfinite(self.interval).all():  # One seed has no interval.
+        if self.interval is not None and not np.isfinite(self.interval).all():
+            # One seed has no interval.
             object.__setattr__(self, "interval", None)
 
     @property
@@ -131,17 +160,21 @@ class Claim:
 
     @property
     def reason(self) -> str:
-        """The reason why the statement is undecided or has no finite value, or an empty string if neither is the case."""
+        """The reason why the statement is undecided or has no finite value, or an empty string
+        if neither is the case.
+        """
         if self.verdict == "undecided":
             return self.undecided or f"{_CONTAINS_BOUND}: more seeds are needed, {self._more_seeds}"
         return "" if math.isfinite(self.measured) else "no finite value was measured"
 
     @property
     def _more_seeds(self) -> str:
-        """An estimate, as text, of the factor by which the number of seeds must grow to decide the statement.
+        """An estimate, as text, of the factor by which the number of seeds must grow to
+        decide the statement.
 
-        It assumes that the measured value stays the same and that the interval shrinks as one over the square root of the
-        number of seeds. With few seeds the interval shrinks faster, so this is an upper estimate.
+        It assumes that the measured value stays the same and that the interval shrinks as one over
+        the square root of the number of seeds. With few seeds the interval shrinks faster, so this
+        is an upper estimate.
         """
         least, most = self.interval or (self.measured, self.measured)
         factors = []
@@ -156,7 +189,9 @@ class Claim:
 
     @property
     def verdict_text(self) -> str:
-        """The verdict as it is printed, which is worded differently for conjectures and for claims checked on a toy network."""
+        """The verdict as it is printed, which is worded differently for conjectures and for
+        claims checked on a toy network.
+        """
         if self.origin == "ours":
             return CONJECTURE_VERDICTS[self.verdict]
         if self.tier in ("toy network", "real data"):
@@ -171,7 +206,10 @@ class Claim:
         return f"{number(self.measured)} [{number(self.interval[0])}, {number(self.interval[1])}]"
 
     def line(self, *, judged: bool = True) -> str:
-        """Return the line that is printed for the statement. It contains no verdict if ``judged`` is false."""
+        """Return the line that is printed for the statement.
+
+        It contains no verdict if ``judged`` is false.
+        """
         if not judged:
             verdict = NOT_JUDGED
         elif self.reason:
@@ -180,12 +218,14 @@ class Claim:
             verdict = self.verdict_text
         note = f" [{self.note}]" if self.note else ""
         return (
-            f"{self.id} ({self.paper}, {self.tier}; {self.tag}: {self.source}) {self.statement}: {self.measured_text}, "
-            f"accepted {format_range(self.accepted)}: {verdict}{note}"
+            f"{self.id} ({self.paper}, {self.tier}; {self.tag}: {self.source}) {self.statement}: "
+            f"{self.measured_text}, accepted {format_range(self.accepted)}: {verdict}{note}"
         )
 
     def as_dict(self, *, judged: bool = True) -> dict[str, Any]:
-        """Return the statement as a JSON-compatible dictionary that includes the verdict and its reason."""
+        """Return the statement as a JSON-compatible dictionary that includes the
+        verdict and its reason.
+        """
         entry = dataclasses.asdict(self)
         # "undecided" is stored as "reason", and the other two follow the verdict.
         del entry["undecided"], entry["note"], entry["cause"]
@@ -205,7 +245,11 @@ class Claim:
     @classmethod
     def from_dict(cls, entry: Mapping[str, Any]) -> Claim:
         """Return the statement that is described by a dictionary from :meth:`as_dict`."""
-        fields = {field.name: entry[field.name] for field in dataclasses.fields(cls) if field.name in entry}
+        fields = {
+            field.name: entry[field.name]
+            for field in dataclasses.fields(cls)
+            if field.name in entry
+        }
         fields["accepted"] = tuple(entry["accepted"])
         if entry["measured"] is None:
             fields["measured"] = math.nan
@@ -222,15 +266,20 @@ class Claims(list[Claim]):
 
     Args:
         paper: The paper or topic to which the statements belong.
-        causes: A mapping from a substring of ``"{id} {statement}"`` to the ``cause`` of the statements that contain it. The
-            first matching entry is used.
+        causes: A mapping from a substring of ``"{id} {statement}"`` to the ``cause`` of the
+            statements that contain it. The first matching entry is used.
         common: Default values for other attributes of :class:`Claim`.
 
     Example:
         >>> from paper_figures._lib.claims import Claims
         >>> checked = Claims("DADAO", origin="paper", source="abstract", tag="read", tier="convex")
         >>> exponents = [0.48, 0.50, 0.51]  # One measurement for each seed.
-        >>> checked.check("B3", "The number of gradients grows as kappa to this power.", (0.42, 0.56), exponents)
+        >>> checked.check(
+        ...     "B3",
+        ...     "The number of gradients grows as kappa to this power.",
+        ...     (0.42, 0.56),
+        ...     exponents,
+        ... )
         >>> checked[0].verdict
         'holds'
     """
@@ -254,12 +303,15 @@ class Claims(list[Claim]):
             id: The label of the statement.
             statement: One sentence that names the measured quantity.
             accepted: The accepted range ``(low, high)``. A bound of None is unlimited.
-            measured: The measurement. It is a number, an array with one value per seed (whose mean and 95% confidence interval
-                are used), a pair ``(value, interval)``, or a paired comparison of two algorithms (whose ratio is used).
+            measured: The measurement. It is a number, an array with one value per seed (whose mean
+                and 95% confidence interval are used), a pair ``(value, interval)``, or a paired
+                comparison of two algorithms (whose ratio is used).
             attributes: Other attributes of :class:`Claim`, such as ``note`` and ``cause``.
         """
         value, interval = _value_and_interval(measured)
-        cause = next((cause for key, cause in self.causes.items() if key in f"{id} {statement}"), "")
+        cause = next(
+            (cause for key, cause in self.causes.items() if key in f"{id} {statement}"), ""
+        )
         attributes = {"cause": cause, **self.common, **attributes}
         claim = Claim(
             id=id,
@@ -284,14 +336,19 @@ def _value_and_interval(measured: Measurement) -> tuple[ArrayLike, Interval | No
 
 
 def number(value: float, digits: int = 4) -> str:
-    """Format a value with ``digits`` significant digits. Integers below one million are written in full."""
+    """Format a value with ``digits`` significant digits.
+
+    Integers below one million are written in full.
+    """
     if math.isfinite(value) and float(value).is_integer() and abs(value) < 1e6:
         return str(int(value))
     return f"{value:.{digits}g}"
 
 
 def near(value: float, by: float = 0, *, share: float = 0) -> Interval:
-    """Return a range around a value that extends to each side by ``by`` plus the fraction ``share`` of a positive value."""
+    """Return a range around a value that extends to each side by ``by`` plus the fraction
+    ``share`` of a positive value.
+    """
     return (1 - share) * value - by, (1 + share) * value + by
 
 
@@ -312,8 +369,9 @@ def over_seeds(values: ArrayLike) -> tuple[float, Interval]:
 def ratio_over_seeds(numerators: ArrayLike, denominators: ArrayLike) -> tuple[float, Interval]:
     """Return the ratio of two positive means over paired seeds, and its 95% confidence interval.
 
-    The interval is a Student's t interval of the jackknifed logarithm of the ratio. Theoretical results concern expectations,
-    so the ratio of the means is the right estimate, whereas the mean of the ratios is biased.
+    The interval is a Student's t interval of the jackknifed logarithm of the ratio. Theoretical
+    results concern expectations, so the ratio of the means is the right estimate, whereas the mean
+    of the ratios is biased.
     """
     numerators, denominators = in_pairs(numerators, denominators)
     seeds = len(numerators)
@@ -322,4 +380,7 @@ def ratio_over_seeds(numerators: ArrayLike, denominators: ArrayLike) -> tuple[fl
         return float(np.exp(log_ratio)), (math.nan, math.nan)
     leave_one_out = np.log((numerators.sum() - numerators) / (denominators.sum() - denominators))
     mean, half_width = mean_interval(seeds * log_ratio - (seeds - 1) * leave_one_out)
-    return float(np.exp(log_ratio)), (float(np.exp(mean - half_width)), float(np.exp(mean + half_width)))
+    return float(np.exp(log_ratio)), (
+        float(np.exp(mean - half_width)),
+        float(np.exp(mean + half_width)),
+    )

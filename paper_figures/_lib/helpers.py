@@ -24,15 +24,23 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 GUIDE = {"color": INK, "linewidth": 0.9, "linestyle": (0, (4, 3))}
-"""The style of reference lines that are not measurements, such as targets, theoretical curves and slopes."""
+"""The style of reference lines that are not measurements, such as targets, theoretical
+curves and slopes.
+"""
 _BACKDROP = {"facecolor": "white", "linewidth": 0, "pad": 1}
 
 LOCKSTEP = Pipeline(backward=1.0, reconstruct=0.0, turn=1.0)
-"""PETRA's pipeline with the timing that its paper uses to count delays, in which every pass takes one tick."""
+"""PETRA's pipeline with the timing that its paper uses to count delays, in which every
+pass takes one tick.
+"""
 
 
-def series(label: str, color: str, line: str = "-", marker: str = "", **more: Any) -> dict[str, Any]:
-    """Return the label and style of a line as keyword arguments for :func:`curve` or matplotlib's ``plot``."""
+def series(
+    label: str, color: str, line: str = "-", marker: str = "", **more: Any
+) -> dict[str, Any]:
+    """Return the label and style of a line as keyword arguments for :func:`curve` or
+    matplotlib's ``plot``.
+    """
     return {"label": label, "color": color, "linestyle": line, "marker": marker, **more}
 
 
@@ -55,10 +63,11 @@ def curves(
     Args:
         axes: The axes to draw on.
         run: The run folder.
-        metric: The name of a metric, or a function such as :func:`relative` that maps ``(run, algorithm)`` to an array of shape
-            ``(seeds, evaluations)``.
-        line_styles: The :func:`series` of each algorithm to draw. An algorithm is skipped if the run diverged before reaching
-            it. By default all algorithms are drawn and labeled with their names.
+        metric: The name of a metric, or a function such as :func:`relative` that maps
+            ``(run, algorithm)`` to an array of shape ``(seeds, evaluations)``.
+        line_styles: The :func:`series` of each algorithm to draw. An algorithm is skipped if the
+            run diverged before reaching it. By default all algorithms are drawn and labeled
+            with their names.
         against: The quantity on the horizontal axis, a key of ``decentral.plotting.metrics.AXES``.
         common: Arguments of :func:`curve` that apply to all curves, such as ``band``.
     """
@@ -69,12 +78,20 @@ def curves(
         if run.diverged and name not in run.algorithms:
             continue
         values = run.metric(name, metric) if isinstance(metric, str) else metric(run, name)
-        curve(axes, run.metric(name, against), values, **{"label": proper_name(name), **common, **style})
+        curve(
+            axes,
+            run.metric(name, against),
+            values,
+            **{"label": proper_name(name), **common, **style},
+        )
     axes.set_xlabel(AXES[against])
 
 
 def method_lines(run: Run, labels: Mapping[str, str] | None = None) -> dict[str, dict[str, Any]]:
-    """Return the usual name, color, line and marker of each algorithm of a run. ``labels`` replaces some names."""
+    """Return the usual name, color, line and marker of each algorithm of a run.
+
+    ``labels`` replaces some names.
+    """
     labels = labels or {}
     line_styles = styles(run.algorithms)
     return {
@@ -89,7 +106,9 @@ def percent_correct(run: Run, algorithm: str) -> np.ndarray:
 
 
 def zoom(axes: Axes, first: int) -> None:
-    """Limit the vertical axis to the curves from their evaluation ``first`` on, which the initial values would compress."""
+    """Limit the vertical axis to the curves from their evaluation ``first`` on, which the
+    initial values would compress.
+    """
     values = np.concatenate([np.asarray(line.get_ydata())[first:] for line in axes.lines])
     margin = 0.08 * np.ptp(values)
     axes.set_ylim(values.min() - margin, values.max() + margin)
@@ -98,16 +117,27 @@ def zoom(axes: Axes, first: int) -> None:
 def differences(
     axes: Axes, by_name: Mapping[str, np.ndarray], lines: Mapping[str, Mapping[str, Any]]
 ) -> None:
-    """Draw each algorithm's paired differences from a baseline, shape ``(seeds,)``, as a mean with its 95% interval."""
+    """Draw each algorithm's paired differences from a baseline, shape ``(seeds,)``, as a mean
+    with its 95% interval.
+    """
     for place, (name, values) in enumerate(by_name.items()):
         mean, half_width = mean_interval(values)
         axes.errorbar(
-            mean, place, xerr=half_width, color=lines[name]["color"], marker=lines[name]["marker"], capsize=3
+            mean,
+            place,
+            xerr=half_width,
+            color=lines[name]["color"],
+            marker=lines[name]["marker"],
+            capsize=3,
         )
         decimals = 2 if half_width >= 0.1 else 3
         text = f"{lines[name]['label']}: {mean:+.{decimals}f} ± {half_width:.{decimals}f}"
         axes.annotate(
-            text, (0.03, place - 0.2), xycoords=axes.get_yaxis_transform(), fontsize=8, bbox=_BACKDROP
+            text,
+            (0.03, place - 0.2),
+            xycoords=axes.get_yaxis_transform(),
+            fontsize=8,
+            bbox=_BACKDROP,
         )
     axes.axvline(0, zorder=1, **GUIDE)
     axes.set(yticks=[], ylim=(len(by_name) - 0.6, -0.6), xmargin=0.1)
@@ -123,7 +153,9 @@ def tuned_rates(run: Run, lines: Mapping[str, Mapping[str, Any]]) -> str:
 
 
 def dots(axes: Axes, x: float, values: ArrayLike, marker: str = "o", **style: Any) -> None:
-    """Draw a small marker for each seed's value and a large marker for their mean, all at the position ``x``."""
+    """Draw a small marker for each seed's value and a large marker for their mean, all at
+    the position ``x``.
+    """
     values = np.asarray(values)
     label = style.pop("label", None)
     axes.plot(np.full(values.size, x), values, marker, markersize=3.5, alpha=0.45, **style)
@@ -142,7 +174,8 @@ def bars(
 ) -> None:
     """Draw horizontal bars from top to bottom, each followed by a note.
 
-    ``label_space`` is the space reserved for the notes, as a fraction of the longest bar with its error bar.
+    ``label_space`` is the space reserved for the notes, as a fraction of the longest bar
+    with its error bar.
     """
     rectangles = axes.barh(
         names, values, 0.7, color=colors, xerr=errors, error_kw={"capsize": 2.5, "linewidth": 1}
@@ -156,7 +189,9 @@ def bars(
 
 
 def ticks(axes: Axes, x: Sequence[float] = (), y: Sequence[float] = ()) -> None:
-    """Place ticks at the given values only and label them as plain decimals, which is useful on logarithmic axes."""
+    """Place ticks at the given values only and label them as plain decimals, which is useful on
+    logarithmic axes.
+    """
     for axis, values in ((axes.xaxis, x), (axes.yaxis, y)):
         if len(values):
             axis.set_ticks(values, [f"{value:g}" for value in values])
@@ -166,7 +201,9 @@ def ticks(axes: Axes, x: Sequence[float] = (), y: Sequence[float] = ()) -> None:
 
 
 def legend_above(axes: Axes, title: str, columns: int = 4) -> None:
-    """Put a title and the legend of ``axes`` above all panels of a figure whose ``canvas`` has no title."""
+    """Put a title and the legend of ``axes`` above all panels of a figure whose
+    ``canvas`` has no title.
+    """
     axes.figure.legend(
         *axes.get_legend_handles_labels(),
         loc="outside upper left",
@@ -183,7 +220,9 @@ def final(run: Run, algorithm: str, metric: str) -> np.ndarray:
 
 
 def above(run: Run, algorithm: str, other: str, metric: str = "loss") -> np.ndarray:
-    """Return the final metric of ``algorithm`` minus that of ``other`` on the same seed, shape ``(seeds,)``."""
+    """Return the final metric of ``algorithm`` minus that of ``other`` on the same seed,
+    shape ``(seeds,)``.
+    """
     return final(run, algorithm, metric) - final(run, other, metric)
 
 
@@ -199,7 +238,8 @@ def relative(run: Run, algorithm: str, metric: str = "distance_to_optimum") -> n
 
 
 def to_target(run: Run, algorithm: str, axis: str, target: float = 1e-6) -> np.ndarray:
-    """Return the value of ``axis`` at which the distance to the optimum has fallen to ``target`` times its initial value.
+    """Return the value of ``axis`` at which the distance to the optimum has fallen to ``target``
+    times its initial value.
 
     The result has shape ``(seeds,)`` and is infinite for seeds that never reach the target.
     """
@@ -207,7 +247,8 @@ def to_target(run: Run, algorithm: str, axis: str, target: float = 1e-6) -> np.n
 
 
 def edge_of_tuning(run: Run, *algorithms: str) -> str:
-    """Return a sentence that names the algorithms whose best learning rate is on the edge of its grid, or an empty string.
+    """Return a sentence that names the algorithms whose best learning rate is on the edge of its
+    grid, or an empty string.
 
     The sentence serves as the reason why a claim about these algorithms is undecided.
     """
@@ -217,8 +258,12 @@ def edge_of_tuning(run: Run, *algorithms: str) -> str:
     return f"the learning rate of {', '.join(on_edge)} is on the edge of its grid"
 
 
-def pipeline_trace(protocol: Pipeline, stages: int, stop: Stop, cluster: Cluster | None = None) -> Trace:
-    """Simulate the events of a pipeline of identical stages, one per worker, without training a model."""
+def pipeline_trace(
+    protocol: Pipeline, stages: int, stop: Stop, cluster: Cluster | None = None
+) -> Trace:
+    """Simulate the events of a pipeline of identical stages, one per worker, without
+    training a model.
+    """
     is_dfa = protocol.schedule == "dfa"
     blocks = [StageShape("block", "x", "x")] * (stages - 2)
     requirements = Requirements(
@@ -227,13 +272,17 @@ def pipeline_trace(protocol: Pipeline, stages: int, stop: Stop, cluster: Cluster
     )
     costs = StepCosts(stages=(StageShape("stem", "", "x"), *blocks, StageShape("head", "x", "")))
     graph = named("pipelines", n=stages, stages=stages, broadcast=is_dfa)
-    return protocol.timeline(protocol.environment(graph, requirements, cluster, costs), stop, seed=0)
+    return protocol.timeline(
+        protocol.environment(graph, requirements, cluster, costs), stop, seed=0
+    )
 
 
 def all_reduce_trace(
     protocol: AllReduce | Overlapped, n: int, stop: Stop, cluster: Cluster, model_bytes: float = 0
 ) -> Trace:
-    """Simulate the events of ``n`` workers that all-reduce their gradients, without training a model."""
+    """Simulate the events of ``n`` workers that all-reduce their gradients, without
+    training a model.
+    """
     pattern = "batches" if isinstance(protocol, Overlapped) else "gradient"
     requirements = Requirements(patterns=(pattern,))
     costs = StepCosts(model_bytes=int(model_bytes))

@@ -1,12 +1,14 @@
-"""Exact second moments of gossip algorithms on scalar quadratics, which give their decay rate and their stationary error.
+"""Exact second moments of gossip algorithms on scalar quadratics, which give their decay rate and
+their stationary error.
 
-For f_i(x) = a_i x^2 / 2, every event e is a linear map M_e of the stacked states v of all workers. With A the generator of the
-dynamics between events, the second moment X = E[v v^T] obeys the linear equation ::
+For f_i(x) = a_i x^2 / 2, every event e is a linear map M_e of the stacked states v of all workers.
+With A the generator of the dynamics between events, the second moment X = E[v v^T] obeys the
+linear equation ::
 
     X' = A X + X A^T + sum_e rate_e (M_e X M_e^T - X).
 
-The matrices are Jacobians of the algorithm's ``flow``, ``query_point``, ``update``, ``message`` and ``receive``, so the results
-describe the implementation itself. All computations use float64.
+The matrices are Jacobians of the algorithm's ``flow``, ``query_point``, ``update``, ``message`` and
+``receive``, so the results describe the implementation itself. All computations use float64.
 """
 
 from __future__ import annotations
@@ -28,7 +30,10 @@ from decentral.errors import Conflict, InvalidInput
 from decentral.topology import Topology
 
 MAX_SIZE = 100
-"""The largest total state size m of all workers for an exact spectrum. The operator takes 8 m^4 bytes, or 0.8 GB at the limit."""
+"""The largest total state size m of all workers for an exact spectrum.
+
+The operator takes 8 m^4 bytes, or 0.8 GB at the limit.
+"""
 SOURCES = ("persistent", "white")
 TOLERANCE = 1e-9
 """The relative change at which the iteration for the stationary error stops."""
@@ -36,15 +41,19 @@ MAX_ITERATIONS = 10_000
 
 
 class Decay(NamedTuple):
-    """The result of :func:`second_moment_decay`, which describes how fast an algorithm converges in mean square.
+    """The result of :func:`second_moment_decay`, which describes how fast an algorithm
+    converges in mean square.
 
     Below, v is the vector that stacks the states of all workers.
 
     Attributes:
-        rate: The rate r per time unit for which E||v||^2 decays asymptotically as exp(-r t). It is negative if E||v||^2 grows.
-        operator: The matrix A of the linear differential equation dM/dt = A M for the second moment M = E[v v^T]. Here M is
-            written as a vector, in an orthonormal basis of the symmetric matrices.
-        slowest: The eigenvector of A that decays most slowly, written as a covariance matrix with trace 1.
+        rate: The rate r per time unit for which E||v||^2 decays asymptotically as exp(-r t). It is
+            negative if E||v||^2 grows.
+        operator: The matrix A of the linear differential equation dM/dt = A M for the second moment
+            M = E[v v^T]. Here M is written as a vector, in an orthonormal basis of the
+            symmetric matrices.
+        slowest: The eigenvector of A that decays most slowly, written as a covariance
+            matrix with trace 1.
     """
 
     rate: float
@@ -59,8 +68,10 @@ class _LinearMaps(NamedTuple):
         flow: The matrix A such that ``ds/dt = A s`` between two events.
         gradient: For each worker, the map from s to its value after a gradient step.
         push: The vector by which s changes if 1 is added to the gradient of a step.
-        exchange: The map from the concatenated states of two workers to their values after an exchange.
-        conserved: The map from s to the quantities whose sum over the workers an exchange preserves.
+        exchange: The map from the concatenated states of two workers to their values
+            after an exchange.
+        conserved: The map from s to the quantities whose sum over the workers an
+            exchange preserves.
         eval_params: The row vector that maps s to the parameter at which the model is evaluated.
     """
 
@@ -77,7 +88,9 @@ class _LinearMaps(NamedTuple):
 
     def indices(self, workers: Iterable[int]) -> np.ndarray:
         """Return the positions of some workers' states in the stacked states v."""
-        return np.concatenate([worker * self.state_size + np.arange(self.state_size) for worker in workers])
+        return np.concatenate(
+            [worker * self.state_size + np.arange(self.state_size) for worker in workers]
+        )
 
     def block(self, workers: Iterable[int]) -> tuple[np.ndarray, ...]:
         """Return the index of some workers' rows and columns in a matrix that acts on v."""
@@ -89,44 +102,50 @@ class _LinearMaps(NamedTuple):
         return scipy.linalg.null_space(np.kron(np.ones((1, n)), self.conserved))
 
 
-def second_moment_decay(algorithm: Algorithm, topology: Topology, curvatures: ArrayLike = ()) -> Decay:
-    """Return the exact rate at which an algorithm with pairwise exchanges converges in mean square on a scalar quadratic.
+def second_moment_decay(
+    algorithm: Algorithm, topology: Topology, curvatures: ArrayLike = ()
+) -> Decay:
+    """Return the exact rate at which an algorithm with pairwise exchanges converges in mean square
+    on a scalar quadratic.
 
-    Worker i has the objective ``a_i x^2 / 2``, and gradients and exchanges follow Poisson clocks. Let the vector v stack the
-    states of all workers. The function finds the rate r for which E||v||^2 decays asymptotically as exp(-r t). It simulates
-    nothing, but computes r as an eigenvalue of the linear differential equation that E[v v^T] follows.
+    Worker i has the objective ``a_i x^2 / 2``, and gradients and exchanges follow Poisson clocks.
+    Let the vector v stack the states of all workers. The function finds the rate r for which
+    E||v||^2 decays asymptotically as exp(-r t). It simulates nothing, but computes r as an
+    eigenvalue of the linear differential equation that E[v v^T] follows.
 
-    Exchanges leave the sum of some variables over the workers unchanged, such as the sum of the models in gossip. Exchanges alone
-    thus cannot reduce this sum, so the analysis considers only states in which it is zero. The algorithm's method ``conserved``
-    must return these variables.
+    Exchanges leave the sum of some variables over the workers unchanged, such as the sum of the
+    models in gossip. Exchanges alone thus cannot reduce this sum, so the analysis considers only
+    states in which it is zero. The algorithm's method ``conserved`` must return these variables.
 
     Args:
         algorithm: An algorithm with all step sizes set.
         topology: The graph, whose edge rates are the exchange rates per time unit.
-        curvatures: The curvature a_i of each worker's objective, shape ``(n,)``. Each worker computes one gradient per time unit
-            on average. Pass an empty sequence to analyze exchanges without gradients.
+        curvatures: The curvature a_i of each worker's objective, shape ``(n,)``. Each worker
+            computes one gradient per time unit on average. Pass an empty sequence to analyze
+            exchanges without gradients.
 
     Returns:
-        A :class:`Decay`, whose field ``rate`` is r per time unit. Its other fields hold the matrix of the differential equation
-        and its slowest mode.
+        A :class:`Decay`, whose field ``rate`` is r per time unit. Its other fields hold the matrix
+        of the differential equation and its slowest mode.
 
     Raises:
-        InvalidInput: The states of all workers have more than 100 entries in total (``MAX_SIZE``), or ``curvatures`` is neither
-            empty nor of length n.
+        InvalidInput: The states of all workers have more than 100 entries in total (``MAX_SIZE``),
+            or ``curvatures`` is neither empty nor of length n.
     """
     curvatures = np.asarray(curvatures, float)
     if len(curvatures) not in (0, topology.n):
         raise Conflict(
             "curvatures",
-            f"There are {len(curvatures)} curvatures, but the topology has {topology.n} workers. Give one per worker, or none.",
+            f"There are {len(curvatures)} curvatures, but the topology has {topology.n} workers. "
+            "Give one per worker, or none.",
         )
     maps = _linear_maps(algorithm, curvatures)
     if topology.n * maps.state_size > MAX_SIZE:
         raise InvalidInput(
             "topology.n",
             topology.n,
-            f"at most {MAX_SIZE // maps.state_size} workers, because the exact computation handles {MAX_SIZE} state entries"
-            f" in total and each worker has {maps.state_size}",
+            f"at most {MAX_SIZE // maps.state_size} workers, because the exact computation handles "
+            f"{MAX_SIZE} state entries in total and each worker has {maps.state_size}",
         )
     operator = _moment_operator(maps, topology)
     size = len(operator)
@@ -178,9 +197,10 @@ def _slowest_decay(operator: np.ndarray, basis: sp.csr_matrix, size: int) -> Dec
         mode = (basis @ np.real(eigenvector)).reshape(size, size)
         return mode / np.trace(mode)
 
-    # The differential equation preserves positive semidefinite matrices. By the Krein-Rutman theorem, the rightmost eigenvalue is
-    # therefore real, with a positive semidefinite eigenvector. If the system is stable, this eigenvector dominates the inverse of
-    # the operator, where Arnoldi iteration finds it quickly.
+    # The differential equation preserves positive semidefinite matrices. By the Krein-Rutman
+    # theorem, the rightmost eigenvalue is therefore real, with a positive semidefinite eigenvector.
+    # If the system is stable, this eigenvector dominates the inverse of the operator, where Arnoldi
+    # iteration finds it quickly.
     factors = scipy.linalg.lu_factor(operator)
     inverse = scipy.sparse.linalg.LinearOperator(
         operator.shape, lambda vector: scipy.linalg.lu_solve(factors, vector), dtype=float
@@ -191,32 +211,39 @@ def _slowest_decay(operator: np.ndarray, basis: sp.csr_matrix, size: int) -> Dec
     decays = eigenvalue.imag == 0 and eigenvalue.real < 0
     if not decays or np.linalg.eigvalsh(covariance(eigenvectors[:, 0]))[0] < -1e-8:
         # An unstable system needs the slower iteration on the operator itself.
-        eigenvalues, eigenvectors = scipy.sparse.linalg.eigs(operator, k=1, which="LR", ncv=60, v0=start)
+        eigenvalues, eigenvectors = scipy.sparse.linalg.eigs(
+            operator, k=1, which="LR", ncv=60, v0=start
+        )
         eigenvalue = eigenvalues[0]
     return Decay(-float(eigenvalue.real), operator, covariance(eigenvectors[:, 0]))
 
 
 def stationary_consensus(algorithm: Algorithm, topology: Topology, source: str) -> float:
-    """Return the steady-state disagreement between the workers when their gradients are random with unit variance.
+    """Return the steady-state disagreement between the workers when their gradients are random
+    with unit variance.
 
-    Each worker i has a scalar model x_i, and the disagreement (consensus error) is the mean over the workers of E(x_i - mean
-    x)^2. It is computed from the algorithm's equations, without a simulation.
+    Each worker i has a scalar model x_i, and the disagreement (consensus error) is the mean over
+    the workers of E(x_i - mean x)^2. It is computed from the algorithm's equations,
+    without a simulation.
 
-    Every worker computes one gradient per time unit on average, and the gradients do not depend on x. The mean model then drifts,
-    but the differences between the workers reach a stationary distribution.
+    Every worker computes one gradient per time unit on average, and the gradients do not depend on
+    x. The mean model then drifts, but the differences between the workers reach a
+    stationary distribution.
 
     The algorithm must meet three conditions, as gossip and A2CiD2 do:
 
     - Its method ``conserved`` returns the variables that exchanges average, such as the models.
     - Gradient steps change these variables.
-    - Its dynamics depend only on the differences between these variables, and not on their common value.
+    - Its dynamics depend only on the differences between these variables, and not on
+      their common value.
 
     Args:
         algorithm: An algorithm with pairwise exchanges and with all step sizes set.
         topology: The graph, whose edge rates are the exchange rates per time unit.
-        source: The model of the random gradients. With ``"white"``, all gradients are independent N(0, 1) draws, which models
-            gradient noise. With ``"persistent"``, each worker draws one N(0, 1) value and uses it for all its gradients, which
-            models non-IID data. The result is the expectation over the draws.
+        source: The model of the random gradients. With ``"white"``, all gradients are independent
+            N(0, 1) draws, which models gradient noise. With ``"persistent"``, each worker draws one
+            N(0, 1) value and uses it for all its gradients, which models non-IID data. The result
+            is the expectation over the draws.
 
     Raises:
         InvalidInput: ``source`` is unknown, or the disagreement grows without bound.
@@ -229,9 +256,11 @@ def stationary_consensus(algorithm: Algorithm, topology: Topology, source: str) 
     drift = basis.T @ _mean_drift(maps, topology) @ basis
     noise = basis.T @ _gradient_noise(maps, source, basis, drift) @ basis
     solve_lyapunov = _lyapunov_solver(drift)
-    to_deviations = np.kron(np.eye(n) - 1 / n, maps.eval_params[None])  # Maps v to all x_i - mean x.
+    # Maps v to all x_i - mean x.
+    to_deviations = np.kron(np.eye(n) - 1 / n, maps.eval_params[None])
 
-    # The random times of the events add noise that depends on the moment itself, so iterate to a fixed point.
+    # The random times of the events add noise that depends on the moment itself, so iterate
+    # to a fixed point.
     moment_from_gradients = solve_lyapunov(-noise)
     moment = moment_from_gradients
     previous_consensus = 0.0
@@ -248,7 +277,8 @@ def stationary_consensus(algorithm: Algorithm, topology: Topology, source: str) 
         "algorithm",
         algorithm,
         "an algorithm that is stable on this topology",
-        "The variance of the workers' disagreement does not reach a steady state. Use smaller step sizes.",
+        "The variance of the workers' disagreement does not reach a steady state. Use "
+        "smaller step sizes.",
     )
 
 
@@ -259,13 +289,17 @@ def _increment(event: np.ndarray) -> np.ndarray:
 
 def _mean_drift(maps: _LinearMaps, topology: Topology) -> np.ndarray:
     """Return the matrix D with ``E[v]' = D E[v]``."""
-    drift = np.kron(np.eye(topology.n), maps.flow) + scipy.linalg.block_diag(*_increment(maps.gradient))
+    drift = np.kron(np.eye(topology.n), maps.flow) + scipy.linalg.block_diag(
+        *_increment(maps.gradient)
+    )
     for edge, rate in zip(topology.edges, topology.edge_rates, strict=True):
         drift[maps.block(edge)] += rate * _increment(maps.exchange)
     return drift
 
 
-def _gradient_noise(maps: _LinearMaps, source: str, basis: np.ndarray, drift: np.ndarray) -> np.ndarray:
+def _gradient_noise(
+    maps: _LinearMaps, source: str, basis: np.ndarray, drift: np.ndarray
+) -> np.ndarray:
     """Return the rate at which random gradients b add to X. ``drift`` is expressed in ``basis``."""
     push = np.kron(np.eye(len(maps.gradient)), maps.push[:, None])
     noise = push @ push.T
@@ -301,7 +335,9 @@ def _lyapunov_solver(drift: np.ndarray) -> Callable[[np.ndarray], np.ndarray]:
     solve_sylvester = scipy.linalg.get_lapack_funcs("trsyl", (schur,))
 
     def solve(right_side: np.ndarray) -> np.ndarray:
-        solution, scale, _ = solve_sylvester(schur, schur, unitary.T @ right_side @ unitary, tranb="T")
+        solution, scale, _ = solve_sylvester(
+            schur, schur, unitary.T @ right_side @ unitary, tranb="T"
+        )
         return unitary @ (solution / scale) @ unitary.T
 
     return solve
@@ -343,9 +379,13 @@ def _jacobians(algorithm: Algorithm, curvatures: jax.Array) -> _LinearMaps:
 
     return _LinearMaps(
         flow=jax.jacfwd(lambda dt: jax.jacfwd(flow)(zero, dt))(0.0),
-        gradient=jax.vmap(lambda curvature: jax.jacfwd(gradient_step)(zero, curvature, 0.0))(curvatures),
+        gradient=jax.vmap(lambda curvature: jax.jacfwd(gradient_step)(zero, curvature, 0.0))(
+            curvatures
+        ),
         push=jax.jacfwd(lambda noise: gradient_step(zero, 0.0, noise))(0.0),
         exchange=jax.jacfwd(exchange)(jnp.concatenate([zero, zero])),
         conserved=jax.jacfwd(conserved)(zero),
-        eval_params=jax.jacfwd(lambda flat_state: algorithm.eval_params(unflatten(flat_state)))(zero),
+        eval_params=jax.jacfwd(lambda flat_state: algorithm.eval_params(unflatten(flat_state)))(
+            zero
+        ),
     )

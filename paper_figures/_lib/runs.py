@@ -33,10 +33,12 @@ class Experiment:
     Args:
         spec: The name of a packaged experiment.
         overrides: Overrides as on the command line, such as ``("topology.kind=star",)``.
-        folder: The name of the run folder. By default it consists of the name of the spec and the overrides.
-        may_diverge: Whether a run that ends with a non-finite state is a valid result. Its earlier records are then used.
-        stored: The metrics to keep in a committed table, for an expensive experiment. The table replaces the run folder for
-            as long as the spec is unchanged, whatever the code.
+        folder: The name of the run folder. By default it consists of the name of the spec
+            and the overrides.
+        may_diverge: Whether a run that ends with a non-finite state is a valid result. Its earlier
+            records are then used.
+        stored: The metrics to keep in a committed table, for an expensive experiment. The table
+            replaces the run folder for as long as the spec is unchanged, whatever the code.
         prepare: A function that writes the input files of the full run.
     """
 
@@ -49,7 +51,10 @@ class Experiment:
 
     @property
     def name(self) -> str:
-        """The name of the run folder. A hash keeps default names distinct if they must be shortened or escaped."""
+        """The name of the run folder.
+
+        A hash keeps default names distinct if they must be shortened or escaped.
+        """
         if self.folder:
             return self.folder
         full_name = ",".join([self.spec.replace("/", "-"), *self.overrides])
@@ -85,11 +90,15 @@ class Experiment:
     @property
     def spec_hash(self) -> str:
         """A hash of the spec's values, which needs none of its input files."""
-        tables = read_tables(self.spec, overrides=self.overrides, smoke=False, category="experiments")
+        tables = read_tables(
+            self.spec, overrides=self.overrides, smoke=False, category="experiments"
+        )
         return hashlib.sha256(json.dumps(tables, sort_keys=True).encode()).hexdigest()
 
     def outdated(self, runs: Path, *, smoke: bool = False) -> str:
-        """Return why the existing run folder is out of date, or an empty string if it is current or absent."""
+        """Return why the existing run folder is out of date, or an empty string if it is
+        current or absent.
+        """
         from decentral.experiment.hashing import source_hash
 
         path = self.path(runs, smoke=smoke)
@@ -101,7 +110,8 @@ class Experiment:
             return "its manifest cannot be read"
         current_hash = provenance.code_hash(provenance.PACKAGE)
         if any(
-            start.get("package_hash") != current_hash for start in (manifest, *manifest.get("resumed", ()))
+            start.get("package_hash") != current_hash
+            for start in (manifest, *manifest.get("resumed", ()))
         ):
             return "it was made by other code"
         if manifest.get("source_hash") != source_hash(self.load_spec(smoke=smoke)):
@@ -109,12 +119,15 @@ class Experiment:
         return ""
 
     def open(self, runs: Path, *, smoke: bool = False) -> Run:
-        """Return the run or its table, or raise ``InvalidInput`` if it is missing, unfinished or outdated."""
+        """Return the run or its table, or raise ``InvalidInput`` if it is missing,
+        unfinished or outdated.
+        """
         if self.stored and not smoke:
             if not self.table.is_file() or StoredRun.read(self.table).spec_hash != self.spec_hash:
                 raise Conflict(
                     "run folder",
-                    f"{self.table} has no results of this spec. To compute them, run: decentral figures",
+                    f"{self.table} has no results of this spec. To compute them, run: "
+                    "decentral figures",
                 )
             return StoredRun.read(self.table)
         path = self.path(runs, smoke=smoke)
@@ -126,30 +139,40 @@ class Experiment:
             raise Conflict("run folder", f"There is no run at {path}. {advice}")
         reason = self.outdated(runs, smoke=smoke)
         if reason:
-            raise Conflict("run folder", f"The run at {path} is outdated because {reason}. {advice}")
+            raise Conflict(
+                "run folder", f"The run at {path} is outdated because {reason}. {advice}"
+            )
         run = RunFolder(path)
         if not self._is_usable(run):
             status = run.manifest.get("status")
             problem = (
-                f"The run at {path} has not finished (status: {status}, error: {run.manifest.get('error')})."
+                f"The run at {path} has not finished (status: {status}, "
+                f"error: {run.manifest.get('error')})."
             )
             raise Conflict("run folder", f"{problem} {advice}")
         return run
 
     def set_aside(self, runs: Path, *, smoke: bool = False) -> str:
-        """Move an outdated run folder into ``runs/outdated``, and return a message about it (empty if nothing moved)."""
+        """Move an outdated run folder into ``runs/outdated``, and return a message about it
+        (empty if nothing moved).
+        """
         reason = self.outdated(runs, smoke=smoke)
         if not reason:
             return ""
         path = self.path(runs, smoke=smoke)
         archive = runs / OUTDATED
         archive.mkdir(exist_ok=True)
-        candidates = (archive / f"{path.name}-{time.strftime('%Y%m%d')}-{number}" for number in count(1))
+        candidates = (
+            archive / f"{path.name}-{time.strftime('%Y%m%d')}-{number}" for number in count(1)
+        )
         target = path.rename(next(candidate for candidate in candidates if not candidate.exists()))
         return f"{path.name} is run again because {reason}. The old folder is now {target}."
 
     def make(self, runs: Path, *, smoke: bool = False) -> None:
-        """Run the experiment, or resume it if the same code began it. An outdated folder is set aside first."""
+        """Run the experiment, or resume it if the same code began it.
+
+        An outdated folder is set aside first.
+        """
         from decentral.experiment.batch import run_alone
 
         start_s = time.process_time()
@@ -175,7 +198,8 @@ class Runs:
     """The run folders of one script, which ``runs[experiment]`` opens on first use.
 
     Attributes:
-        smoke: Whether these are the small smoke-test runs, which suffice to draw a figure but not to judge a claim.
+        smoke: Whether these are the small smoke-test runs, which suffice to draw a figure but not
+            to judge a claim.
     """
 
     def __init__(self, root: Path, *, smoke: bool = False) -> None:

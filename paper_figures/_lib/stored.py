@@ -1,4 +1,6 @@
-"""The small tables of results that are committed, so that an expensive figure can be redrawn in seconds."""
+"""The small tables of results that are committed, so that an expensive figure can be
+redrawn in seconds.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,9 @@ class StoredRun:
     diverged = False
 
     @classmethod
-    def of(cls, run: RunFolder, metrics: Sequence[str], spec_hash: str, cpu_s: float | None) -> StoredRun:
+    def of(
+        cls, run: RunFolder, metrics: Sequence[str], spec_hash: str, cpu_s: float | None
+    ) -> StoredRun:
         """Keep some metrics of a run, to six significant digits."""
         rounded = np.vectorize(lambda value: float(f"{value:.6g}"))
         kept = {
@@ -53,11 +57,16 @@ class StoredRun:
     def write(self, path: Path) -> None:
         """Write the table with one line per field and algorithm."""
         fields = [
-            f' "{name}": {json.dumps(getattr(self, name))},' for name in ("spec_hash", "cpu_s", "tuning")
+            f' "{name}": {json.dumps(getattr(self, name))},'
+            for name in ("spec_hash", "cpu_s", "tuning")
         ]
-        rows = ",\n".join(f'  "{name}": {json.dumps(metrics)}' for name, metrics in self.metrics.items())
+        rows = ",\n".join(
+            f'  "{name}": {json.dumps(metrics)}' for name, metrics in self.metrics.items()
+        )
         path.parent.mkdir(exist_ok=True)
-        folders.write_bytes(path, "\n".join(["{", *fields, ' "metrics": {', rows, " }", "}\n"]).encode())
+        folders.write_bytes(
+            path, "\n".join(["{", *fields, ' "metrics": {', rows, " }", "}\n"]).encode()
+        )
 
     @property
     def algorithms(self) -> list[str]:

@@ -1,4 +1,6 @@
-"""A2CiD2, tables of accuracies and figure of losses: rings of 16, 32 and 64 workers on Fashion-MNIST."""
+"""A2CiD2, tables of accuracies and figure of losses: rings of 16, 32 and 64 workers
+on Fashion-MNIST.
+"""
 
 import numpy as np
 
@@ -31,7 +33,9 @@ BASE_RATES = {"all-reduce": 0.16, "gossip": 0.16, "gossip-2": 0.16, "a2cid2": 0.
 
 
 def experiment(n: int) -> Experiment:
-    """Return the runs on ``n`` workers, whose learning rates are proportional to ``n`` as in the authors' code."""
+    """Return the runs on ``n`` workers, whose learning rates are proportional to ``n`` as in
+    the authors' code.
+    """
     rates = [
         f"algorithm.{name}.optimizer.learning_rate={rate * n / TUNED_WORKERS:g}"
         for name, rate in BASE_RATES.items()
@@ -74,18 +78,21 @@ def draw_curves(loss_axes, accuracy_axes, run) -> None:
 def draw(runs):
     tuned = ring(runs, TUNED_WORKERS)
     note = (
-        "A 196-64-64-64-10 MLP on Fashion-MNIST at 14 x 14 pixels, evaluated at the average model. Means of "
-        f"{seeds(tuned)} seeds with 95 % intervals, paired by seed in the last row. The workers share 10 epochs with batch size "
-        "32, and the rate falls tenfold after 5 and 7.5. Gossip and A2CiD2 make one exchange per gradient. Learning rates are "
-        f"proportional to the number of workers, and tuned on held-out training images with {TUNED_WORKERS} workers: "
-        f"{tuned_rates(tuned, lines_of(tuned))}."
+        "A 196-64-64-64-10 MLP on Fashion-MNIST at 14 x 14 pixels, evaluated at the average model. "
+        f"Means of {seeds(tuned)} seeds with 95 % intervals, paired by seed in the last row. The "
+        "workers share 10 epochs with batch size 32, and the rate falls tenfold after 5 and 7.5. "
+        "Gossip and A2CiD2 make one exchange per gradient. Learning rates are proportional to the "
+        f"number of workers, and tuned on held-out training images with {TUNED_WORKERS} "
+        f"workers: {tuned_rates(tuned, lines_of(tuned))}."
     )
     with canvas("", rows=3, columns=3, panel=(3.7, 2.5), note=note) as (figure, rows):
         for (loss_axes, accuracy_axes, paired_axes), n in zip(rows.T, RINGS, strict=True):
             run = ring(runs, n)
             draw_curves(loss_axes, accuracy_axes, run)
             loss_axes.set_title(f"Ring of {n}")
-            gains = {name: points(run, name, "gossip") for name in ("a2cid2", "gossip-2", "all-reduce")}
+            gains = {
+                name: points(run, name, "gossip") for name in ("a2cid2", "gossip-2", "all-reduce")
+            }
             differences(paired_axes, gains, lines_of(run))
             paired_axes.set_xlabel("final accuracy minus gossip's (points)")
         for row, limit in zip(rows, ("ylim", "ylim", "xlim"), strict=True):
@@ -98,15 +105,17 @@ def draw(runs):
 
 CAUSES = {
     "a2cid2 minus that of gossip-2": (
-        "Our setting: in 10 epochs of a small MLP, A2CiD2 gains about half as much as twice the exchanges do. The paper's "
-        "equality is for ResNet-50 on ImageNet."
+        "Our setting: in 10 epochs of a small MLP, A2CiD2 gains about half as much as twice the "
+        "exchanges do. The paper's equality is for ResNet-50 on ImageNet."
     ),
 }
 
 
 def claims(runs):
     source = "tables for CIFAR-10 and ImageNet; the accepted range is ours"
-    checked = Claims("A2CiD2", CAUSES, origin="paper", source=source, tag="not checked", tier="real data")
+    checked = Claims(
+        "A2CiD2", CAUSES, origin="paper", source=source, tag="not checked", tier="real data"
+    )
     largest = ring(runs, 64)
     for label, first, second, accepted in (
         ("C7", "a2cid2", "gossip", (0.0, None)),
@@ -118,7 +127,11 @@ def claims(runs):
         on_edge = edge_of_tuning(ring(runs, TUNED_WORKERS), first, second)
         checked.check(label, statement, accepted, points(largest, first, second), undecided=on_edge)
     statement = "Ring of 64: test loss of gossip minus that of a2cid2"
-    checked.check("C7", statement, (0.0, None), above(largest, "gossip", "a2cid2", "validation_loss"))
+    checked.check(
+        "C7", statement, (0.0, None), above(largest, "gossip", "a2cid2", "validation_loss")
+    )
     growth = points(largest, "a2cid2", "gossip") - points(ring(runs, 16), "a2cid2", "gossip")
-    checked.check("C7", "The gain of A2CiD2 is larger on 64 workers than on 16 (points)", (0.0, None), growth)
+    checked.check(
+        "C7", "The gain of A2CiD2 is larger on 64 workers than on 16 (points)", (0.0, None), growth
+    )
     return checked

@@ -1,4 +1,6 @@
-"""A2CiD2 accelerates gossip: the exact decay rate of the consensus distance on three graphs, checked by simulation."""
+"""A2CiD2 accelerates gossip: the exact decay rate of the consensus distance on three graphs,
+checked by simulation.
+"""
 
 from functools import cache
 
@@ -43,7 +45,9 @@ def gain(kind: str, n: int) -> float:
 
 
 def simulated(run, name: str) -> np.ndarray:
-    """Return the decay rate of the mean consensus distance between 20 and 60 s, for each of ten groups of seeds."""
+    """Return the decay rate of the mean consensus distance between 20 and 60 s, for each of ten
+    groups of seeds.
+    """
     time_s = run.metric(name, "time_s")[0]
     means = [batch.mean(0) for batch in np.array_split(run.metric(name, "consensus_distance"), 10)]
     return decay_rate(time_s, means, (time_s >= 20) & (time_s <= 60))
@@ -52,20 +56,26 @@ def simulated(run, name: str) -> np.ndarray:
 def draw(runs):
     run = runs[RING]
     note = (
-        "One exchange per worker and time unit, without gradients. Left: exact second moments, computed from the algorithms' "
-        f"update rules. Right: mean of {seeds(run)} seeds. The dashed lines show the exact decay."
+        "One exchange per worker and time unit, without gradients. Left: exact second moments, "
+        f"computed from the algorithms' update rules. Right: mean of {seeds(run)} seeds. The "
+        "dashed lines show the exact decay."
     )
     title = "Rate of convergence to consensus for gossip and A2CiD2"
     with canvas(title, columns=2, note=note) as (figure, ((left, right),)):
         for kind, (color, _) in GRAPHS.items():
             values = [gain(kind, n) for n in SIZES]
-            left.plot(SIZES, values, marker="o", color=color, label=f"{kind}: {values[-1]:.2f} at n = 32")
+            left.plot(
+                SIZES, values, marker="o", color=color, label=f"{kind}: {values[-1]:.2f} at n = 32"
+            )
         left.set(title="Acceleration", xscale="log", yscale="log")
         left.set(xlabel="workers n", ylabel="decay rate, A2CiD2 / gossip")
         ticks(left, SIZES, (1, 2, 3, 5))
         left.legend()
         for name, style in styles(ALGORITHMS).items():
-            time_s, consensus = run.metric(name, "time_s")[0], run.metric(name, "consensus_distance")
+            time_s, consensus = (
+                run.metric(name, "time_s")[0],
+                run.metric(name, "consensus_distance"),
+            )
             start, middle = consensus[:, 0].mean(), len(time_s) // 2
             curve(right, time_s, consensus / start, None, label=ALGORITHMS[name].__name__, **style)
             exact = np.exp(-decay(name, "ring", 16) * (time_s - time_s[middle]))
@@ -78,7 +88,10 @@ def draw(runs):
 
 
 def claims(runs):
-    theorem = "chi_1 against sqrt(chi_1 chi_2) (not checked, high confidence); value computed independently"
+    theorem = (
+        "chi_1 against sqrt(chi_1 chi_2) (not checked, high confidence); value "
+        "computed independently"
+    )
     checked = Claims("A2CiD2", origin="ours", source=theorem, tag="not checked", tier="exact")
     for kind, (_, listed) in GRAPHS.items():
         for n, value in zip(SIZES, listed, strict=True):
@@ -91,12 +104,18 @@ def claims(runs):
             )
     for name in ALGORITHMS:
         text = (
-            f"Doubling the communication rate doubles the consensus rate ({name}, ring of 8): relative error"
+            f"Doubling the communication rate doubles the consensus rate ({name}, ring of "
+            "8): relative error"
         )
         error = abs(decay(name, "ring", 8, rate=2.0) / decay(name, "ring", 8) / 2 - 1)
         checked.check("C2", text, (None, 1e-6), error, source="the equations", tag="derived")
-    table = "our inference from the accuracies in the CIFAR-10 table (not checked, medium confidence)"
-    small = "On the exponential graph of 16 workers, A2CiD2 raises the consensus rate only slightly: ratio"
+    table = (
+        "our inference from the accuracies in the CIFAR-10 table (not checked, medium confidence)"
+    )
+    small = (
+        "On the exponential graph of 16 workers, A2CiD2 raises the consensus rate "
+        "only slightly: ratio"
+    )
     checked.check("C8", small, (1.0, 1.3), gain("exponential", 16), source=table)
     rates = {name: simulated(runs[RING], name) for name in ALGORITHMS}
     for name, found in rates.items():
@@ -104,7 +123,8 @@ def claims(runs):
         own = {"source": "exact second moments", "tag": "derived", "tier": "convex"}
         checked.check("C1", text, (0.9, 1.1), found / decay(name, "ring", 16), **own)
     text = (
-        "The ratio of the simulated consensus rates of A2CiD2 and gossip on a ring of 16 is 2.635 within 10 %"
+        "The ratio of the simulated consensus rates of A2CiD2 and gossip on a ring of 16 is "
+        "2.635 within 10 %"
     )
     ratio = rates["a2cid2"] / rates["gossip"]
     checked.check("C1", text, near(2.635, share=0.1), ratio, tier="convex")

@@ -1,4 +1,6 @@
-"""A2CiD2 by source of disagreement: a large gain for heterogeneity, none for white noise, and a clear one with momentum."""
+"""A2CiD2 by source of disagreement: a large gain for heterogeneity, none for white noise, and a
+clear one with momentum.
+"""
 
 from functools import cache
 
@@ -17,7 +19,10 @@ from paper_figures._lib.runs import Experiment
 SIZES = (16, 64)
 EXACT_SIZES = (8, 16, 32, 64)
 SOURCES = {
-    "persistent": ("Persistent heterogeneity", ("problem.heterogeneity=100.0", "problem.noise=0.0")),
+    "persistent": (
+        "Persistent heterogeneity",
+        ("problem.heterogeneity=100.0", "problem.noise=0.0"),
+    ),
     "white": ("White noise", ()),
     "momentum": ("White noise, momentum 0.9", ("algorithm.optimizer.momentum=0.9",)),
 }
@@ -38,10 +43,16 @@ METHODS = {  # Name -> algorithm, exchanges per gradient, label, marker.
 
 @cache
 def exact(source: str, n: int, name: str) -> float:
-    """Return the exact stationary consensus distance per coordinate, for a learning rate and a perturbation of size 1."""
+    """Return the exact stationary consensus distance per coordinate, for a learning rate and a
+    perturbation of size 1.
+    """
     algorithm, rate, *_ = METHODS[name]
     environment = Environment(named("ring", n=n, rate=rate))
-    optimizer = {"kind": "sgd", "learning_rate": 1.0, "momentum": 0.9 if source == "momentum" else 0.0}
+    optimizer = {
+        "kind": "sgd",
+        "learning_rate": 1.0,
+        "momentum": 0.9 if source == "momentum" else 0.0,
+    }
     kind = "persistent" if source == "persistent" else "white"
     return stationary_consensus(
         algorithm(optimizer=optimizer).resolve(None, environment), environment.topology, kind
@@ -60,16 +71,26 @@ def simulated(runs, source: str, n: int, name: str) -> np.ndarray:
 def draw(runs):
     line_styles = styles(("gossip", "a2cid2"))
     note = (
-        "Mean of E(x_i - mean)^2 per coordinate on a ring, for an objective without curvature. Lines are exact second "
-        "moments, computed from the algorithms' update rules. Markers are simulated means over the seeds and over the second "
-        "half of 4,000 time units. Their 95 % intervals are drawn, but may be smaller than the markers."
+        "Mean of E(x_i - mean)^2 per coordinate on a ring, for an objective without curvature. "
+        "Lines are exact second moments, computed from the algorithms' update rules. Markers are "
+        "simulated means over the seeds and over the second half of 4,000 time units. Their 95 % "
+        "intervals are drawn, but may be smaller than the markers."
     )
-    with canvas("A2CiD2 on a ring, by source of disagreement", columns=3, note=note) as (figure, (row,)):
+    with canvas("A2CiD2 on a ring, by source of disagreement", columns=3, note=note) as (
+        figure,
+        (row,),
+    ):
         for axes, (source, (title, _)) in zip(row, SOURCES.items(), strict=True):
             for name, (_, rate, label, marker) in METHODS.items():
                 style = {"color": line_styles[name.removesuffix("-x2")]["color"]}
                 values = [exact(source, n, name) for n in EXACT_SIZES]
-                axes.plot(EXACT_SIZES, values, linewidth=1.2, linestyle="--" if rate == 2 else "-", **style)
+                axes.plot(
+                    EXACT_SIZES,
+                    values,
+                    linewidth=1.2,
+                    linestyle="--" if rate == 2 else "-",
+                    **style,
+                )
                 found = np.array([simulated(runs, source, n, name) for n in SIZES]).T
                 curve(axes, SIZES, found, "bars", marker=marker, linestyle="", label=label, **style)
             factor = exact(source, 64, "gossip") / exact(source, 64, "a2cid2")
@@ -103,7 +124,9 @@ def claims(runs):
     for n in SIZES:
         text = f"Persistent heterogeneity: simulated {what} {n}, is within 10 % of the exact ratio"
         accepted = near(gain("persistent", n), share=0.1)
-        checked.check("C3", text, accepted, simulated_gain("persistent", n), source=prop, tier="convex")
+        checked.check(
+            "C3", text, accepted, simulated_gain("persistent", n), source=prop, tier="convex"
+        )
     white, momentum = (
         "A2CiD2 does not help against white noise",
         "A2CiD2 helps against white noise with momentum 0.9",

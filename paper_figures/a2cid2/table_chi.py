@@ -1,4 +1,6 @@
-"""A2CiD2, topology figure: chi_1, chi_2 and their geometric mean on the complete, exponential and ring graphs."""
+"""A2CiD2, topology figure: chi_1, chi_2 and their geometric mean on the complete, exponential
+and ring graphs.
+"""
 
 import math
 
@@ -10,23 +12,28 @@ from paper_figures._lib.helpers import ticks
 
 EXPERIMENTS = ()
 SIZES = (4, 8, 16, 32, 64, 128)
-GRAPHS = {  # Graph -> color, and chi_1 and chi_2 for 16 workers, both as computed and as rounded in the paper.
+# Graph -> color, and chi_1 and chi_2 for 16 workers, both as computed and as rounded in the paper.
+GRAPHS = {
     "complete": (GRAY, {"chi_1": (0.9375, 1), "chi_2": (0.9375, 1)}),
     "exponential": (BLUE, {"chi_1": (2.0, 2), "chi_2": (1.00966, 1)}),
     "ring": (RED, {"chi_1": (13.1371, 13), "chi_2": (0.9375, 1)}),
 }
 FORMULAS = {
     "complete": {"chi_1": lambda n: (n - 1) / n, "chi_2": lambda n: (n - 1) / n},
-    "ring": {"chi_1": lambda n: 1 / (1 - math.cos(2 * math.pi / n)), "chi_2": lambda n: (n - 1) / n},
+    "ring": {
+        "chi_1": lambda n: 1 / (1 - math.cos(2 * math.pi / n)),
+        "chi_2": lambda n: (n - 1) / n,
+    },
     "exponential": {"chi_1": lambda n: math.log2(n) / 2},
 }
 
 
 def draw(runs):
     note = (
-        "One exchange per worker and time unit. The consensus time scales with chi_1 for gossip and with sqrt(chi_1 chi_2) "
-        "for A2CiD2. The exponential graph counts the neighbor at distance n/2 twice, as the authors' code does. The ring has "
-        "the same chi_2 as the complete graph."
+        "One exchange per worker and time unit. The consensus time scales with chi_1 for gossip "
+        "and with sqrt(chi_1 chi_2) for A2CiD2. The exponential graph counts the neighbor at "
+        "distance n/2 twice, as the authors' code does. The ring has the same chi_2 as "
+        "the complete graph."
     )
     panels = {
         r"$\chi_1$: inverse spectral gap": lambda graph: graph.chi_1,
@@ -58,10 +65,19 @@ def claims(runs):
                 "tag": "not checked",
                 "origin": "paper",
             }
-            checked.check("A8", f"{text}, rounded, is {rounded}", (rounded, rounded), round(value), **paper)
+            checked.check(
+                "A8", f"{text}, rounded, is {rounded}", (rounded, rounded), round(value), **paper
+            )
     for kind, formulas in FORMULAS.items():
-        errors = [getattr(named(kind, n=n), name) / f(n) - 1 for n in SIZES for name, f in formulas.items()]
-        text = f"Closed form of {' and '.join(formulas)} on the {kind} graph, n = 4 to 128: largest relative error"
+        errors = [
+            getattr(named(kind, n=n), name) / f(n) - 1
+            for n in SIZES
+            for name, f in formulas.items()
+        ]
+        text = (
+            f"Closed form of {' and '.join(formulas)} on the {kind} graph, n = 4 to 128: "
+            "largest relative error"
+        )
         closed = {"source": "closed form", "tag": "derived"}
         checked.check("A8", text, (None, 1e-8), max(map(abs, errors)), **closed)
     return checked

@@ -1,4 +1,6 @@
-"""ACCO, figure 9: the gain over DDP and over DDP with speed-proportional batches when one of four workers is slow."""
+"""ACCO, figure 9: the gain over DDP and over DDP with speed-proportional batches when one of
+four workers is slow.
+"""
 
 from functools import cache
 from typing import NamedTuple
@@ -27,11 +29,13 @@ from paper_figures._lib.runs import Experiment
 SLOW = Experiment("acco/slow_worker")
 EXPERIMENTS = (SLOW,)
 LISTED = {1: (999, 1.25), 2: (1142, 1.97), 4: (1230, 3.46), 8: (1279, 6.45)}
-"""Reference values for each slowdown of one worker: ACCO's time in seconds, and the ratio of DDP's time to it."""
+"""Reference values for each slowdown of one worker: ACCO's time in seconds, and the ratio of
+DDP's time to it.
+"""
 COLLECTIVE_S, GRADIENTS = 0.5, 4000
 BACKWARD = 2 / 3  # The backward pass's fraction of a micro-batch's time.
-# Name -> line style, whether the batch is split by speed, whether it has ACCO's size (otherwise 8 micro-batches), and the
-# fraction of a micro-batch that overlaps with the all-reduce.
+# Name -> line style, whether the batch is split by speed, whether it has ACCO's size (otherwise 8
+# micro-batches), and the fraction of a micro-batch that overlaps with the all-reduce.
 METHODS = {
     "ddp": (series("DDP", color_of("ddp")), False, False, 0),
     "overlap": (series("DDP, overlapping", color_of("ddp"), "--"), False, False, BACKWARD),
@@ -49,11 +53,17 @@ LINE_STYLES = {name: style for name, (style, *_) in METHODS.items()} | {
     "acco": series("ACCO", color_of("acco"))
 }
 # The methods that are trained in the experiment.
-TRAINED = {"ddp": LINE_STYLES["ddp"], "balanced": LINE_STYLES["balanced-large"], "acco": LINE_STYLES["acco"]}
+TRAINED = {
+    "ddp": LINE_STYLES["ddp"],
+    "balanced": LINE_STYLES["balanced-large"],
+    "acco": LINE_STYLES["acco"],
+}
 
 
 class Taken(NamedTuple):
-    """The seconds, updates and micro-batches per update with which a method processes a given number of micro-batches."""
+    """The seconds, updates and micro-batches per update with which a method processes a given
+    number of micro-batches.
+    """
 
     seconds: float
     updates: float
@@ -62,13 +72,19 @@ class Taken(NamedTuple):
 
 @cache
 def taken(name: str, slower: int) -> Taken:
-    """Simulate 4,000 micro-batches of one second each on four workers, one of which is ``slower`` times slower."""
+    """Simulate 4,000 micro-batches of one second each on four workers, one of which is
+    ``slower`` times slower.
+    """
     if name == "acco":
         protocol, collectives = Overlapped(collective_s=COLLECTIVE_S), 2
     else:
         _, by_speed, large, overlap = METHODS[name]
         batch = round(taken("acco", slower).per_update) if large else 8
-        how = {"batches": "speed", "per_round": batch} if by_speed else {"accumulate": round(batch / 4)}
+        how = (
+            {"batches": "speed", "per_round": batch}
+            if by_speed
+            else {"accumulate": round(batch / 4)}
+        )
         protocol, collectives = AllReduce(collective_s=COLLECTIVE_S, overlap=overlap, **how), 1
     trace = all_reduce_trace(
         protocol, 4, StopAtGradients(GRADIENTS), Cluster(speeds=(1.0, 1.0, 1.0, 1 / slower))
@@ -92,29 +108,37 @@ def when_acco_ends(run, name: str) -> np.ndarray:
 def draw(runs):
     run = runs[SLOW]
     note = (
-        f"Four workers with micro-batches of 1 s and an all-reduce of {COLLECTIVE_S} s. DDP uses 8 micro-batches per update, 2 "
-        "per worker. Balanced methods split the batch by speed so that it finishes as early as possible. Overlapping methods "
-        "run the all-reduce during the backward pass. Top: timing only. Bottom: a 2-layer transformer on a Markov language, "
-        "with one worker 4 times slower. AdamW has a constant learning rate, tuned for each method on a separate seed. All "
-        f"methods use {final(run, 'acco', 'samples')[0]:,.0f} samples. Means of {seeds(run)} seeds with 95 % intervals "
-        "(Student's t)."
+        f"Four workers with micro-batches of 1 s and an all-reduce of {COLLECTIVE_S} s. DDP uses 8 "
+        "micro-batches per update, 2 per worker. Balanced methods split the batch by speed so that "
+        "it finishes as early as possible. Overlapping methods run the all-reduce during the "
+        "backward pass. Top: timing only. Bottom: a 2-layer transformer on a Markov language, with "
+        "one worker 4 times slower. AdamW has a constant learning rate, tuned for each method on a "
+        f"separate seed. All methods use {final(run, 'acco', 'samples')[0]:,.0f} samples. Means of "
+        f"{seeds(run)} seeds with 95 % intervals (Student's t)."
     )
     with canvas("", rows=2, columns=2, panel=(4.9, 3.3), note=note) as (figure, grid):
         (slow, ratios), (over_time, over_samples) = grid
-        label, colors = ([style[key] for style in LINE_STYLES.values()] for key in ("label", "color"))
+        label, colors = (
+            [style[key] for style in LINE_STYLES.values()] for key in ("label", "color")
+        )
         found = [taken(name, 4) for name in LINE_STYLES]
         notes = ["{:,.0f} s, {:.0f} updates of {:.3g}".format(*each) for each in found]
         bars(slow, label, [each.seconds for each in found], colors, notes, label_space=0.9)
         slow.set(xlabel="seconds to 4,000 micro-batches", title="One worker 4 times slower")
         for name, style in LINE_STYLES.items():
             ratios.plot(LISTED.keys(), [ratio(name, slower) for slower in LISTED], **style)
-        ratios.plot(LISTED.keys(), [listed for _, listed in LISTED.values()], "o", color=GRAY, markersize=4)
+        ratios.plot(
+            LISTED.keys(), [listed for _, listed in LISTED.values()], "o", color=GRAY, markersize=4
+        )
         ratios.set(title="Time to 4,000 micro-batches", xscale="log", yscale="log")
         ratios.set(xlabel="slowdown of one worker", ylabel="time relative to ACCO")
         ticks(ratios, [*LISTED], (1, 2, 4, 6))
-        legend_above(ratios, "With one slow worker, splitting the batch by speed gains as much as ACCO")
+        legend_above(
+            ratios, "With one slow worker, splitting the batch by speed gains as much as ACCO"
+        )
         counted = {
-            name: style | {"label": f"{style['label']}: {final(run, name, 'updates')[0]:.0f} updates"}
+            name: style
+            | {"label": f"{style['label']}: {final(run, name, 'updates')[0]:.0f} updates"}
             for name, style in TRAINED.items()
         }
         for axes, x, equal in ((over_time, "time_s", "time"), (over_samples, "samples", "samples")):
@@ -127,10 +151,12 @@ def draw(runs):
 
 CAUSES = {
     "at equal samples: test loss of DDP": (
-        "Our expectation: DDP makes three times as many updates from the same samples, and on this problem more updates help "
-        "more than lower noise."
+        "Our expectation: DDP makes three times as many updates from the same samples, and on this "
+        "problem more updates help more than lower noise."
     ),
-    "balanced DDP": "Our setting: the variation over three seeds exceeds the difference between the methods.",
+    "balanced DDP": (
+        "Our setting: the variation over three seeds exceeds the difference between the methods."
+    ),
 }
 
 
@@ -141,8 +167,13 @@ def claims(runs):
     for slower, (seconds, listed) in LISTED.items():
         text = f"4 workers, one {slower}x slower, 4,000 gradients: "
         accepted = near(seconds, share=0.01)
-        checked.check("A6", f"{text}ACCO takes {seconds} s", accepted, taken("acco", slower).seconds)
-        note = f"balanced DDP {ratio('balanced', slower):.3g}, at ACCO's batch {ratio('balanced-large', slower):.3g}"
+        checked.check(
+            "A6", f"{text}ACCO takes {seconds} s", accepted, taken("acco", slower).seconds
+        )
+        note = (
+            f"balanced DDP {ratio('balanced', slower):.3g}, at ACCO's "
+            f"batch {ratio('balanced-large', slower):.3g}"
+        )
         note += f", overlapping {ratio('balanced-overlap', slower):.3g}"
         text, accepted = f"{text}time of DDP over ACCO's is {listed}", near(listed, share=0.01)
         checked.check("A6", text, accepted, ratio("ddp", slower), note=note)
@@ -151,7 +182,10 @@ def claims(runs):
     checked.check("A6", text, (0.99, None), min(shares))
     # The times can differ by one all-reduce per update, and because a micro-batch cannot be split.
     away = max(ratio("balanced-overlap", slower) for slower in LISTED)
-    text = "DDP with ACCO's batch, split by speed, and with overlap: largest ratio of its time to ACCO's"
+    text = (
+        "DDP with ACCO's batch, split by speed, and with overlap: largest ratio of "
+        "its time to ACCO's"
+    )
     checked.check("A6", text, (None, 1.1), away, source="the timing rule")
 
     tuned = run.tuning["algorithms"]
@@ -159,13 +193,18 @@ def claims(runs):
     toy = {"source": source, "tier": "toy network", "undecided": edge_of_tuning(run, *tuned)}
     loss = {name: final(run, name, "validation_loss") for name in TRAINED}
     ends = ", ".join(
-        f"{TRAINED[name]['label']}: {loss[name].mean():.3f} after {final(run, name, 'samples')[0]:,.0f} samples, "
-        f"{final(run, name, 'updates')[0]:.0f} updates and {final(run, name, 'time_s')[0]:,.0f} s at learning rate "
-        f"{tuned[name]['chosen']['optimizer.learning_rate']:g}"
+        f"{TRAINED[name]['label']}: {loss[name].mean():.3f} after "
+        f"{final(run, name, 'samples')[0]:,.0f} samples, {final(run, name, 'updates')[0]:.0f} "
+        f"updates and {final(run, name, 'time_s')[0]:,.0f} s at learning "
+        f"rate {tuned[name]['chosen']['optimizer.learning_rate']:g}"
         for name in run.algorithms
     )
     time, balanced = "at equal time (ACCO's end): test loss of", "balanced DDP at ACCO's batch"
-    figure_9 = {"origin": "paper", "tag": "read", "source": "figure 9, which is a curve without numbers"}
+    figure_9 = {
+        "origin": "paper",
+        "tag": "read",
+        "source": "figure 9, which is a curve without numbers",
+    }
     for text, accepted, losses, note, known in (
         (f"{time} DDP", (0.0, None), when_acco_ends(run, "ddp"), "", figure_9),
         (f"{time} {balanced}", (-0.05, 0.05), when_acco_ends(run, "balanced"), "", {}),

@@ -1,4 +1,6 @@
-"""ACCO, stability: the largest stable learning rate of each overlapping method, computed exactly and by simulation."""
+"""ACCO, stability: the largest stable learning rate of each overlapping method, computed exactly
+and by simulation.
+"""
 
 import warnings
 from collections.abc import Callable
@@ -18,14 +20,17 @@ from paper_figures._lib.helpers import color_of
 
 
 class Method(NamedTuple):
-    """A method's stability properties on a quadratic, as functions of a = learning rate x curvature.
+    """A method's stability properties on a quadratic, as functions of a = learning
+    rate x curvature.
 
     Attributes:
         color: The color in the figure.
         algorithm: The algorithm, with a learning rate of 1.
         limit: The largest stable a.
-        recursion: A function from a to the coefficients of the characteristic polynomial of one update.
-        radii: The reference spectral radii at a = 0.5 and a = 0.9, each with a tolerance of half its last digit.
+        recursion: A function from a to the coefficients of the characteristic
+            polynomial of one update.
+        radii: The reference spectral radii at a = 0.5 and a = 0.9, each with a tolerance of
+            half its last digit.
     """
 
     color: str
@@ -41,7 +46,9 @@ class Method(NamedTuple):
 EXPERIMENTS = ()
 SGD_1 = {"kind": "sgd", "learning_rate": 1.0}  # With this optimizer, a equals the curvature.
 METHODS = {
-    "DDP": Method(color_of("ddp"), SGD(SGD_1), 2.0, lambda a: [1, a - 1], ((0.5, 5e-3), (0.1, 5e-3))),
+    "DDP": Method(
+        color_of("ddp"), SGD(SGD_1), 2.0, lambda a: [1, a - 1], ((0.5, 5e-3), (0.1, 5e-3))
+    ),
     "ACCO": Method(
         color_of("acco"),
         ACCO(SGD_1),
@@ -49,23 +56,32 @@ METHODS = {
         lambda a: [1, 1.5 * a - 1, a * (a - 1) / 2],
         ((0.5, 5e-3), (0.45, 5e-3)),
     ),
-    "DPU": Method(color_of("dpu"), DPU(SGD_1), 1.0, lambda a: [1, -1, a], ((0.707, 5e-4), (0.95, 5e-3))),
+    "DPU": Method(
+        color_of("dpu"), DPU(SGD_1), 1.0, lambda a: [1, -1, a], ((0.707, 5e-4), (0.95, 5e-3))
+    ),
     "WP": Method(
-        color_of("wp"), WP(SGD_1), 0.618, lambda a: [1, -1, 2 * a, -a], ((0.879, 5e-4), (1.25, 5e-3))
+        color_of("wp"),
+        WP(SGD_1),
+        0.618,
+        lambda a: [1, -1, 2 * a, -a],
+        ((0.879, 5e-4), (1.25, 5e-3)),
     ),
 }
 COARSE = np.round(np.arange(0.1, 2.25, 0.1), 1)
 FINE = np.linspace(0.98, 1.02, 41)  # Multiples of a stability limit.
-# The window, in updates, over which the maximum is taken, because complex roots make the iterates oscillate.
+# The window, in updates, over which the maximum is taken, because complex roots make the
+# iterates oscillate.
 EDGE = 40
-BINS, QUADRATICS, DIMENSIONS = np.arange(0.05, 2.0, 0.1), 200, 5  # BINS holds the bin centers of lr L.
+# BINS holds the bin centers of lr L.
+BINS, QUADRATICS, DIMENSIONS = np.arange(0.05, 2.0, 0.1), 200, 5
 
 
 def states(algorithm, curvatures: np.ndarray, updates: np.ndarray) -> list:
-    """Return the states of two identical workers on a diagonal quadratic after the given numbers of updates.
+    """Return the states of two identical workers on a diagonal quadratic after the given
+    numbers of updates.
 
-    The parameters start at 1, and a micro-batch takes one second. The first gradients are noisy in order to excite all modes,
-    because ACCO is identical to gradient descent without noise.
+    The parameters start at 1, and a micro-batch takes one second. The first gradients are noisy in
+    order to excite all modes, because ACCO is identical to gradient descent without noise.
     """
     times_s = tuple((updates * algorithm.events_per_update).tolist())
     noise = np.zeros((2, int(times_s[-1]) + 2, len(curvatures)))
@@ -86,22 +102,31 @@ def states(algorithm, curvatures: np.ndarray, updates: np.ndarray) -> list:
 @cache
 def path(name: str) -> np.ndarray:
     """Return the distance to the optimum after each of 120 updates, shape ``(120, curvatures)``."""
-    return np.abs([state.x[0] for state in states(METHODS[name].algorithm, COARSE, np.arange(1.0, 121.0))])
+    return np.abs(
+        [state.x[0] for state in states(METHODS[name].algorithm, COARSE, np.arange(1.0, 121.0))]
+    )
 
 
 def growth(sizes: np.ndarray, apart: int) -> np.ndarray:
-    """Return the growth factor per update from the maxima of the first and last windows, which are ``apart`` updates apart."""
-    with np.errstate(invalid="ignore"):  # Gradient descent with a = 1 reaches the optimum in one step.
+    """Return the growth factor per update from the maxima of the first and last windows, which
+    are ``apart`` updates apart.
+    """
+    # Gradient descent with a = 1 reaches the optimum in one step.
+    with np.errstate(invalid="ignore"):
         return np.nan_to_num(sizes[-EDGE:].max(0) / sizes[:EDGE].max(0)) ** (1 / apart)
 
 
 def measured(name: str) -> np.ndarray:
-    """Return the simulated growth factor per update over the last 100 updates, for each curvature of the coarse grid."""
+    """Return the simulated growth factor per update over the last 100 updates, for each
+    curvature of the coarse grid.
+    """
     return growth(path(name)[-100:], 100 - EDGE)
 
 
 def limit(method: Method, updates: int) -> float:
-    """Return the smallest learning rate x curvature on a fine grid at which the method does not converge."""
+    """Return the smallest learning rate x curvature on a fine grid at which the method
+    does not converge.
+    """
     curvatures, window = method.limit * FINE, np.arange(1.0 - EDGE, 1)
     found = states(method.algorithm, curvatures, np.append(updates / 2 + window, updates + window))
     grows = growth(np.abs([state.x[0] for state in found]), updates // 2) > 1
@@ -110,10 +135,11 @@ def limit(method: Method, updates: int) -> float:
 
 @cache
 def lyapunov() -> np.ndarray:
-    """Return ACCO's largest ratio V(t + 1) / V(t) over all updates and quadratics in each bin of lr L, shape ``(bins,)``.
+    """Return ACCO's largest ratio V(t + 1) / V(t) over all updates and quadratics in each bin of lr
+    L, shape ``(bins,)``.
 
-    The Lyapunov function is V = f(x) - f* + lr L (f(q) - f*) + L |x - q|^2 with L = 1. The curvatures of each quadratic are
-    log-uniform between 0.001 and 1.
+    The Lyapunov function is V = f(x) - f* + lr L (f(q) - f*) + L |x - q|^2 with L = 1. The
+    curvatures of each quadratic are log-uniform between 0.001 and 1.
     """
     rng, updates = np.random.default_rng(0), 60
     steps = rng.uniform(BINS - 0.05, BINS + 0.05, (QUADRATICS, len(BINS))).T
@@ -121,7 +147,8 @@ def lyapunov() -> np.ndarray:
     curvatures[..., 0] = 1
     scale = (steps[..., None] * curvatures).ravel()
     found = states(ACCO(SGD_1), scale, np.arange(0.5, updates + 0.5, 0.5))
-    # q is the point at which the first half of a batch is evaluated. It is estimated one collective before x is computed.
+    # q is the point at which the first half of a batch is evaluated. It is estimated one collective
+    # before x is computed.
     q, x = np.stack([s.ahead[0] for s in found[::2]]), np.stack([s.x[0] for s in found[1::2]])
 
     def total(values):
@@ -134,13 +161,19 @@ def lyapunov() -> np.ndarray:
 
 def draw(runs):
     note = (
-        "Left: lines are the roots of the recursions, and circles are the growth in simulated runs. Middle: the same runs, "
-        "which start at 1 and have noise in their first gradients. Right: V = f(x) - f* + lr L (f(q) - f*) + L |x - q|², "
-        f"where x is the parameters and q is their estimate. Each bin has {QUADRATICS} random quadratics in {DIMENSIONS} "
-        "dimensions with 60 updates each. The paper's theorem applies in the gray region."
+        "Left: lines are the roots of the recursions, and circles are the growth in simulated "
+        "runs. Middle: the same runs, which start at 1 and have noise in their first gradients. "
+        "Right: V = f(x) - f* + lr L (f(q) - f*) + L |x - q|², where x is the parameters and q is "
+        f"their estimate. Each bin has {QUADRATICS} random quadratics in {DIMENSIONS} dimensions "
+        "with 60 updates each. The paper's theorem applies in the gray region."
     )
-    title = "Gradients that are one update stale halve the stable learning rate, but ACCO preserves it"
-    with canvas(title, columns=3, panel=(4.0, 3.4), note=note) as (figure, ((left, middle, right),)):
+    title = (
+        "Gradients that are one update stale halve the stable learning rate, but ACCO preserves it"
+    )
+    with canvas(title, columns=3, panel=(4.0, 3.4), note=note) as (
+        figure,
+        ((left, middle, right),),
+    ):
         a = np.linspace(0.005, 2.2, 440)
         for name, method in METHODS.items():
             style = {"color": method.color, "label": f"{name}: stable below {method.limit:g}"}
@@ -151,22 +184,36 @@ def draw(runs):
         right.axvspan(0, 0.5, color=GRAY, alpha=0.15, linewidth=0)
         for axes in (left, right):
             axes.axhline(1, color=INK, linewidth=0.8)
-        left.set(xlabel="learning rate × curvature", ylabel="growth factor per update", ylim=(0, 2.6))
+        left.set(
+            xlabel="learning rate × curvature", ylabel="growth factor per update", ylim=(0, 2.6)
+        )
         left.set_title("Spectral radius")
         left.legend(loc="upper left", fontsize=8)
-        middle.set(yscale="log", ylim=(1e-12, 1e7), xlabel="updates", ylabel="distance to the optimum")
+        middle.set(
+            yscale="log", ylim=(1e-12, 1e7), xlabel="updates", ylabel="distance to the optimum"
+        )
         middle.set_title("Learning rate × curvature = 0.9")
-        right.set(xlabel="learning rate × largest curvature", ylabel="largest V(t + 1) / V(t)", xlim=(0, 2))
+        right.set(
+            xlabel="learning rate × largest curvature",
+            ylabel="largest V(t + 1) / V(t)",
+            xlim=(0, 2),
+        )
         right.set_title("ACCO's Lyapunov function")
     return figure
 
 
 def claims(runs):
     checked = Claims(
-        "ACCO", origin="ours", source="recursion of SGD on a quadratic", tag="derived", tier="convex"
+        "ACCO",
+        origin="ours",
+        source="recursion of SGD on a quadratic",
+        tag="derived",
+        tier="convex",
     )
     for name, method in METHODS.items():
-        text = f"{name}: largest stable learning rate x curvature, by simulation, is {method.limit:g}"
+        text = (
+            f"{name}: largest stable learning rate x curvature, by simulation, is {method.limit:g}"
+        )
         accepted = near(method.limit, share=0.01)
         checked.check("A2", text, accepted, limit(method, 200 if runs.smoke else 1600))
     apart = []
@@ -175,7 +222,10 @@ def claims(runs):
             text = f"{name}: spectral radius at learning rate x curvature {a} is {value:g}"
             checked.check("A2", text, near(value, half), method.radius(a), tier="exact")
             apart.append(abs(measured(name)[a == COARSE][0] / method.radius(a) - 1))
-    text = "Ratio of the simulated growth per update to the spectral radius, in eight cases: largest deviation from 1"
+    text = (
+        "Ratio of the simulated growth per update to the spectral radius, in eight cases: largest "
+        "deviation from 1"
+    )
     checked.check("A2", text, (None, 0.01), max(apart))
     before, read = (
         {"source": "measured independently"},

@@ -1,4 +1,6 @@
-"""ACCO, table 1: the memory per worker of eight data-parallel methods for 7.5e9 parameters, by number of workers."""
+"""ACCO, table 1: the memory per worker of eight data-parallel methods for 7.5e9 parameters, by
+number of workers.
+"""
 
 import dataclasses
 from functools import cache
@@ -18,8 +20,8 @@ from paper_figures._lib.helpers import GUIDE, bars, color_of, ticks
 
 EXPERIMENTS = ()
 PARAMETERS, WORKERS = 7.5e9, 64
-# Method -> GB in the paper, and the algorithm and sharding in our cost model. The cost model lacks the table's SlowMo (150 GB)
-# and CO2 (180 GB).
+# Method -> GB in the paper, and the algorithm and sharding in our cost model. The cost model lacks
+# the table's SlowMo (150 GB) and CO2 (180 GB).
 METHODS = {
     "ZeRO-3": (2, "all_reduce", "zero_3"),
     "ZeRO-2": (16, "all_reduce", "zero_2"),
@@ -30,7 +32,13 @@ METHODS = {
     "DDP": (120, "all_reduce", "none"),
     "DiLoCo": (150, "diloco", "none"),
 }
-SHOWN = {"DDP": color_of("ddp"), "ACCO": color_of("acco"), "ZeRO-1": BLUE, "ZeRO-2": PURPLE, "ZeRO-3": BROWN}
+SHOWN = {
+    "DDP": color_of("ddp"),
+    "ACCO": color_of("acco"),
+    "ZeRO-1": BLUE,
+    "ZeRO-2": PURPLE,
+    "ZeRO-3": BROWN,
+}
 
 
 @cache
@@ -41,7 +49,8 @@ def costs_of(kind: str) -> MethodCosts:
 
 
 def gigabytes(method: str, n=WORKERS):
-    """Return the GB per device according to the cost model, excluding the terms that the paper's table omits.
+    """Return the GB per device according to the cost model, excluding the terms that the
+    paper's table omits.
 
     Devices that shard the model among themselves count as one worker in the cost model.
     """
@@ -58,11 +67,12 @@ def gigabytes(method: str, n=WORKERS):
 
 def draw(runs):
     note = (
-        "Bars and lines come from the cost model, for 7.5e9 parameters. Parameters and gradients are in bf16, and the "
-        "optimizer takes 12 bytes per parameter (Adam's moments and a copy of the parameters in float32). Activations are "
-        "excluded. ACCO, DPU and WP add a communication buffer to ZeRO-1's 2 + 2 + 12 / n bytes. DiLoCo adds two vectors, "
-        "here in float32. The light part of a bar is sharded over the workers. Diamonds show the paper's table 1, and the "
-        "dashed line is the 80 GB of an A100."
+        "Bars and lines come from the cost model, for 7.5e9 parameters. Parameters and gradients "
+        "are in bf16, and the optimizer takes 12 bytes per parameter (Adam's moments and a copy of "
+        "the parameters in float32). Activations are excluded. ACCO, DPU and WP add a "
+        "communication buffer to ZeRO-1's 2 + 2 + 12 / n bytes. DiLoCo adds two vectors, here in "
+        "float32. The light part of a bar is sharded over the workers. Diamonds show the paper's "
+        "table 1, and the dashed line is the 80 GB of an A100."
     )
     title = "Memory per worker"
     with canvas(title, columns=2, panel=(4.9, 3.5), note=note) as (figure, ((left, right),)):
@@ -88,11 +98,12 @@ def draw(runs):
 
 CAUSES = {
     "DiLoCo": (
-        "Our setting: the cost model stores the global parameters and the outer momentum in 4 bytes each, whereas the paper's "
-        "table uses 2."
+        "Our setting: the cost model stores the global parameters and the outer momentum in 4 "
+        "bytes each, whereas the paper's table uses 2."
     ),
     "worker, ACCO": (
-        "Our setting: our ACCO state has two more float32 vectors, sharded over the workers, which the paper's table omits."
+        "Our setting: our ACCO state has two more float32 vectors, sharded over the workers, which "
+        "the paper's table omits."
     ),
 }
 

@@ -1,7 +1,8 @@
-"""ACCO, throughput: samples and updates per second against the all-reduce time, and against the bandwidth of A100 nodes.
+"""ACCO, throughput: samples and updates per second against the all-reduce time, and against the
+bandwidth of A100 nodes.
 
-Both figures simulate event times only and compute no gradients. They show that more samples per second need not mean more
-updates per second.
+Both figures simulate event times only and compute no gradients. They show that more samples per
+second need not mean more updates per second.
 """
 
 from functools import cache
@@ -16,11 +17,18 @@ from decentral.plotting.canvas import canvas
 from decentral.plotting.style import BLUE, BROWN, GREEN, INK, KHAKI, PURPLE, RED
 from decentral.protocol import AllReduce, Overlapped, StopAtGradients, StopAtTime
 from paper_figures._lib.claims import Claims, near
-from paper_figures._lib.helpers import GUIDE, all_reduce_trace, color_of, legend_above, series, ticks
+from paper_figures._lib.helpers import (
+    GUIDE,
+    all_reduce_trace,
+    color_of,
+    legend_above,
+    series,
+    ticks,
+)
 
 EXPERIMENTS = ()
-# Reference values. All-reduce time T in micro-batch times -> DDP's gradients per worker and micro-batch time, and ACCO's
-# gradients per update.
+# Reference values. All-reduce time T in micro-batch times -> DDP's gradients per worker and
+# micro-batch time, and ACCO's gradients per update.
 LISTED = {
     0.0: (1.0, 16),
     0.5: (0.8, 16),
@@ -36,25 +44,33 @@ METHODS = {  # Name -> line style, and the arguments of DDP's AllReduce (None fo
     "acco": (series("ACCO", color_of("acco")), None),
     "ddp": (series("DDP, no_sync", color_of("ddp")), {}),
     "overlap": (series("DDP, overlapping the last backward", BLUE, "--"), {"overlap": 2 / 3}),
-    "released": (series("DDP as released: all-reduce per micro-batch", BROWN, ":"), {"no_sync": False}),
+    "released": (
+        series("DDP as released: all-reduce per micro-batch", BROWN, ":"),
+        {"no_sync": False},
+    ),
 }
 # The model is in bf16. FLOPS counts the forward and backward FLOPs per parameter and token.
 MODEL_PARAMETERS, BYTES, FLOPS = 7e9, 2, 6
-# The efficiency is that of MPT-7B on 8 A100 (mosaicml/llm-foundry@8c8dd48, scripts/train/benchmarking/README.md).
+# The efficiency is that of MPT-7B on 8 A100
+# (mosaicml/llm-foundry@8c8dd48, scripts/train/benchmarking/README.md).
 A100, EFFICIENCY = device("A100-SXM4-80GB"), 0.64
 INTER_BYTES_PER_S = HARDWARE["links"]["nics_Gbps"]["OmniPath100"] / 8 * 1e9
 GPUS, TOKENS = 32, 2048
 
 
 class Rates(NamedTuple):
-    """The steady-state gradients (micro-batches) per second, updates per second, and gradients per update."""
+    """The steady-state gradients (micro-batches) per second, updates per second, and
+    gradients per update.
+    """
 
     gradients: float
     updates: float
     per_update: float
 
 
-def timeline(name: str, cluster: Cluster, n: int, stop, collective_s=None, accumulate=2, model_bytes=0.0):
+def timeline(
+    name: str, cluster: Cluster, n: int, stop, collective_s=None, accumulate=2, model_bytes=0.0
+):
     """Simulate a method's events.
 
     An all-reduce takes ``collective_s``, or else the time to reduce ``model_bytes`` on the links.
@@ -86,10 +102,16 @@ def micro_batch_s(tokens: int = TOKENS) -> float:
 
 @cache
 def all_reduce_s(gpus: int, between: float = INTER_BYTES_PER_S) -> float:
-    """Return the seconds to all-reduce the model's gradient on nodes of eight GPUs that are linked at ``between`` bytes/s."""
-    links = NodeLinks(node_size=8, intra_bytes_per_s=A100.scaleup_bytes_per_s, nic_bytes_per_s=between)
+    """Return the seconds to all-reduce the model's gradient on nodes of eight GPUs that are
+    linked at ``between`` bytes/s.
+    """
+    links = NodeLinks(
+        node_size=8, intra_bytes_per_s=A100.scaleup_bytes_per_s, nic_bytes_per_s=between
+    )
     cluster, model_bytes = Cluster(Constant(micro_batch_s()), links), BYTES * MODEL_PARAMETERS
-    trace = timeline("ddp", cluster, gpus, StopAtGradients(gpus), accumulate=1, model_bytes=model_bytes)
+    trace = timeline(
+        "ddp", cluster, gpus, StopAtGradients(gpus), accumulate=1, model_bytes=model_bytes
+    )
     return float(trace.duration_s[-1])
 
 
@@ -110,11 +132,12 @@ def draw(runs):
 
 def _against_collective():
     note = (
-        "Steady state of 8 workers whose micro-batches take 1 s. DDP uses two micro-batches per worker and update. ACCO uses "
-        "at least one in each of its two collectives per update. Dots are independent reference measurements. Bottom right: "
-        "beyond T = 1, ACCO's batch grows, so its gain in samples per second is unbounded, but it makes fewer updates than "
-        "DDP. With a fixed batch of c micro-batches, overlap gains at most (c + T) / max(c, T) <= 2, and at most 1.5 with two "
-        "collectives per update."
+        "Steady state of 8 workers whose micro-batches take 1 s. DDP uses two micro-batches per "
+        "worker and update. ACCO uses at least one in each of its two collectives per update. Dots "
+        "are independent reference measurements. Bottom right: beyond T = 1, ACCO's batch grows, "
+        "so its gain in samples per second is unbounded, but it makes fewer updates than DDP. With "
+        "a fixed batch of c micro-batches, overlap gains at most (c + T) / max(c, T) <= 2, and at "
+        "most 1.5 with two collectives per update."
     )
     with canvas("", rows=2, columns=2, panel=(4.5, 3.1), note=note) as (figure, panels):
         (samples, updates), (batch, gain) = panels
@@ -131,7 +154,9 @@ def _against_collective():
         gain.plot(TIMES, over_ddp.gradients, color=color_of("acco"), label="samples per second")
         gain.plot(TIMES, over_ddp.updates, "--", color=color_of("acco"), label="updates per second")
         # The largest possible gain from overlap with two micro-batches per update.
-        gain.plot(TIMES, (2 + TIMES) / np.maximum(2, TIMES), **GUIDE, label="overlap bound, fixed batch")
+        gain.plot(
+            TIMES, (2 + TIMES) / np.maximum(2, TIMES), **GUIDE, label="overlap bound, fixed batch"
+        )
         gain.axhline(1, color=INK, linewidth=0.8)
         for axes, title, label in (
             (samples, "Samples", "micro-batches/s per worker"),
@@ -139,7 +164,9 @@ def _against_collective():
             (batch, "Batch", "micro-batches per update"),
             (gain, "ACCO relative to DDP with no_sync", "ratio of rates"),
         ):
-            axes.set(xscale="log", title=title, ylabel=label, xlabel="all-reduce time T (micro-batches)")
+            axes.set(
+                xscale="log", title=title, ylabel=label, xlabel="all-reduce time T (micro-batches)"
+            )
             ticks(axes, (0.125, 0.5, 1, 2, 4, 8, 16))
         samples.set_ylim(0)
         updates.set_ylim(0)
@@ -147,7 +174,9 @@ def _against_collective():
             axes.set_yscale("log")
             ticks(axes, y=values)
             axes.legend(loc="upper left", fontsize=8)
-        legend_above(samples, "ACCO processes more samples per second, but does not always make more updates")
+        legend_above(
+            samples, "ACCO processes more samples per second, but does not always make more updates"
+        )
     return figure
 
 
@@ -155,28 +184,39 @@ def _against_bandwidth():
     flops, nvlink = A100.peak_flops("bf16") / 1e12, A100.scaleup_bytes_per_s / 1e9
     there = INTER_BYTES_PER_S * 8 / 1e9
     note = (
-        f"Llama-2-7B's 7e9 parameters in bf16, with {FLOPS} FLOPs per parameter and token, on A100-SXM4-80GB GPUs at "
-        f"{100 * EFFICIENCY:.0f} % of {flops:g} TFLOP/s. Nodes have 8 GPUs on NVLink ({nvlink:g} GB/s) and use a ring "
-        f"all-reduce without latency. The bandwidth between nodes is {there:g} Gb/s in the left panel, and this value is "
-        "dashed in the others. The dashed line on the left is the ratio of 4 that the paper's figure 4 exceeds. Middle and "
-        f"right: {GPUS} GPUs, micro-batches of {TOKENS} tokens, and two micro-batches per update for DDP. The device and link "
-        "are from published sources (see devices.json and jean_zay_a100.toml), as is the efficiency. The micro-batch size is "
-        "assumed."
+        f"Llama-2-7B's 7e9 parameters in bf16, with {FLOPS} FLOPs per parameter and token, on "
+        f"A100-SXM4-80GB GPUs at {100 * EFFICIENCY:.0f} % of {flops:g} TFLOP/s. Nodes have 8 GPUs "
+        f"on NVLink ({nvlink:g} GB/s) and use a ring all-reduce without latency. The bandwidth "
+        f"between nodes is {there:g} Gb/s in the left panel, and this value is dashed in the "
+        "others. The dashed line on the left is the ratio of 4 that the paper's figure 4 exceeds. "
+        f"Middle and right: {GPUS} GPUs, micro-batches of {TOKENS} tokens, and two micro-batches "
+        "per update for DDP. The device and link are from published sources (see devices.json and "
+        "jean_zay_a100.toml), as is the efficiency. The micro-batch size is assumed."
     )
-    with canvas("", columns=3, panel=(4.0, 3.4), note=note) as (figure, ((ratio, samples, updates),)):
+    with canvas("", columns=3, panel=(4.0, 3.4), note=note) as (
+        figure,
+        ((ratio, samples, updates),),
+    ):
         gpus = (2, 4, 8, 16, 32, 64, 128)
         for tokens, color in {1024: PURPLE, 2048: RED, 4096: GREEN, 8192: KHAKI}.items():
             values = [wait(n, tokens) for n in gpus]
             ratio.plot(gpus, values, "o-", markersize=4, color=color, label=f"{tokens} tokens")
         ratio.axhline(4, **GUIDE)
-        ratio.set(xscale="log", yscale="log", xlabel="GPUs", ylabel="all-reduce / (forward + backward)")
+        ratio.set(
+            xscale="log", yscale="log", xlabel="GPUs", ylabel="all-reduce / (forward + backward)"
+        )
         ratio.set_title("Communication relative to compute")
         ratio.legend(fontsize=8, title="micro-batch", title_fontsize=8)
         ticks(ratio, gpus, (0.1, 1, 10))
         gigabits, cluster = np.geomspace(10, 3200, 80), Cluster(Constant(micro_batch_s()))
         for name, (style, _) in METHODS.items():
-            found = [rates(name, cluster, GPUS, all_reduce_s(GPUS, speed)) for speed in gigabits / 8 * 1e9]
-            samples.plot(gigabits, [each.gradients * TOKENS / GPUS / 1e3 for each in found], **style)
+            found = [
+                rates(name, cluster, GPUS, all_reduce_s(GPUS, speed))
+                for speed in gigabits / 8 * 1e9
+            ]
+            samples.plot(
+                gigabits, [each.gradients * TOKENS / GPUS / 1e3 for each in found], **style
+            )
             updates.plot(gigabits, [each.updates for each in found], **style)
         for axes in (samples, updates):
             axes.axvline(there, **GUIDE)
@@ -185,7 +225,8 @@ def _against_bandwidth():
         samples.set(title="Samples", ylabel="1000 tokens per second and GPU")
         updates.set(title="Updates", ylabel="updates per second")
         title = (
-            f"7e9 parameters on A100 nodes: all-reduce time, and the throughput of {GPUS} GPUs by bandwidth"
+            f"7e9 parameters on A100 nodes: all-reduce time, and the throughput of {GPUS} "
+            "GPUs by bandwidth"
         )
         legend_above(samples, title)
     return figure
@@ -195,7 +236,10 @@ def claims(runs):
     before = "measured before with another implementation"
     checked = Claims("ACCO", origin="ours", source=before, tag="derived", tier="exact")
     per_worker = [at("acco", T).gradients / 8 for T in LISTED]
-    statement = "ACCO's gradients per worker and micro-batch time, all-reduce times T from 0 to 16: the value furthest from 1"
+    statement = (
+        "ACCO's gradients per worker and micro-batch time, all-reduce times T from 0 to 16: the "
+        "value furthest from 1"
+    )
     checked.check("A5", statement, (0.99, 1.01), max(per_worker, key=lambda value: abs(value - 1)))
     away = max(abs(at("ddp", T).gradients / 8 - listed) for T, (listed, _) in LISTED.items())
     statement = "DDP's gradients per worker and micro-batch time are 1, .8, .67, .5, .33, .2, .11 "
@@ -205,8 +249,13 @@ def claims(runs):
         if listed:
             statement = f"ACCO's gradients per update of 8 workers at T = {T:g} are {listed}"
             checked.check("A5", statement, near(listed, share=0.01), at("acco", T).per_update)
-    note = f"at exactly 1: {at('acco', 1.0).per_update:.4g}, because a collective ends before a simultaneous micro-batch"
-    statement = "ACCO's gradients per update at T = 1, compute times with 1 % of spread, are about 30"
+    note = (
+        f"at exactly 1: {at('acco', 1.0).per_update:.4g}, because a collective ends before a "
+        "simultaneous micro-batch"
+    )
+    statement = (
+        "ACCO's gradients per update at T = 1, compute times with 1 % of spread, are about 30"
+    )
     checked.check("A5", statement, (27.0, 32.0), at("acco", 1.0, 0.01).per_update, note=note)
     for name, formula, rate in (
         ("acco", "1 / (2 max(1, ceil T))", 1 / (2 * np.maximum(1, np.ceil(TIMES)))),
@@ -214,14 +263,19 @@ def claims(runs):
         ("released", "1 / (2 (1 + T))", 1 / (2 + 2 * TIMES)),
     ):
         away = max(abs(swept(name).updates / rate - 1))
-        statement = f"{METHODS[name][0]['label']}: updates per second are {formula}: largest relative error"
+        statement = (
+            f"{METHODS[name][0]['label']}: updates per second are {formula}: largest relative error"
+        )
         checked.check("A5", statement, (None, 0.01), away, source="the released code", tag="code")
 
     def seconds(name):
         return timeline(name, Cluster(), 8, StopAtGradients(8000), 2.0, accumulate=4).horizon_s
 
     for name, listed in (("ddp", 1.5), ("released", 3.0)):
-        statement = f"Time to 8000 gradients, T = 2, over ACCO's: {METHODS[name][0]['label']}, 4 micro-batches per update"
+        statement = (
+            f"Time to 8000 gradients, T = 2, over ACCO's: {METHODS[name][0]['label']}, 4 "
+            "micro-batches per update"
+        )
         checked.check("A5", statement, near(listed, share=0.01), seconds(name) / seconds("acco"))
     samples, updates, _ = np.divide(swept("acco"), swept("ddp"))
     same = abs(swept("acco").per_update / 16 - 1) < 0.01
@@ -241,11 +295,15 @@ def claims(runs):
         "origin": "paper",
     }
     statement = (
-        "7e9 parameters, A100, 100 Gb/s: all-reduce over forward and backward, smallest beyond 24 GPUs"
+        "7e9 parameters, A100, 100 Gb/s: all-reduce over forward and backward, "
+        "smallest beyond 24 GPUs"
     )
     note = f"4096 tokens: {min(wait(n, 4096) for n in beyond):.3g}"
     checked.check("A8", statement, (4.0, None), min(map(wait, beyond)), note=note, **figure_4)
     idle = min(wait(n) / (1 + wait(n)) for n in beyond)
-    text = "7e9 parameters, A100, 100 Gb/s, beyond 24 GPUs: smallest idle fraction of a GPU in DDP without overlap"
+    text = (
+        "7e9 parameters, A100, 100 Gb/s, beyond 24 GPUs: smallest idle fraction of a GPU in "
+        "DDP without overlap"
+    )
     checked.check("A8", text, (0.5, None), idle, **figure_4)
     return checked

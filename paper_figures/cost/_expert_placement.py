@@ -9,7 +9,8 @@ from decentral.workload.step.moe import imbalance
 
 
 def scattered_imbalance(loads: ArrayLike, ranks: int) -> float:
-    """Return the load imbalance of experts with loads of shape ``(E,)`` that are placed on the ranks at random.
+    """Return the load imbalance of experts with loads of shape ``(E,)`` that are placed on the
+    ranks at random.
 
     The result is the mean over 64 random permutations with a fixed seed.
     """
@@ -18,18 +19,21 @@ def scattered_imbalance(loads: ArrayLike, ranks: int) -> float:
 
 
 def packed_imbalance(loads: ArrayLike, ranks: int, slots: int) -> float:
-    """Return the load imbalance when the busiest experts are replicated into spare slots and all are packed by known load.
+    """Return the load imbalance when the busiest experts are replicated into spare slots and all
+    are packed by known load.
 
-    Experts are placed in order of decreasing load, each on the least loaded rank. This is the idea of DeepSeek's EPLB (checked
-    against its README), without its groups of nodes.
+    Experts are placed in order of decreasing load, each on the least loaded rank. This is the idea
+    of DeepSeek's EPLB (checked against its README), without its groups of nodes.
 
     Args:
-        loads: The load of each expert, shape ``(E,)``. The replicas of an expert share its load equally.
+        loads: The load of each expert, shape ``(E,)``. The replicas of an expert share
+            its load equally.
         ranks: The number of expert-parallel ranks.
         slots: The number of experts that each rank holds.
 
     Raises:
-        InvalidInput: There are fewer slots in total than experts, or more slots per rank than experts.
+        InvalidInput: There are fewer slots in total than experts, or more slots per
+            rank than experts.
     """
     loads = check_numbers("loads", loads, 0)
     check_integer("slots", slots, -(-loads.size // check_integer("ranks", ranks, 1)), loads.size)

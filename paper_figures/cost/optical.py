@@ -1,7 +1,8 @@
-"""Cost model: the sizes at which a random projection takes less time or energy on an OPU than on a GPU.
+"""Cost model: the sizes at which a random projection takes less time or energy on an
+OPU than on a GPU.
 
-The figure evaluates the closed forms of ``decentral.workload.step.optical``. It needs no experiment, and no optical processing
-unit (OPU) was measured.
+The figure evaluates the closed forms of ``decentral.workload.step.optical``. It needs no
+experiment, and no optical processing unit (OPU) was measured.
 """
 
 import math
@@ -28,7 +29,10 @@ from paper_figures._lib.helpers import legend_above, series
 
 EXPERIMENTS = ()
 GPU = of_device(device("A100-SXM4-80GB"), 1, 1, 1e9)
-OPUS = {name: ProjectionHardware(optical_unit(f"LightOn OPU {name}"), GPU) for name in ("Gen-2", "Gen-3")}
+OPUS = {
+    name: ProjectionHardware(optical_unit(f"LightOn OPU {name}"), GPU)
+    for name in ("Gen-2", "Gen-3")
+}
 SHARDED = {name: replace(hardware, matrix="sharded") for name, hardware in OPUS.items()}
 SIZES = np.unique(np.geomspace(100, 1_039_680, 1500).astype(int))  # Up to the number of mirrors.
 # Whether the GPU's matrix is complex. Computing |H x|² takes two real products.
@@ -48,7 +52,9 @@ def square(batch: int, mode: str, sizes=SIZES) -> RandomProjection:
 
 
 def first(name: str, batch: int, against: str, measure: str = "seconds", units=OPUS):
-    """Return the crossover, which holds the smallest size at which an OPU in anchor mode beats the baseline ``against``."""
+    """Return the crossover, which holds the smallest size at which an OPU in anchor mode beats
+    the baseline ``against``.
+    """
     return crossover(square(batch, "anchor", 1), units[name], against, measure)
 
 
@@ -58,23 +64,32 @@ def each(project, task: RandomProjection, hardware: ProjectionHardware, measure:
 
 
 def least_ratio(measure: str) -> tuple[float, str]:
-    """Return the smallest ratio of the OPU's cost to the Hadamard transform's, and a description of where it occurs.
+    """Return the smallest ratio of the OPU's cost to the Hadamard transform's, and a description of
+    where it occurs.
 
-    The minimum is taken over both OPU generations, both modes, both batch sizes and all plotted sizes.
+    The minimum is taken over both OPU generations, both modes, both batch sizes and
+    all plotted sizes.
     """
     ratios = []
     for name, mode, batch in product(OPUS, MODES, BATCHES):
         case = square(batch, mode), OPUS[name]
         ratio = getattr(optical_cost(*case), measure) / getattr(hadamard_cost(*case), measure)
-        ratios.append((ratio.min(), f"{name}, {mode} mode, batch {batch:,}, n = {SIZES[ratio.argmin()]:,}"))
+        ratios.append(
+            (ratio.min(), f"{name}, {mode} mode, batch {batch:,}, n = {SIZES[ratio.argmin()]:,}")
+        )
     return min(ratios)
 
 
 def draw_costs(axes, measure: str, batch: int) -> None:
     for label, (project, hardware, color) in PROJECTIONS.items():
-        for mode, style in (("anchor", series(label, color)), ("intensity", series("", color, "--"))):
+        for mode, style in (
+            ("anchor", series(label, color)),
+            ("intensity", series("", color, "--")),
+        ):
             axes.plot(SIZES, each(project, square(batch, mode), hardware, measure), **style)
-    axes.plot(SIZES, each(dense_cost, square(batch, "anchor"), SHARDED["Gen-2"], measure), ":", color=GRAY)
+    axes.plot(
+        SIZES, each(dense_cost, square(batch, "anchor"), SHARDED["Gen-2"], measure), ":", color=GRAY
+    )
     for (name, hardware), height in zip(OPUS.items(), (0.13, 0.04), strict=True):
         found, color = first(name, batch, "dense", measure), PROJECTIONS[f"optical, {name}"][-1]
         if found.first != found.baseline_limit:
@@ -85,56 +100,80 @@ def draw_costs(axes, measure: str, batch: int) -> None:
 
 def draw(runs):
     note = (
-        "Square projections of 1-bit vectors from n inputs to m = n outputs. The GPU is an A100-SXM4-80GB at 16 bits and 400 "
-        "W, with the data already on the device. Its solid lines use a real matrix and its dashed lines a complex one, which "
-        "|Hx|² requires. A line ends where the 80 GB are full, and the dotted line shards a real matrix over as few GPUs as "
-        "possible. The OPUs draw 30 W, which excludes the host and software. Their solid lines use anchor mode (linear, 2 "
-        "frames per vector) and their dashed lines intensity mode (|Hx|², 1 frame). Compare lines of the same style. Dots "
-        "mark where anchor mode overtakes the real dense product. If there is no dot, the OPU loses at every size at which "
-        "the matrix fits. The Walsh-Hadamard transform is subsampled (SRHT), is padded to powers of two, and does not "
-        "implement a Gaussian matrix. All values are computed, and no OPU was measured."
+        "Square projections of 1-bit vectors from n inputs to m = n outputs. The GPU is an "
+        "A100-SXM4-80GB at 16 bits and 400 W, with the data already on the device. Its solid lines "
+        "use a real matrix and its dashed lines a complex one, which |Hx|² requires. A line ends "
+        "where the 80 GB are full, and the dotted line shards a real matrix over as few GPUs as "
+        "possible. The OPUs draw 30 W, which excludes the host and software. Their solid lines use "
+        "anchor mode (linear, 2 frames per vector) and their dashed lines intensity mode (|Hx|², 1 "
+        "frame). Compare lines of the same style. Dots mark where anchor mode overtakes the real "
+        "dense product. If there is no dot, the OPU loses at every size at which the matrix fits. "
+        "The Walsh-Hadamard transform is subsampled (SRHT), is padded to powers of two, and does "
+        "not implement a Gaussian matrix. All values are computed, and no OPU was measured."
     )
     with canvas("", rows=2, columns=2, panel=(4.9, 3.3), note=note) as (figure, panels):
         for row, (measure, label) in zip(panels, MEASURES.items(), strict=True):
             row[1].sharey(row[0])
             for axes, (batch, of) in zip(row, BATCHES.items(), strict=True):
                 draw_costs(axes, measure, batch)
-                axes.set(xscale="log", yscale="log", xlabel="n = m", title=f"{label.capitalize()}, {of}")
+                axes.set(
+                    xscale="log", yscale="log", xlabel="n = m", title=f"{label.capitalize()}, {of}"
+                )
             row[0].set_ylabel(f"{measure} per vector")
-        title = "An OPU can beat a large dense product, but not a fast transform, whose matrix is structured instead of Gaussian"
+        title = (
+            "An OPU can beat a large dense product, but not a fast transform, whose matrix is "
+            "structured instead of Gaussian"
+        )
         legend_above(panels[0, 0], title)
     return figure
 
 
 CAUSES = {
     "O3": (
-        "Our extension: we apply the published crossover to other settings. It holds for a single vector in fp32 on a V100, "
-        "but not in 16 bits, for large batches, or against a fast transform."
+        "Our extension: we apply the published crossover to other settings. It holds for a single "
+        "vector in fp32 on a V100, but not in 16 bits, for large batches, or against "
+        "a fast transform."
     ),
-    "O6": "Our expectation: the optical unit draws a thirteenth of a GPU's power, but takes 21 times as long.",
+    "O6": (
+        "Our expectation: the optical unit draws a thirteenth of a GPU's power, but takes "
+        "21 times as long."
+    ),
 }
 
 
 def claims(runs):
     sheets = "data sheets of the devices, formulas of decentral/workload/step/optical.py"
-    checked = Claims("Optical projection", CAUSES, origin="ours", source=sheets, tag="derived", tier="exact")
+    checked = Claims(
+        "Optical projection", CAUSES, origin="ours", source=sheets, tag="derived", tier="exact"
+    )
     frame = float(optical_cost(RandomProjection(1000, 1000), OPUS["Gen-2"]).work_s)
     checked.check("O1", "Joules of a frame of Gen-2, 30 W at 2 kHz", (14.9e-3, 15.1e-3), 30 * frame)
     one = RandomProjection(1, 1)
-    text = "Size from which an optical unit (Gen-2, intensity, 1 frame) is faster than an A100's dense product of one vector "
+    text = (
+        "Size from which an optical unit (Gen-2, intensity, 1 frame) is faster than an A100's "
+        "dense product of one vector "
+    )
     text += "(real, 16 bits): about 22,000"
     checked.check("O2", text, (20_000, 24_000), crossover(one, OPUS["Gen-2"]).first)
     large = replace(one, batch=100_000)
     endless = replace(OPUS["Gen-2"], cluster=replace(GPU, memory_bytes=1e18))
     note = "the product is expected to reach more than that; 80 GB hold a matrix up to "
     note += f"{crossover(large, OPUS['Gen-2']).baseline_limit:,}"
-    text = "Crossover size for a large batch with unlimited GPU memory: about 200,000 with 156 TFLOP/s"
+    text = (
+        "Crossover size for a large batch with unlimited GPU memory: about 200,000 with 156 TFLOP/s"
+    )
     checked.check("O2", text, (180_000, 240_000), crossover(large, endless).first, note=note)
 
     older = of_device(device("V100-SXM2"), 1, 1, 1e9, precision="fp16")
     v100 = replace(OPUS["Gen-2"], cluster=older, exposure_s=1.15e-3)
-    full = f"only because the memory is full; sharded, {first('Gen-2', 1000, 'dense', units=SHARDED).summary}"
-    published = {"source": "LightOn's claim; arXiv 2104.14429 has 12k and about 70k", "tag": "not checked"}
+    full = (
+        "only because the memory is full; "
+        f"sharded, {first('Gen-2', 1000, 'dense', units=SHARDED).summary}"
+    )
+    published = {
+        "source": "LightOn's claim; arXiv 2104.14429 has 12k and about 70k",
+        "tag": "not checked",
+    }
     for statement, found, note in (
         (
             "one vector, real, frame of 1.2 ms, V100, dense in 16 bits",
@@ -152,20 +191,32 @@ def claims(runs):
         checked.check("O3", text, (None, 12_600), found.first or math.inf, note=note, **published)
     for measure, statement in MEASURES.items():
         ratio, place = least_ratio(measure)
-        text = f"The fast Walsh-Hadamard transform on an A100 beats the optical unit at every size in {statement}: least ratio"
+        text = (
+            "The fast Walsh-Hadamard transform on an A100 beats the optical unit at every size in "
+            f"{statement}: least ratio"
+        )
         source = "operations of the transform, formulas of decentral/workload/step/optical.py"
         checked.check("O4", text, (1, None), ratio, note=place, source=source)
     for name in OPUS:
-        energy, time = (first(name, 1000, "dense", measure).first for measure in ("joules", "seconds"))
+        energy, time = (
+            first(name, 1000, "dense", measure).first for measure in ("joules", "seconds")
+        )
         text = (
-            "An optical unit saves energy before it saves time: crossover size in energy over that in time "
+            "An optical unit saves energy before it saves time: crossover size in energy "
+            "over that in time "
         )
         text += f"(batch 1,000, real, {name}, anchor, A100 dense)"
         checked.check("O5", text, (None, 0.999), energy / time, note=f"{energy:,} and {time:,}")
-    for statement, layers, hidden in (("24 layers of 2,048", 24, 2048), ("96 layers of 12,288", 96, 12_288)):
+    for statement, layers, hidden in (
+        ("24 layers of 2,048", 24, 2048),
+        ("96 layers of 12,288", 96, 12_288),
+    ):
         step = feedback(4096, 50_257, layers, hidden, SHARDED["Gen-3"])
         opu, gpu = step["optical"], step["dense"]
-        what = f"DFA, errors of 4,096 tokens over a vocabulary of 50,257 into {statement} (Gen-3, anchor, ternary, A100 dense)"
+        what = (
+            f"DFA, errors of 4,096 tokens over a vocabulary of 50,257 into {statement} (Gen-3, "
+            "anchor, ternary, A100 dense)"
+        )
         note = f"matrix of {float(gpu.matrix_bytes) / 1e9:.3g} GB on {int(gpu.devices)}"
         text = f"{what}: the GPU is faster, ratio of times optical over dense"
         checked.check("O6", text, (1, None), opu.seconds / gpu.seconds, note=note)

@@ -1,6 +1,8 @@
-"""Cost model, "superlinear scaling": the growth of communication and compute from GPT-2 to ten trillion parameters.
+"""Cost model, "superlinear scaling": the growth of communication and compute from GPT-2 to ten
+trillion parameters.
 
-A slide claims "compute ++, memory ++, communication ++++". This script checks it in closed form, without an experiment.
+A slide claims "compute ++, memory ++, communication ++++". This script checks it in closed form,
+without an experiment.
 """
 
 import numpy as np
@@ -17,14 +19,16 @@ SHAPES = {  # Model -> layers, hidden size, sequence length, tensor-parallel GPU
     "GPT-3": (96, 12288, 2048, 8, 8),
     "10 trillion": (192, 65536, 2048, 8, 192),
 }
-"""The shapes of the models, each split over enough 80 GB GPUs to hold it, with at most 8 GPUs per layer.
+"""The shapes of the models, each split over enough 80 GB GPUs to hold it, with at most
+8 GPUs per layer.
 
 The sizes of GPT-2 and GPT-3 were not checked against the papers. All other values are assumed.
 """
 WIDER = SHAPES | {"10 trillion": (192, 65536, 2048, 64, 24)}
 REPLICA_TOKENS, REPLICAS = 50_000, 64  # GPT-3's batch of 3.2e6 tokens
-# The margin by which an exponent must exceed another to count as faster growth. Attention alone lowers the exponent of compute
-# by 0.01. The verdicts are the same for any margin from 0.02 to 0.14.
+# The margin by which an exponent must exceed another to count as faster growth. Attention alone
+# lowers the exponent of compute by 0.01. The verdicts are the same for any margin
+# from 0.02 to 0.14.
 FASTER = 0.1
 LINES = {
     "compute": series("compute", SKY, linewidth=7),
@@ -41,11 +45,13 @@ ALL, FIRST, LAST = slice(None), slice(0, 2), slice(1, 3)
 
 
 def growth(shapes=SHAPES, replica_tokens: float = REPLICA_TOKENS) -> dict[str, np.ndarray]:
-    """Return the compute, memory and communication requirements of the models, as arrays of shape ``(models,)``.
+    """Return the compute, memory and communication requirements of the models, as arrays of
+    shape ``(models,)``.
 
-    Compute is in FLOPs per token, and memory is the bytes of the parameters, gradients and Adam state. Traffic is the bf16
-    bytes that all GPUs of a replica send in one step. It consists of an all-reduce of the gradients, the activations between
-    stages, and four all-reduces of activations per layer. All-reduces use the ring algorithm.
+    Compute is in FLOPs per token, and memory is the bytes of the parameters, gradients and Adam
+    state. Traffic is the bf16 bytes that all GPUs of a replica send in one step. It consists of an
+    all-reduce of the gradients, the activations between stages, and four all-reduces of activations
+    per layer. All-reduces use the ring algorithm.
     """
     layers, hidden, sequence, tensor, pipeline = np.array([*shapes.values()], float).T
     parameters = 12 * layers * hidden**2 + 50257 * hidden
@@ -75,13 +81,15 @@ def draw(runs):
         for name, (layers, hidden, _, tensor, pipeline) in SHAPES.items()
     )
     note = (
-        f"{shapes}. The last shape and all degrees of parallelism are assumed. 3D means tensor, pipeline and data parallelism. "
-        f"For every model, a step processes {REPLICA_TOKENS:,} tokens on each of {REPLICAS} replicas in bf16. Traffic is the "
-        "bytes sent by all GPUs of a replica, using ring all-reduces. Compute is per token and includes full attention. "
-        "Memory is 16 bytes per parameter. The data-parallel line pretends that one GPU can hold a replica. Exponents are "
-        f"log-log slopes over all three models. The 3D exponent is {slope('3D', FIRST):.2f} between the first two and "
-        f"{slope('3D', LAST):.2f} between the last two, or {slope('3D', LAST, wider):.2f} if the layers of the last are split "
-        "over 64 GPUs instead of 8 (dashed)."
+        f"{shapes}. The last shape and all degrees of parallelism are assumed. 3D means tensor, "
+        f"pipeline and data parallelism. For every model, a step processes {REPLICA_TOKENS:,} "
+        f"tokens on each of {REPLICAS} replicas in bf16. Traffic is the bytes sent by all GPUs of "
+        "a replica, using ring all-reduces. Compute is per token and includes full attention. "
+        "Memory is 16 bytes per parameter. The data-parallel line pretends that one GPU can hold "
+        "a replica. Exponents are log-log slopes over all three models. The 3D exponent is "
+        f"{slope('3D', FIRST):.2f} between the first two and {slope('3D', LAST):.2f} between the "
+        f"last two, or {slope('3D', LAST, wider):.2f} if the layers of the last are split over 64 "
+        "GPUs instead of 8 (dashed)."
     )
     title = "Communication outgrows compute only when layers are split over more GPUs"
     with canvas(title, columns=2, panel=(4.9, 3.7), note=note) as (figure, ((left, right),)):
@@ -115,8 +123,9 @@ def draw(runs):
 
 CAUSES = {
     "S1": (
-        "Our reading of a slide: gradients grow with the parameters as compute does, and activations grow more slowly. "
-        "Traffic outgrows compute only if layers are split over more GPUs."
+        "Our reading of a slide: gradients grow with the parameters as compute does, and "
+        "activations grow more slowly. Traffic outgrows compute only if layers are "
+        "split over more GPUs."
     ),
 }
 
@@ -152,5 +161,7 @@ def claims(runs):
         (f"{everything}, without tensor-parallel traffic; {whole}", "outside layers", ALL, ""),
     ):
         text = f"{faster} ({statement}): exponent minus that of compute"
-        checked.check("S1", text, (FASTER, None), slope(name, models) - slope("compute", models), note=note)
+        checked.check(
+            "S1", text, (FASTER, None), slope(name, models) - slope("compute", models), note=note
+        )
     return checked

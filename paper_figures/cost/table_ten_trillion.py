@@ -1,4 +1,6 @@
-"""Cost model: the amount of data for which "a 10-trillion-parameter model would need 8,000 A100s for 17 years"."""
+"""Cost model: the amount of data for which "a 10-trillion-parameter model would need 8,000
+A100s for 17 years".
+"""
 
 import numpy as np
 
@@ -35,10 +37,11 @@ def years(gpu_flops: float = 140e12) -> list[float]:
 def draw(runs):
     energy = GPUS * GPU_W * years()[2] * YEAR_S / 3.6e15
     note = (
-        "The time on 8,000 A100s counts only FLOPs: FLOPs per parameter and token x parameters x tokens / (GPUs x FLOP/s). "
-        f"The source of the quoted 17 years was not found. At 16 bytes per parameter, the model takes {16 * N / 1e12:.0f} TB "
-        f"of the 640 TB in 8,000 x 80 GB. At an assumed {GPU_W} W per GPU, including its share of the node, 17 years use "
-        f"{energy:.1f} TWh. The Kaplan and Chinchilla rules were not checked against the papers."
+        "The time on 8,000 A100s counts only FLOPs: FLOPs per parameter and token x parameters x "
+        "tokens / (GPUs x FLOP/s). The source of the quoted 17 years was not found. At 16 bytes "
+        f"per parameter, the model takes {16 * N / 1e12:.0f} TB of the 640 TB in 8,000 x 80 GB. At "
+        f"an assumed {GPU_W} W per GPU, including its share of the node, 17 years use {energy:.1f} "
+        "TWh. The Kaplan and Chinchilla rules were not checked against the papers."
     )
     title = "The estimate of 17 years corresponds to one token per parameter"
     with canvas(title, panel=(9.4, 4.1), note=note) as (figure, ((axes,),)):
@@ -61,13 +64,22 @@ def draw(runs):
 
 def claims(runs):
     source = "a slide; its source was not found"
-    checked = Claims("Ten trillion parameters", origin="ours", source=source, tag="derived", tier="exact")
-    first = "A model of ten trillion parameters needs 8,000 A100 for 17 years: with 6 FLOP and one token for each parameter, "
+    checked = Claims(
+        "Ten trillion parameters", origin="ours", source=source, tag="derived", tier="exact"
+    )
+    first = (
+        "A model of ten trillion parameters needs 8,000 A100 for 17 years: with 6 FLOP and one "
+        "token for each parameter, "
+    )
     for text, accepted, case in (
         (f"{first}at 140 TFLOP/s", (16.9, 17.1), 2),
         ("Ten trillion parameters on 8,000 A100 with as many tokens as GPT-3", (0.5, 0.52), 0),
         ("Ten trillion parameters on 8,000 A100 with 20 tokens for each parameter", (330, 350), 5),
-        ("Ten trillion parameters on 8,000 A100 with 376e9 of them active and 1e13 tokens", (0.6, 0.68), 6),
+        (
+            "Ten trillion parameters on 8,000 A100 with 376e9 of them active and 1e13 tokens",
+            (0.6, 0.68),
+            6,
+        ),
     ):
         checked.check("T1", f"{text}: years", accepted, years()[case])
     return checked

@@ -1,4 +1,6 @@
-"""DADAO on time-varying graphs: it converges as fast on a cycle of 50 random geometric graphs as on a static graph."""
+"""DADAO on time-varying graphs: it converges as fast on a cycle of 50 random geometric graphs as
+on a static graph.
+"""
 
 from decentral.analysis.statistics import decay_rate, paired
 from decentral.plotting.canvas import canvas
@@ -16,7 +18,9 @@ GRAPHS = {
 
 
 def tail_rate(run, name: str):
-    """Return the exponential decay rate of the distance to the optimum over the second half of the run, for each seed."""
+    """Return the exponential decay rate of the distance to the optimum over the second half of
+    the run, for each seed.
+    """
     time_s, distance = run.metric(name, "time_s"), run.metric(name, "distance_to_optimum")
     return decay_rate(time_s, distance, time_s >= time_s[:, -1:] / 2)
 
@@ -24,8 +28,8 @@ def tail_rate(run, name: str):
 def draw(runs):
     run = runs[CHANGING]
     note = (
-        "n = 10, radius 0.4, condition number 10, d = 20. Each curve uses the communication rate that the theory requires for "
-        "the worst of its graphs. Geometric mean and range over seeds."
+        "n = 10, radius 0.4, condition number 10, d = 20. Each curve uses the communication rate "
+        "that the theory requires for the worst of its graphs. Geometric mean and range over seeds."
     )
     panels = {"time_s": "time (gradients per worker)", "exchanges": "communications"}
     with canvas("DADAO on time-varying graphs", columns=2, note=note) as (figure, (row,)):
@@ -42,7 +46,8 @@ def claims(runs):
     checked = Claims("DADAO", origin="paper", source=source, tag="read", tier="convex")
     checked.check(
         "B11",
-        "Time-varying graphs do not slow DADAO: convergence rate on 50 geometric graphs in turn over that on the complete graph",
+        "Time-varying graphs do not slow DADAO: convergence rate on 50 geometric graphs in turn "
+        "over that on the complete graph",
         (0.8, 1.25),
         paired(*(tail_rate(runs[CHANGING], name) for name in GRAPHS)),
     )

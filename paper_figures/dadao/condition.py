@@ -1,4 +1,6 @@
-"""DADAO, gradient complexity and rate: quadratics of condition number 4 to 256 on a complete graph of 10 workers."""
+"""DADAO, gradient complexity and rate: quadratics of condition number 4 to 256 on a complete
+graph of 10 workers.
+"""
 
 import numpy as np
 
@@ -10,18 +12,24 @@ from paper_figures._lib.helpers import GUIDE, relative, ticks, to_target
 from paper_figures._lib.runs import Experiment
 
 CASES = {
-    kappa: Experiment("dadao/kappa", (f"problem.condition_number={kappa}.0",)) for kappa in (4, 16, 64, 256)
+    kappa: Experiment("dadao/kappa", (f"problem.condition_number={kappa}.0",))
+    for kappa in (4, 16, 64, 256)
 }
 EXPERIMENTS = tuple(CASES.values())
 
 
 def gradients(runs) -> np.ndarray:
-    """Return the total number of gradients needed to reach the target, shape ``(kappas, seeds)``."""
-    return np.array([to_target(runs[experiment], "dadao", "gradients") for experiment in EXPERIMENTS])
+    """Return the total number of gradients needed to reach the target,
+    shape ``(kappas, seeds)``.
+    """
+    return np.array(
+        [to_target(runs[experiment], "dadao", "gradients") for experiment in EXPERIMENTS]
+    )
 
 
 def tail_rate(run, kappa: int) -> np.ndarray:
-    """Return each seed's exponential decay rate of the distance to the optimum, divided by the theorem's rate s/8.
+    """Return each seed's exponential decay rate of the distance to the optimum, divided by the
+    theorem's rate s/8.
 
     The fit excludes the initial transient and the values that are dominated by rounding errors.
     """
@@ -34,8 +42,9 @@ def tail_rate(run, kappa: int) -> np.ndarray:
 def draw(runs):
     style, kappas = styles(("dadao",))["dadao"], list(CASES)
     note = (
-        "Means over seeds with 95 % intervals (Student's t). Distances are relative to the initial distance, and the target "
-        "is 1e-06. L = 1 and d = 20, and every worker's curvatures lie between L/kappa and L."
+        "Means over seeds with 95 % intervals (Student's t). Distances are relative to the initial "
+        "distance, and the target is 1e-06. L = 1 and d = 20, and every worker's curvatures lie "
+        "between L/kappa and L."
     )
     title = "DADAO: gradients grow as the square root of the condition number"
     with canvas(title, columns=3, note=note) as (figure, ((distances, count, rate),)):
@@ -67,14 +76,21 @@ def draw(runs):
 
 def claims(runs):
     checked = Claims("DADAO", origin="ours", tier="convex")
-    statement = "The gradients needed for a precision of 1e-6 grow as sqrt(kappa): slope of log gradients over log kappa"
+    statement = (
+        "The gradients needed for a precision of 1e-6 grow as sqrt(kappa): slope of log "
+        "gradients over log kappa"
+    )
     found = slopes(list(CASES), gradients(runs))
-    checked.check("B3", statement, (0.42, 0.56), found, source="ICML abstract", tag="read", origin="paper")
+    checked.check(
+        "B3", statement, (0.42, 0.56), found, source="ICML abstract", tag="read", origin="paper"
+    )
     theorem = {
         "source": "convergence theorem (not checked); the range was measured independently",
         "tag": "not checked",
     }
     for kappa, experiment in CASES.items():
-        statement = f"Simulated decay rate of ||X - X*||² over the theorem's rate s/8, kappa = {kappa}"
+        statement = (
+            f"Simulated decay rate of ||X - X*||² over the theorem's rate s/8, kappa = {kappa}"
+        )
         checked.check("B2", statement, (1.3, 2.2), tail_rate(runs[experiment], kappa), **theorem)
     return checked

@@ -1,4 +1,6 @@
-"""DADAO with c times the theoretical communication rate: exact decay rates, and runs that diverge for c below 1."""
+"""DADAO with c times the theoretical communication rate: exact decay rates, and runs that
+diverge for c below 1.
+"""
 
 from functools import cache
 
@@ -39,7 +41,8 @@ EXPERIMENTS = tuple(CASES.values())
 
 @cache
 def decay(kind: str, scale: float) -> float:
-    """Return the exact decay rate of the second moment at ``scale`` times the theoretical communication rate.
+    """Return the exact decay rate of the second moment at ``scale`` times the theoretical
+    communication rate.
 
     There are 6 workers whose curvatures are evenly spread from 1 to 10.
     """
@@ -51,20 +54,23 @@ def decay(kind: str, scale: float) -> float:
 
 @cache
 def critical(kind: str) -> float:
-    """Return the fraction of the theoretical communication rate below which the second moment grows."""
+    """Return the fraction of the theoretical communication rate below which the
+    second moment grows.
+    """
     return brentq(lambda scale: decay(kind, scale), 0.7, 1.0, xtol=1e-4)
 
 
 def draw(runs):
     note = (
-        "Left and middle: n = 10, condition number 10, d = 20. Geometric mean and range over seeds. Right: exact second "
-        "moments, computed from the update rules for n = 6 and d = 1. The theory requires sqrt(2 chi_1 chi_2) exchanges per "
-        "time unit."
+        "Left and middle: n = 10, condition number 10, d = 20. Geometric mean and range over "
+        "seeds. Right: exact second moments, computed from the update rules for n = 6 and d = 1. "
+        "The theory requires sqrt(2 chi_1 chi_2) exchanges per time unit."
     )
     title = "DADAO: the theory's communication rate is nearly necessary"
     with canvas(title, columns=3, note=note) as (figure, (row,)):
         line_styles = {
-            name: series(f"{scale:g} × the theory's rate", *style) for name, (scale, *style) in SCALES.items()
+            name: series(f"{scale:g} × the theory's rate", *style)
+            for name, (scale, *style) in SCALES.items()
         }
         for axes, (kind, experiment) in zip(row, CASES.items(), strict=False):
             curves(
@@ -75,45 +81,57 @@ def draw(runs):
                 geometric=True,
             )
             axes.set(title=f"{kind.capitalize()} graph of 10", yscale="log", ylim=(1e-12, 1e9))
-            axes.set(xlabel="time (gradients per worker)", ylabel=r"mean of $\|x_i - x^{*}\|^2$ (relative)")
+            axes.set(
+                xlabel="time (gradients per worker)",
+                ylabel=r"mean of $\|x_i - x^{*}\|^2$ (relative)",
+            )
         row[0].legend(loc="upper right")
         scales = [*np.linspace(0.5, 1.1, 25).tolist(), 2.0]
         for kind, (color, line) in GRAPHS.items():
-            rates, label = [decay(kind, scale) for scale in scales], f"{kind}, zero at {critical(kind):.2f}"
+            rates, label = (
+                [decay(kind, scale) for scale in scales],
+                f"{kind}, zero at {critical(kind):.2f}",
+            )
             row[2].plot(scales, rates, line, color=color, label=label)
         row[2].axhline(0.0, color=INK, linewidth=0.8)
-        row[2].set(title="Second moment, n = 6", xlabel="c = rate / theoretical rate", ylim=(-0.25, 0.1))
+        row[2].set(
+            title="Second moment, n = 6", xlabel="c = rate / theoretical rate", ylim=(-0.25, 0.1)
+        )
         row[2].set_ylabel(r"exact decay rate of $E\|X - X^{*}\|^2$")
         row[2].legend(loc="lower right")
     return figure
 
 
 def claims(runs):
-    checked = Claims("DADAO", origin="ours", source='"sufficient minimal rate" in the abstract', tag="read")
-    origin = {0.5: "ours", 1.0: "paper", 2.0: "paper"}  # The paper calls the rate sufficient, not necessary.
+    checked = Claims(
+        "DADAO", origin="ours", source='"sufficient minimal rate" in the abstract', tag="read"
+    )
+    # The paper calls the rate sufficient, not necessary.
+    origin = {0.5: "ours", 1.0: "paper", 2.0: "paper"}
     for scale, accepted, text, nearest in (
         (0.5, (None, 0.0), "diverges", max),
         (1.0, (0.0, None), "converges", min),
         (2.0, (0.0, None), "converges", min),
     ):
         statement = (
-            f"At {scale:g} times the rate sqrt(2 chi_1 chi_2) the second moment {text} on complete, path, star "
-            "and ring (n = 6): least favorable exact decay rate"
+            f"At {scale:g} times the rate sqrt(2 chi_1 chi_2) the second moment {text} on "
+            "complete, path, star and ring (n = 6): least favorable exact decay rate"
         )
         found = nearest(decay(kind, scale) for kind in GRAPHS)
         checked.check("B9", statement, accepted, found, tier="exact", origin=origin[scale])
     own = {"source": "computed independently", "tag": "derived", "tier": "exact"}
     for text, extreme in (("Smallest", min), ("Largest", max)):
         statement = (
-            f"{text} fraction of the theory's rate at which DADAO starts to diverge on the four graphs"
+            f"{text} fraction of the theory's rate at which DADAO starts to diverge "
+            "on the four graphs"
         )
         checked.check("B9", statement, (0.81, 0.92), extreme(map(critical, GRAPHS)), **own)
     for kind, experiment in CASES.items():
         for name, (scale, *_) in SCALES.items():
             accepted, text = ((2.0, None), "diverges") if scale < 1 else ((None, -6.0), "converges")
             statement = (
-                f"At {scale:g} times the theory's rate DADAO {text} on a {kind} graph of 10: log10 of the distance to the "
-                "optimum at the end over the start"
+                f"At {scale:g} times the theory's rate DADAO {text} on a {kind} graph of 10: log10 "
+                "of the distance to the optimum at the end over the start"
             )
             grown = np.log10(relative(runs[experiment], name)[:, -1])
             checked.check("B9", statement, accepted, grown, tier="convex", origin=origin[scale])

@@ -1,4 +1,6 @@
-"""DADAO, table of communication rates on standard graphs: communications per round of n gradients, in closed form."""
+"""DADAO, table of communication rates on standard graphs: communications per round of n
+gradients, in closed form.
+"""
 
 import math
 from functools import cache
@@ -28,14 +30,16 @@ METHODS = {  # Method -> line style, and the expected log-log slope on each grap
 def communications(kind: str, n: int) -> dict[str, float]:
     """Return each method's number of communications per round of n gradients.
 
-    This is sqrt(2 chi_1 chi_2) for DADAO, |E| floor(1 / sqrt(gamma)) for MSDA, and |E| ceil(chi ln 2) for ADOM+.
+    This is sqrt(2 chi_1 chi_2) for DADAO, |E| floor(1 / sqrt(gamma)) for MSDA, and |E| ceil(chi
+    ln 2) for ADOM+.
     """
     topology = named(kind, n=n)
     environment, edges = Environment(topology), len(topology.edges)
     return {
         "DADAO": topology.dadao_rate,
         "MSDA": edges * MSDA().requirements(environment).mixings,
-        "ADOM+ multi-consensus": edges * ADOM(multi_consensus=True).requirements(environment).mixings,
+        "ADOM+ multi-consensus": edges
+        * ADOM(multi_consensus=True).requirements(environment).mixings,
     }
 
 
@@ -45,8 +49,9 @@ def slope(method: str, kind: str) -> float:
 
 def draw(runs):
     note = (
-        "Exact values for uniform edge rates. The number next to a line is its log-log slope, fitted by least squares to the "
-        "marked sizes. MSDA and ADOM+ coincide on the complete graph."
+        "Exact values for uniform edge rates. The number next to a line is its log-log slope, "
+        "fitted by least squares to the marked sizes. MSDA and ADOM+ coincide on "
+        "the complete graph."
     )
     with canvas("", rows=2, columns=3, panel=(3.2, 2.7), note=note) as (figure, grid):
         for axes, kind in zip(grid.flat, GRAPHS, strict=True):
@@ -70,7 +75,10 @@ def draw(runs):
 
 
 def claims(runs):
-    code = "rates in the code; slopes computed independently; orders in the table (not checked, medium confidence)"
+    code = (
+        "rates in the code; slopes computed independently; orders in the table (not checked, "
+        "medium confidence)"
+    )
     checked = Claims("DADAO", origin="ours", source=code, tag="code", tier="exact")
     what = "slope of log communications per round over log n, n = 64 to 256"
     for method, (_, listed) in METHODS.items():

@@ -1,4 +1,6 @@
-"""DADAO, table of complexities: the gradients and communications needed on four graphs, compared with three baselines."""
+"""DADAO, table of complexities: the gradients and communications needed on four graphs, compared
+with three baselines.
+"""
 
 import numpy as np
 
@@ -10,14 +12,16 @@ from paper_figures._lib.helpers import GUIDE, legend_above, ticks, to_target
 from paper_figures._lib.runs import Experiment
 
 SIZES = (9, 16, 36)
-GRAPHS = {  # Graph -> exponent of n in the number of communications, its label, accepted slopes, marker, color.
+# Graph -> exponent of n in the number of communications, its label, accepted slopes, marker, color.
+GRAPHS = {
     "star": (1.0, "n", (0.9, 1.25), "o", BLUE),
     "complete": (1.0, "n", (0.9, 1.25), "D", YELLOW),
     "grid": (1.5, "n^1.5", (1.4, 1.85), "s", PURPLE),
     "path": (2.0, "n^2", (1.85, 2.3), "^", RED),
 }
 METHODS = {"dadao": "DADAO", "msda": "MSDA", "adom-mc": "ADOM+ M.-C.", "continuized": "Continuized"}
-ORDERS = {  # The growth order of the communications on each graph, and an independently measured slope.
+# The growth order of the communications on each graph, and an independently measured slope.
+ORDERS = {
     "msda": (("n^1.5", 1.61), ("n^2", 2.06), ("n^1.5", 1.76), ("n^2", 2.07)),
     "adom-mc": (("n^2", 1.98), ("n^2", 2.07), ("n^2", 2.16), ("n^3", 3.06)),
 }
@@ -37,25 +41,36 @@ def sizes(runs) -> np.ndarray:
 
 
 def over_sizes(runs, axis: str, kind: str, method: str = "dadao") -> np.ndarray:
-    """Return the time, gradients or edge uses until the distance is 1e-6 of its initial value, shape ``(sizes, seeds)``."""
+    """Return the time, gradients or edge uses until the distance is 1e-6 of its initial value,
+    shape ``(sizes, seeds)``.
+    """
     spec = "complexity" if method == "dadao" else "baselines"
     metric, senders = ("messages", 2) if axis == "communications" else (axis, 1)
-    return np.array([to_target(runs[CASES[spec, kind, n]], method, metric) for n in sizes(runs)]) / senders
+    return (
+        np.array([to_target(runs[CASES[spec, kind, n]], method, metric) for n in sizes(runs)])
+        / senders
+    )
 
 
 def draw(runs):
     note = (
-        "Counts until the mean squared distance to the optimum is 1e-06 of its initial value, on quadratics with condition "
-        "number 10 and d = 20. Means over seeds with 95 % intervals (Student's t). A communication is one use of an edge in "
-        "both directions."
+        "Counts until the mean squared distance to the optimum is 1e-06 of its initial value, on "
+        "quadratics with condition number 10 and d = 20. Means over seeds with 95 % intervals "
+        "(Student's t). A communication is one use of an edge in both directions."
     )
-    return {"dadao_table_complexity": alone(runs, note), "dadao_table_baselines": with_baselines(runs, note)}
+    return {
+        "dadao_table_complexity": alone(runs, note),
+        "dadao_table_baselines": with_baselines(runs, note),
+    }
 
 
 def alone(runs, note: str):
     note += " Dashed lines grow as n sqrt(chi_1 chi_2)."
     title, n = "DADAO: gradients do not depend on the graph, communications do", sizes(runs)
-    with canvas(title, columns=2, panel=(4.2, 3.5), note=note) as (figure, ((gradients, exchanges),)):
+    with canvas(title, columns=2, panel=(4.2, 3.5), note=note) as (
+        figure,
+        ((gradients, exchanges),),
+    ):
         for place, (kind, (power, order, _, marker, color)) in enumerate(GRAPHS.items()):
             style = {"marker": marker, "color": color, "linestyle": "", "label": f"{kind}, {order}"}
             per_worker = over_sizes(runs, "gradients", kind) / n[:, None]
@@ -82,42 +97,67 @@ def with_baselines(runs, note: str):
                 for name, label in METHODS.items():
                     found = over_sizes(runs, axis, kind, name).T
                     curve(
-                        axes, sizes(runs), found, "bars", label=label, **line_styles[name.removesuffix("-mc")]
+                        axes,
+                        sizes(runs),
+                        found,
+                        "bars",
+                        label=label,
+                        **line_styles[name.removesuffix("-mc")],
                     )
                 axes.set(title=kind, xlabel="workers n", xscale="log", yscale="log")
                 ticks(axes, sizes(runs))
                 axes.label_outer()
             row[0].set_ylabel(axis)
-        legend_above(rows[0, 0], "Gradients and communications needed for a fixed precision on four graphs")
+        legend_above(
+            rows[0, 0], "Gradients and communications needed for a fixed precision on four graphs"
+        )
     return figure
 
 
 CAUSES = {
     "Continuized uses fewer gradients": (
-        "Our setting: on this problem the two methods need the same number of gradients. The independent measurement used a "
-        "different problem."
+        "Our setting: on this problem the two methods need the same number of gradients. The "
+        "independent measurement used a different problem."
     ),
 }
 
 
 def claims(runs):
-    checked = Claims("DADAO", CAUSES, origin="paper", source="ICML abstract", tag="read", tier="convex")
+    checked = Claims(
+        "DADAO", CAUSES, origin="paper", source="ICML abstract", tag="read", tier="convex"
+    )
     times = np.concatenate([over_sizes(runs, "time_s", kind) for kind in GRAPHS]).mean(1)
-    statement = "The number of gradients does not depend on the graph: largest over smallest time to 1e-6 on 12 graphs"
+    statement = (
+        "The number of gradients does not depend on the graph: largest over smallest time to "
+        "1e-6 on 12 graphs"
+    )
     found = times.max() / times.min() if np.isfinite(times).all() else np.nan
     checked.check("B4", statement, (1.0, 1.3), found, note="of means over the seeds")
     source = "ICML abstract: n sqrt(chi_1 chi_2); the order in n derived"
     for kind, (_, order, accepted, *_) in GRAPHS.items():
-        statement = f"Communications on a {kind} graph grow as {order}: slope of log communications over log n, 9 to 36"
+        statement = (
+            f"Communications on a {kind} graph grow as {order}: slope of log communications "
+            "over log n, 9 to 36"
+        )
         found = slopes(sizes(runs), over_sizes(runs, "communications", kind))
         checked.check("B5", statement, accepted, found, source=source)
-    table = {"source": "Table 1 (medium confidence); the slope measured independently", "tag": "not checked"}
+    table = {
+        "source": "Table 1 (medium confidence); the slope measured independently",
+        "tag": "not checked",
+    }
     for name, orders in ORDERS.items():
         for kind, (order, slope) in zip(GRAPHS, orders, strict=True):
-            text = f"communications on a {kind} graph grow as {order}; slope over log n, 9 to 36, is {slope}"
+            text = (
+                f"communications on a {kind} graph grow as {order}; slope over log n, 9 "
+                f"to 36, is {slope}"
+            )
             found = over_sizes(runs, "communications", kind, name)
             checked.check(
-                "B6", f"{METHODS[name]}: {text}", near(slope, 0.3), slopes(sizes(runs), found), **table
+                "B6",
+                f"{METHODS[name]}: {text}",
+                near(slope, 0.3),
+                slopes(sizes(runs), found),
+                **table,
             )
 
     def of_dadao(name, axis, kind, n):
@@ -127,7 +167,10 @@ def claims(runs):
 
     source = "abstract: improves on the state of the art; figure of the authors' notebook"
     for kind in ("path", "star", "complete"):
-        text = f"ADOM+ M.-C. needs far more communications than DADAO: their ratio on a {kind} graph of 36"
+        text = (
+            "ADOM+ M.-C. needs far more communications than DADAO: their ratio on a "
+            f"{kind} graph of 36"
+        )
         ratio = of_dadao("adom-mc", "communications", kind, sizes(runs)[-1])
         checked.check("B8", text, (10.0, None), ratio, source=source, tag="code")
     for axis, name, share in (
@@ -137,11 +180,17 @@ def claims(runs):
         ("communications", "continuized", 1889 / 21167),
     ):
         text = (
-            f"On small graphs DADAO is not the best: {METHODS[name]} uses fewer {axis} on a path of 16 "
-            f"(its share of DADAO's, {share:.2g} measured independently)"
+            f"On small graphs DADAO is not the best: {METHODS[name]} uses fewer {axis} on a path "
+            f"of 16 (its share of DADAO's, {share:.2g} measured independently)"
         )
         ratio = of_dadao(name, axis, "path", 16)
         checked.check(
-            "B10", text, (None, 1.0), ratio, source="runs of the authors' code", tag="code", origin="ours"
+            "B10",
+            text,
+            (None, 1.0),
+            ratio,
+            source="runs of the authors' code",
+            tag="code",
+            origin="ours",
         )
     return checked

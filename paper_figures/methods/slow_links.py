@@ -1,6 +1,8 @@
-"""Gossip, A2CiD2, DADAO and all-reduce against simulated time as the latency and the spread of the workers' speeds grow.
+"""Gossip, A2CiD2, DADAO and all-reduce against simulated time as the latency and the spread of the
+workers' speeds grow.
 
-Each panel is one run of the experiment ``slow_links``. The last column shows the time at which each method reaches the target.
+Each panel is one run of the experiment ``slow_links``. The last column shows the time at which each
+method reaches the target.
 """
 
 import numpy as np
@@ -9,7 +11,15 @@ from decentral.analysis.statistics import paired, time_to_target
 from decentral.plotting.canvas import canvas, curve
 from decentral.plotting.style import styles
 from paper_figures._lib.claims import Claims, near
-from paper_figures._lib.helpers import GUIDE, curves, edge_of_tuning, final, legend_above, seeds, ticks
+from paper_figures._lib.helpers import (
+    GUIDE,
+    curves,
+    edge_of_tuning,
+    final,
+    legend_above,
+    seeds,
+    ticks,
+)
 from paper_figures._lib.runs import Experiment
 
 ERROR = "distance_to_optimum"
@@ -42,7 +52,10 @@ SMOKE_EXPERIMENTS = (CELLS[8, 20],)
 
 
 def open_cells(runs) -> dict:
-    """Return the run of each (spread, latency in ms). In a smoke test, one small run stands in for all of them."""
+    """Return the run of each (spread, latency in ms).
+
+    In a smoke test, one small run stands in for all of them.
+    """
     return {key: runs[SMOKE_EXPERIMENTS[0] if runs.smoke else cell] for key, cell in CELLS.items()}
 
 
@@ -51,8 +64,12 @@ def target(run) -> float:
 
 
 def seconds_to_target(run, name: str) -> np.ndarray:
-    """Return the simulated seconds until the error first reaches the target, shape ``(seeds,)``, or inf if it never does."""
-    return np.asarray(time_to_target(run.metric(name, "time_s"), run.metric(name, ERROR), target(run)))
+    """Return the simulated seconds until the error first reaches the target, shape ``(seeds,)``,
+    or inf if it never does.
+    """
+    return np.asarray(
+        time_to_target(run.metric(name, "time_s"), run.metric(name, ERROR), target(run))
+    )
 
 
 def draw(runs):
@@ -64,12 +81,14 @@ def draw(runs):
     }
     line_styles = {name: {**style[name], "label": label} for name, label in NAMES.items()}
     note = (
-        "Logistic regression on non-IID data, on a ring of 16 workers whose gradients take 100 ms at speed 1. Bandwidth is "
-        "unlimited. The error is the workers' mean squared distance to the optimum, and the dashed line is the target, 1 % of "
-        f"the initial error. Lines are geometric means of {seeds(cells[8, 20])} seeds, and bands are their ranges. In each "
-        "panel, all methods but DADAO use the best of six constant learning rates for the time at which they first reach the "
-        "target, chosen on separate seeds. For all-reduce, this rate overshoots in the first step. DADAO uses its default step "
-        "sizes and sends five times as many messages as gossip. An all-reduce takes 30 latencies on the ring and 8 on the tree."
+        "Logistic regression on non-IID data, on a ring of 16 workers whose gradients take 100 ms "
+        "at speed 1. Bandwidth is unlimited. The error is the workers' mean squared distance to "
+        "the optimum, and the dashed line is the target, 1 % of the initial error. Lines are "
+        f"geometric means of {seeds(cells[8, 20])} seeds, and bands are their ranges. In each "
+        "panel, all methods but DADAO use the best of six constant learning rates for the time at "
+        "which they first reach the target, chosen on separate seeds. For all-reduce, this rate "
+        "overshoots in the first step. DADAO uses its default step sizes and sends five times as "
+        "many messages as gossip. An all-reduce takes 30 latencies on the ring and 8 on the tree."
     )
     with canvas("", rows=len(SPEEDS), columns=len(HORIZON_S) + 1, panel=(2.7, 2.5), note=note) as (
         figure,
@@ -81,26 +100,43 @@ def draw(runs):
                 run = cells[spread, latency_ms]
                 # All-reduce converges to the last bit, and an error of exactly 0 has no logarithm.
                 curves(
-                    axes, run, lambda run, name: run.metric(name, ERROR) + 1e-30, line_styles, geometric=True
+                    axes,
+                    run,
+                    lambda run, name: run.metric(name, ERROR) + 1e-30,
+                    line_styles,
+                    geometric=True,
                 )
                 axes.axhline(target(run), **GUIDE)
                 axes.set(title=f"{speeds}, {latency_ms} ms", xscale="log", yscale="log")
                 axes.set(xlim=(0.2, max(HORIZON_S.values())), ylim=(1e-5, 10))
             panels[0].set_ylabel(r"mean of $\|x_i - x^*\|^2$")
             for name, line_style in line_styles.items():
-                times_s = np.transpose([seconds_to_target(cells[spread, ms], name) for ms in HORIZON_S])
+                times_s = np.transpose(
+                    [seconds_to_target(cells[spread, ms], name) for ms in HORIZON_S]
+                )
                 curve(
-                    summary, list(HORIZON_S), times_s, geometric=True, marker="o", markersize=4, **line_style
+                    summary,
+                    list(HORIZON_S),
+                    times_s,
+                    geometric=True,
+                    marker="o",
+                    markersize=4,
+                    **line_style,
                 )
             summary.set(title=speeds, xlabel="link latency (ms)", ylabel="time to target (s)")
             summary.set(xscale="log", yscale="log", ylim=(0.3, 300))
             ticks(summary, list(HORIZON_S), (1, 10, 100))
-        legend_above(grid[0, 0], "Convergence as links get slower and workers more unequal", len(NAMES))
+        legend_above(
+            grid[0, 0], "Convergence as links get slower and workers more unequal", len(NAMES)
+        )
     return figure
 
 
 def claims(runs):
-    """Check what we expect from the methods' theory. None of the papers makes a claim about delays."""
+    """Check what we expect from the methods' theory.
+
+    None of the papers makes a claim about delays.
+    """
     cells = open_cells(runs)
     checked = Claims("Slow links", origin="ours", tag="derived", tier="convex")
     run = cells[8, 200]

@@ -1,4 +1,5 @@
-"""Stragglers: the time to a target of eight training methods on one cluster, for non-IID and for IID data.
+"""Stragglers: the time to a target of eight training methods on one cluster, for non-IID
+and for IID data.
 
 There is one figure for 64 workers and one for the 37 sites of a European network.
 """
@@ -20,7 +21,9 @@ TITLES = {
     "geant": "37 sites of the GÉANT network, 3 of them four times slower",
 }
 CASES = {
-    name: {partition: Experiment(name, (f"problem.partition={partition}",)) for partition in PARTITIONS}
+    name: {
+        partition: Experiment(name, (f"problem.partition={partition}",)) for partition in PARTITIONS
+    }
     for name in TITLES
 }
 # Tuning on the IID data selects another learning rate for these methods.
@@ -56,24 +59,39 @@ def times_to_target(axes, run) -> None:
         for row in (rows[name] for name in order)
     ]
     labels = [proper_name(name) for name in order]
-    bars(axes, labels, means, [colors(order)[name] for name in order], notes, errors=errors, label_space=0.2)
+    bars(
+        axes,
+        labels,
+        means,
+        [colors(order)[name] for name in order],
+        notes,
+        errors=errors,
+        label_space=0.2,
+    )
     axes.set(title=f"Time to suboptimality {target(run):g}", xlabel="simulated time (s)")
 
 
 def compare(runs, name: str):
     """Draw the figure of one cluster, with a row of two panels for each data partition."""
     cases = {
-        partition: runs[e] for partition, e in CASES[name].items() if not runs.smoke or partition == "label"
+        partition: runs[e]
+        for partition, e in CASES[name].items()
+        if not runs.smoke or partition == "label"
     }
     note = (
-        f"Suboptimality of the averaged model, as the mean of {seeds(cases['label'])} seeds. Error bars are 95 % intervals. "
-        f"{TUNING[name]} All methods run on the same cluster and see the same compute time for each gradient."
+        f"Suboptimality of the averaged model, as the mean of {seeds(cases['label'])} seeds. Error "
+        f"bars are 95 % intervals. {TUNING[name]} All methods run on the same cluster and see the "
+        "same compute time for each gradient."
     )
     with canvas("", rows=len(cases), columns=2, panel=(4.7, 3.4), note=note) as (figure, grid):
         for (left, right), (partition, run) in zip(grid, cases.items(), strict=True):
             curves(left, run, "suboptimality", band=None)
             left.axhline(target(run), **GUIDE)
-            left.set(title=f"Digits {PARTITIONS[partition]}", yscale="log", ylabel=r"$f(\bar{x}) - f(x^{*})$")
+            left.set(
+                title=f"Digits {PARTITIONS[partition]}",
+                yscale="log",
+                ylabel=r"$f(\bar{x}) - f(x^{*})$",
+            )
             times_to_target(right, run)
         legend_above(grid[0, 0], TITLES[name])
     return figure

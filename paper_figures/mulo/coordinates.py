@@ -1,4 +1,5 @@
-"""MuLO (µLO), figure 2: the change of each layer's outputs in ten steps by width, in µP and the standard parametrization.
+"""MuLO (µLO), figure 2: the change of each layer's outputs in ten steps by width, in µP and the
+standard parametrization.
 
 The script computes its results directly and needs no run folder.
 """
@@ -54,7 +55,8 @@ def claims(runs):
     source = "figure 2; the accepted ranges are from an independent implementation"
     checked = Claims("µLO", origin="paper", source=source, tag="read", tier="toy network")
     where = (
-        f"three hidden layers: log-log slope over the width of the change of the activations in {STEPS} steps"
+        "three hidden layers: log-log slope over the width of the change of the activations "
+        f"in {STEPS} steps"
     )
     flat, grows = (
         "does not depend on the width (16 to 1024)",
@@ -74,7 +76,11 @@ def claims(runs):
         ),
     ):
         found = check(case, runs.smoke)
-        wide = dataclasses.replace(found, widths=found.widths[narrowest:], change=found.change[narrowest:])
+        wide = dataclasses.replace(
+            found, widths=found.widths[narrowest:], change=found.change[narrowest:]
+        )
         mean, half = wide.slopes()[layer]
-        checked.check("U6", f"{text.format(layer)}, {where}", accepted, (mean, (mean - half, mean + half)))
+        checked.check(
+            "U6", f"{text.format(layer)}, {where}", accepted, (mean, (mean - half, mean + half))
+        )
     return checked

@@ -1,4 +1,6 @@
-"""MuLO (µLO), figure 3 and table 1: 1,000 steps against a standard learned optimizer and µAdam, on wider networks."""
+"""MuLO (µLO), figure 3 and table 1: 1,000 steps against a standard learned optimizer and µAdam,
+on wider networks.
+"""
 
 import numpy as np
 
@@ -36,7 +38,9 @@ def experiment(spec: str, width: int) -> Experiment:
     return Experiment(f"mulo/{spec}", (hidden,), f"mulo-{spec}-{width}", stored=STORED)
 
 
-EXPERIMENTS = tuple(experiment(spec, width) for width in WIDTHS for spec in sorted(set(SPECS.values())))
+EXPERIMENTS = tuple(
+    experiment(spec, width) for width in WIDTHS for spec in sorted(set(SPECS.values()))
+)
 SMOKE_EXPERIMENTS = EXPERIMENTS[:3]
 
 
@@ -54,24 +58,34 @@ def final_losses(runs, optimizer: str) -> np.ndarray:
 
 def draw(runs):
     note = (
-        "An MLP with three hidden layers on Fashion-MNIST at 7 x 7 pixels, with batch size 64. It is in µP, except for LO. "
-        "We meta-trained µLO and LO once each, with equal budgets, on the same training images at widths 16, 32 and 64, and do "
-        "not tune them. The learning rates of µAdam are tuned at "
-        f"each width on held-out training images. Means of {seeds(runs[EXPERIMENTS[0]])} seeds with 95 % intervals."
+        "An MLP with three hidden layers on Fashion-MNIST at 7 x 7 pixels, with batch size 64. It "
+        "is in µP, except for LO. We meta-trained µLO and LO once each, with equal budgets, on the "
+        "same training images at widths 16, 32 and 64, and do not tune them. The learning rates of "
+        "µAdam are tuned at each width on held-out training images. Means of "
+        f"{seeds(runs[EXPERIMENTS[0]])} seeds with 95 % intervals."
     )
-    titles = {WIDTHS[0]: f"Width {WIDTHS[0]}, the widest in meta-training", WIDTHS[-1]: f"Width {WIDTHS[-1]}"}
-    with canvas("", rows=2, columns=2, panel=(4.4, 2.9), note=note) as (figure, (by_steps, by_widths)):
+    titles = {
+        WIDTHS[0]: f"Width {WIDTHS[0]}, the widest in meta-training",
+        WIDTHS[-1]: f"Width {WIDTHS[-1]}",
+    }
+    with canvas("", rows=2, columns=2, panel=(4.4, 2.9), note=note) as (
+        figure,
+        (by_steps, by_widths),
+    ):
         for axes, (width, title) in zip(by_steps, titles.items(), strict=True):
             for name, line in LINES.items():
                 run = run_of(runs, name, width)
-                curves(axes, run, "validation_loss", {name: line}, against="updates", band="interval")
+                curves(
+                    axes, run, "validation_loss", {name: line}, against="updates", band="interval"
+                )
             axes.set(title=title, xlabel="steps", ylabel="test loss")
         narrow_axes, wide_axes = by_steps
         zoom(narrow_axes, first=1)
         use_log_scale(wide_axes)
         draw_widths(*by_widths, runs)
         legend_above(
-            narrow_axes, "µLO against a standard learned optimizer (LO) and a tuned µAdam on Fashion-MNIST"
+            narrow_axes,
+            "µLO against a standard learned optimizer (LO) and a tuned µAdam on Fashion-MNIST",
         )
     return figure
 
@@ -90,7 +104,9 @@ def draw_widths(loss_axes, paired_axes, runs) -> None:
         curve(paired_axes, WIDTHS, excess, "interval", **LINES[name])
     loss_axes.set(title="After 1,000 steps", ylabel="test loss")
     use_log_scale(loss_axes)
-    paired_axes.set(title="Paired by seed (above 0, µLO is better)", ylabel="µAdam's test loss minus µLO's")
+    paired_axes.set(
+        title="Paired by seed (above 0, µLO is better)", ylabel="µAdam's test loss minus µLO's"
+    )
     paired_axes.axhline(0, **GUIDE)
     for axes in (loss_axes, paired_axes):
         axes.set(xscale="log", xlabel="width")
@@ -99,14 +115,17 @@ def draw_widths(loss_axes, paired_axes, runs) -> None:
 
 CAUSES = {
     "with cosine decay": (
-        "Probably our expectation: the schedule knows when the run ends, whereas µLO is trained for the mean loss of runs of "
-        "100 to 1,000 steps."
+        "Probably our expectation: the schedule knows when the run ends, whereas µLO is trained "
+        "for the mean loss of runs of 100 to 1,000 steps."
     ),
 }
 
 
 def claims(runs):
-    source = "figure 3 and table 1, which have the training loss and a wider search for µAdam; the accepted range is ours"
+    source = (
+        "figure 3 and table 1, which have the training loss and a wider search for µAdam; the "
+        "accepted range is ours"
+    )
     checked = Claims("µLO", CAUSES, origin="paper", source=source, tag="read", tier="real data")
     learned = final_losses(runs, "mulo")
     statement = "µLO transfers to wider networks: test loss at width 512 over that at 64"
@@ -122,7 +141,11 @@ def claims(runs):
     statement = "µLO keeps improving at width 512: test loss after 500 steps minus that after 1,000"
     checked.check("U7", statement, (0.0, None), widest[:, 5] - widest[:, -1])
 
-    ours = {"origin": "ours", "tag": "derived", "source": "table 1, extended to a baseline with a schedule"}
+    ours = {
+        "origin": "ours",
+        "tag": "derived",
+        "source": "table 1, extended to a baseline with a schedule",
+    }
     for name, attributes in (("muadam", {}), ("muadam-cosine", ours)):
         statement = f"Width 512: test loss of a tuned {BASELINES[name]} minus that of µLO"
         excess = final_losses(runs, name)[:, -1] - learned[:, -1]

@@ -1,11 +1,13 @@
-"""The problems ``gcn``, ``coordinates`` and ``recommender`` of the experiments that ``families.py`` draws.
+"""The problems ``gcn``, ``coordinates`` and ``recommender`` of the experiments that
+``families.py`` draws.
 
-With the transformer, they cover the kinds of task on which Launay et al. (NeurIPS 2020) tested direct feedback alignment, at
-sizes that train in seconds. The list of tasks is checked against the authors' repository
-(https://github.com/lightonai/dfa-scales-to-modern-deep-learning). All hidden layers use tanh.
+With the transformer, they cover the kinds of task on which Launay et al. (NeurIPS 2020) tested
+direct feedback alignment, at sizes that train in seconds. The list of tasks is checked against the
+authors' repository (https://github.com/lightonai/dfa-scales-to-modern-deep-learning). All hidden
+layers use tanh.
 
-Every problem has ``n`` workers, among which the training samples are split at random. ``hidden`` lists the widths of the hidden
-layers, and ``seed`` determines the splits and any random data.
+Every problem has ``n`` workers, among which the training samples are split at random. ``hidden``
+lists the widths of the hidden layers, and ``seed`` determines the splits and any random data.
 """
 
 import itertools
@@ -26,13 +28,18 @@ COMMUNITY_SIZE = 40
 
 
 @decentral.register("problem")
-def gcn(n: int, *, hidden: tuple[int, ...] = (16,), seed: int = 0, dtype: str = "float32") -> ModelProblem:
-    """Return the problem of finding each node's community in a random graph, with a graph convolutional network.
+def gcn(
+    n: int, *, hidden: tuple[int, ...] = (16,), seed: int = 0, dtype: str = "float32"
+) -> ModelProblem:
+    """Return the problem of finding each node's community in a random graph, with a graph
+    convolutional network.
 
-    A layer maps ``X`` to ``A X W + b``, where ``A`` is the normalized adjacency matrix with self-loops (Kipf and Welling,
-    ICLR 2017; checked against https://github.com/tkipf/gcn). The nodes have no features, so the input is the identity matrix.
+    A layer maps ``X`` to ``A X W + b``, where ``A`` is the normalized adjacency matrix with
+    self-loops (Kipf and Welling, ICLR 2017; checked against https://github.com/tkipf/gcn). The
+    nodes have no features, so the input is the identity matrix.
 
-    The labels of half of the nodes are held out. Every worker has a single sample: the whole graph with its share of the labels.
+    The labels of half of the nodes are held out. Every worker has a single sample: the whole graph
+    with its share of the labels.
     """
     communities = np.repeat(np.arange(COMMUNITIES, dtype=np.int32), COMMUNITY_SIZE)
     n_nodes = len(communities)
@@ -56,7 +63,9 @@ def gcn(n: int, *, hidden: tuple[int, ...] = (16,), seed: int = 0, dtype: str = 
 
 
 def _normalized_adjacency(communities: np.ndarray) -> np.ndarray:
-    """Draw a stochastic block model, which is the same for all seeds, and return ``D^-1/2 (I + adjacency) D^-1/2``."""
+    """Draw a stochastic block model, which is the same for all seeds, and
+    return ``D^-1/2 (I + adjacency) D^-1/2``.
+    """
     edge_probability = np.where(communities[:, None] == communities, 0.15, 0.02)
     draws = random_generator(0, "blocks").random(edge_probability.shape)
     upper = np.triu(draws < edge_probability, 1)
@@ -76,11 +85,13 @@ def coordinates(
     seed: int = 0,
     dtype: str = "float32",
 ) -> ModelProblem:
-    """Return the problem of mapping a position in a synthetic image to its brightness, a two-dimensional analog of NeRF.
+    """Return the problem of mapping a position in a synthetic image to its brightness, a
+    two-dimensional analog of NeRF.
 
-    The training positions form a grid of ``side`` x ``side`` points, and the validation positions lie between them. The MLP
-    receives ``x``, ``sin(2^k pi x)`` and ``cos(2^k pi x)`` for all k below ``frequencies``. This encoding is checked against
-    https://github.com/bmild/nerf, whose code omits the factor pi of its paper (Mildenhall et al. 2020).
+    The training positions form a grid of ``side`` x ``side`` points, and the validation positions
+    lie between them. The MLP receives ``x``, ``sin(2^k pi x)`` and ``cos(2^k pi x)`` for all k
+    below ``frequencies``. This encoding is checked against https://github.com/bmild/nerf, whose
+    code omits the factor pi of its paper (Mildenhall et al. 2020).
 
     The loss is the mean squared error. The metric ``psnr`` is the peak signal-to-noise ratio in dB.
     """
@@ -111,9 +122,15 @@ def _encoded(positions: np.ndarray, frequencies: int) -> np.ndarray:
 
 
 def _brightness(positions: np.ndarray) -> np.ndarray:
-    """Return the brightness ``(samples, 1)`` at positions in [-1, 1]^2 of an image with a disk, a bar and waves."""
+    """Return the brightness ``(samples, 1)`` at positions in [-1, 1]^2 of an image with a disk,
+    a bar and waves.
+    """
     x, y = positions.T
-    waves = 0.5 + 0.2 * np.sin(3 * np.pi * x) * np.cos(2 * np.pi * y) + 0.1 * np.sin(7 * np.pi * (x + y))
+    waves = (
+        0.5
+        + 0.2 * np.sin(3 * np.pi * x) * np.cos(2 * np.pi * y)
+        + 0.1 * np.sin(7 * np.pi * (x + y))
+    )
     disk = np.hypot(x - 0.3, y + 0.25) < 0.4
     bar = (np.abs(y - 0.6) < 0.1) & (np.abs(x + 0.2) < 0.6)
     return np.where(disk, 1.0 - waves, np.where(bar, 0.95, waves))[:, None]
@@ -133,7 +150,8 @@ def recommender(
     seed: int = 0,
     dtype: str = "float32",
 ) -> ModelProblem:
-    """Return the problem of predicting whether a user likes an item, with an MLP on embeddings of size ``embedding``.
+    """Return the problem of predicting whether a user likes an item, with an MLP on embeddings of
+    size ``embedding``.
 
     The data are ``samples`` random pairs of a user and an item, of which one fifth is held out.
     """
@@ -162,8 +180,12 @@ def recommender(
     )
 
 
-def _preferences(users: int, items: int, rank: int, samples: int, seed: int) -> tuple[np.ndarray, np.ndarray]:
-    """Draw pairs of indices ``(user, item)``, and label them 1 if the noisy product of their latent vectors is positive."""
+def _preferences(
+    users: int, items: int, rank: int, samples: int, seed: int
+) -> tuple[np.ndarray, np.ndarray]:
+    """Draw pairs of indices ``(user, item)``, and label them 1 if the noisy product of their
+    latent vectors is positive.
+    """
     rng = random_generator(seed, "recommender")
     # With this scale, the product of two latent vectors has the variance 1.
     user_vectors = rng.normal(size=(users, rank)) / rank**0.25
@@ -175,8 +197,13 @@ def _preferences(users: int, items: int, rank: int, samples: int, seed: int) -> 
     return np.stack([user, item], 1).astype(np.int32), likes.astype(np.int32)
 
 
-def _layers(widths: Sequence[int], initializer: Callable, aggregate: Callable = lambda x: x) -> list[Stage]:
-    """Return the fully connected layers between ``widths``. Each applies ``aggregate`` to its input first."""
+def _layers(
+    widths: Sequence[int], initializer: Callable, aggregate: Callable = lambda x: x
+) -> list[Stage]:
+    """Return the fully connected layers between ``widths``.
+
+    Each applies ``aggregate`` to its input first.
+    """
 
     def layer(shape: tuple[int, int], activation: Callable) -> Stage:
         def init(key: jax.Array) -> dict[str, jax.Array]:
@@ -185,7 +212,9 @@ def _layers(widths: Sequence[int], initializer: Callable, aggregate: Callable = 
             weight = initializer(weight_key, shape, jnp.float32)
             return {"weight": weight, "bias": jnp.zeros(shape[1], jnp.float32)}
 
-        return Stage(init, lambda params, x: activation(aggregate(x) @ params["weight"] + params["bias"]))
+        return Stage(
+            init, lambda params, x: activation(aggregate(x) @ params["weight"] + params["bias"])
+        )
 
     *hidden_shapes, output_shape = itertools.pairwise(widths)
     return [*(layer(shape, jnp.tanh) for shape in hidden_shapes), layer(output_shape, lambda x: x)]

@@ -1,4 +1,6 @@
-"""Optical direct feedback alignment (DFA): variants of the feedback, on digits and on a parity task."""
+"""Optical direct feedback alignment (DFA): variants of the feedback, on digits and
+on a parity task.
+"""
 
 from functools import partial
 
@@ -50,16 +52,24 @@ def compare(axes, run, names, metric: str = "validation_accuracy", factor: float
 def draw(runs):
     run = runs[DIGITS]
     note = (
-        "Digits: a 64-32-32-10 tanh network, trained by SGD with learning rate 0.05 and momentum 0.9 for 40 epochs of 39 "
-        f"batches of 32. Small markers are the {seeds(run)} seeds, and large ones are their means. The OPU is simulated with "
-        "an 8-bit camera and needs four frames per ternary error (two bit planes in anchor mode). The shallow control trains "
-        "only the last layer, so any improvement over it is due to the feedback. Alignment is the cosine between DFA's update "
-        "and the gradient on 256 training samples, with 95 % intervals. Parity: 3 of 20 signs, with 128 tanh units. Random "
-        "guessing achieves 50 %."
+        "Digits: a 64-32-32-10 tanh network, trained by SGD with learning rate 0.05 and momentum "
+        f"0.9 for 40 epochs of 39 batches of 32. Small markers are the {seeds(run)} seeds, and "
+        "large ones are their means. The OPU is simulated with an 8-bit camera and needs four "
+        "frames per ternary error (two bit planes in anchor mode). The shallow control trains only "
+        "the last layer, so any improvement over it is due to the feedback. Alignment is the "
+        "cosine between DFA's update and the gradient on 256 training samples, with 95 % "
+        "intervals. Parity: 3 of 20 signs, with 128 tanh units. Random guessing achieves 50 %."
     )
-    title = "Fixed random feedback matrices train a network as long as the sign of the error is preserved"
-    with canvas(title, columns=3, panel=(4.3, 4.6), note=note) as (figure, ((left, middle, right),)):
-        rows = [name for name in FEEDBACK if name in run.algorithms]  # A smoke test runs only some of them.
+    title = (
+        "Fixed random feedback matrices train a network as long as the sign of the "
+        "error is preserved"
+    )
+    with canvas(title, columns=3, panel=(4.3, 4.6), note=note) as (
+        figure,
+        ((left, middle, right),),
+    ):
+        # A smoke test runs only some of them.
+        rows = [name for name in FEEDBACK if name in run.algorithms]
         for place, name in enumerate(rows):
             errors, style = 100 * (1 - accuracy(run, name)), {"color": FEEDBACK[name][1]}
             left.plot(errors, np.full(errors.size, place), "o", markersize=3.5, alpha=0.45, **style)
@@ -70,11 +80,17 @@ def draw(runs):
         ticks(left, (1, 2, 5, 10, 20, 50, 90))
         for name, color in (("dfa", color_of("dfa")), ("snr-1", BLUE), ("snr-0.1", RED)):
             for layer, line in enumerate(("-", "--") if name in run.algorithms else ()):
-                epochs, cosine = run.metric(name, "gradients") / 78, run.metric(name, f"alignment_{layer}")
+                epochs, cosine = (
+                    run.metric(name, "gradients") / 78,
+                    run.metric(name, f"alignment_{layer}"),
+                )
                 label = f"{FEEDBACK[name][0]}, layer {layer + 1}"
                 curve(middle, epochs, cosine, "interval", linestyle=line, color=color, label=label)
         middle.set(
-            xlabel="epochs", ylabel="cosine to the gradient", title="Alignment, digits", ylim=(-0.4, 1.3)
+            xlabel="epochs",
+            ylabel="cosine to the gradient",
+            title="Alignment, digits",
+            ylim=(-0.4, 1.3),
         )
         ticks(middle, y=(0, 0.5, 1))
         middle.legend(loc="upper left", fontsize=7.5)
@@ -95,7 +111,11 @@ def claims(runs):
     if not runs.smoke:
         statement = "digits: test accuracy with |Be|² as feedback is that of random guessing"
         checked.check("T11", statement, (0.05, 0.15), digits["intensity"])
-    for name, accepted in (("dfa", (0.97, 1.0)), ("shallow", (0.45, 0.65)), ("intensity", (0.45, 0.6))):
+    for name, accepted in (
+        ("dfa", (0.97, 1.0)),
+        ("shallow", (0.45, 0.65)),
+        ("intensity", (0.45, 0.6)),
+    ):
         statement = f"parity of 3 of 20 signs: test accuracy of {name}"
         checked.check("T11", statement, accepted, accuracy(parity, name))
     for name, text, accepted in (
@@ -107,10 +127,14 @@ def claims(runs):
         if name in digits:
             checked.check("T12", f"digits: test accuracy of DFA, {text}", accepted, digits[name])
     statement = (
-        "digits: with noise of SNR 0.1 DFA is worse than the shallow control: difference of test accuracies"
+        "digits: with noise of SNR 0.1 DFA is worse than the shallow control: difference "
+        "of test accuracies"
     )
     checked.check("T12", statement, (None, 0.0), digits["snr-0.1"] - digits["shallow"])
     for layer in (0, 1):
-        statement = f"digits: final cosine of DFA's update and the gradient, layer {layer + 1} (references 0.65 and 0.77)"
+        statement = (
+            f"digits: final cosine of DFA's update and the gradient, layer {layer + 1} "
+            "(references 0.65 and 0.77)"
+        )
         checked.check("T13", statement, (0.3, 1.0), final(run, "dfa", f"alignment_{layer}"))
     return checked

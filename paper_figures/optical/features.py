@@ -1,6 +1,8 @@
-"""Optical features: their kernel approximation error, their accuracy compared with Fourier features, and camera effects.
+"""Optical features: their kernel approximation error, their accuracy compared with Fourier
+features, and camera effects.
 
-Ridge regression has a closed form, so the script needs no run folder. We did not measure a real optical processing unit (OPU).
+Ridge regression has a closed form, so the script needs no run folder. We did not measure a real
+optical processing unit (OPU).
 """
 
 from collections import defaultdict
@@ -26,8 +28,12 @@ SPLITS = {"digits": 5, "MNIST": 2}
 SIZES = {"digits": (256, 1024, 2048, 4096), "MNIST": (500, 1500, 5000)}
 BLOCKS = (64, 256, 1024, 4096)  # The numbers of features at which the kernel error is measured.
 ALPHAS = (0.01, 0.1, 1.0)
-"""The candidate ridge penalties, for kernels whose mean diagonal is 1 to 2. Each method selects one by leave-one-out error."""
-METHODS = {  # Exact kernels and raw pixels have no number of features and are drawn as horizontal lines.
+"""The candidate ridge penalties, for kernels whose mean diagonal is 1 to 2.
+
+Each method selects one by leave-one-out error.
+"""
+# Exact kernels and raw pixels have no number of features and are drawn as horizontal lines.
+METHODS = {
     "optical, 4 bits": series("optical, 4 bits per pixel", ORANGE, marker="o"),
     "optical, 1 bit": series("optical, 1 bit per pixel", YELLOW, marker="s"),
     "fourier, 4 bits": series("Fourier, the same 4 bits", BLUE, marker="D"),
@@ -36,8 +42,8 @@ METHODS = {  # Exact kernels and raw pixels have no number of features and are d
     "exact": series("exact optical kernel", ORANGE, "--"),
     "raw": series("ridge on pixels", GRAY, ":"),
 }
-# Imperfection -> argument of Camera, axis label, and the accuracy (%) of an independent prototype at each value. The other
-# settings are 8 bits, a full scale of 5 mean intensities, and no noise.
+# Imperfection -> argument of Camera, axis label, and the accuracy (%) of an independent prototype
+# at each value. The other settings are 8 bits, a full scale of 5 mean intensities, and no noise.
 CAMERAS = {
     "bits": ("bits", "bits per camera pixel", {1: 95.9, 2: 97.3, 3: 97.7, 4: 98.1, 8: 98.3}),
     "full scale": (
@@ -45,10 +51,15 @@ CAMERAS = {
         "full scale / mean intensity",
         {0.5: 97.2, 1.0: 97.6, 5.0: 98.3, 100.0: 98.1},
     ),
-    "photons": ("photons", "mean photons per pixel", {1.0: 94.8, 10.0: 97.1, 100.0: 98.1, 1000.0: 98.4}),
+    "photons": (
+        "photons",
+        "mean photons per pixel",
+        {1.0: 94.8, 10.0: 97.1, 100.0: 98.1, 1000.0: 98.4},
+    ),
     "read noise": ("read_noise", "read noise / mean intensity", {0.1: 98.1, 0.3: 97.2, 1.0: 95.2}),
 }
-# Accuracies on Fashion-MNIST from the data files of opu-kernel-experiments. Features have degree two unless stated.
+# Accuracies on Fashion-MNIST from the data files of opu-kernel-experiments. Features have degree
+# two unless stated.
 PUBLISHED = {
     "ridge on pixels": 81.77,
     "real OPU, $10^4$": 86.56,
@@ -77,18 +88,26 @@ def data(name: str):
 
 
 def gram(features, train=slice(None)):
-    """Return the inner products of all samples' features with the training samples' features, which form the ridge kernel."""
+    """Return the inner products of all samples' features with the training samples' features,
+    which form the ridge kernel.
+    """
     return features @ features[train].T
 
 
 def some(features, m: int):
-    """Return the first ``m`` features, rescaled to have the same expected norm as all features together."""
+    """Return the first ``m`` features, rescaled to have the same expected norm as all
+    features together.
+    """
     return features[:, :m] * np.float32(np.sqrt(features.shape[1] / m))
 
 
 def optical(encoder, components: int, x, train, seed: int):
-    """Fit the simulated OPU with the index ``seed`` to the training samples, and return it with the features of all samples."""
-    model = OpticalRandomFeatures(components, encoder=encoder, camera=IDEAL, device_id=seed).fit(x[train])
+    """Fit the simulated OPU with the index ``seed`` to the training samples, and return it with
+    the features of all samples.
+    """
+    model = OpticalRandomFeatures(components, encoder=encoder, camera=IDEAL, device_id=seed).fit(
+        x[train]
+    )
     return model, model.transform(x)
 
 
@@ -98,7 +117,9 @@ def exact(model, x, train=slice(None)):
 
 
 def of_digits(x, train, seed: int):
-    """Yield each method's name and its kernel between all samples and the training samples of the digits dataset."""
+    """Yield each method's name and its kernel between all samples and the training samples of
+    the digits dataset.
+    """
     yield "raw", gram(x / 16, train)
     gamma = 1 / np.median(pdist(x[train], "sqeuclidean"))
     yield "RBF", np.exp(-gamma * cdist(x, x[train], "sqeuclidean"))
@@ -107,7 +128,8 @@ def of_digits(x, train, seed: int):
     yield "exact", exact(model, x, train)
     features = {
         "optical, 4 bits": intensities,
-        # The single threshold is half of the maximum intensity, because many pixels have a median of 0.
+        # The single threshold is half of the maximum intensity, because many pixels
+        # have a median of 0.
         "optical, 1 bit": optical(Thermometer((8.0,)), most, x, train, seed)[1],
     }
     for name, encoder in (("fourier", None), ("fourier, 4 bits", "thermometer")):
@@ -116,7 +138,8 @@ def of_digits(x, train, seed: int):
     for name, values in features.items():
         for m in SIZES["digits"]:
             yield (name, m), gram(some(values, m), train)
-    intensities = jnp.asarray(intensities[:, :2048]) * float(np.sqrt(most))  # In units of the mean intensity.
+    # In units of the mean intensity.
+    intensities = jnp.asarray(intensities[:, :2048]) * float(np.sqrt(most))
     for place, (what, (argument, _, values)) in enumerate(CAMERAS.items()):
         for value in values:
             key = jax.random.fold_in(jax.random.key(seed), place)
@@ -127,7 +150,9 @@ def of_digits(x, train, seed: int):
 
 
 def of_mnist(x, train, seed: int):
-    """Yield each method's name and kernel on MNIST, with pixels binarized at a tenth of the maximum intensity."""
+    """Yield each method's name and kernel on MNIST, with pixels binarized at a tenth of the
+    maximum intensity.
+    """
     model, features = optical(Thermometer((0.1,)), SIZES["MNIST"][-1], x, train, seed)
     for m in SIZES["MNIST"]:
         yield ("optical, 1 bit", m), gram(some(features, m), train)
@@ -139,7 +164,8 @@ def of_mnist(x, train, seed: int):
 def ridge(name: str, smoke: bool) -> dict:
     """Return the test accuracy in percent of each ridge classifier on each split of a dataset.
 
-    A key is a method, a pair ``(method, features)``, or a pair ``(camera imperfection, value)`` with 2,048 features.
+    A key is a method, a pair ``(method, features)``, or a pair ``(camera imperfection, value)``
+    with 2,048 features.
     """
     from sklearn.model_selection import train_test_split
 
@@ -160,10 +186,11 @@ def ridge(name: str, smoke: bool) -> dict:
 
 @cache
 def kernel_errors() -> tuple[dict, float]:
-    """Return the measured and the theoretical relative Frobenius error of the optical kernel on 200 digits.
+    """Return the measured and the theoretical relative Frobenius error of the optical
+    kernel on 200 digits.
 
-    The first result maps each camera to the root mean square error for each number of features m in ``BLOCKS``. The second is
-    the theoretical error times √m.
+    The first result maps each camera to the root mean square error for each number of features m in
+    ``BLOCKS``. The second is the theoretical error times √m.
     """
     x, rows = data("digits")[0][:200], 65_536
     model = OpticalRandomFeatures(rows, encoder="thermometer", camera=IDEAL).fit(x)
@@ -171,7 +198,9 @@ def kernel_errors() -> tuple[dict, float]:
     intensities = jnp.asarray(ideal) * float(np.sqrt(rows))
     camera = Camera(bits=8, full_scale=float(np.quantile(intensities, 0.999)))
     read = np.asarray(camera.read(intensities, 1.0)) / np.float32(np.sqrt(rows))
-    variance = kernels.feature_variance(np.asarray(model.encoder_.encode(x))).sum() / model.exposure_**4
+    variance = (
+        kernels.feature_variance(np.asarray(model.encoder_.encode(x))).sum() / model.exposure_**4
+    )
     errors = defaultdict(list)
     for label, features in (("ideal", ideal), ("8 bits", read)):
         for m in BLOCKS:
@@ -183,15 +212,20 @@ def kernel_errors() -> tuple[dict, float]:
 
 def draw(runs):
     note = (
-        "Digits has 1,797 images of 8 x 8 pixels, of which a stratified 30 % are held out. Mean and range over 5 splits. Each "
-        "split uses a different OPU or different frequencies, and each ridge penalty is the best of three by leave-one-out "
-        "error. The 4-bit code is a thermometer code with four evenly spaced thresholds, and the 1-bit code has its threshold "
-        "at half of the maximum. MNIST has 5,000 images, half of them held out, with 1 bit per pixel and 2 splits. The second "
-        "row uses 2,048 features of the 4-bit code. Its gray markers are from an independent prototype, and its dashed lines "
-        "use an ideal camera. The Fashion-MNIST results are published values, not our measurements, and are labeled with "
+        "Digits has 1,797 images of 8 x 8 pixels, of which a stratified 30 % are held out. Mean "
+        "and range over 5 splits. Each split uses a different OPU or different frequencies, and "
+        "each ridge penalty is the best of three by leave-one-out error. The 4-bit code is a "
+        "thermometer code with four evenly spaced thresholds, and the 1-bit code has its threshold "
+        "at half of the maximum. MNIST has 5,000 images, half of them held out, with 1 bit per "
+        "pixel and 2 splits. The second row uses 2,048 features of the 4-bit code. Its gray "
+        "markers are from an independent prototype, and its dashed lines use an ideal camera. The "
+        "Fashion-MNIST results are published values, not our measurements, and are labeled with "
         "their numbers of features."
     )
-    title = "Optical features approach their kernel. Fourier features match them on the same bits and beat them on raw pixels"
+    title = (
+        "Optical features approach their kernel. Fourier features match them on the same bits and "
+        "beat them on raw pixels"
+    )
     with canvas(title, rows=2, columns=4, panel=(3.7, 3.1), note=note) as (figure, (top, bottom)):
         errors, theory = kernel_errors()
         top[0].plot(BLOCKS, theory / np.sqrt(BLOCKS), label=f"{theory:.2f} / √m (derived)", **GUIDE)
@@ -212,14 +246,18 @@ def draw(runs):
             ticks(axes, sizes)
         top[1].set(title="Digits", ylim=(86, 100))
         top[2].set(title="MNIST, 5,000 images", ylim=(80, 100))
-        colors = [RED if "real" in text else ORANGE if "sim" in text else GRAY for text in PUBLISHED]
+        colors = [
+            RED if "real" in text else ORANGE if "sim" in text else GRAY for text in PUBLISHED
+        ]
         top[3].scatter(PUBLISHED.values(), PUBLISHED.keys(), color=colors)
         top[3].invert_yaxis()
         top[3].margins(x=0.05)
         top[3].set(xlabel="test accuracy (%)", title="Fashion-MNIST (published)")
         found = ridge("digits", runs.smoke)
         for axes, (what, (_, label, prototype)) in zip(bottom, CAMERAS.items(), strict=True):
-            axes.axhline(found["optical, 4 bits", 2048].mean(), color=ORANGE, linestyle="--", linewidth=1.2)
+            axes.axhline(
+                found["optical, 4 bits", 2048].mean(), color=ORANGE, linestyle="--", linewidth=1.2
+            )
             axes.plot(prototype.keys(), prototype.values(), "D", color=SILVER, markersize=4)
             values = np.transpose([found[what, value] for value in prototype])
             curve(axes, [*prototype], values, color=ORANGE, marker="o", markersize=4.5)
@@ -232,23 +270,37 @@ def draw(runs):
 
 
 def claims(runs):
-    (errors, theory), found, mnist = kernel_errors(), ridge("digits", runs.smoke), ridge("MNIST", runs.smoke)
+    (errors, theory), found, mnist = (
+        kernel_errors(),
+        ridge("digits", runs.smoke),
+        ridge("MNIST", runs.smoke),
+    )
     source = "measured with an independent NumPy prototype"
     checked = Claims("Optical features", origin="ours", source=source, tag="derived", tier="convex")
     slope = slopes(BLOCKS, errors["ideal"])
     text = "Relative Frobenius error of the kernel of 200 digits against m, slope of logs"
     checked.check("OF1", text, (-0.6, -0.4), slope)
-    text = "The kernel error times √m over its closed form (3 + 14 c + 3 c²), m = 64, 1,024 blocks of rows"
+    text = (
+        "The kernel error times √m over its closed form (3 + 14 c + 3 c²), m = 64, "
+        "1,024 blocks of rows"
+    )
     source = "variance of a feature, derived"
     checked.check("OF1", text, (0.9, 1.1), errors["ideal"][0] * 8 / theory, source=source)
-    text = "Camera of 8 bits, full scale at the 99.9 % quantile: largest relative change of the kernel error"
+    text = (
+        "Camera of 8 bits, full scale at the 99.9 % quantile: largest relative change of "
+        "the kernel error"
+    )
     worse = max(abs(np.divide(errors["8 bits"], errors["ideal"]) - 1))
     checked.check("OF2", text, (None, 0.1), worse)
 
     best = found["optical, 4 bits", 4096]
     for text, values, accepted in (
         ("ridge on pixels, reference 94.0", found["raw"], (93, 95)),
-        ("optical, threshold, 2,048 features, reference 95.4", found["optical, 1 bit", 2048], (94.4, 96.4)),
+        (
+            "optical, threshold, 2,048 features, reference 95.4",
+            found["optical, 1 bit", 2048],
+            (94.4, 96.4),
+        ),
         (
             "optical, thermometer, 1,024 features, reference 97.8",
             found["optical, 4 bits", 1024],
@@ -261,25 +313,42 @@ def claims(runs):
         ),
         ("optical, thermometer, 4,096 features: at least 97.5", best, (97.5, None)),
         ("4,096 optical features minus ridge on pixels", best - found["raw"], (3, None)),
-        ("4,096 optical features minus the exact optical kernel", best - found["exact"], (-0.7, 0.7)),
+        (
+            "4,096 optical features minus the exact optical kernel",
+            best - found["exact"],
+            (-0.7, 0.7),
+        ),
         ("exact optical kernel, reference 98.5", found["exact"], (97.5, 99.5)),
-        ("Fourier features of pixels, 2,048 features, reference 98.9", found["fourier", 2048], (97.9, 99.9)),
+        (
+            "Fourier features of pixels, 2,048 features, reference 98.9",
+            found["fourier", 2048],
+            (97.9, 99.9),
+        ),
         ("exact Gaussian kernel, reference 99.0", found["RBF"], (98, 100)),
     ):
         statement = f"Digits, ridge, test accuracy in per cent: {text}"
         checked.check("OF3", statement, accepted, values, rule="overlaps")
-    text = "Optical features are no better than Fourier features at equal features (4,096) and equal input bits (4 a pixel): "
+    text = (
+        "Optical features are no better than Fourier features at equal features (4,096) and equal "
+        "input bits (4 a pixel): "
+    )
     text += "difference of accuracies within a point"
     source = "both are random features of smooth kernels on the same bits"
-    checked.check("OF4", text, (-1, 1), best - found["fourier, 4 bits", 4096], source=source, rule="overlaps")
-    text = "Optical features of 4 bits lose to Fourier features of the pixels at 2,048 features: difference"
+    checked.check(
+        "OF4", text, (-1, 1), best - found["fourier, 4 bits", 4096], source=source, rule="overlaps"
+    )
+    text = (
+        "Optical features of 4 bits lose to Fourier features of the pixels at 2,048 "
+        "features: difference"
+    )
     checked.check("OF4", text, (None, 0), found["optical, 4 bits", 2048] - found["fourier", 2048])
 
     for what, (_, _, prototype) in CAMERAS.items():
         means = np.array([found[what, value].mean() for value in prototype])
         text = f"Camera, {what}: largest deviation from the reference accuracies, points"
         checked.check("OF5", text, (None, 1), np.abs(means - [*prototype.values()]).max())
-        # The full scale has an interior optimum, because a low one saturates and a high one wastes levels.
+        # The full scale has an interior optimum, because a low one saturates and a high
+        # one wastes levels.
         if what != "full scale":
             steps = np.diff(means) * (-1 if what == "read noise" else 1)
             text = f"Camera, {what}: accuracy is monotone within noise, least step in points"
@@ -287,7 +356,8 @@ def claims(runs):
     ours, raw = mnist["optical, 1 bit", 5000], mnist["raw"]
     checked.check(
         "OF6",
-        "MNIST, 2,500 images to train: 5,000 features of one bit a pixel above ridge on pixels, points",
+        "MNIST, 2,500 images to train: 5,000 features of one bit a pixel above ridge "
+        "on pixels, points",
         (5, None),
         (ours - raw).mean(),
         note=f"{raw.mean():.1f} to {ours.mean():.1f}, 2 splits",
@@ -296,7 +366,8 @@ def claims(runs):
     )
     checked.check(
         "OF7",
-        "Fashion-MNIST: a real OPU is within half a point of a simulated one, if its ridge is tuned on its own features",
+        "Fashion-MNIST: a real OPU is within half a point of a simulated one, if its ridge is "
+        "tuned on its own features",
         (0, 0.5),
         PUBLISHED["simulated, 2·$10^4$"] - PUBLISHED["real OPU, 2·$10^4$, retuned"],
         tag="read",

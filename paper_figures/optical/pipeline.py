@@ -1,7 +1,8 @@
-"""Optical pipelines: the speedup from replacing the backward pass by DFA, and the sizes at which the OPU is the bottleneck.
+"""Optical pipelines: the speedup from replacing the backward pass by DFA, and the sizes at which
+the OPU is the bottleneck.
 
-Direct feedback alignment (DFA) projects the error on an optical processing unit (OPU). The script simulates event times only,
-so it trains no network and runs no OPU.
+Direct feedback alignment (DFA) projects the error on an optical processing unit (OPU). The script
+simulates event times only, so it trains no network and runs no OPU.
 """
 
 from functools import cache
@@ -32,13 +33,23 @@ TOKENS = 1000
 
 
 @cache
-def step_ends(schedule: str, stages: int, micro_batches: int, pass_s: float = 1.0, feedback_s: float = 0.0):
-    """Return the simulated times, in seconds, at which all stages have finished the first step and the second step."""
+def step_ends(
+    schedule: str, stages: int, micro_batches: int, pass_s: float = 1.0, feedback_s: float = 0.0
+):
+    """Return the simulated times, in seconds, at which all stages have finished the first step
+    and the second step.
+    """
     backward_s = pass_s * (1 if schedule == "dfa" else 2)
     protocol = Pipeline(
-        schedule, micro_batches=micro_batches, forward=pass_s, backward=backward_s, feedback_s=feedback_s
+        schedule,
+        micro_batches=micro_batches,
+        forward=pass_s,
+        backward=backward_s,
+        feedback_s=feedback_s,
     )
-    long_enough = StopAtTime(6.5 * pass_s * (micro_batches + stages) + 2 * micro_batches * feedback_s)
+    long_enough = StopAtTime(
+        6.5 * pass_s * (micro_batches + stages) + 2 * micro_batches * feedback_s
+    )
     ends_s = batch_ends_s(pipeline_trace(protocol, stages, long_enough))[0]
     return ends_s[: 2 * micro_batches].reshape(2, micro_batches).max(1)
 
@@ -51,21 +62,29 @@ def period(*step) -> float:
     return np.ptp(step_ends(*step))
 
 
-def speed_up(stages: int, micro_batches: int, pass_s: float = 1.0, feedback_s: float = 0.0) -> float:
+def speed_up(
+    stages: int, micro_batches: int, pass_s: float = 1.0, feedback_s: float = 0.0
+) -> float:
     """Return the simulated makespan of one step of 1F1B divided by that of DFA."""
     ours = makespan("dfa", stages, micro_batches, pass_s, feedback_s)
     return makespan("1f1b", stages, micro_batches, pass_s) / ours
 
 
 def closed(stages: int, micro_batches: int, of="makespan", pass_s=1.0, feedback_s=0.0) -> float:
-    """Return the speedup of DFA over 1F1B in closed form. ``of`` selects the ``"makespan"`` or the ``"period"`` of a step."""
+    """Return the speedup of DFA over 1F1B in closed form.
+
+    ``of`` selects the ``"makespan"`` or the ``"period"`` of a step.
+    """
     step = dfa_times(micro_batches, stages, pass_s, pass_s, feedback_s)
-    flushed = 3 * micro_batches * pass_s + bubble_s("1f1b", micro_batches, stages, pass_s, 2 * pass_s)
+    flushed = 3 * micro_batches * pass_s + bubble_s(
+        "1f1b", micro_batches, stages, pass_s, 2 * pass_s
+    )
     return float(flushed) / getattr(step, of)
 
 
 def break_even_parameters(frames: int, flops_per_s):
-    """Return the number of active parameters above which DFA saves more time than a token's OPU frames take.
+    """Return the number of active parameters above which DFA saves more time than a token's
+    OPU frames take.
 
     DFA skips one pass, which costs 2 FLOPs per parameter and token.
     """
@@ -73,12 +92,19 @@ def break_even_parameters(frames: int, flops_per_s):
 
 
 def times(parameters: float) -> dict[str, float]:
-    """Return a micro-batch's seconds for one pass at a stage (2 FLOPs per parameter and token) and for its OPU projection."""
-    return {"pass_s": 2 * parameters / DEVICES * TOKENS / FLOPS_PER_S, "feedback_s": TOKENS / FRAMES_PER_S}
+    """Return a micro-batch's seconds for one pass at a stage (2 FLOPs per parameter and token)
+    and for its OPU projection.
+    """
+    return {
+        "pass_s": 2 * parameters / DEVICES * TOKENS / FLOPS_PER_S,
+        "feedback_s": TOKENS / FRAMES_PER_S,
+    }
 
 
 def without_flush(parameters: float) -> float:
-    """Return the steady-state speedup of DFA over backpropagation for pipelines that never flush."""
+    """Return the steady-state speedup of DFA over backpropagation for pipelines
+    that never flush.
+    """
     pass_s, feedback_s = times(parameters).values()
 
     def rate(protocol: Pipeline) -> float:
@@ -105,7 +131,11 @@ def draw_passes(axes, schedule: str, title: str, stages: int = 4, micro_batches:
         axes.barh(stages, np.ones(one.size), 0.82, done.start_s[one], color=BLUE, **style)
     last = makespan(schedule, stages, micro_batches)
     axes.axvline(last, **GUIDE)
-    axes.set(xlim=(0, 34), yticks=range(1, stages + 1), xlabel=f"time (forward passes), step time {last:g}")
+    axes.set(
+        xlim=(0, 34),
+        yticks=range(1, stages + 1),
+        xlabel=f"time (forward passes), step time {last:g}",
+    )
     axes.set(ylabel="stage", title=title)
     axes.invert_yaxis()
     axes.grid(visible=False)
@@ -113,14 +143,16 @@ def draw_passes(axes, schedule: str, title: str, stages: int = 4, micro_batches:
 
 def draw(runs):
     note = (
-        "The forward pass, the input gradient and the weight gradient take one time unit each, and messages are instant. Top: "
-        "8 micro-batches in 4 stages, with forward passes in blue and backward passes in purple. Backpropagation computes "
-        "both gradients. Direct feedback alignment (DFA) computes only the weight gradient, once the error has arrived from "
-        "the last stage. Markers are simulated, and lines are closed forms. A zero-bubble schedule takes 3 M, so DFA gains at "
-        f"most 1.5 over it, regardless of DFA's accuracy. One OPU ({OPU.name}, {FRAMES_PER_S:g} frames/s, one frame per "
-        f"token) serves {DEVICES} stages whose devices achieve {FLOPS_PER_S / 1e12:g} TFLOP/s. The vertical dashed lines mark "
-        "the break-even sizes without overlap and without a flush. With a linear readout or more bits, a token takes several "
-        "frames. No real OPU was run."
+        "The forward pass, the input gradient and the weight gradient take one time unit each, and "
+        "messages are instant. Top: 8 micro-batches in 4 stages, with forward passes in blue and "
+        "backward passes in purple. Backpropagation computes both gradients. Direct feedback "
+        "alignment (DFA) computes only the weight gradient, once the error has arrived from the "
+        "last stage. Markers are simulated, and lines are closed forms. A zero-bubble schedule "
+        "takes 3 M, so DFA gains at most 1.5 over it, regardless of DFA's accuracy. One OPU "
+        f"({OPU.name}, {FRAMES_PER_S:g} frames/s, one frame per token) serves {DEVICES} stages "
+        f"whose devices achieve {FLOPS_PER_S / 1e12:g} TFLOP/s. The vertical dashed lines mark the "
+        "break-even sizes without overlap and without a flush. With a linear readout or more bits, "
+        "a token takes several frames. No real OPU was run."
     )
     title = "Pipelines without a backward pass"
     with canvas(title, rows=2, columns=3, panel=(4.1, 3.1), note=note) as (figure, grid):
@@ -129,10 +161,15 @@ def draw(runs):
         draw_passes(after, "dfa", "DFA with broadcast errors: (P - 1) + 2 M")
 
         for m, color in COLORS.items():
-            steps.plot(range(2, 33), [closed(p, m) for p in range(2, 33)], color=color, label=f"M = {m}")
+            steps.plot(
+                range(2, 33), [closed(p, m) for p in range(2, 33)], color=color, label=f"M = {m}"
+            )
             steps.plot(STAGES, [speed_up(p, m) for p in STAGES], "o", color=color, markersize=3.5)
         steps.set(
-            xscale="log", xlabel="stages P", ylabel="speedup of DFA over 1F1B", title="Makespan of one step"
+            xscale="log",
+            xlabel="stages P",
+            ylabel="speedup of DFA over 1F1B",
+            title="Makespan of one step",
         )
         ticks(steps, STAGES)
 
@@ -142,18 +179,27 @@ def draw(runs):
             following.plot(range(1, 65), values, color=color, label=f"P = {p}")
             values = [period("1f1b", p, m) / period("dfa", p, m) for m in chosen]
             following.plot(chosen, values, "o", color=color, markersize=3.5)
-        following.set(xscale="log", xlabel="micro-batches per step M", ylabel="speedup of DFA over 1F1B")
+        following.set(
+            xscale="log", xlabel="micro-batches per step M", ylabel="speedup of DFA over 1F1B"
+        )
         following.set_title("Consecutive steps")
         ticks(following, chosen)
 
         alone = break_even_parameters(1, FLOPS_PER_S)
         sizes, marked = np.geomspace(2e8, 1e11, 80), np.geomspace(2e8, 1e11, 10)
         for m, color in ((1, GRAY), (8, RED), (32, PURPLE)):
-            shared.plot(sizes, [closed(DEVICES, m, **times(n)) for n in sizes], color=color, label=f"M = {m}")
+            shared.plot(
+                sizes,
+                [closed(DEVICES, m, **times(n)) for n in sizes],
+                color=color,
+                label=f"M = {m}",
+            )
             values = [speed_up(DEVICES, m, **times(n)) for n in marked]
             shared.plot(marked, values, "o", color=color, markersize=3.5)
         pass_s, feedback_s = times(sizes).values()
-        shared.plot(sizes, np.minimum(1.5, 3 * pass_s / feedback_s), "--", color=INK, label="no flush")
+        shared.plot(
+            sizes, np.minimum(1.5, 3 * pass_s / feedback_s), "--", color=INK, label="no flush"
+        )
         shared.plot(marked, [without_flush(n) for n in marked], "s", color=INK, markersize=3)
         for where in (alone, DEVICES / 3 * alone):
             shared.axvline(where, **GUIDE)
@@ -164,7 +210,9 @@ def draw(runs):
         speeds = np.geomspace(1e12, 1e15, 50)
         for k, color in ((1, BLUE), (2, RED), (4, PURPLE), (12, GRAY)):
             values = break_even_parameters(k, speeds)
-            even.plot(speeds / 1e12, values, color=color, label=f"{k} frame{'s' * (k > 1)} per token")
+            even.plot(
+                speeds / 1e12, values, color=color, label=f"{k} frame{'s' * (k > 1)} per token"
+            )
         even.set(xlabel="TFLOP/s served by one OPU", ylabel="active parameters per token")
         even.set(xscale="log", yscale="log", title="Break-even size without overlap")
         for axes in (steps, following, shared, even):
@@ -186,7 +234,9 @@ def claims(runs):
         away = max(abs(makespan(schedule, p, m) - right(p, m)) for p, m in every)
         checked.check("T21", f"Makespan {text}: largest error over all P, M", (0, 0), away)
     for p, listed in TABLE.items():
-        checked.check("T21", f"Speed-up of a step, M = 8, P = {p}", near(listed, 0.005), speed_up(p, 8))
+        checked.check(
+            "T21", f"Speed-up of a step, M = 8, P = {p}", near(listed, 0.005), speed_up(p, 8)
+        )
 
     bubbles = max(abs(period("dfa", p, m) - 2 * m) for p, m in every if m >= p)
     shared = without_flush(DEVICES / 3 * break_even_parameters(1, FLOPS_PER_S))
@@ -194,7 +244,12 @@ def claims(runs):
         ("Speed-up of a step, M = 1, P = 8", (2.665, 2.67), speed_up(8, 1), targets),
         ("Speed-up of a step, P = 2, M = 256: towards 1.5", (1.5, 1.51), speed_up(2, 256), targets),
         ("Speed-up of a step, P = 256, M = 1: towards 3", (2.98, 3), speed_up(256, 1), targets),
-        ("Consecutive steps have no bubble if M >= P: largest error of the period 2 M", (0, 0), bubbles, own),
+        (
+            "Consecutive steps have no bubble if M >= P: largest error of the period 2 M",
+            (0, 0),
+            bubbles,
+            own,
+        ),
         (
             "An OPU that takes 2 - 2/M passes for an error is hidden: makespan, P = M = 8",
             (23, 23),
@@ -226,7 +281,8 @@ def claims(runs):
             hand,
         ),
         (
-            "One OPU for 8 stages that never flush breaks even at P/3 as many parameters: ratio of rates there",
+            "One OPU for 8 stages that never flush breaks even at P/3 as many parameters: "
+            "ratio of rates there",
             (1 - 1e-6, 1 + 1e-6),
             shared,
             own,

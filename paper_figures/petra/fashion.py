@@ -1,4 +1,6 @@
-"""PETRA, tables 2, 3 and 5: the accuracy, time and memory of a narrow RevNet-18 on Fashion-MNIST, against backpropagation."""
+"""PETRA, tables 2, 3 and 5: the accuracy, time and memory of a narrow RevNet-18 on
+Fashion-MNIST, against backpropagation.
+"""
 
 from functools import cache
 
@@ -40,7 +42,9 @@ def blank_problem():
 
 
 def speedup(streams: int) -> float:
-    """Return PETRA's throughput over backpropagation's, if times follow FLOPs and a device runs ``streams`` passes at once."""
+    """Return PETRA's throughput over backpropagation's, if times follow FLOPs and a device runs
+    ``streams`` passes at once.
+    """
     largest_share = max(stage.share for stage in stage_workloads(blank_problem()))
     # Backpropagation waits for all stages in turn, and PETRA only for the largest.
     backpropagation_time = Pipeline("backprop").occupancy
@@ -57,11 +61,15 @@ def accuracy_gap(runs) -> np.ndarray:
 
 
 def megabytes() -> dict[str, float]:
-    """Return the memory of all stages by the formula of table 3, which omits optimizers and the inside of a stage."""
+    """Return the memory of all stages by the formula of table 3, which omits optimizers and the
+    inside of a stage.
+    """
     spec = read_tables(METHODS["petra"].spec)
     problem = blank_problem()
     arguments = problem.stages.arguments
-    params, state, inputs = np.array([[size_of(tree) for tree in of_stage] for of_stage in arguments]).T
+    params, state, inputs = np.array(
+        [[size_of(tree) for tree in of_stage] for of_stage in arguments]
+    ).T
     delay = 2 * np.arange(len(arguments))[::-1]
     stores_inputs = np.array([block.inverse is None for block in problem.model.network.blocks()])
     stores_inputs[0] = False  # The first stage reads its batch again.
@@ -78,11 +86,12 @@ def draw(runs):
     lines = {name: method_lines(runs[experiment])[name] for name, experiment in METHODS.items()}
     speeds = {"backpropagation": 1.0, "petra": speedup(streams=1)}
     note = (
-        "A RevNet-18 with a sixteenth of the channels, on Fashion-MNIST at 7 x 7 pixels. Both update after two batches of "
-        f"64, at the authors' untuned learning rate of 0.05. Means of {seeds(runs[METHODS['petra']])} seeds with 95 % intervals. "
-        "Times follow the FLOPs of the 10 stages, with instant links and one pass at a time "
-        f"per device. Backpropagation has one batch in flight. PETRA is then {speeds['petra']:.1f} times as fast, and its "
-        "authors reportedly measured 2.4 to 3.0. Memory follows the formula of the paper's table 3."
+        "A RevNet-18 with a sixteenth of the channels, on Fashion-MNIST at 7 x 7 pixels. Both "
+        "update after two batches of 64, at the authors' untuned learning rate of 0.05. Means of "
+        f"{seeds(runs[METHODS['petra']])} seeds with 95 % intervals. Times follow the FLOPs of the "
+        "10 stages, with instant links and one pass at a time per device. Backpropagation has one "
+        f"batch in flight. PETRA is then {speeds['petra']:.1f} times as fast, and its authors "
+        "reportedly measured 2.4 to 3.0. Memory follows the formula of the paper's table 3."
     )
     with canvas("", columns=3, panel=(3.7, 3.2), note=note) as (figure, rows):
         by_epochs, by_time, memory_axes = rows[0]
@@ -90,14 +99,26 @@ def draw(runs):
             epochs = runs[experiment].metric(name, "epochs")
             accuracy = percent_correct(runs[experiment], name)
             curve(by_epochs, epochs, accuracy, "interval", linewidth=1.4, **lines[name])
-            curve(by_time, epochs / speeds[name], accuracy, "interval", linewidth=1.4, **lines[name])
-        for axes, label in ((by_epochs, "epochs"), (by_time, "time by FLOPs (epochs of backpropagation)")):
+            curve(
+                by_time, epochs / speeds[name], accuracy, "interval", linewidth=1.4, **lines[name]
+            )
+        for axes, label in (
+            (by_epochs, "epochs"),
+            (by_time, "time by FLOPs (epochs of backpropagation)"),
+        ):
             axes.set(xlabel=label, ylabel="test accuracy (%)")
             zoom(axes, first=1)
         memory = megabytes().values()
         labels = "Backpropagation", "PETRA", "Same delays, storing\ninputs and weights"
         colors = lines["backpropagation"]["color"], lines["petra"]["color"], SILVER
-        bars(memory_axes, labels, list(memory), colors, [f"{size:.1f}" for size in memory], label_space=0.2)
+        bars(
+            memory_axes,
+            labels,
+            list(memory),
+            colors,
+            [f"{size:.1f}" for size in memory],
+            label_space=0.2,
+        )
         memory_axes.set_xlabel("memory of all stages (MB)")
         legend_above(by_epochs, "PETRA against backpropagation on Fashion-MNIST")
     return figure
@@ -109,11 +130,17 @@ def claims(runs):
     statement = "RevNet-18: test accuracy of PETRA minus that of backpropagation (points)"
     checked.check("P6", statement, (-0.7, None), accuracy_gap(runs))
     source = (
-        "table 5 as quoted in reviews, which measured 2.4 to 3.0; instant links should give at least that"
+        "table 5 as quoted in reviews, which measured 2.4 to 3.0; instant links should "
+        "give at least that"
     )
     ours = {"origin": "ours", "source": source, "tag": "not checked", "tier": "exact"}
-    for streams, passes in ((1, "one pass at a time"), (2, "forward and backward passes in parallel")):
-        statement = f"On 10 stages with {passes}: PETRA's speedup over backpropagation by the stages' FLOPs"
+    for streams, passes in (
+        (1, "one pass at a time"),
+        (2, "forward and backward passes in parallel"),
+    ):
+        statement = (
+            f"On 10 stages with {passes}: PETRA's speedup over backpropagation by the stages' FLOPs"
+        )
         checked.check("P6", statement, (2.4, None), speedup(streams), **ours)
     saved = 100 * (1 - megabytes()["petra"] / megabytes()["stored"])
     statement = "Narrow RevNet-18: memory that PETRA saves against storing inputs and weights (%)"

@@ -1,4 +1,6 @@
-"""PETRA, appendix B: the cosine between its gradients and backpropagation's, by stage, learning rate and accumulation."""
+"""PETRA, appendix B: the cosine between its gradients and backpropagation's, by stage, learning
+rate and accumulation.
+"""
 
 from functools import cache, partial
 
@@ -21,12 +23,16 @@ BATCH_SIZE = 32
 SETTINGS = {(1, 0.0025): BLUE, (1, 0.005): PURPLE, (1, 0.01): RED, (4, 0.01): YELLOW}
 """The color of each pair of backward passes per update and learning rate."""
 STARTS = {False: (300, 700, 1100), True: (40,)}
-"""The first batch of each block of batches that is analyzed, for a full run (False) and for a smoke test (True)."""
+"""The first batch of each block of batches that is analyzed, for a full run (False) and for a
+smoke test (True).
+"""
 BATCHES, SEEDS = 20, {False: 6, True: 1}
 
 
 class SameBatches(ModelProblem):
-    """A problem whose batches do not depend on the random key, so that exact gradients can be computed on a run's own batches."""
+    """A problem whose batches do not depend on the random key, so that exact gradients can be
+    computed on a run's own batches.
+    """
 
     def traced_batches(self, shards, worker, stream, step):
         return super().traced_batches(shards, worker, jax.random.key(1), step)
@@ -59,20 +65,32 @@ def problem(seed: int) -> SameBatches:
 
 @partial(jax.jit, static_argnums=0)
 def exact(problem, params, count):
-    """Return the backpropagation gradients of the batches ``count`` at ``params``. Both arguments have a leading batch axis."""
+    """Return the backpropagation gradients of the batches ``count`` at ``params``.
+
+    Both arguments have a leading batch axis.
+    """
     key = jax.random.key(0)
 
     def loss(by_kind, step):
-        return problem.value_and_gradient(in_order(problem.stages, by_kind), problem.shards, 0, key, step)[0]
+        return problem.value_and_gradient(
+            in_order(problem.stages, by_kind), problem.shards, 0, key, step
+        )[0]
 
     return jax.lax.map(lambda arguments: jax.grad(loss)(*arguments), (params, count))
 
 
 def by_stage(tree) -> list[np.ndarray]:
-    """Flatten pytrees with leaves ``(rows, stages, ...)``, given by stage kind, into one array ``(rows, size)`` per stage."""
+    """Flatten pytrees with leaves ``(rows, stages, ...)``, given by stage kind, into one array
+    ``(rows, size)`` per stage.
+    """
     places = [("stem", 0), *(("block", j) for j in range(J - 2)), ("head", 0)]
-    stages = [[np.asarray(leaf)[:, place] for leaf in jax.tree.leaves(tree[kind])] for kind, place in places]
-    return [np.concatenate([leaf.reshape(len(leaf), -1) for leaf in stage], axis=1) for stage in stages]
+    stages = [
+        [np.asarray(leaf)[:, place] for leaf in jax.tree.leaves(tree[kind])]
+        for kind, place in places
+    ]
+    return [
+        np.concatenate([leaf.reshape(len(leaf), -1) for leaf in stage], axis=1) for stage in stages
+    ]
 
 
 def cosine(u: np.ndarray, v: np.ndarray) -> float:
@@ -85,12 +103,13 @@ def cosine(u: np.ndarray, v: np.ndarray) -> float:
 def cosines(k: int, learning_rate: float, seed: int, smoke: bool) -> np.ndarray:
     """Return three mean cosines for each stage, shape ``(3, J)``.
 
-    The first compares PETRA's gradient with the exact gradient at the current weights. The second compares it with the exact
-    gradient at the weights of the forward passes. The third compares the two exact gradients.
+    The first compares PETRA's gradient with the exact gradient at the current weights. The second
+    compares it with the exact gradient at the weights of the forward passes. The third compares the
+    two exact gradients.
 
-    In lockstep, batch b passes stage j (counted from 0) forward in tick b + j and backward in tick b + 2 (J - 1) - j. The state
-    recorded in the middle of a tick holds the parameters that all its passes use, and the next state holds the result of its
-    backward passes.
+    In lockstep, batch b passes stage j (counted from 0) forward in tick b + j and backward in tick
+    b + 2 (J - 1) - j. The state recorded in the middle of a tick holds the parameters that all its
+    passes use, and the next state holds the result of its backward passes.
     """
     length, batch = BATCHES + 2 * (J - 1) + 1, np.arange(BATCHES)
     ticks = np.concatenate([start + np.arange(length) for start in STARTS[smoke]])
@@ -116,7 +135,9 @@ def cosines(k: int, learning_rate: float, seed: int, smoke: bool) -> np.ndarray:
         of = jax.tree.map(lambda *leaves: np.concatenate(leaves), *records)
         params = {kind: state.x for kind, state in of.items()}
         buffers = by_stage({kind: state.optimizer[0].trace for kind, state in of.items()})
-        seen = {kind: jax.tree.map(partial(going_forward, kind), tree) for kind, tree in params.items()}
+        seen = {
+            kind: jax.tree.map(partial(going_forward, kind), tree) for kind, tree in params.items()
+        }
         at_forward = by_stage(exact(problem(seed), seen, counts))
         for j in range(J):
             tick = batch + 2 * (J - 1) - j
@@ -124,7 +145,9 @@ def cosines(k: int, learning_rate: float, seed: int, smoke: bool) -> np.ndarray:
             at_now = by_stage(exact(problem(seed), now, counts))[j]
             emitted = buffers[j][tick + 1] - MOMENTUM * buffers[j][tick]
             if k > 1:  # An update consumes the accumulated sum and resets it.
-                total = by_stage({kind: state.total for kind, state in of.items()})[j] / (k * BATCH_SIZE)
+                total = by_stage({kind: state.total for kind, state in of.items()})[j] / (
+                    k * BATCH_SIZE
+                )
                 update = ((counts + 1) % k == 0)[:, None]
                 emitted = np.where(update, emitted, total[tick + 1]) - total[tick]
             pairs = (emitted, at_now), (emitted, at_forward[j]), (at_forward[j], at_now)
@@ -140,20 +163,26 @@ def all_seeds(setting: tuple[int, float], smoke: bool) -> np.ndarray:
 def draw(runs):
     blocks = ", ".join(f"{start + 1:,}" for start in STARTS[runs.smoke])
     note = (
-        f"A reversible tanh network with {J} stages in lockstep and momentum {MOMENTUM}. Means over blocks of {BATCHES} "
-        f"batches that start at {blocks}, and over {SEEDS[runs.smoke]} seeds. Bands show the range over seeds. PETRA's "
-        "gradients are recovered from differences of its momentum buffers. Exact gradients backpropagate the same batch, "
-        "either with all stages' weights at the time of the update or with each stage's weights at the time of its forward "
-        "pass. Dashed lines compare these two exact gradients along PETRA's trajectory, and so represent a method that stores "
-        "weights and activations."
+        f"A reversible tanh network with {J} stages in lockstep and momentum {MOMENTUM}. Means "
+        f"over blocks of {BATCHES} batches that start at {blocks}, and over {SEEDS[runs.smoke]} "
+        "seeds. Bands show the range over seeds. PETRA's gradients are recovered from differences "
+        "of its momentum buffers. Exact gradients backpropagate the same batch, either with all "
+        "stages' weights at the time of the update or with each stage's weights at the time of "
+        "its forward pass. Dashed lines compare these two exact gradients along PETRA's "
+        "trajectory, and so represent a method that stores weights and activations."
     )
-    with canvas("Alignment of PETRA's gradients", columns=2, panel=(4.9, 3.4), note=note) as (figure, (row,)):
+    with canvas("Alignment of PETRA's gradients", columns=2, panel=(4.9, 3.4), note=note) as (
+        figure,
+        (row,),
+    ):
         for setting, color in SETTINGS.items():
             found, label = all_seeds(setting, runs.smoke), "k = {}, rate {:g}".format(*setting)
             for axes, values in zip(row, (found[:, 0], found[:, 1]), strict=True):
                 curve(axes, range(J), values, color=color, marker="o", markersize=3.5, label=label)
             row[0].plot(found[:, 2].mean(0), **GUIDE | {"color": color})
-        row[0].set(title="With the gradient at the current weights", ylabel="cosine", ylim=(None, 1.01))
+        row[0].set(
+            title="With the gradient at the current weights", ylabel="cosine", ylim=(None, 1.01)
+        )
         row[1].set(title="With the gradient at forward-time weights", ylabel="cosine")
         for axes in row:
             axes.set(xlabel="stage", xticks=range(J), xticklabels=["stem", *range(2, J), "head"])
@@ -171,7 +200,8 @@ def claims(runs):
     for rate, first, last in ((0.0025, 0.95, 0.99), (0.005, 0.90, 0.95), (0.01, 0.75, 0.92)):
         for block, listed in ((1, first), (J - 2, last)):
             statement = (
-                f"k = 1, rate {rate:g}: {now}, block {block} of {J - 2} ({listed:g} measured independently)"
+                f"k = 1, rate {rate:g}: {now}, block {block} of {J - 2} ({listed:g} "
+                "measured independently)"
             )
             accepted = near(listed, 0.08) if listed < 0.92 else (listed - 0.08, None)
             checked.check("P7", statement, accepted, found[1, rate][:, 0, block], rule="overlaps")
@@ -179,7 +209,9 @@ def claims(runs):
     checked.check("P7", statement, (0.98, None), found[4, 0.01][:, 0, inner].min(1))
     for (k, rate), values in found.items():
         statement = f"k = {k}, rate {rate:g}: {forward}, smallest of the blocks"
-        checked.check("P7", statement, (0.97 if rate <= 0.005 else 0.94, None), values[:, 1, inner].min(1))
+        checked.check(
+            "P7", statement, (0.97 if rate <= 0.005 else 0.94, None), values[:, 1, inner].min(1)
+        )
     closer = found[1, 0.01][:, 0, inner].mean(1) - found[1, 0.01][:, 2, inner].mean(1)
     known = {
         "source": "appendix B of the camera-ready version (secondary source)",
@@ -187,8 +219,8 @@ def claims(runs):
         "origin": "paper",
     }
     statement = (
-        "k = 1, rate 0.01: PETRA is closer to the gradient at the current weights than delayed gradients with stored weights: "
-        "difference of cosines, mean of the blocks"
+        "k = 1, rate 0.01: PETRA is closer to the gradient at the current weights than delayed "
+        "gradients with stored weights: difference of cosines, mean of the blocks"
     )
     checked.check("P7", statement, (0, None), closer, **known)
     return checked

@@ -1,4 +1,6 @@
-"""PETRA, tables 1 and 3: the theoretical costs of each method, and the memory of a RevNet's stages."""
+"""PETRA, tables 1 and 3: the theoretical costs of each method, and the memory of a
+RevNet's stages.
+"""
 
 from functools import cache
 from typing import NamedTuple
@@ -14,7 +16,8 @@ from paper_figures._lib.helpers import LOCKSTEP, bars, pipeline_trace
 
 EXPERIMENTS = ()
 BATCH = 64
-# (inputs stored, parameters stored) -> label, color, and RevNet50's GB in table 3 and by the formula in the authors' code.
+# (inputs stored, parameters stored) -> label, color, and RevNet50's GB in table 3 and by the
+# formula in the authors' code.
 KEPT = {
     (True, True): ("inputs and parameters", GRAY, 44.5, 44.45),
     (True, False): ("inputs", BLUE, 43.6, 43.58),
@@ -35,18 +38,21 @@ class StageSize(NamedTuple):
 
     parameters: int
     statistics: int  # The running means and variances of the batch norms.
-    # Per sample. This counts one stream for a reversible stage, and both for a stage that changes the shape.
+    # Per sample. This counts one stream for a reversible stage, and both for a stage that
+    # changes the shape.
     inputs: int
     # False if the inputs must be stored. The stem's inputs are the samples, which are not stored.
     reversible: bool
 
 
 def revnet_sizes(depth: int) -> list[StageSize]:
-    """Return the sizes of the stem, residual blocks and head of RevNet18 or RevNet50 on ImageNet, following the authors' code.
+    """Return the sizes of the stem, residual blocks and head of RevNet18 or RevNet50 on ImageNet,
+    following the authors' code.
 
-    The network has two streams, each with a ResNet's channels, and one residual function per block. A block that changes the
-    shape projects one stream in RevNet18 (two convolutions) and both streams in RevNet50 (bottleneck). RevNet18 has 12.2
-    million parameters, and RevNet50 has 30.4 million.
+    The network has two streams, each with a ResNet's channels, and one residual function per block.
+    A block that changes the shape projects one stream in RevNet18 (two convolutions) and both
+    streams in RevNet50 (bottleneck). RevNet18 has 12.2 million parameters, and RevNet50
+    has 30.4 million.
     """
     blocks = {18: (2, 2, 2, 2), 50: (3, 4, 6, 3)}
     norm = 2  # Values per channel: scale and shift, or mean and variance.
@@ -58,7 +64,10 @@ def revnet_sizes(depth: int) -> list[StageSize]:
         for _ in range(count):
             changes = channels != out
             if depth == 50:
-                weights, norms = channels * hidden + 9 * hidden * hidden + hidden * out, 2 * hidden + out
+                weights, norms = (
+                    channels * hidden + 9 * hidden * hidden + hidden * out,
+                    2 * hidden + out,
+                )
             else:
                 weights, norms = 9 * channels * out + 9 * out * out, 2 * out
             projections = changes * (2 if depth == 50 else 1)
@@ -72,10 +81,11 @@ def revnet_sizes(depth: int) -> list[StageSize]:
 
 
 def gigabytes(depth: int, kept: tuple[bool, bool]) -> float:
-    """Return the total GB of all stages in table 3, by the formula in the authors' code, with k = 1 and 4 bytes per element.
+    """Return the total GB of all stages in table 3, by the formula in the authors' code, with k = 1
+    and 4 bytes per element.
 
-    ``kept`` specifies whether inputs and parameters are stored. The formula excludes the optimizer state and the activations
-    inside a stage. The figure's note lists the terms that it includes.
+    ``kept`` specifies whether inputs and parameters are stored. The formula excludes the optimizer
+    state and the activations inside a stage. The figure's note lists the terms that it includes.
     """
     keep_inputs, keep_parameters = kept
     elements = 0
@@ -93,38 +103,59 @@ def saved(depth: int, kept: tuple[bool, bool]) -> float:
 
 @cache
 def of_stages() -> dict[str, np.ndarray]:
-    """Return the GB of each stage of RevNet50 with and without PETRA, from the batches in flight in a lockstep simulation."""
+    """Return the GB of each stage of RevNet50 with and without PETRA, from the batches in flight
+    in a lockstep simulation.
+    """
     sizes = revnet_sizes(50)
     flying = pipeline.in_flight(pipeline_trace(LOCKSTEP, len(sizes), StopAtTime(6.0 * len(sizes))))
     model = 4.0 * np.array([size.parameters + size.statistics for size in sizes])
     inputs = 4.0 * BATCH * np.array([size.inputs for size in sizes])
     kept = np.array([not size.reversible for size in sizes])
-    petra = pipeline.stage_bytes(flying, model, np.where(kept, inputs, 0))[0] + np.where(kept, 0, inputs)
-    return {"all inputs kept": pipeline.stage_bytes(flying, model, inputs)[0] / 1e9, "PETRA": petra / 1e9}
+    petra = pipeline.stage_bytes(flying, model, np.where(kept, inputs, 0))[0] + np.where(
+        kept, 0, inputs
+    )
+    return {
+        "all inputs kept": pipeline.stage_bytes(flying, model, inputs)[0] / 1e9,
+        "PETRA": petra / 1e9,
+    }
 
 
 def draw(runs):
     note = (
-        "Batch size 64, float32, k = 1. The values of table 3 (vertical marks) come from a formula in the authors' code and "
-        "are not measurements. It counts the parameters, one batch of inputs, 2(J - j) more batches if inputs are stored, and "
-        "2(J - j) copies of the parameters if these are stored. Only one of a reversible stage's two streams is counted. The "
-        "panel by stage uses the same sizes with the batches in flight of a lockstep simulation. Table 1 refers to stage j of "
-        "J. FLOPs and the mean time per batch are in units of a forward pass, and a backward pass counts as two. FG is the "
-        "memory that a forward pass stores for the backward pass, in units of a stage's input. The FLOPs of PETRA's "
-        "implementation were counted in its code."
+        "Batch size 64, float32, k = 1. The values of table 3 (vertical marks) come from a formula "
+        "in the authors' code and are not measurements. It counts the parameters, one batch of "
+        "inputs, 2(J - j) more batches if inputs are stored, and 2(J - j) copies of the parameters "
+        "if these are stored. Only one of a reversible stage's two streams is counted. The panel "
+        "by stage uses the same sizes with the batches in flight of a lockstep simulation. Table 1 "
+        "refers to stage j of J. FLOPs and the mean time per batch are in units of a forward pass, "
+        "and a backward pass counts as two. FG is the memory that a forward pass stores for the "
+        "backward pass, in units of a stage's input. The FLOPs of PETRA's implementation were "
+        "counted in its code."
     )
-    with canvas("PETRA's memory use", rows=2, columns=2, panel=(5.6, 2.9), note=note) as (figure, grid):
+    with canvas("PETRA's memory use", rows=2, columns=2, panel=(5.6, 2.9), note=note) as (
+        figure,
+        grid,
+    ):
         (fifty, stages), (eighteen, table) = grid
         names, colors, listed, _ = zip(*KEPT.values(), strict=True)
         for axes, depth in ((fifty, 50), (eighteen, 18)):
-            notes = [f"{gigabytes(depth, kept):.2f} GB ({saved(depth, kept):.1f} % less)" for kept in KEPT]
+            notes = [
+                f"{gigabytes(depth, kept):.2f} GB ({saved(depth, kept):.1f} % less)"
+                for kept in KEPT
+            ]
             bars(axes, names, [gigabytes(depth, kept) for kept in KEPT], colors, notes)
             axes.set(title=f"RevNet{depth}, by stored buffers", xlabel="GB in all stages")
         fifty.plot(listed, names, "|", color=INK, markersize=16)
         j = np.arange(1, 19)
         for label, color, x in (("all inputs kept", BLUE, j - 0.2), ("PETRA", RED, j + 0.2)):
             stages.bar(x, of_stages()[label], width=0.4, color=color, label=label)
-        stages.set(title="RevNet50, by stage", xlabel="stage j", ylabel="GB", yscale="log", ylim=(0.004, 30))
+        stages.set(
+            title="RevNet50, by stage",
+            xlabel="stage j",
+            ylabel="GB",
+            yscale="log",
+            ylim=(0.004, 30),
+        )
         stages.set_xticks(j)
         stages.legend(loc="upper right", ncols=2)
         table.axis("off")
@@ -158,12 +189,18 @@ def claims(runs):
         ((False, True), "parameters alone are kept", 52.3),
         ((False, False), "neither is kept (PETRA)", 54.3),
     ):
-        checked.check("P5", f"RevNet50: memory saved if {text} (%)", near(listed, 0.051), saved(50, kept))
+        checked.check(
+            "P5", f"RevNet50: memory saved if {text} (%)", near(listed, 0.051), saved(50, kept)
+        )
     for kept, exact in ((True, True), 4.94), ((False, False), 2.17):
         statement = f"RevNet18, batch 64, stored: {KEPT[kept][0]} (GB)"
         checked.check("P5", statement, near(exact, 0.005), gigabytes(18, kept), **code)
     sizes = revnet_sizes(50)
-    waits = (2 * (len(sizes) - 1 - j) * size.inputs for j, size in enumerate(sizes) if not size.reversible)
+    waits = (
+        2 * (len(sizes) - 1 - j) * size.inputs
+        for j, size in enumerate(sizes)
+        if not size.reversible
+    )
     statement = "RevNet50 with PETRA: queues of the stages that are not reversible (GB)"
     checked.check("P5", statement, (18.25, 18.35), 4e-9 * BATCH * sum(waits), **code)
     statement = "RevNet50 with PETRA from a trace: all stages together (GB)"

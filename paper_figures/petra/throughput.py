@@ -1,4 +1,6 @@
-"""PETRA, throughput: a speedup of J over non-pipelined model parallelism, and the comparison with pipelined schedules."""
+"""PETRA, throughput: a speedup of J over non-pipelined model parallelism, and the comparison
+with pipelined schedules.
+"""
 
 from functools import cache
 
@@ -17,7 +19,9 @@ DEPTHS = (2, 4, 8, 16, 32)
 PARALLEL = "Speed-up vs non-pipelined model parallelism"
 BACKPROP = Pipeline(schedule="backprop")
 REVERSIBLE = Pipeline(schedule="backprop", reconstruct=1.0, turn=4.0)
-"""Reversible backpropagation in which all J stages reconstruct their inputs, so that a batch takes 4 J as in the paper."""
+"""Reversible backpropagation in which all J stages reconstruct their inputs, so that a batch
+takes 4 J as in the paper.
+"""
 ONE_STREAM = Pipeline(streams=1)
 SCHEDULES = {  # Label -> function from J to the protocol, baseline, color, line style.
     "two streams": (lambda J: Pipeline(), BACKPROP, RED, "-"),
@@ -30,8 +34,12 @@ PIPES = {4: BLUE, 8: PURPLE, 16: YELLOW}
 
 
 @cache
-def rate(protocol: Pipeline, stages: int, latency: float = 0, slow: int = -1, factor: float = 1) -> float:
-    """Return the simulated number of batches per forward-pass time, measured over complete windows or flushes."""
+def rate(
+    protocol: Pipeline, stages: int, latency: float = 0, slow: int = -1, factor: float = 1
+) -> float:
+    """Return the simulated number of batches per forward-pass time, measured over complete
+    windows or flushes.
+    """
     speeds = tuple(1 / factor if j == slow else 1.0 for j in range(stages))
     window = protocol.window or 2 * stages - 1
     cycle = protocol.micro_batches or window
@@ -45,28 +53,39 @@ def speed_up(protocol: Pipeline, stages: int, over: Pipeline = BACKPROP) -> floa
 
 
 def petra_over_pipeline(micro_batches: int, stages: int) -> float:
-    """Return PETRA's throughput divided by 1F1B's in closed form, (m + J - 1) / m (t_f + t_b) / (t_f + t_b + t_rec)."""
+    """Return PETRA's throughput divided by 1F1B's in closed form, (m + J - 1) / m (t_f + t_b) /
+    (t_f + t_b + t_rec).
+    """
     return (1 + (stages - 1) / micro_batches) * 3 / 4
 
 
 def over_1f1b(micro_batches: int, stages: int) -> float:
-    """Return PETRA's simulated throughput divided by 1F1B's, when each stage computes one pass at a time in both."""
+    """Return PETRA's simulated throughput divided by 1F1B's, when each stage computes one pass
+    at a time in both.
+    """
     return speed_up(ONE_STREAM, stages, Pipeline(schedule="1f1b", micro_batches=micro_batches))
 
 
 def draw(runs):
     note = (
-        "The time unit is one stage's forward pass. A backward pass takes 2, a reconstruction 1, and the last stage's "
-        "combined pass 3. Markers are simulated. Lines connect them in the first panel and are closed forms in the others. "
-        "The speedup of J is relative to non-pipelined model parallelism, in which only one of J stages works at a time. 1F1B "
-        "and zero-bubble schedules are pipelined. They are compared with PETRA at equal batch size and memory, with "
-        "one pass at a time per stage. The zero-bubble line is a closed form without a bubble or reconstruction."
+        "The time unit is one stage's forward pass. A backward pass takes 2, a reconstruction 1, "
+        "and the last stage's combined pass 3. Markers are simulated. Lines connect them in the "
+        "first panel and are closed forms in the others. The speedup of J is relative to "
+        "non-pipelined model parallelism, in which only one of J stages works at a time. 1F1B and "
+        "zero-bubble schedules are pipelined. They are compared with PETRA at equal batch size and "
+        "memory, with one pass at a time per stage. The zero-bubble line is a closed form without "
+        "a bubble or reconstruction."
     )
-    with canvas("PETRA's throughput", rows=2, columns=2, panel=(4.4, 3.3), note=note) as (figure, grid):
+    with canvas("PETRA's throughput", rows=2, columns=2, panel=(4.4, 3.3), note=note) as (
+        figure,
+        grid,
+    ):
         (ratios, baselines), (latency, slow) = grid
         for label, (protocol, over, color, line) in SCHEDULES.items():
             values = [speed_up(protocol(stages), stages, over) for stages in DEPTHS]
-            ratios.plot(DEPTHS, values, marker="o", markersize=4, color=color, linestyle=line, label=label)
+            ratios.plot(
+                DEPTHS, values, marker="o", markersize=4, color=color, linestyle=line, label=label
+            )
         ratios.plot((1.6, 40), (1.6, 40), label="J", **GUIDE)
         ratios.set(title=PARALLEL, xlabel="stages J", ylabel="speed-up", xscale="log", yscale="log")
         ticks(ratios, DEPTHS, DEPTHS)
@@ -84,13 +103,20 @@ def draw(runs):
 
         fine = np.linspace(0, 8, 200)
         for window, color, label in ((15, RED, "window 15 = 2J - 1"), (43, PURPLE, "window 43")):
-            # The rate is limited by the slowest pass, and by the window divided by a batch's round-trip time.
-            latency.plot(fine, np.minimum(1 / 3, window / (31 + 14 * fine)), color=color, label=label)
+            # The rate is limited by the slowest pass, and by the window divided by a batch's
+            # round-trip time.
+            latency.plot(
+                fine, np.minimum(1 / 3, window / (31 + 14 * fine)), color=color, label=label
+            )
             found = [rate(Pipeline(window=window), 8, latency_s) for latency_s in range(9)]
             latency.plot(range(9), found, "o", color=color, markersize=3.5)
         latency.set(title="Slow links, J = 8", xlabel="latency of a message (forward passes)")
         factors = (1.0, 1.5, 2.0, 3.0, 4.0)
-        for j, label, marker, size in ((0, "first", "o", 8), (3, "fourth", "s", 6), (7, "last", "^", 4)):
+        for j, label, marker, size in (
+            (0, "first", "o", 8),
+            (3, "fourth", "s", 6),
+            (7, "last", "^", 4),
+        ):
             found = [rate(Pipeline(), 8, slow=j, factor=factor) for factor in factors]
             style = {"color": RED, "markersize": size, "fillstyle": "none"}
             slow.plot(factors, found, marker, label=f"the {label} stage", **style)
@@ -125,10 +151,19 @@ def claims(runs):
     for text, most in (("one shared stream", 0.765), ("two streams, window J", 0.865)):
         found = [speed_up(SCHEDULES[text][0](stages), stages) / stages for stages in DEPTHS]
         for name, value in (("smallest", min(found)), ("largest", max(found))):
-            checked.check("P4", f"{PARALLEL} over J, {text}: {name}, J = 2 to 32", (0.745, most), value)
-    for latency_s, window, listed in ((1.0, 15, 1 / 3), (3.0, 15, 0.207), (6.0, 15, 0.132), (6.0, 43, 0.333)):
+            checked.check(
+                "P4", f"{PARALLEL} over J, {text}: {name}, J = 2 to 32", (0.745, most), value
+            )
+    for latency_s, window, listed in (
+        (1.0, 15, 1 / 3),
+        (3.0, 15, 0.207),
+        (6.0, 15, 0.132),
+        (6.0, 43, 0.333),
+    ):
         statement = f"Rate with a latency of {latency_s:g}, J = 8, window {window}"
-        checked.check("P4", statement, near(listed, 0.002), rate(Pipeline(window=window), 8, latency_s))
+        checked.check(
+            "P4", statement, near(listed, 0.002), rate(Pipeline(window=window), 8, latency_s)
+        )
     statement = "One stage two times slower: rate 1/6: largest relative error"
     same(statement, (6 * rate(Pipeline(), 8, slow=j, factor=2.0) for j in (0, 3, 7)))
     own = {"source": "closed form (m + J - 1) / m (t_f + t_b) / (t_f + t_b + t_rec)"}

@@ -1,4 +1,6 @@
-"""Tests of ACCO, DPU and WP: their updates, their stability, and the timing of their overlapped all-reduces."""
+"""Tests of ACCO, DPU and WP: their updates, their stability, and the timing of their
+overlapped all-reduces.
+"""
 
 import itertools
 import math
@@ -30,7 +32,9 @@ COSTS = StepCosts(model_bytes=1000)
 def run(protocol, cluster=None, n=8, stop=100.0, seed=1):
     requirements = BATCHES if isinstance(protocol, Overlapped) else GRADIENT
     environment = protocol.environment(named("complete", n=n), requirements, cluster, COSTS)
-    trace = protocol.timeline(environment, StopAtTime(stop) if isinstance(stop, float) else stop, seed)
+    trace = protocol.timeline(
+        environment, StopAtTime(stop) if isinstance(stop, float) else stop, seed
+    )
     trace.validate()
     return unfolded(trace)
 
@@ -41,13 +45,15 @@ def events(trace, name):
 
 
 def counts_of(trace):
-    """Return the number of micro-batches that each worker contributes to each collective, shape ``(collectives, workers)``."""
+    """Return the number of micro-batches that each worker contributes to each collective,
+    shape ``(collectives, workers)``.
+    """
     groups, n = trace.groups, trace.n_workers
     table = np.repeat(np.arange(len(groups)), groups.sizes)
     return np.bincount(table * n + groups.sender, minlength=len(groups) * n).reshape(-1, n)
 
 
-# -- recorded runs -----------------------------------------------------------------------------------------------------
+# -- recorded runs ---------------------------------------------------------------------------------
 
 
 @pytest.fixture(scope="module")
@@ -60,10 +66,13 @@ def recorded():
 @pytest.mark.parametrize("released", [False, True])
 @pytest.mark.parametrize(("name", "algorithm"), [("acco", ACCO), ("dpu", DPU)])
 def test_recorded_runs_are_reached(recorded, name, algorithm, released):
-    """The parameters loaded after each collective match the authors' code, for 3 workers with given micro-batch counts."""
+    """The parameters loaded after each collective match the authors' code, for 3 workers with
+    given micro-batch counts.
+    """
     counts = np.vstack([np.ones((1, 3), int), recorded["counts"][:-1]])
     trace = rounds_of_counts(counts)
-    center = np.linalg.solve(recorded["A"], recorded["b"])  # The authors' gradient is A x - b + noise[i, m].
+    # The authors' gradient is A x - b + noise[i, m].
+    center = np.linalg.solve(recorded["A"], recorded["b"])
     problem = Quadratic.of(
         np.tile(recorded["A"], (3, 1, 1)), np.tile(center, (3, 1)), noise_table=recorded["noise"]
     )
@@ -94,15 +103,17 @@ def test_recorded_runs_are_reached(recorded, name, algorithm, released):
     assert updates.tolist() == [r // 2 if name == "acco" else r for r in range(1, 13)]
 
 
-# -- stability on quadratics (A2, A3) ----------------------------------------------------------------------------------
+# -- stability on quadratics (A2, A3) --------------------------------------------------------------
 
 OPTIMIZER = {"kind": "sgd", "learning_rate": 1.0}
 
 
 def disturbed(curvatures, gradients):
-    """Return a diagonal quadratic for two identical workers that start at 1, with noise on their first 4 gradients.
+    """Return a diagonal quadratic for two identical workers that start at 1, with noise on their
+    first 4 gradients.
 
-    The noise excites all modes of the recursion. Without it, ACCO keeps ``x = ahead`` and reduces to gradient descent.
+    The noise excites all modes of the recursion. Without it, ACCO keeps ``x = ahead`` and reduces
+    to gradient descent.
     """
     noise = np.zeros((2, gradients, len(curvatures)))
     noise[:, :4] = np.random.default_rng(0).standard_normal((4, len(curvatures)))
@@ -111,9 +122,11 @@ def disturbed(curvatures, gradients):
 
 
 def growth(algorithm, curvatures, updates):
-    """Return each coordinate's growth factor per update at a learning rate of 1, over the second half of the updates.
+    """Return each coordinate's growth factor per update at a learning rate of 1, over the second
+    half of the updates.
 
-    Complex roots cause oscillations, so the largest values of the first 40 and the last 40 updates of that half are compared.
+    Complex roots cause oscillations, so the largest values of the first 40 and the last 40 updates
+    of that half are compared.
     """
     each = algorithm.events_per_update
     if isinstance(algorithm, SGD):
@@ -143,7 +156,9 @@ def growth(algorithm, curvatures, updates):
     ids=lambda value: type(value).__name__ if not isinstance(value, float) else "",
 )
 def test_stability_limits(algorithm, limit):
-    """The largest stable product of learning rate and curvature is found within 1 %, on a fine grid that is run at once."""
+    """The largest stable product of learning rate and curvature is found within 1 %, on a fine
+    grid that is run at once.
+    """
     curvatures = limit * np.linspace(0.98, 1.02, 41)
     with pytest.warns(DivergenceWarning):
         grows = growth(algorithm, curvatures, 1600) > 1
@@ -167,7 +182,9 @@ def test_stability_limits(algorithm, limit):
 )
 @pytest.mark.filterwarnings("ignore:.*the run diverged")  # WP is unstable at the larger curvature.
 def test_spectral_radii(algorithm, expected):
-    """The growth per update equals the spectral radius of the recursion, for learning rate x curvature = 0.5 and 0.9."""
+    """The growth per update equals the spectral radius of the recursion, for learning rate x
+    curvature = 0.5 and 0.9.
+    """
     a = np.array([0.5, 0.9])
     roots = {
         SGD: [[1, x - 1] for x in a],
@@ -182,10 +199,11 @@ def test_spectral_radii(algorithm, expected):
 
 @pytest.mark.slow
 def test_lyapunov_function_decreases():
-    """ACCO's V = f(x) - f* + lr L (f(q) - f*) + L |x - q|^2 decreases at every update, on 400 random quadratics with d = 5.
+    """ACCO's V = f(x) - f* + lr L (f(q) - f*) + L |x - q|^2 decreases at every update, on 400
+    random quadratics with d = 5.
 
-    The paper states this for lr L <= 0.5, and we observe it up to 1. Above 1, V rises on some quadratics, which shows that the
-    test can fail.
+    The paper states this for lr L <= 0.5, and we observe it up to 1. Above 1, V rises on some
+    quadratics, which shows that the test can fail.
     """
     rng, updates = np.random.default_rng(0), 60
     curvatures = 10 ** rng.uniform(-3, 0, (3, 400, 5))
@@ -196,7 +214,8 @@ def test_lyapunov_function_decreases():
     trace = rounds_of_counts(np.ones((2 * updates, 2), int))
     record = Record(events=tuple(int(end) + 1 for end in events(trace, "reduce")), states=True)
     states = replay(trace, disturbed(scale, 2 * updates), ACCO(OPTIMIZER), record=record).states
-    # The first half of batch t is evaluated at q_t, which comes from the collective before the one that produces x_t.
+    # The first half of batch t is evaluated at q_t, which comes from the collective before the one
+    # that produces x_t.
     x, q = np.stack([s.x[0] for s in states[1::2]]), np.stack([s.ahead[0] for s in states[::2]])
 
     def of_each(values):
@@ -209,7 +228,7 @@ def test_lyapunov_function_decreases():
     assert rises.tolist() == [False, False, True]
 
 
-# -- when things happen ------------------------------------------------------------------------------------------------
+# -- when things happen ----------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -223,9 +242,13 @@ def test_lyapunov_function_decreases():
     seed=st.integers(0, 9),
 )
 def test_the_timing_rule(group, warm_up, collective_s, sigma, speeds, seed):
-    """Compare the posts, the ends and each worker's micro-batch counts with a direct implementation of the rule."""
+    """Compare the posts, the ends and each worker's micro-batch counts with a direct
+    implementation of the rule.
+    """
     cluster = Cluster(LogNormal(1.0, sigma) if sigma else Constant(1.0), speeds=speeds)
-    trace = run(Overlapped(group=group, warm_up=warm_up, collective_s=collective_s), cluster, 4, 40.0, seed)
+    trace = run(
+        Overlapped(group=group, warm_up=warm_up, collective_s=collective_s), cluster, 4, 40.0, seed
+    )
     start, ns = durations_ns(cluster, 4, seed, 60.0)
     draws = [ns[a:b].tolist() for a, b in itertools.pairwise(start)]
     length, end, now = round(collective_s * 1e9), 0, [0] * 4
@@ -243,7 +266,10 @@ def test_the_timing_rule(group, warm_up, collective_s, sigma, speeds, seed):
         posts.append(max(now))
         end = posts[-1] + length
         ends.append(end)
-    loads = [0, *(b if r < warm_up else a for r, (a, b) in enumerate(zip(posts, ends, strict=True)))]
+    loads = [
+        0,
+        *(b if r < warm_up else a for r, (a, b) in enumerate(zip(posts, ends, strict=True))),
+    ]
     within = [x / 1e9 for x in loads if x <= 40 * 10**9]
     assert trace.time_s[events(trace, "load")].tolist() == within
     reduces = events(trace, "reduce")
@@ -259,10 +285,11 @@ def test_the_timing_rule(group, warm_up, collective_s, sigma, speeds, seed):
 @pytest.mark.slow
 @pytest.mark.parametrize("collective_s", [0.0, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0])
 def test_gradients_and_updates_against_the_time_of_a_collective(collective_s):
-    """With slower collectives, ACCO's workers still compute all the time, and updates become rarer and larger (claim A5).
+    """With slower collectives, ACCO's workers still compute all the time, and updates become rarer
+    and larger (claim A5).
 
-    There are 8 workers with micro-batches of 1 s, measured in the steady state. With a collective of T seconds, DDP with 2
-    micro-batches per step computes for a fraction 2 / (2 + T) of the time.
+    There are 8 workers with micro-batches of 1 s, measured in the steady state. With a collective
+    of T seconds, DDP with 2 micro-batches per step computes for a fraction 2 / (2 + T) of the time.
     """
     trace = run(Overlapped(collective_s=collective_s), stop=2000.0)
     time_s, gradients = trace.time_s[events(trace, "reduce")], counts_of(trace).sum(1)
@@ -298,10 +325,14 @@ def test_a_collective_as_long_as_a_micro_batch_is_at_the_edge():
 
 @pytest.mark.slow
 def test_without_no_sync_communication_is_paid_several_times():
-    """With collectives of 2 s, DDP with 4 micro-batches per step takes 1.5 times ACCO's time, or 3 times without no_sync."""
+    """With collectives of 2 s, DDP with 4 micro-batches per step takes 1.5 times ACCO's time, or
+    3 times without no_sync.
+    """
     overlapped = run(Overlapped(collective_s=2.0), stop=StopAtGradients(8000)).horizon_s
     for no_sync, ratio in ((True, 1.5), (False, 3.0)):
-        ddp = run(AllReduce(accumulate=4, collective_s=2.0, no_sync=no_sync), stop=StopAtGradients(8000))
+        ddp = run(
+            AllReduce(accumulate=4, collective_s=2.0, no_sync=no_sync), stop=StopAtGradients(8000)
+        )
         assert ddp.horizon_s == 1000 * ratio
         assert ddp.horizon_s / overlapped == pytest.approx(ratio, rel=0.01)
 
@@ -311,7 +342,8 @@ def test_without_no_sync_communication_is_paid_several_times():
     ("slowdown", "published"), [(1, 999), (2, 1142), (4, 1230), (8, 1279)], ids=lambda x: str(x)
 )
 def test_a_slow_worker_costs_only_its_own_work(slowdown, published):
-    """With one slow worker among 4, ACCO's throughput is at least 99 % of the sum of the speeds (claim A6).
+    """With one slow worker among 4, ACCO's throughput is at least 99 % of the sum of the
+    speeds (claim A6).
 
     The published times end with the last gradient, whereas ours also include the last collective.
     """
@@ -319,14 +351,22 @@ def test_a_slow_worker_costs_only_its_own_work(slowdown, published):
     trace = run(Overlapped(collective_s=0.5), cluster, 4, StopAtGradients(4000))
     assert trace.horizon_s == pytest.approx(published, rel=0.01)
     assert trace.gradients_of_events.sum() / trace.horizon_s >= 0.99 * (3 + 1 / slowdown)
-    ddp = run(AllReduce(accumulate=2, collective_s=0.5), cluster, 4, StopAtGradients(4000)).horizon_s
+    ddp = run(
+        AllReduce(accumulate=2, collective_s=0.5), cluster, 4, StopAtGradients(4000)
+    ).horizon_s
     assert ddp == {1: 1250, 2: 2250, 4: 4250, 8: 8250}[slowdown]
-    assert ddp / trace.horizon_s == pytest.approx({1: 1.25, 2: 1.97, 4: 3.46, 8: 6.45}[slowdown], rel=0.01)
+    assert ddp / trace.horizon_s == pytest.approx(
+        {1: 1.25, 2: 1.97, 4: 3.46, 8: 6.45}[slowdown], rel=0.01
+    )
 
 
 @pytest.mark.slow
 def test_links_and_the_optimizer_make_the_collective():
-    """A ring all-reduce of 4 workers has 2 x 3 steps, each of one latency and a quarter of the bytes. The optimizer follows."""
+    """A ring all-reduce of 4 workers has 2 x 3 steps, each of one latency and a
+    quarter of the bytes.
+
+    The optimizer follows.
+    """
     links = Links(latency_s=0.01, bandwidth_bytes_per_s=1e4)
     for kind, expected in (("ring", 6 * (0.01 + 0.1 / 4)), ("tree", 4 * (0.01 + 0.1))):
         for protocol in (
@@ -338,40 +378,49 @@ def test_links_and_the_optimizer_make_the_collective():
             np.testing.assert_allclose(reduces, expected + 0.125)
 
 
-# -- faults ------------------------------------------------------------------------------------------------------------
+# -- faults ----------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
 @settings(max_examples=40, deadline=None, derandomize=True)
 @given(
     cluster=CLUSTERS,
-    protocol=st.sampled_from([Overlapped(), Overlapped(group=2, warm_up=2), Overlapped(collective_s=1.3)]),
+    protocol=st.sampled_from(
+        [Overlapped(), Overlapped(group=2, warm_up=2), Overlapped(collective_s=1.3)]
+    ),
     seed=st.integers(0, 5),
 )
 def test_every_timeline(cluster, protocol, seed):
-    """Timelines pass ``check_timeline``, each group's weights sum to 1, and no worker computes for longer than the run."""
+    """Timelines pass ``check_timeline``, each group's weights sum to 1, and no worker computes
+    for longer than the run.
+    """
     trace = check_timeline(
         protocol, protocol.environment(named("ring", n=4), BATCHES, cluster, COSTS), seed, 9.0
     )
     groups = trace.groups
-    np.testing.assert_allclose([groups.weight[a:b].sum() for a, b in itertools.pairwise(groups.start)], 1)
+    np.testing.assert_allclose(
+        [groups.weight[a:b].sum() for a, b in itertools.pairwise(groups.start)], 1
+    )
     assert np.bincount(groups.sender, groups.duration_s, 4).max(initial=0) <= 9.0 + 1e-6
 
 
 @pytest.mark.slow
 def test_crashes_and_returns():
-    """A worker crashes within a group of micro-batches, or while the others are not yet ready, or all workers crash at once."""
+    """A worker crashes within a group of micro-batches, or while the others are not yet ready,
+    or all workers crash at once.
+    """
     slow = Cluster(speeds=(1.0, 1.0, 0.5), faults=Faults(down=((0, 2.5, 3.5), (1, 8.25, 8.75))))
     trace = run(Overlapped(collective_s=0.5), slow, 3, 14.0)
-    # Collectives start at 2, 4, 6, 8, 10 and 12 s. That at 4 s lacks worker 0, which rejoins at the load of 4 s. That at 10 s
-    # lacks worker 1, which would have been ready at 9 s.
+    # Collectives start at 2, 4, 6, 8, 10 and 12 s. That at 4 s lacks worker 0, which rejoins at the
+    # load of 4 s. That at 10 s lacks worker 1, which would have been ready at 9 s.
     np.testing.assert_array_equal(trace.time_s[events(trace, "load")], [0, 2, 4, 6, 8, 10, 12, 14])
     np.testing.assert_array_equal(
         counts_of(trace), [[1, 1, 1], [0, 2, 1], [1, 2, 1], [2, 2, 1], [2, 0, 1], [2, 1, 1]]
     )
     everyone = Cluster(faults=Faults(down=tuple((i, 1.5, 4.0 + i) for i in range(3))))
     trace = run(Overlapped(collective_s=0.25), everyone, 3, 7.0)
-    # Worker 0 restarts at 4 s from the parameters loaded at 1 s. Workers 1 and 2 rejoin at the loads of 5 s and 6 s.
+    # Worker 0 restarts at 4 s from the parameters loaded at 1 s. Workers 1 and 2 rejoin at the
+    # loads of 5 s and 6 s.
     assert trace.time_s[events(trace, "reduce")].tolist() == [1.25, 5.25, 6.25]
     np.testing.assert_array_equal(counts_of(trace), [[1, 1, 1], [1, 0, 0], [1, 1, 0]])
     assert trace.operands[events(trace, "reduce"), 2].tolist() == [0, 1, 2]
@@ -385,7 +434,7 @@ def test_partitions():
         run(Overlapped(), Cluster(faults=Faults(partitions=((0.5, float("inf"), 1),))), 3)
 
 
-# -- baselines and runs ------------------------------------------------------------------------------------------------
+# -- baselines and runs ----------------------------------------------------------------------------
 
 ADAMW = {"kind": "adamw", "learning_rate": 0.01, "b2": 0.95, "weight_decay": 0.1}
 
@@ -436,4 +485,4 @@ def test_incompatible_settings_are_rejected():
         ACCO().resolve(None, None)
 
 
-# -- memory (A7) -------------------------------------------------------------------------------------------------------
+# -- memory (A7) -----------------------------------------------------------------------------------

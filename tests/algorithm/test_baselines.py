@@ -1,4 +1,5 @@
-"""Tests of the convex baselines: their exact recursions, conserved sums, limits and input validation.
+"""Tests of the convex baselines: their exact recursions, conserved sums, limits and
+input validation.
 
 Their recorded runs are replayed in ``tests/reference/test_recorded_runs.py``.
 """
@@ -61,7 +62,9 @@ def start_of(result):
 @pytest.mark.slow
 @pytest.mark.parametrize("graph", ["path", "star", "ring"])
 def test_extra_is_the_papers_recursion(objective, graph):
-    """x^{k+2} = (I + W) x^{k+1} - (I + W)/2 x^k - alpha (g^{k+1} - g^k) from x^1 = W x^0 - alpha g^0."""
+    """x^{k+2} = (I + W) x^{k+1} - (I + W)/2 x^k - alpha (g^{k+1} - g^k) from x^1 = W
+    x^0 - alpha g^0.
+    """
     result = rounds(objective, EXTRA(learning_rate=0.05), graph)
     mixing, grad = named(graph, n=N).metropolis().toarray(), gradient_of(objective)
     x = [start_of(result)]
@@ -88,7 +91,9 @@ def test_d2_is_the_papers_recursion(objective):
 
 @pytest.mark.slow
 def test_gradient_tracking_is_its_recursion_and_tracks_the_mean(objective):
-    """x <- W (x - a y), y <- W y + g(x^+) - g(x); the mean of y is that of the gradients, always."""
+    """x <- W (x - a y), y <- W y + g(x^+) - g(x); the mean of y is that of the
+    gradients, always.
+    """
     result = rounds(objective, GradientTracking(0.05))
     mixing, grad = named("path", n=N).metropolis().toarray(), gradient_of(objective)
     x = start_of(result)
@@ -103,7 +108,9 @@ def test_gradient_tracking_is_its_recursion_and_tracks_the_mean(objective):
 
 @pytest.mark.slow
 def test_on_the_complete_graph_tracking_is_gradient_descent():
-    """With W = 11^T/n, all workers are at the mean after one round and descend along the mean gradient."""
+    """With W = 11^T/n, all workers are at the mean after one round and descend along
+    the mean gradient.
+    """
     objective = quadratic(N, d=D, condition_number=8.0, seed=3, initial="common")
     result = rounds(objective, GradientTracking(0.05), "complete")
     x = start_of(result)
@@ -114,7 +121,9 @@ def test_on_the_complete_graph_tracking_is_gradient_descent():
 
 @pytest.mark.slow
 def test_msda_is_nesterov_on_the_dual_with_a_polynomial_of_the_mixing_matrix():
-    """MSDA computes y^+ = x - eta P_K(I - W) grad f*(x) and x^+ = (1 + b) y^+ - b y, with P_K found here from eigenvalues."""
+    """MSDA computes y^+ = x - eta P_K(I - W) grad f*(x) and x^+ = (1 + b) y^+ - b y, with P_K
+    found here from eigenvalues.
+    """
     objective = quadratic(N, d=D, condition_number=8.0, seed=3)
     result = rounds(objective, MSDA())
     algorithm = result.algorithm
@@ -130,7 +139,9 @@ def test_msda_is_nesterov_on_the_dual_with_a_polynomial_of_the_mixing_matrix():
     matrix, center = (np.asarray(objective.shards[key]) for key in ("matrix", "center"))
     x = y = np.zeros((N, D))
     for state in result.states[1:]:
-        theta = center + (np.linalg.solve(matrix, x[..., None])[..., 0] if matrix.ndim == 3 else x / matrix)
+        theta = center + (
+            np.linalg.solve(matrix, x[..., None])[..., 0] if matrix.ndim == 3 else x / matrix
+        )
         np.testing.assert_allclose(state.primal, theta, atol=1e-11)
         new = x - algorithm.eta * gossip @ theta
         x, y = (1 + algorithm.momentum) * new - algorithm.momentum * y, new
@@ -163,26 +174,33 @@ def test_all_go_to_the_optimum_of_workers_that_differ(objective, name):
 
 @pytest.mark.slow
 def test_continuized_goes_there_too_and_its_gradients_are_those_of_its_exchanges(objective):
-    result = decentral.simulate(objective, named("path", n=N), Continuized(), Poisson(), stop=1500.0)
+    result = decentral.simulate(
+        objective, named("path", n=N), Continuized(), Poisson(), stop=1500.0
+    )
     metrics = result.metrics
     assert metrics["distance_to_optimum"][0, -1] < 1e-10 * metrics["distance_to_optimum"][0, 0]
     np.testing.assert_array_equal(metrics["gradients"], 2 * metrics["exchanges"])
     # The count is Poisson, so the false-alarm rate is 7e-6.
     assert abs(metrics["exchanges"][0, -1] - 1500) < 4.5 * 1500**0.5
-    # The dual variables sum to zero, because an exchange adds to one worker what it subtracts from the other.
+    # The dual variables sum to zero, because an exchange adds to one worker what it
+    # subtracts from the other.
     assert np.abs(result.final.y.sum(0) + result.final.z.sum(0)).max() < 1e-10
 
 
 @pytest.mark.slow
 def test_continuized_takes_each_edges_own_resistance(objective):
-    """Step sizes are symmetric and proportional to the effective resistances, which are largest on the barbell's bridge."""
+    """Step sizes are symmetric and proportional to the effective resistances, which are largest
+    on the barbell's bridge.
+    """
     topology = named("barbell", n=N)
     algorithm = Continuized().resolve(
         objective, environment_of(Poisson(), topology, Continuized(), objective)
     )
     resistances = topology.effective_resistances()
     i, j = topology.edges.T
-    np.testing.assert_allclose(algorithm.gamma[i, j] / algorithm.gamma.max(), resistances / resistances.max())
+    np.testing.assert_allclose(
+        algorithm.gamma[i, j] / algorithm.gamma.max(), resistances / resistances.max()
+    )
     np.testing.assert_array_equal(algorithm.gamma, algorithm.gamma.T)
     assert algorithm.gamma.max() == objective.mu / 2
     assert np.ndim(Continuized().resolve(objective, Environment(named("star", n=N))).gamma) == 0
@@ -211,7 +229,9 @@ def test_a_run_folder_leaves_per_edge_step_sizes_unset(tmp_path):
 
 @pytest.mark.slow
 def test_multi_consensus_mixes_over_the_schedules_graphs_in_turn(objective):
-    """On time-varying graphs, ADOM+ takes T mixing steps per round, each with the next matrix of the schedule."""
+    """On time-varying graphs, ADOM+ takes T mixing steps per round, each with the next matrix
+    of the schedule.
+    """
     protocol = Rounds(mixing="random_geometric", rounds=5)
     algorithm = ADOM(multi_consensus=True)
     topology = named("ring", n=N)
@@ -231,7 +251,13 @@ def test_each_mixing_step_takes_its_time_on_the_wire(objective):
     """With three mixing steps per round and messages of 0.25 s, a round takes 1 + 3 x 0.25 s."""
     cluster = Cluster(links=Links(latency_s=0.25))
     result = decentral.simulate(
-        objective, named("path", n=N), MSDA(), Rounds(), cluster=cluster, stop=17.5, record=Record(count=2)
+        objective,
+        named("path", n=N),
+        MSDA(),
+        Rounds(),
+        cluster=cluster,
+        stop=17.5,
+        record=Record(count=2),
     )
     assert result.trace.counts == {"gradient": 10 * N, "mix": 30}
     np.testing.assert_allclose(np.unique(np.diff(result.trace.time_s).round(9)), [0.0, 0.25, 1.0])
@@ -253,16 +279,22 @@ def test_the_laplacian_schedule(objective):
 
 
 def test_wrong_constants_of_dadao(objective):
-    """Setting ``mu_factor`` and ``L_factor`` is equivalent to passing the scaled values of ``mu`` and ``L``."""
+    """Setting ``mu_factor`` and ``L_factor`` is equivalent to passing the scaled values of
+    ``mu`` and ``L``.
+    """
     environment = environment_of(Poisson(), named("ring", n=N), DADAO(), objective)
     factors = DADAO(mu_factor=0.5, L_factor=2.0).resolve(objective, environment)
     given = DADAO(mu=0.5 * objective.mu, L=2.0 * objective.L).resolve(objective, environment)
-    assert (factors.mu, factors.L) == (objective.mu, objective.L)  # The factors are stored separately.
-    assert dataclasses.replace(factors, mu=given.mu, L=given.L, mu_factor=1.0, L_factor=1.0) == given
+    # The factors are stored separately.
+    assert (factors.mu, factors.L) == (objective.mu, objective.L)
+    assert (
+        dataclasses.replace(factors, mu=given.mu, L=given.L, mu_factor=1.0, L_factor=1.0) == given
+    )
     assert factors.resolve(objective, environment) == factors
     # This happens on resuming, where a constant that differed between seeds is unset.
     assert (
-        dataclasses.replace(factors, beta_tilde=None, gamma=None).resolve(objective, environment) == factors
+        dataclasses.replace(factors, beta_tilde=None, gamma=None).resolve(objective, environment)
+        == factors
     )
 
 
@@ -276,7 +308,11 @@ def test_wrong_constants_of_dadao(objective):
         (MSDA(), Rounds(mixing="matchings"), raises_invalid("protocol.mixing", "matchings", 2)),
         (ADOM(), Rounds(mixing="matchings"), raises_invalid("protocol.mixing", "matchings", 0)),
         (decentral.LTADMM(), Rounds(), raises_invalid("learning_rate", got=None)),
-        (Continuized(), decentral.Rendezvous(), raises_invalid("protocol", "Poisson()", got="rendezvous")),
+        (
+            Continuized(),
+            decentral.Rendezvous(),
+            raises_invalid("protocol", "Poisson()", got="rendezvous"),
+        ),
         (EXTRA(), Poisson(), raises_invalid("protocol", "poisson", "Rounds()")),
     ],
 )
@@ -297,13 +333,16 @@ def test_dual_methods_reject_problems_without_a_dual_oracle(algorithm):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "objective", [quadratic(4, d=3, condition_number=8.0), least_squares(4, d=3, samples_per_worker=9)]
+    "objective",
+    [quadratic(4, d=3, condition_number=8.0), least_squares(4, d=3, samples_per_worker=9)],
 )
 def test_the_dual_gradient_inverts_the_gradient(objective):
     """grad f_i(grad f_i*(y)) = y."""
     y = jax.random.normal(jax.random.key(0), (4, 3), objective.dtype)
     primal = jax.vmap(objective.dual_gradient)(y, objective.shards)
-    np.testing.assert_allclose(jax.vmap(objective.full_gradient)(primal, objective.shards), y, atol=1e-10)
+    np.testing.assert_allclose(
+        jax.vmap(objective.full_gradient)(primal, objective.shards), y, atol=1e-10
+    )
 
 
 @pytest.mark.parametrize("algorithm", [EXTRA(), ADOM()])
@@ -311,7 +350,9 @@ def test_lost_messages_are_rejected(algorithm):
     """With lost messages, these recursions would silently converge to a wrong point."""
     objective, cluster = quadratic(N, d=2), Cluster(faults=decentral.Faults(loss=0.1))
     with raises_invalid("cluster.faults", "dpsgd"):
-        decentral.simulate(objective, named("ring", n=N), algorithm, Rounds(), cluster=cluster, stop=5.0)
+        decentral.simulate(
+            objective, named("ring", n=N), algorithm, Rounds(), cluster=cluster, stop=5.0
+        )
 
 
 def test_adom_mixes_several_times_on_a_graph_that_one_step_averages():
@@ -322,13 +363,17 @@ def test_adom_mixes_several_times_on_a_graph_that_one_step_averages():
 
 
 def test_adom_knows_what_a_few_mixing_steps_leave(objective):
-    """The chi of T consecutive mixing steps is 1 / (1 - (1 - 1/chi)^T), but at least the paper's value of 2."""
+    """The chi of T consecutive mixing steps is 1 / (1 - (1 - 1/chi)^T), but at least the
+    paper's value of 2.
+    """
     topology = named("path", n=24)
     objective = quadratic(24, d=2, condition_number=4.0)
     low, high = SCHEDULES["laplacian"](topology).gossip_spectrum
     for steps, chi in ((1, high / low), (5, 1 / (1 - (1 - low / high) ** 5)), (1000, 2.0)):
         algorithm = ADOM(mixings=steps)
-        resolved = algorithm.resolve(objective, environment_of(Rounds(), topology, algorithm, objective))
+        resolved = algorithm.resolve(
+            objective, environment_of(Rounds(), topology, algorithm, objective)
+        )
         assert resolved.chi == pytest.approx(chi)
 
 
@@ -354,7 +399,9 @@ def test_continuized_rejects_constants_it_cannot_have(name, value, rejected):
     ids=["continuized", "msda", "adom"],
 )
 def test_seeds_with_graphs_of_their_own(algorithm, protocol):
-    """The seeds may differ in whether their edges have equal steps, and in the number of mixing steps of MSDA and ADOM+."""
+    """The seeds may differ in whether their edges have equal steps, and in the number of mixing
+    steps of MSDA and ADOM+.
+    """
     graphs = [named("star", n=6), named("barbell", n=6)]
     problems = [quadratic(6, d=2, seed=k) for k in range(2)]
     both = decentral.simulate(
@@ -362,15 +409,25 @@ def test_seeds_with_graphs_of_their_own(algorithm, protocol):
     )
     for k in range(2):
         alone = decentral.simulate(
-            problems[k], graphs[k], algorithm, protocol, stop=30.0, seeds=[k], record=Record(count=1)
+            problems[k],
+            graphs[k],
+            algorithm,
+            protocol,
+            stop=30.0,
+            seeds=[k],
+            record=Record(count=1),
         )
         np.testing.assert_allclose(
-            both.metrics["distance_to_optimum"][k], alone.metrics["distance_to_optimum"][0], rtol=1e-9
+            both.metrics["distance_to_optimum"][k],
+            alone.metrics["distance_to_optimum"][0],
+            rtol=1e-9,
         )
 
 
 def test_wrong_constants_are_not_multiplied_twice():
-    """A resolved spec in which a constant is unset, because it differs between seeds, resolves to the same values again."""
+    """A resolved spec in which a constant is unset, because it differs between seeds, resolves
+    to the same values again.
+    """
     objective = quadratic(N, d=2)
     environment = environment_of(Poisson(), named("ring", n=N), DADAO(), objective)
     resolved = DADAO(mu_factor=0.5, L_factor=4.0).resolve(objective, environment)

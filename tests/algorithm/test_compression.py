@@ -1,4 +1,6 @@
-"""Tests of the compressors: their errors, their message sizes, and the agreement of sender and receiver."""
+"""Tests of the compressors: their errors, their message sizes, and the agreement of
+sender and receiver.
+"""
 
 import itertools
 
@@ -10,7 +12,13 @@ import scipy.fft
 
 from decentral import Record, StopAtGradients, Trace, replay, simulate
 from decentral.algorithm import CHOCO, COMPRESSORS, A2CiD2, Gossip
-from decentral.algorithm.compression import as_compressor, compress, compressor_table, contraction, decompress
+from decentral.algorithm.compression import (
+    as_compressor,
+    compress,
+    compressor_table,
+    contraction,
+    decompress,
+)
 from decentral.errors import DivergenceWarning
 from decentral.executor.memory import size_of
 from decentral.optical import NotCalibrated
@@ -85,7 +93,10 @@ def test_batched_and_compiled_is_each_alone(kind):
     ],
 )
 def test_bytes_on_the_wire(kind, expected):
-    """The size of a compressed float32 message follows from its shape. With int8 it is a quarter, plus a 4-byte scale."""
+    """The size of a compressed float32 message follows from its shape.
+
+    With int8 it is a quarter, plus a 4-byte scale.
+    """
     problem = Quadratic.of(np.ones(2), np.zeros((2, D)), dtype="float32")
     for algorithm in (
         Gossip(optimizer=SGD, compressor=kind),
@@ -97,7 +108,9 @@ def test_bytes_on_the_wire(kind, expected):
 
 @pytest.mark.slow
 def test_random_k_has_delta_k_over_d():
-    """This holds exactly for vectors of +-1, and within 5 standard errors for a Gaussian one (false-alarm rate 6e-7)."""
+    """This holds exactly for vectors of +-1, and within 5 standard errors for a Gaussian one
+    (false-alarm rate 6e-7).
+    """
     signs = jnp.sign(jax.random.normal(jax.random.key(0), (D,)))
     np.testing.assert_allclose(relative_errors("random_k", signs, 20), 0.9, rtol=1e-12)
     errors = relative_errors("random_k", jax.random.normal(jax.random.key(0), (D,)), 4000)
@@ -107,7 +120,8 @@ def test_random_k_has_delta_k_over_d():
 
 @pytest.mark.slow
 def test_every_place_is_as_likely():
-    """Random-k selects all coordinates equally often, by a chi-square test of 4,000 draws of 2 out of 10 coordinates.
+    """Random-k selects all coordinates equally often, by a chi-square test of 4,000 draws of 2 out
+    of 10 coordinates.
 
     There are at most 9 degrees of freedom, and the false-alarm rate is 1e-6.
     """
@@ -121,7 +135,10 @@ def test_every_place_is_as_likely():
 @pytest.mark.slow
 def test_top_k_on_a_gaussian_vector():
     """With d = 1000 and k = 100, the measured delta is 0.44."""
-    delta = [1 - relative_errors("top_k", jax.random.normal(jax.random.key(k), (D,)))[0] for k in range(20)]
+    delta = [
+        1 - relative_errors("top_k", jax.random.normal(jax.random.key(k), (D,)))[0]
+        for k in range(20)
+    ]
     assert np.mean(delta) == pytest.approx(0.44, abs=0.01)
     assert np.min(delta) >= as_compressor("top_k").delta(D) == 0.1
 
@@ -143,7 +160,8 @@ def test_sign_on_a_gaussian_vector():
 
 @pytest.mark.slow
 def test_int8_is_unbiased():
-    """Each rounding is off by at most one step, and the mean of 20,000 is within 5 standard errors of each of 8 values.
+    """Each rounding is off by at most one step, and the mean of 20,000 is within 5 standard errors
+    of each of 8 values.
 
     The false-alarm rate is 8 x 6e-7.
     """
@@ -169,7 +187,9 @@ def test_the_contraction_of_a_tree_is_its_worst_leafs():
 @pytest.mark.sample("block_top_k-Gossip", "bf16-A2CiD2", "sketch-A2CiD2")
 @pytest.mark.parametrize(("kind", "cls"), list(zip(COMPRESSORS, itertools.cycle([Gossip, A2CiD2]))))
 def test_compressed_exchanges_conserve_the_sum(kind, cls):
-    """Both workers apply the difference of the decoded messages, either immediately or on arrival."""
+    """Both workers apply the difference of the decoded messages, either
+    immediately or on arrival.
+    """
     n, d, rng = 4, 6, np.random.default_rng(0)
     start = rng.standard_normal((n, d))
     events = []
@@ -190,7 +210,11 @@ def test_compressed_exchanges_conserve_the_sum(kind, cls):
     algorithm = cls(optimizer=SGD, compressor=kind, **numbers)
     problem = Quadratic.of(np.ones(n), np.zeros((n, d)))
     result = replay(
-        trace, problem, algorithm, initial=start, record=Record(events=(len(trace),), evaluate=False)
+        trace,
+        problem,
+        algorithm,
+        initial=start,
+        record=Record(events=(len(trace),), evaluate=False),
     )
     parts = (result.final.x,) if cls is Gossip else (result.final.x + result.final.x_tilde,)
     times = 1 if cls is Gossip else 2
@@ -204,7 +228,12 @@ def test_compressed_exchanges_conserve_the_sum(kind, cls):
 @pytest.mark.parametrize(
     ("value", "rejected"),
     [
-        ("zip", raises_invalid("compressor.kind", "block_top_k", "int8", "random_k", "top_k", got="zip")),
+        (
+            "zip",
+            raises_invalid(
+                "compressor.kind", "block_top_k", "int8", "random_k", "top_k", got="zip"
+            ),
+        ),
         ({"fraction": 0.1}, raises_invalid("compressor.kind")),
         (3, raises_invalid("compressor", got=3)),
         ({"kind": "top_k", "share": 0.1}, raises_invalid("compressor.share", got=0.1)),
@@ -219,7 +248,7 @@ def test_bad_compressors_are_rejected(value, rejected):
         Gossip(compressor=value)
 
 
-# -- sketches --------------------------------------------------------------------------------------------------------------
+# -- sketches --------------------------------------------------------------------------------------
 
 DIGITAL = ("gaussian", "hadamard", "count_sketch")
 OPTICAL = {"projector": "optical", "calibrated": True}
@@ -237,7 +266,8 @@ OPTICAL = {"projector": "optical", "calibrated": True}
     ],
 )
 def test_delta_of_sketches(projector, refresh, theory):
-    """Over 100 draws with k/d = 0.1 and d = 1000, delta is within 5 % of its theoretical value (claim T17).
+    """Over 100 draws with k/d = 0.1 and d = 1000, delta is within 5 % of its theoretical
+    value (claim T17).
 
     The Hadamard sketch pads its input to 1,024 entries, which gives 0.0998.
     """
@@ -253,13 +283,19 @@ def test_delta_of_sketches(projector, refresh, theory):
 def test_no_sketch_is_better_than_random_places():
     random_k = as_compressor("random_k").delta(D)
     for projector in DIGITAL:
-        assert 0.9 * random_k < as_compressor({"kind": "sketch", "projector": projector}).delta(D) <= random_k
+        assert (
+            0.9 * random_k
+            < as_compressor({"kind": "sketch", "projector": projector}).delta(D)
+            <= random_k
+        )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("refresh", ["signs", "region"])
 def test_an_optical_sketch(refresh):
-    """A calibrated 6-bit OPU has a Gaussian sketch's delta within 10 %, despite saturated, rounded and dark pixels."""
+    """A calibrated 6-bit OPU has a Gaussian sketch's delta within 10 %, despite saturated,
+    rounded and dark pixels.
+    """
     x = jax.random.normal(jax.random.key(0), (200,))
     errors = relative_errors("sketch", x, 100, fraction=0.2, refresh=refresh, **OPTICAL)
     assert 1 - errors.mean() == pytest.approx(40 / 241, rel=0.1)
@@ -267,7 +303,9 @@ def test_an_optical_sketch(refresh):
 
 @pytest.mark.slow
 def test_a_fixed_sketch_moves_its_row_space_alone():
-    """Repeated compression of the residual recovers only k of d dimensions with a fixed sketch, and all with random signs."""
+    """Repeated compression of the residual recovers only k of d dimensions with a fixed sketch,
+    and all with random signs.
+    """
 
     def left(refresh, rounds=400):
         compressor = as_compressor(
@@ -298,9 +336,15 @@ def test_another_matrix_at_the_receiver_makes_it_worse():
         ({"refresh": "none"}, raises_invalid("compressor.refresh", "fraction", got="none")),
         ({**OPTICAL, "refresh": "none"}, raises_invalid("compressor.refresh", got="none")),
         ({**OPTICAL, "refresh": "round"}, raises_invalid("compressor.refresh", got="round")),
-        ({"projector": "optical", "refresh": "signs"}, raises_with(NotCalibrated, "compressor.calibrated")),
+        (
+            {"projector": "optical", "refresh": "signs"},
+            raises_with(NotCalibrated, "compressor.calibrated"),
+        ),
         ({"projector": "fourier"}, raises_invalid("compressor.projector", got="fourier")),
-        ({"projector": "hadamard", "refresh": "region"}, raises_invalid("compressor.refresh", got="region")),
+        (
+            {"projector": "hadamard", "refresh": "region"},
+            raises_invalid("compressor.refresh", got="region"),
+        ),
         ({"refresh": "sometimes"}, raises_invalid("compressor.refresh", got="sometimes")),
         ({"fraction": 0}, raises_invalid("compressor.fraction", got=0)),
         ({"fraction": 1.5}, raises_invalid("compressor.fraction", got=1.5)),
@@ -315,7 +359,9 @@ def test_bad_sketches_are_rejected(arguments, rejected):
 
 @pytest.mark.slow
 def test_choco_with_a_fixed_sketch_stops_at_its_null_space():
-    """A fixed sketch leaves 1 - k/d of the consensus error. New signs remove it, and mismatched matrices make it grow.
+    """A fixed sketch leaves 1 - k/d of the consensus error.
+
+    New signs remove it, and mismatched matrices make it grow.
 
     This is a small version of claim T18.
     """
@@ -325,7 +371,9 @@ def test_choco_with_a_fixed_sketch_stops_at_its_null_space():
 
     def left(**sketch):
         compressor = {"kind": "sketch", "fraction": 0.5, "allow_rank_deficient": True, **sketch}
-        algorithm = CHOCO(optimizer={"kind": "sgd", "learning_rate": 0.0}, gamma=0.15, compressor=compressor)
+        algorithm = CHOCO(
+            optimizer={"kind": "sgd", "learning_rate": 0.0}, gamma=0.15, compressor=compressor
+        )
         result = simulate(
             problem,
             named("ring", n=n),
@@ -348,16 +396,22 @@ def test_a_compressor_is_its_table():
     for kind, cls in COMPRESSORS.items():
         compressor = as_compressor(kind)
         assert type(compressor) is cls
-        assert as_compressor(compressor_table(compressor)) == as_compressor(compressor) == compressor
+        assert (
+            as_compressor(compressor_table(compressor)) == as_compressor(compressor) == compressor
+        )
     assert as_compressor(None) is None
     table = {"kind": "top_k", "fraction": 0.5, "packed": False}
     assert compressor_table(as_compressor(table)) == table
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("packed", "size"), [(True, 1 + 5 * 8 + 4 * 2), (False, 4 + 5 * 8 + 4 * 8)])
+@pytest.mark.parametrize(
+    ("packed", "size"), [(True, 1 + 5 * 8 + 4 * 2), (False, 4 + 5 * 8 + 4 * 8)]
+)
 def test_blocks_of_a_matrix_in_two_bits(packed, size):
-    """The four values have mean 0 and standard deviation 6.7, so only 1 and 2 lie within 0.75 deviations and share a level."""
+    """The four values have mean 0 and standard deviation 6.7, so only 1 and 2 lie within 0.75
+    deviations and share a level.
+    """
     leaf, expected = np.full((4, 4), 0.1), np.zeros((4, 4))
     places = [0, 1, 3, 2], [1, 2, 0, 2]
     leaf[places], expected[places] = [1, 2, 6.5, -9.5], [1.5, 1.5, 6.5, -9.5]
@@ -390,7 +444,9 @@ def test_a_block_has_a_count_or_a_fraction():
 
 
 def test_top_k_rounds_down():
-    assert [as_compressor({"kind": "top_k", "fraction": 0.29}).kept(size) for size in (2, 10, 100)] == [
+    assert [
+        as_compressor({"kind": "top_k", "fraction": 0.29}).kept(size) for size in (2, 10, 100)
+    ] == [
         1,
         2,
         29,
@@ -406,5 +462,7 @@ def test_block_top_k_keeps_the_largest_cosine_of_each_block_of_a_matrix():
         cosines = scipy.fft.dctn(matrix[block], norm="ortho")
         cosines[np.abs(cosines) < np.abs(cosines).max()] = 0
         expected[block] = scipy.fft.idctn(cosines, norm="ortho")
-    transmit = jax.jit(lambda x: lossy("block_top_k", x, jax.random.key(0), k=1, side=4, transform="dct"))
+    transmit = jax.jit(
+        lambda x: lossy("block_top_k", x, jax.random.key(0), k=1, side=4, transform="dct")
+    )
     np.testing.assert_allclose(transmit(matrix), expected, atol=1e-12)

@@ -1,4 +1,7 @@
-"""Tests of ``check_algorithm`` on a few built-in algorithms and on faulty ones. The golden matrix covers all algorithms."""
+"""Tests of ``check_algorithm`` on a few built-in algorithms and on faulty ones.
+
+The golden matrix covers all algorithms.
+"""
 
 import pytest
 

@@ -1,4 +1,6 @@
-"""A worker can be a pipeline whose activations are compressed, in the arithmetic, the bytes and the seconds."""
+"""A worker can be a pipeline whose activations are compressed, in the arithmetic, the bytes
+and the seconds.
+"""
 
 import dataclasses
 import functools
@@ -30,7 +32,9 @@ DENSE_BYTES = 32 * 2048 * 2048 * 2
 
 @functools.cache
 def network(n=4, **options):
-    return dc.problem.mlp(n, data="teacher", hidden=(32, 32, 32), batch_size=16, dtype="float64", **options)
+    return dc.problem.mlp(
+        n, data="teacher", hidden=(32, 32, 32), batch_size=16, dtype="float64", **options
+    )
 
 
 def run(problem, graph, method, protocol=None, gradients=16, **options):
@@ -60,16 +64,21 @@ def test_one_sgd_worker_equals_1f1b_and_sends_as_much():
     dense = run(one, "complete", dc.SGD(0.1), dc.AllReduce(accumulate=4))
     np.testing.assert_allclose(flat(staged), flat(whole), rtol=0, atol=1e-10)
     assert np.abs(flat(dense) - flat(whole)).max() > 1e-3
-    # A batch of 16 sends 8 bytes forward and 32 half bytes backward at each of three cuts, with one scale each.
+    # A batch of 16 sends 8 bytes forward and 32 half bytes backward at each of three cuts,
+    # with one scale each.
     gradient_bytes = 3 * (16 * 8 + 8 + 16 * 16 + 8)
     assert staged.metrics["bytes"][0, -1] == whole.metrics["bytes"][0, -1] == 16 * gradient_bytes
 
 
 @pytest.mark.slow
 @pytest.mark.sample("a2cid2", "acco")
-@pytest.mark.parametrize("kind", ["a2cid2", "acco", "diloco", "fedbuff", "gradient_tracking", "sgp"])
+@pytest.mark.parametrize(
+    "kind", ["a2cid2", "acco", "diloco", "fedbuff", "gradient_tracking", "sgp"]
+)
 def test_lossless_cuts_change_only_the_bytes(kind):
-    method = {"kind": kind, "optimizer": 0.05} | ({"local_steps": 2} if kind in ("diloco", "fedbuff") else {})
+    method = {"kind": kind, "optimizer": 0.05} | (
+        {"local_steps": 2} if kind in ("diloco", "fedbuff") else {}
+    )
     plain = run(network(), "ring", method)
     for compressor in (None, {"kind": "subspace", "fraction": 1.0}):
         cut = run(network(), "ring", method | {"cuts": {"stages": 2, "compressor": compressor}})
@@ -99,7 +108,12 @@ def test_petra_stores_its_inputs_behind_a_lossy_cut_and_pays_for_them():
 def test_a_pytorch_model_with_cuts_resumes_from_its_saved_run(tmp_path):
     torch = pytest.importorskip("torch")
     torch.manual_seed(0)
-    layers = [torch.nn.Linear(4, 8), torch.nn.BatchNorm1d(8), torch.nn.ReLU(), torch.nn.Linear(8, 2)]
+    layers = [
+        torch.nn.Linear(4, 8),
+        torch.nn.BatchNorm1d(8),
+        torch.nn.ReLU(),
+        torch.nn.Linear(8, 2),
+    ]
     inputs = np.random.default_rng(0).normal(size=(32, 4)).astype("float32")
     problem = dc.Problem.from_torch(
         torch.nn.Sequential(*layers),
@@ -110,15 +124,21 @@ def test_a_pytorch_model_with_cuts_resumes_from_its_saved_run(tmp_path):
     )
     method = dc.DPSGD(0.1, cuts=CUTS | {"stages": 2})
     run(problem, "path", method, gradients=4).save(tmp_path / "run")
-    resumed = run(problem, "path", method, gradients=8, resume_from=dc.load(tmp_path / "run")["dpsgd"])
+    resumed = run(
+        problem, "path", method, gradients=8, resume_from=dc.load(tmp_path / "run")["dpsgd"]
+    )
     np.testing.assert_array_equal(flat(resumed), flat(run(problem, "path", method, gradients=8)))
-    assert np.abs(flat(resumed) - flat(run(problem, "path", dc.DPSGD(0.1), gradients=8))).max() > 1e-3
+    assert (
+        np.abs(flat(resumed) - flat(run(problem, "path", dc.DPSGD(0.1), gradients=8))).max() > 1e-3
+    )
 
 
 @pytest.mark.parametrize("kind", ["all_reduce", "diloco", "a2cid2", "acco"])
 def test_activations_count_in_the_bytes_and_the_price_and_share_the_line(kind):
     cuts = {"stages": 4, "compressor": {"kind": "subspace", "fraction": 0.125}, "backward": "int4"}
-    price = cost.price({"kind": kind, "cuts": cuts}, HOMES | {"prices": {"device_hour": 1, "traffic_gb": 1}})
+    price = cost.price(
+        {"kind": kind, "cuts": cuts}, HOMES | {"prices": {"device_hour": 1, "traffic_gb": 1}}
+    )
     one_cut_bytes = DENSE_BYTES * (1 / 8 + 1 / 4)
     exchange_bytes = price.sent_bytes - 3 * one_cut_bytes
     assert exchange_bytes > 0
@@ -154,21 +174,32 @@ def test_a_pipeline_costs_the_same_within_a_worker_as_event_by_event(model):
     cuts = {"stages": 4, "compressor": "int8"}
     micro_batch = 1 if "name" in model else 64
     layout = {"recompute": "none", "micro_batch": micro_batch}
-    cluster = HOMES | {"model": model, "devices": 4, "links": {"node_size": 1, "nic_bytes_per_s": 50e9}}
+    cluster = HOMES | {
+        "model": model,
+        "devices": 4,
+        "links": {"node_size": 1, "nic_bytes_per_s": 50e9},
+    }
     staged = cost.price(
         {"kind": "1f1b", "accumulate": 32, "cuts": cuts},
         cluster | {"batch": micro_batch, "parallelism": layout},
     )
     whole = cost.price(
         {"kind": "all_reduce", "cuts": cuts},
-        cluster | {"workers": 1, "batch": 32 * micro_batch, "parallelism": layout | {"schedule": "1f1b"}},
+        cluster
+        | {"workers": 1, "batch": 32 * micro_batch, "parallelism": layout | {"schedule": "1f1b"}},
     )
     assert staged.update_s == pytest.approx(whole.update_s, rel=0.05)
-    assert staged.sent_bytes * staged.gradients_per_update * 4 == pytest.approx(whole.sent_bytes, rel=0.01)
+    assert staged.sent_bytes * staged.gradients_per_update * 4 == pytest.approx(
+        whole.sent_bytes, rel=0.01
+    )
 
 
 def test_tied_embeddings_cross_from_the_last_stage_to_the_first():
-    cluster = HOMES | {"workers": 1, "devices": 4, "parallelism": {"schedule": "1f1b", "micro_batch": 1}}
+    cluster = HOMES | {
+        "workers": 1,
+        "devices": 4,
+        "parallelism": {"schedule": "1f1b", "micro_batch": 1},
+    }
     method = {"kind": "all_reduce", "cuts": {"stages": 4}}
     tied = cost.price(method, cluster | {"model": "1b"})
     added_s = tied.step_s - cost.price(method, cluster).step_s
@@ -198,7 +229,11 @@ def test_the_table_of_cuts_builds_the_same_cuts():
         ({"kind": "diloco", "cuts": {"stages": 3}}, {}, "algorithm.cuts.stages"),
         ({"kind": "1f1b", "cuts": {"stages": 3}}, {}, "algorithm.cuts.stages"),
         ({"kind": "diloco", "cuts": [CUTS] * 4}, {}, "algorithm.cuts"),
-        ({"kind": "diloco", "cuts": {"stages": 4, "compressr": "int8"}}, {}, "algorithm.cuts.compressr"),
+        (
+            {"kind": "diloco", "cuts": {"stages": 4, "compressr": "int8"}},
+            {},
+            "algorithm.cuts.compressr",
+        ),
         ({"kind": "diloco", "cuts": CUTS, "feedback": "dfa"}, {}, "algorithm.cuts"),
         ({"kind": "diloco", "cuts": CUTS}, {"parallelism": {"pp": 2}}, "cluster.parallelism.pp"),
         ({"kind": "diloco", "compressor": SUBSPACE}, {}, "compressor.kind"),

@@ -1,4 +1,6 @@
-"""Tests of pipelined DFA, which must equal DFA on one worker with flushes, and a plain Python replay without them."""
+"""Tests of pipelined DFA, which must equal DFA on one worker with flushes, and a plain Python
+replay without them.
+"""
 
 import functools
 
@@ -69,7 +71,8 @@ def assert_close(found, expected, tolerance=1e-13):
 
 def largest_change(before, after):
     return max(
-        np.abs(a - b).max() for a, b in zip(jax.tree.leaves(before), jax.tree.leaves(after), strict=True)
+        np.abs(a - b).max()
+        for a, b in zip(jax.tree.leaves(before), jax.tree.leaves(after), strict=True)
     )
 
 
@@ -79,14 +82,21 @@ FEEDBACKS = {
     "shallow": Feedback(kind="shallow"),
     "optical": Feedback(matrix="optical", error="ternary", threshold=0.4),
 }
-CASES = [("gaussian", 1, False), ("noisy and private", 3, False), ("shallow", 3, True), ("optical", 3, True)]
+CASES = [
+    ("gaussian", 1, False),
+    ("noisy and private", 3, False),
+    ("shallow", 3, True),
+    ("optical", 3, True),
+]
 
 
 @pytest.mark.slow
 @pytest.mark.sample("gaussian-1-False", "optical-3-True")
 @pytest.mark.parametrize(("name", "micro_batches", "keep_weights"), CASES)
 def test_a_flush_is_one_step_of_one_worker(name, micro_batches, keep_weights):
-    """Each flush equals one worker's step along the mean feedback gradient, with the same OPU and the same batches."""
+    """Each flush equals one worker's step along the mean feedback gradient, with the same OPU
+    and the same batches.
+    """
     task, feedback = layered().pipelined(), FEEDBACKS[name]
     algorithm = DFA(
         optimizer=MOMENTUM, accumulate=micro_batches, keep_weights=keep_weights, feedback=feedback
@@ -121,7 +131,9 @@ def test_a_flush_is_one_step_of_one_worker(name, micro_batches, keep_weights):
 
 
 def by_hand(trace, task, algorithm, start, simulation):
-    """Replay the events of one pipeline in order in plain Python, without an execution schedule or buffer slots."""
+    """Replay the events of one pipeline in order in plain Python, without an execution schedule
+    or buffer slots.
+    """
     stages, n = task.stages, trace.n_workers
     names, feedback = [op.instruction for op in trace.ops], algorithm.feedback
     key, unit = (
@@ -130,7 +142,8 @@ def by_hand(trace, task, algorithm, start, simulation):
     )
     params = list(start)
     applies = [
-        lambda p, x, stage=stage: stage.forward(jax.tree.leaves(p), (), x, key).output for stage in stages
+        lambda p, x, stage=stage: stage.forward(jax.tree.leaves(p), (), x, key).output
+        for stage in stages
     ]
     tokens, kept, errors = {}, {}, {}
     begun, learnt = [0] * n, [0] * n
@@ -151,7 +164,9 @@ def by_hand(trace, task, algorithm, start, simulation):
             cotangent = errors[learnt[j]]
             if j < n - 1:
                 cotangent = feedback.signal(cotangent, WIDTH, j, unit, unit)
-            params[j] = jax.tree.map(lambda p, g: p - SGD["learning_rate"] * g, params[j], pull(cotangent)[0])
+            params[j] = jax.tree.map(
+                lambda p, g: p - SGD["learning_rate"] * g, params[j], pull(cotangent)[0]
+            )
             learnt[j] += 1
     return params
 
@@ -163,11 +178,17 @@ def test_without_a_flush_it_is_what_the_events_say(keep_weights):
     task = layered().pipelined()
     algorithm = DFA(optimizer=SGD, keep_weights=keep_weights, feedback=Feedback())
     cluster = Cluster(LogNormal(1.0, 0.4), Links(latency_s=0.3))
-    trace = timeline(task, Pipeline(schedule="dfa"), StopAtGradients(8), algorithm, cluster=cluster, seed=2)
+    trace = timeline(
+        task, Pipeline(schedule="dfa"), StopAtGradients(8), algorithm, cluster=cluster, seed=2
+    )
     found = replay(trace, task, algorithm, record=Record(count=2, states=True, evaluate=False))
     resolved = algorithm.resolve(task, None)
     expected = by_hand(
-        trace, task, resolved, model(task, found.states[0]), Simulation(replay_setup(trace, task, algorithm))
+        trace,
+        task,
+        resolved,
+        model(task, found.states[0]),
+        Simulation(replay_setup(trace, task, algorithm)),
     )
     after = model(task, found.final)
     assert_close(after, expected)
@@ -176,7 +197,9 @@ def test_without_a_flush_it_is_what_the_events_say(keep_weights):
 
 @pytest.mark.slow
 def test_axes_and_memory():
-    """Samples, updates, messages, bytes and each stage's memory for batches in flight match a manual count."""
+    """Samples, updates, messages, bytes and each stage's memory for batches in flight
+    match a manual count.
+    """
     task, micro_batches = layered(), 3
     algorithm = DFA(optimizer=SGD, accumulate=micro_batches)
     protocol = Pipeline(schedule="dfa", micro_batches=micro_batches)
@@ -219,7 +242,7 @@ def test_axes_and_memory():
     ]
 
 
-# -- invalid input -----------------------------------------------------------------------------------------------------
+# -- invalid input ---------------------------------------------------------------------------------
 
 
 def test_bad_arguments():
@@ -244,7 +267,10 @@ def test_what_does_not_fit_together():
     gossip, down = decentral.Gossip(optimizer=SGD), PETRA(optimizer=SGD, feedback=Feedback())
     rejected(raises_invalid("protocol", "dfa", "Poisson()"), algorithm=gossip)
     rejected(raises_invalid("topology", 0, 3, "broadcast = true"), on=topology.named("path", n=4))
-    rejected(raises_invalid("protocol.micro_batches", 1, got=4), protocol=Pipeline("dfa", micro_batches=4))
+    rejected(
+        raises_invalid("protocol.micro_batches", 1, got=4),
+        protocol=Pipeline("dfa", micro_batches=4),
+    )
     rejected(
         raises_invalid("algorithm.feedback", got="backprop"),
         algorithm=DFA(optimizer=SGD, feedback=Feedback(kind="backprop")),

@@ -1,4 +1,6 @@
-"""Streaming DiLoCo and Decoupled DiLoCo with fragments: their arithmetic, their timing and their price."""
+"""Streaming DiLoCo and Decoupled DiLoCo with fragments: their arithmetic, their timing
+and their price.
+"""
 
 import dataclasses
 
@@ -28,7 +30,9 @@ def three_tensors():
     """Return ``PROBLEM`` with parameters that are divided into ``TENSORS``."""
 
     def loss(params, sample):
-        return 0.5 * jnp.sum(sample["curvature"] * (jnp.concatenate(params) - sample["center"]) ** 2)
+        return 0.5 * jnp.sum(
+            sample["curvature"] * (jnp.concatenate(params) - sample["center"]) ** 2
+        )
 
     data = {"curvature": CURVATURE[:, None], "center": CENTER[:, None]}
     return d.Problem.from_sample_loss(loss, [np.zeros(SIZE)[part] for part in TENSORS], data)
@@ -41,7 +45,9 @@ def final(problem, algorithm, protocol, steps, **options):
 
 
 def streaming_by_hand(steps, delay, parts, period=2, keep=0.3):
-    """Return the workers' parameters under algorithm 2 of the paper, if a fragment is sent every ``period`` steps."""
+    """Return the workers' parameters under algorithm 2 of the paper, if a fragment is sent every
+    ``period`` steps.
+    """
     x, theta, momentum, due = np.zeros((N, SIZE)), np.zeros(SIZE), np.zeros(SIZE), {}
 
     def merge(part, change):
@@ -66,7 +72,10 @@ def streaming_by_hand(steps, delay, parts, period=2, keep=0.3):
 @pytest.mark.parametrize("delay", [0, 1, 2, 3, 6])
 def test_a_fragment_is_merged_delay_steps_after_it_is_sent(delay):
     result = final(
-        PROBLEM, StreamingDiLoCo(SGD, local_steps=6, fragments=3, keep=0.3, delay=delay), Rounds(), 25
+        PROBLEM,
+        StreamingDiLoCo(SGD, local_steps=6, fragments=3, keep=0.3, delay=delay),
+        Rounds(),
+        25,
     )
     np.testing.assert_allclose(result.final.x, streaming_by_hand(25, delay, SLICES), rtol=1e-10)
     assert result.info["message_bytes"] == 3 * 8
@@ -77,15 +86,26 @@ def test_a_fragment_is_merged_delay_steps_after_it_is_sent(delay):
 def test_fragments_are_equal_slices_or_whole_tensors(fragment_by, parts):
     algorithm = StreamingDiLoCo(SGD, local_steps=6, fragments=3, keep=0.3, fragment_by=fragment_by)
     result = final(three_tensors(), algorithm, Rounds(), 15)
-    np.testing.assert_allclose(np.hstack(result.final.x), streaming_by_hand(15, 1, parts), rtol=1e-10)
+    np.testing.assert_allclose(
+        np.hstack(result.final.x), streaming_by_hand(15, 1, parts), rtol=1e-10
+    )
     assert result.info["message_bytes"] == 8 * max(part.stop - part.start for part in parts)
 
 
 def merge_times(delay, collective_s, speeds=(1.0,), faults=None):
-    """Return when the first five rounds of 4 steps end. A ring all-reduce of all workers takes ``collective_s``."""
-    cluster = Cluster(links=Links(latency_s=collective_s / 6), speeds=speeds, faults=faults or Faults())
-    requirements = StreamingDiLoCo(SGD, local_steps=16, delay=delay).requirements(d.Environment(RING))
-    trace = Rounds().timeline(Rounds().environment(RING, requirements, cluster), d.StopAtTime(100.0), 0)
+    """Return when the first five rounds of 4 steps end.
+
+    A ring all-reduce of all workers takes ``collective_s``.
+    """
+    cluster = Cluster(
+        links=Links(latency_s=collective_s / 6), speeds=speeds, faults=faults or Faults()
+    )
+    requirements = StreamingDiLoCo(SGD, local_steps=16, delay=delay).requirements(
+        d.Environment(RING)
+    )
+    trace = Rounds().timeline(
+        Rounds().environment(RING, requirements, cluster), d.StopAtTime(100.0), 0
+    )
     trace.validate()
     return trace.time_s[trace.op == [op.name for op in trace.ops].index("average")][:5]
 
@@ -97,16 +117,19 @@ def merge_times(delay, collective_s, speeds=(1.0,), faults=None):
         (1, 3, {}, [6, 12, 18, 24, 30]),
         (3, 3, {}, [4, 8, 12, 16, 20]),
         (4, 6, {}, [4, 10, 16, 22, 28]),
-        # Collectives share the links, so a longer delay cannot shorten a round below the time of one collective.
+        # Collectives share the links, so a longer delay cannot shorten a round below the time
+        # of one collective.
         (6, 6, {}, [4, 8, 14, 20, 26]),
         (16, 6, {}, [4, 8, 12, 16, 20]),
-        # The collective starts when the slowest worker sends, and it hides behind that worker's steps.
+        # The collective starts when the slowest worker sends, and it hides behind
+        # that worker's steps.
         (1, 3, {"speeds": (1.0, 0.5)}, [9, 18, 27, 36, 45]),
         (2, 3, {"speeds": (1.0, 0.5)}, [8, 16, 24, 32, 40]),
         # A partition delays the merge only if it still holds when the fragment is sent.
         (3, 3, {"faults": Faults(partitions=((0.5, 2.5, 2),))}, [5.5, 9.5, 13.5, 17.5, 21.5]),
         (1, 0.6, {"faults": Faults(partitions=((0.5, 2.5, 2),))}, [4, 8, 12, 16, 20]),
-        # The others wait for a slow worker until it crashes at 3.5 s, and then take 2 s among three.
+        # The others wait for a slow worker until it crashes at 3.5 s, and then take
+        # 2 s among three.
         (
             1,
             3,
@@ -125,12 +148,18 @@ def test_workers_wait_only_for_the_part_of_a_collective_that_exceeds_the_delay(
 @pytest.mark.parametrize("delay", [0, 1, 2, 5, 8])
 def test_with_random_compute_times_each_worker_waits_only_for_the_result(delay):
     cluster = Cluster(LogNormal(1.0, 0.5), Links(latency_s=0.1), speeds=(1.0, 1.2))
-    requirements = StreamingDiLoCo(SGD, local_steps=8, delay=delay).requirements(d.Environment(RING))
-    trace = Rounds().timeline(Rounds().environment(RING, requirements, cluster), d.StopAtTime(100.0), 0)
+    requirements = StreamingDiLoCo(SGD, local_steps=8, delay=delay).requirements(
+        d.Environment(RING)
+    )
+    trace = Rounds().timeline(
+        Rounds().environment(RING, requirements, cluster), d.StopAtTime(100.0), 0
+    )
     trace.validate()
     is_gradient = trace.op == [op.name for op in trace.ops].index("gradient")
     assert trace.duration_s is not None
-    seconds = [trace.duration_s[is_gradient & (trace.operands[:, 0] == worker)] for worker in range(N)]
+    seconds = [
+        trace.duration_s[is_gradient & (trace.operands[:, 0] == worker)] for worker in range(N)
+    ]
     clocks, idle_from, arrival, expected = np.zeros(N), 0.0, {}, []
     for step in range(1, 41):
         clocks = np.maximum(clocks, arrival.get(step - 1, 0)) + [own[step - 1] for own in seconds]
@@ -141,7 +170,9 @@ def test_with_random_compute_times_each_worker_waits_only_for_the_result(delay):
     np.testing.assert_allclose(trace.time_s[~is_gradient][:20], expected, atol=1e-6)
     # Every worker has exactly the two gradients of a round between two averages.
     assert set(np.diff(np.flatnonzero(~is_gradient))) == {2 * N + 1}
-    np.testing.assert_allclose(utilization(trace).compute_s, [own.sum() for own in seconds], atol=1e-6)
+    np.testing.assert_allclose(
+        utilization(trace).compute_s, [own.sum() for own in seconds], atol=1e-6
+    )
 
 
 @pytest.mark.slow
@@ -170,7 +201,9 @@ def test_decoupled_diloco_with_a_quorum_of_all_is_blocking_streaming_diloco():
     outer = {"outer_learning_rate": 0.6, "outer_momentum": 0.35, "local_steps": 6, "fragments": 3}
     decoupled = final(PROBLEM, DecoupledDiLoCo(SGD, merge="mean", **outer), Federated(quorum=N), 20)
     streaming = final(PROBLEM, StreamingDiLoCo(SGD, delay=0, keep=0.0, **outer), Rounds(), 20)
-    np.testing.assert_allclose(decoupled.final.x[0], streaming.final.anchor[0].ravel()[:SIZE], rtol=1e-10)
+    np.testing.assert_allclose(
+        decoupled.final.x[0], streaming.final.anchor[0].ravel()[:SIZE], rtol=1e-10
+    )
 
 
 @pytest.mark.slow
@@ -205,7 +238,8 @@ def test_a_worker_that_is_always_asked_for_one_fragment_still_sends_the_others()
 @pytest.mark.slow
 def test_messages_and_replies_of_decoupled_diloco_are_one_fragment():
     whole, parts = (
-        price(DecoupledDiLoCo(fragments=count), Cluster(), workers=N, parameters=1e9) for count in (1, 4)
+        price(DecoupledDiLoCo(fragments=count), Cluster(), workers=N, parameters=1e9)
+        for count in (1, 4)
     )
     assert parts.environment.costs.message_bytes == pytest.approx(
         whole.environment.costs.message_bytes / 4, rel=1e-3

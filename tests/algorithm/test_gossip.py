@@ -1,4 +1,6 @@
-"""Tests of the step sizes and exact properties of gossip, A2CiD2 and DADAO, and of the failures of ``check_algorithm``."""
+"""Tests of the step sizes and exact properties of gossip, A2CiD2 and DADAO, and of the failures
+of ``check_algorithm``.
+"""
 
 import dataclasses
 import json
@@ -39,13 +41,17 @@ def environment(kind="ring", n=16, rate=1.0):
     return Environment(named(kind, n=n, rate=rate))
 
 
-# -- check_algorithm ---------------------------------------------------------------------------------------------------
+# -- check_algorithm -------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
 def test_a_users_algorithm_passes_the_checks_on_a_given_problem():
-    """The algorithm has a dict as its state, rounds its messages to quarters, and uses error feedback."""
-    check_algorithm(RoundedGossip(), problem=quadratic(8, d=3, dtype="float32"), topology=named("star", n=8))
+    """The algorithm has a dict as its state, rounds its messages to quarters, and
+    uses error feedback.
+    """
+    check_algorithm(
+        RoundedGossip(), problem=quadratic(8, d=3, dtype="float32"), topology=named("star", n=8)
+    )
 
 
 class Pair(NamedTuple):
@@ -55,7 +61,10 @@ class Pair(NamedTuple):
 
 @decentral.pytree
 class Plain(Algorithm):
-    """A correct gossip algorithm on two coupled variables. Each faulty algorithm below changes one of its methods."""
+    """A correct gossip algorithm on two coupled variables.
+
+    Each faulty algorithm below changes one of its methods.
+    """
 
     step: float = 0.1
     alpha: float = 0.5
@@ -75,7 +84,9 @@ class Plain(Algorithm):
 
     def receive(self, state, message, mine, weight):
         rate = self.alpha * weight
-        return state._replace(x=jax.tree.map(lambda x, a, b: x + rate * (a - b), state.x, message, mine))
+        return state._replace(
+            x=jax.tree.map(lambda x, a, b: x + rate * (a - b), state.x, message, mine)
+        )
 
     def eval_params(self, state):
         return state.x
@@ -112,7 +123,9 @@ class RoundedGossip(Algorithm):
 @decentral.pytree
 class EulerFlow(Plain):
     def flow(self, state, dt):
-        return Pair(state.x, jax.tree.map(lambda x, y: y + self.alpha * dt * (x - y), state.x, state.y))
+        return Pair(
+            state.x, jax.tree.map(lambda x, y: y + self.alpha * dt * (x - y), state.x, state.y)
+        )
 
 
 @decentral.pytree
@@ -124,12 +137,16 @@ class DriftingFlow(Plain):
 @decentral.pytree
 class LosesMass(Plain):
     def receive(self, state, message, mine, weight):
-        return state._replace(x=jax.tree.map(lambda x, a: 0.99 * x + 0.5 * (a - x), state.x, message))
+        return state._replace(
+            x=jax.tree.map(lambda x, a: 0.99 * x + 0.5 * (a - x), state.x, message)
+        )
 
 
 @decentral.pytree
 class PromisesTooMuch(A2CiD2):
-    """An algorithm that declares sums as conserved although they drift with ``order="released"``."""
+    """An algorithm that declares sums as conserved although they drift
+    with ``order="released"``.
+    """
 
     def conserved(self, state):
         return state.x, state.x_tilde
@@ -194,7 +211,9 @@ class GrowingMessage(Plain):
 
     def message(self, state, local, key):
         self.sent.append(None)
-        return jax.tree.map(lambda x: jnp.broadcast_to(x, (len(self.sent), *x.shape)), state.x), state
+        return jax.tree.map(
+            lambda x: jnp.broadcast_to(x, (len(self.sent), *x.shape)), state.x
+        ), state
 
     def receive(self, state, message, mine, weight):
         return state
@@ -272,11 +291,12 @@ def test_invalid_arguments_of_check_algorithm_are_rejected():
         check_algorithm(Gossip(), problem=quadratic(4, d=2), topology=named("ring", n=5))
 
 
-# -- step sizes --------------------------------------------------------------------------------------------------------
+# -- step sizes ------------------------------------------------------------------------------------
 
 
 def test_a2cid2_step_sizes():
-    """On a ring of 16, eta = 1/(2 sqrt(chi_1 chi_2)) and alpha_tilde = sqrt(chi_1/chi_2)/2, as in the authors' code.
+    """On a ring of 16, eta = 1/(2 sqrt(chi_1 chi_2)) and alpha_tilde = sqrt(chi_1/chi_2)/2, as in
+    the authors' code.
 
     The ring has chi_1 = 13.1371 and chi_2 = 0.9375.
     """
@@ -286,12 +306,16 @@ def test_a2cid2_step_sizes():
     assert resolved.alpha_tilde == pytest.approx(1.8716888049419578, rel=1e-12)
     assert resolved.alpha == 0.5
     chi = np.sqrt(13.137071184544 * 0.9375)
-    assert resolved.optimizer.arguments["learning_rate"] == pytest.approx(1 / (16 * (1 + chi)), rel=1e-9)
+    assert resolved.optimizer.arguments["learning_rate"] == pytest.approx(
+        1 / (16 * (1 + chi)), rel=1e-9
+    )
     assert resolved.resolve(problem, environment("complete")) == resolved, "what is set stays set"
 
 
 def test_a2cid2_on_twice_the_rate():
-    """Both chi are inversely proportional to the rate, so eta doubles and alpha_tilde is unchanged."""
+    """Both chi are inversely proportional to the rate, so eta doubles and
+    alpha_tilde is unchanged.
+    """
     problem = quadratic(16, d=3)
     slow, fast = (A2CiD2().resolve(problem, environment(rate=rate)) for rate in (1.0, 2.0))
     assert fast.eta == pytest.approx(2 * slow.eta, rel=1e-12)
@@ -305,11 +329,15 @@ def test_a_number_that_is_given_is_kept():
     assert given.alpha_tilde == pytest.approx(1.8716888049419578, rel=1e-12)
     assert given.optimizer == Optimizer("sgd", learning_rate=0.05, momentum=0.9)
     complete = A2CiD2(eta=0.3, alpha_tilde=1.0, optimizer=MOMENTUM)
-    assert complete.resolve(None, None).optimizer == given.optimizer, "nothing is open, nothing is needed"
+    assert complete.resolve(None, None).optimizer == given.optimizer, (
+        "nothing is open, nothing is needed"
+    )
 
 
 def test_gossip_step_size():
-    """The default learning rate is 1/(16 L (1 + chi_1)), and the complete graph has chi_1 = 15/16."""
+    """The default learning rate is 1/(16 L (1 + chi_1)), and the complete graph
+    has chi_1 = 15/16.
+    """
     problem = quadratic(16, d=3)
     rate = Gossip().resolve(problem, environment("complete")).optimizer.arguments["learning_rate"]
     assert rate == pytest.approx(1 / (16 * problem.L * (1 + 15 / 16)), rel=1e-12)
@@ -328,7 +356,8 @@ def test_dadao_constants_are_the_authors(name, recorded_dir):
 
 
 def test_dadao_asks_for_its_own_rates():
-    """DADAO's total rate is sqrt(2 chi_1 chi_2), with chi taken at unit rate, which makes chi_1 chi_2 = 1/2.
+    """DADAO's total rate is sqrt(2 chi_1 chi_2), with chi taken at unit rate, which makes
+    chi_1 chi_2 = 1/2.
 
     That total is n - 1 on a star and (n - 1)/sqrt(2) on a complete graph.
     """
@@ -365,7 +394,10 @@ class Unknown:
             lambda: Gossip().resolve(quadratic(4), None),
             raises_invalid("chi", "optimizer.learning_rate", got=None),
         ),
-        (lambda: A2CiD2().resolve(quadratic(4), None), raises_invalid("chi_1", "alpha_tilde", got=None)),
+        (
+            lambda: A2CiD2().resolve(quadratic(4), None),
+            raises_invalid("chi_1", "alpha_tilde", got=None),
+        ),
         (
             lambda: A2CiD2(eta=1.0, alpha_tilde=1.0).resolve(Unknown(), environment()),
             raises_invalid("problem.L", got=None),
@@ -374,7 +406,10 @@ class Unknown:
         (lambda: DADAO(mu=0.0).resolve(quadratic(4), environment()), raises_invalid("mu", got=0.0)),
         (lambda: DADAO(mu=1.0).resolve(Unknown(), environment()), raises_invalid("L", got=None)),
         (lambda: DADAO(mu=1.0, L=2.0).resolve(Unknown(), None), raises_invalid("chi_1", got=None)),
-        (lambda: DADAO(mu=2.0, L=1.0, chi_1=1.0).resolve(None, None), raises_invalid("mu", got=2.0)),
+        (
+            lambda: DADAO(mu=2.0, L=1.0, chi_1=1.0).resolve(None, None),
+            raises_invalid("mu", got=2.0),
+        ),
         (
             lambda: DADAO().resolve(quadratic(4), Environment(named("ring", n=4), 2.0)),
             raises_invalid("protocol.gradients_per_s", "1.0", "DADAO", got=2.0),
@@ -385,13 +420,22 @@ class Unknown:
         (lambda: Optimizer("sgdd"), raises_invalid("optimizer.kind", "'sgd'", got="sgdd")),
         (lambda: Optimizer("apply_updates"), raises_invalid("optimizer.kind", got="apply_updates")),
         (lambda: Optimizer("lbfgs"), raises_invalid("optimizer.kind", got="lbfgs")),
-        (lambda: Optimizer("sgd", momentun=0.9), raises_invalid("optimizer.momentun", "'momentum'", got=0.9)),
-        (lambda: Optimizer("sgd", learning_rate=-1.0), raises_invalid("optimizer.learning_rate", got=-1.0)),
+        (
+            lambda: Optimizer("sgd", momentun=0.9),
+            raises_invalid("optimizer.momentun", "'momentum'", got=0.9),
+        ),
+        (
+            lambda: Optimizer("sgd", learning_rate=-1.0),
+            raises_invalid("optimizer.learning_rate", got=-1.0),
+        ),
         (
             lambda: Optimizer("sgd", learning_rate=float("nan")),
             raises_invalid("optimizer.learning_rate", got=float("nan")),
         ),
-        (lambda: Optimizer(optax.sgd(0.1), momentum=0.9), raises_invalid("optimizer", got=["momentum"])),
+        (
+            lambda: Optimizer(optax.sgd(0.1), momentum=0.9),
+            raises_invalid("optimizer", got=["momentum"]),
+        ),
         (lambda: as_optimizer([0.1]), raises_invalid("optimizer", got=[0.1])),
     ],
 )
@@ -414,7 +458,7 @@ def test_functions_a_subclass_forgets_are_named():
             call(NoPytree())
 
 
-# -- optimizers --------------------------------------------------------------------------------------------------------
+# -- optimizers ------------------------------------------------------------------------------------
 
 
 def test_optimizers_are_pytrees_of_their_hyperparameters():
@@ -424,8 +468,16 @@ def test_optimizers_are_pytrees_of_their_hyperparameters():
     assert jax.tree.unflatten(structure, leaves) == optimizer
     other = Optimizer("adam", learning_rate=0.1, b1=0.8, nesterov=True)
     assert jax.tree.structure(other) == structure
-    assert jax.tree.structure(Optimizer("adam", learning_rate=0.1, b1=0.8, nesterov=False)) != structure
-    assert optimizer.as_dict() == {"kind": "adam", "learning_rate": 1.0, "b1": 0.8, "nesterov": True}
+    assert (
+        jax.tree.structure(Optimizer("adam", learning_rate=0.1, b1=0.8, nesterov=False))
+        != structure
+    )
+    assert optimizer.as_dict() == {
+        "kind": "adam",
+        "learning_rate": 1.0,
+        "b1": 0.8,
+        "nesterov": True,
+    }
     assert as_optimizer(optimizer.as_dict()) == optimizer
 
 
@@ -442,7 +494,9 @@ def test_only_an_unset_learning_rate_needs_a_default():
 @pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [Gossip, A2CiD2])
 def test_an_optax_transformation_is_an_optimizer(algorithm):
-    """An optax transformation, wrapped or not, takes the same steps as the optimizer that is given as a table."""
+    """An optax transformation, wrapped or not, takes the same steps as the optimizer that is
+    given as a table.
+    """
     problem, topology = quadratic(4, d=2), named("ring", n=4)
     finals = [
         decentral.simulate(
@@ -463,7 +517,7 @@ def test_an_optax_transformation_is_an_optimizer(algorithm):
     np.testing.assert_allclose(finals[2], finals[0], rtol=1e-13)
 
 
-# -- exact properties --------------------------------------------------------------------------------------------------
+# -- exact properties ------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -489,7 +543,9 @@ def test_dadao_flow_is_the_solution_of_its_equations(condition_number):
 
 
 def at_horizon(result):
-    """Return the final states after applying ``flow`` from each worker's last event to the end of the run."""
+    """Return the final states after applying ``flow`` from each worker's last event to
+    the end of the run.
+    """
     trace, last_s = result.trace, np.zeros(result.trace.total_workers)
     for column in trace.operands.T:
         np.maximum.at(last_s, column[column >= 0], trace.time_s[column >= 0])
@@ -501,13 +557,21 @@ def run(algorithm, kind="ring", n=8, stop=40.0, protocol=None, **options):
     problem = quadratic(n, d=4, condition_number=10.0, initial="per_worker")
     record = Record(count=1, evaluate=False)
     return decentral.simulate(
-        problem, named(kind, n=n), algorithm, protocol, stop=StopAtTime(stop), record=record, **options
+        problem,
+        named(kind, n=n),
+        algorithm,
+        protocol,
+        stop=StopAtTime(stop),
+        record=record,
+        **options,
     )
 
 
 @pytest.mark.slow
 def test_dadao_sums_of_z_stay_zero():
-    """At a common time, z and z_tilde each sum to 0 over the workers, although the individual values are not 0."""
+    """At a common time, z and z_tilde each sum to 0 over the workers, although the individual
+    values are not 0.
+    """
     state = at_horizon(run(DADAO(), "star"))
     for z in (state.z, state.z_tilde):
         assert np.abs(z).max() > 0.1
@@ -516,7 +580,9 @@ def test_dadao_sums_of_z_stay_zero():
 
 @pytest.mark.slow
 def test_a2cid2_means_agree():
-    """With the order "sde", x and x_tilde have the same mean at a common time, although they differ on each worker."""
+    """With the order "sde", x and x_tilde have the same mean at a common time, although they
+    differ on each worker.
+    """
     state = at_horizon(run(A2CiD2(optimizer=MOMENTUM)))
     assert np.abs(state.x - state.x_tilde).max() > 1e-2
     assert np.abs((state.x - state.x_tilde).mean(0)).max() < 1e-12 * np.abs(state.x).max()
@@ -540,7 +606,10 @@ def test_released_order_takes_gradient_and_message_before_it_flows():
     """Gradient steps and exchanges match a manual computation that follows the authors' code."""
     eta, alpha_tilde, rate = 0.3, 0.9, 0.1
     algorithm = A2CiD2(
-        optimizer={"kind": "sgd", "learning_rate": rate}, eta=eta, alpha_tilde=alpha_tilde, order="released"
+        optimizer={"kind": "sgd", "learning_rate": rate},
+        eta=eta,
+        alpha_tilde=alpha_tilde,
+        order="released",
     )
     problem = Quadratic.of(np.array([2.0, 3.0]), np.array([[1.0], [-1.0]]))
     trace = decentral.Trace.from_arrays(

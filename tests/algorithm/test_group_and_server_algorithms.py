@@ -1,4 +1,6 @@
-"""Tests of algorithms that communicate in groups, by mailbox or with a server, against closed forms on hand-made traces."""
+"""Tests of algorithms that communicate in groups, by mailbox or with a server, against closed
+forms on hand-made traces.
+"""
 
 import contextlib
 
@@ -41,7 +43,10 @@ def sgd(learning_rate=0.1, **arguments):
 
 
 def quadratic(n, d=3, seed=0, same=False, **options):
-    """Return a problem, its curvatures in [1, 2] and its minimizers from N(0, I). With ``same``, all workers are identical."""
+    """Return a problem, its curvatures in [1, 2] and its minimizers from N(0, I).
+
+    With ``same``, all workers are identical.
+    """
     rng = np.random.default_rng(seed)
     curvature, center = 1 + rng.random((n, d)), rng.standard_normal((n, d))
     if same:
@@ -72,7 +77,9 @@ def table(matrix):
 def final(events, n, problem, algorithm, *, tables=(), initial=None, environment=None, seed=0):
     trace = trace_of(events, n, tables, seed)
     record = Record(events=(len(trace),), evaluate=False)
-    return replay(trace, problem, algorithm, record=record, initial=initial, environment=environment).final
+    return replay(
+        trace, problem, algorithm, record=record, initial=initial, environment=environment
+    ).final
 
 
 def average(n):
@@ -87,22 +94,32 @@ def round_of(n, *collective):
     return [*(("gradient", worker) for worker in range(n)), collective]
 
 
-# -- outer steps of 2024 to 2026, each against a plain loop written from the paper's equations ------------------------------
+# -- outer steps of 2024 to 2026, each against a plain loop written from the paper's equations -----
 
 
 def outer_rounds(n, rounds, steps, *collective):
-    """Return a trace of rounds in which every worker computes gradients and then all communicate."""
-    return [*(("gradient", worker) for _ in range(steps) for worker in range(n)), collective] * rounds
+    """Return a trace of rounds in which every worker computes gradients and then
+    all communicate.
+    """
+    return [
+        *(("gradient", worker) for _ in range(steps) for worker in range(n)),
+        collective,
+    ] * rounds
 
 
 def largest_of_blocks(values, block, kept):
-    """Zero all but the ``kept`` entries of largest magnitude in each row of each block of columns."""
+    """Zero all but the ``kept`` entries of largest magnitude in each row of each
+    block of columns.
+    """
     result = np.zeros_like(values)
     for first in range(0, values.shape[1], block):
         part = values[:, first : first + block]
         places = np.argsort(-np.abs(part), axis=1)[:, :kept]
         np.put_along_axis(
-            result[:, first : first + block], places, np.take_along_axis(part, places, axis=1), axis=1
+            result[:, first : first + block],
+            places,
+            np.take_along_axis(part, places, axis=1),
+            axis=1,
         )
     return result
 
@@ -112,7 +129,9 @@ def over_senders(sent):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("kind", "mean"), [(SparseLoCo, over_senders), (DiLoCo, lambda sent: sent.mean(0))])
+@pytest.mark.parametrize(
+    ("kind", "mean"), [(SparseLoCo, over_senders), (DiLoCo, lambda sent: sent.mean(0))]
+)
 def test_what_is_not_sent_is_kept_back(kind, mean):
     n, steps, beta, rate = 4, 3, 0.95, 0.8
     problem, curvature, center = quadratic(n, d=8)
@@ -123,7 +142,9 @@ def test_what_is_not_sent_is_kept_back(kind, mean):
         outer_momentum=0.0,
         error_feedback=beta,
     )
-    state = final(outer_rounds(n, 20, steps, "average", 0, 0), n, problem, algorithm, tables=average(n))
+    state = final(
+        outer_rounds(n, 20, steps, "average", 0, 0), n, problem, algorithm, tables=average(n)
+    )
     theta, unsent = np.zeros(8), np.zeros((n, 8))
     for _ in range(20):
         x = np.tile(theta, (n, 1))
@@ -149,7 +170,9 @@ def test_demo_steps_along_signs_of_the_largest_cosines():
     for _ in range(40):
         momentum = beta * momentum + curvature * (theta - center)
         cosines = scipy.fft.dct(momentum.reshape(n, 2, 4), norm="ortho").reshape(n, 8)
-        fast = scipy.fft.idct(largest_of_blocks(cosines, 4, 2).reshape(n, 2, 4), norm="ortho").reshape(n, 8)
+        fast = scipy.fft.idct(
+            largest_of_blocks(cosines, 4, 2).reshape(n, 2, 4), norm="ortho"
+        ).reshape(n, 8)
         momentum -= fast
         mean = over_senders(largest_of_blocks(cosines, 4, 2))
         theta = theta - rate * np.sign(scipy.fft.idct(mean.reshape(2, 4), norm="ortho").ravel())
@@ -158,7 +181,9 @@ def test_demo_steps_along_signs_of_the_largest_cosines():
 
 @pytest.mark.slow
 def test_compressed_changes_go_from_everyone_to_everyone():
-    """A value with its index has 12 bytes and takes 1 s to send, so a round of 6 workers takes 5 s plus 1 s of computation."""
+    """A value with its index has 12 bytes and takes 1 s to send, so a round of 6 workers takes 5
+    s plus 1 s of computation.
+    """
     algorithm = DiLoCo(sgd(), local_steps=1, compressor={"kind": "top_k", "fraction": 0.25})
     cluster = Cluster(links=Links(bandwidth_bytes_per_s=12.0))
     result = simulate(
@@ -169,7 +194,9 @@ def test_compressed_changes_go_from_everyone_to_everyone():
 
 @pytest.mark.slow
 def test_muon_inside_diloco():
-    """Matrices step along five Newton-Schulz iterations of their momentum (Jordan et al.), on f_i = |W - C_i|^2 / 2."""
+    """Matrices step along five Newton-Schulz iterations of their momentum (Jordan et al.), on
+    f_i = |W - C_i|^2 / 2.
+    """
     centers = np.random.default_rng(0).normal(size=(2, 3, 3))
     problem = Problem.from_sample_loss(
         lambda w, c: jnp.sum((w - c) ** 2) / 2, np.zeros((3, 3)), centers[:, None], dtype="float64"
@@ -215,7 +242,9 @@ def test_gasloc_is_local_steps_and_accelerated_gossip():
 
 @pytest.mark.slow
 def test_momentum_of_the_mixing_matrix_speeds_up_consensus():
-    """On a ring of 16, the error shrinks per round by sqrt(momentum), compared with 1 - spectral gap without momentum."""
+    """On a ring of 16, the error shrinks per round by sqrt(momentum), compared with 1 - spectral
+    gap without momentum.
+    """
     graph, problem = (
         named("ring", n=16),
         Quadratic.of(np.zeros((16, 2)), np.zeros((16, 2)), initial="per_worker"),
@@ -223,7 +252,10 @@ def test_momentum_of_the_mixing_matrix_speeds_up_consensus():
     distance = {}
     for momentum in (None, 0.0):
         algorithm = GASLoC(
-            sgd(0.0), momentum=momentum, gossip_step=None if momentum is None else 1.0, local_steps=1
+            sgd(0.0),
+            momentum=momentum,
+            gossip_step=None if momentum is None else 1.0,
+            local_steps=1,
         )
         result = simulate(problem, graph, algorithm, Rounds(), stop=40.5, record=Record(count=2))
         distance[momentum] = result.metrics["consensus_distance"][0]
@@ -232,11 +264,12 @@ def test_momentum_of_the_mixing_matrix_speeds_up_consensus():
     gap = Rounds().environment(graph, Requirements(patterns=("mix",))).gossip_spectrum[0]
     fast, slow = (np.sqrt(distance[m][2] / distance[m][1]) for m in (None, 0.0))
     assert slow == pytest.approx((1 - gap) ** 20, rel=0.05)
-    # A double root multiplies the power by a factor that grows with the rounds, and about doubles from round 20 to round 40.
+    # A double root multiplies the power by a factor that grows with the rounds, and about doubles
+    # from round 20 to round 40.
     assert own**10 < fast < 3 * own**10 < 0.01 * slow
 
 
-# -- a single global model ---------------------------------------------------------------------------------------------
+# -- a single global model -------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -244,7 +277,9 @@ def test_all_reduce_is_one_worker_with_the_mean_gradient():
     n, steps = 4, 30
     problem, curvature, center = quadratic(n)
     tables = [(np.full(n, -1), np.arange(n), np.full(n, 1 / n))]
-    state = final([("step", 0, 0, 0)] * steps, n, problem, SGD(sgd(0.1, momentum=0.9)), tables=tables)
+    state = final(
+        [("step", 0, 0, 0)] * steps, n, problem, SGD(sgd(0.1, momentum=0.9)), tables=tables
+    )
     x = velocity = np.zeros(3)
     for _ in range(steps):
         velocity = 0.9 * velocity + (curvature * (x - center)).mean(0)
@@ -261,7 +296,7 @@ def test_a_server_applies_gradients_taken_where_they_were_pulled():
     np.testing.assert_allclose(state.x[0], 0.1 * (curvature * center).sum(0), rtol=1e-13)
 
 
-# -- rounds ------------------------------------------------------------------------------------------------------------
+# -- rounds ----------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -291,7 +326,11 @@ def test_local_sgd_leaves_all_workers_with_the_same_bits():
     n = 4
     problem, *_ = quadratic(n)
     local = final(
-        round_of(n, "average", 0, 0) * 20, n, problem, LocalSGD(sgd(0.2), local_steps=1), tables=average(n)
+        round_of(n, "average", 0, 0) * 20,
+        n,
+        problem,
+        LocalSGD(sgd(0.2), local_steps=1),
+        tables=average(n),
     )
     assert np.ptp(local.x, axis=0).max() == 0.0
 
@@ -306,7 +345,7 @@ def test_rounds_with_the_workers_that_are_up():
     np.testing.assert_array_equal(state.x, start[[0, 0, 2, 0]] + [[0], [6], [0], [6]])
 
 
-# -- DiLoCo, NoLoCo ----------------------------------------------------------------------------------------------------
+# -- DiLoCo, NoLoCo --------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -334,7 +373,9 @@ def test_an_outer_optimizer_has_the_mean_change_as_its_gradient():
     n, rate = 3, 0.05
     problem, curvature, center = quadratic(n)
     events = ([("gradient", w) for w in range(n)] * 2 + [("average", 0, 0)]) * 5
-    algorithm = DiLoCo(sgd(rate), outer_optimizer={"kind": "adam", "learning_rate": 0.3}, local_steps=2)
+    algorithm = DiLoCo(
+        sgd(rate), outer_optimizer={"kind": "adam", "learning_rate": 0.3}, local_steps=2
+    )
     state = final(events, n, problem, algorithm, tables=average(n))
     outer, anchor = optax.adam(0.3), jnp.zeros(3)
     memory = outer.init(anchor)
@@ -347,7 +388,7 @@ def test_an_outer_optimizer_has_the_mean_change_as_its_gradient():
     np.testing.assert_allclose(state.x, np.tile(anchor, (n, 1)), rtol=1e-12)
 
 
-# -- accumulators ------------------------------------------------------------------------------------------------------
+# -- accumulators ----------------------------------------------------------------------------------
 
 ADAM = {"kind": "adam", "learning_rate": 0.1, "b2": 0.5}
 
@@ -362,7 +403,9 @@ def moments(state):
 def test_gossip_averages_accumulators_with_the_models_and_leaves_the_counts(algorithm):
     problem, *_ = quadratic(2)
     events = [("gradient", 0)] * 2 + [("gradient", 1)] * 3 + [("exchange", 0, 1)]
-    local, both = (final(events, 2, problem, algorithm(ADAM, accumulators=a)) for a in ("local", "average"))
+    local, both = (
+        final(events, 2, problem, algorithm(ADAM, accumulators=a)) for a in ("local", "average")
+    )
     np.testing.assert_array_equal(both.x, local.x)
     for ours, theirs in zip(moments(both), moments(local), strict=True):
         assert np.abs(theirs[0] - theirs[1]).min() > 1e-3
@@ -372,11 +415,15 @@ def test_gossip_averages_accumulators_with_the_models_and_leaves_the_counts(algo
 
 @pytest.mark.slow
 def test_second_moments_stay_positive_when_accumulators_arrive_late():
-    """The moments have decayed since they were sent, so subtracting the difference of the messages would make them negative."""
+    """The moments have decayed since they were sent, so subtracting the difference of the
+    messages would make them negative.
+    """
     gossip = Gossip(as_optimizer(ADAM | {"b2": 0.1}), accumulators="average")
     state = gossip.update(gossip.init(jnp.zeros(3), None), jnp.full(3, 10.0), None)
     mine, state = gossip.message(state, None, None)
-    theirs, _ = gossip.message(gossip.update(gossip.init(jnp.zeros(3), None), jnp.ones(3), None), None, None)
+    theirs, _ = gossip.message(
+        gossip.update(gossip.init(jnp.zeros(3), None), jnp.ones(3), None), None, None
+    )
     for _ in range(3):
         state = gossip.update(state, jnp.zeros(3), None)
     now = state.optimizer[0].nu
@@ -412,13 +459,16 @@ def test_a_mean_of_models_is_one_of_accumulators(algorithm):
 @pytest.mark.parametrize(("accumulators", "numbers"), [("local", 3), ("average", 9)])
 def test_accumulators_are_counted_as_bytes_of_a_message(accumulators, numbers):
     problem, *_ = quadratic(2)
-    result = replay(trace_of([("exchange", 0, 1)], 2), problem, Gossip(ADAM, accumulators=accumulators))
+    result = replay(
+        trace_of([("exchange", 0, 1)], 2), problem, Gossip(ADAM, accumulators=accumulators)
+    )
     assert result.info["message_bytes"] == 8 * numbers
 
 
 @pytest.mark.slow
 def test_noloco_without_momentum_moves_a_pair_to_its_mean():
-    """With an outer learning rate and a coupling of 1, the anchors and the models become the mean of the two models.
+    """With an outer learning rate and a coupling of 1, the anchors and the models become the mean
+    of the two models.
 
     Local progress during an exchange is kept.
     """
@@ -442,7 +492,9 @@ def test_noloco_without_momentum_moves_a_pair_to_its_mean():
 
 @pytest.mark.slow
 def test_noloco_keeps_anchors_together_and_reaches_the_optimum():
-    """The run has random partners, the paper's constants, and noiseless gradients with a common minimizer."""
+    """The run has random partners, the paper's constants, and noiseless gradients with a
+    common minimizer.
+    """
     n, rng = 8, np.random.default_rng(0)
     problem, *_ = quadratic(n, same=True)
     events = []
@@ -454,12 +506,14 @@ def test_noloco_keeps_anchors_together_and_reaches_the_optimum():
     np.testing.assert_allclose(state.anchor, np.tile(problem.optimum, (n, 1)), atol=1e-8)
 
 
-# -- one-sided ---------------------------------------------------------------------------------------------------------
+# -- one-sided -------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
 def test_push_sum_on_a_directed_ring_reaches_the_exact_mean():
-    """The matrix is column-stochastic but not row-stochastic, as worker j keeps p_j and sends the rest to j + 1."""
+    """The matrix is column-stochastic but not row-stochastic, as worker j keeps p_j and sends
+    the rest to j + 1.
+    """
     n, rng = 5, np.random.default_rng(0)
     problem, *_ = quadratic(n)
     start, keeps = rng.standard_normal((n, 3)), rng.uniform(0.2, 0.8, n)
@@ -486,7 +540,10 @@ def test_push_sum_on_a_directed_ring_reaches_the_exact_mean():
 
 @pytest.mark.slow
 def test_push_sum_by_mailbox_reaches_the_exact_mean():
-    """Workers send to their successor, with three messages in flight at any time. The total weight is conserved."""
+    """Workers send to their successor, with three messages in flight at any time.
+
+    The total weight is conserved.
+    """
     n, rng = 5, np.random.default_rng(1)
     problem, *_ = quadratic(n)
     start, events, under_way = rng.standard_normal((n, 3)), [], []
@@ -499,7 +556,9 @@ def test_push_sum_by_mailbox_reaches_the_exact_mean():
     state = final(events + under_way, n, problem, SGP(sgd()), initial=start)
     np.testing.assert_allclose(state.w.sum(), n, rtol=1e-13)
     np.testing.assert_allclose(state.x.sum(0), start.sum(0), atol=1e-13)
-    np.testing.assert_allclose(state.x / state.w[:, None], np.tile(start.mean(0), (n, 1)), atol=1e-12)
+    np.testing.assert_allclose(
+        state.x / state.w[:, None], np.tile(start.mean(0), (n, 1)), atol=1e-12
+    )
 
 
 @pytest.mark.slow
@@ -510,7 +569,9 @@ def test_a_lost_push_keeps_the_workers_in_agreement():
     for slot in range(1, 301):
         events += [("send", slot % n, slot), ("receive", (slot + 1) % n, slot)]
     state = final(events, n, problem, SGP(sgd()), initial=np.eye(3))
-    np.testing.assert_allclose(state.x / state.w[:, None], np.tile([0.2, 0.4, 0.4], (n, 1)), atol=1e-12)
+    np.testing.assert_allclose(
+        state.x / state.w[:, None], np.tile([0.2, 0.4, 0.4], (n, 1)), atol=1e-12
+    )
     np.testing.assert_allclose(state.w.sum(), 2.5)
 
 
@@ -523,25 +584,34 @@ def test_adpsgd_averages_at_once_or_with_what_has_become_stale():
         return final(list(events), 2, problem, ADPSGD(sgd(0.0)), initial=start).x[:, 0]
 
     np.testing.assert_array_equal(run(("exchange", 0, 1)), [2, 2])
-    # Worker 0 sends 0. Worker 1 replies with its old value 4 and averages, and worker 0 averages with the reply. The sum is
-    # conserved.
+    # Worker 0 sends 0. Worker 1 replies with its old value 4 and averages, and worker 0 averages
+    # with the reply. The sum is conserved.
     asked = [("send", 0, 0), ("send", 1, 1), ("receive", 1, 0), ("receive", 0, 1)]
     np.testing.assert_array_equal(run(*asked), [2, 2])
-    # Worker 0's second message is in flight while worker 1 changes, so worker 1 ends at ((4 + 0)/2 + 0)/2.
+    # Worker 0's second message is in flight while worker 1 changes, so worker 1 ends at
+    # ((4 + 0)/2 + 0)/2.
     np.testing.assert_array_equal(
         run(("send", 0, 0), ("send", 0, 1), ("receive", 1, 0), ("receive", 1, 1)), [0, 1]
     )
 
 
-# -- CHOCO and its trigger ---------------------------------------------------------------------------------------------
+# -- CHOCO and its trigger -------------------------------------------------------------------------
 
 
 def consensus(algorithm, rounds=400, n=8, d=1000, seed=0):
-    """Return the final consensus error of gossip on a ring relative to the initial one, and the drift of the mean."""
+    """Return the final consensus error of gossip on a ring relative to the initial one, and the
+    drift of the mean.
+    """
     start = np.random.default_rng(seed).standard_normal((n, d))
     problem = Quadratic.of(np.ones(n), np.zeros((n, d)))
     state = final(
-        [("mix", 0, 0)] * rounds, n, problem, algorithm, tables=[table(ring(n))], initial=start, seed=seed
+        [("mix", 0, 0)] * rounds,
+        n,
+        problem,
+        algorithm,
+        tables=[table(ring(n))],
+        initial=start,
+        seed=seed,
     )
     spread = [((x - x.mean(0)) ** 2).sum() for x in (state.x, start)]
     return spread[0] / spread[1], np.abs(state.x.mean(0) - start.mean(0)).max()
@@ -553,7 +623,8 @@ def consensus(algorithm, rounds=400, n=8, d=1000, seed=0):
     [(None, 0.4, 1e-29, 3), ("top_k", 0.2, 4e-16, 10), ("random_k", 0.06, 9e-6, 4)],
 )
 def test_choco_contracts_as_recorded(compressor, gamma, expected, factor):
-    """On a ring of 8 with d = 1000 and k = 100, 400 rounds give the measured errors 1e-29, 4e-16 and 9e-6.
+    """On a ring of 8 with d = 1000 and k = 100, 400 rounds give the measured errors
+    1e-29, 4e-16 and 9e-6.
 
     We chose the values of gamma that reproduce these errors.
     """
@@ -575,10 +646,12 @@ def test_the_theorys_consensus_step():
 
 def test_symmetric_weights_need_an_undirected_graph():
     with raises_invalid("topology", "sgp", got="directed_ring"):
-        CHOCO(sgd(), None, 0.1).resolve(quadratic(4)[0], Environment(named_directed("directed_ring", n=4)))
+        CHOCO(sgd(), None, 0.1).resolve(
+            quadratic(4)[0], Environment(named_directed("directed_ring", n=4))
+        )
 
 
-# -- arguments ---------------------------------------------------------------------------------------------------------
+# -- arguments -------------------------------------------------------------------------------------
 
 
 THEORY = {"gossip", "a2cid2", "dadao", "msda", "adom", "continuized", "extra", "d2"}
@@ -609,9 +682,15 @@ def test_a_learning_rate_without_a_theory_is_asked_for(kind):
             lambda: DiLoCo(sgd(), outer_optimizer={"kind": "adam"}).resolve(None, None),
             raises_invalid("outer_optimizer.learning_rate", got=None),
         ),
-        (lambda: LocalSGD(accumulators="mean"), raises_invalid("algorithm.accumulators", got="mean")),
+        (
+            lambda: LocalSGD(accumulators="mean"),
+            raises_invalid("algorithm.accumulators", got="mean"),
+        ),
         (lambda: DPSGD(accumulators=True), raises_invalid("algorithm.accumulators", got=True)),
-        (lambda: Gossip(accumulators="average", alpha=1.5), raises_invalid("algorithm.alpha", got=1.5)),
+        (
+            lambda: Gossip(accumulators="average", alpha=1.5),
+            raises_invalid("algorithm.alpha", got=1.5),
+        ),
         (
             lambda: Gossip(accumulators="average", compressor="int8"),
             raises_invalid("algorithm.compressor", "'average'"),
@@ -646,14 +725,19 @@ def test_the_description_given_to_the_executor_and_the_protocols():
 @pytest.mark.slow
 @pytest.mark.parametrize("cls", [Gossip, ADPSGD, LocalSGD])
 def test_rescaled_gradients_undo_unequal_rates(cls):
-    """Worker 0 computes three gradients of -1 and worker 1 computes one. Rescaled to the mean rate of 2, both move by 2."""
+    """Worker 0 computes three gradients of -1 and worker 1 computes one.
+
+    Rescaled to the mean rate of 2, both move by 2.
+    """
     problem = Quadratic.of(np.array([1e-9, 1e-9]), np.array([[1e9], [1e9]]))
     for rescale, moved in (("none", [3, 1]), ("realized_rate", [2, 2])):
-        state = final([("gradient", 0)] * 3 + [("gradient", 1)], 2, problem, cls(sgd(1.0), rescale=rescale))
+        state = final(
+            [("gradient", 0)] * 3 + [("gradient", 1)], 2, problem, cls(sgd(1.0), rescale=rescale)
+        )
         np.testing.assert_allclose(state.x[:, 0], moved, rtol=1e-7)
 
 
-# -- outages and losses: common states and conserved sums --------------------------------------------------------------
+# -- outages and losses: common states and conserved sums ------------------------------------------
 
 
 @pytest.mark.slow
@@ -679,7 +763,9 @@ def test_diloco_restores_workers_that_missed_outer_steps(on_return):
             named("complete", n=3),
             DiLoCo(sgd(rate), local_steps=2),
             Rounds(),
-            cluster=Cluster(faults=Faults(down=((2, 3.0, 7.0), (0, 9.0, 9.5)), on_return=on_return)),
+            cluster=Cluster(
+                faults=Faults(down=((2, 3.0, 7.0), (0, 9.0, 9.5)), on_return=on_return)
+            ),
             stop=12.0,
             record=Record(count=1),
             initial=np.zeros(1),
@@ -689,7 +775,9 @@ def test_diloco_restores_workers_that_missed_outer_steps(on_return):
 
 @pytest.mark.slow
 def test_the_weights_of_push_sum_do_not_dwindle():
-    """The weight of a message that is lost or whose receiver is down returns to the sender, so the total is conserved."""
+    """The weight of a message that is lost or whose receiver is down returns to the sender, so
+    the total is conserved.
+    """
     cluster = Cluster(faults=Faults(loss=0.3, down=((1, 3.5, 9.5),)))
     result = simulate(
         quadratic(4)[0],

@@ -1,4 +1,6 @@
-"""Messages per neighbor, values per worker, shared keys, parts with periods, and several gradients of one batch."""
+"""Messages per neighbor, values per worker, shared keys, parts with periods, and several
+gradients of one batch.
+"""
 
 import dataclasses
 from typing import Any
@@ -51,7 +53,7 @@ class Plain(dc.Algorithm):
         return state
 
 
-# -- recorded runs -----------------------------------------------------------------------------------------------------
+# -- recorded runs ---------------------------------------------------------------------------------
 
 
 @dc.pytree
@@ -87,10 +89,18 @@ def recorded_algorithm(name, run):
     if name.startswith("relaysgd"):
         return dc.RelaySGD(value["learning_rate"], "counts" if "lossy" in name else "initial")
     if name.startswith("quasi"):
-        return dc.QuasiGlobalMomentum(value["learning_rate"], value["beta"], value["mu"], "nesterov" in name)
+        return dc.QuasiGlobalMomentum(
+            value["learning_rate"], value["beta"], value["mu"], "nesterov" in name
+        )
     if name == "clipped_gossip":
-        optimizer = {"kind": "sgd", "learning_rate": value["learning_rate"], "momentum": value["beta"]}
-        return Attacked(optimizer, value["tau"], PerWorker(np.arange(len(run["a"])) == value["attacker"]))
+        optimizer = {
+            "kind": "sgd",
+            "learning_rate": value["learning_rate"],
+            "momentum": value["beta"],
+        }
+        return Attacked(
+            optimizer, value["tau"], PerWorker(np.arange(len(run["a"])) == value["attacker"])
+        )
     shared = {"penalty": value["penalty"], "relaxation": value["relaxation"]}
     if name == "lt_admm":
         return dc.LTADMM(
@@ -144,14 +154,16 @@ def test_recorded_runs_replay(path, executor):
     np.testing.assert_allclose([state.x for state in result.states], run["x"], rtol=0, atol=1e-10)
 
 
-# -- messages per neighbor -----------------------------------------------------------------------------------------------
+# -- messages per neighbor -------------------------------------------------------------------------
 
 
 @dc.pytree
 class Addressed(Plain):
     """Sends ``100 + 10 * sender + receiver``, and keeps the latest message of each port."""
 
-    needed: Any = dc.static(default=Requirements(patterns=("mix", "exchange", "push"), per_neighbor=True))
+    needed: Any = dc.static(
+        default=Requirements(patterns=("mix", "exchange", "push"), per_neighbor=True)
+    )
     neighbors: Any = None
 
     def resolve(self, problem, environment):
@@ -179,7 +191,9 @@ class Addressed(Plain):
     ids=lambda value: type(value).__name__,
 )
 def test_each_port_gets_the_message_that_its_neighbor_addressed_to_it(protocol, executor):
-    cluster = Cluster(links=Links(latency_s=0.1), faults=Faults(loss=0.2, crash_every_s=30.0, down_s=1.0))
+    cluster = Cluster(
+        links=Links(latency_s=0.1), faults=Faults(loss=0.2, crash_every_s=30.0, down_s=1.0)
+    )
     graph = {"kind": "erdos_renyi", "n": 6, "probability": 0.5}
     result = dc.simulate(
         quadratic(n=6, d=2),
@@ -212,7 +226,14 @@ def test_clipped_gossip_without_clipping_is_gossip_also_for_model_state(protocol
     cluster = Cluster(links=Links(latency_s=0.4), faults=Faults(loss=0.2))
     clipped, expected = (
         dc.simulate(
-            problem, "path", algorithm, protocol, cluster=cluster, stop=5.0, record=ONCE, executor=executor
+            problem,
+            "path",
+            algorithm,
+            protocol,
+            cluster=cluster,
+            stop=5.0,
+            record=ONCE,
+            executor=executor,
         )
         for algorithm in (dc.ClippedGossip(0.05, radius=1e6), plain(0.05))
     )
@@ -279,7 +300,7 @@ def test_what_would_be_misread_is_rejected(algorithm, options, key):
         dc.simulate(quadratic(n=6, d=6), "ring", algorithm, stop=5.0, record=ONCE, **options)
 
 
-# -- values per worker, and shared keys --------------------------------------------------------------------------------
+# -- values per worker, and shared keys ------------------------------------------------------------
 
 
 @dc.pytree
@@ -331,7 +352,9 @@ def test_sparta_averages_common_entries_that_differ_between_seeds(executor):
         executor=executor,
     )
     for x, indices in zip(np.split(result.final.x, 2), result.final.indices[::3], strict=True):
-        np.testing.assert_allclose(x, np.where(np.isin(np.arange(50), indices), initial[1], initial))
+        np.testing.assert_allclose(
+            x, np.where(np.isin(np.arange(50), indices), initial[1], initial)
+        )
     assert set(result.final.indices[0]) != set(result.final.indices[3])
     assert result.metrics["bytes"][0, -1] == 2 * 2 * 5 * 8
 
@@ -346,7 +369,9 @@ class Masked(Plain):
 
     def message(self, state, local, key):
         key = local.shared_key if self.is_shared else key
-        return jax.tree.map(lambda x: jax.random.choice(key, x.ravel(), (1,)) + self.offsets[0], state), state
+        return jax.tree.map(
+            lambda x: jax.random.choice(key, x.ravel(), (1,)) + self.offsets[0], state
+        ), state
 
     def receive(self, state, message, mine, weight):
         return state
@@ -359,12 +384,14 @@ def test_the_check_finds_a_mask_that_differs_between_workers():
         check_algorithm(Masked(is_shared=False))
 
 
-# -- periods and batches -------------------------------------------------------------------------------------------------
+# -- periods and batches ---------------------------------------------------------------------------
 
 
 @dc.pytree
 class Desynced(Plain):
-    """Adds its index to three copies of the model in each step, and averages them with different periods."""
+    """Adds its index to three copies of the model in each step, and averages them with
+    different periods.
+    """
 
     needed: Any = dc.static(default=Requirements(patterns=("average",), periods=(1, 3, 6)))
     index: Any = None
@@ -401,7 +428,9 @@ def test_parts_are_averaged_and_paid_for_only_when_they_are_due(executor):
 @dc.pytree
 class Paired(Plain):
     needed: Any = dc.static(
-        default=Requirements(patterns=("mix",), local_steps=2, exact_rounds=True, gradients_per_batch=2)
+        default=Requirements(
+            patterns=("mix",), local_steps=2, exact_rounds=True, gradients_per_batch=2
+        )
     )
 
     def init(self, params, key):
@@ -431,7 +460,9 @@ def test_gradients_of_one_batch_each_take_their_time(executor):
 
 @pytest.mark.slow
 def test_the_price_counts_a_batch_once_and_only_the_parts_that_are_due():
-    cluster = dc.load_cluster("jean_zay_a100", workers=2, model="1b", batch=8, parallelism={"pp": 1})
+    cluster = dc.load_cluster(
+        "jean_zay_a100", workers=2, model="1b", batch=8, parallelism={"pp": 1}
+    )
     paired = dc.cost.price(Paired(), cluster)
     assert paired.performance.samples_per_s == pytest.approx(2 * 8 / (2 * paired.step_s))
     desynced, whole = (
@@ -441,7 +472,7 @@ def test_the_price_counts_a_batch_once_and_only_the_parts_that_are_due():
     assert desynced.sent_bytes == pytest.approx(whole.sent_bytes / 2, rel=0.01)
 
 
-# -- gradient tracking ---------------------------------------------------------------------------------------------------
+# -- gradient tracking -----------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -451,7 +482,12 @@ def test_push_pull_reaches_the_optimum_on_an_unbalanced_directed_graph(loss, loc
     problem = quadratic(n=4, d=2, condition_number=2.0, heterogeneity=1.0)
     algorithm = dc.GradientTracking(0.02, local_steps=local_steps)
     result = dc.simulate(
-        problem, graph, algorithm, cluster=Cluster(faults=Faults(loss=loss)), stop=2000.0, record=ONCE
+        problem,
+        graph,
+        algorithm,
+        cluster=Cluster(faults=Faults(loss=loss)),
+        stop=2000.0,
+        record=ONCE,
     )
     assert result.metrics["distance_to_optimum"][0, -1] < 1e-16
 
@@ -473,4 +509,6 @@ def test_settings_that_cannot_be_honored_are_rejected():
         Requirements(periods=3)
     with raises_invalid("algorithm.is_directed"):
         algorithm = dc.GradientTracking(0.02, is_directed=False)
-        dc.simulate(quadratic(n=3, d=1), nx.DiGraph([(0, 1), (1, 2), (2, 0), (0, 2)]), algorithm, stop=2.0)
+        dc.simulate(
+            quadratic(n=3, d=1), nx.DiGraph([(0, 1), (1, 2), (2, 0), (0, 2)]), algorithm, stop=2.0
+        )

@@ -1,4 +1,6 @@
-"""Tests of PETRA and its variants: replays of the authors' code, exact cases, gossip between pipelines and invalid input."""
+"""Tests of PETRA and its variants: replays of the authors' code, exact cases, gossip between
+pipelines and invalid input.
+"""
 
 import dataclasses
 import itertools
@@ -66,12 +68,19 @@ def every_tick(protocol, algorithm):
     list(itertools.product(ENGINE_MODES, (1, 2))),
 )
 def test_the_authors_engine_replayed(variant, accumulate):
-    """The default protocol has unequal durations. After pass b, stage j is as in the authors' tick b + 2 (J - 1) - j."""
+    """The default protocol has unequal durations.
+
+    After pass b, stage j is as in the authors' tick b + 2 (J - 1) - j.
+    """
     task = engine_problem()
     algorithm = PETRA(optimizer=NESTEROV, accumulate=accumulate, variant=variant)
     cluster = decentral.Cluster(speeds=(1.0, 0.4, 2.3), links=decentral.Links(latency_s=0.7))
     trace = timeline(
-        task, algorithm.default_protocol(6), StopAtGradients(TICKS - 10), algorithm=algorithm, cluster=cluster
+        task,
+        algorithm.default_protocol(6),
+        StopAtGradients(TICKS - 10),
+        algorithm=algorithm,
+        cluster=cluster,
     )
     events = rows_of(trace, "backward", "turn")
     record = Record(events=(0, *(1 + events).tolist()), states=True, evaluate=False)
@@ -85,7 +94,9 @@ def test_the_authors_engine_replayed(variant, accumulate):
         ticks = 1 + np.arange(len(after_passes)) + 2 * (len(NAMES) - 1) - stage
         assert len(ticks) > 20
         is_own = stage_of_entry == stage
-        np.testing.assert_allclose(after_passes[:, is_own], expected[ticks][:, is_own], rtol=0, atol=1e-12)
+        np.testing.assert_allclose(
+            after_passes[:, is_own], expected[ticks][:, is_own], rtol=0, atol=1e-12
+        )
 
 
 @pytest.mark.slow
@@ -107,23 +118,36 @@ def test_one_batch_at_a_time_is_the_authors_backpropagation(variant, accumulate)
 
 @pytest.mark.slow
 def test_with_frozen_weights_every_gradient_is_that_of_backpropagation():
-    """The gradient of batch b leaves stage j at tick b + 2 (J - 1) - j. It is read from accumulators that are never applied."""
+    """The gradient of batch b leaves stage j at tick b + 2 (J - 1) - j.
+
+    It is read from accumulators that are never applied.
+    """
     held = 1024
     algorithm = PETRA(optimizer=NESTEROV, accumulate=held)
     states = every_tick(LOCK_STEP, algorithm).states
-    totals = np.stack([pack(model(engine_problem(), state, field="total"), RECORDED) for state in states])
-    emitted, expected = np.diff(totals, axis=0) / engine_problem().batch_size, RECORDED["frozen_petra_grads"]
+    totals = np.stack(
+        [pack(model(engine_problem(), state, field="total"), RECORDED) for state in states]
+    )
+    emitted, expected = (
+        np.diff(totals, axis=0) / engine_problem().batch_size,
+        RECORDED["frozen_petra_grads"],
+    )
     np.testing.assert_allclose(emitted, np.nan_to_num(expected), rtol=0, atol=1e-11)
     assert np.isnan(expected).any()
     assert np.abs(np.nan_to_num(expected)).max() > 0.1
-    # Stage j lags 2 (J - 1) - j ticks behind its batch; the recorded gradients of backpropagation do not.
+    # Stage j lags 2 (J - 1) - j ticks behind its batch; the recorded gradients of
+    # backpropagation do not.
     exact, stages = RECORDED["frozen_backprop_grads"], len(NAMES)
     last = 2 * (stages - 1) - (stages - 1)
     head = RECORDED["w_head_W"].size + RECORDED["w_head_b"].size
-    np.testing.assert_allclose(emitted[last:, -head:], exact[: TICKS - last, -head:], rtol=0, atol=1e-11)
+    np.testing.assert_allclose(
+        emitted[last:, -head:], exact[: TICKS - last, -head:], rtol=0, atol=1e-11
+    )
     stem = RECORDED["w_stem_W"].size + RECORDED["w_stem_b"].size
     back = 2 * (stages - 1)
-    np.testing.assert_allclose(emitted[back:, :stem], exact[: TICKS - back, :stem], rtol=0, atol=1e-11)
+    np.testing.assert_allclose(
+        emitted[back:, :stem], exact[: TICKS - back, :stem], rtol=0, atol=1e-11
+    )
 
 
 @pytest.mark.slow
@@ -134,7 +158,9 @@ def test_the_recorded_block_forward_inverse_and_gradient():
     def params(prefix):
         kernel = lambda k: jnp.asarray(recorded[f"{prefix}_weight_conv_{k}"]).transpose(2, 3, 1, 0)  # noqa: E731
         return {
-            f"{layer}_{k}": {weight: kernel(k) if layer == "conv" else recorded[f"{prefix}_weight_bn_{k}"]}
+            f"{layer}_{k}": {
+                weight: kernel(k) if layer == "conv" else recorded[f"{prefix}_weight_bn_{k}"]
+            }
             | {"bias": recorded[f"{prefix}_bias_{'conv' if layer == 'conv' else 'bn'}_{k}"]}
             for layer, weight in (("conv", "weight"), ("norm", "scale"))
             for k in (1, 2)
@@ -172,13 +198,19 @@ def small(n, *, dtype="float64"):
 
 @pytest.mark.slow
 def test_a_flush_is_one_step_of_the_mean_gradient():
-    """All passes between two flushes use the same parameters, so each batch gives the exact gradient of the whole model."""
+    """All passes between two flushes use the same parameters, so each batch gives the exact
+    gradient of the whole model.
+    """
     task = small(4).pipelined()
     algorithm = PETRA(optimizer={"kind": "sgd", "learning_rate": 0.1}, accumulate=3)
     protocol = Pipeline(schedule="1f1b", micro_batches=3)
     trace = timeline(task, protocol, StopAtGradients(9), algorithm=algorithm, seed=5)
-    trace = timeline(task, protocol, StopAtTime(1.001 * trace.horizon_s * 4 / 3), algorithm=algorithm, seed=5)
-    last = np.flatnonzero(trace.op == [op.name for op in trace.ops].index("backward:stem"))[[2, 5, 8]]
+    trace = timeline(
+        task, protocol, StopAtTime(1.001 * trace.horizon_s * 4 / 3), algorithm=algorithm, seed=5
+    )
+    last = np.flatnonzero(trace.op == [op.name for op in trace.ops].index("backward:stem"))[
+        [2, 5, 8]
+    ]
     record = Record(events=(0, *(1 + last).tolist()), states=True, evaluate=False)
     states = replay(trace, task, algorithm, record=record).states
     simulation = Simulation(replay_setup(trace, task, algorithm))
@@ -186,26 +218,43 @@ def test_a_flush_is_one_step_of_the_mean_gradient():
     gradient = jax.jit(task.gradient)
     for flush, (before, after) in enumerate(itertools.pairwise(states)):
         batches = range(3 * flush, 3 * flush + 3)
-        gradients = [gradient(model(task, before), task.shards, 0, key, np.uint32(b)) for b in batches]
+        gradients = [
+            gradient(model(task, before), task.shards, 0, key, np.uint32(b)) for b in batches
+        ]
         mean = jax.tree.map(lambda *leaves: sum(leaves) / 3, *gradients)
         expected = jax.tree.map(lambda x, g: x - 0.1 * g, model(task, before), mean)
         jax.tree.map(
-            lambda a, b: np.testing.assert_allclose(a, b, rtol=0, atol=1e-13), model(task, after), expected
+            lambda a, b: np.testing.assert_allclose(a, b, rtol=0, atol=1e-13),
+            model(task, after),
+            expected,
         )
 
 
 @pytest.mark.slow
 def test_two_pipelines_that_gossip():
-    """Corresponding stages gossip. Without gradients, their sum over the pipelines is conserved and they reach consensus."""
+    """Corresponding stages gossip.
+
+    Without gradients, their sum over the pipelines is conserved and they reach consensus.
+    """
     task, graph = small(8), topology.named("pipelines", n=8, stages=4)
     still = PETRA(optimizer={"kind": "sgd", "learning_rate": 0.0})
     rng = np.random.default_rng(0)
-    start = jax.tree.map(lambda leaf: rng.standard_normal((8, *leaf.shape)), task.initial(jax.random.key(0)))
+    start = jax.tree.map(
+        lambda leaf: rng.standard_normal((8, *leaf.shape)), task.initial(jax.random.key(0))
+    )
     record = Record(count=4, states=True, evaluate=False)
     run = simulate(
-        task, graph, still, Pipeline(gossip_every=2), stop=StopAtGradients(40), record=record, initial=start
+        task,
+        graph,
+        still,
+        Pipeline(gossip_every=2),
+        stop=StopAtGradients(40),
+        record=record,
+        initial=start,
     )
-    first, *_, last = (jax.tree.leaves({k: s.x for k, s in state.algorithm.items()}) for state in run.states)
+    first, *_, last = (
+        jax.tree.leaves({k: s.x for k, s in state.algorithm.items()}) for state in run.states
+    )
     for before, after in zip(first, last, strict=True):
         np.testing.assert_allclose(after.sum(0), before.sum(0), rtol=0, atol=1e-12)
     assert run.metrics["consensus_distance"][0, 0] > 1
@@ -219,7 +268,13 @@ def test_each_pipeline_has_data_of_its_own():
     algorithm = PETRA(optimizer=SGD)
     record = Record(count=2, states=True)
     both = simulate(
-        task, graph, algorithm, Pipeline(gossip_every=100), stop=StopAtGradients(30), seeds=2, record=record
+        task,
+        graph,
+        algorithm,
+        Pipeline(gossip_every=100),
+        stop=StopAtGradients(30),
+        seeds=2,
+        record=record,
     )
     weights = both.states[-1].algorithm["block"].x["weight"]  # (seeds x pipelines, blocks, ...)
     assert weights.shape[:2] == (4, 2)
@@ -228,12 +283,18 @@ def test_each_pipeline_has_data_of_its_own():
 
 @pytest.mark.slow
 def test_axes_of_a_pipeline():
-    """Samples, updates, messages and bytes match a manual count for two pipelines with J = 4, k = 2 and five batches each."""
+    """Samples, updates, messages and bytes match a manual count for two pipelines with J = 4, k
+    = 2 and five batches each.
+    """
     task = small(8, dtype="float32")
     algorithm = PETRA(optimizer=SGD, accumulate=2)
     protocol = dataclasses.replace(LOCK_STEP, gossip_every=100)
     trace = timeline(
-        task, protocol, StopAtGradients(10), algorithm=algorithm, graph=topology.named("complete", n=8)
+        task,
+        protocol,
+        StopAtGradients(10),
+        algorithm=algorithm,
+        graph=topology.named("complete", n=8),
     )
     run = replay(trace, task, algorithm, record=Record(count=1))
     assert run.metrics["gradients"][0, -1] == 10
@@ -242,25 +303,32 @@ def test_axes_of_a_pipeline():
     ups = sum(trace.counts[f"forward:{kind}"] for kind in ("stem", "block"))
     downs = trace.counts["turn:head"] + trace.counts["backward:block"]
     assert run.metrics["messages"][0, -1] == ups + downs
-    # An activation has two streams of 8 samples x 4 units x 4 bytes. Backward messages carry activations and gradients.
+    # An activation has two streams of 8 samples x 4 units x 4 bytes. Backward messages carry
+    # activations and gradients.
     token = 2 * 8 * 4 * 4
     assert run.metrics["bytes"][0, -1] == token * ups + 2 * token * downs
 
 
 @pytest.mark.slow
 def test_memory_of_each_stage():
-    """Each of J = 4 stages in lockstep holds its parameters, its momentum and its messages in flight, but no samples."""
+    """Each of J = 4 stages in lockstep holds its parameters, its momentum and its messages in
+    flight, but no samples.
+    """
     task = small(4, dtype="float32")
     trace = timeline(task, LOCK_STEP, StopAtGradients(20))
-    constants = RunOutcome(Simulation(replay_setup(trace, task, PETRA(optimizer=SGD)))).result().info
+    constants = (
+        RunOutcome(Simulation(replay_setup(trace, task, PETRA(optimizer=SGD)))).result().info
+    )
     (held,) = constants["memory_bytes"]["stages"]
     parameters = [(16 + 1) * 8, (4 + 1) * 4, (4 + 1) * 4, (8 + 1) * 10]
     token = 2 * 8 * 4 * 4
-    # Two forward messages are held, because the next one starts when one is consumed. A backward message has activations and
-    # gradients.
+    # Two forward messages are held, because the next one starts when one is consumed. A backward
+    # message has activations and gradients.
     log = 4 + 4 + 1
     moving = [2 * token, 2 * token + 2 * token, 2 * token + 2 * token, 2 * token]
-    np.testing.assert_allclose(held, [2 * 4 * p + log + m for p, m in zip(parameters, moving, strict=True)])
+    np.testing.assert_allclose(
+        held, [2 * 4 * p + log + m for p, m in zip(parameters, moving, strict=True)]
+    )
 
 
 @pytest.mark.slow
@@ -271,7 +339,9 @@ def test_what_a_variant_keeps(variant):
     trace = timeline(task, LOCK_STEP, StopAtGradients(20))
     simulation = Simulation(replay_setup(trace, task, PETRA(optimizer=SGD, variant=variant)))
     kept = {
-        kind: sum(leaf[0].nbytes for leaf in jax.tree.leaves(simulation.executor.banks[f"stash:{kind}"]))
+        kind: sum(
+            leaf[0].nbytes for leaf in jax.tree.leaves(simulation.executor.banks[f"stash:{kind}"])
+        )
         for kind in ("stem", "block")
     }
     slots, memory = simulation.slots["stash:block"], VARIANTS[variant]
@@ -283,7 +353,7 @@ def test_what_a_variant_keeps(variant):
     assert (kept["stem"] > 0) == (memory.weights != "none")
 
 
-# -- invalid input -----------------------------------------------------------------------------------------------------
+# -- invalid input ---------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(

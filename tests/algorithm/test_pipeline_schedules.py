@@ -1,4 +1,6 @@
-"""The named schedules on drawn clusters: capacities, bytes, staleness, and equality with ordinary backpropagation."""
+"""The named schedules on drawn clusters: capacities, bytes, staleness, and equality with
+ordinary backpropagation.
+"""
 
 import dataclasses
 
@@ -57,12 +59,17 @@ class Case:
     def arguments(self):
         generator = np.random.default_rng(0)
         params = {
-            name: generator.normal(size=(WIDTH, WIDTH)) for name in ("abc" if self.is_coupled else "abcd")
+            name: generator.normal(size=(WIDTH, WIDTH))
+            for name in ("abc" if self.is_coupled else "abcd")
         }
         data = tuple(generator.normal(size=(2, 48, WIDTH)))
         n = STAGES * self.replicas
-        problem = dc.Problem.from_loss(self.loss, params, data, n=n, batch_size=BATCH, stages=self.layers())
-        optimizer = {"kind": "adam", "learning_rate": 0.1} | ({"clip": 0.5} if self.is_coupled else {})
+        problem = dc.Problem.from_loss(
+            self.loss, params, data, n=n, batch_size=BATCH, stages=self.layers()
+        )
+        optimizer = {"kind": "adam", "learning_rate": 0.1} | (
+            {"clip": 0.5} if self.is_coupled else {}
+        )
         links = dc.Links(latency_s=self.latency_s, nic_bytes_per_s=self.nic_bytes_per_s)
         return {
             "problem": problem,
@@ -73,7 +80,9 @@ class Case:
         }
 
     def received_bytes(self, trace):
-        """Return the bytes that each worker must have received for each event, counted from the shapes."""
+        """Return the bytes that each worker must have received for each event, counted
+        from the shapes.
+        """
         received = np.zeros((len(trace), trace.n_workers))
         for event, (code, worker) in enumerate(zip(trace.op, trace.operands[:, 0], strict=True)):
             instruction = trace.ops[code].instruction
@@ -109,7 +118,8 @@ FLUSHED = [dc.GPipe, dc.OneFOneB]
 @pytest.mark.slow
 @settings(deadline=None, max_examples=25, derandomize=True)
 @given(
-    cases(list(LEADS), gossip_every=GOSSIP) | cases(FLUSHED, gossip_every=GOSSIP, is_coupled=st.booleans())
+    cases(list(LEADS), gossip_every=GOSSIP)
+    | cases(FLUSHED, gossip_every=GOSSIP, is_coupled=st.booleans())
 )
 def test_capacities_bytes_and_staleness(case):
     arguments = case.arguments()
@@ -118,12 +128,19 @@ def test_capacities_bytes_and_staleness(case):
     received = case.received_bytes(trace)
     assert (received.cumsum(0) <= case.nic_bytes_per_s * (trace.time_s[:, None] + 1e-6)).all()
 
-    # A message between stages counts when it is sent, so the two counts differ by the activations in flight.
-    sent_bytes = sum(environment.costs.pipeline_bytes(op) * trace.counts[op.name] for op in trace.ops)
+    # A message between stages counts when it is sent, so the two counts differ by the
+    # activations in flight.
+    sent_bytes = sum(
+        environment.costs.pipeline_bytes(op) * trace.counts[op.name] for op in trace.ops
+    )
     workers = trace.operands[:, 0]
-    produced = len(rows(trace, "forward", "turn")) + (workers[rows(trace, "backward")] % STAGES > 0).sum()
+    produced = (
+        len(rows(trace, "forward", "turn")) + (workers[rows(trace, "backward")] % STAGES > 0).sum()
+    )
     is_synchronization = np.isin(np.arange(len(trace)), rows(trace, "pool", "exchange", "report"))
-    assert sent_bytes == pytest.approx(produced * ACTIVATION_BYTES + received[is_synchronization].sum())
+    assert sent_bytes == pytest.approx(
+        produced * ACTIVATION_BYTES + received[is_synchronization].sum()
+    )
 
     if case.method in LEADS:
         late = delays(trace)
@@ -147,14 +164,20 @@ def test_flushed_schedules_equal_backpropagation(case, executor):
     steps = rows(trace, "step", "joint_step")
     # Without a step of its own, the first stage's backward pass completes an update.
     completions = (
-        steps if len(steps) else rows(trace, "backward")[trace.operands[rows(trace, "backward"), 0] == 0]
+        steps
+        if len(steps)
+        else rows(trace, "backward")[trace.operands[rows(trace, "backward"), 0] == 0]
     )
     per_update = problem.n_workers if len(steps) else case.accumulate
     trace = trace.cut(1 + completions[updates * per_update - 1])
-    result = dc.replay(trace, problem, arguments["algorithm"], record=dc.Record(count=1), executor=executor)
+    result = dc.replay(
+        trace, problem, arguments["algorithm"], record=dc.Record(count=1), executor=executor
+    )
 
     params = problem.initial(jax.random.key(0))
-    optimizer = optax.chain(optax.clip_by_global_norm(0.5 if case.is_coupled else np.inf), optax.adam(0.1))
+    optimizer = optax.chain(
+        optax.clip_by_global_norm(0.5 if case.is_coupled else np.inf), optax.adam(0.1)
+    )
     state = optimizer.init(params)
     for first in range(0, updates * case.accumulate, case.accumulate):
         batches = [
@@ -162,10 +185,14 @@ def test_flushed_schedules_equal_backpropagation(case, executor):
             for worker in range(0, problem.n_workers, STAGES)
             for step in range(first, first + case.accumulate)
         ]
-        gradient = jax.grad(case.loss)(params, jax.tree.map(lambda *parts: np.concatenate(parts), *batches))
+        gradient = jax.grad(case.loss)(
+            params, jax.tree.map(lambda *parts: np.concatenate(parts), *batches)
+        )
         change, state = optimizer.update(gradient, state)
         params = optax.apply_updates(params, change)
-    jax.tree.map(lambda *pair: np.testing.assert_allclose(*pair, atol=1e-10), result.model(), params)
+    jax.tree.map(
+        lambda *pair: np.testing.assert_allclose(*pair, atol=1e-10), result.model(), params
+    )
     assert result.metrics["bytes"][0, -1] == pytest.approx(case.received_bytes(trace).sum())
 
 
@@ -175,14 +202,21 @@ def test_flushed_schedules_equal_backpropagation(case, executor):
 @pytest.mark.parametrize("method", [*LEADS, *FLUSHED])
 def test_a_run_has_the_time_and_the_bytes_of_its_price(method, replicas):
     case = Case(
-        method, accumulate=4, replicas=replicas, speeds=(1.0, 0.7), latency_s=0.4, nic_bytes_per_s=30.0
+        method,
+        accumulate=4,
+        replicas=replicas,
+        speeds=(1.0, 0.7),
+        latency_s=0.4,
+        nic_bytes_per_s=30.0,
     )
     arguments = case.arguments()
     estimate = price(**arguments)
     environment = environment_of(**arguments)
     trace = arguments["protocol"].timeline(environment, dc.StopAtGradients(600 * replicas), 0)
     assert trace.horizon_s * STAGES / 600 == pytest.approx(estimate.step_s, rel=0.05)
-    assert case.received_bytes(trace).sum() / (600 * replicas) == pytest.approx(estimate.sent_bytes, rel=0.05)
+    assert case.received_bytes(trace).sum() / (600 * replicas) == pytest.approx(
+        estimate.sent_bytes, rel=0.05
+    )
 
 
 @pytest.mark.slow

@@ -1,4 +1,7 @@
-"""Every method reduces to its base method in the special case where the two coincide. All runs are in float64."""
+"""Every method reduces to its base method in the special case where the two coincide.
+
+All runs are in float64.
+"""
 
 import functools
 from typing import Any, NamedTuple
@@ -58,7 +61,9 @@ class Run(NamedTuple):
         )
 
     def parameters(self) -> np.ndarray:
-        """Return the final parameters of every worker, or of the global model, shape ``(models, 6)``."""
+        """Return the final parameters of every worker, or of the global model,
+        shape ``(models, 6)``.
+        """
         if (key := repr(self)) not in _FINAL:
             result = self.simulate()
             _FINAL[key] = np.asarray(
@@ -76,7 +81,9 @@ def _problem(n: int) -> Quadratic:
 
 
 class Sequential(NamedTuple):
-    """An optax optimizer on the mean objective of ``n`` workers, with a Lookahead step every H steps if ``outer`` is given."""
+    """An optax optimizer on the mean objective of ``n`` workers, with a Lookahead step every H
+    steps if ``outer`` is given.
+    """
 
     inner: optax.GradientTransformation
     outer: optax.GradientTransformation | None = None
@@ -87,7 +94,9 @@ class Sequential(NamedTuple):
         x = slow = jnp.zeros(6)
         state, outer_state = self.inner.init(x), self.outer and self.outer.init(x)
         for step in range(1, self.steps + 1):
-            update, state = self.inner.update((CURVATURE * (x - CENTER))[: self.n].mean(0), state, x)
+            update, state = self.inner.update(
+                (CURVATURE * (x - CENTER))[: self.n].mean(0), state, x
+            )
             x = x + update
             if self.outer and step % H == 0:
                 update, outer_state = self.outer.update(slow - x, outer_state, slow)
@@ -95,7 +104,9 @@ class Sequential(NamedTuple):
         return np.asarray(x)[None]
 
 
-def alone(kind: str, arguments: dict[str, Any], protocol: Any = ROUNDS, optimizer: Any = ADAM) -> Run:
+def alone(
+    kind: str, arguments: dict[str, Any], protocol: Any = ROUNDS, optimizer: Any = ADAM
+) -> Run:
     return Run(kind, arguments, protocol, optimizer, graph="complete", n=1)
 
 
@@ -138,7 +149,9 @@ CASES: dict[str, tuple[Run, Run | Sequential]] = {
         DPSGD._replace(graph="path", n=2),
     ),
     "gossip, blocking pair, atomic": (
-        Run("gossip", {}, Rendezvous(count="fixed", wait=True, messages="atomic"), graph="path", n=2),
+        Run(
+            "gossip", {}, Rendezvous(count="fixed", wait=True, messages="atomic"), graph="path", n=2
+        ),
         DPSGD._replace(graph="path", n=2),
     ),
     "adpsgd, no delay": (Run("adpsgd", {}, Poisson()), GOSSIP),
@@ -149,11 +162,15 @@ CASES: dict[str, tuple[Run, Run | Sequential]] = {
     ),
     "diloco, everything kept": (
         Run(
-            "diloco", NESTEROV | {"compressor": {"kind": "random_k", "fraction": 1.0}, "error_feedback": 0.9}
+            "diloco",
+            NESTEROV | {"compressor": {"kind": "random_k", "fraction": 1.0}, "error_feedback": 0.9},
         ),
         DILOCO,
     ),
-    "sparseloco, everything kept": (Run("sparse_loco", NESTEROV | {"compressor": EVERYTHING}), DILOCO),
+    "sparseloco, everything kept": (
+        Run("sparse_loco", NESTEROV | {"compressor": EVERYTHING}),
+        DILOCO,
+    ),
     "demo, everything kept": (
         Run(
             "demo",
@@ -191,14 +208,18 @@ CASES: dict[str, tuple[Run, Run | Sequential]] = {
         Run("decoupled_diloco", NESTEROV, FEDERATED, cluster=DELAYED),
         ASYNC_NESTEROV,
     ),
-    # Rennala SGD discards stale gradients, so with a batch of one it is asynchronous SGD that accepts no delay.
+    # Rennala SGD discards stale gradients, so with a batch of one it is asynchronous SGD that
+    # accepts no delay.
     "rennala, batch of one": (
         ASYNC_SGD._replace(protocol=Server(batch=1)),
         ASYNC_SGD._replace(protocol=Server(max_delay=1)),
     ),
     "ringmaster, no limit reached": (ASYNC_SGD._replace(protocol=Server(max_delay=100)), ASYNC_SGD),
     # A quorum of all workers
-    "decoupled, quorum of all": (Run("decoupled_diloco", NESTEROV | {"merge": "mean"}, LOCKSTEP), DILOCO),
+    "decoupled, quorum of all": (
+        Run("decoupled_diloco", NESTEROV | {"merge": "mean"}, LOCKSTEP),
+        DILOCO,
+    ),
     "delayed nesterov, quorum of all": (Run("async_local_sgd", NESTEROV, LOCKSTEP), DILOCO),
     "fedbuff, quorum of all": (Run("fedbuff", {"local_steps": H}, LOCKSTEP), LOCAL_SGD),
     "rennala, batch of all": (Run("sgd", {}, Server(batch=N), PLAIN), DESCENT),
@@ -222,7 +243,10 @@ CASES: dict[str, tuple[Run, Run | Sequential]] = {
         Run("noloco", AVERAGING | {"coupling": 1.0}, Poisson(exchanges_per_time_unit=0.5)),
         Run("gossip", {}, Poisson(exchanges_per_time_unit=0.5)),
     ),
-    "gasloc, no momentum": (Run("gasloc", {"gossip_step": 1.0, "momentum": 0.0, "local_steps": 1}), DPSGD),
+    "gasloc, no momentum": (
+        Run("gasloc", {"gossip_step": 1.0, "momentum": 0.0, "local_steps": 1}),
+        DPSGD,
+    ),
     "gasloc, complete graph": (Run("gasloc", {"local_steps": H}, graph="complete"), LOCAL_SGD),
     "sgp, doubly stochastic weights": (Run("sgp", {}), DPSGD),
     "a2cid2, no momentum, delays": (
@@ -261,8 +285,14 @@ CASES: dict[str, tuple[Run, Run | Sequential]] = {
     # Without gradient noise, the estimate of ACCO is exact. It takes two gradients per update.
     "acco, one worker": (alone("acco", {}, Overlapped()), ONE_ADAM._replace(steps=STEPS // 2)),
     "diloco, one worker": (alone("diloco", NESTEROV), NESTEROV_LOOKAHEAD),
-    "streaming, one worker": (alone("streaming_diloco", AVERAGING | {"fragments": H, "delay": 0}), ONE_ADAM),
-    "sparseloco, one worker": (alone("sparse_loco", NO_MOMENTUM | {"compressor": EVERYTHING}), LOOKAHEAD),
+    "streaming, one worker": (
+        alone("streaming_diloco", AVERAGING | {"fragments": H, "delay": 0}),
+        ONE_ADAM,
+    ),
+    "sparseloco, one worker": (
+        alone("sparse_loco", NO_MOMENTUM | {"compressor": EVERYTHING}),
+        LOOKAHEAD,
+    ),
     "demo, one worker": (
         alone("demo", {"outer_optimizer": SIGNS, "compressor": EVERYTHING}, optimizer=None),
         Sequential(optax.sign_sgd(RATE)),
@@ -271,8 +301,14 @@ CASES: dict[str, tuple[Run, Run | Sequential]] = {
         alone("noloco", NESTEROV),
         ONE_ADAM,
     ),  # A worker without a partner takes no outer step.
-    "gasloc, one worker": (alone("gasloc", {"local_steps": H, "outer_learning_rate": 0.6}), LOOKAHEAD),
-    "delayed nesterov, one worker": (alone("async_local_sgd", NESTEROV, FEDERATED), NESTEROV_LOOKAHEAD),
+    "gasloc, one worker": (
+        alone("gasloc", {"local_steps": H, "outer_learning_rate": 0.6}),
+        LOOKAHEAD,
+    ),
+    "delayed nesterov, one worker": (
+        alone("async_local_sgd", NESTEROV, FEDERATED),
+        NESTEROV_LOOKAHEAD,
+    ),
     "halos, one worker": (alone("halos", NESTEROV | {"buffer": 1}, FEDERATED), NESTEROV_LOOKAHEAD),
     "fedbuff, one worker": (alone("fedbuff", NO_MOMENTUM, FEDERATED), LOOKAHEAD),
     "look-ahead, one worker": (alone("momentum_look_ahead", NO_MOMENTUM, FEDERATED), LOOKAHEAD),
@@ -281,7 +317,8 @@ CASES: dict[str, tuple[Run, Run | Sequential]] = {
 """The name of a special case, a run of it, and the base method that it must equal."""
 
 NOT_IN_THE_TABLE = {
-    *("dadao", "msda", "adom", "continuized"),  # Their step sizes and dual variables need a graph with edges.
+    # Their step sizes and dual variables need a graph with edges.
+    *("dadao", "msda", "adom", "continuized"),
     *(
         "petra",
         "gpipe",

@@ -33,7 +33,7 @@ from tests.helpers.paths import ROOT
 NAN, INF = math.nan, math.inf
 
 
-# -- intervals ---------------------------------------------------------------------------------------------------------
+# -- intervals -------------------------------------------------------------------------------------
 
 
 def test_mean_and_interval_by_hand():
@@ -55,7 +55,10 @@ def test_mean_and_interval_by_hand():
 
 @pytest.mark.parametrize("seeds", [2, 5])
 def test_intervals_cover_the_truth_as_often_as_they_say(seeds):
-    """The coverage of 20,000 intervals is within 5 standard deviations of 95 %. The false-alarm rate is 1 in 1.7 million."""
+    """The coverage of 20,000 intervals is within 5 standard deviations of 95 %.
+
+    The false-alarm rate is 1 in 1.7 million.
+    """
     values = np.random.default_rng(1).normal(3, 2, (seeds, 20_000))
     mean, half_width = mean_interval(values)
     covered = np.mean(np.abs(mean - 3) <= half_width)
@@ -63,7 +66,8 @@ def test_intervals_cover_the_truth_as_often_as_they_say(seeds):
 
 
 def test_paired_by_hand():
-    """The differences 1, 2, 3 have mean 2 and standard deviation 1, and Student's t with two degrees of freedom is 4.302653.
+    """The differences 1, 2, 3 have mean 2 and standard deviation 1, and Student's t with two
+    degrees of freedom is 4.302653.
 
     The ratios 2 and 8 have a geometric mean of 4.
     """
@@ -76,7 +80,9 @@ def test_paired_by_hand():
     assert paired([1.0, 3.0, 5.0], [2.0, 4.0, 6.0]).sign == -1
     found, width = paired([2.0, 8.0], [1.0, 1.0]), 12.7062047 * math.log(2)
     assert found.ratio == pytest.approx(4.0)
-    assert found.ratio_interval == pytest.approx((4 * math.exp(-width), 4 * math.exp(width)), rel=1e-6)
+    assert found.ratio_interval == pytest.approx(
+        (4 * math.exp(-width), 4 * math.exp(width)), rel=1e-6
+    )
     # Undefined values are None.
     one = paired([1.0], [2.0])
     assert (one.difference, one.difference_half_width, one.sign) == (-1.0, None, 0)
@@ -90,7 +96,8 @@ def test_paired_by_hand():
 
 @pytest.mark.slow
 def test_two_equal_algorithms_differ_in_one_of_twenty_comparisons():
-    """Pairing removes the variation shared within a seed, so 62 to 138 of 2,000 comparisons are significant.
+    """Pairing removes the variation shared within a seed, so 62 to 138 of 2,000 comparisons
+    are significant.
 
     These bounds are four standard deviations, with a false-alarm rate of 1 in 15,000.
     """
@@ -98,11 +105,13 @@ def test_two_equal_algorithms_differ_in_one_of_twenty_comparisons():
     alarms = 0
     for _ in range(2000):
         shared = generator.normal(0, 10, 5)
-        alarms += paired(shared + generator.normal(size=5), shared + generator.normal(size=5)).sign != 0
+        alarms += (
+            paired(shared + generator.normal(size=5), shared + generator.normal(size=5)).sign != 0
+        )
     assert abs(alarms - 100) < 4 * math.sqrt(2000 * 0.05 * 0.95)
 
 
-# -- time to a target --------------------------------------------------------------------------------------------------
+# -- time to a target ------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -135,7 +144,9 @@ def test_time_to_target_from_below_invalid_input_and_summary():
     assert whole["half_width"] == mean_interval([1.0, 2.0, 6.0])[1]
     # A seed that misses the target has no time, so the mean is undefined.
     some = time_to_target_summary([1.0, INF, 3.0])
-    assert [some[key] for key in ("reached", "mean", "half_width", "mean_of_reached", "median")] == [
+    assert [
+        some[key] for key in ("reached", "mean", "half_width", "mean_of_reached", "median")
+    ] == [
         2,
         None,
         None,
@@ -147,7 +158,7 @@ def test_time_to_target_from_below_invalid_input_and_summary():
     assert time_to_target_summary([2.0])["half_width"] is None
 
 
-# -- tables ------------------------------------------------------------------------------------------------------------
+# -- tables ----------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -173,13 +184,19 @@ def test_format_interval(mean, half_width, words):
 
 
 def test_tables():
-    """Tables for reading are rounded, machine-readable ones keep every digit, and the JSON is strictly valid."""
+    """Tables for reading are rounded, machine-readable ones keep every digit, and the JSON
+    is strictly valid.
+    """
     gossip = {
         "validation_accuracy": {"mean": 0.95123, "half_width": 0.0012},
         "gradients": 12800,
         "paired": "trace",
     }
-    a2cid2 = {"validation_accuracy": {"mean": NAN, "half_width": None}, "loss": 1e-5, "paired": "50 % & a_b"}
+    a2cid2 = {
+        "validation_accuracy": {"mean": NAN, "half_width": None},
+        "loss": 1e-5,
+        "paired": "50 % & a_b",
+    }
     summaries = {"gossip": gossip, "a2cid2": a2cid2}
     assert comparison_table(summaries) == (
         "algorithm  validation accuracy  gradients     pairing       loss\n"
@@ -205,7 +222,7 @@ def test_tables():
         comparison_table(summaries, "latx")
 
 
-# -- plots -------------------------------------------------------------------------------------------------------------
+# -- plots -----------------------------------------------------------------------------------------
 
 
 def results(seeds=3, records=40):
@@ -219,7 +236,9 @@ def results(seeds=3, records=40):
             "consensus_distance": (time > 0)
             * np.exp(-time / 9)
             * generator.uniform(0.5, 2, (seeds, records)),
-            "validation_accuracy": 0.9 - 0.8 * np.exp(-time) + 0.01 * generator.uniform(size=(seeds, 1)),
+            "validation_accuracy": 0.9
+            - 0.8 * np.exp(-time)
+            + 0.01 * generator.uniform(size=(seeds, 1)),
             "validation_accuracy_worst": 0.8
             - 0.7 * np.exp(-time)
             + 0.01 * generator.uniform(size=(seeds, 1)),
@@ -239,11 +258,15 @@ def test_a_figure_shows_means_in_the_bands_of_their_intervals():
     assert (axes.get_xlabel(), axes.get_yscale()) == ("simulated time (s)", "log")
     for line, band, metrics in zip(axes.lines, axes.collections, data.values(), strict=True):
         mean, half_width = mean_interval(metrics["suboptimality"])
-        np.testing.assert_allclose(line.get_xydata(), np.stack([metrics["time_s"][0], mean], 1), rtol=1e-14)
+        np.testing.assert_allclose(
+            line.get_xydata(), np.stack([metrics["time_s"][0], mean], 1), rtol=1e-14
+        )
         assert band.get_datalim(axes.transData).y1 == pytest.approx((mean + half_width).max())
     assert [text.get_text() for text in figure.legends[0].get_texts()] == ["Gossip", "A2CiD2"]
     assert caption(figure).startswith("Mean of 3 seeds; band: 95% confidence interval")
-    assert "Gradients: mean over the seeds." in caption(plot_metric(data, "suboptimality", x="gradients"))
+    assert "Gradients: mean over the seeds." in caption(
+        plot_metric(data, "suboptimality", x="gradients")
+    )
 
 
 @pytest.mark.slow
@@ -251,11 +274,16 @@ def test_an_overview_has_a_panel_for_what_there_is():
     data = results()
     panels = plot_metric(data).axes
     titles = [axes.get_title(loc="left") for axes in panels]
-    assert titles == ["Suboptimality of the averaged model", "Consensus distance", "Validation accuracy"]
+    assert titles == [
+        "Suboptimality of the averaged model",
+        "Consensus distance",
+        "Validation accuracy",
+    ]
     assert [len(panel.lines) for panel in panels] == [2, 2, 4]
     mean, _, worst, _ = (line.get_linewidth() for line in panels[2].lines)
     assert worst < mean / 2
-    # A single global model has no consensus distance, so the panels use samples and updates as axes instead.
+    # A single global model has no consensus distance, so the panels use samples and updates
+    # as axes instead.
     for number, metrics in enumerate(data.values()):
         metrics |= {"consensus_distance": np.zeros((3, 40)), "samples": 8 * metrics["gradients"]}
         metrics |= {"updates": metrics["gradients"] // (1 + number)}
@@ -272,7 +300,8 @@ def test_an_overview_has_a_panel_for_what_there_is():
         ([[1, 0.5, 0.2]], "linear", "no confidence interval"),  # within a decade
         ([[1, -0.5, -20]], "linear", "One seed"),
         ([[9, 1, 0.1], [8, 1, NAN]], "linear", "no finite value"),
-        ([[0, 1, 0.01]], "log", "Zero and negative"),  # A single zero does not prevent a logarithmic axis.
+        # A single zero does not prevent a logarithmic axis.
+        ([[0, 1, 0.01]], "log", "Zero and negative"),
     ],
 )
 def test_axes_and_captions_follow_the_values(loss, scale, says):
@@ -287,10 +316,10 @@ def test_axes_and_captions_follow_the_values(loss, scale, says):
 def test_drawing_leaves_pyplot_jax_and_settings_alone_and_gives_the_same_bytes(tmp_path):
     """The files are identical in another process and under other Matplotlib settings."""
     code = (
-        "import sys, matplotlib; from tests.analysis.test_analysis import *; before = dict(matplotlib.rcParams);"
-        f"[save_figure(plot_metric(results()), {str(tmp_path)!r} + '/there.' + kind) for kind in ('png', 'pdf', 'svg')];"
-        "assert 'matplotlib.pyplot' not in sys.modules; assert 'jax' not in sys.modules;"
-        "assert dict(matplotlib.rcParams) == before"
+        "import sys, matplotlib; from tests.analysis.test_analysis import *; before = "
+        f"dict(matplotlib.rcParams);[save_figure(plot_metric(results()), {str(tmp_path)!r} + "
+        "'/there.' + kind) for kind in ('png', 'pdf', 'svg')];assert 'matplotlib.pyplot' not in "
+        "sys.modules; assert 'jax' not in sys.modules;assert dict(matplotlib.rcParams) == before"
     )
     subprocess.run([sys.executable, "-c", code], check=True, cwd=ROOT)
     with mpl.rc_context({"font.size": 30, "axes.grid": False, "lines.linewidth": 9}):
@@ -304,7 +333,9 @@ def test_every_algorithm_has_a_distinct_style():
     from decentral.algorithm import ALGORITHMS  # JAX, which nothing else here needs
 
     looks = styles(ALGORITHMS)
-    assert len({(look["color"], str(look["linestyle"])) for look in looks.values()}) == len(ALGORITHMS)
+    assert len({(look["color"], str(look["linestyle"])) for look in looks.values()}) == len(
+        ALGORITHMS
+    )
     for kind in ALGORITHMS:
         spelled = kind.replace("_", "-").upper()
         assert styles([kind])[kind] == styles(["a", spelled, "z"])[spelled]
@@ -374,7 +405,10 @@ def test_plots_reject_invalid_arguments(tmp_path):
         ({"metric": "suboptimalty"}, raises_invalid("metric", "'suboptimality'")),
         ({"metric": "suboptimality", "x": "joules"}, raises_invalid("axis", got="joules")),
         ({"metric": "suboptimality", "x": "bytes"}, raises_invalid("axis", got="bytes")),
-        ({"metric": "suboptimality", "venue": "icmll"}, raises_invalid("venue", "'icml'", got="icmll")),
+        (
+            {"metric": "suboptimality", "venue": "icmll"},
+            raises_invalid("venue", "'icml'", got="icmll"),
+        ),
         ({"venue": "icml"}, raises_invalid("venue", got="icml")),
         ({"results": {}}, raises_invalid("results", got=[])),
     ):

@@ -22,12 +22,21 @@ from tests.helpers import golden
 from tests.helpers.outputs import figure_contents, outcome
 
 FAMILIES = sorted({name.partition(",")[0] for name in golden.PROTOCOLS})
-CLUSTERS = ("ideal", "shared half-duplex cards", "asymmetric", "sites", "ties, outages", "all faults")
+CLUSTERS = (
+    "ideal",
+    "shared half-duplex cards",
+    "asymmetric",
+    "sites",
+    "ties, outages",
+    "all faults",
+)
 
 
 @cache
 def runs_of(family: str) -> list:
-    """Return the protocol, the environment and the outcome of the timeline for each supported cell of a family."""
+    """Return the protocol, the environment and the outcome of the timeline for each supported
+    cell of a family.
+    """
     runs = []
     for name in golden.PROTOCOLS:
         for cluster in CLUSTERS if name.partition(",")[0] == family else ():
@@ -35,13 +44,21 @@ def runs_of(family: str) -> list:
             if "" in asked:
                 protocol, environment = asked[""]
                 runs.append(
-                    (protocol, environment, outcome(protocol.timeline, environment, StopAtTime(12.0), 1))
+                    (
+                        protocol,
+                        environment,
+                        outcome(protocol.timeline, environment, StopAtTime(12.0), 1),
+                    )
                 )
     return runs
 
 
 def traces_of(family: str) -> list:
-    return [(protocol, environment, run[""]) for protocol, environment, run in runs_of(family) if "" in run]
+    return [
+        (protocol, environment, run[""])
+        for protocol, environment, run in runs_of(family)
+        if "" in run
+    ]
 
 
 @pytest.mark.parametrize("family", FAMILIES)
@@ -64,7 +81,9 @@ def test_expected_rates_and_warnings(family, golden_output):
 
     golden_output(
         {
-            "expected": [outcome(expectations, environment) for _, environment, _ in runs_of(family)],
+            "expected": [
+                outcome(expectations, environment) for _, environment, _ in runs_of(family)
+            ],
             "timeline": [run | {"": None} for _, _, run in runs_of(family)],
             "mixing": [
                 mixing_warning(trace, [environment], protocol) or "no warning"

@@ -19,9 +19,13 @@ MODEL_BYTES = 80
 
 
 def load_of(graph, method, protocol, links=None, stop=100.0):
-    """Return the load of a run with a model of ten float64 parameters and gradients of one second, and its trace."""
+    """Return the load of a run with a model of ten float64 parameters and gradients of one
+    second, and its trace.
+    """
     cluster = None if links is None else Cluster(links=links)
-    run = prepare(problem.quadratic(n=graph.n, d=10), graph, method, protocol, cluster=cluster, stop=stop)
+    run = prepare(
+        problem.quadratic(n=graph.n, d=10), graph, method, protocol, cluster=cluster, stop=stop
+    )
     return link_load(run.trace, protocol, run.environments[0]), run.trace
 
 
@@ -59,7 +63,9 @@ def test_mixing_rounds_use_their_links_while_they_do_not_compute():
 @pytest.mark.filterwarnings("ignore::decentral.RunWarning")
 def test_a_saturated_link_carries_its_capacity():
     links = Links(bandwidth_bytes_per_s=MODEL_BYTES / 4)
-    load, _ = load_of(topology.named("path", n=2), decentral.Gossip(SGD), decentral.Mailbox(), links, 400.0)
+    load, _ = load_of(
+        topology.named("path", n=2), decentral.Gossip(SGD), decentral.Mailbox(), links, 400.0
+    )
     assert (load.utilization <= 1).all()
     assert load.utilization == pytest.approx([1, 1], abs=0.02)
 
@@ -84,7 +90,11 @@ def test_regional_servers_have_links_of_their_own():
     assert MODEL_BYTES <= message_bytes < 1.1 * MODEL_BYTES
     # Two workers send one message per second each, and every fourth of them is passed on.
     uplinks = {(0, 5): 1, (1, 5): 1, (2, 6): 1, (3, 6): 1, (5, 4): 0.5, (6, 4): 0.5}
-    expected = {ends: share * message_bytes for (i, j), share in uplinks.items() for ends in ((i, j), (j, i))}
+    expected = {
+        ends: share * message_bytes
+        for (i, j), share in uplinks.items()
+        for ends in ((i, j), (j, i))
+    }
     assert rates(load) == pytest.approx(expected, rel=0.03)
     assert load.omitted_messages == 0
 
@@ -92,7 +102,9 @@ def test_regional_servers_have_links_of_their_own():
 @pytest.mark.slow
 def test_a_spanning_tree_loads_only_its_own_edges():
     protocol = decentral.SpanningTree(root=0)
-    load, trace = load_of(topology.named("path", n=3), decentral.SGD(SGD), protocol, Links(latency_s=0.01))
+    load, trace = load_of(
+        topology.named("path", n=3), decentral.SGD(SGD), protocol, Links(latency_s=0.01)
+    )
     assert set(rates(load)) == {(0, 1), (1, 0), (1, 2), (2, 1)}
     assert load.bytes_per_s.sum() == pytest.approx(trace.counts["hop"] * MODEL_BYTES / 100)
 
@@ -101,7 +113,9 @@ def test_a_spanning_tree_loads_only_its_own_edges():
 def test_the_links_of_a_pipeline_carry_activations_of_their_own_size():
     task = problem.mlp(n=3, data="clusters", hidden=(8,), blocks=1, reversible=True, batch_size=4)
     protocol = decentral.Pipeline()
-    run = prepare(task, topology.named("path", n=3), decentral.PETRA(optimizer=SGD), protocol, stop=200.0)
+    run = prepare(
+        task, topology.named("path", n=3), decentral.PETRA(optimizer=SGD), protocol, stop=200.0
+    )
     found, sizes = (
         rates(link_load(run.trace, protocol, run.environments[0])),
         run.environments[0].costs.activation_bytes,
@@ -124,7 +138,9 @@ def test_the_messages_of_collectives_are_reported_as_omitted():
     ("kind", "n", "cells"), [("ring", 8, None), ("complete", 40, 40), ("ring", 1000, 200)]
 )
 def test_large_and_dense_graphs_are_drawn_as_matrices(kind, n, cells):
-    load, trace = load_of(topology.named(kind, n=n), decentral.Gossip(SGD), decentral.Poisson(), stop=5.0)
+    load, trace = load_of(
+        topology.named(kind, n=n), decentral.Gossip(SGD), decentral.Poisson(), stop=5.0
+    )
     panel, color_bar = link_load_figure(load, trace.names).axes
     assert color_bar.get_ylim()[1] == load.bytes_per_s.max()
     if cells is None:

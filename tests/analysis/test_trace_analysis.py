@@ -1,4 +1,6 @@
-"""The analysis of traces: activity, utilization, staleness, traffic, tables, charts and the Perfetto export."""
+"""The analysis of traces: activity, utilization, staleness, traffic, tables, charts and the
+Perfetto export.
+"""
 
 import base64
 import json
@@ -31,7 +33,10 @@ DONE, LOST, OPEN = Outcome
 
 
 def rows(part, columns=4):
-    """Return the sorted tuples ``(worker, start, end, outcome)``. With 6 columns, ``sender`` and ``receiver`` are appended."""
+    """Return the sorted tuples ``(worker, start, end, outcome)``.
+
+    With 6 columns, ``sender`` and ``receiver`` are appended.
+    """
     columns = part.worker, part.start_s, part.end_s, part.outcome, *part[5:][: columns - 4]
     return sorted(zip(*(column.tolist() for column in columns), strict=True))
 
@@ -110,7 +115,9 @@ SAMPLED = trace_of(
     (4.0, 1.0, "accept", 2, 1),
 )
 GATHERED = trace_of(
-    (1.0, 1.0, "hop", 1, 2), (2.0, 1.0, "gather", 0, 0), groups=Groups.of([([0, 1], [0, 1], [0.5, 0.5])])
+    (1.0, 1.0, "hop", 1, 2),
+    (2.0, 1.0, "gather", 0, 0),
+    groups=Groups.of([([0, 1], [0, 1], [0.5, 0.5])]),
 )
 OFFERED = trace_of(
     (1.0, 0, "offer", 0, 0),
@@ -147,17 +154,26 @@ EVERY = {
 }
 
 
-# -- activity ----------------------------------------------------------------------------------------------------------
+# -- activity --------------------------------------------------------------------------------------
 
 
 COMPUTED = {
     "paired": [(0, 0.0, 2.0, DONE), (1, 4.5, 6.0, OPEN), (2, 3.0, 4.0, LOST)],
     "served": [(0, 0.5, 1.5, DONE), (0, 2.0, 3.5, DONE), (1, 0.5, 2.5, DONE)],
-    # A worker does not compute while it waits for an OPU. Worker 1 crashes while its request is queued.
+    # A worker does not compute while it waits for an OPU. Worker 1 crashes while its
+    # request is queued.
     "asked": [(0, 0.0, 1.0, DONE), (0, 3.0, 4.0, DONE), (0, 4.0, 4.25, OPEN), (1, 0.0, 2.0, LOST)],
-    # Worker 1 computes 1.5 s before the second collective begins; worker 0's two gradients are one interval.
-    "grouped": [(0, 0.0, 1.5, 0), (0, 2.5, 3.5, 0), (1, 0.0, 1.0, 0), (1, 2.5, 4.0, 0), (2, 0.0, 2.0, 0)],
-    # A submit event contributes its own computation, and the step contributes a gradient of zero duration.
+    # Worker 1 computes 1.5 s before the second collective begins; worker 0's two gradients
+    # are one interval.
+    "grouped": [
+        (0, 0.0, 1.5, 0),
+        (0, 2.5, 3.5, 0),
+        (1, 0.0, 1.0, 0),
+        (1, 2.5, 4.0, 0),
+        (2, 0.0, 2.0, 0),
+    ],
+    # A submit event contributes its own computation, and the step contributes a gradient
+    # of zero duration.
     "submitted": [
         (0, 0.5, 1.5, 0),
         (0, 2.0, 2.0, 0),
@@ -168,7 +184,11 @@ COMPUTED = {
     ],
 }
 SENT = {
-    "one_sided": [(0, 1.0, 2.5, DONE, 0, 2), (1, 1.0, 3.0, LOST, 1, 2), (2, 3.5, 4.0, OPEN, 2, UNKNOWN)],
+    "one_sided": [
+        (0, 1.0, 2.5, DONE, 0, 2),
+        (1, 1.0, 3.0, LOST, 1, 2),
+        (2, 3.5, 4.0, OPEN, 2, UNKNOWN),
+    ],
     "served": [
         (0, 0.0, 0.5, DONE, SERVER, 0),
         (0, 1.5, 2.0, DONE, 0, SERVER),
@@ -234,7 +254,10 @@ def test_gradients_of_a_step_are_done_by_its_end():
 
 
 def test_requests_at_an_optical_unit():
-    """Worker 1's request is served although the worker has crashed. The last request is in progress at the end."""
+    """Worker 1's request is served although the worker has crashed.
+
+    The last request is in progress at the end.
+    """
     asked = served(ASKED)
     assert (asked.unit.tolist(), asked.worker.tolist()) == ([0, 0, 0], [0, 1, 0])
     np.testing.assert_allclose(asked.start_s, [1.5, 2.5, 4.5])
@@ -243,7 +266,10 @@ def test_requests_at_an_optical_unit():
 
 def test_slot_ids_may_be_reused():
     trace = trace_of(
-        (0.0, 0, "send", 0, 0), (1.0, 1, "receive", 1, 0), (1.0, 0, "send", 1, 0), (3.0, 2, "receive", 2, 0)
+        (0.0, 0, "send", 0, 0),
+        (1.0, 1, "receive", 1, 0),
+        (1.0, 0, "send", 1, 0),
+        (3.0, 2, "receive", 2, 0),
     )
     assert rows(activity(trace).messages, 6) == [(0, 0.0, 1.0, 0, 0, 1), (1, 1.0, 3.0, 0, 1, 2)]
 
@@ -255,7 +281,7 @@ def test_one_seed_at_a_time_and_slots_that_were_opened():
         activity(trace_of((1.0, 0, "send", 0, 0), (1.0, 0, "receive", 1, 1)))
 
 
-# -- staleness and traffic ---------------------------------------------------------------------------------------------
+# -- staleness and traffic -------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -293,7 +319,10 @@ def test_bytes_per_link():
         (1, 2): (1, 1),
         (2, 1): (1, 1),
     }
-    assert (traffic.bytes_sent.sum(), traffic.bytes_lost.sum()) == (10 * PAIRED.messages_of_events.sum(), 20)
+    assert (traffic.bytes_sent.sum(), traffic.bytes_lost.sum()) == (
+        10 * PAIRED.messages_of_events.sum(),
+        20,
+    )
     assert links(bytes_per_link(ONE_SIDED, 10)) == {(0, 2): (1, 0), (1, 2): (1, 1)}
     traffic = bytes_per_link(SERVED, 10, model_bytes=40)
     assert links(traffic) == {(SERVER, k): (2 - k, 0) for k in (0, 1)} | {
@@ -313,14 +342,21 @@ def test_bytes_per_link():
 SERVED_OPS = ("pull", "evaluate", "push", "abandon", "step", "work")
 BATCHED_OPS = ("submit", "work", "step")
 OF_BOTH = (*SERVER_OPS, "gradient", "gradient_start", "gradient_commit")
-TIMED = [name for name in OPS if name not in ("step", "push", "evaluate", "pull", "abandon", *SERVER_OPS)]
+TIMED = [
+    name for name in OPS if name not in ("step", "push", "evaluate", "pull", "abandon", *SERVER_OPS)
+]
 
 
 @pytest.mark.slow
 @settings(max_examples=40, deadline=None)
-@given(st.one_of(traces(TIMED), traces(SERVED_OPS), traces(BATCHED_OPS), traces(OF_BOTH)), st.integers(0, 99))
+@given(
+    st.one_of(traces(TIMED), traces(SERVED_OPS), traces(BATCHED_OPS), traces(OF_BOTH)),
+    st.integers(0, 99),
+)
 def test_invariants_of_any_trace(tmp_path_factory, trace, entropy):
-    """Every message is counted, all intervals lie within the run, and the staleness matches a naive count."""
+    """Every message is counted, all intervals lie within the run, and the staleness
+    matches a naive count.
+    """
     duration_s = np.random.default_rng(entropy).uniform(0, 3, len(trace))
     object.__setattr__(trace, "duration_s", duration_s)
     done, traffic = activity(trace), bytes_per_link(trace, 1)
@@ -341,7 +377,9 @@ def test_invariants_of_any_trace(tmp_path_factory, trace, entropy):
 
 
 def naive_staleness(trace):
-    """Return how often the state changed between the start and the application of each gradient, by a loop over the events."""
+    """Return how often the state changed between the start and the application of each gradient,
+    by a loop over the events.
+    """
     changes, server, read, found = [0] * trace.n_workers, 0, {}, []
     for code, operands in zip(trace.op, trace.operands.tolist(), strict=True):
         name = trace.ops[code].name
@@ -357,11 +395,22 @@ def naive_staleness(trace):
             found += [0] * trace.groups.sizes[last]
         elif name == "reduce":
             found += [server - read[operands[2]][-1]] * trace.groups.sizes[last]
-        own = "gradient", "gradient_commit", "exchange_commit", "receive", "copy", "reset", "sync", "accept"
+        own = (
+            "gradient",
+            "gradient_commit",
+            "exchange_commit",
+            "receive",
+            "copy",
+            "reset",
+            "sync",
+            "accept",
+        )
         changed = [first] if name in own else []
         if name in ("mix", "average", "gather"):
             entries = slice(trace.groups.start[last], trace.groups.start[last + 1])
-            changed = {receiver for receiver in trace.groups.receiver[entries].tolist() if receiver >= 0}
+            changed = {
+                receiver for receiver in trace.groups.receiver[entries].tolist() if receiver >= 0
+            }
         elif name == "exchange":
             changed = [first, last]
         for worker in changed:
@@ -371,8 +420,13 @@ def naive_staleness(trace):
 
 
 def test_user_defined_ops():
-    """Worker 0 posts two letters, of which the second is lost, and swaps its state with worker 2 while it computes."""
-    letter = Operand("letter", reads=False, opens=True), Operand("letter", writes=False, closes=True)
+    """Worker 0 posts two letters, of which the second is lost, and swaps its state with worker 2
+    while it computes.
+    """
+    letter = (
+        Operand("letter", reads=False, opens=True),
+        Operand("letter", writes=False, closes=True),
+    )
     worker, who = Operand("worker"), Operand("worker", reads=False, writes=False)
     own = (
         Op("post", (Operand("worker", writes=False), letter[0]), messages=1),
@@ -409,7 +463,7 @@ def test_user_defined_ops():
     assert links(bytes_per_link(trace, 10)) == {(0, 1): (1, 0), (0, 2): (2, 1), (2, 0): (1, 0)}
 
 
-# -- statistics, tables, charts ----------------------------------------------------------------------------------------
+# -- statistics, tables, charts --------------------------------------------------------------------
 
 
 def test_summary():
@@ -419,9 +473,15 @@ def test_summary():
     assert (numbers["utilization_min"], numbers["idle_max"]) == (0, pytest.approx(3.5 / 4))
     assert (numbers["staleness_s_mean"], numbers["messages"], numbers["messages_lost"]) == (1, 3, 1)
     assert (summary_of(IDEAL)["utilization_mean"], summary_of(IDEAL)["staleness_max"]) == (None, 0)
-    copies = [trace_of((1.0, x, "gradient", 0), n=2, horizon_s=2.0, seed=s) for s, x in enumerate((0.5, 1.0))]
+    copies = [
+        trace_of((1.0, x, "gradient", 0), n=2, horizon_s=2.0, seed=s)
+        for s, x in enumerate((0.5, 1.0))
+    ]
     numbers = summary_of(merge(copies))  # over all seeds
-    assert (numbers["utilization_mean"], numbers["staleness_s_max"]) == (pytest.approx((0.25 + 0.5) / 4), 1.0)
+    assert (numbers["utilization_mean"], numbers["staleness_s_max"]) == (
+        pytest.approx((0.25 + 0.5) / 4),
+        1.0,
+    )
 
 
 def test_tables():
@@ -429,14 +489,24 @@ def test_tables():
     words = {line.split("  ")[0]: line.split() for line in (first + "\n" + second).splitlines()}
     assert words["x, exchange_start"][-2:] == ["3", "0.5000"]
     assert words["trace, quantity"][-6:] == ["count", "mean", "min", "median", "p95", "max"]
-    assert words["x, idle (fraction of time)"][-6:] == ["3", "0.3889", "0.3333", "0.4167", "0.4167", "0.4167"]
+    assert words["x, idle (fraction of time)"][-6:] == [
+        "3",
+        "0.3889",
+        "0.3333",
+        "0.4167",
+        "0.4167",
+        "0.4167",
+    ]
     assert words["x, staleness (updates)"][-6:] == ["1", "1", "1", "1", "1", "1"]
     assert last == f"x: 8 messages sent, 2 lost\nx: hash {PAIRED.hash[:12]}\n"
     assert "idle" not in trace_table({"x": IDEAL})
 
 
 def shown(path):
-    """Return ``(processes, slices)`` of a file in the trace event format. A slice is ``(process, name, start, end, details)``."""
+    """Return ``(processes, slices)`` of a file in the trace event format.
+
+    A slice is ``(process, name, start, end, details)``.
+    """
     entries = json.loads(path.read_text())["traceEvents"]
     titles = {entry["pid"]: entry["args"]["name"] for entry in entries if entry["ph"] == "M"}
     begun = {(entry["cat"], entry["id"]): entry for entry in entries if entry["ph"] == "b"}
@@ -481,7 +551,9 @@ def test_a_chart_of_every_kind_of_trace(name):
 
 @pytest.mark.slow
 def test_a_chart_is_reproducible(tmp_path):
-    files = [save_figure(gantt_figure(EVERY["paired"]), tmp_path / name) for name in ("a.png", "b.png")]
+    files = [
+        save_figure(gantt_figure(EVERY["paired"]), tmp_path / name) for name in ("a.png", "b.png")
+    ]
     assert files[0].read_bytes() == files[1].read_bytes()
 
 
@@ -493,13 +565,15 @@ def test_a_chart_rejects_invalid_arguments():
         gantt_figure(IDEAL, until_s=0)
 
 
-# -- the timeline of a page --------------------------------------------------------------------------------------------
+# -- the timeline of a page ------------------------------------------------------------------------
 
 
 def table(text, columns):
     """Decode a packed table, whose starts and lengths are in ticks of the run."""
     found = (
-        np.frombuffer(zlib.decompress(base64.b64decode(text)), "<u4").reshape(columns, -1).astype(np.int64)
+        np.frombuffer(zlib.decompress(base64.b64decode(text)), "<u4")
+        .reshape(columns, -1)
+        .astype(np.int64)
     )
     found[0] = np.cumsum(found[0])
     return found
@@ -523,7 +597,9 @@ def test_every_event_of_a_small_trace_is_on_the_page():
     # A gradient has one slice, and an exchange has one for each of its two workers.
     assert np.bincount(label).tolist() == [is_gradient.sum(), 2 * (~is_gradient).sum()]
     assert (row[label == 0] == trace.operands[is_gradient, 0]).all()
-    assert start[label == 0] / (2**32 - 2) * 20.0 == pytest.approx(trace.time_s[is_gradient], abs=1e-8)
+    assert start[label == 0] / (2**32 - 2) * 20.0 == pytest.approx(
+        trace.time_s[is_gradient], abs=1e-8
+    )
     assert table(view["lines"], 5).shape[1] == 2 * (~is_gradient).sum()
     assert (view["exact_until_s"], view["timed"], view["busy"]) == (20.0, False, None)
     assert shares(view).max() == 1
@@ -534,7 +610,10 @@ def test_every_event_of_a_small_trace_is_on_the_page():
 
 
 def test_shares_of_time_on_the_page():
-    """Worker 0 computes during 0-3 s and 5-6 s of 8 s, and worker 1 during 2-8 s. Overlapping intervals count once."""
+    """Worker 0 computes during 0-3 s and 5-6 s of 8 s, and worker 1 during 2-8 s.
+
+    Overlapping intervals count once.
+    """
     trace = trace_of(
         (3.0, 3.0, "gradient", 0),
         (6.0, 1.0, "gradient", 0),

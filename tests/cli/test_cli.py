@@ -1,4 +1,6 @@
-"""Tests of the command line: exit codes, the output on stdout and stderr, and the advice in error messages."""
+"""Tests of the command line: exit codes, the output on stdout and stderr, and the advice
+in error messages.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +70,9 @@ class Output:
 
 @pytest.fixture
 def decentral(capsys):
-    """A function that calls the command line and returns its status and output, also if argparse raises ``SystemExit``."""
+    """A function that calls the command line and returns its status and output, also if argparse
+    raises ``SystemExit``.
+    """
 
     def call(*arguments: object) -> Output:
         capsys.readouterr()
@@ -84,7 +88,9 @@ def decentral(capsys):
 
 
 def rejected(output: Output, *words: str) -> None:
-    """Assert that a command exited with status 2, an error message on stderr, and nothing on stdout."""
+    """Assert that a command exited with status 2, an error message on stderr, and
+    nothing on stdout.
+    """
     assert output.status == 2
     assert output.out == ""
     assert output.err.startswith("decentral: ")
@@ -92,7 +98,7 @@ def rejected(output: Output, *words: str) -> None:
         assert part in output.err
 
 
-# -- run ---------------------------------------------------------------------------------------------------------------
+# -- run -------------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -143,7 +149,10 @@ def test_run_takes_overrides_seeds_and_a_folder(decentral):
     [
         (["run", "quikstart"], ["SPEC:", "'quikstart'", "'quickstart'"]),
         (["run", "tiny.toml", "--set", "topology.n=0"], ["tiny.toml: topology.n:", " 0"]),
-        (["run", "tiny.toml", "--set", "topolgy.n=5", "seed=-1"], ["tiny.toml:", "topolgy:", "seed:"]),
+        (
+            ["run", "tiny.toml", "--set", "topolgy.n=5", "seed=-1"],
+            ["tiny.toml:", "topolgy:", "seed:"],
+        ),
         (["run", "tiny.toml", "--set", "topology.n"], ["--set:", "'topology.n'", "KEY=VALUE"]),
         (["run", "tiny.toml", "--seeds", "0"], ["seeds:", " 0"]),
         (["run", "tiny.toml", "--set", "stop.time_s=1e9"], ["memory:", "GiB"]),
@@ -191,7 +200,12 @@ def test_argparse_errors_are_exit_2(arguments, words, decentral):
 @pytest.mark.slow
 def test_a_run_that_fails_is_exit_1(decentral):
     output = decentral(
-        "run", "tiny.toml", "--out", "wild", "--set", "algorithm.gossip.optimizer.learning_rate=1e30"
+        "run",
+        "tiny.toml",
+        "--out",
+        "wild",
+        "--set",
+        "algorithm.gossip.optimizer.learning_rate=1e30",
     )
     assert output.status == 1
     assert output.out == ""
@@ -239,7 +253,9 @@ def test_ctrl_c_is_exit_130_and_explains_how_to_resume(decentral, monkeypatch):
     ("begun", "stubborn", "presses"), [(False, True, 1), (True, False, 1), (True, True, 2)], ids=str
 )
 def test_ctrl_c_ends_the_process_whatever_it_is_doing(begun, stubborn, presses):
-    """Ctrl-C exits immediately if there is nothing to save, and cleanly otherwise. A second Ctrl-C always exits.
+    """Ctrl-C exits immediately if there is nothing to save, and cleanly otherwise.
+
+    A second Ctrl-C always exits.
 
     Only one message is printed.
     """
@@ -268,9 +284,11 @@ def test_ctrl_c_ends_the_process_whatever_it_is_doing(begun, stubborn, presses):
         cli.doctor.doctor = doctor
         sys.argv = ["decentral", "doctor"]
         sys.exit(cli.main())
-    """
+    """  # noqa: E501
     command = [sys.executable, "-c", textwrap.dedent(script)]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen(
+        command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+    ) as process:
         assert process.stdout.readline() == "ready\n"
         for _ in range(presses):
             process.send_signal(signal.SIGINT)
@@ -278,7 +296,9 @@ def test_ctrl_c_ends_the_process_whatever_it_is_doing(begun, stubborn, presses):
         output = process.communicate(timeout=30)[1]
     assert received == ("heard\n" if begun and presses == 1 else "")
     assert process.returncode == 130
-    assert output == ("decentral: Interrupted. To go on: again.\n" if begun else "decentral: interrupted\n")
+    assert output == (
+        "decentral: Interrupted. To go on: again.\n" if begun else "decentral: interrupted\n"
+    )
 
 
 def test_a_warning_is_printed_once_without_its_location(decentral, monkeypatch):
@@ -331,7 +351,7 @@ def test_float64_when_the_environment_disables_it(decentral, monkeypatch):
     assert not Path("runs").exists()
 
 
-# -- without JAX -------------------------------------------------------------------------------------------------------
+# -- without JAX -----------------------------------------------------------------------------------
 
 
 def fresh(code: str) -> subprocess.CompletedProcess:
@@ -383,7 +403,7 @@ def test_a_reader_that_has_gone_is_no_error():
     assert (done.returncode, done.stderr) == (0, "")
 
 
-# -- topology ----------------------------------------------------------------------------------------------------------
+# -- topology --------------------------------------------------------------------------------------
 
 
 def test_topology_as_json(decentral):
@@ -393,13 +413,16 @@ def test_topology_as_json(decentral):
     assert summary["chi_2"] == pytest.approx(63 / 64)
     assert summary["spectral_gap"] == pytest.approx((1 - np.cos(2 * np.pi / 64)) * 2 / 3)
     assert summary["chi_1_unit"] == pytest.approx(32 * summary["chi_1"])
-    assert summary["dadao_rate"] == pytest.approx(np.sqrt(2 * summary["chi_1_unit"] * summary["chi_2_unit"]))
+    assert summary["dadao_rate"] == pytest.approx(
+        np.sqrt(2 * summary["chi_1_unit"] * summary["chi_2_unit"])
+    )
     assert {"chi_2_exact", "rate"} <= set(summary)
 
 
 def test_rate_divides_the_constants_but_not_those_of_unit_rate(decentral):
     one, two = (
-        json.loads(decentral("topology", "ring", "--n", 64, "--rate", rate, "--json").out) for rate in (1, 2)
+        json.loads(decentral("topology", "ring", "--n", 64, "--rate", rate, "--json").out)
+        for rate in (1, 2)
     )
     for name in ("chi_1", "chi_2"):
         assert two[name] == pytest.approx(one[name] / 2)
@@ -408,7 +431,9 @@ def test_rate_divides_the_constants_but_not_those_of_unit_rate(decentral):
 
 
 def test_topology_as_text_has_the_same_values(decentral):
-    text = dict(line.split(maxsplit=1) for line in decentral("topology", "star", "--n", 8).out.splitlines())
+    text = dict(
+        line.split(maxsplit=1) for line in decentral("topology", "star", "--n", 8).out.splitlines()
+    )
     summary = json.loads(decentral("topology", "star", "--n", 8, "--json").out)
     assert set(text) == set(summary)
     assert float(text["chi_1"]) == pytest.approx(summary["chi_1"], rel=1e-5)
@@ -418,7 +443,9 @@ def test_topology_of_a_spec(decentral):
     here = json.loads(decentral("topology", "tiny.toml", "--json").out)
     assert here == named("ring", n=4).summary()
     assert json.loads(decentral("topology", "tiny.toml", "--n", 8, "--json").out)["n"] == 8
-    changed = decentral("topology", "tiny.toml", "--set", "topology.kind=star", "topology.n=6", "--json")
+    changed = decentral(
+        "topology", "tiny.toml", "--set", "topology.kind=star", "topology.n=6", "--json"
+    )
     assert json.loads(changed.out) == named("star", n=6).summary()
     assert json.loads(decentral("topology", "quickstart", "--json").out)["n"] == 32
 
@@ -454,7 +481,7 @@ def test_topology_of_a_spec_without_one(content, decentral):
     )
 
 
-# -- trace -------------------------------------------------------------------------------------------------------------
+# -- trace -----------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -484,7 +511,10 @@ def test_perfetto_of_a_run(finished, decentral, tmp_path):
 
 @pytest.mark.slow
 def test_gantt_charts_are_drawn_on_request_by_the_command_that_a_run_suggests(decentral):
-    algorithms = "[{kind='gossip'}, {kind='a2cid2'}, {kind='sgd', optimizer={learning_rate=0.1}, protocol={kind='all_reduce'}}]"
+    algorithms = (
+        "[{kind='gossip'}, {kind='a2cid2'}, {kind='sgd', "
+        "optimizer={learning_rate=0.1}, protocol={kind='all_reduce'}}]"
+    )
     cluster = "{compute={kind='log_normal', mean_s=0.5, sigma=0.3}}"
     output = decentral(
         "run",
@@ -509,7 +539,10 @@ def test_gantt_charts_are_drawn_on_request_by_the_command_that_a_run_suggests(de
 
 @pytest.mark.parametrize("command", ["run", "live", "resume"])
 def test_log_is_repeatable_and_takes_known_names(command, decentral):
-    assert parser().parse_args([command, "x", "--log", "csv", "--log", "wandb"]).log == ["csv", "wandb"]
+    assert parser().parse_args([command, "x", "--log", "csv", "--log", "wandb"]).log == [
+        "csv",
+        "wandb",
+    ]
     assert decentral(command, "tiny.toml", "--log", "mlflow").status == 2
     assert not Path("runs").exists()
 
@@ -523,7 +556,7 @@ def test_trace_of_a_run_without_one(decentral):
     )
 
 
-# -- compare -----------------------------------------------------------------------------------------------------------
+# -- compare ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -572,7 +605,13 @@ def test_compare_several_folders(finished, decentral):
 @pytest.mark.slow
 def test_compare_shows_the_columns_asked_for_under_other_names(finished, decentral):
     output = decentral(
-        "compare", finished, "--columns", "loss,seconds", "--names", "gossip=Gossip SGD", "loss=Loss"
+        "compare",
+        finished,
+        "--columns",
+        "loss,seconds",
+        "--names",
+        "gossip=Gossip SGD",
+        "loss=Loss",
     ).out
     assert output.split("\n")[0].split() == ["algorithm", "Loss", "simulated", "time", "(s)"]
     assert output.split("\n")[2].startswith("Gossip SGD  ")
@@ -583,21 +622,25 @@ def test_compare_shows_the_columns_asked_for_under_other_names(finished, decentr
 @pytest.mark.slow
 def test_compare_reports_the_seeds_that_missed_the_target(decentral):
     decentral("run", "tiny.toml", "--smoke", "--out", "here", "--set", "record.target=1e-30")
-    assert " not reached\n" in decentral("compare", "here", "--columns", "loss,time_s_to_target").out
+    assert (
+        " not reached\n" in decentral("compare", "here", "--columns", "loss,time_s_to_target").out
+    )
     (row, _) = json.loads(decentral("compare", "here", "--format", "json").out)
     assert row["time_s_to_target"] == row["bytes_to_target"] == {"mean": None, "half_width": None}
     assert (row["target_metric"], row["target"]) == ("suboptimality", 1e-30)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("content", ["{}", '{"algorithms": {"a": 3}}', "[", '{"algorithms": {"a": {}}}'])
+@pytest.mark.parametrize(
+    "content", ["{}", '{"algorithms": {"a": 3}}', "[", '{"algorithms": {"a": {}}}']
+)
 def test_compare_a_damaged_folder(content, finished, decentral):
     shutil.copytree(finished, "here")
     Path("here/summary.json").write_text(content)
     rejected(decentral("compare", "here"), "summary:", "'here/summary.json'")
 
 
-# -- list and doctor ---------------------------------------------------------------------------------------------------
+# -- list and doctor -------------------------------------------------------------------------------
 
 
 def test_list_names_everything_a_spec_can_use(decentral):
@@ -678,7 +721,9 @@ def test_doctor_of_a_faulty_jaxlib(version, decentral, monkeypatch, without_trai
 
 @pytest.mark.slow
 def test_doctor_computes_and_does_not_only_read_versions(decentral, monkeypatch, without_training):
-    monkeypatch.setattr(jax, "jit", lambda function: lambda rows: jax.vmap(lambda row: row.sum() * 0)(rows))
+    monkeypatch.setattr(
+        jax, "jit", lambda function: lambda rows: jax.vmap(lambda row: row.sum() * 0)(rows)
+    )
     output = decentral("doctor")
     assert output.status == 1
     assert "FAULT: 32769 of 32769 results of a test computation are wrong" in output.out

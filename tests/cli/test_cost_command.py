@@ -62,7 +62,10 @@ def test_packaged_specs_fit_and_every_part_of_a_step_has_a_label(name, answer):
 
 @pytest.mark.slow
 def test_a_method_that_does_not_fit_says_so(capsys):
-    assert main(["cost", "a40_25gbe", "--model", "7b", "--devices", "4", "--algorithms", "diloco"]) == 0
+    assert (
+        main(["cost", "a40_25gbe", "--model", "7b", "--devices", "4", "--algorithms", "diloco"])
+        == 0
+    )
     assert re.search(r"diloco +does not fit", capsys.readouterr().out)
 
 
@@ -71,7 +74,9 @@ def test_every_option_covers_every_method(answer, tmp_path, capsys):
     arguments = f"{SMALL} --algorithms all_reduce,diloco --set cluster.workers=2 --why --search"
     arguments += " --set cluster.model.vocab=524288"
     arguments += " --against cluster.links.nic_bytes_per_s=1e8"
-    data = answer(f"{arguments} --sensitivity --most cluster.model.vocab --plot {tmp_path}/bars.png")
+    data = answer(
+        f"{arguments} --sensitivity --most cluster.model.vocab --plot {tmp_path}/bars.png"
+    )
     for option in ("why", "search", "against", "most", "sensitivity"):
         assert list(data[option]) == ["all_reduce", "diloco"]
     assert data["against"]["all_reduce"]["speedup"] < data["against"]["diloco"]["speedup"] < 1
@@ -127,7 +132,9 @@ def test_the_answers_to_questions_are_current(answer):
         method = answer(command)["algorithms"]["all_reduce"]
         assert method["step_s"] == pytest.approx(float(seconds), rel=0.005), command
         rates = {
-            "TFLOP/s": method["mfu_by_convention"]["6N+full"] * device("H100-SXM5").peak_flops("bf16") / 1e12,
+            "TFLOP/s": method["mfu_by_convention"]["6N+full"]
+            * device("H100-SXM5").peak_flops("bf16")
+            / 1e12,
             "tokens/s per GPU": method["tokens_per_s"] / method["devices"],
         }
         number, _, unit = cell.partition(";")[0].partition(" ")
@@ -169,14 +176,20 @@ def test_all_reduce_does_not_escape_the_settings_of_messages(answer, setting):
     plain = answer(command)["algorithms"]["all_reduce"]
     slower = answer(f"{command} --set cluster.{setting}")["algorithms"]["all_reduce"]
     assert slower["step_s"] > 1.02 * plain["step_s"]
-    alone = answer(f"{command} --set cluster.{setting} cluster.workers=1")["algorithms"]["all_reduce"]
+    alone = answer(f"{command} --set cluster.{setting} cluster.workers=1")["algorithms"][
+        "all_reduce"
+    ]
     assert setting.split("=")[0] in " ".join(alone["notes"])
 
 
 @pytest.mark.slow
 def test_the_breakdown_compares_methods_on_the_same_batch():
     overrides = ["cluster.model=300m", "cluster.devices=8", "cluster.global_batch=64"]
-    report = cost.compare_methods("a40_25gbe", algorithms=["all_reduce", "acco"], overrides=overrides)
-    assert why(report).values["acco"]["peak"] == pytest.approx(report.prices["acco"].performance.mfu)
+    report = cost.compare_methods(
+        "a40_25gbe", algorithms=["all_reduce", "acco"], overrides=overrides
+    )
+    assert why(report).values["acco"]["peak"] == pytest.approx(
+        report.prices["acco"].performance.mfu
+    )
     parts_s = report.parts_s()
     assert parts_s["acco"]["peak"] == pytest.approx(parts_s["all_reduce"]["peak"])

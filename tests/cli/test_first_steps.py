@@ -105,7 +105,8 @@ def test_a_sweep_on_a_table_is_plotted_against_its_key(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("key", "place"), [("cluster.message_loss", "cluster.faults.loss"), ("sweep", "decentral sweep")]
+    ("key", "place"),
+    [("cluster.message_loss", "cluster.faults.loss"), ("sweep", "decentral sweep")],
 )
 def test_a_key_in_the_wrong_place_is_told_its_place(key, place):
     with pytest.raises(decentral.InvalidInput, match=place):

@@ -1,4 +1,6 @@
-"""Fuzz tests: any command line ends with a result (0), an input error (2) or a failed run (1), never a traceback or a hang."""
+"""Fuzz tests: any command line ends with a result (0), an input error (2) or a failed run (1),
+never a traceback or a hang.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,14 @@ SIZES = (
         "inf",
         "-inf",
     ),
-    *("2147483647", "2147483648", "9223372036854775808", "1" + "0" * 30, "0x" + "f" * 5000, "9" * 5000),
+    *(
+        "2147483647",
+        "2147483648",
+        "9223372036854775808",
+        "1" + "0" * 30,
+        "0x" + "f" * 5000,
+        "9" * 5000,
+    ),
 )
 VALUES = (
     *SIZES,
@@ -66,14 +75,20 @@ VALUES = (
         "all_reduce",
     ),
 )
-"""The values to assign to keys, including huge sizes, wrong types, and names that belong to other keys."""
+"""The values to assign to keys, including huge sizes, wrong types, and names that
+belong to other keys.
+"""
 SPECS = ("quickstart", "stragglers", "geant", "breast_cancer", "optical/pipeline")
 NOWHERE = "/dev/null/run"
-"""A path where no folder can be created, so that a run is read, validated and prepared but never executed."""
+"""A path where no folder can be created, so that a run is read, validated and prepared
+but never executed.
+"""
 
 
 def keys(spec: str) -> list[str]:
-    """Return the keys that can be set in a spec, which are the arguments of its components and of its cluster."""
+    """Return the keys that can be set in a spec, which are the arguments of its components
+    and of its cluster.
+    """
     from decentral._internal.config.overrides import read_tables
     from decentral.cluster import Faults, Links
     from decentral.cluster.compute import LogNormal
@@ -132,7 +147,9 @@ def command(draw: random.Random) -> list[str]:
 
 
 def main() -> None:
-    """Run all cases in this process, with limited CPU time and memory, and print those that fail."""
+    """Run all cases in this process, with limited CPU time and memory, and print
+    those that fail.
+    """
     from decentral.cli.main import main as decentral
 
     resource.setrlimit(resource.RLIMIT_AS, (ADDRESSES, ADDRESSES))
@@ -140,7 +157,8 @@ def main() -> None:
     draw = random.Random(SEED)
     for _ in range(CASES):
         words, output = command(draw), io.StringIO()
-        print("next", *words, file=sys.stderr, flush=True)  # If a case hangs, it is the last one printed.
+        # If a case hangs, it is the last one printed.
+        print("next", *words, file=sys.stderr, flush=True)
         try:
             with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(output):
                 status = decentral(words)

@@ -30,7 +30,9 @@ from tests.helpers.errors import raises_invalid, warns_with
 from tests.helpers.paths import ROOT
 
 PAGE = (ROOT / "docs/clusters.md").read_text()
-RTT, MINE = (re.findall(rf"```{language}\n(.*?)```", PAGE, re.DOTALL)[0] for language in ("text", "toml"))
+RTT, MINE = (
+    re.findall(rf"```{language}\n(.*?)```", PAGE, re.DOTALL)[0] for language in ("text", "toml")
+)
 CONFIG = {
     "model_type": "llama",
     "hidden_size": 768,
@@ -88,7 +90,10 @@ def test_peak_and_efficiency_determine_the_time(device):
 def test_an_unlisted_device_is_not_taken_for_a_listed_one_and_needs_its_memory():
     with raises_invalid("cluster.hardware.memory_bytes"):
         step_on(
-            {"hardware": {"device": "RTX 409", "peak_flops_per_s": 1e13}}, model="150m", batch=1, workers=2
+            {"hardware": {"device": "RTX 409", "peak_flops_per_s": 1e13}},
+            model="150m",
+            batch=1,
+            workers=2,
         )
     with raises_invalid("cluster.hardware.device", "peak_flops_per_s"):
         load_cluster({"hardware": {"device": "RTX 3060"}})
@@ -97,7 +102,9 @@ def test_an_unlisted_device_is_not_taken_for_a_listed_one_and_needs_its_memory()
 @pytest.mark.slow
 def test_sites_differ_in_speed_memory_workers_and_price():
     sites = TWO_DEVICES | {"Seoul": {"workers": 2}}
-    cluster = environment_on(FILE, model="150m", batch=8, hardware={"efficiency": 0.3}, sites=sites).cluster
+    cluster = environment_on(
+        FILE, model="150m", batch=8, hardware={"efficiency": 0.3}, sites=sites
+    ).cluster
     np.testing.assert_allclose(cluster.speeds, [1, 0.5, 1, 1, 1], rtol=1e-4)
     assert cluster.links.placement == (0, 1, 2, 3, 3)
     assert cluster.prices.of_devices(3600.0) == pytest.approx(1.8)
@@ -130,7 +137,10 @@ def test_cost_uses_the_links_sites_faults_and_prices():
 @pytest.mark.parametrize(("workers", "leaving"), [(4, 1.0), (8, 6 / 14)])
 def test_a_run_reports_the_price_of_devices_and_of_traffic_between_sites(workers, leaving):
     def cost(**prices):
-        cluster = {"links": tomllib.loads(MINE.replace("rtt", "lab/rtt"))["links"], "prices": prices}
+        cluster = {
+            "links": tomllib.loads(MINE.replace("rtt", "lab/rtt"))["links"],
+            "prices": prices,
+        }
         problem, graph = RUN["problem"], {"kind": "ring", "n": workers}
         result = decentral.simulate(
             problem, graph, RUN["algorithm"], "all_reduce", cluster=cluster, stop=36.0
@@ -145,9 +155,18 @@ def test_a_run_reports_the_price_of_devices_and_of_traffic_between_sites(workers
 def test_a_spec_finds_overrides_and_hashes_its_cluster_file():
     Path("lab/down.csv").write_text("worker,from_s,until_s\nOslo,1,2\n")
     Path("lab/spot.toml").write_text('file = "mine.toml"\nfaults.trace = "down.csv"')
-    spec = load_spec(RUN, overrides=["cluster=lab/spot.toml", "cluster.faults.loss=0.1", "topology.n=8"])
-    assert spec.experiment().cluster.faults == decentral.Faults(loss=0.1, down=((2, 1, 2), (3, 1, 2)))
-    assert set(input_hashes(spec.as_dict())) == {"lab/spot.toml", FILE, "lab/rtt.csv", "lab/down.csv"}
+    spec = load_spec(
+        RUN, overrides=["cluster=lab/spot.toml", "cluster.faults.loss=0.1", "topology.n=8"]
+    )
+    assert spec.experiment().cluster.faults == decentral.Faults(
+        loss=0.1, down=((2, 1, 2), (3, 1, 2))
+    )
+    assert set(input_hashes(spec.as_dict())) == {
+        "lab/spot.toml",
+        FILE,
+        "lab/rtt.csv",
+        "lab/down.csv",
+    }
     Path("lab/spec.toml").write_text(tomli_w.dumps(RUN | {"cluster": "mine.toml"}))
     assert load_spec("lab/spec.toml").experiment().cluster.links.n_sites == 4
 
@@ -176,7 +195,8 @@ def test_packaged_clusters_need_no_warning(name):
 
 def test_all_problems_are_reported_at_once(capsys):
     Path("bad.toml").write_text(
-        "worker = 4\ngraph.sites = 5\ngraph.n = 2000000000\nhardware.efficency = 0.3\nlinks.latency = 1\n"
+        "worker = 4\ngraph.sites = 5\ngraph.n = 2000000000\nhardware.efficency = 0.3\n"
+        "links.latency = 1\n"
         "faults.loss = 2\nprices.device_hour = -1"
     )
     with pytest.raises(InvalidInputs) as caught:
@@ -208,7 +228,11 @@ FUZZED = {
         "speeds": [1.0],
         "flops_per_gradient": 1e12,
         "latency_factor": 2.0,
-        "graph": {"sites": ["Paris", "Oslo"], "edges": [["Paris", "Oslo"]], "coordinates": [[0, 0], [1, 1]]},
+        "graph": {
+            "sites": ["Paris", "Oslo"],
+            "edges": [["Paris", "Oslo"]],
+            "coordinates": [[0, 0], [1, 1]],
+        },
         "hardware": {"device": "A40", "peaks": {"fp8": 1e15}, "devices_per_worker": 2},
         "sites": {
             "Oslo": {
@@ -235,7 +259,11 @@ FUZZED = {
         "links": {"node_size": 8, "nic_bytes_per_s": 1e9},
         "compute": {"kind": "constant", "mean_s": 1.0},
     },
-    "uniform": {"graph": {"n": 8, "degree": 3}, "file": "home_broadband", "links": {"up_bytes_per_s": [1e6]}},
+    "uniform": {
+        "graph": {"n": 8, "degree": 3},
+        "file": "home_broadband",
+        "links": {"up_bytes_per_s": [1e6]},
+    },
     "table": {
         "links": {"latency_s": [[0, 0.1], [0.1, 0]], "placement": [0, 1]},
         "sites": {"0": {"workers": 1}},

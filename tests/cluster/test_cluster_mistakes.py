@@ -1,4 +1,6 @@
-"""Cluster files that are easy to get wrong lead to a warning or an error, and not to a wrong number."""
+"""Cluster files that are easy to get wrong lead to a warning or an error, and not
+to a wrong number.
+"""
 
 import pytest
 
@@ -31,7 +33,9 @@ def warns_of(cluster, *data):
 def test_the_rate_of_single_links_is_not_mistaken_for_a_shared_one(single, shared):
     old = NODES | {"links": {"node_size": 4, single: 1e9}}
     assert warns_of(load_cluster(old), single, shared)
-    assert not warns_of(load_cluster(old, links={"node_size": 4, single: 1e9, shared: float("inf")}), single)
+    assert not warns_of(
+        load_cluster(old, links={"node_size": 4, single: 1e9, shared: float("inf")}), single
+    )
     assert warns_of(load_cluster({"file": "a40_25gbe", "links": {single: 1e12}}), single, shared)
 
 
@@ -42,7 +46,11 @@ def test_unlimited_links_between_nodes_warn():
 
 @pytest.mark.parametrize(
     ("cluster", "key", "value"),
-    [(UNIFORM, "latency_s", 50.0), (UNIFORM, "nic_bytes_per_s", 10.0), (NODES, "nic_bytes_per_s", 400.0)],
+    [
+        (UNIFORM, "latency_s", 50.0),
+        (UNIFORM, "nic_bytes_per_s", 10.0),
+        (NODES, "nic_bytes_per_s", 400.0),
+    ],
 )
 def test_links_in_a_wrong_unit_warn(cluster, key, value):
     assert warns_of(with_model(cluster, {f"links.{key}": value}), f"cluster.links.{key}")
@@ -69,7 +77,11 @@ def test_only_a_given_memory_changes_the_capacity():
 
 def test_devices_per_worker_groups_the_devices_of_a_data_center():
     assert (
-        max(decentral.cluster.read_cluster(NODES, hardware=A100 | {"devices_per_worker": 2}).worker_counts())
+        max(
+            decentral.cluster.read_cluster(
+                NODES, hardware=A100 | {"devices_per_worker": 2}
+            ).worker_counts()
+        )
         == 8
     )
 
@@ -89,7 +101,9 @@ def test_the_interconnect_of_the_devices_applies_between_workers_without_a_warni
     ],
 )
 def test_a_run_warns_of_keys_without_an_effect(cluster, key):
-    assert warns_of(read_cluster(cluster).cluster(read_cluster(cluster).workers or 4), f"cluster.{key}")
+    assert warns_of(
+        read_cluster(cluster).cluster(read_cluster(cluster).workers or 4), f"cluster.{key}"
+    )
 
 
 @pytest.mark.slow

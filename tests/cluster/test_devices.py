@@ -12,9 +12,13 @@ def test_units_are_flops_bytes_and_seconds():
     assert h100.peak_flops("bf16") == 989.5e12
     assert h100.memory_bytes == 80e9
     assert h100.memory_bytes_per_s == 3.35e12
-    assert h100.scaleup_bytes_per_s == h100.peer_bytes_per_s == 450e9, "NVLink 4: 900 GB/s both ways"
+    assert h100.scaleup_bytes_per_s == h100.peer_bytes_per_s == 450e9, (
+        "NVLink 4: 900 GB/s both ways"
+    )
     assert h100.power_w == 700
-    assert device("TPU v5p").scaleup_bytes_per_s == 6 * 90e9, "a torus: two links on each of three axes"
+    assert device("TPU v5p").scaleup_bytes_per_s == 6 * 90e9, (
+        "a torus: two links on each of three axes"
+    )
     assert device("TPU v3").scaleup_bytes_per_s is None
 
 

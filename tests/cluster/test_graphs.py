@@ -75,7 +75,9 @@ def test_a_speed_multiplies_the_rate_of_the_device(cities):
 
 
 def test_a_graph_that_is_given_twice_counts_once(cities):
-    loaded = dataclasses.replace(load_cluster(shuffled(cities), latency_factor=2), faults=Faults(0.1))
+    loaded = dataclasses.replace(
+        load_cluster(shuffled(cities), latency_factor=2), faults=Faults(0.1)
+    )
     _, cluster = joined(cities, loaded)
     assert (cluster.speeds, cluster.faults.loss, message_s(cluster, 0, 1)) == ((2, 1, 1), 0.1, 1.5)
     network = random_network(0)
@@ -100,7 +102,9 @@ def test_two_specific_values_must_agree(cities, cluster, key):
 def test_a_packaged_network_as_the_topology_keeps_its_links():
     expected = load_cluster("aws_eight_regions").links.latency_s
     for cluster in (None, Cluster(0.001), {"links": {"latency_s": 1.0}}, "aws_eight_regions"):
-        np.testing.assert_array_equal(latencies_s(joined("aws_eight_regions", cluster)[1], 8), expected)
+        np.testing.assert_array_equal(
+            latencies_s(joined("aws_eight_regions", cluster)[1], 8), expected
+        )
     with raises_invalid("cluster.links", "two networks"):
         joined("aws_eight_regions", "wan_five")
 
@@ -120,7 +124,11 @@ def test_workers_are_adjacent_within_a_site_and_across_routers():
 @pytest.mark.parametrize("load", [str, load_cluster])
 def test_workers_are_placed_by_name_and_numbers_by_value(load):
     def sites_of(nodes):
-        return joined(nx.path_graph(nodes), load("wan_five"))[1].links.site_of(np.arange(len(nodes))).tolist()
+        return (
+            joined(nx.path_graph(nodes), load("wan_five"))[1]
+            .links.site_of(np.arange(len(nodes)))
+            .tolist()
+        )
 
     assert sites_of(["Singapore", "Oregon", "Ireland"]) == [4, 0, 2]
     assert sites_of([30, 10, 9, 40, 50]) == [2, 1, 0, 3, 4]
@@ -132,7 +140,10 @@ def test_workers_are_placed_by_name_and_numbers_by_value(load):
     ("part", "name", "remedy"),
     [
         *(("edges", name, "latency_s") for name in ("latency", "delay_ms", "RTT", "dist")),
-        *(("edges", name, "bandwidth_bytes_per_s") for name in ("bandwidth", "LinkSpeed", "bw_gbps")),
+        *(
+            ("edges", name, "bandwidth_bytes_per_s")
+            for name in ("bandwidth", "LinkSpeed", "bw_gbps")
+        ),
         ("edges", "loss", "cluster.faults.loss"),
         ("nodes", "compute_s", "speed"),
         ("nodes", "n_gpus", "devices_per_worker"),
@@ -156,10 +167,12 @@ def test_a_file_of_topology_zoo(tmp_path):
     assert "cluster.graph.bandwidth.attribute=LinkSpeedRaw" in warning
     bandwidth = {"attribute": "LinkSpeedRaw", "unit": "b/s"}
     topology, cluster = joined(
-        path, {"graph": {"bandwidth": bandwidth}, "links": {"latency_s": 0.5, "line_bytes_per_s": 3e9}}
+        path,
+        {"graph": {"bandwidth": bandwidth}, "links": {"latency_s": 0.5, "line_bytes_per_s": 3e9}},
     )
     assert topology.labels == ("A", "None (1)", "None (2)")
-    assert message_s(cluster, 0, 1, 4e9) == pytest.approx(1 + 10_007.5 / 200_000)  # a quarter of the equator
+    # a quarter of the equator
+    assert message_s(cluster, 0, 1, 4e9) == pytest.approx(1 + 10_007.5 / 200_000)
     assert message_s(cluster, 1, 2, 3e9) == 1.5
     assert not cluster.warnings
 
@@ -167,7 +180,9 @@ def test_a_file_of_topology_zoo(tmp_path):
 def test_measurements_in_both_directions_do_not_double_a_line(tmp_path):
     path = tmp_path / "ping.csv"
     path.write_text("src,dst,rtt,bandwidth_bytes_per_s\n1,0,500,8\n0,1,1000,4\n")
-    cluster = load_cluster(path, graph={"latency": {"attribute": "rtt", "unit": "ms", "round_trip": True}})
+    cluster = load_cluster(
+        path, graph={"latency": {"attribute": "rtt", "unit": "ms", "round_trip": True}}
+    )
     assert [message_s(cluster, 0, 1), message_s(cluster, 1, 0)] == [2.5, 1.25]
 
 
@@ -181,7 +196,8 @@ def test_a_bad_file_is_named_with_its_edge(suffix, latency, tmp_path):
     if latency == "cut":
         path.write_text(path.read_text()[:-9])
     with pytest.raises(
-        decentral.InvalidInput, match=path.name if latency == "cut" else f"Paris - Oslo in .*{path.name}"
+        decentral.InvalidInput,
+        match=path.name if latency == "cut" else f"Paris - Oslo in .*{path.name}",
     ):
         joined(path)
 
@@ -197,7 +213,10 @@ def test_a_bad_node_is_named_with_its_file(cities, attributes, tmp_path):
 @pytest.mark.parametrize("first", ['"ha"', 'SYSTEM "file:///etc/hostname"'])
 def test_xml_entities_are_not_expanded(first, encoding, tmp_path):
     nested = "".join(f'<!ENTITY e{level + 1} "{f"&e{level};" * 10}">' for level in range(3))
-    body = '<graphml xmlns="http://graphml.graphdrawing.org/xmlns"><desc>&e3;</desc><graph><node id="a"/></graph></graphml>'
+    body = (
+        '<graphml xmlns="http://graphml.graphdrawing.org/xmlns"><desc>&e3;</desc><graph><node '
+        'id="a"/></graph></graphml>'
+    )
     path = tmp_path / "mine.graphml"
     path.write_text(f"<!DOCTYPE graphml [<!ENTITY e0 {first}>{nested}]>{body}", encoding)
     with pytest.raises(decentral.InvalidInput, match=path.name):
@@ -208,12 +227,16 @@ def test_xml_entities_are_not_expanded(first, encoding, tmp_path):
 def test_each_graph_of_a_comparison_has_its_own_cluster(cities):
     problem = decentral.problem.quadratic(n=3, d=1)
     graphs = {"plain": nx.path_graph(3), "cities": cities}
-    results = decentral.compare(problem, graphs, [decentral.DPSGD(0.1)], stop=decentral.StopAtRounds(4))
+    results = decentral.compare(
+        problem, graphs, [decentral.DPSGD(0.1)], stop=decentral.StopAtRounds(4)
+    )
     assert [result.metrics["time_s"][0, -1] for result in results] == [4, 4 * 3.5]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("lines", ['topology = "mine.graphml"', 'topology = "ring"\ncluster = "mine.toml"'])
+@pytest.mark.parametrize(
+    "lines", ['topology = "mine.graphml"', 'topology = "ring"\ncluster = "mine.toml"']
+)
 def test_a_run_folder_needs_no_graph_file(lines, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     inputs = tmp_path / "inputs"
@@ -243,7 +266,9 @@ def test_a_graph_has_one_price_wherever_it_is_given(tmp_path):
     path = written(network, tmp_path / "mine.gml")
     expected_s = cost.price("dpsgd", {"model": "300m"}, topology=network).step_s
     for source in (network, path, {"topology": path}, {"topology": "network", "cluster": network}):
-        report = cost.compare_methods(source, algorithms=["dpsgd"], overrides=["cluster.model=300m"])
+        report = cost.compare_methods(
+            source, algorithms=["dpsgd"], overrides=["cluster.model=300m"]
+        )
         assert report.prices["dpsgd"].step_s == expected_s
 
 
@@ -267,7 +292,10 @@ def test_a_faster_device_raises_the_throughput_but_not_the_mfu():
 def test_measured_latencies_replace_a_general_distribution(cities):
     for network in (cities, "wan_five"):
         assert (
-            joined(network, {"links": {"latency_s": 0.02, "latency_sigma": 1.0}})[1].links.latency_sigma == 0
+            joined(network, {"links": {"latency_s": 0.02, "latency_sigma": 1.0}})[
+                1
+            ].links.latency_sigma
+            == 0
         )
         assert joined(network, {"links": {"latency_sigma": 1.0}})[1].links.latency_sigma == 1
 
@@ -276,11 +304,15 @@ def test_an_edited_cluster_keeps_the_speeds_of_its_sites():
     graph = random_network(0, 3)
     graph.nodes["Paris"]["speed"] = 2.0
     loaded = decentral.load_cluster(graph)
-    edited = dataclasses.replace(loaded, links=dataclasses.replace(loaded.links, nic_bytes_per_s=1e6))
+    edited = dataclasses.replace(
+        loaded, links=dataclasses.replace(loaded.links, nic_bytes_per_s=1e6)
+    )
     _, cluster = joined(nx.path_graph(["Lima", "Oslo", "Paris"]), edited)
     assert cluster.speeds == (1, 1, 2)
     assert cluster.links.nic_bytes_per_s == 1e6
-    general = dataclasses.replace(decentral.load_cluster({"compute": 0.1, "workers": 3}), speeds=(3.0,))
+    general = dataclasses.replace(
+        decentral.load_cluster({"compute": 0.1, "workers": 3}), speeds=(3.0,)
+    )
     assert joined(graph, general)[1].speeds == (2, 3, 3)
 
 
@@ -307,7 +339,9 @@ def test_an_incomplete_table_of_directions_gets_a_warning(tmp_path):
 def test_repeated_and_isolated_nodes_are_rejected(nodes, problem, tmp_path):
     path = tmp_path / "mine.json"
     path.write_text(
-        json.dumps({"nodes": [{"id": node} for node in nodes], "edges": [{"source": "a", "target": "b"}]})
+        json.dumps(
+            {"nodes": [{"id": node} for node in nodes], "edges": [{"source": "a", "target": "b"}]}
+        )
     )
     with pytest.raises(decentral.InvalidInput, match=problem) as error:
         joined(str(path))

@@ -23,14 +23,23 @@ from tests.helpers.networks import NAMES, joined, random_network, route_of, shuf
 from tests.helpers.paths import DATA
 from tests.helpers.timelines import rows, timeline
 
-# These were timed by SimGrid 3.32 with its max-min model CM02. The named networks are from TopoHub (MIT license).
-SCENARIOS = {scenario["name"]: scenario for scenario in json.loads((DATA / "routes.json").read_text())}
+# These were timed by SimGrid 3.32 with its max-min model CM02. The named networks are from
+# TopoHub (MIT license).
+SCENARIOS = {
+    scenario["name"]: scenario for scenario in json.loads((DATA / "routes.json").read_text())
+}
 # The others take no cluster with links, or have a fixed time for their all-reduce.
 PROTOCOLS = [
     name
     for name, (protocol, pattern) in golden.PROTOCOLS.items()
     if name
-    not in ("recorded", "poisson, dual", "poisson, faster", "poisson, changing graph", "poisson, rates")
+    not in (
+        "recorded",
+        "poisson, dual",
+        "poisson, faster",
+        "poisson, changing graph",
+        "poisson, rates",
+    )
     and getattr(protocol, "collective_s", None) is None
 ]
 QUICK = ("poisson", "all-reduce", "server")
@@ -61,7 +70,9 @@ def test_times_equal_those_of_simgrid(name):
         messages = np.array(scenario["messages"])
         pairs, links = np.unique(messages[:, :2], axis=0, return_inverse=True)
         table = LinkTable.between(cluster.links, *pairs.T, size, 0)
-        times_s = (finish_times_ns(table, links, messages[:, 2] * 1e9) + table.latency_ns[links]) / 1e9
+        times_s = (
+            finish_times_ns(table, links, messages[:, 2] * 1e9) + table.latency_ns[links]
+        ) / 1e9
     else:
         protocol, pattern, op = {
             "gossip": (Rounds(), "mix", "mix"),
@@ -74,7 +85,12 @@ def test_times_equal_those_of_simgrid(name):
         stop_s = 1.2 * max(scenario["times_s"])
         sizes = {"message_bytes": size, "model_bytes": size}
         trace = timeline(
-            protocol, decentral.Topology.from_graph(overlay), cluster, stop_s, patterns=(pattern,), **sizes
+            protocol,
+            decentral.Topology.from_graph(overlay),
+            cluster,
+            stop_s,
+            patterns=(pattern,),
+            **sizes,
         )
         times_s = [row[0] for row in rows(trace, op)][: len(scenario["times_s"])]
     np.testing.assert_allclose(times_s, scenario["times_s"], atol=1e-5, rtol=0)
@@ -99,7 +115,9 @@ def test_routes_and_rates_equal_those_of_a_search_of_all_paths_and_of_progressiv
         expected_s = reference_finish_s(
             uses, np.array(list(capacities.values())), used, start_ns / 1e9, sizes
         )
-        np.testing.assert_allclose(ours_ns / 1e9, expected_s, atol=1e-6, rtol=0, err_msg=f"seed {seed}")
+        np.testing.assert_allclose(
+            ours_ns / 1e9, expected_s, atol=1e-6, rtol=0, err_msg=f"seed {seed}"
+        )
 
 
 @pytest.mark.parametrize("name", mostly_slow(PROTOCOLS, fast=QUICK))
@@ -107,12 +125,17 @@ def test_every_description_of_a_network_gives_the_same_events(name, tmp_path):
     network = random_network(PROTOCOLS.index(name), 7)
     nodes = {"Oslo": {"speed": 0.7}, "Lima": {"nic_bytes_per_s": 1500.0}, "Quito": {"workers": 0}}
     nx.set_node_attributes(network, nodes)
-    files = [written(network, tmp_path / f"mine.{suffix}") for suffix in ("graphml", "gml", "json", "toml")]
+    files = [
+        written(network, tmp_path / f"mine.{suffix}")
+        for suffix in ("graphml", "gml", "json", "toml")
+    ]
     descriptions = [{"file": source} for source in (network, shuffled(network), *files)]
     descriptions.append({"file": written(network, tmp_path / "mine.csv"), "sites": nodes})
     times_s = []
     for description in descriptions:
-        _, cluster = joined(nx.path_graph(NAMES[: golden.N]), description | {"server_site": "Quito"})
+        _, cluster = joined(
+            nx.path_graph(NAMES[: golden.N]), description | {"server_site": "Quito"}
+        )
         protocol, environment = golden.asked(name, cluster)
         times_s.append(protocol.timeline(environment, StopAtTime(20.0), 0).time_s.tolist())
     assert times_s[0]
@@ -127,7 +150,8 @@ def test_no_line_carries_more_than_its_capacity(name, sites):
     protocol, environment = golden.asked(name, cluster)
     if environment.requirements.patterns[0] in ("average", "gradient", "batches"):
         environment = dataclasses.replace(
-            environment, costs=dataclasses.replace(environment.costs, model_bytes=1000, message_bytes=1000)
+            environment,
+            costs=dataclasses.replace(environment.costs, model_bytes=1000, message_bytes=1000),
         )
     stop_s = 300.0 if "optical" in name else 30.0
     trace = protocol.timeline(environment, StopAtTime(stop_s), 0)
@@ -140,7 +164,10 @@ def test_no_line_carries_more_than_its_capacity(name, sites):
         bytes_per_s.update(dict.fromkeys(route_of(network, places[source], places[target]), rate))
     assert (
         0
-        < max(rate / network.edges[line]["bandwidth_bytes_per_s"] for line, rate in bytes_per_s.items())
+        < max(
+            rate / network.edges[line]["bandwidth_bytes_per_s"]
+            for line, rate in bytes_per_s.items()
+        )
         <= 1 + 1e-9
     )
 
@@ -149,7 +176,9 @@ def test_no_line_carries_more_than_its_capacity(name, sites):
 def test_a_saturated_line_is_named_by_its_sites(workers):
     network = path_network("Oslo", "Lima", bandwidth_bytes_per_s=10.0)
     with warns_with(UserWarning, "The line from", "Oslo", "Lima", "saturated"):
-        timeline(Mailbox(), *joined(network, {"graph": {"workers": workers}}), 200.0, message_bytes=100)
+        timeline(
+            Mailbox(), *joined(network, {"graph": {"workers": workers}}), 200.0, message_bytes=100
+        )
 
 
 @pytest.mark.slow
@@ -170,7 +199,9 @@ def test_a_limit_per_pair_that_is_probably_meant_for_the_line_gets_a_warning():
     assert not load_cluster({"links": links}).warnings
 
 
-@pytest.mark.parametrize("lines", [((0, 2), (2, 0)), ((0, 1),), ((0, 1), (0, 1), (1, 0)), (0, 1), ()])
+@pytest.mark.parametrize(
+    "lines", [((0, 2), (2, 0)), ((0, 1),), ((0, 1), (0, 1), (1, 0)), (0, 1), ()]
+)
 def test_invalid_lines_are_rejected(lines):
     with raises_invalid("cluster.links.lines"):
         TableLinks(((0, 1), (1, 0)), lines=lines, line_bytes_per_s=1.0, sites=("a", "b"))
@@ -185,7 +216,7 @@ def test_each_direction_of_a_directed_network_has_its_own_route():
     assert (finish_times_ns(table, [0, 2]) / 1e9).tolist() == [2, 2]
 
 
-# -- all-reduce --------------------------------------------------------------------------------------------------------
+# -- all-reduce ------------------------------------------------------------------------------------
 
 
 def all_reduce_s(cluster, collective="auto"):
@@ -223,7 +254,8 @@ def test_the_grouping_of_gpus_changes_neither_the_traffic_between_sites_nor_its_
     for workers in (1, 2, 16):
         hardware = {"device": "H100-SXM5-80GB", "devices_per_worker": 16 // workers}
         price = cost.price(
-            method, {"file": network, "graph": {"workers": workers}, "model": "1b", "hardware": hardware}
+            method,
+            {"file": network, "graph": {"workers": workers}, "model": "1b", "hardware": hardware},
         )
         assert price.workers * price.between_sites_bytes == pytest.approx(
             2 * (len(sites) - 1) * model_bytes, rel=0.01
@@ -235,7 +267,8 @@ def test_the_grouping_of_gpus_changes_neither_the_traffic_between_sites_nor_its_
 def test_the_reduction_within_a_site_takes_the_time_of_its_hardware():
     hardware = {"devices_per_worker": 8, "node_bytes_per_s": 1e9}
     price = cost.price(
-        "all_reduce", {"file": "two_data_centers", "model": "1b", "workers": 8, "hardware": hardware}
+        "all_reduce",
+        {"file": "two_data_centers", "model": "1b", "workers": 8, "hardware": hardware},
     )
     assert price.step_s > 2 * 3 / 4 * 2 * cost.model_from("1b").parameters / 1e9
 
@@ -243,19 +276,25 @@ def test_the_reduction_within_a_site_takes_the_time_of_its_hardware():
 @pytest.mark.slow
 def test_the_needed_bandwidth_is_that_of_the_lines():
     overrides = ["cluster.model=1b", "cluster.workers=4", "cluster.hardware.devices_per_worker=8"]
-    report = cost.compare_methods("two_data_centers", algorithms=["all_reduce"], overrides=overrides)
+    report = cost.compare_methods(
+        "two_data_centers", algorithms=["all_reduce"], overrides=overrides
+    )
     needed = needed_bandwidth(report, 0.5).values["all_reduce"]["bytes_per_s"]
-    price = report.methods.with_values({"cluster.links.line_bytes_per_s": needed}).best_price("all_reduce")
+    price = report.methods.with_values({"cluster.links.line_bytes_per_s": needed}).best_price(
+        "all_reduce"
+    )
     assert price.compute_s / price.step_s == pytest.approx(0.5, rel=0.1)
 
 
-# -- OPU nodes ---------------------------------------------------------------------------------------------------------
+# -- OPU nodes -------------------------------------------------------------------------------------
 
 
 def test_workers_use_the_nearest_opus():
     network = path_network(*"abcde", latency_s=0.1)
     network.edges["a", "b"]["latency_s"] = 0.25
-    nx.set_node_attributes(network, {"a": {"optical_units": 1}, "e": {"optical_units": 2, "workers": 0}})
+    nx.set_node_attributes(
+        network, {"a": {"optical_units": 1}, "e": {"optical_units": 2, "workers": 0}}
+    )
     units = load_cluster(network, optical_units={"device": "LightOn OPU Gen-2"}).optical_units
     assert {unit.name: unit.serves for unit in units} == {
         "OPU at a": (0, 1),
@@ -267,7 +306,9 @@ def test_workers_use_the_nearest_opus():
 
 @pytest.mark.parametrize(("protocol", "pattern"), [(AllReduce(), "gradient"), (Mailbox(), "push")])
 @pytest.mark.parametrize("units", [1, 4])
-def test_a_projection_takes_the_latency_and_the_narrowest_bandwidth_of_its_route(protocol, pattern, units):
+def test_a_projection_takes_the_latency_and_the_narrowest_bandwidth_of_its_route(
+    protocol, pattern, units
+):
     network = path_network("GPUs", "router", "OPU", latency_s=1.5, bandwidth_bytes_per_s=1e9)
     network.edges["GPUs", "router"]["bandwidth_bytes_per_s"] = 1e3
     nx.set_node_attributes(network, {"GPUs": 2, "router": 0, "OPU": 0}, "workers")
@@ -275,6 +316,8 @@ def test_a_projection_takes_the_latency_and_the_narrowest_bandwidth_of_its_route
     topology, cluster = joined(network)
     loads = optical_loads(golden.OPTICAL["service"], cluster)
     reply_s = sum(load.cost.reply_bytes for load in loads if 0 in load.clients) / 1e3
-    trace = timeline(protocol, topology, cluster, 40 * reply_s, patterns=(pattern,), **golden.OPTICAL)
+    trace = timeline(
+        protocol, topology, cluster, 40 * reply_s, patterns=(pattern,), **golden.OPTICAL
+    )
     assert trace.time_s[trace.gradients_of_events > 0][0] > 6 + reply_s
     assert 25 < trace.gradients_of_events.sum() <= 40

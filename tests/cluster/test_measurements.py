@@ -37,7 +37,8 @@ def write(tmp_path):
         ("\ufeffSource;Target;RTT (ms)\r\na;b;10\r\n\r\nb;c;20,5\r\nc;a;30\r\n", "abc"),
         ("# ping\nsrc\tdst\trtt\na\tb\t9\na\tb\t10\na\tb\t500\nb\tc\t20.5\nc\ta\t30\n", "abc"),
         (
-            "src_region,src_tier,dst_region,dst_tier,min_rtt,avg_rtt,loss\na,x,b,x,1,10,0\nb,x,c,x,1,20.5,0\nc,x,a,x,1,30,0\n",
+            "src_region,src_tier,dst_region,dst_tier,min_rtt,avg_rtt,loss\na,x,b,x,1,10,0\n"
+            "b,x,c,x,1,20.5,0\nc,x,a,x,1,30,0\n",
             "abc",
         ),
     ],
@@ -99,13 +100,18 @@ def test_a_path_has_the_unit_of_its_key_and_self_pairs_apply_within_a_site(write
 
 def test_wrong_units_are_reported(write):
     file = write("0,50\n50,0\n")
-    assert mentions(load_cluster({"links": {"latency_s": file}}).warnings, "cluster.links.latency_s", 50)
+    assert mentions(
+        load_cluster({"links": {"latency_s": file}}).warnings, "cluster.links.latency_s", 50
+    )
     latency = {"file": file, "unit": "ms", "round_trip": False}
     links = {"latency_s": latency, "bandwidth_bytes_per_s": {"file": file, "unit": "GB/s"}}
-    assert not load_cluster({"links": links}).warnings  # 400 Gb/s between data centers are ordinary.
+    # 400 Gb/s between data centers are ordinary.
+    assert not load_cluster({"links": links}).warnings
     for bandwidth in (5e13, {"file": file, "unit": "B/s"}):
         links = {"latency_s": latency, "bandwidth_bytes_per_s": bandwidth}
-        assert mentions(load_cluster({"links": links}).warnings, "cluster.links.bandwidth_bytes_per_s")
+        assert mentions(
+            load_cluster({"links": links}).warnings, "cluster.links.bandwidth_bytes_per_s"
+        )
     with raises_invalid("cluster.links.latency_s.round_trip"):
         load_cluster({"links": {"latency_s": {"file": file, "unit": "ms"}}})
 

@@ -1,4 +1,6 @@
-"""The network model as seen in simulations: shared resources, wide-area links, and the saturation warning."""
+"""The network model as seen in simulations: shared resources, wide-area links, and the
+saturation warning.
+"""
 
 import dataclasses
 import json
@@ -63,7 +65,9 @@ class Transfer:
 
 
 def observe(protocol, topology, cluster, stop_s, seed=0, **requirements):
-    """Simulate a protocol, and return the trace, the transfers in the order of sending, and the place of each rank."""
+    """Simulate a protocol, and return the trace, the transfers in the order of sending, and the
+    place of each rank.
+    """
     transfers, places = {}, []
 
     def spy(create, ctx):
@@ -86,7 +90,10 @@ def observe(protocol, topology, cluster, stop_s, seed=0, **requirements):
 
     class Observed(type(protocol)):
         def nodes(self, environment, seed):
-            return {rank: partial(spy, create) for rank, create in super().nodes(environment, seed).items()}
+            return {
+                rank: partial(spy, create)
+                for rank, create in super().nodes(environment, seed).items()
+            }
 
     observed = Observed(
         **{field.name: getattr(protocol, field.name) for field in dataclasses.fields(protocol)}
@@ -98,16 +105,21 @@ def observe(protocol, topology, cluster, stop_s, seed=0, **requirements):
     )
 
 
-# -- every protocol follows the same rule ------------------------------------------------------------------------------
+# -- every protocol follows the same rule ----------------------------------------------------------
 
 
 def random_cluster(rng):
-    """Return a cluster of N workers at three sites, or at one, whose network is about as slow as its gradients."""
+    """Return a cluster of N workers at three sites, or at one, whose network is about as slow
+    as its gradients.
+    """
 
     def rates(*shape):
         return rng.choice([100.0, 200.0, *rng.uniform(50, 600, 3), math.inf], shape).tolist()
 
-    common = {"duplex": str(rng.choice(["full", "half"])), "latency_sigma": float(rng.choice([0.0, 0.5]))}
+    common = {
+        "duplex": str(rng.choice(["full", "half"])),
+        "latency_sigma": float(rng.choice([0.0, 0.5])),
+    }
     latency_s, nics = float(rng.choice([0.0, 0.25])), tuple(rates(N))
     models = (
         Links(latency_s, rates(), nics, **common),
@@ -128,7 +140,10 @@ def random_cluster(rng):
 
 
 def capacities_used(links, places, link):
-    """Return the finite capacities that a link's messages use, by name. They are derived from the link model's settings."""
+    """Return the finite capacities that a link's messages use, by name.
+
+    They are derived from the link model's settings.
+    """
     ranks = link.source, link.target
     ends = np.array([places[rank] for rank in ranks])
     used = {("link", link.row): links.base(ends[:1], ends[1:])[1][0]}
@@ -151,7 +166,9 @@ def test_no_resource_carries_more_than_its_capacity_and_none_is_wasted(name):
         cluster = random_cluster(np.random.default_rng(seed))
         if isinstance(protocol, Pipeline):  # Pipelines do not support faults.
             cluster = dataclasses.replace(cluster, faults=Faults())
-        _, transfers, places = observe(protocol, topology, cluster, stop_s, seed, **SIZES, **requirements)
+        _, transfers, places = observe(
+            protocol, topology, cluster, stop_s, seed, **SIZES, **requirements
+        )
         uses = [capacities_used(cluster.links, places, transfer.link) for transfer in transfers]
         transfers, uses = (
             [t for t, used in zip(transfers, uses, strict=True) if used],
@@ -166,12 +183,15 @@ def test_no_resource_carries_more_than_its_capacity_and_none_is_wasted(name):
         if not capacities:
             continue
 
-        # The messages that lie entirely within any interval must fit through each resource in that time.
+        # The messages that lie entirely within any interval must fit through each
+        # resource in that time.
         for users, capacity in zip(mask.T, capacities.values(), strict=True):
             users = users & np.isfinite(finish_s)
             begin_s, end_s = sent_s[users], finish_s[users]
             carried = ((begin_s >= begin_s[:, None]) * sizes[users]) @ (end_s[:, None] <= end_s)
-            assert (carried <= capacity * (np.maximum(end_s - begin_s[:, None], 0) + 1e-6)).all(), seed
+            assert (carried <= capacity * (np.maximum(end_s - begin_s[:, None], 0) + 1e-6)).all(), (
+                seed
+            )
 
         # No message is slower than under max-min fairness either.
         links, limits = (
@@ -180,7 +200,9 @@ def test_no_resource_carries_more_than_its_capacity_and_none_is_wasted(name):
         )
         expected_s = reference_finish_s(mask, limits, links, sent_s, sizes)
         due = expected_s + latency_s < stop_s - 1e-6
-        np.testing.assert_allclose(finish_s[due], expected_s[due], rtol=0, atol=1e-6, err_msg=f"seed {seed}")
+        np.testing.assert_allclose(
+            finish_s[due], expected_s[due], rtol=0, atol=1e-6, err_msg=f"seed {seed}"
+        )
         alone_s = sizes / np.where(mask, limits, np.inf).min(axis=1)
         slowed += np.count_nonzero((finish_s > sent_s + alone_s + 1e-3)[due])
     assert slowed > 10, "the clusters must produce contention"
@@ -190,17 +212,23 @@ def test_no_resource_carries_more_than_its_capacity_and_none_is_wasted(name):
 @pytest.mark.parametrize("name", PROTOCOLS)
 def test_a_later_horizon_only_appends_events(name):
     protocol, topology, requirements = PROTOCOLS[name]
-    links = NodeLinks(2, 0.0, 500.0, 0.1, nic_bytes_per_s=300.0, duplex="half", jitter="exponential")
+    links = NodeLinks(
+        2, 0.0, 500.0, 0.1, nic_bytes_per_s=300.0, duplex="half", jitter="exponential"
+    )
     cluster = Cluster(LogNormal(0.5, 0.5), links)
     short, longer = (
-        timeline(protocol, topology, cluster, stop_s, **SIZES, **requirements) for stop_s in (17.3, 40.0)
+        timeline(protocol, topology, cluster, stop_s, **SIZES, **requirements)
+        for stop_s in (17.3, 40.0)
     )
     same_as_start(longer, short, 17.3)
 
 
 @dataclasses.dataclass(frozen=True)
 class Scripted(NodeProtocol):
-    """Workers send messages at given times. Each entry of ``script`` is ``(time_s, sender, receiver, has a payload)``."""
+    """Workers send messages at given times.
+
+    Each entry of ``script`` is ``(time_s, sender, receiver, has a payload)``.
+    """
 
     script: tuple = ()
 
@@ -222,14 +250,17 @@ class Scripted(NodeProtocol):
 
 
 SIMGRID = json.loads((DATA / "shared_cards.json").read_text())
-"""Arrival times computed with SimGrid 3.32: model CM02, max-min sharing, no cross traffic and no TCP window."""
+"""Arrival times computed with SimGrid 3.32: model CM02, max-min sharing, no cross traffic
+and no TCP window.
+"""
 
 
 @pytest.mark.parametrize("scenario", SIMGRID, ids=lambda scenario: scenario["name"])
 def test_arrival_times_equal_those_of_simgrid(scenario):
     messages = sorted(scenario["messages"], key=lambda message: message["sent_s"])
     bandwidth = defaultdict(
-        lambda: math.inf, {(m["source"], m["target"]): m["link_bytes_per_s"] or math.inf for m in messages}
+        lambda: math.inf,
+        {(m["source"], m["target"]): m["link_bytes_per_s"] or math.inf for m in messages},
     )
 
     class UnequalLinks(Links):
@@ -243,10 +274,15 @@ def test_arrival_times_equal_those_of_simgrid(scenario):
         for key in ("up_bytes_per_s", "down_bytes_per_s")
     }
     protocol = Scripted(tuple((m["sent_s"], m["source"], m["target"], True) for m in messages))
-    topology, cluster = named("complete", n=len(nics["up_bytes_per_s"])), Cluster(links=UnequalLinks(**nics))
+    topology, cluster = (
+        named("complete", n=len(nics["up_bytes_per_s"])),
+        Cluster(links=UnequalLinks(**nics)),
+    )
     trace = timeline(protocol, topology, cluster, 120.0, message_bytes=messages[0]["bytes"])
     sender = {slot: worker for _, _, worker, slot in rows(trace, "send")}
-    arrived_s = {(sender[slot], worker): time_s for time_s, _, worker, slot in rows(trace, "receive")}
+    arrived_s = {
+        (sender[slot], worker): time_s for time_s, _, worker, slot in rows(trace, "receive")
+    }
     assert arrived_s == pytest.approx(
         {(m["source"], m["target"]): m["arrived_s"] for m in messages}, abs=1e-4
     )
@@ -254,7 +290,9 @@ def test_arrival_times_equal_those_of_simgrid(scenario):
 
 @pytest.mark.slow
 def test_slow_clients_do_not_block_a_server_with_an_unlimited_nic():
-    """Each of 20 clients computes for 10 s, uploads for 10 s and downloads for 10 s, which makes 100 rounds in 3,000 s."""
+    """Each of 20 clients computes for 10 s, uploads for 10 s and downloads for 10 s, which makes
+    100 rounds in 3,000 s.
+    """
     n = 20
     problem = decentral.Problem.from_sample_loss(
         lambda parameters, sample: 0.5 * ((parameters["w"] - sample["y"]) ** 2).sum(),
@@ -276,7 +314,9 @@ def test_slow_clients_do_not_block_a_server_with_an_unlimited_nic():
     assert result.trace.counts["answer"] == 2000
 
 
-@pytest.mark.parametrize("links", [Links(bandwidth_bytes_per_s=100.0), Links(nic_bytes_per_s=100.0)])
+@pytest.mark.parametrize(
+    "links", [Links(bandwidth_bytes_per_s=100.0), Links(nic_bytes_per_s=100.0)]
+)
 def test_a_queued_message_departs_when_its_predecessor_has_been_sent(links):
     departures_s = []
 
@@ -285,7 +325,9 @@ def test_a_queued_message_departs_when_its_predecessor_has_been_sent(links):
             def on_start(self):
                 self.ctx.compute()
                 for _ in range(3 * (self.ctx.rank == 0)):
-                    self.ctx.transmit(self.ctx.link(1), None, None, on_departure=self.note_departure)
+                    self.ctx.transmit(
+                        self.ctx.link(1), None, None, on_departure=self.note_departure
+                    )
 
             def note_departure(self, message):
                 departures_s.append(self.ctx.now_s)
@@ -299,13 +341,16 @@ def test_a_queued_message_departs_when_its_predecessor_has_been_sent(links):
 
 def test_a_run_that_waits_only_for_a_shared_transmission_is_not_deadlocked():
     cluster = Cluster(links=Links(nic_bytes_per_s=1.0))
-    assert timeline(Server(), RING, cluster, 5.0, patterns=("gradient",), **SIZES).counts["pull"] == N
+    assert (
+        timeline(Server(), RING, cluster, 5.0, patterns=("gradient",), **SIZES).counts["pull"] == N
+    )
 
 
-# -- wide-area links ---------------------------------------------------------------------------------------------------
+# -- wide-area links -------------------------------------------------------------------------------
 
-# iperf between cloud machines, as (round-trip time in ms, streams, Gb/s). Source: Erben, Mayer, Jacobsen: How can we train
-# deep learning models across clouds and continents? (arXiv:2306.03163), cirquit/hivemind-multi-cloud at 654cc02.
+# iperf between cloud machines, as (round-trip time in ms, streams, Gb/s). Source: Erben, Mayer,
+# Jacobsen: How can we train deep learning models across clouds and continents? (arXiv:2306.03163),
+# cirquit/hivemind-multi-cloud at 654cc02.
 ONE_STREAM = (
     (103.11, 1, 0.21),
     (157.09, 1, 0.13),
@@ -334,11 +379,16 @@ MANY_STREAMS = (
 
 @pytest.mark.parametrize(("measurements", "mean_error"), [(ONE_STREAM, 0.07), (MANY_STREAMS, 0.04)])
 def test_the_tcp_window_predicts_measured_throughput(measurements, mean_error):
-    """The window of 2.7 MB and the NIC of 6.9 Gb/s were read from these measurements, so this tests the form of the law."""
+    """The window of 2.7 MB and the NIC of 6.9 Gb/s were read from these measurements, so this
+    tests the form of the law.
+    """
     errors = []
     for round_trip_ms, streams, measured_gbit_per_s in measurements:
         links = Links(
-            round_trip_ms / 2e3, nic_bytes_per_s=6.9e9 / 8, tcp_window_bytes=2.7e6, tcp_streams=streams
+            round_trip_ms / 2e3,
+            nic_bytes_per_s=6.9e9 / 8,
+            tcp_window_bytes=2.7e6,
+            tcp_streams=streams,
         )
         gigabit_ns = LinkTable.between(links, [0], [1], 1e9 / 8, 0).transmission_ns[0]
         errors.append(abs(1e9 / gigabit_ns / measured_gbit_per_s - 1))
@@ -346,7 +396,9 @@ def test_the_tcp_window_predicts_measured_throughput(measurements, mean_error):
 
 
 def test_the_round_trip_time_adds_the_latencies_of_both_directions_but_no_host_costs():
-    links = TableLinks(((0.0, 0.1), (0.4, 0.0)), tcp_window_bytes=50.0, tcp_streams=2, host_s_per_message=3.0)
+    links = TableLinks(
+        ((0.0, 0.1), (0.4, 0.0)), tcp_window_bytes=50.0, tcp_streams=2, host_s_per_message=3.0
+    )
     table = LinkTable.between(links.placed([0, 1, 0]), [0, 1, 0], [1, 0, 2], 200.0, 0)
     np.testing.assert_allclose(table.transmission_ns, [1e9, 1e9, 0])
 
@@ -354,7 +406,9 @@ def test_the_round_trip_time_adds_the_latencies_of_both_directions_but_no_host_c
 def test_host_costs_delay_messages_without_occupying_the_link():
     links = Links(0.5, 100.0, host_s_per_message=0.25, host_s_per_byte=0.02)
     script = (0.0, 0, 1, True), (0.0, 0, 1, True), (10.0, 1, 0, False)
-    trace = timeline(Scripted(script), named("path", n=2), Cluster(links=links), 20.0, message_bytes=100)
+    trace = timeline(
+        Scripted(script), named("path", n=2), Cluster(links=links), 20.0, message_bytes=100
+    )
     # The last message is the reply to a request, which has no cost per byte.
     assert [row[0] for row in rows(trace, "receive")] == [1 + 2.75, 2 + 2.75, 10.75 + 1 + 2.75]
 
@@ -368,7 +422,18 @@ def test_a_network_file_sets_nics_and_wide_area_costs():
     }
     links = load_cluster(tables).links
     assert links.nic_rates(np.arange(5))[0].tolist() == [1, 2, 3, 4, 5]
-    assert links.for_workers(10).nic_rates(np.arange(10))[0].tolist() == [1, 1, 2, 2, 3, 3, 4, 4, 5, 5]
+    assert links.for_workers(10).nic_rates(np.arange(10))[0].tolist() == [
+        1,
+        1,
+        2,
+        2,
+        3,
+        3,
+        4,
+        4,
+        5,
+        5,
+    ]
     assert (links.tcp_window_bytes, links.tcp_streams) == (1e6, 4)
 
 
@@ -404,7 +469,9 @@ def test_settings_without_effect_are_reported(links, message):
         decentral.ADPSGD({"kind": "sgd", "learning_rate": 0.1}),
     )
     with pytest.warns(UserWarning, match=message):
-        decentral.simulate(problem, RING, algorithm, Mailbox(), cluster=Cluster(links=links), stop=3.0)
+        decentral.simulate(
+            problem, RING, algorithm, Mailbox(), cluster=Cluster(links=links), stop=3.0
+        )
 
 
 def test_a_gpu_of_a_packaged_node_sends_at_the_rate_of_its_port():
@@ -418,7 +485,7 @@ def test_a_server_names_a_network_that_is_too_slow(links):
         timeline(Server(), RING, Cluster(links=links), 10.0, patterns=("gradient",), **SIZES)
 
 
-# -- saturation --------------------------------------------------------------------------------------------------------
+# -- saturation ------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -427,7 +494,11 @@ def test_a_server_names_a_network_that_is_too_slow(links):
     [
         ("star", Links(0.0, 50.0), r"worker 1\D*worker 0\D*100 bytes/s\D*2\D*50"),
         ("star", Links(nic_bytes_per_s=400.0), r"incoming NIC\D*0 .* 1\.2\d"),
-        ("ring", Links(up_bytes_per_s=(1e3, 1e3, 1e3, 1e3, 80.0, 1e3)), r"outgoing NIC\D*4 .* 1\.2\d"),
+        (
+            "ring",
+            Links(up_bytes_per_s=(1e3, 1e3, 1e3, 1e3, 80.0, 1e3)),
+            r"outgoing NIC\D*4 .* 1\.2\d",
+        ),
         ("ring", Links(nic_bytes_per_s=150.0, duplex="half"), r"half-duplex NIC\D*\d .* 1\.3\d"),
         ("ring", NodeLinks(3, nic_bytes_per_s=50.0), r"NIC\D*\d \(\D*1\D*\)"),
         ("star", Links(1.0, tcp_window_bytes=100.0), r"worker 1\D*worker 0 .* tcp_streams"),
@@ -435,15 +506,25 @@ def test_a_server_names_a_network_that_is_too_slow(links):
 )
 def test_the_warning_names_the_saturated_resource(graph, links, message):
     with pytest.warns(UserWarning, match=message):
-        timeline(Mailbox(peer="cyclic"), named(graph, n=N), Cluster(links=links), 1000.0, message_bytes=100)
+        timeline(
+            Mailbox(peer="cyclic"),
+            named(graph, n=N),
+            Cluster(links=links),
+            1000.0,
+            message_bytes=100,
+        )
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("n", "nic_bytes_per_s", "stop_s"), [(64, 100.0, 60.0), (200, 500.0, 20.0)])
+@pytest.mark.parametrize(
+    ("n", "nic_bytes_per_s", "stop_s"), [(64, 100.0, 60.0), (200, 500.0, 20.0)]
+)
 def test_an_overload_is_found_although_no_link_holds_two_messages(n, nic_bytes_per_s, stop_s):
     cluster = Cluster(links=Links(nic_bytes_per_s=nic_bytes_per_s))
     with warns_with(UserWarning, "NIC", "bytes/s"):
-        timeline(Mailbox(peer="cyclic"), named("complete", n=n), cluster, stop_s, message_bytes=1000)
+        timeline(
+            Mailbox(peer="cyclic"), named("complete", n=n), cluster, stop_s, message_bytes=1000
+        )
 
 
 @pytest.mark.parametrize("nic_bytes_per_s", [10.0, 500.0])
@@ -464,11 +545,14 @@ def test_a_protocol_of_the_user_is_warned_too():
 @pytest.mark.sample("pipeline", "poisson", "spanning tree")
 @pytest.mark.parametrize("name", sorted(PROTOCOLS.keys() - {"mailbox"}))
 def test_bounded_queues_raise_no_alarm(name):
-    """The network is the bottleneck of all these runs, but their senders wait for replies or limit their rates."""
+    """The network is the bottleneck of all these runs, but their senders wait for replies or
+    limit their rates.
+    """
     protocol, topology, requirements = PROTOCOLS[name]
     cluster = Cluster(LogNormal(0.1, 0.5), NodeLinks(2, 0.0, 400.0, nic_bytes_per_s=100.0))
     with warnings.catch_warnings(action="error"):
-        warnings.filterwarnings("ignore", ".*longer than the whole run")  # This is true of the shortest runs.
+        # This is true of the shortest runs.
+        warnings.filterwarnings("ignore", ".*longer than the whole run")
         for stop_s in np.geomspace(1, 500, 25).tolist():
             timeline(protocol, topology, cluster, stop_s, **SIZES, **requirements)
 
@@ -476,7 +560,9 @@ def test_bounded_queues_raise_no_alarm(name):
 def test_clients_that_pile_up_at_a_server_raise_no_alarm():
     cluster = Cluster(Exponential(100.0), Links(down_bytes_per_s=(150.0, *[1e9] * 299)))
     with warnings.catch_warnings(action="error"):
-        trace = timeline(Server(), named("ring", n=300), cluster, 50.0, patterns=("gradient",), **SIZES)
+        trace = timeline(
+            Server(), named("ring", n=300), cluster, 50.0, patterns=("gradient",), **SIZES
+        )
     assert trace.counts["evaluate"] - trace.counts["push"] > 50
 
 

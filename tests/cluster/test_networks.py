@@ -1,4 +1,6 @@
-"""Tests of real networks: sources of the values, latencies from distances, TopoHub, and invalid input."""
+"""Tests of real networks: sources of the values, latencies from distances, TopoHub,
+and invalid input.
+"""
 
 from __future__ import annotations
 
@@ -45,11 +47,17 @@ def changed(*changes: tuple[str, str], name: str | None = None) -> dict:
     return tomllib.loads(text)
 
 
-# -- packaged networks -------------------------------------------------------------------------------------------------
+# -- packaged networks -----------------------------------------------------------------------------
 
 
 def test_the_packaged_networks():
-    assert set(cluster_names()) >= {"nvlink_node", "jean_zay_a100", "a40_25gbe", "wan_five", "home_broadband"}
+    assert set(cluster_names()) >= {
+        "nvlink_node",
+        "jean_zay_a100",
+        "a40_25gbe",
+        "wan_five",
+        "home_broadband",
+    }
 
 
 @pytest.mark.parametrize("name", cluster_names())
@@ -57,7 +65,9 @@ def test_every_number_has_a_source_and_the_graph_is_a_topology(name):
     network = read_cluster(name)
     tables = tomllib.loads(cluster_names()[name].read_text())
     assert (network.name, tables["name"]) == (name, name)
-    used = {f"{table}.{key}" for table in ("links", "hardware") for key in tables[table]} - {"links.kind"}
+    used = {f"{table}.{key}" for table in ("links", "hardware") for key in tables[table]} - {
+        "links.kind"
+    }
     used |= {f"optical_units.{key}" for key in tables.get("optical_units", ())}
     assert used <= network.sources.keys()
     assert {text.partition(":")[0] for text in network.sources.values()} <= set(TAGS)
@@ -76,13 +86,17 @@ def test_nodes_form_a_ring_and_are_complete_inside():
     expected = nx.cartesian_product(nx.cycle_graph(3), nx.complete_graph(4))
     expected = nx.relabel_nodes(expected, lambda node: 4 * node[0] + node[1])
     assert nx.utils.edges_equal(network.graph(12).edges, expected.edges)
-    assert nx.utils.graphs_equal(nx.Graph(read_cluster("a40_25gbe").graph(4).edges), nx.complete_graph(4))
+    assert nx.utils.graphs_equal(
+        nx.Graph(read_cluster("a40_25gbe").graph(4).edges), nx.complete_graph(4)
+    )
     assert read_cluster("a40_25gbe").graph(8).number_of_edges() == 16
 
 
 def test_delays_of_the_five_sites_follow_from_where_they_are():
     network = read_cluster("wan_five")
-    longitude, latitude = np.radians([network.graph().nodes[site.name]["pos"] for site in network.sites]).T
+    longitude, latitude = np.radians(
+        [network.graph().nodes[site.name]["pos"] for site in network.sites]
+    ).T
     cosines = np.sin(latitude)[:, None] * np.sin(latitude) + np.cos(latitude)[:, None] * np.cos(
         latitude
     ) * np.cos(longitude[:, None] - longitude)
@@ -103,7 +117,7 @@ def test_networks_are_a_kind_of_topology():
     assert network_topology("jean_zay_a100", n=16).n == 16  # two nodes of Jean-Zay
 
 
-# -- files and kilometers ----------------------------------------------------------------------------------------------
+# -- files and kilometers --------------------------------------------------------------------------
 
 
 def test_a_file_of_your_own_with_lengths(tmp_path):
@@ -123,7 +137,7 @@ def test_the_shorter_of_parallel_cables_counts_in_any_order():
         np.testing.assert_allclose(latency[0] * 200_000, [0, 1000, 3000])
 
 
-# -- TopoHub -----------------------------------------------------------------------------------------------------------
+# -- TopoHub ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -135,7 +149,9 @@ def test_topohub_delays_are_its_shortest_paths():
     assert network.name == "topohub:topozoo/Geant2012"
     file = Path(topohub.__file__).parent / "data/topozoo/Geant2012.json"
     data = nx.node_link_graph(json.loads(file.read_text()), edges="edges")
-    assert latencies_s(network.base, 37).max() * 200_000 == pytest.approx(data.graph["stats"]["diameter_len"])
+    assert latencies_s(network.base, 37).max() * 200_000 == pytest.approx(
+        data.graph["stats"]["diameter_len"]
+    )
     lengths = dict(nx.all_pairs_dijkstra_path_length(data, weight="dist"))
     expected = [[lengths[a][b] / 200_000 for b in data] for a in data]
     np.testing.assert_allclose(latencies_s(network.base, 37), expected, rtol=1e-12)
@@ -171,7 +187,9 @@ def test_without_topohub_the_message_says_what_to_install(monkeypatch):
 
 def test_a_disconnected_collection_loses_its_smaller_parts_with_a_warning():
     data = {
-        "nodes": [{"id": k, "name": "None" if k < 3 else f"city {k}", "pos": [k, 0.5]} for k in range(5)],
+        "nodes": [
+            {"id": k, "name": "None" if k < 3 else f"city {k}", "pos": [k, 0.5]} for k in range(5)
+        ],
         "edges": [
             {"source": 0, "target": 1, "dist": 0.0},
             {"source": 1, "target": 4, "dist": 30.0},
@@ -183,11 +201,13 @@ def test_a_disconnected_collection_loses_its_smaller_parts_with_a_warning():
     with warns_with(UserWarning, "x", "3 of 5", "2 components"):
         network = read_cluster(_from_node_link("x", data))
     assert tuple(network.graph()) == ("None (0)", "None (1)", "city 4")
-    np.testing.assert_allclose(latencies_s(network.base, 3) * 200_000, [[0, 0, 20], [0, 0, 20], [20, 20, 0]])
+    np.testing.assert_allclose(
+        latencies_s(network.base, 3) * 200_000, [[0, 0, 20], [0, 0, 20], [20, 20, 0]]
+    )
     assert network.graph().nodes["city 4"]["pos"] == (4.0, 0.5)
 
 
-# -- invalid input -----------------------------------------------------------------------------------------------------
+# -- invalid input ---------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -207,8 +227,18 @@ def test_invalid_networks_are_rejected(arguments, rejected):
     ("name", "old", "new", "rejected"),
     [
         (None, "km = [", "latency_s = 0.1\nkm = [", raises_invalid("cluster.links", "latency_s")),
-        (None, "[1000, 200, 4000, 3000]", "[1000]", raises_invalid("cluster.links.km", "(1,)", "(4,)")),
-        (None, "[1000, 200, 4000, 3000]", "[1000, 200, -1, 1]", raises_invalid("cluster.links.km", got=-1.0)),
+        (
+            None,
+            "[1000, 200, 4000, 3000]",
+            "[1000]",
+            raises_invalid("cluster.links.km", "(1,)", "(4,)"),
+        ),
+        (
+            None,
+            "[1000, 200, 4000, 3000]",
+            "[1000, 200, -1, 1]",
+            raises_invalid("cluster.links.km", got=-1.0),
+        ),
         (None, '["b", "c"]', '["b", "x"]', raises_invalid("cluster.graph.edges", "graph.sites")),
         (
             None,
@@ -223,7 +253,12 @@ def test_invalid_networks_are_rejected(arguments, rejected):
             '["a", "b"], ["a", "b"], ["b", "a"]',
             raises_invalid("cluster.graph.edges"),
         ),
-        (None, 'kind = "sites"\nkm', 'kind = "site"\nkm', raises_invalid("cluster.links.kind", "'sites'")),
+        (
+            None,
+            'kind = "sites"\nkm',
+            'kind = "site"\nkm',
+            raises_invalid("cluster.links.kind", "'sites'"),
+        ),
         (
             None,
             "bandwidth_bytes_per_s = 1e9",
@@ -238,7 +273,12 @@ def test_invalid_networks_are_rejected(arguments, rejected):
         ),
         (None, "assumed: for", "guessed: for", raises_invalid("cluster.sources.links.km")),
         ("wan_five", "[0.0, 0.0282", "[0.1, 0.0282", raises_invalid("cluster.links.latency_s")),
-        ("nvlink_node", "node_size = 8\n", "node_size = 0\n", raises_invalid("cluster.links.node_size", 1)),
+        (
+            "nvlink_node",
+            "node_size = 8\n",
+            "node_size = 0\n",
+            raises_invalid("cluster.links.node_size", 1),
+        ),
         (
             "wan_five",
             'kind = "sites"\nsites',

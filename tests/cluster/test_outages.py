@@ -31,7 +31,10 @@ def test_a_table_with_its_unit_in_the_header(write):
 
 
 def test_the_outage_of_a_site_stops_all_its_workers(write):
-    assert read_outages(write("Oslo,1,2\n"), 3, "s", sites=["Rome", "Oslo", "Oslo"]) == ((1, 1, 2), (2, 1, 2))
+    assert read_outages(write("Oslo,1,2\n"), 3, "s", sites=["Rome", "Oslo", "Oslo"]) == (
+        (1, 1, 2),
+        (2, 1, 2),
+    )
 
 
 def test_a_new_spot_instance_takes_the_place_that_has_been_empty_longest(write):
@@ -52,7 +55,8 @@ def test_a_machine_is_down_while_any_of_its_faults_lasts(write):
         ("x", 6, "end"),
     ]
     records = [
-        {"node_id": node, "event_time": time, "event_type": f"fault_{kind}"} for node, time, kind in events
+        {"node_id": node, "event_time": time, "event_type": f"fault_{kind}"}
+        for node, time, kind in events
     ]
     file, day = write(json.dumps(records), "faults.json"), 86400
     assert read_outages(file, 2, "d") == ((0, 5 * day, 6 * day), (1, day, 4 * day))

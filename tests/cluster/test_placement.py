@@ -1,4 +1,6 @@
-"""Tests that the link model places the workers, and that regions, servers and collectives follow this placement."""
+"""Tests that the link model places the workers, and that regions, servers and collectives
+follow this placement.
+"""
 
 import math
 
@@ -39,7 +41,9 @@ def upload_s(protocol, cluster, n):
 
 def regions_of(links, n, regions):
     """Return the server that replies to each worker."""
-    _, operands, _ = events(Federated(regions=regions, region_steps=1000), Cluster(links=links), n, "answer")
+    _, operands, _ = events(
+        Federated(regions=regions, region_steps=1000), Cluster(links=links), n, "answer"
+    )
     return operands[np.unique(operands[:, 0], return_index=True)[1], 1].tolist()
 
 
@@ -57,7 +61,9 @@ def regions_of(links, n, regions):
 )
 def test_sites(links, n, sites):
     assert (
-        environment_of(Server(), Cluster(links=links), n).cluster.links.site_of(np.arange(n)).tolist()
+        environment_of(Server(), Cluster(links=links), n)
+        .cluster.links.site_of(np.arange(n))
+        .tolist()
         == sites
     )
 
@@ -102,7 +108,9 @@ def test_a_ring_crosses_between_two_nodes_only_once_in_each_direction():
     """Each of the 6 steps sends 25 bytes through each NIC, however the workers are numbered."""
     for placement in ((0, 0, 1, 1), (0, 1, 0, 1)):
         cluster = Cluster(links=NodeLinks(nic_bytes_per_s=100.0, placement=placement))
-        np.testing.assert_allclose(events(AllReduce(collective="ring"), cluster, 4, "step")[2], 6 * 0.25)
+        np.testing.assert_allclose(
+            events(AllReduce(collective="ring"), cluster, 4, "step")[2], 6 * 0.25
+        )
 
 
 @pytest.mark.parametrize("protocol", [Server(), Federated()])
@@ -122,10 +130,14 @@ class TestServers:
     @pytest.mark.parametrize("n", [3, 4])
     def test_nic_at_a_site_without_workers(self, protocol, n):
         links = TableLinks(TABLE, site_nic_bytes_per_s=(1e9, 1e9, 1000.0), placement=(0,) * n)
-        np.testing.assert_allclose(upload_s(protocol, Cluster(links=links, server_site=2), n), 0.4 + n * 0.1)
+        np.testing.assert_allclose(
+            upload_s(protocol, Cluster(links=links, server_site=2), n), 0.4 + n * 0.1
+        )
 
     def test_nodes(self, protocol):
-        """A server in a node of its own receives all four messages through that node's NIC, unless it has a faster one."""
+        """A server in a node of its own receives all four messages through that node's NIC,
+        unless it has a faster one.
+        """
         links = NodeLinks(2, nic_bytes_per_s=1000.0)
         np.testing.assert_allclose(upload_s(protocol, Cluster(links=links, server_site=2), 4), 0.4)
         faster = Cluster(links=links, server_site=2, server_nic_bytes_per_s=math.inf)
@@ -145,7 +157,10 @@ class TestServers:
     [
         (lambda: NodeLinks(), raises_invalid("cluster.links.node_size", got=None)),
         (lambda: NodeLinks(2, placement=(0, 0)), raises_invalid("cluster.links.node_size", got=2)),
-        (lambda: TableLinks(TABLE, placement=(0, 3)), raises_invalid("cluster.links.placement", 2, got=3)),
+        (
+            lambda: TableLinks(TABLE, placement=(0, 3)),
+            raises_invalid("cluster.links.placement", 2, got=3),
+        ),
         (lambda: TableLinks(TABLE, placement=1), raises_invalid("cluster.links.placement", got=1)),
         (
             lambda: TableLinks(((0.3, 0.1), (0.1, 0.3))),
@@ -157,7 +172,9 @@ class TestServers:
         ),
         (
             lambda: upload_s(
-                Server(), Cluster(links=TableLinks(TABLE, nic_bytes_per_s=(1e3, 1e4)), server_site=2), 2
+                Server(),
+                Cluster(links=TableLinks(TABLE, nic_bytes_per_s=(1e3, 1e4)), server_site=2),
+                2,
             ),
             raises_invalid("cluster.server_nic_bytes_per_s", 2, got=None),
         ),
@@ -190,7 +207,11 @@ def test_contradictions_are_rejected(build, rejected):
 
 
 def test_a_spec_states_the_placement():
-    table = {"links": {"kind": "nodes", "placement": [1, 0]}, "server_site": 1, "server_nic_bytes_per_s": 1e3}
+    table = {
+        "links": {"kind": "nodes", "placement": [1, 0]},
+        "server_site": 1,
+        "server_nic_bytes_per_s": 1e3,
+    }
     assert as_cluster(table) == Cluster(
         links=NodeLinks(placement=(1, 0)), server_site=1, server_nic_bytes_per_s=1e3
     )

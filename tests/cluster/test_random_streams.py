@@ -1,4 +1,6 @@
-"""Tests that the draws of counter-based random streams do not depend on the order of the requests."""
+"""Tests that the draws of counter-based random streams do not depend on the order
+of the requests.
+"""
 
 import numpy as np
 import pytest
@@ -40,7 +42,9 @@ def test_uniforms_are_uniform():
 
 
 def test_clocks_are_poisson():
-    """Counts within 4 sigma of rate x horizon, waiting times exponential: false-alarm rate below 1e-3 (fixed seed)."""
+    """Counts within 4 sigma of rate x horizon, waiting times exponential: false-alarm rate below
+    1e-3 (fixed seed).
+    """
     rates = np.array([0.5, 1.0, 3.0, 0.0])
     ticks_ns, clocks = poisson_ticks(
         11, Purpose.EXCHANGE_CLOCK, np.arange(4), np.arange(4) + 5, rates, 2000.0

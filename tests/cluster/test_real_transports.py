@@ -1,4 +1,6 @@
-"""Gloo's handshake and ring order, the lockstep warning, and the comparison with measured step times."""
+"""Gloo's handshake and ring order, the lockstep warning, and the comparison with
+measured step times.
+"""
 
 import json
 import re
@@ -14,7 +16,9 @@ from tests.helpers.timelines import timeline
 
 def events(protocol, cluster, stop=100):
     sizes = {"message_bytes": 100, "model_bytes": 100}
-    return timeline(protocol, named("complete", n=4), cluster, stop, patterns=(protocol.pattern,), **sizes)
+    return timeline(
+        protocol, named("complete", n=4), cluster, stop, patterns=(protocol.pattern,), **sizes
+    )
 
 
 def test_a_handshake_adds_the_opposite_latency_and_keeps_the_tcp_rate():
@@ -26,7 +30,9 @@ def test_a_handshake_adds_the_opposite_latency_and_keeps_the_tcp_rate():
 
 @pytest.mark.parametrize(("collective", "links_per_nic"), [("ring", 1), ("ring_by_rank", 2)])
 def test_a_ring_over_alternating_sites(collective, links_per_nic):
-    links = NodeLinks(placement=(0, 1, 0, 1), nic_bytes_per_s=25.0, inter_latency_s=0.25, handshake=True)
+    links = NodeLinks(
+        placement=(0, 1, 0, 1), nic_bytes_per_s=25.0, inter_latency_s=0.25, handshake=True
+    )
     trace = events(AllReduce(collective=collective), Cluster(links=links))
     assert trace.time_s[0] == 1 + 6 * (links_per_nic + 2 * 0.25)
 
@@ -36,7 +42,9 @@ def test_a_ring_over_alternating_sites(collective, links_per_nic):
 def test_clients_in_lockstep_are_reported_and_the_remedy_works(protocol, stop):
     with pytest.warns(UserWarning, match="lockstep"):
         identical = events(protocol, Cluster(links=Links(nic_bytes_per_s=100.0)), stop)
-    spread = events(protocol, Cluster(links=Links(nic_bytes_per_s=100.0, jitter="log_normal")), stop)
+    spread = events(
+        protocol, Cluster(links=Links(nic_bytes_per_s=100.0, jitter="log_normal")), stop
+    )
     rates = [trace.gradients_of_workers.sum() / trace.time_s[-1] for trace in (identical, spread)]
     assert rates[1] > 1.2 * rates[0]
 
@@ -77,7 +85,10 @@ def test_a_file_of_measurements_is_scored(tmp_path, capsys):
 @pytest.mark.slow
 def test_simulated_step_times_match_real_programs():
     scores = [timing.score_scenario(scenario) for scenario in timing.read_scenarios()]
-    assert {score.scenario.name for score in scores if score.in_lockstep} == {"server", "server_long"}
+    assert {score.scenario.name for score in scores if score.in_lockstep} == {
+        "server",
+        "server_long",
+    }
     errors = [abs(score.error) for score in scores if not score.in_lockstep]
     assert sum(error <= 0.1 for error in errors) >= 25
     assert sum(errors) / len(errors) <= 0.07

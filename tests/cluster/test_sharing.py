@@ -12,7 +12,10 @@ from tests.helpers.fair_sharing import reference_finish_s
 
 
 def random_links(rng, n):
-    """Return a link model with finite NICs. Half of the models have few distinct rates, which produces ties."""
+    """Return a link model with finite NICs.
+
+    Half of the models have few distinct rates, which produces ties.
+    """
     ties = rng.random() < 0.5
 
     def rates(*shape):
@@ -23,7 +26,10 @@ def random_links(rng, n):
         return Links(nic_bytes_per_s=tuple(rates(n)), duplex=duplex)
     if kind == 1:
         return Links(
-            0.0, float(rates()), up_bytes_per_s=tuple(rates(n)), down_bytes_per_s=(math.inf, *rates(2))
+            0.0,
+            float(rates()),
+            up_bytes_per_s=tuple(rates(n)),
+            down_bytes_per_s=(math.inf, *rates(2)),
         )
     if kind == 2:
         return NodeLinks(2, 0.0, float(rates()), 0.0, float(rates()), float(rates()), duplex=duplex)
@@ -75,7 +81,9 @@ def test_both_directions_share_a_half_duplex_nic(duplex, seconds):
 
 
 def test_a_nic_that_is_exactly_full():
-    """From 5 s on, the flows of worker 1 add up to its capacity: two at their limit of 1, and 0.8 + 0.8 + 0.4."""
+    """From 5 s on, the flows of worker 1 add up to its capacity: two at their limit of 1, and
+    0.8 + 0.8 + 0.4.
+    """
     pairs = [[1, 2], [0, 4], [1, 0], [4, 0], [0, 2], [0, 1], [4, 2], [1, 3], [2, 0], [4, 3], [4, 1]]
     model = Links(0.0, 1.0, (4.0, 4.0, 10.0, 1000.0, 2.0), duplex="half")
     table = LinkTable.between(model, *np.array(pairs).T, 1, 0)

@@ -1,4 +1,5 @@
-"""Tests of compute times, links, faults and clusters: distributions, independence of draws, and invalid input.
+"""Tests of compute times, links, faults and clusters: distributions, independence of draws,
+and invalid input.
 
 Statistical tests have fixed seeds. The stated false-alarm rates would apply to a new seed.
 """
@@ -74,16 +75,17 @@ LAWS = {
 models = pytest.mark.parametrize("kind", sorted(COMPUTE))
 
 
-# -- laws of compute times ---------------------------------------------------------------------------------------------
+# -- laws of compute times -------------------------------------------------------------------------
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", sorted(LAWS))
 def test_a_model_has_the_law_it_is_named_for(kind):
-    """200,000 draws pass a Kolmogorov-Smirnov test, and their mean and variance are within 5 standard errors.
+    """200,000 draws pass a Kolmogorov-Smirnov test, and their mean and variance are within 5
+    standard errors.
 
-    The false-alarm rate is 1e-4 per law. The variance of Pareto draws is not checked, because at alpha = 5 its error is far from
-    normal, although the fourth moment is finite.
+    The false-alarm rate is 1e-4 per law. The variance of Pareto draws is not checked, because at
+    alpha = 5 its error is far from normal, although the fourth moment is finite.
     """
     law, model = LAWS[kind], MODELS[kind]
     draws = model.draw(1, np.arange(10), 0, 20_000, 10)
@@ -98,7 +100,9 @@ def test_a_model_has_the_law_it_is_named_for(kind):
 
 
 def test_stragglers_may_be_asked_for_in_parts_and_in_any_order():
-    """The Markov chain continues from its last position, and restarts if earlier draws are requested."""
+    """The Markov chain continues from its last position, and restarts if earlier
+    draws are requested.
+    """
     model, n, count = Markov(1.0, 5.0, 0.2, 0.3), 3, 101
     whole = model.draw(7, np.arange(n), 0, count, n).reshape(n, count)
     assert {1.0, 5.0} == set(whole.ravel())
@@ -114,7 +118,10 @@ def test_stragglers_may_be_asked_for_in_parts_and_in_any_order():
 
 @pytest.mark.slow
 def test_stragglers_of_many_seeds_cost_as_much_each():
-    """Many seeds advance together, one part at a time. Restarting the chain for every part would cost 40 times as much."""
+    """Many seeds advance together, one part at a time.
+
+    Restarting the chain for every part would cost 40 times as much.
+    """
 
     def seconds(seeds, model):
         began = time.process_time()
@@ -129,7 +136,9 @@ def test_stragglers_of_many_seeds_cost_as_much_each():
 
 def test_fixed_times():
     assert set(Constant(0.5).draw(0, [3, 4], 0, 5, 8)) == {0.5}
-    assert DeviceTime("a100-sxm4-80", 312e12).mean_s == pytest.approx(2.5), "312 TFLOP at 40 % of 312 TFLOP/s"
+    assert DeviceTime("a100-sxm4-80", 312e12).mean_s == pytest.approx(2.5), (
+        "312 TFLOP at 40 % of 312 TFLOP/s"
+    )
     assert DeviceTime("V100", 125e12, 1.0, "fp16").mean_s == pytest.approx(1.0)
 
 
@@ -150,7 +159,8 @@ def test_times_are_positive_and_finite_for_all_draws(uniform):
 
 @pytest.mark.slow
 def test_markov_switches_at_its_rates():
-    """The share of slow steps and the switching rates of 400,000 steps are within 5 sigma (false-alarm rate 2e-6).
+    """The share of slow steps and the switching rates of 400,000 steps are within 5 sigma
+    (false-alarm rate 2e-6).
 
     The standard error of the share is 2.1 times that of a binomial.
     """
@@ -188,7 +198,9 @@ def test_recorded_files(tmp_path, form):
     elif form == "npz":
         np.savez(path, seconds=log)
     else:
-        np.savetxt(path, log, delimiter=",", header="first,second" if form == "header" else "", comments="")
+        np.savetxt(
+            path, log, delimiter=",", header="first,second" if form == "header" else "", comments=""
+        )
     model = RecordedTimes(str(path))
     np.testing.assert_array_equal(model.draw(0, [0, 1], 0, 4, 2), [1.0, 3, 5, 1, 2, 4, 6, 2])
     with raises_invalid("cluster.compute.path", 3):
@@ -228,9 +240,11 @@ def test_unreadable_logs_are_rejected(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("n", [2, 3, 8, 32, 128, 512])
 def test_the_slowest_of_n(n):
-    """The expected maximum of n times is within 3 % of Blom's formula if they are normal, and of mean x H_n if exponential.
+    """The expected maximum of n times is within 3 % of Blom's formula if they are normal, and of
+    mean x H_n if exponential.
 
-    The standard error is below 0.6 %, so the false-alarm rate is below 1e-4. Blom's own error is below 0.5 % here.
+    The standard error is below 0.6 %, so the false-alarm rate is below 1e-4. Blom's own error is
+    below 0.5 % here.
     """
     rounds = 20_000 if n <= 32 else 6_000
 
@@ -244,7 +258,7 @@ def test_the_slowest_of_n(n):
     assert slowest(Exponential(2.0)) == pytest.approx(2.0 * harmonic, rel=0.03)
 
 
-# -- draws depend on nothing else --------------------------------------------------------------------------------------
+# -- draws depend on nothing else ------------------------------------------------------------------
 
 
 @models
@@ -262,7 +276,7 @@ def test_draw_k_of_a_worker_does_not_depend_on_the_request(kind):
         assert not np.array_equal(whole[3], whole[4])
 
 
-# -- links -------------------------------------------------------------------------------------------------------------
+# -- links -----------------------------------------------------------------------------------------
 
 
 def arcs(n):
@@ -285,11 +299,15 @@ def test_a_message_gets_the_smallest_bandwidth_on_its_path():
 
 
 def test_latency_is_drawn_once_per_directed_link():
-    """The mean and the standard deviation of the log latency over 9,900 links are within 5 standard errors."""
+    """The mean and the standard deviation of the log latency over 9,900 links are within 5
+    standard errors.
+    """
     links = Links(latency_s=0.02, latency_sigma=0.5)
     sources, targets = arcs(100)
     latency, _ = link_times(links, sources, targets, 4)
-    np.testing.assert_array_equal(link_times(links, sources[50:60], targets[50:60], 4)[0], latency[50:60])
+    np.testing.assert_array_equal(
+        link_times(links, sources[50:60], targets[50:60], 4)[0], latency[50:60]
+    )
     back, _ = link_times(links, targets, sources, 4)
     assert (back != latency).all(), "each way its own"
     logs = np.log(latency / 0.02e9)
@@ -311,7 +329,9 @@ def test_jitter_has_mean_1_and_its_law(jitter, law):
 
 
 def _messages(cluster, seed, i, j, count):
-    """Return the seconds that each of a link's messages of one byte takes to transmit, and whether it is lost."""
+    """Return the seconds that each of a link's messages of one byte takes to transmit, and
+    whether it is lost.
+    """
     link = Link(LinkTable.between(cluster.links, [i], [j], 1, seed), 0, cluster, seed)
     transmission_ns, lost = np.array([link.draw() for _ in range(count)]).T
     return transmission_ns / 1e9, lost.astype(bool)
@@ -382,7 +402,9 @@ def test_the_diagonal_of_the_bandwidths_is_not_used(sites):
         lambda: TableLinks(((0.0, 1.0),)),
         lambda: TableLinks(((0.0, -1.0), (1.0, 0.0))),
         lambda: TableLinks(((0.0, 1.0), (1.0, 0.0)), bandwidth_bytes_per_s=0.0),
-        lambda: TableLinks(((0.0, 1.0), (1.0, 0.0)), bandwidth_bytes_per_s=((1.0, 0.0), (1.0, 1.0))),
+        lambda: TableLinks(
+            ((0.0, 1.0), (1.0, 0.0)), bandwidth_bytes_per_s=((1.0, 0.0), (1.0, 1.0))
+        ),
         lambda: TableLinks(((0.0, 1.0), (1.0, 0.0)), bandwidth_bytes_per_s=((1.0,),)),
         lambda: TableLinks(((0.0, 1.0), (1.0, 0.0)), same_bytes_per_s=-1.0),
     ],
@@ -392,7 +414,7 @@ def test_bad_links_are_rejected(build):
         build()
 
 
-# -- losses ------------------------------------------------------------------------------------------------------------
+# -- losses ----------------------------------------------------------------------------------------
 
 
 def _losses(faults, seed, i, j, messages):
@@ -409,7 +431,9 @@ def _losses(faults, seed, i, j, messages):
 
 @pytest.mark.slow
 def test_independent_losses():
-    """On two links with 100,000 messages each, the loss rate is within 5 sigma and successive losses are uncorrelated."""
+    """On two links with 100,000 messages each, the loss rate is within 5 sigma and successive
+    losses are uncorrelated.
+    """
     for i, j in ((0, 1), (1, 0)):
         gone, states = _losses(Faults(loss=0.1), 1, i, j, 100_000)
         assert abs(gone.mean() - 0.1) < 5 * math.sqrt(0.09 / gone.size)
@@ -420,7 +444,9 @@ def test_independent_losses():
 
 @pytest.mark.slow
 def test_gilbert_and_elliotts_chain():
-    """Over 400,000 messages, the shares of bursts and losses and the mean burst length are within 5 standard errors."""
+    """Over 400,000 messages, the shares of bursts and losses and the mean burst length are
+    within 5 standard errors.
+    """
     faults = Faults(loss=0.01, burst_start=0.02, burst_end=0.1, burst_loss=0.8)
     gone, bad = _losses(faults, 2, 3, 4, 400_000)
     share, memory = 0.02 / 0.12, math.sqrt((1 + 0.88) / (1 - 0.88))
@@ -441,7 +467,7 @@ def test_the_chain_starts_stationary():
     assert abs(first.mean() - 0.25) < 5 * math.sqrt(0.25 * 0.75 / first.size)
 
 
-# -- outages -----------------------------------------------------------------------------------------------------------
+# -- outages ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -450,11 +476,15 @@ def test_the_chain_starts_stationary():
     seed=st.integers(0, 2**63 - 1),
     every=st.one_of(st.just(math.inf), st.floats(0.1, 50.0)),
     down_s=st.just(0.0) | st.floats(1e-9, 20.0),
-    explicit=st.lists(st.tuples(st.integers(0, 2), st.integers(0, 30), st.integers(1, 20)), max_size=6),
+    explicit=st.lists(
+        st.tuples(st.integers(0, 2), st.integers(0, 30), st.integers(1, 20)), max_size=6
+    ),
     horizon=st.integers(0, 60_000).map(lambda ms: ms / 1000),
 )
 def test_outages_are_sorted_apart_and_cover_what_was_asked(seed, every, down_s, explicit, horizon):
-    down = tuple((worker, float(begin), float(begin + length)) for worker, begin, length in explicit)
+    down = tuple(
+        (worker, float(begin), float(begin + length)) for worker, begin, length in explicit
+    )
     faults = Faults(crash_every_s=every, down_s=down_s, down=down)
     start, down_ns, up_ns = faults.outages(seed, 4, horizon)
     assert start.shape == (5,)
@@ -480,12 +510,16 @@ def test_crashes_have_the_stated_rates_whatever_the_horizon_and_n():
     assert up.mean() == pytest.approx(20.0, rel=5 / math.sqrt(up.size))
     one = start[1]
     correlation = np.corrcoef(down_ns[1:one] - up_ns[: one - 1], (up_ns - down_ns)[1:one])[0, 1]
-    assert abs(correlation) < 5 / math.sqrt(one), "a downtime is independent of the preceding uptime"
+    assert abs(correlation) < 5 / math.sqrt(one), (
+        "a downtime is independent of the preceding uptime"
+    )
     few, few_down, few_up = faults.outages(3, 4, 1000.0)
     for worker in range(4):
         mine = few_down[few[worker] : few[worker + 1]]
         np.testing.assert_array_equal(down_ns[start[worker] :][: mine.size], mine)
-        np.testing.assert_array_equal(up_ns[start[worker] :][: mine.size], few_up[few[worker] :][: mine.size])
+        np.testing.assert_array_equal(
+            up_ns[start[worker] :][: mine.size], few_up[few[worker] :][: mine.size]
+        )
 
 
 def test_explicit_outages():
@@ -553,7 +587,7 @@ def test_faults_that_fit_no_cluster_of_this_size_are_rejected():
         Faults(crash_every_s=1e-6).outages(0, 100, 1e4)
 
 
-# -- clusters ----------------------------------------------------------------------------------------------------------
+# -- clusters --------------------------------------------------------------------------------------
 
 
 def test_speeds():
@@ -566,7 +600,9 @@ def test_speeds():
 
 
 def test_persistent_speeds_are_log_normal_of_mean_1():
-    """The means over 20,000 workers are within 5 standard errors, and a worker's speed does not depend on n."""
+    """The means over 20,000 workers are within 5 standard errors, and a worker's speed does
+    not depend on n.
+    """
     spread = Cluster(speed_sigma=0.4)
     speeds = spread.speed_of(20_000, 2)
     assert abs(np.log(speeds).mean() + 0.08) < 5 * 0.4 / math.sqrt(20_000)
@@ -576,8 +612,12 @@ def test_persistent_speeds_are_log_normal_of_mean_1():
 
 @pytest.mark.slow
 def test_the_expected_rate_is_the_one_realized():
-    """With 64 workers, 2,000 s and four seeds, the rate is within 3 % (the standard error is 0.6 %)."""
-    cluster = Cluster(Gamma(0.5, 2.0), speeds=(1.0, 3.0), slow_workers=16, slow_factor=2.0, speed_sigma=0.1)
+    """With 64 workers, 2,000 s and four seeds, the rate is within 3 % (the standard
+    error is 0.6 %).
+    """
+    cluster = Cluster(
+        Gamma(0.5, 2.0), speeds=(1.0, 3.0), slow_workers=16, slow_factor=2.0, speed_sigma=0.1
+    )
     assert cluster.gradient_rate(64) == pytest.approx(2.0 * (0.75 + 0.125) / 0.5)
     counts = [durations_ns(cluster, 64, seed, 2000.0)[1].size for seed in range(4)]
     assert np.mean(counts) / 64 / 2000 == pytest.approx(cluster.gradient_rate(64), rel=0.03)
@@ -610,10 +650,16 @@ def test_clusters_from_tables():
     [
         ({"speed": [1.0]}, raises_invalid("cluster.speed", "'speeds'")),
         ({"kind": "uniforn"}, raises_invalid("cluster.kind", "'uniform'")),
-        ({"compute": {"kind": "lognormal"}}, raises_invalid("cluster.compute.kind", "'log_normal'")),
+        (
+            {"compute": {"kind": "lognormal"}},
+            raises_invalid("cluster.compute.kind", "'log_normal'"),
+        ),
         ({"compute": {}}, raises_invalid("cluster.compute.kind")),
         ({"compute": {"kind": "gamma", "mean_s": 1.0}}, raises_invalid("cluster.compute.shape")),
-        ({"compute": {"kind": "constant", "mean": 1.0}}, raises_invalid("cluster.compute.mean", "'mean_s'")),
+        (
+            {"compute": {"kind": "constant", "mean": 1.0}},
+            raises_invalid("cluster.compute.mean", "'mean_s'"),
+        ),
         ({"compute": -3}, raises_invalid("cluster.compute")),
         ({"links": {"latncy_s": 1.0}}, raises_invalid("cluster.links.latncy_s", "'latency_s'")),
         ({"links": {"kind": "node"}}, raises_invalid("cluster.links.kind", "'nodes'")),
@@ -665,7 +711,9 @@ def _plain(hint):
         return all(map(_plain, typing.get_args(hint)))
     parts = typing.get_args(hint) or (hint,)
     return all(
-        part in (int, float, str, bool, type(None), ...) or _plain(part) for part in parts if part != hint
+        part in (int, float, str, bool, type(None), ...) or _plain(part)
+        for part in parts
+        if part != hint
     )
 
 

@@ -70,7 +70,9 @@ algorithm = { kind = "half_gossip", optimizer = { kind = "halved", learning_rate
 
 @pytest.fixture
 def folder(tmp_path):
-    """A folder with a plug-in module, a module that it imports, and a spec that uses the plug-in."""
+    """A folder with a plug-in module, a module that it imports, and a spec that
+    uses the plug-in.
+    """
     (tmp_path / "my_module.py").write_text(MODULE)
     (tmp_path / "my_helper.py").write_text("STICK = 2\n")
     (tmp_path / "spec.toml").write_text(SPEC)
@@ -91,8 +93,20 @@ def shell(folder: Path, *words: str) -> subprocess.CompletedProcess:
 
 @pytest.mark.slow
 def test_own_names_in_two_processes(folder):
-    """A sweep on two processes loads the plug-in. Without ``--import`` the module is not run, and the error names that flag."""
-    sweep = "sweep", "spec.toml", "--set", "topology.n=6,7", "--out", "there", "--launcher", "spawn:2"
+    """A sweep on two processes loads the plug-in.
+
+    Without ``--import`` the module is not run, and the error names that flag.
+    """
+    sweep = (
+        "sweep",
+        "spec.toml",
+        "--set",
+        "topology.n=6,7",
+        "--out",
+        "there",
+        "--launcher",
+        "spawn:2",
+    )
     done = shell(folder, *sweep, "--import", "my_module")
     assert done.returncode == 0, done.stderr
     assert "2 of 2 runs finished" in done.stdout
@@ -109,7 +123,9 @@ def test_own_names_in_two_processes(folder):
     assert "--import:" in rejected.stderr
     assert "--import my_module" not in rejected.stderr
     (folder / "my_module.py").write_text(MODULE)
-    assert shell(folder, "resume", str(one), "--import", str(folder / "my_module.py")).returncode == 0
+    assert (
+        shell(folder, "resume", str(one), "--import", str(folder / "my_module.py")).returncode == 0
+    )
 
 
 def test_what_cannot_be_imported(tmp_path, monkeypatch, capsys):

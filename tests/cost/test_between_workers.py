@@ -1,4 +1,6 @@
-"""The validation of the simulator against published measurements of communication between workers."""
+"""The validation of the simulator against published measurements of communication
+between workers.
+"""
 
 import json
 import math
@@ -60,7 +62,9 @@ def test_neither_unverified_rows_nor_the_left_out_source_affect_the_fit(monkeypa
 
 
 def test_a_row_of_another_source_is_in_its_steady_state():
-    row = changed("dilocomeas-diloco-h128-1g", source={"paper": "another"}, batch={"local_steps_H": 500})
+    row = changed(
+        "dilocomeas-diloco-h128-1g", source={"paper": "another"}, batch={"local_steps_H": 500}
+    )
     compute_s, all_reduce_s = 500 * 25.49e-3, 1.5 * 4 * row["model"]["params"] / (0.94 * 1.25e8)
     assert predicted(row) == pytest.approx(compute_s / (compute_s + all_reduce_s), rel=0.005)
 
@@ -75,13 +79,19 @@ def test_sgp_waits_for_its_message():
 
 
 def test_hivemind_sends_two_shares_of_the_model_through_the_tcp_window():
-    near, far = (predicted(changed("hivemind-CV-C-4", hardware={"largest_rtt_ms": ms})) for ms in (100, 300))
-    assert far - near == pytest.approx(2 * 2 * 198e6 / 4 * 0.2 / fit_wide_area().cloud_window_bytes, rel=0.03)
+    near, far = (
+        predicted(changed("hivemind-CV-C-4", hardware={"largest_rtt_ms": ms})) for ms in (100, 300)
+    )
+    assert far - near == pytest.approx(
+        2 * 2 * 198e6 / 4 * 0.2 / fit_wide_area().cloud_window_bytes, rel=0.03
+    )
 
 
 def test_a_ring_between_sites_is_limited_by_its_window():
     seconds = predicted(changed("pccl-europe-Gloo", hardware={"largest_rtt_ms": 15}))
-    assert seconds == pytest.approx(2 * 5 / 6 * 2**30 * 0.015 / fit_wide_area().cloud_window_bytes, rel=0.02)
+    assert seconds == pytest.approx(
+        2 * 5 / 6 * 2**30 * 0.015 / fit_wide_area().cloud_window_bytes, rel=0.02
+    )
 
 
 def test_a_file_of_other_rows_may_mix_both_formats(tmp_path):

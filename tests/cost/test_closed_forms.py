@@ -35,13 +35,15 @@ LAWS = (
 )
 
 
-# -- stragglers --------------------------------------------------------------------------------------------------------
+# -- stragglers ------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("law", LAWS, ids=repr)
 def test_order_statistics_of_all_distributions(law):
-    """The maximum of one draw has the law's mean, the n order statistics sum to n means, and each matches a simulation."""
+    """The maximum of one draw has the law's mean, the n order statistics sum to n means, and
+    each matches a simulation.
+    """
     assert expected_max(law, 1) == pytest.approx(law.mean_s, rel=1e-7)
     k = np.arange(1, 9)
     expected = k_of_n(law, k, 8)
@@ -59,7 +61,8 @@ def test_maxima_broadcast_and_grow():
 
 
 def test_blom_against_quadrature():
-    """Blom's formula mu + sigma ndtri((n - 0.375) / (n + 0.25)) is 4.5 % too high at n = 2, and within 0.75 % for larger n.
+    """Blom's formula mu + sigma ndtri((n - 0.375) / (n + 0.25)) is 4.5 % too high at n = 2, and
+    within 0.75 % for larger n.
 
     The exact value at n = 2 is 1 / sqrt(pi).
     """
@@ -89,7 +92,7 @@ def test_invalid_counts_are_rejected():
         check_numbers("n", [1, math.nan], 1)
 
 
-# -- failures ----------------------------------------------------------------------------------------------------------
+# -- failures --------------------------------------------------------------------------------------
 
 
 def test_young_and_daly():
@@ -100,7 +103,9 @@ def test_young_and_daly():
     leading = 1 - checkpoint / interval - (interval / 2 + restart) * n / mtbf
     assert found == pytest.approx(leading, abs=1e-3)
     for factor in (0.8, 1.25):  # The interval is nearly optimal.
-        assert (failures.synchronous_goodput(checkpoint, restart, mtbf, n, factor * interval) < found).all()
+        assert (
+            failures.synchronous_goodput(checkpoint, restart, mtbf, n, factor * interval) < found
+        ).all()
     assert 0 <= failures.synchronous_goodput(checkpoint, restart, mtbf, 1e8) < 1e-6
 
 
@@ -129,12 +134,14 @@ def test_checkpoints_and_storage():
         failures.synchronous_goodput(0, 0, 1e6, 8)
 
 
-# -- energy ------------------------------------------------------------------------------------------------------------
+# -- energy ----------------------------------------------------------------------------------------
 
 
 def test_power_is_the_measured_one():
     measured, h100 = HARDWARE["power"]["node_8xH100_W"], device("H100-SXM5-80GB")
-    assert 8 * energy.LOAD_OVER_TDP * h100.power_w == pytest.approx(measured["gpt3_64nodes_mean"], rel=0.005)
+    assert 8 * energy.LOAD_OVER_TDP * h100.power_w == pytest.approx(
+        measured["gpt3_64nodes_mean"], rel=0.005
+    )
     assert energy.IDLE_OVER_LOAD * measured["gpt3_64nodes_mean"] == pytest.approx(
         measured["idle_approx"], rel=0.02
     )
@@ -144,7 +151,7 @@ def test_power_grows_with_utilization():
     assert energy.power_w(1000, [0, 0.5, 1]) == pytest.approx([300, 650, 1000])
 
 
-# -- mixtures of experts -----------------------------------------------------------------------------------------------
+# -- mixtures of experts ---------------------------------------------------------------------------
 
 
 def test_routing_shares():
@@ -185,14 +192,17 @@ def test_imbalance_from_sampling_noise_is_small():
 def test_bytes_of_the_exchange():
     h, tokens = 7168, 4096
     plain = moe.all_to_all_bytes(tokens, 2 * h, 8, [16, 64], 8)
-    assert plain.inside + plain.outside == pytest.approx(tokens * 8 * 2 * h * (1 - 1 / np.array([16, 64])))
+    assert plain.inside + plain.outside == pytest.approx(
+        tokens * 8 * 2 * h * (1 - 1 / np.array([16, 64]))
+    )
     limited = moe.all_to_all_bytes(tokens, 7392, 8, 64, 8, node_limit=4, once=True)
     assert limited.outside == pytest.approx(4 * tokens * 7392 * 7 / 8)
     assert moe.all_to_all_bytes(tokens, 2 * h, 8, 8, 8).outside == 0
 
 
 def test_a_token_is_sent_once_to_each_node_and_rank():
-    """The bytes match a simulation of 20,000 tokens on the first of 4 nodes of 8 ranks, each with 6 random experts.
+    """The bytes match a simulation of 20,000 tokens on the first of 4 nodes of 8 ranks, each with
+    6 random experts.
 
     The standard error is 0.3 %.
     """

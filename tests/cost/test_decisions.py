@@ -27,13 +27,15 @@ def text_of(report):
     return " ".join(str(report).split())
 
 
-# -- no impossible number ------------------------------------------------------------------------------------------------
+# -- no impossible number --------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("efficiency", [None, 0.5])
 def test_a_step_takes_at_least_its_kernel_launches(efficiency):
     machine = dataclasses.replace(NODE, devices=1, efficiency=efficiency)
-    step_s = cost.estimate(cost.Measured(parameters=2, forward_flops=4), cost.Layout(), machine).step_s
+    step_s = cost.estimate(
+        cost.Measured(parameters=2, forward_flops=4), cost.Layout(), machine
+    ).step_s
     assert step_s >= 6 * cost.Constants().launch_s
 
 
@@ -54,7 +56,9 @@ def test_selective_recomputation_saves_nothing_of_the_routed_experts():
         layout = cost.Layout(dp=8, global_batch=8, recompute=recompute, logit_bytes=0)
         return cost.memory(model, layout, NODE).parts["activations"]
 
-    saved = [activation_bytes(top_k, "selective") - activation_bytes(top_k, "full") for top_k in (1, 4)]
+    saved = [
+        activation_bytes(top_k, "selective") - activation_bytes(top_k, "full") for top_k in (1, 4)
+    ]
     assert saved[0] == pytest.approx(saved[1])
 
 
@@ -76,10 +80,12 @@ def test_notes_name_the_assumptions_about_crashes_and_convexity():
 
 def test_an_unknown_key_of_a_configuration_causes_a_warning():
     with pytest.warns(UserWarning, match="ignored.*: extra_ffn_size, num_experts"):
-        cost.model_from({"model_type": "llama", "num_experts": 8, "extra_ffn_size": 64, "rms_norm_eps": 1e-5})
+        cost.model_from(
+            {"model_type": "llama", "num_experts": 8, "extra_ffn_size": 64, "rms_norm_eps": 1e-5}
+        )
 
 
-# -- the same freedom ----------------------------------------------------------------------------------------------------
+# -- the same freedom ------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -119,7 +125,9 @@ def test_outer_state_is_offloaded_when_it_does_not_fit_and_that_takes_time():
     assert estimate.layout.offload_state
     assert estimate.memory.parts["algorithm"] == 0
     # The anchor and the momentum have 4 bytes each, and cross PCIe twice in 50 steps.
-    assert estimate.parts["offloading"] == pytest.approx(2 * 8 * estimate.model.parameters / 31e9 / 50)
+    assert estimate.parts["offloading"] == pytest.approx(
+        2 * 8 * estimate.model.parameters / 31e9 / 50
+    )
 
 
 def test_the_layout_is_the_best_for_the_step_with_its_all_reduce():
@@ -146,7 +154,7 @@ def test_a_method_that_cannot_run_gets_a_row_with_the_reason():
         report_of(SMALL, "optical_dfa")
 
 
-# -- a row says what happened ----------------------------------------------------------------------------------------------
+# -- a row says what happened ----------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -166,7 +174,8 @@ def test_the_global_batch_is_that_of_one_update_for_every_method():
 def test_a_row_shows_the_batch_to_which_slow_links_enlarge_an_update():
     report = report_of(SMALL | {"global_batch": 128, "links": {"nic_bytes_per_s": 1e8}}, "acco")
     price = report.prices["acco"]
-    all_reduce_s = 2 * 3 / 4 * 2e9 / 1e8  # Each of the four workers has reduced its own gradients first.
+    # Each of the four workers has reduced its own gradients first.
+    all_reduce_s = 2 * 3 / 4 * 2e9 / 1e8
     assert price.update_s == pytest.approx(2 * all_reduce_s, rel=0.03)
     assert f" {price.update_batch:,.0f} " in text_of(report)
 
@@ -193,7 +202,20 @@ def test_gossip_has_one_worker_per_node():
 )
 def test_caveats_survive_every_option(options, capsys):
     assert (
-        main(["cost", "a40_25gbe", "--model", "1b", "--devices", "8", "--algorithms", "acco", *options]) == 0
+        main(
+            [
+                "cost",
+                "a40_25gbe",
+                "--model",
+                "1b",
+                "--devices",
+                "8",
+                "--algorithms",
+                "acco",
+                *options,
+            ]
+        )
+        == 0
     )
     output = capsys.readouterr().out
     assert "not validated" in " ".join(output.replace("\n%", "\n").split())
@@ -204,13 +226,15 @@ def test_caveats_survive_every_option(options, capsys):
         )
     if "latex" in options:
         assert all(
-            line.startswith(("%", "\\")) or line.endswith(r"\\") for line in output.splitlines() if line
+            line.startswith(("%", "\\")) or line.endswith(r"\\")
+            for line in output.splitlines()
+            if line
         )
     if "markdown" in options:
         assert "\n| acco | 2 x 4 | all |" in output
 
 
-# -- accuracy --------------------------------------------------------------------------------------------------------------
+# -- accuracy --------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -219,9 +243,13 @@ def test_caveats_survive_every_option(options, capsys):
     [({}, True), ({"model": "125m"}, False), ({"parallelism": {"precision": "tf32"}}, False)],
 )
 def test_an_interval_is_printed_only_for_what_was_measured(changes, has_interval):
-    report = report_of({"file": "jean_zay_a100", "devices": 8, "model": "2b"} | changes, "all_reduce")
+    report = report_of(
+        {"file": "jean_zay_a100", "devices": 8, "model": "2b"} | changes, "all_reduce"
+    )
     text = " ".join(report.notes(why=True))
-    assert report.evidence("all_reduce") == ("similar validated" if has_interval else "extrapolated")
+    assert report.evidence("all_reduce") == (
+        "similar validated" if has_interval else "extrapolated"
+    )
     assert ("80 % of" in text) == has_interval
     assert ("probably too fast" in text) != has_interval
 
@@ -241,9 +269,9 @@ def test_a_calibration_reproduces_the_measured_step_and_slows_all_methods():
     layout = {"dp": 8, "micro_batch": 2, "sharding": "zero_1", "recompute": "none"}
     calibration = layout | {"global_batch": 32, "step_s": 4.0}
     same_job = SMALL | {"devices": 8, "workers": 1, "global_batch": 32, "parallelism": layout}
-    assert cost.price("all_reduce", same_job | {"calibration": calibration}).step_s == pytest.approx(
-        4.0, rel=1e-3
-    )
+    assert cost.price(
+        "all_reduce", same_job | {"calibration": calibration}
+    ).step_s == pytest.approx(4.0, rel=1e-3)
     report = report_of(SMALL | {"calibration": calibration}, "diloco")
     assert report.prices["diloco"].step_s > 3 * report_of(SMALL, "diloco").prices["diloco"].step_s
     assert "overlap of communication with computation were not measured" in text_of(report)
@@ -279,23 +307,36 @@ def test_float32_has_its_own_peak_and_doubles_messages_and_activations():
     half, single = price_in("bf16"), price_in("fp32")
     assert single.sent_bytes == pytest.approx(2 * half.sent_bytes, rel=0.01)
     assert 0.4 * 37.4 / 150 < single.performance.mfu < 37.4 / 150
-    half_bytes, single_bytes = (price.environment.worker_step.memory.parts for price in (half, single))
+    half_bytes, single_bytes = (
+        price.environment.worker_step.memory.parts for price in (half, single)
+    )
     assert single_bytes["activations"] == 2 * half_bytes["activations"]
     assert single_bytes["parameters"] == single_bytes["gradients"] == 2 * half_bytes["parameters"]
     assert single_bytes["optimizer"] == pytest.approx(8 / 12 * half_bytes["optimizer"])
 
 
-# -- the inverse question ----------------------------------------------------------------------------------------------------
+# -- the inverse question --------------------------------------------------------------------------
 
 
 @pytest.mark.slow
 def test_the_needed_bandwidth_is_that_of_the_closed_form(capsys, tmp_path):
     figure = tmp_path / "bandwidth.svg"
-    command = ["cost", "a40_25gbe", "--model", "1b", "--devices", "8", "--algorithms", "local_sgd", "--json"]
+    command = [
+        "cost",
+        "a40_25gbe",
+        "--model",
+        "1b",
+        "--devices",
+        "8",
+        "--algorithms",
+        "local_sgd",
+        "--json",
+    ]
     assert main([*command, "--utilization", "0.5", "--plot", str(figure)]) == 0
     data = json.loads(capsys.readouterr().out)
     row = data["algorithms"]["local_sgd"]
-    # Half of the time is spent waiting if two workers exchange their 16-bit models in the time of 8 steps.
+    # Half of the time is spent waiting if two workers exchange their 16-bit models in the
+    # time of 8 steps.
     compute_s = row["step_s"] - row["parts_s"]["between workers"]
     expected = 2 * row["parameters"] / (8 * compute_s)
     assert data["utilization"]["local_sgd"]["bytes_per_s"] == pytest.approx(expected, rel=0.04)
@@ -305,8 +346,23 @@ def test_the_needed_bandwidth_is_that_of_the_closed_form(capsys, tmp_path):
 @pytest.mark.slow
 def test_a_calibration_stays_that_of_the_measured_cluster_in_a_what_if(capsys):
     calibration = "cluster.calibration={step_s=7, global_batch=32, dp=4, micro_batch=4}"
-    command = ["cost", "a40_25gbe", "--model", "1b", "--devices", "8", "--algorithms", "diloco", "--json"]
-    assert main([*command, "--set", calibration, "--against", "cluster.hardware.device=H100-SXM5-80GB"]) == 0
+    command = [
+        "cost",
+        "a40_25gbe",
+        "--model",
+        "1b",
+        "--devices",
+        "8",
+        "--algorithms",
+        "diloco",
+        "--json",
+    ]
+    assert (
+        main(
+            [*command, "--set", calibration, "--against", "cluster.hardware.device=H100-SXM5-80GB"]
+        )
+        == 0
+    )
     assert json.loads(capsys.readouterr().out)["against"]["diloco"]["speedup"] > 4
 
 
@@ -315,15 +371,31 @@ def test_a_calibration_has_the_precision_of_the_job_and_stays_within_a_site():
     cluster = SMALL | {"parallelism": {"precision": "fp32"}, "calibration": calibration}
     assert cost.price("diloco", cluster).step_s == pytest.approx(7.0, rel=0.1)
     with raises_invalid("cluster.calibration"):
-        cost.price("diloco", {"file": "home_broadband", "model": "300m", "calibration": calibration})
+        cost.price(
+            "diloco", {"file": "home_broadband", "model": "300m", "calibration": calibration}
+        )
 
 
 @pytest.mark.slow
 def test_a_what_if_can_change_the_calibration(capsys):
     calibration = "cluster.calibration={step_s=7, global_batch=32, dp=4, micro_batch=4}"
-    command = ["cost", "a40_25gbe", "--model", "1b", "--devices", "8", "--algorithms", "diloco", "--json"]
-    assert main([*command, "--set", calibration, "--against", "cluster.calibration.step_s=3.5"]) == 0
-    assert json.loads(capsys.readouterr().out)["against"]["diloco"]["speedup"] == pytest.approx(2, rel=0.05)
+    command = [
+        "cost",
+        "a40_25gbe",
+        "--model",
+        "1b",
+        "--devices",
+        "8",
+        "--algorithms",
+        "diloco",
+        "--json",
+    ]
+    assert (
+        main([*command, "--set", calibration, "--against", "cluster.calibration.step_s=3.5"]) == 0
+    )
+    assert json.loads(capsys.readouterr().out)["against"]["diloco"]["speedup"] == pytest.approx(
+        2, rel=0.05
+    )
 
 
 SITES = {
@@ -336,11 +408,16 @@ SITES = {
 
 
 def test_the_default_report_has_one_table_a_verdict_and_few_notes():
-    report = cost.compare_methods({"cluster": SITES}, algorithms=["all_reduce", "diloco", "decoupled_diloco"])
+    report = cost.compare_methods(
+        {"cluster": SITES}, algorithms=["all_reduce", "diloco", "decoupled_diloco"]
+    )
     rates = {name: price.performance.tokens_per_s for name, price in report.prices.items()}
     speedup = rates["diloco"] / rates["one_site_alone"]
     text = " ".join(report.table().split())
-    assert f"diloco is faster than one_site_alone unless it needs over {speedup:.3g} times the tokens" in text
+    assert (
+        f"diloco is faster than one_site_alone unless it needs over {speedup:.3g} times the tokens"
+        in text
+    )
     assert "decoupled_diloco: The link of one server limits" in text
     assert report.table().count("\nmethod ") == 1 < report.table(why=True).count("\nmethod ")
     assert "cross-validated" in " ".join(report.table(why=True).split())
@@ -360,15 +437,20 @@ def test_a_calibration_carries_over_to_other_devices_as_a_relative_speed():
         "model": "3b",
         "global_batch": 64,
     }
-    calibrated = plain | {"calibration": {"step_s": 2.4, "global_batch": 64, "dp": 8, "micro_batch": 4}}
+    calibrated = plain | {
+        "calibration": {"step_s": 2.4, "global_batch": 64, "dp": 8, "micro_batch": 4}
+    }
     speeds = []
     changes = ["cluster.hardware.device=H100-SXM5", "cluster.calibration.micro_batch=4"]
     for overrides, evidence in (([], "calibrated"), (changes, "extrapolated")):
-        report = cost.compare_methods({"cluster": calibrated}, algorithms=["all_reduce"], overrides=overrides)
+        report = cost.compare_methods(
+            {"cluster": calibrated}, algorithms=["all_reduce"], overrides=overrides
+        )
         speeds.append(report.prices["all_reduce"].environment.worker_step.estimate.machine.speed)
         assert report.evidence("all_reduce") == evidence
         assert any(
-            "A100" in note and f"{speeds[0]:.2f}" in note and "overlap" in note for note in report.notes()
+            "A100" in note and f"{speeds[0]:.2f}" in note and "overlap" in note
+            for note in report.notes()
         )
     assert speeds[0] == speeds[1] < 1
 
@@ -402,7 +484,9 @@ def test_an_own_opu_serves_tokens_at_its_frame_rate():
     unit = {"frames_per_s": 400.0, "max_inputs": 1e5, "max_outputs": 1e4, "power_w": 5.0}
     cluster = {"file": "opu_rack", "model": "3b", "optical_units": unit}
     # A ternary error has two binary vectors, and each takes two frames.
-    assert cost.price("optical_dfa", cluster).performance.tokens_per_s == pytest.approx(400 / 4, rel=0.01)
+    assert cost.price("optical_dfa", cluster).performance.tokens_per_s == pytest.approx(
+        400 / 4, rel=0.01
+    )
     with raises_invalid("cluster.optical_units", "shared_optical"):
         cost.price({"kind": "sgd", "feedback": {"matrix": "optical"}}, cluster)
 
@@ -419,7 +503,10 @@ def test_the_crossover_lies_between_the_sizes_at_which_an_opu_loses_and_wins(cap
             assert (point[f"{quantity} with OPU"] < 1) == (point["parameters"] > values[quantity])
     assert (tmp_path / "sizes.png").exists()
 
-    assert main(["cost", "opu_rack", "--crossover", "--set", "cluster.optical_units.frames_per_s=100"]) == 0
+    assert (
+        main(["cost", "opu_rack", "--crossover", "--set", "cluster.optical_units.frames_per_s=100"])
+        == 0
+    )
     output = capsys.readouterr().out
     assert "in time at none of these sizes" in output
     assert output.count("\n") <= 20

@@ -1,4 +1,6 @@
-"""The cost model gives the stored outputs for random layouts, projections and models, and for whole tables."""
+"""The cost model gives the stored outputs for random layouts, projections and models, and
+for whole tables.
+"""
 
 import dataclasses
 import itertools
@@ -22,18 +24,28 @@ from tests.helpers.outputs import outcome
 DENSE = cost.Transformer(layers=16, hidden=1024, heads=16, ffn=2816, vocab=32768, sequence=2048)
 EXPERTS = cost.MoE(experts=16, top_k=3, ffn=768)
 WORKLOADS = {
-    "dense": dataclasses.replace(DENSE, learned_positions=True, tied=True, flash=False, causal=False),
-    "gated": dataclasses.replace(DENSE, hidden=4096, kv_heads=4, gated=True, window=600, windowed=0.75),
+    "dense": dataclasses.replace(
+        DENSE, learned_positions=True, tied=True, flash=False, causal=False
+    ),
+    "gated": dataclasses.replace(
+        DENSE, hidden=4096, kv_heads=4, gated=True, window=600, windowed=0.75
+    ),
     "lora": dataclasses.replace(DENSE, lora_rank=12, head_dim=96),
-    "experts": dataclasses.replace(DENSE, moe=dataclasses.replace(EXPERTS, capacity_factor=1.25, skew=0.4)),
+    "experts": dataclasses.replace(
+        DENSE, moe=dataclasses.replace(EXPERTS, capacity_factor=1.25, skew=0.4)
+    ),
     "latent": dataclasses.replace(
         DENSE,
         gated=True,
         latent=cost.LatentAttention(384, 256),
-        moe=dataclasses.replace(EXPERTS, shared_ffn=512, dense_layers=3, imbalance=1.3, node_limit=2),
+        moe=dataclasses.replace(
+            EXPERTS, shared_ffn=512, dense_layers=3, imbalance=1.3, node_limit=2
+        ),
     ),
     "resnet": cost.ResNet(50, side=160),
-    "measured": cost.Measured(3e7, 5e9, 7e7, frozen_parameters=1e6, products=(Product(70, 300, 900, 3),)),
+    "measured": cost.Measured(
+        3e7, 5e9, 7e7, frozen_parameters=1e6, products=(Product(70, 300, 900, 3),)
+    ),
 }
 LAYOUT_CHOICES = {
     "tp": [1, 1, 2, 4, 8],
@@ -58,7 +70,9 @@ LAYOUT_CHOICES = {
 } | {field.name: [False, True] for field in dataclasses.fields(cost.Layout) if field.type == "bool"}
 METHODS = [
     cost.MethodCosts(),
-    cost.MethodCosts(state_bytes=6, buffer_bytes=3, state_shards=2, message_bits=8, optimizer_steps=0.3),
+    cost.MethodCosts(
+        state_bytes=6, buffer_bytes=3, state_shards=2, message_bits=8, optimizer_steps=0.3
+    ),
     cost.MethodCosts(stage_flops_share=0.6, stage_parameters_share=0.7, stashed_batches=3),
     cost.MethodCosts(is_reversible=True, optimizer_bytes=4),
     cost.MethodCosts(gradient_share=0.7, projection=ProjectionSize(500, 9000, 30, 3000)),
@@ -106,9 +120,14 @@ def test_random_layouts(name, golden_output):
             rejections += map(str, reasons)
             continue
         estimate = cost.estimate(
-            model, layout, machine_of(generator, layout.devices, layout.precision), generator.choice(METHODS)
+            model,
+            layout,
+            machine_of(generator, layout.devices, layout.precision),
+            generator.choice(METHODS),
         )
-        estimates.append(described(estimate) | {"ineffective": len(ineffective_settings(model, layout))})
+        estimates.append(
+            described(estimate) | {"ineffective": len(ineffective_settings(model, layout))}
+        )
     golden_output({"estimates": estimates, "rejections": rejections})
 
 
@@ -120,7 +139,9 @@ def test_the_search_for_a_layout(golden_output):
         return {"layout": estimate.layout, "step_s": estimate.step_s}
 
     models = [WORKLOADS["gated"], WORKLOADS["latent"], WORKLOADS["resnet"], cost.model_from("70b")]
-    golden_output([outcome(best_layout, *case) for case in itertools.product(models, [2, 24], [48])])
+    golden_output(
+        [outcome(best_layout, *case) for case in itertools.product(models, [2, 24], [48])]
+    )
 
 
 def test_the_counts_of_models(golden_output):
@@ -142,11 +163,19 @@ def test_the_counts_of_models(golden_output):
     ]
 
     def counts(model):
-        names = ("parameters", "trainable_parameters", "forward_flops", "gradient_flops", "projection")
+        names = (
+            "parameters",
+            "trainable_parameters",
+            "forward_flops",
+            "gradient_flops",
+            "projection",
+        )
         return {name: getattr(model, name) for name in names} | {"stages": outcome(model.stages, 3)}
 
     sources = [*MODELS, "30m", "300m", "5b", "1t"]
-    sources += [config | variant | {"model_type": kind} for kind in ARCHITECTURES for variant in variants]
+    sources += [
+        config | variant | {"model_type": kind} for kind in ARCHITECTURES for variant in variants
+    ]
     named = [outcome(lambda given: counts(cost.model_from(given)), source) for source in sources]
     golden_output({"named": named, "built": list(map(counts, WORKLOADS.values()))})
 
@@ -184,7 +213,8 @@ def test_random_projections(golden_output):
         ]
         return {
             "costs": [
-                dataclasses.replace(projection, task=None, hardware=None) for projection in projections
+                dataclasses.replace(projection, task=None, hardware=None)
+                for projection in projections
             ],
             "verdict": optical.verdict(task, hardware) if with_verdict else None,
         }

@@ -1,4 +1,6 @@
-"""The throughput of gossip is earned: its baseline, its agreement, its own costs and its place in the verdict."""
+"""The throughput of gossip is earned: its baseline, its agreement, its own costs and its
+place in the verdict.
+"""
 
 import networkx as nx
 import numpy as np
@@ -22,7 +24,8 @@ def wide():
 
 def test_the_verdict_is_against_one_site_and_omits_methods_that_hardly_communicate(wide):
     site = cost.price(
-        "all_reduce", {"model": "350m", "workers": 1, "hardware": {"device": H100, "devices_per_worker": 8}}
+        "all_reduce",
+        {"model": "350m", "workers": 1, "hardware": {"device": H100, "devices_per_worker": 8}},
     )
     assert wide.prices[ALONE].performance == site.performance
     verdict = " ".join(wide.verdict())
@@ -35,7 +38,12 @@ def test_the_verdict_is_against_one_site_and_omits_methods_that_hardly_communica
 def test_the_best_site_has_all_its_workers_and_is_shown_only_if_it_wins():
     network = nx.Graph([("small", "large", {"bandwidth_bytes_per_s": 1e7})])
     network.nodes["large"]["workers"] = 4
-    cluster = {"file": network, "model": "350m", "hardware": {"device": H100}, "prices": {"device_hour": 2.0}}
+    cluster = {
+        "file": network,
+        "model": "350m",
+        "hardware": {"device": H100},
+        "prices": {"device_hour": 2.0},
+    }
     plan = cost.plan({"cluster": cluster}, algorithms=["all_reduce"])
     assert plan.winner == ALONE
     assert plan.forecasts[ALONE].price.performance.money_per_hour == 8
@@ -50,7 +58,9 @@ def test_the_best_site_has_all_its_workers_and_is_shown_only_if_it_wins():
 def test_workers_that_slow_down_as_the_note_says_make_their_exchanges(wide):
     price = wide.prices["a2cid2"]
     for factor, is_enough in ((1.0, True), (0.7, False)):
-        slowed = cost.price("a2cid2", WIDE | {"speeds": [price.step_s / price.requested_step_s / factor]})
+        slowed = cost.price(
+            "a2cid2", WIDE | {"speeds": [price.step_s / price.requested_step_s / factor]}
+        )
         assert (slowed.environment.topology.rate > 0.97) == is_enough
 
 
@@ -63,7 +73,11 @@ def test_a_tie_is_one_sentence():
 @pytest.mark.parametrize("method", [decentral.Gossip, decentral.A2CiD2])
 @pytest.mark.parametrize(
     ("name", "graph", "n"),
-    [("jean_zay_a100", "ring", 32), ("jean_zay_a100", "exponential", 32), ("wan_five", "complete", 5)],
+    [
+        ("jean_zay_a100", "ring", 32),
+        ("jean_zay_a100", "exponential", 32),
+        ("wan_five", "complete", 5),
+    ],
 )
 def test_the_steps_to_agree_are_those_of_pure_averaging(method, name, graph, n):
     cluster = {"file": name, "model": "350m", "workers": n}
@@ -119,7 +133,9 @@ def test_averaging_takes_time_and_memory_only_for_the_values_that_a_device_updat
     assert whole.parts["averaging"] == pytest.approx(4 * sharded.parts["averaging"])
     second_copy_s = 8 * whole.model.parameters / whole.machine.memory_bytes_per_s
     for kind in ("gossip", "dpsgd", "diloco"):
-        assert 0 < estimate(kind, "none").parts["averaging"] < whole.parts["averaging"] - second_copy_s
+        assert (
+            0 < estimate(kind, "none").parts["averaging"] < whole.parts["averaging"] - second_copy_s
+        )
 
 
 def test_slow_links_within_a_worker_are_an_extrapolation():
@@ -142,7 +158,10 @@ def test_a_run_has_the_mark_of_its_price(wide):
 
 
 def test_step_sizes_for_a_real_problem_do_not_prevent_a_price():
-    assert cost.price({"kind": "dadao", "L_factor": 0.01}, WIDE).step_s == cost.price("dadao", WIDE).step_s
+    assert (
+        cost.price({"kind": "dadao", "L_factor": 0.01}, WIDE).step_s
+        == cost.price("dadao", WIDE).step_s
+    )
 
 
 def test_equal_opus_share_one_line():
@@ -170,7 +189,10 @@ def test_exchanges_within_sites_do_not_hide_a_starved_line():
 
 def test_more_devices_do_not_slow_the_baseline(wide):
     doubled = cost.compare_methods({"cluster": WIDE | {"workers": 10}}, algorithms=["all_reduce"])
-    assert doubled.prices[ALONE].performance.tokens_per_s >= wide.prices[ALONE].performance.tokens_per_s
+    assert (
+        doubled.prices[ALONE].performance.tokens_per_s
+        >= wide.prices[ALONE].performance.tokens_per_s
+    )
 
 
 def test_a_change_of_the_methods_leaves_the_baseline_alone():

@@ -1,4 +1,6 @@
-"""A Hugging Face config.json is read as the model that it describes, or rejected by the name of its layers."""
+"""A Hugging Face config.json is read as the model that it describes, or rejected by the
+name of its layers.
+"""
 
 import json
 
@@ -12,12 +14,19 @@ from tests.helpers.errors import mentions, raises_invalid, warns_with
 
 def config(kind, layers, hidden, heads, kv_heads, ffn, **others):
     shape = {"num_hidden_layers": layers, "hidden_size": hidden, "num_attention_heads": heads}
-    return {"model_type": kind, **shape, "num_key_value_heads": kv_heads, "intermediate_size": ffn, **others}
+    return {
+        "model_type": kind,
+        **shape,
+        "num_key_value_heads": kv_heads,
+        "intermediate_size": ffn,
+        **others,
+    }
 
 
 LLAMA = config("llama", 32, 4096, 32, 8, 14336, vocab_size=128256, max_position_embeddings=131072)
 GEMMA_1B = config("gemma3_text", 26, 1152, 4, 1, 6912, vocab_size=262144, sliding_window=512)
-# The counts are those of the checkpoints on the Hugging Face Hub, or of the model's report if they are rounded.
+# The counts are those of the checkpoints on the Hugging Face Hub, or of the model's report if
+# they are rounded.
 PUBLISHED = {
     "Llama 3.1 8B": (LLAMA, 8_030_261_248),
     "Llama 3.2 1B": (
@@ -50,7 +59,10 @@ PUBLISHED = {
         15_706_484_224,
     ),
     "DeepSeek-V3": ({"model_type": "deepseek_v3"}, 671e9),
-    "gpt-oss-20b": ({"model_type": "gpt_oss", "num_hidden_layers": 24, "num_local_experts": 32}, 20.91e9),
+    "gpt-oss-20b": (
+        {"model_type": "gpt_oss", "num_hidden_layers": 24, "num_local_experts": 32},
+        20.91e9,
+    ),
     "gpt-oss-120b": ({"model_type": "gpt_oss"}, 116.83e9),
     "Pythia 70M": (config("gpt_neox", 6, 512, 8, 8, 2048, vocab_size=50304), 70_426_624),
     "GPT-Neo 1.3B": ({"model_type": "gpt_neo"}, 1_315_575_808),
@@ -67,11 +79,32 @@ PUBLISHED = {
     ),
 }
 VARIANTS = [
-    config("llama", 2, 64, 4, 2, 96, vocab_size=100, attention_bias=True, mlp_bias=True, head_dim=32),
-    config("qwen2", 5, 64, 4, 2, 96, vocab_size=100, use_sliding_window=True, max_window_layers=2),
-    config("qwen2_moe", 6, 64, 4, 2, 96, decoder_sparse_step=2, mlp_only_layers=[1], use_sliding_window=True),
     config(
-        "qwen3_moe", 4, 64, 4, 2, 96, vocab_size=100, num_experts=8, mlp_only_layers=[0], attention_bias=True
+        "llama", 2, 64, 4, 2, 96, vocab_size=100, attention_bias=True, mlp_bias=True, head_dim=32
+    ),
+    config("qwen2", 5, 64, 4, 2, 96, vocab_size=100, use_sliding_window=True, max_window_layers=2),
+    config(
+        "qwen2_moe",
+        6,
+        64,
+        4,
+        2,
+        96,
+        decoder_sparse_step=2,
+        mlp_only_layers=[1],
+        use_sliding_window=True,
+    ),
+    config(
+        "qwen3_moe",
+        4,
+        64,
+        4,
+        2,
+        96,
+        vocab_size=100,
+        num_experts=8,
+        mlp_only_layers=[0],
+        attention_bias=True,
     ),
     config("gemma3_text", 7, 64, 4, 2, 96, vocab_size=100, sliding_window_pattern=3),
 ]
@@ -95,7 +128,8 @@ def test_parameters_and_windows_are_those_of_transformers():
             count = transformers.AutoModelForCausalLM.from_config(theirs).num_parameters()
         for written in (given, json.loads(theirs.to_json_string())):
             model = cost.model_from(written)
-            final_norm = model.hidden if given["model_type"] == "olmo" else 0  # OLMo's has no weights.
+            # OLMo's has no weights.
+            final_norm = model.hidden if given["model_type"] == "olmo" else 0
             assert model.parameters - final_norm == pytest.approx(count, rel=1e-9), written
             if types := getattr(theirs, "layer_types", None):
                 windowed = model.windowed * model.layers if model.window else 0
@@ -108,9 +142,13 @@ def test_an_unlisted_decoder_is_read_from_the_common_keys_with_a_warning(kind):
     torch = pytest.importorskip("torch")
     transformers = pytest.importorskip("transformers")
     with torch.device("meta"):
-        module = transformers.AutoModelForCausalLM.from_config(transformers.AutoConfig.for_model(kind))
+        module = transformers.AutoModelForCausalLM.from_config(
+            transformers.AutoConfig.for_model(kind)
+        )
     with warns_with(RunWarning, "plain decoder"):
-        model = cost.model_from(module.config.to_dict() | {"architectures": [type(module).__name__]})
+        model = cost.model_from(
+            module.config.to_dict() | {"architectures": [type(module).__name__]}
+        )
     assert model.parameters == pytest.approx(module.num_parameters(), rel=1e-3)
 
 
@@ -142,7 +180,9 @@ def test_a_shorter_sequence_keeps_all_learned_positions():
 
 def test_parts_that_are_not_priced_are_reported():
     with warns_with(RunWarning, "vision_config"):
-        model = cost.model_from({"model_type": "gemma3", "text_config": GEMMA_1B, "vision_config": {}})
+        model = cost.model_from(
+            {"model_type": "gemma3", "text_config": GEMMA_1B, "vision_config": {}}
+        )
     assert model == cost.model_from(GEMMA_1B)
     assert (model.window, model.windowed) == (512, 22 / 26)
     with warns_with(RunWarning, "num_nextn_predict_layers", 62):
@@ -156,10 +196,19 @@ def test_parts_that_are_not_priced_are_reported():
             {"model_type": "qwen3_next", "layer_types": ["linear_attention", "full_attention"]},
             raises_invalid("model.layer_types", got="linear_attention"),
         ),
-        ({"model_type": "jamba", "mamba_d_state": 16}, raises_invalid("model.mamba_d_state", "Mamba")),
-        ({"model_type": "qwen2_vl", "vision_config": {}}, raises_invalid("model.vision_config", "qwen2_vl")),
+        (
+            {"model_type": "jamba", "mamba_d_state": 16},
+            raises_invalid("model.mamba_d_state", "Mamba"),
+        ),
+        (
+            {"model_type": "qwen2_vl", "vision_config": {}},
+            raises_invalid("model.vision_config", "qwen2_vl"),
+        ),
         ({"model_type": "deepseek_v3", "index_topk": 2048}, raises_invalid("model.index_topk")),
-        ({"model_type": "gpt2", "add_cross_attention": True}, raises_invalid("model.add_cross_attention")),
+        (
+            {"model_type": "gpt2", "add_cross_attention": True},
+            raises_invalid("model.add_cross_attention"),
+        ),
         ({"model_type": "bert"}, raises_invalid("model.model_type", got="bert")),
         ({"num_hidden_layers": 2}, raises_invalid("model.model_type")),
         ({"model_type": "gpt2", "n_embd": "768"}, raises_invalid("model.n_embd")),

@@ -1,4 +1,6 @@
-"""The laws of cost hold for ``price`` on drawn clusters with every kind of links, OPUs and mixtures of experts."""
+"""The laws of cost hold for ``price`` on drawn clusters with every kind of links, OPUs and
+mixtures of experts.
+"""
 
 import os
 
@@ -11,7 +13,15 @@ from decentral import cost
 
 DRAWS = range(int(os.environ.get("DECENTRAL_DRAWS", 48)))
 LINKS = ("sites", "nodes", "uniform", "table")
-SYNCHRONOUS = ("all_reduce", "diloco", "all_reduce", "optical_dfa", "local_sgd", "all_reduce", "dpsgd")
+SYNCHRONOUS = (
+    "all_reduce",
+    "diloco",
+    "all_reduce",
+    "optical_dfa",
+    "local_sgd",
+    "all_reduce",
+    "dpsgd",
+)
 OTHERS = ("acco", "a2cid2", "1f1b", "acco", "gossip", "gpipe", "petra")
 DENSE = {"layers": 16, "hidden": 2048, "heads": 16, "ffn": 8192, "vocab": 32000, "sequence": 1024}
 FIXED_LAYOUTS = (
@@ -36,7 +46,10 @@ def links_of(kind, workers, latency_s, bytes_per_s):
 
 
 def drawn_cluster(seed, latency=1.0, bandwidth=1.0, peak=1.0, memory=1.0, inner_bandwidth=1.0):
-    """Return two or four workers of 2 to 64 GPUs. The keyword arguments multiply the drawn values."""
+    """Return two or four workers of 2 to 64 GPUs.
+
+    The keyword arguments multiply the drawn values.
+    """
     random = np.random.default_rng(seed)
     kind = LINKS[seed % len(LINKS)]
     workers = int(random.choice([2, 4]))
@@ -79,9 +92,17 @@ def draws(quick):
 def check_better_hardware(method, seed, tolerance):
     before_s = sample_s(method, drawn_cluster(seed))
     assert before_s < np.inf
-    factors = {"latency": 0.25, "bandwidth": 2.0, "inner_bandwidth": 2.0, "peak": 1.5, "memory": 2.0}
+    factors = {
+        "latency": 0.25,
+        "bandwidth": 2.0,
+        "inner_bandwidth": 2.0,
+        "peak": 1.5,
+        "memory": 2.0,
+    }
     for parameter, factor in factors.items():
-        assert sample_s(method, drawn_cluster(seed, **{parameter: factor})) < tolerance * before_s, parameter
+        assert (
+            sample_s(method, drawn_cluster(seed, **{parameter: factor})) < tolerance * before_s
+        ), parameter
 
 
 @pytest.mark.parametrize("seed", draws(quick=1))
@@ -114,7 +135,9 @@ def test_a_searched_layout_is_as_fast_as_a_fixed_one_and_the_description_does_no
 
 @pytest.mark.parametrize("devices", [8, 64, 256])
 @pytest.mark.parametrize("links", ["sites", "uniform", "table"])
-def test_a_slow_link_between_two_sites_carries_the_gradient_once_however_large_they_are(links, devices):
+def test_a_slow_link_between_two_sites_carries_the_gradient_once_however_large_they_are(
+    links, devices
+):
     cluster = {
         "model": DENSE,
         "workers": 2,

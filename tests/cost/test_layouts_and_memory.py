@@ -1,4 +1,6 @@
-"""Layouts that frameworks reject, memory against published runs, and the launch floor of small models."""
+"""Layouts that frameworks reject, memory against published runs, and the launch floor
+of small models.
+"""
 
 import re
 from dataclasses import replace
@@ -22,7 +24,9 @@ TEN_KV_HEADS = {
     "vocab": 100352,
     "sequence": 4096,
 }
-SMALL = cost.Transformer(layers=6, hidden=256, heads=16, ffn=768, vocab=50257, sequence=512, gated=True)
+SMALL = cost.Transformer(
+    layers=6, hidden=256, heads=16, ffn=768, vocab=50257, sequence=512, gated=True
+)
 
 
 def searched(model, **parallelism):
@@ -53,7 +57,8 @@ def test_a_sequence_must_not_exceed_the_learned_positions():
 
 def test_torchtitans_selective_recomputation_saves_memory_with_flash_attention():
     none, attention, selective, full = (
-        memory_of(micro_batch=2, recompute=how) for how in ("none", "attention", "selective", "full")
+        memory_of(micro_batch=2, recompute=how)
+        for how in ("none", "attention", "selective", "full")
     )
     assert none.total_bytes == attention.total_bytes > selective.total_bytes > full.total_bytes
     assert none.too_large
@@ -75,12 +80,19 @@ def test_a_setting_without_effect_is_reported(setting):
 
 
 def test_a_published_mixture_of_experts_fits():
-    layout = {"ep": 8, "global_batch": 512, "micro_batch": 4, "sharding": "zero_1", "dispatcher": "hybridep"}
+    layout = {
+        "ep": 8,
+        "global_batch": 512,
+        "micro_batch": 4,
+        "sharding": "zero_1",
+        "dispatcher": "hybridep",
+    }
     assert memory_of("qwen3_30b_a3b", "B200-SXM", **layout).fits
 
 
 @pytest.mark.parametrize(
-    ("share", "verdict"), [(0.8, "fits"), (0.95, "marginal"), (1.1, "marginal"), (1.5, "does not fit")]
+    ("share", "verdict"),
+    [(0.8, "fits"), (0.95, "marginal"), (1.1, "marginal"), (1.5, "does not fit")],
 )
 def test_an_estimate_near_the_capacity_is_marginal(share, verdict):
     used = memory_of()
@@ -113,23 +125,33 @@ def test_memory_of_other_rows_is_scored_without_a_throughput_or_a_known_device(m
     row = next(row for row in published.measurements() if row["id"] == "titan-h200-8b-fp8-32")
     row = row | {"measured": measured, "hardware": {"gpu": "unlisted", "count": 32}}
     (one,) = published.read(row)
-    assert (one.regime, one.quantity, one.published) == ("memory", "reserved", pytest.approx(48 * 2**30))
+    assert (one.regime, one.quantity, one.published) == (
+        "memory",
+        "reserved",
+        pytest.approx(48 * 2**30),
+    )
     assert re.search(r"(?m)^## Memory$", validate_cost.report([row]))
 
 
 def test_a_small_model_waits_for_its_host():
-    """An eager run of this model took 26.3 ms per step (diloco-measured in validation/published.json)."""
+    """An eager run of this model took 26.3 ms per step (diloco-measured
+    in validation/published.json).
+    """
     device = cost.of_device(decentral.cluster.device("L40S"), 1, 1, 1e9)
 
     def seconds(**settings):
-        return float(step(SMALL, cost.Layout(global_batch=4, micro_batch=4, **settings), device).total_s)
+        return float(
+            step(SMALL, cost.Layout(global_batch=4, micro_batch=4, **settings), device).total_s
+        )
 
     assert seconds(fused=False) == pytest.approx(26.3e-3, rel=0.15)
     assert seconds(cuda_graph="full") < 26.3e-3 / 2 < seconds() < seconds(fused=False)
 
 
 def test_torchtitans_convention_counts_the_window_but_not_causality():
-    model = cost.model_from({"model_type": "gpt_oss", "num_hidden_layers": 24, "num_local_experts": 32})
+    model = cost.model_from(
+        {"model_type": "gpt_oss", "num_hidden_layers": 24, "num_local_experts": 32}
+    )
     attention = cost.flops_per_token(model, "torchtitan") - cost.flops_per_token(model, "6N")
     assert attention == pytest.approx(12 * 64 * 64 * 12 * (4096 + 128))
 
@@ -146,5 +168,9 @@ def test_dualpipe_keeps_two_stages_on_a_device():
         ).parts
         for schedule in ("1f1b", "dualpipe")
     )
-    assert [dual[part] / plain[part] for part in ("parameters", "gradients", "optimizer")] == [2, 2, 1]
+    assert [dual[part] / plain[part] for part in ("parameters", "gradients", "optimizer")] == [
+        2,
+        2,
+        1,
+    ]
     assert dual["activations"] >= 5 / 4 * plain["activations"]

@@ -1,4 +1,6 @@
-"""The cost model counts FLOPs correctly, its parts add up, it broadcasts, and it reproduces published measurements."""
+"""The cost model counts FLOPs correctly, its parts add up, it broadcasts, and it reproduces
+published measurements.
+"""
 
 import json
 import math
@@ -26,14 +28,16 @@ from tests.helpers.errors import raises_invalid
 
 H100 = decentral.cluster.device("H100-SXM5")
 CLUSTER = cost.of_device(H100, devices=64, node_size=8, node_bytes_per_s=400e9)
-GPT = cost.Transformer(layers=48, hidden=4096, heads=32, ffn=16384, vocab=51200, sequence=2048, flash=False)
+GPT = cost.Transformer(
+    layers=48, hidden=4096, heads=32, ffn=16384, vocab=51200, sequence=2048, flash=False
+)
 LLAMA = cost.Transformer(
     layers=32, hidden=4096, heads=32, kv_heads=8, ffn=14336, vocab=128256, sequence=8192, gated=True
 )
 MOE = replace(LLAMA, moe=cost.MoE(experts=64, top_k=4, ffn=2048, shared_ffn=2048, dense_layers=2))
 
 
-# -- what is counted -------------------------------------------------------------------------------------------------
+# -- what is counted -------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -44,7 +48,8 @@ MOE = replace(LLAMA, moe=cost.MoE(experts=64, top_k=4, ffn=2048, shared_ffn=2048
         ("llama3_70b", 70.55e9, 70.55e9, 0.001),
         ("llama3_405b", 405.85e9, 405.85e9, 0.001),  # Source: The Llama 3 Herd of Models
         ("mixtral_8x7b", 46.7e9, 12.9e9, 0.003),
-        ("deepseek_v3", 671e9, 37.6e9, 0.002),  # 37 B is published; the input embedding is counted here
+        # 37 B is published; the input embedding is counted here
+        ("deepseek_v3", 671e9, 37.6e9, 0.002),
         ("bloom_176b", 176.2e9, 176.2e9, 0.002),
     ],
 )
@@ -55,12 +60,14 @@ def test_models_have_the_published_number_of_parameters(name, total, active, tol
 
 
 @pytest.mark.parametrize(
-    ("depth", "millions", "giga"), [(18, 11.7, 3.6), (34, 21.8, 7.3), (50, 25.6, 8.2), (101, 44.5, 15.7)]
+    ("depth", "millions", "giga"),
+    [(18, 11.7, 3.6), (34, 21.8, 7.3), (50, 25.6, 8.2), (101, 44.5, 15.7)],
 )
 def test_residual_networks_have_the_published_parameters_and_operations(depth, millions, giga):
     model = cost.ResNet(depth)
     assert model.parameters / 1e6 == pytest.approx(millions, abs=0.06)
-    assert model.forward_flops / 1e9 == pytest.approx(giga, rel=0.02)  # twice the multiply-adds of the paper
+    # twice the multiply-adds of the paper
+    assert model.forward_flops / 1e9 == pytest.approx(giga, rel=0.02)
 
 
 def test_forward_flops_of_a_layer_by_hand():
@@ -76,9 +83,12 @@ def test_conventions_are_the_formulas_of_the_literature():
     by_hand = 72 * layers * h**2 * (1 + s / (6 * h) + vocab / (12 * layers * h))
     assert float(cost.flops_per_token(GPT, "M72")) == pytest.approx(by_hand, rel=1e-12)
     assert float(cost.flops_per_token(GPT, "8N")) == 8 * float(GPT.parameters)
-    full, causal, none = (float(cost.flops_per_token(GPT, name)) for name in ("6N+full", "6N+causal", "6N"))
+    full, causal, none = (
+        float(cost.flops_per_token(GPT, name)) for name in ("6N+full", "6N+causal", "6N")
+    )
     assert full - none == 12 * layers * s * h == 2 * (causal - none)
-    # M72 counts the matrix products of three forward passes of such a model, including the masked attention scores.
+    # M72 counts the matrix products of three forward passes of such a model, including the masked
+    # attention scores.
     needed = 3 * float(GPT.linear_flops + GPT.core_flops(full=True) + GPT.logits.flops)
     assert by_hand == pytest.approx(needed, rel=1e-12)
     # The model needs 6N+causal, except for the normalization layers, whose FLOPs are negligible.
@@ -88,7 +98,9 @@ def test_conventions_are_the_formulas_of_the_literature():
 
 
 def published_tflops():
-    """Yield each row with its published TFLOP/s, and the TFLOP/s recomputed from its throughput in its own convention."""
+    """Yield each row with its published TFLOP/s, and the TFLOP/s recomputed from its throughput
+    in its own convention.
+    """
     for row in measurements():
         measured = row["measured"]
         what = read(row)
@@ -126,19 +138,22 @@ def test_published_tflops_follow_from_throughput_in_the_rows_own_convention():
 
 
 def test_what_is_counted_of_a_problem_is_what_its_layers_multiply():
-    """Simulations and cost estimates both take their FLOPs from the worker's own gradient function."""
+    """Simulations and cost estimates both take their FLOPs from the worker's own
+    gradient function.
+    """
     from decentral.workload.of_problem import workload_of
 
     inputs, hidden, classes, batch = 64, 512, 10, 32
     counted = workload_of(problem.mlp(2, hidden=(hidden,), batch_size=batch))
     assert counted.parameters == (inputs + 1) * hidden + (hidden + 1) * classes
-    # The products are the forward pass and the gradients of the weights and the hidden layer. The inputs need no gradient.
+    # The products are the forward pass and the gradients of the weights and the hidden layer. The
+    # inputs need no gradient.
     products = 2 * (inputs * hidden * 2 + hidden * classes * 3)
     assert counted.gradient_flops == products
     assert counted.activation_bytes == 2 * (inputs + 2 * hidden) + 6 * classes
 
 
-# -- kernels and collectives -----------------------------------------------------------------------------------------
+# -- kernels and collectives -----------------------------------------------------------------------
 
 
 @given(st.integers(1, 20000), st.integers(16, 20000), st.integers(16, 20000))
@@ -146,7 +161,10 @@ def test_what_is_counted_of_a_problem_is_what_its_layers_multiply():
 def test_a_product_is_never_faster_than_its_peak_and_parts_are_ordered(rows, inputs, outputs):
     one = kernels.product(rows, inputs, outputs, CLUSTER, kernels.Constants())
     assert 0 < one.peak_s < one.ceiling_s < one.products_s
-    assert one.products_s >= 2 * (rows * inputs + inputs * outputs + rows * outputs) / H100.memory_bytes_per_s
+    assert (
+        one.products_s
+        >= 2 * (rows * inputs + inputs * outputs + rows * outputs) / H100.memory_bytes_per_s
+    )
 
 
 def test_a_large_product_nearly_reaches_the_sustained_ceiling():
@@ -159,7 +177,9 @@ def test_a_large_product_nearly_reaches_the_sustained_ceiling():
 def test_collectives_are_their_formulas():
     size, n = 4 * 2**30, 32
     cluster = replace(CLUSTER, node_bytes_per_s=376e9, scaleup_bytes_per_s=682e9)
-    ring_s = 8.4e-6 + 2 * (n - 1) * (4 / n * 14e-6 + 28 / n * 3.4e-6) + 2 * (n - 1) / n * size / 376e9
+    ring_s = (
+        8.4e-6 + 2 * (n - 1) * (4 / n * 14e-6 + 28 / n * 3.4e-6) + 2 * (n - 1) / n * size / 376e9
+    )
     assert float(network.all_reduce_s(size, n, 8, cluster)) == pytest.approx(ring_s)
     # 4 nodes of 8 B200, 4 GiB: 22.05 ms were measured (stas00/ml-engineering).
     assert ring_s == pytest.approx(22.05e-3, rel=0.02)
@@ -177,7 +197,8 @@ def test_collectives_are_their_formulas():
     ("limits", "expected_s"),
     [
         ({}, 1 / 0.92),  # The tree achieves 92% of the rate.
-        ({"bus_bytes_per_s": 1e9}, 2 * 15 / 16),  # A measured bus bandwidth holds for every algorithm.
+        # A measured bus bandwidth holds for every algorithm.
+        ({"bus_bytes_per_s": 1e9}, 2 * 15 / 16),
         ({"scaleup_bytes_per_s": 1e9}, 2 * 15 / 16),  # Within a node, the tree saves nothing.
     ],
 )
@@ -205,35 +226,63 @@ def test_a_tree_is_faster_than_a_ring_of_thousands_for_little():
     ],
 )
 def test_bubbles(schedule, expected):
-    """There are 8 stages, and 2 virtual stages if interleaved. Forward takes 1 s, and backward 2 s with 1 s for the weights."""
-    assert float(bubble_s(schedule, 32, 8, 1.0, 2.0, 1.0, 2 if schedule == "interleaved" else 1)) == expected
+    """There are 8 stages, and 2 virtual stages if interleaved.
+
+    Forward takes 1 s, and backward 2 s with 1 s for the weights.
+    """
+    assert (
+        float(bubble_s(schedule, 32, 8, 1.0, 2.0, 1.0, 2 if schedule == "interleaved" else 1))
+        == expected
+    )
 
 
-# -- a step ----------------------------------------------------------------------------------------------------------
+# -- a step ----------------------------------------------------------------------------------------
 
 LAYOUTS = {
     "ddp": (LLAMA, cost.Layout(dp=64, workers=1, global_batch=128, micro_batch=1)),
-    "fsdp": (LLAMA, cost.Layout(dp=64, global_batch=256, micro_batch=2, sharding="zero_3", recompute="full")),
-    "hsdp": (LLAMA, cost.Layout(dp=64, workers=8, global_batch=128, micro_batch=1, sharding="zero_3")),
+    "fsdp": (
+        LLAMA,
+        cost.Layout(dp=64, global_batch=256, micro_batch=2, sharding="zero_3", recompute="full"),
+    ),
+    "hsdp": (
+        LLAMA,
+        cost.Layout(dp=64, workers=8, global_batch=128, micro_batch=1, sharding="zero_3"),
+    ),
     "3d": (
         GPT,
         cost.Layout(
-            tp=4, pp=4, dp=4, global_batch=64, micro_batch=2, recompute="attention", sequence_parallel=True
+            tp=4,
+            pp=4,
+            dp=4,
+            global_batch=64,
+            micro_batch=2,
+            recompute="attention",
+            sequence_parallel=True,
         ),
     ),
     "interleaved": (
         GPT,
-        cost.Layout(tp=2, pp=8, dp=4, virtual=3, schedule="interleaved", global_batch=128, micro_batch=1),
+        cost.Layout(
+            tp=2, pp=8, dp=4, virtual=3, schedule="interleaved", global_batch=128, micro_batch=1
+        ),
     ),
     "context": (LLAMA, cost.Layout(cp=4, dp=16, global_batch=32, micro_batch=1, sharding="zero_1")),
-    "experts": (MOE, cost.Layout(dp=64, workers=1, ep=16, global_batch=128, micro_batch=2, precision="fp8")),
-    "experts in stages": (MOE, cost.Layout(pp=2, dp=32, workers=1, ep=8, global_batch=128, micro_batch=1)),
+    "experts": (
+        MOE,
+        cost.Layout(dp=64, workers=1, ep=16, global_batch=128, micro_batch=2, precision="fp8"),
+    ),
+    "experts in stages": (
+        MOE,
+        cost.Layout(pp=2, dp=32, workers=1, ep=8, global_batch=128, micro_batch=1),
+    ),
 }
 
 
 def machine(layout):
     precision = layout.precision
-    return cost.of_device(H100, devices=64, node_size=8, node_bytes_per_s=400e9, precision=precision)
+    return cost.of_device(
+        H100, devices=64, node_size=8, node_bytes_per_s=400e9, precision=precision
+    )
 
 
 @pytest.mark.parametrize("name", LAYOUTS)
@@ -265,7 +314,9 @@ def test_arrays_of_configurations_give_what_each_alone_gives(name):
     for index in range(2):
         one = replace(layout, micro_batch=micro[index], global_batch=batch[index])
         alone = cost.estimate(model, one, cluster)
-        assert np.broadcast_to(both.step_s, (2,))[index] == pytest.approx(float(alone.step_s), rel=1e-12)
+        assert np.broadcast_to(both.step_s, (2,))[index] == pytest.approx(
+            float(alone.step_s), rel=1e-12
+        )
         total = np.broadcast_to(both.memory.total_bytes, (2,))[index]
         assert total == pytest.approx(float(alone.memory.total_bytes), rel=1e-12)
 
@@ -290,17 +341,20 @@ def test_recomputation_costs_a_forward_pass_and_saves_memory():
     done, again = step(LLAMA, layout, CLUSTER), step(LLAMA, whole, CLUSTER)
     assert float(again.hardware_flops / done.hardware_flops) == pytest.approx(4 / 3, rel=0.02)
     assert float(again.total_s) > 1.25 * float(done.total_s)
-    first, second = (cost.memory(LLAMA, one, CLUSTER).parts["activations"] for one in (layout, whole))
+    first, second = (
+        cost.memory(LLAMA, one, CLUSTER).parts["activations"] for one in (layout, whole)
+    )
     assert second < 0.3 * first
 
 
-# -- memory ----------------------------------------------------------------------------------------------------------
+# -- memory ----------------------------------------------------------------------------------------
 
 
 def test_activations_are_korthikantis():
     """A layer stores s b h (34 + 5 a s / h) bytes of activations.
 
-    The factor 34 becomes 10 + 24 / t with tensor parallelism, and 34 / t if sequence parallelism is added.
+    The factor 34 becomes 10 + 24 / t with tensor parallelism, and 34 / t if sequence
+    parallelism is added.
     """
     s, h, a, layers, b = 2048, 4096, 32, 48, 2
     scores = 6 * s * b * 51200
@@ -315,7 +369,9 @@ def test_activations_are_korthikantis():
     assert stored(**words) == pytest.approx(layers * s * b * h * 34 + scores)
     tp = {"tp": 8} | words
     assert stored(**tp) == pytest.approx(layers * s * b * h * (10 + 24 / 8) + scores / 8)
-    assert stored(sequence_parallel=True, **tp) == pytest.approx(layers * s * b * h * 34 / 8 + scores / 8)
+    assert stored(sequence_parallel=True, **tp) == pytest.approx(
+        layers * s * b * h * 34 / 8 + scores / 8
+    )
 
 
 def test_devices_that_share_an_expert_all_store_its_inputs():
@@ -351,11 +407,13 @@ def test_each_sharding_level_divides_its_state():
     assert float(whole["unsharded copies"]) == pytest.approx(2 * (p - layers) + 10 * layers / 32)
 
 
-# -- algorithms ------------------------------------------------------------------------------------------------------
+# -- algorithms ------------------------------------------------------------------------------------
 
 
 def test_utilization_of_intellect_1():
-    """The published compute utilization follows from the 38 minutes of compute and the median all-reduce times."""
+    """The published compute utilization follows from the 38 minutes of compute and the median
+    all-reduce times.
+    """
     rows = [row for row in measurements() if row["id"].startswith("intellect1-")]
     shown = 0
     for row in rows:
@@ -364,7 +422,9 @@ def test_utilization_of_intellect_1():
             continue
         inner, outer = measured["inner_phase_s"], measured["median_allreduce_s"]
         # The published times are rounded to minutes.
-        assert 100 * inner / (inner + outer) == pytest.approx(measured["compute_utilization_pct"], abs=0.1)
+        assert 100 * inner / (inner + outer) == pytest.approx(
+            measured["compute_utilization_pct"], abs=0.1
+        )
         shown += 1
     assert shown == 3
 
@@ -377,7 +437,9 @@ def test_islands_send_their_own_part_of_the_model():
 
 @pytest.mark.parametrize("sharding", ["zero_1", "zero_3"])
 def test_experts_are_shared_once(sharding):
-    """However the experts are distributed, the devices together hold 12 bytes of optimizer state per parameter of a worker."""
+    """However the experts are distributed, the devices together hold 12 bytes of optimizer state
+    per parameter of a worker.
+    """
     for ep in (1, 8, 64):
         layout = cost.Layout(dp=64, workers=1, ep=ep, global_batch=64, sharding=sharding)
         parts = cost.memory(MOE, layout, CLUSTER).parts
@@ -430,7 +492,9 @@ def test_masked_and_recomputed_work_counts_for_hfu_alone():
     assert float(padded.sent_bytes["expert parallel"]) == pytest.approx(
         2 * float(dropless.sent_bytes["expert parallel"])
     )
-    kept = [float(cost.memory(model, spread, CLUSTER).parts["activations"]) for model in (MOE, capacity)]
+    kept = [
+        float(cost.memory(model, spread, CLUSTER).parts["activations"]) for model in (MOE, capacity)
+    ]
     # Activations are stored for an expert's whole capacity, even if it is unused.
     assert 1.1 * kept[0] < kept[1] < 2 * kept[0]
 
@@ -444,33 +508,46 @@ def test_fields_of_sparse_models_broadcast_too():
         {"skew": [0, 0.5]},
     ):
         ((name, values),) = change.items()
-        both = step(replace(MOE, moe=replace(MOE.moe, **{name: np.array(values)})), layout, CLUSTER).total_s
+        both = step(
+            replace(MOE, moe=replace(MOE.moe, **{name: np.array(values)})), layout, CLUSTER
+        ).total_s
         for index, value in enumerate(values):
             one = step(replace(MOE, moe=replace(MOE.moe, **{name: value})), layout, CLUSTER).total_s
-            assert np.broadcast_to(both, (2,))[index] == pytest.approx(float(one), rel=1e-12), change
+            assert np.broadcast_to(both, (2,))[index] == pytest.approx(float(one), rel=1e-12), (
+                change
+            )
 
 
 def test_small_convolutions_reach_a_good_part_of_the_ceiling():
-    """ResNet-50 on an A100 in 16 bits typically reaches 2,000 to 3,000 images/s (not checked against a source)."""
+    """ResNet-50 on an A100 in 16 bits typically reaches 2,000 to 3,000 images/s (not checked
+    against a source).
+    """
     cluster = cost.of_device(decentral.cluster.device("A100-SXM4-80GB"), 1, 1, 1e9)
-    rate = 256 / float(step(cost.ResNet(50), cost.Layout(global_batch=256, micro_batch=256), cluster).total_s)
+    rate = 256 / float(
+        step(cost.ResNet(50), cost.Layout(global_batch=256, micro_batch=256), cluster).total_s
+    )
     assert 1000 < rate < 4000
 
 
 def test_the_published_parts_of_a_step_of_deepseek_v3_add_up():
-    """The published parts are 1F 1.13, bubble 2.06, 1B 1.99, 1W 0.48, 1F1B 13.95 and optimizer 0.29 s, of a 19.926 s step."""
+    """The published parts are 1F 1.13, bubble 2.06, 1B 1.99, 1W 0.48, 1F1B 13.95 and optimizer
+    0.29 s, of a 19.926 s step.
+    """
     parts = (1.13, 2.06, 1.99, 0.48, 13.95, 0.29)
     assert sum(parts) == pytest.approx(19.90)
     row = next(row for row in measurements() if row["id"] == "deepseek-v3-paper")
     assert row["measured"]["step_time_s"] == pytest.approx(sum(parts), rel=2e-3)
 
 
-# -- measurements ----------------------------------------------------------------------------------------------------
+# -- measurements ----------------------------------------------------------------------------------
 
 
 @pytest.fixture(scope="module")
 def found():
-    """The measurements of a worker's own step. Those between workers are in test_between_workers.py."""
+    """The measurements of a worker's own step.
+
+    Those between workers are in test_between_workers.py.
+    """
     return validate_cost.cases(
         row for row in measurements() if not row["regime"].startswith("decentralized")
     )[0]
@@ -478,7 +555,9 @@ def found():
 
 @pytest.mark.slow
 def test_dense_training_is_predicted_within_ten_percent(found):
-    """The error is the mean |log(predicted / published)| over sources, for dense 16-bit models on A100, H100, H200 and H800."""
+    """The error is the mean |log(predicted / published)| over sources, for dense 16-bit models
+    on A100, H100, H200 and H800.
+    """
     each = validate_cost.scores(found, "dense, 16 bit")
     assert len(each) >= 14
     assert validate_cost.mean_over_sources(each) < 0.10
@@ -500,7 +579,9 @@ def test_stored_errors_are_of_sources_left_out(found, source):
     """Recompute the entries of two sources in errors.json, which `make validate-cost` writes."""
     left = validate_cost.fit(found, source)
     score = next(
-        score for score in validate_cost.scores(found, "dense, 16 bit", left) if score.source == source
+        score
+        for score in validate_cost.scores(found, "dense, 16 bit", left)
+        if score.source == source
     )
     assert trust.known_errors()["dense, 16 bit"][source] == pytest.approx(score.errors, abs=1e-3)
 
@@ -512,7 +593,9 @@ def test_sources_left_out_are_predicted_within_ten_percent():
 
 
 def test_mixtures_of_experts_and_eight_bits_are_predicted():
-    """The mean cross-validated error over the sources is below 14 % for mixtures of experts and 13 % for 8 bits."""
+    """The mean cross-validated error over the sources is below 14 % for mixtures of experts and
+    13 % for 8 bits.
+    """
     for regime, sources, most in (("sparse", 9, 0.14), ("dense, 8 bit", 5, 0.13)):
         means = [np.mean(np.abs(errors)) for errors in trust.known_errors()[regime].values()]
         assert len(means) >= sources
@@ -540,11 +623,15 @@ def test_a_window_counts_the_pairs_it_lets_through():
     both_ways = [replace(one, causal=False).core_flops(full=False) for one in (some, whole)]
     assert both_ways[0] / both_ways[1] == pytest.approx(window / tokens)
     half = replace(some, windowed=0.5)
-    assert half.core_flops(full=False) == pytest.approx((1 + ratio) / 2 * whole.core_flops(full=False))
+    assert half.core_flops(full=False) == pytest.approx(
+        (1 + ratio) / 2 * whole.core_flops(full=False)
+    )
 
 
 def test_expert_settings_change_the_step_time():
-    """DeepEP dispatch, overlap, CUDA graphs and a capacity limit each save time, but splitting experts in two does not."""
+    """DeepEP dispatch, overlap, CUDA graphs and a capacity limit each save time, but splitting
+    experts in two does not.
+    """
     layout = cost.Layout(tp=2, dp=32, ep=16, global_batch=64, workers=1, sequence_parallel=True)
     plain = step(MOE, layout, CLUSTER)
     for better in (
@@ -559,13 +646,17 @@ def test_expert_settings_change_the_step_time():
     cut = replace(layout, etp=2)
     assert step(MOE, cut, CLUSTER).total_s > plain.total_s
     assert step(MOE, cut, CLUSTER).held.experts == plain.held.experts / 2
-    assert step(MOE, cut, CLUSTER).sent_bytes["expert parallel"] > plain.sent_bytes["expert parallel"]
+    assert (
+        step(MOE, cut, CLUSTER).sent_bytes["expert parallel"] > plain.sent_bytes["expert parallel"]
+    )
 
 
 def test_stored_errors_are_those_of_this_code(found):
     """Recompute the errors of the regimes without fitted constants, which is cheap."""
     stored = trust.known_errors()
-    for regime in set(validate_cost.REGIMES) - set(validate_cost.FITTED) - set(validate_cost.SIMULATED):
+    for regime in (
+        set(validate_cost.REGIMES) - set(validate_cost.FITTED) - set(validate_cost.SIMULATED)
+    ):
         for score in validate_cost.scores(found, regime):
             assert stored[regime][score.source] == pytest.approx(score.errors, abs=1e-4), (
                 regime,
@@ -609,7 +700,14 @@ def test_incomplete_rows_are_named_and_not_guessed(name, table):
     row = copy_of(name)
     row[table] = None
     found = read(row)
-    assert isinstance(found, str) or table in ("id", "source", "regime", "batch", "parallelism", "model")
+    assert isinstance(found, str) or table in (
+        "id",
+        "source",
+        "regime",
+        "batch",
+        "parallelism",
+        "model",
+    )
     del row[table]
     assert isinstance(validate_cost.report([row]), str)
 
@@ -654,7 +752,8 @@ def test_devices_have_many_spellings(spelling):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "fixed", [{"tp": 8}, {"pp": 4, "schedule": "1f1b"}, {"sharding": "zero_3"}, {"recompute": "full"}]
+    "fixed",
+    [{"tp": 8}, {"pp": 4, "schedule": "1f1b"}, {"sharding": "zero_3"}, {"recompute": "full"}],
 )
 def test_a_search_keeps_the_given_settings_and_is_fastest_without_any(fixed):
     best = cost.search(LLAMA, CLUSTER, 256, fixed=fixed)
@@ -664,15 +763,16 @@ def test_a_search_keeps_the_given_settings_and_is_fastest_without_any(fixed):
     assert cost.search(LLAMA, CLUSTER, 256).step_s <= best.step_s
 
 
-# -- no JAX ----------------------------------------------------------------------------------------------------------
+# -- no JAX ----------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
 def test_the_cost_of_one_job_imports_no_jax():
     code = (
-        "import sys; from decentral import cluster, cost; "
-        "machine = cost.of_device(cluster.device('A40'), 4, 4, 1e9); "
-        "assert cost.search(cost.model_from('1b'), machine, 8).memory.fits; assert 'jax' not in sys.modules"
+        "import sys; from decentral import cluster, cost; machine = "
+        "cost.of_device(cluster.device('A40'), 4, 4, 1e9); assert "
+        "cost.search(cost.model_from('1b'), machine, 8).memory.fits; assert 'jax' "
+        "not in sys.modules"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
@@ -695,10 +795,14 @@ def test_bad_workloads():
 
 
 def test_four_bits_save_half_of_what_eight_bits_saved_at_peak():
-    """The layers' products take 1, 1/2 and 1/4 of the time; attention and the output stay in 16 bits."""
+    """The layers' products take 1, 1/2 and 1/4 of the time; attention and the output
+    stay in 16 bits.
+    """
     peak_s = []
     for precision in ("bf16", "mxfp8", "nvfp4"):
-        cluster = cost.of_device(decentral.cluster.device("B200-SXM"), 8, 8, 1e9, precision=precision)
+        cluster = cost.of_device(
+            decentral.cluster.device("B200-SXM"), 8, 8, 1e9, precision=precision
+        )
         layout = cost.Layout(dp=8, global_batch=8, micro_batch=1, precision=precision)
         peak_s.append(step(LLAMA, layout, cluster).parts["peak"])
     assert 0 < peak_s[1] - peak_s[2] == pytest.approx((peak_s[0] - peak_s[1]) / 2)

@@ -10,7 +10,9 @@ from tests.helpers.errors import raises_invalid
 ADAM = {"kind": "adam", "learning_rate": 0.05}
 
 
-@pytest.mark.parametrize(("name", "parameters"), [("125m", 125e6), ("1b", 1e9), ("7B", 7e9), ("0.4t", 4e11)])
+@pytest.mark.parametrize(
+    ("name", "parameters"), [("125m", 125e6), ("1b", 1e9), ("7B", 7e9), ("0.4t", 4e11)]
+)
 def test_a_size_names_a_model(name, parameters):
     assert model_from(name).parameters == pytest.approx(parameters, rel=0.04)
 

@@ -1,4 +1,6 @@
-"""Collectives, overlapped communication and optical processing units (OPUs) in simulations on real devices."""
+"""Collectives, overlapped communication and optical processing units (OPUs) in simulations
+on real devices.
+"""
 
 import dataclasses
 
@@ -18,14 +20,25 @@ from decentral.topology import named
 MODEL = {"layers": 24, "hidden": 2048, "heads": 16, "ffn": 8192, "vocab": 32000, "sequence": 2048}
 LAYOUT = {"tp": 1, "pp": 1, "micro_batch": 1, "sharding": "none", "recompute": "none"}
 OPTICAL = {"kind": "dfa", "matrix": "optical", "error": "ternary", "threshold": 0.2}
-SKETCH = {"kind": "sketch", "projector": "optical", "fraction": 0.1, "refresh": "signs", "calibrated": True}
+SKETCH = {
+    "kind": "sketch",
+    "projector": "optical",
+    "fraction": 0.1,
+    "refresh": "signs",
+    "calibrated": True,
+}
 OPU = {"device": "LightOn OPU Gen-3"}
 
 
 def prepared(algorithm, workers=4, devices=32, links=None, **settings):
     links = {"kind": "nodes", "node_size": 8, "nic_bytes_per_s": 200e9, **(links or {})}
     cluster = load_cluster(
-        {"hardware": {"device": "H100-SXM5"}, "links": links, "model": MODEL, "parallelism": LAYOUT},
+        {
+            "hardware": {"device": "H100-SXM5"},
+            "links": links,
+            "model": MODEL,
+            "parallelism": LAYOUT,
+        },
         compute={"kind": "constant"},
         devices=devices,
         workers=workers,
@@ -34,7 +47,9 @@ def prepared(algorithm, workers=4, devices=32, links=None, **settings):
     )
     algorithm = as_algorithm(algorithm)
     protocol = protocol_for(algorithm, workers, cluster)
-    return protocol, environment_of(protocol, named("complete", n=workers), algorithm, None, cluster)
+    return protocol, environment_of(
+        protocol, named("complete", n=workers), algorithm, None, cluster
+    )
 
 
 def synchronous_step_s(algorithm="sgd", **settings):
@@ -51,7 +66,8 @@ def test_a_step_does_not_depend_on_the_grouping_into_workers(links):
     closed_form_s, *simulated_s = [
         synchronous_step_s(workers=workers, links=links) for workers in (1, 2, 4, 8, 32)
     ]
-    # The reduction within a worker slows its backward pass even if the step then waits for the network.
+    # The reduction within a worker slows its backward pass even if the step then waits
+    # for the network.
     np.testing.assert_allclose(simulated_s, closed_form_s, rtol=0.01)
 
 
@@ -82,7 +98,9 @@ def test_a_measured_bus_bandwidth_replaces_the_caveat():
 def test_overlapped_communication_slows_the_gradient(algorithm, models_sent):
     _, environment = prepared(algorithm, workers=32 if algorithm == "acco" else 4)
     extra_s = environment.cluster.compute.mean_s - environment.worker_step.step_s
-    assert extra_s == pytest.approx(0.1 * models_sent * environment.costs.model_bytes / 200e9, rel=0.02)
+    assert extra_s == pytest.approx(
+        0.1 * models_sent * environment.costs.model_bytes / 200e9, rel=0.02
+    )
 
 
 @pytest.mark.slow
@@ -103,7 +121,9 @@ def test_the_frames_of_the_priced_model_limit_the_rate(algorithm, count):
     assert balance.bottleneck == "OPU frames"
     blocks = environment.costs.model_bytes / 2 / environment.costs.service.task.inputs
     frames = 24 * blocks if "compressor" in algorithm else 4 * 8 * 2048
-    trace = protocol.timeline(environment, StopAtTime(80 * frames / (count * balance.frames_per_s)), 0)
+    trace = protocol.timeline(
+        environment, StopAtTime(80 * frames / (count * balance.frames_per_s)), 0
+    )
     assert 55 <= trace.gradients_of_events.sum() <= 80
 
 

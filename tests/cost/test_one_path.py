@@ -25,7 +25,10 @@ def random_cluster(seed, latency=1.0, bandwidth=1.0, peak=1.0):
         "workers": 4,
         "batch": int(random.choice([4, 64])),
         "parallelism": LAYOUT,
-        "hardware": {"device": "H100-SXM5", "peak_flops_per_s": peak * 10 ** random.uniform(13.5, 15)},
+        "hardware": {
+            "device": "H100-SXM5",
+            "peak_flops_per_s": peak * 10 ** random.uniform(13.5, 15),
+        },
         "links": {
             "node_size": 2,
             "nic_bytes_per_s": bandwidth * 10 ** random.uniform(8.5, 11.5),
@@ -50,7 +53,9 @@ def test_both_commands_agree_and_no_rate_exceeds_the_hardware(seed):
         flops_per_s = performance.tokens_per_s * passes * cost.model_from(MODEL).forward_flops
         assert flops_per_s < cluster["devices"] * cluster["hardware"]["peak_flops_per_s"]
         nics = cluster["devices"] / 2
-        assert gradients_per_s * price.sent_bytes < 1.01 * nics * cluster["links"]["nic_bytes_per_s"]
+        assert (
+            gradients_per_s * price.sent_bytes < 1.01 * nics * cluster["links"]["nic_bytes_per_s"]
+        )
         if method == "optical_dfa":
             units = price.environment.optical_units
             busy_s = request_cost(price.environment.costs.service.task, units[0]).serve_s
@@ -58,7 +63,9 @@ def test_both_commands_agree_and_no_rate_exceeds_the_hardware(seed):
 
 
 def check_capacities(price, cluster):
-    """Check that a price needs no more FLOP/s, bandwidth, OPU time and memory than the cluster has."""
+    """Check that a price needs no more FLOP/s, bandwidth, OPU time and memory than
+    the cluster has.
+    """
     achieved = price.performance
     environment = price.environment
     gradients_per_s = achieved.samples_per_s / achieved.batch
@@ -107,7 +114,9 @@ def steps_s(method, cluster):
     algorithm = {"kind": method, "optimizer": {"kind": "sgd", "learning_rate": 1e-3}}
     problem = decentral.problem.quadratic(4, d=2)
     stop = decentral.StopAtGradients(12)
-    result = decentral.simulate(problem, "ring", algorithm, cluster=cluster, stop=stop, record={"count": 1})
+    result = decentral.simulate(
+        problem, "ring", algorithm, cluster=cluster, stop=stop, record={"count": 1}
+    )
     run_s = 4 * result.performance.batch / result.performance.samples_per_s
     return np.array([cost.price(method, cluster).step_s, run_s])
 
@@ -119,7 +128,9 @@ def test_a_synchronous_step_is_continuous_and_independent_of_the_description(see
     cluster = random_cluster(seed)
     before = steps_s(method, cluster)
     for parameter in ("latency", "bandwidth", "peak"):
-        assert steps_s(method, random_cluster(seed, **{parameter: 1.01})) == pytest.approx(before, rel=0.02)
+        assert steps_s(method, random_cluster(seed, **{parameter: 1.01})) == pytest.approx(
+            before, rel=0.02
+        )
     reworded = random_cluster(seed, latency=0.5) | {"latency_factor": 2.0}
     reworded["global_batch"] = 4 * reworded.pop("batch")
     reworded["graph"] = {"n": reworded.pop("devices")}
@@ -143,10 +154,20 @@ def test_both_commands_agree_with_unequal_speeds_and_links_and_with_faults(metho
 @pytest.mark.parametrize("workers", [2, 4, 16])
 def test_gradients_cross_the_link_between_two_nodes_once_however_the_workers_are_grouped(workers):
     links = {"node_size": 8, "nic_bytes_per_s": 1e6}
-    cluster = {"model": MODEL, "devices": 16, "workers": workers, "global_batch": 16, "parallelism": LAYOUT}
-    cluster = decentral.load_cluster(cluster | {"hardware": {"device": "H100-SXM5"}, "links": links})
+    cluster = {
+        "model": MODEL,
+        "devices": 16,
+        "workers": workers,
+        "global_batch": 16,
+        "parallelism": LAYOUT,
+    }
+    cluster = decentral.load_cluster(
+        cluster | {"hardware": {"device": "H100-SXM5"}, "links": links}
+    )
     gradient_bytes = 2 * cluster.workload.model.parameters
-    assert cost.price("all_reduce", cluster).step_s == pytest.approx(gradient_bytes / 0.92e6, rel=0.01)
+    assert cost.price("all_reduce", cluster).step_s == pytest.approx(
+        gradient_bytes / 0.92e6, rel=0.01
+    )
 
 
 def test_a_reversible_model_still_stores_its_logits():

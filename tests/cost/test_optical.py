@@ -1,4 +1,6 @@
-"""Random projections: frames, bytes and joules in closed form, the published crossovers, and where an OPU loses."""
+"""Random projections: frames, bytes and joules in closed form, the published crossovers, and
+where an OPU loses.
+"""
 
 from dataclasses import replace
 
@@ -24,7 +26,9 @@ IDEAL = Constants(sustained=1.0, epilogue=0.0, launch_s=0.0)
 
 
 def ideal_gpu(flops=1e30, bytes_per_s=1e30, memory=1e30, watts=None):
-    """Return a device that achieves exactly the given FLOP/s and bandwidth, without tile or wave quantization."""
+    """Return a device that achieves exactly the given FLOP/s and bandwidth, without tile or
+    wave quantization.
+    """
     gpu = Device(
         "ideal",
         "",
@@ -41,11 +45,13 @@ def ideal_gpu(flops=1e30, bytes_per_s=1e30, memory=1e30, watts=None):
     return replace(of_device(gpu, 1, 1, 1e9, precision="fp16"), compute_units=1e-12)
 
 
-# -- the data ------------------------------------------------------------------------------------------------------------
+# -- the data --------------------------------------------------------------------------------------
 
 
 def test_the_units_are_what_the_optical_study_read():
-    """An OPU has 912 x 1140 mirrors, 2048 x 1088 pixels, 30 W, and PCIe Gen2 x4 (4 lanes of 5 GT/s with 8b/10b encoding)."""
+    """An OPU has 912 x 1140 mirrors, 2048 x 1088 pixels, 30 W, and PCIe Gen2 x4 (4 lanes of 5
+    GT/s with 8b/10b encoding).
+    """
     for unit in OPTICAL_UNITS.values():
         assert unit.max_inputs == 912 * 1140
         assert unit.max_outputs == 2048 * 1088
@@ -68,7 +74,9 @@ def test_the_units_are_what_the_optical_study_read():
 
 
 def test_rates_of_the_third_generation():
-    """Frame rates follow the table at and just beyond its limits, and are within 10 % of min(8e3, 2e9 / n, 6.4e8 / m) Hz."""
+    """Frame rates follow the table at and just beyond its limits, and are within 10 % of
+    min(8e3, 2e9 / n, 6.4e8 / m) Hz.
+    """
     n = np.array([145e3, 145001, 290e3, 290e3, 583e3, 1e6, 1e6, 1e6])
     m = np.array([81e3, 81e3, 81e3, 81001, 163e3, 326e3, 600e3, 2e6])
     rates = cost.frames_per_s(n, m, GEN3)
@@ -87,13 +95,19 @@ def test_rates_of_the_third_generation():
 @pytest.mark.parametrize(
     ("call", "rejected"),
     [
-        (lambda: optical_unit("LightOn"), raises_invalid("optical_unit.name", "OPU", 2, 3, got="LightOn")),
+        (
+            lambda: optical_unit("LightOn"),
+            raises_invalid("optical_unit.name", "OPU", 2, 3, got="LightOn"),
+        ),
         (
             lambda: optical_unit("LightOn OPU Gen-4"),
             raises_invalid("optical_unit.name", "'LightOn OPU Gen-3'", got="LightOn OPU Gen-4"),
         ),
         (lambda: GEN2.mode("anchors"), raises_invalid("mode", "'anchor'", got="anchors")),
-        (lambda: GEN2.mode("anchor").frames(complex_rows=True), raises_invalid("mode", got="anchor")),
+        (
+            lambda: GEN2.mode("anchor").frames(complex_rows=True),
+            raises_invalid("mode", got="anchor"),
+        ),
     ],
 )
 def test_unknown_and_ambiguous_names_are_rejected(call, rejected):
@@ -101,7 +115,7 @@ def test_unknown_and_ambiguous_names_are_rejected(call, rejected):
         call()
 
 
-# -- the OPU -------------------------------------------------------------------------------------------------------------
+# -- the OPU ---------------------------------------------------------------------------------------
 
 
 def on_opu(task, unit=GEN2, **other):
@@ -124,8 +138,12 @@ def test_a_million_outputs_at_2_khz_saturate_the_link():
     cost_of = on_opu(task)
     assert cost_of.link_s == pytest.approx(cost_of.work_s, rel=1e-12)
     assert cost_of.bytes_out == 2e9
-    assert on_opu(replace(task, outputs=2_000_000)).seconds == pytest.approx(2.0, rel=0.001), "bound by bytes"
-    assert on_opu(replace(task, outputs=500_000)).seconds == pytest.approx(1.0, rel=0.001), "bound by light"
+    assert on_opu(replace(task, outputs=2_000_000)).seconds == pytest.approx(2.0, rel=0.001), (
+        "bound by bytes"
+    )
+    assert on_opu(replace(task, outputs=500_000)).seconds == pytest.approx(1.0, rel=0.001), (
+        "bound by light"
+    )
 
 
 def test_stages_overlap_like_a_pipeline():
@@ -148,7 +166,10 @@ def test_stages_overlap_like_a_pipeline():
     ],
 )
 def test_frames_of_a_vector(mode, complex_rows, bits, signed, frames):
-    """A vector takes bit planes x frames of the mode, doubled if it is signed. Six bits and a sign take 12 to 48 frames."""
+    """A vector takes bit planes x frames of the mode, doubled if it is signed.
+
+    Six bits and a sign take 12 to 48 frames.
+    """
     task = RandomProjection(1000, 1000, 10, mode, complex_rows, bits, signed)
     assert on_opu(task).work_s == pytest.approx(10 * frames * 5e-4)
 
@@ -156,17 +177,26 @@ def test_frames_of_a_vector(mode, complex_rows, bits, signed, frames):
 def test_exposure_host_and_several_units():
     task = RandomProjection(1000, 1000, batch=6000)
     assert on_opu(task, exposure_s=1.15e-3).work_s == pytest.approx(6000 * 1.2e-3)
-    assert on_opu(task, exposure_s=1e-4).work_s == pytest.approx(3.0), "no quicker than the unit's rate"
+    assert on_opu(task, exposure_s=1e-4).work_s == pytest.approx(3.0), (
+        "no quicker than the unit's rate"
+    )
     assert on_opu(task, units=4).seconds == pytest.approx(on_opu(replace(task, batch=1500)).seconds)
-    assert on_opu(task, units=4).joules == pytest.approx(4 * on_opu(replace(task, batch=1500)).joules)
+    assert on_opu(task, units=4).joules == pytest.approx(
+        4 * on_opu(replace(task, batch=1500)).joules
+    )
     more = on_opu(task, host=OpticalHost(call_s=4.0, vector_s=1e-3, power_w=70))
     assert more.seconds == pytest.approx(on_opu(task).seconds + 2 * 4.0 + 6.0)
     assert more.joules == pytest.approx(100 * more.seconds)
 
 
 def test_what_was_measured_with_its_software():
-    """The host's two constants were derived from two of three notebook measurements. The third is underestimated by 7 %."""
-    for row, within in zip(HARDWARE["opu"][0]["measured_end_to_end"], (0.003, 0.003, 0.08), strict=True):
+    """The host's two constants were derived from two of three notebook measurements.
+
+    The third is underestimated by 7 %.
+    """
+    for row, within in zip(
+        HARDWARE["opu"][0]["measured_end_to_end"], (0.003, 0.003, 0.08), strict=True
+    ):
         task = RandomProjection(row["inputs"], row["outputs"], row["vectors"])
         seconds = on_opu(task, overlap=False, host=cost.MEASURED_HOST).seconds / row["vectors"]
         assert seconds == pytest.approx(row["seconds_per_vector"], rel=within)
@@ -182,7 +212,7 @@ def test_more_than_mirrors_and_pixels_is_not_possible():
     assert off_axis.possible.tolist() == [True, False], "four pixels for an output"
 
 
-# -- GPU baselines ---------------------------------------------------------------------------------------------------------
+# -- GPU baselines ---------------------------------------------------------------------------------
 
 
 def test_dense_is_the_product_of_the_cost_model_for_batches_and_bound_by_memory_for_vectors():
@@ -217,13 +247,17 @@ def test_a_matrix_that_does_not_fit_is_generated_or_sharded():
 
 
 def test_hadamard_in_closed_form():
-    """The time is that of n log2 n additions or of the memory passes. Padding is not read, and unused outputs are not written."""
+    """The time is that of n log2 n additions or of the memory passes.
+
+    Padding is not read, and unused outputs are not written.
+    """
     slow_memory = ProjectionHardware(GEN2, ideal_gpu(bytes_per_s=1e12, watts=100.0), IDEAL)
     found = cost.hadamard_cost(RandomProjection(300, 100, 1000), slow_memory)
     assert found.seconds == pytest.approx(2 * 1000 * (300 + 100) / 1e12)
     assert found.joules == pytest.approx(100 * found.seconds)
     assert found.matrix_bytes == 512 / 8 + 4 * 100
-    large = cost.hadamard_cost(RandomProjection(2**20, 2**20, 1), slow_memory)  # two passes of 10 stages
+    # two passes of 10 stages
+    large = cost.hadamard_cost(RandomProjection(2**20, 2**20, 1), slow_memory)
     assert large.seconds == pytest.approx(1.2 * 2 * 4 * 2**20 / 1e12)
     wide = cost.hadamard_cost(RandomProjection(256, 1024, 1), slow_memory)
     assert wide.seconds == pytest.approx(2 * (4 * 256 + 1024) / 1e12), "four blocks"
@@ -233,11 +267,17 @@ def test_hadamard_in_closed_form():
     )
     launch = 4e-6
     one = cost.hadamard_cost(RandomProjection(1024, 1024), ProjectionHardware(GEN2, A100)).seconds
-    many = cost.hadamard_cost(RandomProjection(1024, 1024, 10_800), ProjectionHardware(GEN2, A100)).seconds
-    assert many - launch == pytest.approx(100 * (one - launch)), "a vector keeps one of 108 units busy"
+    many = cost.hadamard_cost(
+        RandomProjection(1024, 1024, 10_800), ProjectionHardware(GEN2, A100)
+    ).seconds
+    assert many - launch == pytest.approx(100 * (one - launch)), (
+        "a vector keeps one of 108 units busy"
+    )
     idle = cost.hadamard_cost(RandomProjection(1024, 1024), ProjectionHardware(GEN2, A100)).joules
     assert idle == pytest.approx(400 * (0.3 * one + 0.7 * (one - launch) / 108))
-    split = cost.hadamard_cost(RandomProjection(2**15, 2**15), ProjectionHardware(GEN2, A100)).seconds
+    split = cost.hadamard_cost(
+        RandomProjection(2**15, 2**15), ProjectionHardware(GEN2, A100)
+    ).seconds
     assert 2 * launch < split < 1.2 * 2 * launch, "two passes busy more units than one"
 
 
@@ -266,11 +306,13 @@ def test_everything_broadcasts():
         assert np.all(np.diff(found.seconds[1]) >= 0)
 
 
-# -- crossovers ----------------------------------------------------------------------------------------------------------
+# -- crossovers ------------------------------------------------------------------------------------
 
 
 def test_the_device_files_own_break_even_numbers():
-    """The crossover is n m = 3.9e10 (about 200,000 squared) at 156 TFLOP/s, and 5e8 (22,000 squared) for one vector at 2 TB/s."""
+    """The crossover is n m = 3.9e10 (about 200,000 squared) at 156 TFLOP/s, and 5e8 (22,000
+    squared) for one vector at 2 TB/s.
+    """
     arithmetic, memory = ideal_gpu(flops=156e12), ideal_gpu(bytes_per_s=2e12)
     unit = replace(GEN2, link_bytes_per_s=1e30)
     many = cost.crossover(
@@ -284,9 +326,9 @@ def test_the_device_files_own_break_even_numbers():
 def test_crossovers_of_the_published_p100_and_v100_data():
     """The crossover sizes match the published data for a P100 and a V100.
 
-    For a P100 in fp32, they are 46k to 48k in time and 18k to 20k in energy (160 W), and the memory is full at 58k to 63k. For
-    one vector on a V100, they are 7.3k and 11.3k. The model assumes 2-byte values, so fp32 is represented by halving the
-    bandwidth and the memory.
+    For a P100 in fp32, they are 46k to 48k in time and 18k to 20k in energy (160 W), and the memory
+    is full at 58k to 63k. For one vector on a V100, they are 7.3k and 11.3k. The model assumes
+    2-byte values, so fp32 is represented by halving the bandwidth and the memory.
     """
     p100 = ideal_gpu(flops=8.8e12, bytes_per_s=490e9 / 2, memory=16e9 / 2)
     hardware = ProjectionHardware(GEN2, p100, IDEAL, watts=160)
@@ -296,7 +338,9 @@ def test_crossovers_of_the_published_p100_and_v100_data():
     assert 58_000 <= cost.crossover(large, hardware).baseline_limit <= 64_000
     complex_rows = cost.crossover(replace(large, complex_rows=True), hardware).first
     assert complex_rows == pytest.approx(33_000, rel=0.02)
-    v100 = ProjectionHardware(GEN2, ideal_gpu(flops=15.7e12, bytes_per_s=420e9 / 2), IDEAL, watts=300)
+    v100 = ProjectionHardware(
+        GEN2, ideal_gpu(flops=15.7e12, bytes_per_s=420e9 / 2), IDEAL, watts=300
+    )
     assert cost.crossover(RandomProjection(1, 1), v100).first == pytest.approx(7_300, rel=0.05)
     slower = replace(v100, exposure_s=1.15e-3)
     assert cost.crossover(RandomProjection(1, 1), slower).first == pytest.approx(11_300, rel=0.05)
@@ -317,13 +361,17 @@ def test_the_first_win_is_where_the_costs_cross():
 
 
 def test_where_the_optical_unit_loses():
-    """The OPU always loses to the fast transform, in time and energy, and to a dense product whose sharded matrix fits."""
+    """The OPU always loses to the fast transform, in time and energy, and to a dense product
+    whose sharded matrix fits.
+    """
     for unit in (GEN2, GEN3):
         for mode, complex_rows in (("intensity", True), ("anchor", False)):
             for batch in (1, 1000):
                 task = RandomProjection(1, 1, batch, mode, complex_rows)
                 for measure in ("seconds", "joules"):
-                    found = cost.crossover(task, ProjectionHardware(unit, A100), "hadamard", measure)
+                    found = cost.crossover(
+                        task, ProjectionHardware(unit, A100), "hadamard", measure
+                    )
                     assert found.first is None
                     assert "loses at every size up to its largest, 1,039,680" in found.summary
     task = RandomProjection(1, 1, 1000, "anchor")
@@ -362,10 +410,12 @@ def test_a_verdict_names_what_it_depends_on():
     beyond = cost.verdict(RandomProjection(2_000_000, 10), replace(hardware, matrix="sharded"))
     assert "more inputs than mirrors" in beyond
     assert "on 1 GPU)" in beyond
-    assert "regenerated" in cost.verdict(RandomProjection(10, 10), replace(hardware, matrix="generated"))
+    assert "regenerated" in cost.verdict(
+        RandomProjection(10, 10), replace(hardware, matrix="generated")
+    )
 
 
-# -- direct feedback alignment -------------------------------------------------------------------------------------------
+# -- direct feedback alignment ---------------------------------------------------------------------
 
 
 def test_a_cost_that_is_shown_has_its_context():
@@ -388,7 +438,9 @@ def test_feedback_of_a_step():
     gpu = product(tokens, 50_257, layers * hidden, A100, Constants()).products_s + 4e-6
     assert found["dense"].seconds == pytest.approx(gpu)
     assert found["optical"].seconds > 10 * found["dense"].seconds > 10 * found["hadamard"].seconds
-    shared = cost.feedback(tokens, 50_257, layers, hidden, ProjectionHardware(GEN3, A100), shared=True)
+    shared = cost.feedback(
+        tokens, 50_257, layers, hidden, ProjectionHardware(GEN3, A100), shared=True
+    )
     assert shared["dense"].seconds < found["dense"].seconds / 20
     assert shared["optical"].work_s == found["optical"].work_s, "a frame is a frame"
     eight = cost.feedback(
@@ -400,10 +452,12 @@ def test_feedback_of_a_step():
     over_time = cost.feedback(np.array([1, 4096]), 768, 12, 768, ProjectionHardware(GEN2, A100))[
         "optical"
     ].seconds
-    assert over_time[1] == pytest.approx(4096 * over_time[0], rel=0.01), "nothing is gained from a batch"
+    assert over_time[1] == pytest.approx(4096 * over_time[0], rel=0.01), (
+        "nothing is gained from a batch"
+    )
 
 
-# -- bad input -----------------------------------------------------------------------------------------------------------
+# -- bad input -------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -424,21 +478,32 @@ def test_feedback_of_a_step():
             lambda: cost.dense_cost(RandomProjection(1, 1), ProjectionHardware(GEN2, ideal_gpu())),
             raises_invalid("watts"),
         ),
-        (lambda: on_opu(RandomProjection(1, 1, mode="linear")), raises_invalid("mode", got="linear")),
-        (lambda: on_opu(RandomProjection(1, 1, 1, "anchor", True)), raises_invalid("mode", got="anchor")),
+        (
+            lambda: on_opu(RandomProjection(1, 1, mode="linear")),
+            raises_invalid("mode", got="linear"),
+        ),
+        (
+            lambda: on_opu(RandomProjection(1, 1, 1, "anchor", True)),
+            raises_invalid("mode", got="anchor"),
+        ),
         (
             lambda: cost.crossover(RandomProjection(1, 1), ProjectionHardware(GEN2, A100), "cpu"),
             raises_invalid("against"),
         ),
         (
-            lambda: cost.crossover(RandomProjection(1, 1), ProjectionHardware(GEN2, A100), measure="euro"),
+            lambda: cost.crossover(
+                RandomProjection(1, 1), ProjectionHardware(GEN2, A100), measure="euro"
+            ),
             raises_invalid("measure"),
         ),
         (
             lambda: cost.feedback(10, 10, 2, 10, ProjectionHardware(GEN2, A100), mode="intensity"),
             raises_invalid("mode", got="intensity"),
         ),
-        (lambda: cost.feedback(10, 10, 0, 10, ProjectionHardware(GEN2, A100)), raises_invalid("layers")),
+        (
+            lambda: cost.feedback(10, 10, 0, 10, ProjectionHardware(GEN2, A100)),
+            raises_invalid("layers"),
+        ),
     ],
 )
 def test_bad_input_is_rejected(call, rejected):

@@ -1,4 +1,6 @@
-"""A plan multiplies simulated seconds per token by published factors, and names a winner only over the whole range."""
+"""A plan multiplies simulated seconds per token by published factors, and names a winner only
+over the whole range.
+"""
 
 import json
 import math
@@ -27,7 +29,9 @@ def plan_of(cluster, *algorithms, **options):
         ("muloco", 416e6, 16, 1.19),
     ],
 )
-def test_published_runs_have_the_factors_that_their_losses_imply(method, parameters, replicas, factor):
+def test_published_runs_have_the_factors_that_their_losses_imply(
+    method, parameters, replicas, factor
+):
     published = replica_factor(method, parameters, replicas, 30)
     assert (published.low + published.high) / 2 == pytest.approx(factor, rel=0.03)
     assert not published.extrapolations
@@ -58,7 +62,9 @@ def test_hours_are_seconds_per_token_times_tokens_times_the_factor():
     published = replica_factor("diloco", 1e9, 4, 30)
     assert plan.tokens == pytest.approx(20e9, rel=0.01)
     plain_hours = plan.tokens / diloco.price.performance.tokens_per_s / 3600
-    assert diloco.hours[0] == pytest.approx([plain_hours * published.low, plain_hours * published.high])
+    assert diloco.hours[0] == pytest.approx(
+        [plain_hours * published.low, plain_hours * published.high]
+    )
     assert plan.winner == "diloco"
 
 
@@ -71,8 +77,9 @@ def test_an_unknown_factor_gives_the_break_even_and_a_measured_one_a_verdict():
         plan.report.prices["all_reduce"].step_s / plan.report.prices["gossip"].step_s
     )
     assert plan.winner is None
-    assert f"gossip is faster than all_reduce unless it needs over {break_even:.3g} times" in " ".join(
-        str(plan).split()
+    assert (
+        f"gossip is faster than all_reduce unless it needs over {break_even:.3g} times"
+        in " ".join(str(plan).split())
     )
     below, above = 0.8 * break_even, 1.2 * break_even
     for factor, winner in ((below, "gossip"), (above, "all_reduce"), ((below, above), None)):
@@ -87,7 +94,17 @@ def test_settings_without_evidence_have_no_factor():
 
 @pytest.mark.slow
 def test_all_reduce_may_enlarge_its_batch_on_a_slow_network(capsys):
-    command = ["plan", "a40_25gbe", "--model", "1b", "--devices", "8", "--algorithms", "all_reduce", "--json"]
+    command = [
+        "plan",
+        "a40_25gbe",
+        "--model",
+        "1b",
+        "--devices",
+        "8",
+        "--algorithms",
+        "all_reduce",
+        "--json",
+    ]
     assert main([*command, "--set", "cluster.workers=2", "cluster.links.nic_bytes_per_s=1e8"]) == 0
     row = json.loads(capsys.readouterr().out)["algorithms"]["all_reduce"]
     assert row["batch_per_update"] >= 8 * 64
@@ -106,7 +123,11 @@ def test_bad_input():
 @pytest.mark.slow
 def test_a_method_with_an_unbounded_range_hides_no_gap():
     cluster = CLUSTER | {"links": {"nic_bytes_per_s": 1e8}}
-    algorithms = [{"kind": "all_reduce"}, {"kind": "diloco"}, {"kind": "local_sgd", "local_steps": 500}]
+    algorithms = [
+        {"kind": "all_reduce"},
+        {"kind": "diloco"},
+        {"kind": "local_sgd", "local_steps": 500},
+    ]
     plan = cost.plan({"cluster": cluster, "algorithm": algorithms}, factors={"diloco": (1.0, 1.2)})
     verdict = plan.data()["notes"][0]
     limit = plan.break_even("diloco", "one_site_alone")

@@ -1,4 +1,6 @@
-"""The price of an algorithm agrees with a simulated run, and never beats the links or the devices."""
+"""The price of an algorithm agrees with a simulated run, and never beats the
+links or the devices.
+"""
 
 import dataclasses
 import warnings
@@ -26,9 +28,15 @@ TWO_SITES = ((0.0, 0.08), (0.08, 0.0)), ((np.inf, 2e8), (2e8, np.inf))
 CLUSTERS = {
     "data center": Cluster(LogNormal(1.0, 0.02), Links(1e-5, nic_bytes_per_s=5e10)),
     "slow links": Cluster(Constant(1.0), Links(0.05, nic_bytes_per_s=2e8)),
-    "shared NICs": Cluster(LogNormal(0.5, 0.2), NodeLinks(4, nic_bytes_per_s=3e9, port_bytes_per_s=1e11)),
-    "two sites": Cluster(LogNormal(2.0, 0.1), TableLinks(*TWO_SITES, placement=(0, 0, 0, 0, 0, 1, 1, 1))),
-    "stragglers": Cluster(Exponential(1.0), Links(0.01, nic_bytes_per_s=2e9), speeds=(1.0, 1.0, 2.0, 0.5)),
+    "shared NICs": Cluster(
+        LogNormal(0.5, 0.2), NodeLinks(4, nic_bytes_per_s=3e9, port_bytes_per_s=1e11)
+    ),
+    "two sites": Cluster(
+        LogNormal(2.0, 0.1), TableLinks(*TWO_SITES, placement=(0, 0, 0, 0, 0, 1, 1, 1))
+    ),
+    "stragglers": Cluster(
+        Exponential(1.0), Links(0.01, nic_bytes_per_s=2e9), speeds=(1.0, 1.0, 2.0, 0.5)
+    ),
 }
 SLOW = CLUSTERS["slow links"]
 
@@ -63,7 +71,10 @@ def error_of_price(algorithm, protocol, topology, cluster, steps):
 @pytest.mark.filterwarnings("ignore:protocol.exchanges_per_time_unit is")
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_price_is_within_five_percent_of_the_simulation(kind):
-    """Each algorithm runs on one cluster without failures and on the next with them. The clusters take turns."""
+    """Each algorithm runs on one cluster without failures and on the next with them.
+
+    The clusters take turns.
+    """
     algorithm = ALGORITHMS[kind]()
     is_gossip = getattr(algorithm.default_protocol(N), "gossips_asynchronously", False)
     topology = decentral.topology.named("exponential" if is_gossip else "ring", n=N)
@@ -86,7 +97,8 @@ def test_the_price_is_within_five_percent_of_the_simulation(kind):
             priced(kind, failing)
         return
     if cluster is SLOW and isinstance(protocol, decentral.Federated) and local_steps > 1:
-        # Workers that share a saturated server start in lockstep, and crashes take dozens of rounds to stagger them.
+        # Workers that share a saturated server start in lockstep, and crashes take dozens of rounds
+        # to stagger them.
         steps *= 8
     assert abs(error_of_price(algorithm, protocol, topology, failing, steps)) < 0.05
 
@@ -96,7 +108,11 @@ def test_the_price_is_within_five_percent_of_the_simulation(kind):
 @pytest.mark.parametrize("kind", ["sparse_loco", "acco", "decoupled_diloco", "a2cid2"])
 def test_a_whole_run_has_the_priced_time_and_traffic(kind):
     cluster = decentral.load_cluster(
-        "a40_25gbe", model="300m", batch=8, bandwidth_factor=0.1, faults=Faults(crash_every_s=200, down_s=20)
+        "a40_25gbe",
+        model="300m",
+        batch=8,
+        bandwidth_factor=0.1,
+        faults=Faults(crash_every_s=200, down_s=20),
     )
     found = price(kind, cluster)
     problem = decentral.problem.quadratic(found.workers, d=4, dtype="float32")
@@ -127,7 +143,9 @@ def test_a_whole_run_has_the_priced_time_and_traffic(kind):
 def test_rounds_of_diloco_take_the_local_steps_and_one_ring_all_reduce(workers):
     found = priced({"kind": "diloco", "local_steps": 500}, workers=workers)
     ring_bytes = 2 * (workers - 1) / workers * MODEL_BYTES
-    assert found.step_s == pytest.approx(1 + (ring_bytes / 2e8 + 2 * (workers - 1) * 0.05) / 500, rel=2e-3)
+    assert found.step_s == pytest.approx(
+        1 + (ring_bytes / 2e8 + 2 * (workers - 1) * 0.05) / 500, rel=2e-3
+    )
     assert found.sent_bytes == pytest.approx(ring_bytes / 500, rel=2e-3)
 
 
@@ -157,7 +175,10 @@ def test_slow_links_grow_the_batch_of_acco_and_thin_out_gossip():
     )
     assert gossip.exchanges <= 1 / 10
     assert gossip.misses_exchanges
-    assert priced("gossip", protocol={"kind": "rendezvous", "wait": True, "count": "fixed"}).step_s >= 11
+    assert (
+        priced("gossip", protocol={"kind": "rendezvous", "wait": True, "count": "fixed"}).step_s
+        >= 11
+    )
 
 
 @dataclasses.dataclass(frozen=True)

@@ -14,7 +14,9 @@ from decentral.workload.of_problem import workload_of
 from decentral.workload.step.model import step as step_of
 from tests.helpers.errors import raises_invalid, warns_with
 
-MACHINE = cost.of_device(device("A100-SXM4-80GB"), devices=16, node_size=8, node_bytes_per_s=25e9 / 8)
+MACHINE = cost.of_device(
+    device("A100-SXM4-80GB"), devices=16, node_size=8, node_bytes_per_s=25e9 / 8
+)
 LAYOUT = cost.Layout(global_batch=1024, micro_batch=1024)
 TOKENS = problem.Tokens(np.arange(999) % 128, 64)
 SHAPE = {"vocab_size": 128, "hidden_size": 128, "num_hidden_layers": 2, "num_attention_heads": 2}
@@ -34,7 +36,9 @@ def mfu_and_bytes(model):
 
 def of_loss(loss, shape, data=None, **options):
     data = np.ones((4, 5, 8), np.float32) if data is None else data
-    model = workload_of(Problem.from_loss(loss, np.ones(shape, np.float32), data, **{"n": 1} | options))
+    model = workload_of(
+        Problem.from_loss(loss, np.ones(shape, np.float32), data, **{"n": 1} | options)
+    )
     assert isinstance(model, cost.Measured)
     return model
 
@@ -47,7 +51,9 @@ def test_zero_2_reduces_after_every_micro_batch():
 
     once = step(sharding="zero_1")
     always = step(sharding="zero_2")
-    assert always.sent_bytes["data parallel"] == pytest.approx(17 / 2 * once.sent_bytes["data parallel"])
+    assert always.sent_bytes["data parallel"] == pytest.approx(
+        17 / 2 * once.sent_bytes["data parallel"]
+    )
     assert once.total_s < 17 * model.parameters / (25e9 / 8) < always.total_s
     assert step(sharding="zero_2", defer_reduction=True).total_s == once.total_s
 
@@ -60,21 +66,35 @@ def test_lora_needs_gradients_state_and_messages_only_for_its_adapters():
     assert lora.gradient_flops / full.gradient_flops == pytest.approx(2 / 3, abs=0.01)
     layout = cost.Layout(dp=2, workers=1, global_batch=2)
     parts = cost.memory(lora, layout, MACHINE).parts
-    assert (parts["parameters"], parts["optimizer"]) == pytest.approx((2 * lora.parameters, 12 * adapters))
+    assert (parts["parameters"], parts["optimizer"]) == pytest.approx(
+        (2 * lora.parameters, 12 * adapters)
+    )
     step = step_of(lora, layout, MACHINE)
     assert step.sent_bytes["data parallel"] == pytest.approx(2 * adapters)
     assert step.parts["peak"] * MACHINE.peak_flops == pytest.approx(lora.gradient_flops)
 
 
 def test_lora_adapts_neither_routers_nor_experts():
-    shape = {"layers": 2, "hidden": 64, "heads": 4, "ffn": 32, "vocab": 100, "sequence": 16, "lora_rank": 3}
+    shape = {
+        "layers": 2,
+        "hidden": 64,
+        "heads": 4,
+        "ffn": 32,
+        "vocab": 100,
+        "sequence": 16,
+        "lora_rank": 3,
+    }
     model = cost.Transformer(**shape, moe=cost.MoE(experts=4, top_k=2, ffn=32))
-    assert model.trainable_parameters == 2 * 4 * 3 * (64 + 64)  # Four matrices of attention per layer.
+    # Four matrices of attention per layer.
+    assert model.trainable_parameters == 2 * 4 * 3 * (64 + 64)
 
 
 @pytest.mark.slow
 def test_stages_add_up_to_the_model():
-    for model in (cost.model_from("mixtral_8x7b"), workload_of(problem.transformer(1, batch_size=2))):
+    for model in (
+        cost.model_from("mixtral_8x7b"),
+        workload_of(problem.transformer(1, batch_size=2)),
+    ):
         shares, parameters, output_bytes = zip(*model.stages(3), strict=True)
         assert (sum(shares), sum(parameters)) == pytest.approx((1, model.parameters))
         assert output_bytes[0] > output_bytes[-1] == 0
@@ -140,9 +160,13 @@ def test_a_module_costs_what_its_configuration_costs(torch, kind):
     anonymous.model.config = None
     if kind == "mixtral":
         with warns_with(RunWarning, "mixture of experts"):
-            assert workload_of(anonymous).gradient_flops == pytest.approx(expected.gradient_flops, rel=0.01)
+            assert workload_of(anonymous).gradient_flops == pytest.approx(
+                expected.gradient_flops, rel=0.01
+            )
     else:
-        assert mfu_and_bytes(workload_of(anonymous)) == pytest.approx(mfu_and_bytes(expected), rel=0.2)
+        assert mfu_and_bytes(workload_of(anonymous)) == pytest.approx(
+            mfu_and_bytes(expected), rel=0.2
+        )
 
 
 @pytest.mark.slow
@@ -153,7 +177,9 @@ def test_frozen_weights_of_a_module_are_held_but_not_trained(torch):
         def __init__(self, base):
             super().__init__()
             self.base = base
-            self.adapter = torch.nn.Sequential(torch.nn.Linear(128, 4, False), torch.nn.Linear(4, 128, False))
+            self.adapter = torch.nn.Sequential(
+                torch.nn.Linear(128, 4, False), torch.nn.Linear(4, 128, False)
+            )
 
         def forward(self, inputs):
             return self.base(inputs) + self.adapter(inputs)
@@ -168,19 +194,25 @@ def test_frozen_weights_of_a_module_are_held_but_not_trained(torch):
     for layer in module.model.layers:
         layer.self_attn.q_proj = Adapted(layer.self_attn.q_proj)
     lora = workload_of(Problem.from_torch(module, TOKENS, n=1, batch_size=2))
-    assert (lora.trainable_parameters, lora.parameters) == pytest.approx((4 * 1024, module.num_parameters()))
+    assert (lora.trainable_parameters, lora.parameters) == pytest.approx(
+        (4 * 1024, module.num_parameters())
+    )
     assert lora.gradient_flops < 0.7 * dataclasses.replace(lora, lora_rank=None).gradient_flops
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("dropout", [0.0, 0.1])
 def test_a_hand_written_transformer_costs_about_what_its_shape_costs(torch, dropout):
-    blocks = [torch.nn.TransformerEncoderLayer(128, 2, 512, dropout, batch_first=True) for _ in range(2)]
+    blocks = [
+        torch.nn.TransformerEncoderLayer(128, 2, 512, dropout, batch_first=True) for _ in range(2)
+    ]
     module = torch.nn.Sequential(torch.nn.Embedding(128, 128), *blocks, torch.nn.Linear(128, 128))
     own = Problem.from_torch(
         module, TOKENS, loss=lambda module, batch: module(batch[0]).mean(), n=1, batch_size=4
     )
-    shape = cost.Transformer(layers=2, hidden=128, heads=2, ffn=512, vocab=128, sequence=64, causal=False)
+    shape = cost.Transformer(
+        layers=2, hidden=128, heads=2, ffn=512, vocab=128, sequence=64, causal=False
+    )
     assert workload_of(own).gradient_flops == pytest.approx(shape.gradient_flops)
     assert mfu_and_bytes(workload_of(own)) == pytest.approx(mfu_and_bytes(shape), rel=0.05)
 
@@ -188,10 +220,14 @@ def test_a_hand_written_transformer_costs_about_what_its_shape_costs(torch, drop
 @pytest.mark.slow
 def test_recurrent_layers_are_counted_and_other_costly_operators_warn(torch):
     def workload(module, loss):
-        return workload_of(Problem.from_torch(module, np.ones((4, 5, 8), np.float32), loss=loss, n=1))
+        return workload_of(
+            Problem.from_torch(module, np.ones((4, 5, 8), np.float32), loss=loss, n=1)
+        )
 
     for layer, gates in ((torch.nn.LSTM, 4), (torch.nn.GRU, 3)):
-        model = workload(layer(8, 16, batch_first=True), lambda module, batch: module(batch)[0].sum())
+        model = workload(
+            layer(8, 16, batch_first=True), lambda module, batch: module(batch)[0].sum()
+        )
         assert model.forward_flops == 2 * 5 * gates * 16 * (8 + 16)
     with warns_with(RunWarning, "aten._trilinear"):
         workload(torch.nn.Bilinear(8, 8, 2), lambda module, batch: module(batch, batch).sum())

@@ -26,11 +26,16 @@ def traces(draw, ops=(GRADIENT, EXCHANGE, READ, COPY)):
     pairs = list(itertools.permutations(range(n), 2))
     operands = [draw(st.sampled_from(pairs)) for _ in codes]
     gaps = draw(st.lists(st.floats(0, 2), min_size=len(codes), max_size=len(codes)))
-    return Trace.from_arrays(np.cumsum(gaps), codes, np.array(operands).reshape(-1, 2), n_workers=n, ops=ops)
+    return Trace.from_arrays(
+        np.cumsum(gaps), codes, np.array(operands).reshape(-1, 2), n_workers=n, ops=ops
+    )
 
 
 def check_order(trace, plan, evaluations):
-    """Check that each read sees exactly the writes that precede it in the trace. A batch of events reads before it writes."""
+    """Check that each read sees exactly the writes that precede it in the trace.
+
+    A batch of events reads before it writes.
+    """
     wave = np.empty(len(trace), int)
     for r in range(plan.n_waves):
         wave[plan.event[plan.wave_start[r] : plan.wave_start[r + 1]]] = r
@@ -95,7 +100,9 @@ def test_readers_share_a_wave_and_the_writer_after_them_joins_it():
 
 
 def test_slots_are_reused_like_registers():
-    """A message occupies a buffer slot from send to receive, so the slots equal the peak number of messages in flight."""
+    """A message occupies a buffer slot from send to receive, so the slots equal the peak number
+    of messages in flight.
+    """
     op = [0, 0, 1, 0, 1, 1]
     operands = [[0, 10], [1, 11], [1, 10], [2, 12], [0, 11], [0, 12]]
     trace = Trace.from_arrays(np.arange(6.0), op, operands, n_workers=3, ops=(SEND, RECEIVE))
@@ -119,10 +126,14 @@ def test_no_two_open_elements_share_a_slot(sends, random):
         else:
             op.append(1)
             operands.append([number % 3, in_flight.pop(random.randrange(len(in_flight)))])
-    trace = Trace.from_arrays(np.arange(float(len(op))), op, operands, n_workers=3, ops=(SEND, RECEIVE))
+    trace = Trace.from_arrays(
+        np.arange(float(len(op))), op, operands, n_workers=3, ops=(SEND, RECEIVE)
+    )
     columns, slots = assign_slots(trace)
     held, most = {}, 0
-    for code, (element, slot) in zip(op, zip(trace.operands[:, 1], columns[:, 1], strict=True), strict=True):
+    for code, (element, slot) in zip(
+        op, zip(trace.operands[:, 1], columns[:, 1], strict=True), strict=True
+    ):
         if code == 0:
             assert slot not in held
             held[slot] = element
@@ -133,21 +144,30 @@ def test_no_two_open_elements_share_a_slot(sends, random):
 
 
 @pytest.mark.parametrize(
-    ("op", "operands"), [([1], [[0, 5]]), ([0, 0], [[0, 5], [1, 5]]), ([0, 1, 1], [[0, 5], [1, 5], [1, 5]])]
+    ("op", "operands"),
+    [([1], [[0, 5]]), ([0, 0], [[0, 5], [1, 5]]), ([0, 1, 1], [[0, 5], [1, 5], [1, 5]])],
 )
 def test_a_message_is_sent_once_and_received_once(op, operands):
-    trace = Trace.from_arrays(np.arange(float(len(op))), op, operands, n_workers=3, ops=(SEND, RECEIVE))
+    trace = Trace.from_arrays(
+        np.arange(float(len(op))), op, operands, n_workers=3, ops=(SEND, RECEIVE)
+    )
     with raises_invalid("message element"):
         make_plan(trace)
 
 
 def test_padding_is_distinct_and_out_of_range():
-    """Otherwise the promise of unique indices would be false, and XLA's behavior would be undefined."""
+    """Otherwise the promise of unique indices would be false, and XLA's behavior
+    would be undefined.
+    """
     trace = Trace.from_arrays([0.0, 1.0], [0, 1], [[0, -1], [1, 2]], n_workers=4)
     plan = make_plan(trace, widths=[3, 2])
     waves = plan.waves(0, plan.n_waves, 5, np.dtype(np.float32))
     every = np.concatenate(
-        [waves["gradient"]["operands"].reshape(5, -1), waves["exchange"]["operands"].reshape(5, -1)], 1
+        [
+            waves["gradient"]["operands"].reshape(5, -1),
+            waves["exchange"]["operands"].reshape(5, -1),
+        ],
+        1,
     )
     assert all(len(set(wave)) == len(wave) for wave in every)
     assert sorted(every[every < 4].tolist()) == [0, 1, 2]
@@ -155,16 +175,23 @@ def test_padding_is_distinct_and_out_of_range():
 
 def test_each_synchronous_step_is_one_wave_unless_an_evaluation_splits_it():
     workers = np.tile(np.arange(48), 20)
-    trace = Trace.from_arrays(np.arange(960.0), [0] * 960, np.stack([workers, workers], 1), n_workers=48)
+    trace = Trace.from_arrays(
+        np.arange(960.0), [0] * 960, np.stack([workers, workers], 1), n_workers=48
+    )
     assert choose_widths(trace, evaluations=[100])[0] == 48
 
 
 @pytest.mark.parametrize(
-    ("event_bytes", "reads_in_place", "width"), [(2**17, False, 16), (2**17, True, 48), (2**20, True, 2)]
+    ("event_bytes", "reads_in_place", "width"),
+    [(2**17, False, 16), (2**17, True, 48), (2**20, True, 2)],
 )
-def test_a_round_that_reads_its_data_in_place_may_exceed_the_cache(event_bytes, reads_in_place, width):
+def test_a_round_that_reads_its_data_in_place_may_exceed_the_cache(
+    event_bytes, reads_in_place, width
+):
     workers = np.tile(np.arange(48), 20)
-    trace = Trace.from_arrays(np.arange(960.0), [0] * 960, np.stack([workers, workers], 1), n_workers=48)
+    trace = Trace.from_arrays(
+        np.arange(960.0), [0] * 960, np.stack([workers, workers], 1), n_workers=48
+    )
     assert choose_widths(trace, event_bytes, reads_in_place=reads_in_place)[0] == width
 
 

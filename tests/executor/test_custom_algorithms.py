@@ -32,7 +32,7 @@ GRADIENTS = Trace.from_arrays([1.0, 2.0, 3.0, 4.0], [0] * 4, [[0, -1]] * 4, n_wo
 EXECUTORS = pytest.mark.parametrize("executor", ["batched", "sequential"])
 
 
-# -- dtypes and shapes -------------------------------------------------------------------------------------------------
+# -- dtypes and shapes -----------------------------------------------------------------------------
 
 
 @decentral.pytree
@@ -44,7 +44,10 @@ class AddsOnReceive(Probe):
 @pytest.mark.slow
 @EXECUTORS
 def test_float_update_of_an_integer_state_raises(executor):
-    assert replay(GRADIENTS, QUADRATIC, AddsOnUpdate("float"), executor=executor).final["seen"][0] == 2.0
+    assert (
+        replay(GRADIENTS, QUADRATIC, AddsOnUpdate("float"), executor=executor).final["seen"][0]
+        == 2.0
+    )
     with raises_invalid("state['seen']", "int64[]", got="float64[]"):
         replay(GRADIENTS, QUADRATIC, AddsOnUpdate("int"), executor=executor)
 
@@ -85,12 +88,15 @@ def test_the_mean_of_integer_messages_is_not_truncated():
     np.testing.assert_array_equal(result.final["seen"], [1.5] * N)
 
 
-# -- random keys are used once -----------------------------------------------------------------------------------------
+# -- random keys are used once ---------------------------------------------------------------------
 
 
 @decentral.pytree
 class Draws(Probe, ServerAlgorithm):
-    """Sends a random number. A worker records the numbers it draws when it sends and when it receives."""
+    """Sends a random number.
+
+    A worker records the numbers it draws when it sends and when it receives.
+    """
 
     def init(self, params, key):
         return {"x": params, "sent": jnp.zeros(8), "mine": jnp.zeros(8)}
@@ -148,7 +154,9 @@ def test_servers_do_not_repeat_the_keys_of_workers():
     @decentral.pytree
     class Reports(Probe, ServerAlgorithm):
         def init(self, params, key):
-            jax.debug.callback(lambda words: drawn.append(tuple(words.tolist())), jax.random.key_data(key))
+            jax.debug.callback(
+                lambda words: drawn.append(tuple(words.tolist())), jax.random.key_data(key)
+            )
             return super().init(params, key)
 
         def message(self, state, local, key):
@@ -191,14 +199,18 @@ def test_optimizer_noise_is_independent_of_the_keys_of_init():
     class KeepsKeys(Probe):
         def init(self, params, key):
             noisy = optax.noisy_sgd(0.1, key=0).init(params)
-            return {"x": params, "seen": jax.random.key_data(jax.random.split(key)), "optimizer": noisy}
+            return {
+                "x": params,
+                "seen": jax.random.key_data(jax.random.split(key)),
+                "optimizer": noisy,
+            }
 
     final = replay(GRADIENTS, QUADRATIC, KeepsKeys()).final
     keys = np.concatenate([final["seen"].reshape(-1, 2), final["optimizer"][0].rng_key])
     assert len(np.unique(keys, axis=0)) == 3 * N
 
 
-# -- random keys and empty arrays in a state ---------------------------------------------------------------------------
+# -- random keys and empty arrays in a state -------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -235,7 +247,7 @@ def test_a_checkpoint_restores_keys():
     assert_keys_advanced(run_to_end(resumed).final)
 
 
-# -- static fields -----------------------------------------------------------------------------------------------------
+# -- static fields ---------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -265,7 +277,7 @@ def test_mixing_steps_may_differ_between_seeds():
     assert [algorithm.mixings for algorithm in result.algorithms] == [2, 1]
 
 
-# -- documented conventions --------------------------------------------------------------------------------------------
+# -- documented conventions ------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -284,7 +296,9 @@ def test_flow_counts_in_time_units_and_converts_to_seconds_as_documented():
             return state | {"seen": state["seen"] + jnp.stack([dt, dt * self.unit_s])}
 
     cluster = decentral.Cluster(decentral.cluster.compute.Constant(0.1))
-    result = simulate(QUADRATIC, RING, Stopwatch(pattern="mix"), Rounds(), cluster=cluster, stop=1.05)
+    result = simulate(
+        QUADRATIC, RING, Stopwatch(pattern="mix"), Rounds(), cluster=cluster, stop=1.05
+    )
     np.testing.assert_allclose(result.final["seen"], [[10.0, 1.0]] * N)
 
 

@@ -37,6 +37,7 @@ def test_several_devices_need_the_sequential_executor():
         return setup.executor
 
     assert executor_for(devices={"count": 1}) == "batched"
-    assert executor_for(devices={"count": 3}) == "sequential"  # The count need not divide the workers.
+    # The count need not divide the workers.
+    assert executor_for(devices={"count": 3}) == "sequential"
     with raises_invalid("executor", "several devices"):
         executor_for(devices={"count": 3}, executor="batched")

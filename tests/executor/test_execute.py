@@ -54,13 +54,17 @@ def clocks(algorithm, n=N, **rates):
 
 
 def timeline(algorithm, seeds=(0,), stop=30.0, n=N):
-    return merge([Poisson().timeline(clocks(algorithm, n), StopAtTime(stop), seed) for seed in seeds])
+    return merge(
+        [Poisson().timeline(clocks(algorithm, n), StopAtTime(stop), seed) for seed in seeds]
+    )
 
 
 @functools.cache
 def noisy(dtype="float64", **options):
     """Return a noisy quadratic problem. It is cached, so that tests share compiled programs."""
-    return quadratic(N, **{"d": 3, "noise": 0.5, "initial": "per_worker", "dtype": dtype, **options})
+    return quadratic(
+        N, **{"d": 3, "noise": 0.5, "initial": "per_worker", "dtype": dtype, **options}
+    )
 
 
 def assert_close(got, expected, tolerance):
@@ -83,15 +87,21 @@ def assert_metrics_close(got, expected, tolerance):
 
 @pytest.mark.slow
 def test_draws_depend_on_seed_worker_and_count():
-    """The noise of a gradient is the same for the same seed, worker and count, and differs otherwise."""
+    """The noise of a gradient is the same for the same seed, worker and count, and
+    differs otherwise.
+    """
     problem = Quadratic.of(np.ones(4), np.zeros((4, 1)), noise=1.0)
     still = Gossip(optimizer={"kind": "sgd", "learning_rate": 1.0})
 
     def draw(seed, worker, count):
         """Return the negated noise of the worker's gradient with the index ``count``."""
         workers = [[worker, -1]] * (count + 1)
-        trace = Trace.from_arrays(np.arange(count + 1.0), [0] * (count + 1), workers, n_workers=4, seed=seed)
-        return float(decentral.replay(trace, problem, still, initial=np.zeros(1)).final.x[worker, 0])
+        trace = Trace.from_arrays(
+            np.arange(count + 1.0), [0] * (count + 1), workers, n_workers=4, seed=seed
+        )
+        return float(
+            decentral.replay(trace, problem, still, initial=np.zeros(1)).final.x[worker, 0]
+        )
 
     # x <- x - (x + noise): after each gradient x is minus that gradient's noise.
     draws = [draw(*who) for who in ((0, 1, 0), (0, 1, 1), (0, 2, 0), (1, 1, 0))]
@@ -101,7 +111,9 @@ def test_draws_depend_on_seed_worker_and_count():
 
 @pytest.mark.slow
 def test_wave_widths_do_not_matter():
-    """The result is the same for other batch widths on the same trace, and with ``scan_waves`` in place of the loop."""
+    """The result is the same for other batch widths on the same trace, and with ``scan_waves``
+    in place of the loop.
+    """
     algorithm = A2CiD2(optimizer=MOMENTUM)
     trace = timeline(algorithm)
     record = Record(events=(len(trace),), evaluate=False)
@@ -124,7 +136,10 @@ def test_wave_widths_do_not_matter():
 @pytest.mark.parametrize("data_seeds", [(0, 0), (0, 1)], ids=["same_data", "own_data"])
 def test_workers_of_a_whole_round_read_their_own_data(data_seeds):
     """Unequal speeds put the gradients of a round in another order than the workers."""
-    by_seed = {seed: quadratic(N, d=3, heterogeneity=1.0, seed=seed, dtype="float64") for seed in data_seeds}
+    by_seed = {
+        seed: quadratic(N, d=3, heterogeneity=1.0, seed=seed, dtype="float64")
+        for seed in data_seeds
+    }
     batched, sequential = (
         decentral.simulate(
             [by_seed[seed] for seed in data_seeds],
@@ -144,7 +159,9 @@ def test_workers_of_a_whole_round_read_their_own_data(data_seeds):
 
 
 class Centered(decentral.Problem):
-    """The objectives ``(x - c_i + mean(c))^2 / 2``, whose gradients read the data of all workers."""
+    """The objectives ``(x - c_i + mean(c))^2 / 2``, whose gradients read the
+    data of all workers.
+    """
 
     name = "centered"
     dtype = np.dtype("float64")
@@ -171,8 +188,12 @@ class CenteredQuadratic(Quadratic):
 @pytest.mark.slow
 @pytest.mark.parametrize("is_subclass", [False, True])
 def test_a_custom_gradient_sees_the_data_of_all_workers(is_subclass):
-    problem = CenteredQuadratic.of(np.ones(4), np.arange(4.0)[:, None]) if is_subclass else Centered()
-    trace = Trace.from_arrays(np.arange(4.0), [0] * 4, [[worker, -1] for worker in range(4)], n_workers=4)
+    problem = (
+        CenteredQuadratic.of(np.ones(4), np.arange(4.0)[:, None]) if is_subclass else Centered()
+    )
+    trace = Trace.from_arrays(
+        np.arange(4.0), [0] * 4, [[worker, -1] for worker in range(4)], n_workers=4
+    )
     result = decentral.replay(trace, problem, Gossip(1.0), record=Record(events=(4,)))
     assert result.info["waves"]["widths"][0] == 4
     np.testing.assert_allclose(result.final.x.ravel(), [-1.5, -0.5, 0.5, 1.5])
@@ -208,12 +229,14 @@ def test_recording_changes_nothing():
     assert last[0] == pytest.approx(last[1], rel=1e-12)
 
 
-# -- independence of seeds ------------------------------------------------------------------------------------------
+# -- independence of seeds -------------------------------------------------------------------------
 
 
 @pytest.mark.slow
 def test_a_seed_has_its_own_data_among_many():
-    """A seed has the same trace hash alone as among others, and the same metrics up to rounding after 1,000 events."""
+    """A seed has the same trace hash alone as among others, and the same metrics up to rounding
+    after 1,000 events.
+    """
     problems, tolerance = [noisy(seed=seed) for seed in (3, 7, 11)], 1e-12
     arguments = named("ring", n=N), A2CiD2(optimizer=MOMENTUM)
     options = {"stop": 90.0, "record": Record(count=4)}
@@ -230,7 +253,9 @@ def test_a_seed_has_its_own_data_among_many():
 
 @pytest.mark.slow
 def test_a_seed_that_stops_by_gradients_ends_at_its_own_time():
-    """Events, evaluation times and metrics equal those of the seed run alone, although the seeds end at different times."""
+    """Events, evaluation times and metrics equal those of the seed run alone, although the seeds
+    end at different times.
+    """
     options = {"stop": decentral.StopAtGradients(500), "record": Record(count=5)}
     arguments = noisy(), named("ring", n=N), Gossip()
     many = decentral.simulate(*arguments, seeds=[3, 7], **options)
@@ -247,14 +272,18 @@ def test_a_seed_that_stops_by_gradients_ends_at_its_own_time():
 def test_divergence_after_the_last_record_is_noticed():
     wild = Gossip(optimizer={"kind": "sgd", "learning_rate": 1e100})
     with pytest.raises(decentral.Diverged) as raised:
-        decentral.simulate(noisy(), named("ring", n=N), wild, stop=50.0, record=Record(times_s=(0.0, 0.01)))
+        decentral.simulate(
+            noisy(), named("ring", n=N), wild, stop=50.0, record=Record(times_s=(0.0, 0.01))
+        )
     assert raised.value.time_s > 0.01
     assert raised.value.result.metrics["loss"].shape == (1, 2)
 
 
 @pytest.mark.slow
 def test_seeds_with_other_learning_rates_are_other_runs():
-    """Three learning rates share one trace and one compilation, and each gives the result of a separate run."""
+    """Three learning rates share one trace and one compilation, and each gives the result
+    of a separate run.
+    """
     rates, problem = (0.01, 0.05, 0.2), noisy()
     variants = [A2CiD2(optimizer={"kind": "sgd", "learning_rate": rate}) for rate in rates]
     single = timeline(variants[0])
@@ -263,13 +292,15 @@ def test_seeds_with_other_learning_rates_are_other_runs():
         merge([single] * 3), problem, variants, environment=clocks(variants[0]), record=record
     )
     for index, variant in enumerate(variants):
-        alone = decentral.replay(single, problem, variant, environment=clocks(variant), record=record)
+        alone = decentral.replay(
+            single, problem, variant, environment=clocks(variant), record=record
+        )
         mine = {name: values[index : index + 1] for name, values in together.metrics.items()}
         assert_metrics_close(mine, alone.metrics, 1e-12)
     assert len(set(together.metrics["consensus_distance"][:, -1])) == 3
 
 
-# -- chunks, compilation, checkpoints ----------------------------------------------------------------------------------
+# -- chunks, compilation, checkpoints --------------------------------------------------------------
 
 
 @pytest.fixture
@@ -280,13 +311,20 @@ def small_chunks(monkeypatch):
 
 @pytest.mark.slow
 def test_compiled_once_per_shape(small_chunks):
-    """Several chunks, a warm-up and a second run of the same call with another step size need only one compilation."""
+    """Several chunks, a warm-up and a second run of the same call with another step size need
+    only one compilation.
+    """
     algorithm = A2CiD2(optimizer=MOMENTUM)
     trace = timeline(algorithm)
-    options = {"environment": clocks(algorithm), "record": Record(events=(100, 300), evaluate=False)}
+    options = {
+        "environment": clocks(algorithm),
+        "record": Record(events=(100, 300), evaluate=False),
+    }
     with public_call():
         for optimizer in (MOMENTUM, MOMENTUM | {"learning_rate": 0.01}):
-            simulation = Simulation(replay_setup(trace, noisy(), A2CiD2(optimizer=optimizer), **options))
+            simulation = Simulation(
+                replay_setup(trace, noisy(), A2CiD2(optimizer=optimizer), **options)
+            )
             chunks = [last - first for first, last, *_ in simulation.pieces]
             assert len(chunks) > 5
             assert len(set(chunks)) > 1, "the last chunk of a segment is shorter"
@@ -302,7 +340,9 @@ def test_chunks_do_not_matter(small_chunks, monkeypatch):
     for events in (64, 2**16):
         monkeypatch.setattr("decentral.executor.batched.executor.CHUNK_EVENTS", events)
         simulation = Simulation(
-            replay_setup(trace, problem, algorithm, environment=clocks(algorithm), record=Record(count=3))
+            replay_setup(
+                trace, problem, algorithm, environment=clocks(algorithm), record=Record(count=3)
+            )
         )
         runs.append((len(simulation.pieces), run_to_end(simulation)))
     assert runs[0][0] > runs[1][0]
@@ -312,7 +352,9 @@ def test_chunks_do_not_matter(small_chunks, monkeypatch):
 
 @pytest.mark.slow
 def test_a_restored_run_is_the_same_run(small_chunks):
-    """A new simulation that resumes from a snapshot after any step gives bitwise identical metrics and states."""
+    """A new simulation that resumes from a snapshot after any step gives bitwise identical
+    metrics and states.
+    """
     algorithm = A2CiD2(optimizer=MOMENTUM)
     arguments = timeline(algorithm), noisy(), algorithm
     options = {"environment": clocks(algorithm), "record": Record(count=3)}
@@ -342,11 +384,13 @@ def test_snapshots_of_another_run_are_rejected():
         other.restore(snapshot)
 
 
-# -- the core is a pure function ---------------------------------------------------------------------------------------
+# -- the core is a pure function -------------------------------------------------------------------
 
 
 def core(algorithm, problem, trace):
-    """Return the final mean squared distance to the optimum as a function of the hyperparameters, and their values."""
+    """Return the final mean squared distance to the optimum as a function of the
+    hyperparameters, and their values.
+    """
     simulation = Simulation(replay_setup(trace, problem, algorithm, environment=clocks(algorithm)))
     plan = make_plan(trace)
     waves = plan.waves(0, plan.n_waves, plan.n_waves, simulation.dtype)
@@ -361,7 +405,9 @@ def core(algorithm, problem, trace):
 
 @pytest.mark.slow
 def test_the_core_differentiates():
-    """The gradient of the loss in every hyperparameter matches central differences with a step of 1e-5, within 1e-6."""
+    """The gradient of the loss in every hyperparameter matches central differences with a step
+    of 1e-5, within 1e-6.
+    """
     algorithm = A2CiD2(optimizer=MOMENTUM)
     loss, numbers = core(algorithm, noisy(noise=0.0), timeline(algorithm, stop=8.0))
     derivatives = jax.jit(jax.grad(loss))(numbers)
@@ -393,11 +439,13 @@ def test_the_core_vmaps_over_learning_rates():
     assert alone[1] == pytest.approx(np.mean((final - problem.optimum) ** 2), rel=1e-12)
 
 
-# -- divergence --------------------------------------------------------------------------------------------------------
+# -- divergence ------------------------------------------------------------------------------------
 
 
 def first_bad(trace, curvature, rate, start):
-    """Run gossip on scalar quadratics in NumPy float32, and return the first event and worker with a non-finite value."""
+    """Run gossip on scalar quadratics in NumPy float32, and return the first event and worker
+    with a non-finite value.
+    """
     x = np.full(trace.total_workers, start, np.float32)
     rate, half = np.float32(rate), np.float32(0.5)
     with np.errstate(all="ignore"):
@@ -419,7 +467,10 @@ def first_bad(trace, curvature, rate, start):
 @pytest.mark.slow
 @pytest.mark.parametrize("which", ["batched", "sequential"])
 def test_divergence_names_the_worker_and_the_records_around_it(which):
-    """The error agrees with a brute-force search. The second seed diverges, because its learning rate is too large."""
+    """The error agrees with a brute-force search.
+
+    The second seed diverges, because its learning rate is too large.
+    """
     rates, start = (0.1, 12.0), 1.0
     trace = timeline(Gossip(optimizer=MOMENTUM), seeds=(5, 6), stop=60.0)
     problem = Quadratic.of(np.ones(N), np.zeros((N, 1)), dtype="float32")
@@ -428,7 +479,9 @@ def test_divergence_names_the_worker_and_the_records_around_it(which):
     time_s = trace.of_seed(1).time_s[event]
     record = Record(times_s=(0.0, time_s / 5, time_s / 3, time_s * 1.01, trace.horizon_s))
     with raises_with(Diverged, f"worker {worker}", "seed 6") as caught:
-        decentral.replay(trace, problem, algorithms, record=record, initial=np.array([start]), executor=which)
+        decentral.replay(
+            trace, problem, algorithms, record=record, initial=np.array([start]), executor=which
+        )
     failure = caught.value
     assert failure.time_s == record.times_s[3] > time_s
     assert failure.event == (trace.time_s <= failure.time_s).sum()
@@ -451,7 +504,7 @@ def test_divergence_before_the_first_record_still_names_the_worker():
     assert caught.value.result.metrics["time_s"].shape == (1, 0)
 
 
-# -- arguments ---------------------------------------------------------------------------------------------------------
+# -- arguments -------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -515,18 +568,35 @@ def test_bad_seeds_are_rejected(seeds):
         (Rounds(overlap=True), DPSGD(MOMENTUM)),
         (Server(), SGD(MOMENTUM)),
     ],
-    ids=["poisson", "paired", "atomic", "stale", "ad_psgd", "push_sum", "overlapped_rounds", "server"],
+    ids=[
+        "poisson",
+        "paired",
+        "atomic",
+        "stale",
+        "ad_psgd",
+        "push_sum",
+        "overlapped_rounds",
+        "server",
+    ],
 )
 def test_a_wave_copies_no_bank(protocol, algorithm, d):
-    """XLA copies a state array if it cannot prove that reads precede writes, or if a batch has only one operand in it."""
+    """XLA copies a state array if it cannot prove that reads precede writes, or if a batch has
+    only one operand in it.
+    """
     n, seeds = 23, 2
     problem = quadratic(n, d=d, dtype="float32", structure="diagonal")
-    cluster = None if isinstance(protocol, Poisson) else Cluster(Exponential(), Links(latency_s=0.3))
+    cluster = (
+        None if isinstance(protocol, Poisson) else Cluster(Exponential(), Links(latency_s=0.3))
+    )
     environment = environment_of(protocol, named("ring", n=n), algorithm, problem, cluster)
     trace = merge([protocol.timeline(environment, StopAtTime(10.0), seed) for seed in range(seeds)])
     run = Simulation(
         replay_setup(
-            trace, problem, algorithm, environment=environment, record=Record(count=1, evaluate=False)
+            trace,
+            problem,
+            algorithm,
+            environment=environment,
+            record=Record(count=1, evaluate=False),
         )
     )
     waves, compiled = (

@@ -27,7 +27,9 @@ AVAILABLE_BYTES = "decentral._internal.host_memory.available_bytes"
 def simulate(problem, record=RECORD, **options):
     """Run three seeds, of which two ranks share the second."""
     options = {"stop": 4.0, "seeds": 3, "executor": "sequential"} | options
-    return decentral.simulate(problem, named("ring", n=N), decentral.A2CiD2(SGD), record=record, **options)
+    return decentral.simulate(
+        problem, named("ring", n=N), decentral.A2CiD2(SGD), record=record, **options
+    )
 
 
 def assert_close(first, second):
@@ -36,7 +38,9 @@ def assert_close(first, second):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("final", ["model", "none"])
-def test_large_models_are_averaged_on_their_devices_and_fetched_only_on_request(final, monkeypatch, tmp_path):
+def test_large_models_are_averaged_on_their_devices_and_fetched_only_on_request(
+    final, monkeypatch, tmp_path
+):
     problem = decentral.problem.quadratic(n=N, d=3)
     expected = simulate(problem)
     monkeypatch.setattr(REPLICATED_BYTES, 0)
@@ -68,7 +72,9 @@ class Reporting(decentral.Gossip):
 def test_an_algorithms_metric_has_the_mean_and_the_worst_of_the_workers_that_are_up(executor):
     cluster = decentral.Cluster(faults=decentral.Faults(down=((0, 3.0, 100.0),)))
     problem = decentral.problem.quadratic(n=N, d=3)
-    result = decentral.simulate(problem, "ring", Reporting(), cluster=cluster, stop=9.0, executor=executor)
+    result = decentral.simulate(
+        problem, "ring", Reporting(), cluster=cluster, stop=9.0, executor=executor
+    )
     norms = [np.linalg.norm(result.model(worker)) for worker in range(1, N)]
     assert_close(result.metrics["norm"][0, -1], np.mean(norms))
     assert_close(result.metrics["norm_worst"][0, -1], max(norms))
@@ -85,10 +91,19 @@ def check_shared_evaluation(problem, result):
     own_models = [result.model(worker, seed=1) for worker in range(N)]
     variances = jax.tree.map(lambda *leaves: np.var(leaves, axis=0).sum(), *own_models)
     assert_close(result.metrics["consensus_distance"][1, -1], sum(jax.tree.leaves(variances)))
-    arguments = (result.model(seed=1), result.model_state(seed=1), ["validation"], jax.local_devices()[0])
+    arguments = (
+        result.model(seed=1),
+        result.model_state(seed=1),
+        ["validation"],
+        jax.local_devices()[0],
+    )
     evaluator = problem.batch_evaluator
-    assert_close(result.metrics["validation_loss"][1, -1], evaluator.metrics(*arguments)["validation_loss"])
-    assert evaluator.batchwise_metrics(*arguments, is_shared=True) == evaluator.batchwise_metrics(*arguments)
+    assert_close(
+        result.metrics["validation_loss"][1, -1], evaluator.metrics(*arguments)["validation_loss"]
+    )
+    assert evaluator.batchwise_metrics(*arguments, is_shared=True) == evaluator.batchwise_metrics(
+        *arguments
+    )
     with (
         mock.patch.object(evaluator, "is_compiled", False),
         mock.patch.object(evaluator.model, "evaluate", wraps=evaluator.model.evaluate) as evaluate,
@@ -105,12 +120,17 @@ def check_large_results(problem, expected):
     result = simulate(problem)
     assert_close(result.model(seed=1), expected.model(seed=1))
     if ranks.is_first():
-        assert_close((result.model(3, seed=1), result.final), (expected.model(3, seed=1), expected.final))
+        assert_close(
+            (result.model(3, seed=1), result.final), (expected.model(3, seed=1), expected.final)
+        )
     else:
         with pytest.raises(NotHeld):
             result.model(3)
 
-    with mock.patch(AVAILABLE_BYTES, return_value=2**40) as available, mock.patch("warnings.warn") as warn:
+    with (
+        mock.patch(AVAILABLE_BYTES, return_value=2**40) as available,
+        mock.patch("warnings.warn") as warn,
+    ):
         result = simulate(problem, callback=lambda _: available.configure_mock(return_value=0))
     assert ("has the average model" in str(warn.call_args_list)) == ranks.is_first()
     assert_close(result.model(seed=1), expected.model(seed=1))

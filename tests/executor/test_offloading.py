@@ -25,12 +25,16 @@ def problem():
         return ((params - batch["x"].mean()) ** 2).mean(), state
 
     data = {"x": np.arange(512.0)}
-    return decentral.Problem.from_loss(loss, np.zeros(MODEL_BYTES // 4), data, n=N_WORKERS, dtype="float32")
+    return decentral.Problem.from_loss(
+        loss, np.zeros(MODEL_BYTES // 4), data, n=N_WORKERS, dtype="float32"
+    )
 
 
 def test_a_state_is_fetched_per_round_and_not_per_step(problem):
     stop = decentral.StopAtGradients(40 * N_WORKERS)
-    result = simulate(problem, GRAPH, DILOCO, devices=SMALL_DEVICE, stop=stop, record=Record(count=1))
+    result = simulate(
+        problem, GRAPH, DILOCO, devices=SMALL_DEVICE, stop=stop, record=Record(count=1)
+    )
     copies_per_gradient = result.info["fetched_from_host_bytes"] / MODEL_BYTES / (40 * N_WORKERS)
     assert 0 < copies_per_gradient < 0.5
 
@@ -41,8 +45,15 @@ def test_a_state_is_fetched_per_round_and_not_per_step(problem):
     [(DILOCO, decentral.Rounds(), 60.0), (decentral.Gossip(ADAM), decentral.Rendezvous(), 12.0)],
 )
 def test_a_checkpoint_moves_between_small_and_large_devices(problem, algorithm, protocol, stop_s):
-    cluster = Cluster(links=Links(latency_s=1.0), speed_sigma=0.3, faults=Faults(down=((1, 2.5, 9.0),)))
-    options = {"cluster": cluster, "stop": stop_s, "record": Record(count=2), "executor": "sequential"}
+    cluster = Cluster(
+        links=Links(latency_s=1.0), speed_sigma=0.3, faults=Faults(down=((1, 2.5, 9.0),))
+    )
+    options = {
+        "cluster": cluster,
+        "stop": stop_s,
+        "record": Record(count=2),
+        "executor": "sequential",
+    }
 
     def start(devices):
         return prepare(problem, GRAPH, algorithm, protocol, devices=devices, seeds=2, **options)

@@ -1,4 +1,6 @@
-"""The sequential executor: agreement with the batched one, sharing of arrays, offloading, checkpoints and its memory estimate."""
+"""The sequential executor: agreement with the batched one, sharing of arrays, offloading,
+checkpoints and its memory estimate.
+"""
 
 import collections
 import dataclasses
@@ -48,19 +50,25 @@ CELLS_WITH_MODEL_STATE = (
 
 @functools.cache
 def network():
-    return models.network(golden.N, partition=[np.arange(12 * k, 12 * k + 9 + k) for k in range(golden.N)])
+    return models.network(
+        golden.N, partition=[np.arange(12 * k, 12 * k + 9 + k) for k in range(golden.N)]
+    )
 
 
 def assert_same(one, other, tolerance=0.0):
     assert one.metrics.keys() == other.metrics.keys()
     for name, values in one.metrics.items():
-        np.testing.assert_allclose(values, other.metrics[name], rtol=tolerance, atol=tolerance, err_msg=name)
+        np.testing.assert_allclose(
+            values, other.metrics[name], rtol=tolerance, atol=tolerance, err_msg=name
+        )
     for first, second in zip(jax.tree.leaves(one.final), jax.tree.leaves(other.final), strict=True):
         np.testing.assert_allclose(first, second, rtol=tolerance, atol=tolerance)
 
 
 @pytest.mark.slow
-@pytest.mark.sample("a2cid2 | recorded", "choco | rounds", "gossip | edge clocks", "sgd | spanning tree")
+@pytest.mark.sample(
+    "a2cid2 | recorded", "choco | rounds", "gossip | edge clocks", "sgd | spanning tree"
+)
 @pytest.mark.parametrize("cell", CELLS_WITH_MODEL_STATE)
 def test_both_executors_agree_on_a_model_with_state(cell):
     protocol, cluster = golden.WAYS[cell.partition(" | ")[2]]
@@ -68,7 +76,8 @@ def test_both_executors_agree_on_a_model_with_state(cell):
     options = {"cluster": cluster, "stop": 8.0, "seeds": 2, "record": Record(count=2, workers=2)}
     with warnings.catch_warnings(action="ignore"):
         assert_same(
-            *(simulate(*arguments, **options, executor=name) for name in ("batched", "sequential")), 1e-8
+            *(simulate(*arguments, **options, executor=name) for name in ("batched", "sequential")),
+            1e-8,
         )
 
 
@@ -86,7 +95,8 @@ def test_both_executors_agree_on_a_model_with_state(cell):
 def test_overwriting_every_array_changes_no_result_and_leaks_nothing(
     algorithm, protocol, on_return, monkeypatch
 ):
-    # Only large arrays are normally donated. The model is new, so that no routine is taken from the cache.
+    # Only large arrays are normally donated. The model is new, so that no routine is
+    # taken from the cache.
     monkeypatch.setattr("decentral.executor.sequential.runner.SMALLEST_DONATED_BYTES", 0)
     faults = decentral.Faults(down=((1, 2.0, 5.0), (0, 4.0, 6.0)), on_return=on_return)
     arguments = models.network(4, width=5), named("ring", n=4), algorithm, protocol
@@ -109,7 +119,9 @@ def test_the_executor_follows_from_the_size_of_the_model():
         return prepare(problem, named("ring", n=3), decentral.Gossip(ADAM), stop=1e-3).executor.name
 
     with warnings.catch_warnings(action="ignore"):
-        assert chosen(models.network(3)) == chosen(decentral.problem.quadratic(n=3, d=5)) == "batched"
+        assert (
+            chosen(models.network(3)) == chosen(decentral.problem.quadratic(n=3, d=5)) == "batched"
+        )
         assert chosen(models.network(3, width=2**18)) == "sequential"
 
 
@@ -121,7 +133,12 @@ def test_data_that_python_reads_cannot_be_batched():
         __len__, __getitem__ = samples.__len__, samples.__getitem__
 
     problem = decentral.Problem.from_loss(
-        models.loss, models.parameters(), Samples(), state=models.statistics(), evaluate=models.evaluate, n=3
+        models.loss,
+        models.parameters(),
+        Samples(),
+        state=models.statistics(),
+        evaluate=models.evaluate,
+        n=3,
     )
     with raises_invalid("executor"):
         simulate(problem, named("ring", n=3), decentral.Gossip(ADAM), stop=1.0, executor="batched")
@@ -139,8 +156,11 @@ def test_diloco_stores_its_common_state_once():
         executor="sequential",
     )
     run_to_end(run)
-    stored = sum(values.nbytes for name, values in run.state_arrays().items() if name.startswith("state_"))
-    # Each worker has its parameters, two moments, and statistics of half their size. The anchor and its momentum are common.
+    stored = sum(
+        values.nbytes for name, values in run.state_arrays().items() if name.startswith("state_")
+    )
+    # Each worker has its parameters, two moments, and statistics of half their size. The anchor and
+    # its momentum are common.
     assert stored / (8 * 4 * width) == pytest.approx(3.5 * n + 2, abs=0.1)
 
 
@@ -208,12 +228,21 @@ def test_states_that_do_not_fit_on_the_device_stay_on_the_host(algorithm, protoc
         (models.network(n, width, batch_size=2), named("ring", n=n), algorithm, protocol),
         32 * width,
     )
-    options = {"cluster": LATENCY, "stop": 10.0, "record": Record(count=2), "executor": "sequential"}
+    options = {
+        "cluster": LATENCY,
+        "stop": 10.0,
+        "record": Record(count=2),
+        "executor": "sequential",
+    }
     run = prepare(*arguments, **options, devices=Devices(1, memory_gib=20 * copy_bytes / 2**30))
     limited = run_to_end(run)
     assert_same(limited, simulate(*arguments, **options))
     assert run.executor.interpreter.store.peak_device_bytes <= 20 * copy_bytes
-    assert 0 < limited.info["fetched_from_host_bytes"] < 8 * copy_bytes * limited.metrics["gradients"][0, -1]
+    assert (
+        0
+        < limited.info["fetched_from_host_bytes"]
+        < 8 * copy_bytes * limited.metrics["gradients"][0, -1]
+    )
     with raises_invalid("memory"):
         simulate(*arguments, **options, devices=Devices(1, memory_gib=2 * copy_bytes / 2**30))
 
@@ -225,7 +254,14 @@ def test_a_run_that_cannot_fit_is_rejected_before_its_states_exist(monkeypatch):
     problem = models.network(12, 2**14, batch_size=2)
     monkeypatch.setattr("decentral._internal.host_memory.available_bytes", lambda: 2**24)
     with raises_invalid("memory"):
-        prepare(problem, named("complete", n=12), DILOCO, decentral.Rounds(), stop=5.0, executor="sequential")
+        prepare(
+            problem,
+            named("complete", n=12),
+            DILOCO,
+            decentral.Rounds(),
+            stop=5.0,
+            executor="sequential",
+        )
 
 
 @pytest.mark.slow
@@ -237,7 +273,10 @@ def test_a_large_state_is_kept_only_on_request(monkeypatch):
     )
     dropped = simulate(*arguments, stop=2.0, record=record, executor="sequential")
     kept = simulate(
-        *arguments, stop=2.0, record=dataclasses.replace(record, final="checkpoint"), executor="sequential"
+        *arguments,
+        stop=2.0,
+        record=dataclasses.replace(record, final="checkpoint"),
+        executor="sequential",
     )
     np.testing.assert_array_equal(dropped.model()["head"], kept.final.algorithm.x["head"][0])
     with pytest.raises(NotHeld):
@@ -265,7 +304,7 @@ for algorithm, protocol in (
     used = {device for element in run.executor.interpreter.store.elements.values() for buffer in element
             if isinstance(buffer.value, jax.Array) for device in buffer.value.devices()}
     assert len(used) == (1 if isinstance(algorithm, decentral.SGD) else 3), (algorithm, used)
-"""
+"""  # noqa: E501
 
 
 @pytest.mark.slow

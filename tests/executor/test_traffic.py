@@ -1,4 +1,7 @@
-"""Only messages move between devices. Dry runs count the bytes, so they can list one device several times."""
+"""Only messages move between devices.
+
+Dry runs count the bytes, so they can list one device several times.
+"""
 
 import jax
 import pytest
@@ -30,8 +33,12 @@ SIZE = 200
 def test_model_copies_per_event(algorithm, protocol, cluster, n_workers, event, copies):
     problem = dc.problem.quadratic(n=n_workers, d=SIZE)
     topology = "complete" if n_workers == 2 else "ring"
-    run = prepare(problem, topology, algorithm, protocol, cluster=cluster, stop=60.0, executor="sequential")
+    run = prepare(
+        problem, topology, algorithm, protocol, cluster=cluster, stop=60.0, executor="sequential"
+    )
     layout = run.layout
     store = Store(jax.devices()[:1] * 2, is_dry=True)
     start_interpreter(layout, layout.trace, store).advance(0, len(layout.trace))
-    assert store.transferred_bytes / (8 * SIZE) == pytest.approx(copies * layout.trace.counts[event], rel=0.1)
+    assert store.transferred_bytes / (8 * SIZE) == pytest.approx(
+        copies * layout.trace.counts[event], rel=0.1
+    )

@@ -1,4 +1,6 @@
-"""Both executors accept random keys in an optimizer's state and parameters without entries, and agree on the result."""
+"""Both executors accept random keys in an optimizer's state and parameters without entries, and
+agree on the result.
+"""
 
 import jax
 import numpy as np
@@ -27,7 +29,9 @@ def test_the_executors_agree(name):
     )
     options = {"stop": 4.0, "record": decentral.Record(count=1)}
     batched, sequential = (
-        decentral.simulate(problem, "complete", ALGORITHMS[name], executor=executor, **options).model()
+        decentral.simulate(
+            problem, "complete", ALGORITHMS[name], executor=executor, **options
+        ).model()
         for executor in ("batched", "sequential")
     )
     assert not np.allclose(batched["w"], PARAMS["w"])

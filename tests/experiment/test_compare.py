@@ -22,7 +22,12 @@ def test_objects_and_a_spec_give_the_same_tuned_results(tmp_path, monkeypatch):
     problem = {"kind": "quadratic", "d": 2, "heterogeneity": 0.1}
     tune = {"learning_rate": np.array(RATES), "seeds": 2}
     ours = compare(
-        problem, nx.cycle_graph(4), [Gossip(optax.sgd), LocalSGD("sgd")], stop=16.0, seeds=2, tune=tune
+        problem,
+        nx.cycle_graph(4),
+        [Gossip(optax.sgd), LocalSGD("sgd")],
+        stop=16.0,
+        seeds=2,
+        tune=tune,
     )
     assert not list(tmp_path.iterdir())
     spec = {
@@ -44,9 +49,15 @@ def test_objects_and_a_spec_give_the_same_tuned_results(tmp_path, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::decentral.errors.GridEdgeWarning")
 def test_labels_protocols_and_tuned_values_survive_a_run_folder(tmp_path):
-    methods = {"../gossip, γ = 0.1": Gossip(), "In rounds": (Gossip(0.1), Rounds()), "DADAO": DADAO()}
+    methods = {
+        "../gossip, γ = 0.1": Gossip(),
+        "In rounds": (Gossip(0.1), Rounds()),
+        "DADAO": DADAO(),
+    }
     tune = {"../gossip, γ = 0.1": {"learning_rate": RATES}, "protocol.local_steps": [2, 3, 4]}
-    comparison = compare(PROBLEM, "ring", methods, stop=12.0, seeds=[7, 3], tune=tune, out=tmp_path / "run")
+    comparison = compare(
+        PROBLEM, "ring", methods, stop=12.0, seeds=[7, 3], tune=tune, out=tmp_path / "run"
+    )
     assert [path.name for path in tmp_path.iterdir()] == ["run"]
     assert (tmp_path / "run" / "tuning.png").is_file()
     for folder in (comparison.folder, comparison.save(tmp_path / "copy")):
@@ -77,7 +88,11 @@ def test_a_method_that_fails_to_learn_does_not_set_the_target():
         ([Gossip()], {"alfa": [0.1]}, raises_invalid("tune.gossip.alfa", "'alpha'")),
         ([Gossip()], {"learning_rate": [-1.0]}, raises_invalid("optimizer.learning_rate")),
         ([Gossip()], {"optimizer": [optax.sgd(0.1)]}, raises_invalid("tune.optimizer")),
-        ([Gossip(optax.sgd(0.1))], {"learning_rate": RATES}, raises_invalid("tune.gossip.optimizer")),
+        (
+            [Gossip(optax.sgd(0.1))],
+            {"learning_rate": RATES},
+            raises_invalid("tune.gossip.optimizer"),
+        ),
     ],
 )
 def test_bad_input_is_rejected_before_anything_is_written(algorithms, tune, rejected, tmp_path):
@@ -91,7 +106,9 @@ def test_bad_input_is_rejected_before_anything_is_written(algorithms, tune, reje
     "values", [[0.001, 0.003, 0.009], np.geomspace(1e-5, 1, 17).tolist(), ["block_top_k", 1, None]]
 )
 def test_no_text_of_the_tuning_figure_overlaps_or_is_cut_off(values):
-    trials = [{"values": {"rate": value}, "score": 1.0 + index} for index, value in enumerate(values)]
+    trials = [
+        {"values": {"rate": value}, "score": 1.0 + index} for index, value in enumerate(values)
+    ]
     entry = {
         "metric": "validation_loss",
         "direction": "below",
@@ -104,7 +121,13 @@ def test_no_text_of_the_tuning_figure_overlaps_or_is_cut_off(values):
     (axes,) = figure.axes
     legend = figure.legends[0].get_texts()
     assert legend[0].get_text() == "A2CiD2"
-    texts = [*legend, *figure.texts, axes.xaxis.label, axes.yaxis.label, *axes.get_xticklabels(which="both")]
+    texts = [
+        *legend,
+        *figure.texts,
+        axes.xaxis.label,
+        axes.yaxis.label,
+        *axes.get_xticklabels(which="both"),
+    ]
     boxes = [text.get_window_extent() for text in texts]
     assert all(figure.bbox.contains(*corner) for box in boxes for corner in box.corners())
     assert not any(first.overlaps(second) for first, second in itertools.combinations(boxes, 2))
@@ -115,7 +138,15 @@ def test_no_text_of_the_tuning_figure_overlaps_or_is_cut_off(values):
 def test_a_diverging_method_does_not_lose_the_others(tmp_path):
     methods = {"bad": Gossip(), "good": Gossip(0.3)}
     with pytest.warns(decentral.RunWarning, match="bad: the run diverged"):
-        compare(PROBLEM, "ring", methods, stop=40.0, seeds=2, tune={"bad.lr": [1e20]}, out=tmp_path / "run")
+        compare(
+            PROBLEM,
+            "ring",
+            methods,
+            stop=40.0,
+            seeds=2,
+            tune={"bad.lr": [1e20]},
+            out=tmp_path / "run",
+        )
     loaded = decentral.load(tmp_path / "run")
     assert loaded["bad"].diverged_seeds == (0, 1)
     assert loaded["good"].info["to_target"]["time_s"]["reached"] == 2

@@ -42,7 +42,9 @@ def test_the_token_files_hold_every_document_once(tmp_path):
     pytest.importorskip("datasets")
     (tmp_path / "source").mkdir()
     (tmp_path / "source/train.txt").write_text("Hello world\n" * 40)
-    subprocess.run([sys.executable, ROOT / "tools/openwebtext.py", "--source", "source"], check=True)
+    subprocess.run(
+        [sys.executable, ROOT / "tools/openwebtext.py", "--source", "source"], check=True
+    )
     document = [15496, 995, 50256]
     assert np.fromfile("data/openwebtext/training.bin", np.uint16).tolist() == 38 * document
     assert np.fromfile("data/openwebtext/validation.bin", np.uint16).tolist() == 2 * document
@@ -72,7 +74,10 @@ def test_three_steps_of_the_a2cid2_recipe_equal_a_pytorch_loop():
     torch = pytest.importorskip("torch")
     spec = tomllib.loads((FULL / "a2cid2_cifar10.toml").read_text())
     settings = {key: value for key, value in spec["problem"].items() if key != "kind"}
-    assert decentral.problem.image_classifier(1, **settings | {"batch_size": 5}).n_parameters == 11_173_962
+    assert (
+        decentral.problem.image_classifier(1, **settings | {"batch_size": 5}).n_parameters
+        == 11_173_962
+    )
     # The crops and flips have their own test. Two narrow groups have both kinds of blocks.
     changes = {
         "network": {"kind": "resnet18", "widths": [4, 8], "blocks_per_group": 1},
@@ -112,4 +117,5 @@ def test_three_steps_of_the_a2cid2_recipe_equal_a_pytorch_loop():
         optimizer.step()
         warmup.step()
     for ours, theirs in zip(jax.tree.leaves(result.model()), tensors, strict=True):
-        np.testing.assert_allclose(ours, theirs.detach().numpy(), atol=1e-6)  # PyTorch adds 1e-6 to the norm.
+        # PyTorch adds 1e-6 to the norm.
+        np.testing.assert_allclose(ours, theirs.detach().numpy(), atol=1e-6)

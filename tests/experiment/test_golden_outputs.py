@@ -1,4 +1,6 @@
-"""Every numeric setting accepts the same values at the edges of its range, and cluster files give the same clusters."""
+"""Every numeric setting accepts the same values at the edges of its range, and cluster files
+give the same clusters.
+"""
 
 import contextlib
 import dataclasses
@@ -32,7 +34,11 @@ COMPONENTS = {
     "compute": lambda: with_defaults(COMPUTE.values()),
     "links": lambda: [cluster.links for cluster in golden.CLUSTERS.values() if cluster],
     "faults": lambda: [cluster.faults for cluster in golden.CLUSTERS.values() if cluster],
-    "others": lambda: [golden.CLUSTERS["unequal"], decentral.Record(count=3), decentral.StopAtTime(3.0)],
+    "others": lambda: [
+        golden.CLUSTERS["unequal"],
+        decentral.Record(count=3),
+        decentral.StopAtTime(3.0),
+    ],
 }
 
 
@@ -46,7 +52,9 @@ def test_ranges(category, golden_output):
         for field in dataclasses.fields(component):
             if field.init and type(getattr(component, field.name)) in (int, float):
                 accepted = [
-                    value for value in EDGES if "" in outcome(try_value, component, field.name, value)
+                    value
+                    for value in EDGES
+                    if "" in outcome(try_value, component, field.name, value)
                 ]
                 verdicts.setdefault(f"{type(component).__name__}.{field.name}", []).append(
                     f"accepts {accepted}"

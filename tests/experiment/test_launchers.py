@@ -1,4 +1,6 @@
-"""Launchers: tasks run wherever they are submitted, and a worker process that dies affects only its own task."""
+"""Launchers: tasks run wherever they are submitted, and a worker process that dies affects
+only its own task.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,9 @@ from tests.helpers.paths import ROOT
 
 
 def answers(opened, task: str, *many: tuple) -> list[TaskResult]:
-    """Run a function of ``executor_tasks`` on each tuple of arguments, and return the results in order."""
+    """Run a function of ``executor_tasks`` on each tuple of arguments, and return the
+    results in order.
+    """
     done = dict(run_tasks(*opened, f"tests.helpers.executor_tasks:{task}", dict(enumerate(many))))
     return [done[number] for number in range(len(many))]
 
@@ -107,7 +111,9 @@ with launcher_from("spawn:1", Path("jobs")) as opened:
 
 @pytest.mark.slow
 def test_processes_end_with_a_caller_that_dies_and_its_script_is_not_run_again(tmp_path):
-    """The script has no ``__main__`` guard, so Python's own process pools would run it again in each process."""
+    """The script has no ``__main__`` guard, so Python's own process pools would run it again
+    in each process.
+    """
     (tmp_path / "script.py").write_text(SCRIPT)
     caller = subprocess.Popen(
         [sys.executable, "script.py"], cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(ROOT)}
@@ -141,7 +147,7 @@ def alive(pid: int) -> bool:
         return False
 
 
-# -- on other machines -------------------------------------------------------------------------------------------------
+# -- on other machines -----------------------------------------------------------------------------
 
 RATE = "algorithm.optimizer.learning_rate"
 TINY = {
@@ -167,7 +173,9 @@ def test_a_launcher_that_accepts_no_more_tasks(tmp_path):
 
 @pytest.mark.slow
 def test_a_sweep_under_dask_loses_nothing_to_a_worker_that_is_killed(tmp_path):
-    """Every run is present exactly once, and its files are identical to those of a sweep in this process."""
+    """Every run is present exactly once, and its files are identical to those of a sweep
+    in this process.
+    """
     import distributed
     import psutil
 
@@ -188,7 +196,9 @@ def test_a_sweep_under_dask_loses_nothing_to_a_worker_that_is_killed(tmp_path):
     ) as cluster:
         killer = threading.Thread(target=kill_a_worker_midway, daemon=True)
         killer.start()
-        found = sweep(TINY, axes, out=tmp_path / "dask", launcher=f"dask:{cluster.scheduler_address}")
+        found = sweep(
+            TINY, axes, out=tmp_path / "dask", launcher=f"dask:{cluster.scheduler_address}"
+        )
         killer.join()
         # A Dask client also works as a launcher.
         with distributed.Client(cluster, set_as_default=False) as client:
@@ -199,7 +209,10 @@ def test_a_sweep_under_dask_loses_nothing_to_a_worker_that_is_killed(tmp_path):
     alone = sweep(TINY, axes, out=tmp_path / "inline")
     for here, there in zip(alone.runs, found.runs, strict=True):
         for name in ("metrics.npz", "summary.json", "spec.toml"):
-            assert (here.folder / name).read_bytes() == (there.folder / name).read_bytes(), (here.label, name)
+            assert (here.folder / name).read_bytes() == (there.folder / name).read_bytes(), (
+                here.label,
+                name,
+            )
 
 
 @pytest.mark.slow
@@ -263,5 +276,8 @@ def test_processes_divide_the_gpus(name, visible, expected, monkeypatch, tmp_pat
 @pytest.mark.slow
 def test_a_worker_exits_even_if_nobody_reaps_its_dead_caller():
     with subprocess.Popen([sys.executable, "-c", ""]) as caller:
-        worker = f"import time, decentral.experiment.launchers as l; l._start_worker({caller.pid}); time.sleep(60); 1 / 0"
+        worker = (
+            f"import time, decentral.experiment.launchers as l; l._start_worker({caller.pid}); "
+            "time.sleep(60); 1 / 0"
+        )
         subprocess.run([sys.executable, "-c", worker], check=True)

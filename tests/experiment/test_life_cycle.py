@@ -1,4 +1,6 @@
-"""The life cycle of a run: one result on every path, final models, saving, callbacks and extension."""
+"""The life cycle of a run: one result on every path, final models, saving,
+callbacks and extension.
+"""
 
 from __future__ import annotations
 
@@ -63,13 +65,19 @@ def simulated(spec, **options):
 
 def all_models(result):
     workers = len(result.final_models.leaves[0][0])
-    return [result.model(worker, seed=seed) for seed in result.seeds for worker in (None, *range(workers))]
+    return [
+        result.model(worker, seed=seed)
+        for seed in result.seeds
+        for worker in (None, *range(workers))
+    ]
 
 
 def assert_same_data(actual, expected, rtol):
     """Compare two pytrees, with a relative tolerance for floating-point numbers."""
     assert jax.tree.structure(actual) == jax.tree.structure(expected)
-    for (path, one), other in zip(jax.tree.leaves_with_path(actual), jax.tree.leaves(expected), strict=True):
+    for (path, one), other in zip(
+        jax.tree.leaves_with_path(actual), jax.tree.leaves(expected), strict=True
+    ):
         if isinstance(one, str):
             assert one == other, path
         else:
@@ -83,7 +91,8 @@ def assert_same_result(actual, expected, rtol=0.0):
     # Runs that a sweep computes together share their batches of events.
     ignored = ("waves",) if rtol else ()
     infos = [
-        {key: value for key, value in one.info.items() if key not in ignored} for one in (actual, expected)
+        {key: value for key, value in one.info.items() if key not in ignored}
+        for one in (actual, expected)
     ]
     assert_same_data(*infos, rtol)
     assert actual.trace.hash == expected.trace.hash
@@ -91,14 +100,18 @@ def assert_same_result(actual, expected, rtol=0.0):
     assert_same_data(actual.link_load(), expected.link_load(), 0.0)
 
 
-# -- one result on every path ------------------------------------------------------------------------------------------
+# -- one result on every path ----------------------------------------------------------------------
 
 COMPUTE = {"kind": "log_normal", "mean_s": 1.0, "sigma": 0.3}
 CLUSTERS = {
     "ideal": None,
     "uniform": {"compute": COMPUTE, "links": LINKS},
     "unequal speeds": {"compute": COMPUTE, "links": LINKS, "speed_sigma": 0.4},
-    "faults": {"compute": COMPUTE, "links": LINKS, "faults": {"crash_every_s": 30.0, "down_s": 2.0}},
+    "faults": {
+        "compute": COMPUTE,
+        "links": LINKS,
+        "faults": {"crash_every_s": 30.0, "down_s": 2.0},
+    },
     "network": {"file": "jean_zay_a100", "compute": COMPUTE},
     "file": {"file": "cluster.toml"},
     "cost model": {"file": "jean_zay_a100", "model": "1b", "batch": 8, "workers": 4},
@@ -108,7 +121,9 @@ CLUSTERS = {
 def test_every_kind_of_cluster_is_compared():
     from decentral.experiment.registry import REGISTRIES
 
-    assert {(table or {}).get("kind", "uniform") for table in CLUSTERS.values()} == set(REGISTRIES["cluster"])
+    assert {(table or {}).get("kind", "uniform") for table in CLUSTERS.values()} == set(
+        REGISTRIES["cluster"]
+    )
 
 
 @pytest.mark.slow
@@ -119,15 +134,21 @@ def test_simulate_run_sweep_and_load_give_the_same_result(cluster, tmp_path, mon
     (tmp_path / "cluster.toml").write_text(tomli_w.dumps(CLUSTERS["uniform"]))
     spec = tables() if CLUSTERS[cluster] is None else tables(cluster=CLUSTERS[cluster])
     expected = simulated(spec)
-    assert {"to_target", "timeline", "hyper_parameters", "chi_1", "realized_chi_2"} <= set(expected.info)
+    assert {"to_target", "timeline", "hyper_parameters", "chi_1", "realized_chi_2"} <= set(
+        expected.info
+    )
 
     assert_same_result(decentral.run(spec, out=tmp_path / "run", plot=False)[0], expected)
     assert_same_result(decentral.load(tmp_path / "run")[0], expected)
     assert_same_result(decentral.load(expected.save(tmp_path / "saved"))[0], expected)
 
     rates = [0.01, SGD["learning_rate"]]
-    found = decentral.sweep(spec, {"algorithm.optimizer.learning_rate": rates}, out=tmp_path / "sweep")
-    assert json.loads((found[1].folder / "manifest.json").read_text())["merged_with"] == [found[0].id]
+    found = decentral.sweep(
+        spec, {"algorithm.optimizer.learning_rate": rates}, out=tmp_path / "sweep"
+    )
+    assert json.loads((found[1].folder / "manifest.json").read_text())["merged_with"] == [
+        found[0].id
+    ]
     assert_same_result(decentral.load(found.folder)[1], expected, rtol=1e-9)
 
 
@@ -150,7 +171,7 @@ def test_results_of_a_spec_and_of_python_are_paired(tmp_path):
     assert [row["paired"] for row in json.loads(unlike.table(format="json"))] == ["-", "-"]
 
 
-# -- final models ------------------------------------------------------------------------------------------------------
+# -- final models ----------------------------------------------------------------------------------
 
 
 class Layer(NamedTuple):
@@ -158,7 +179,11 @@ class Layer(NamedTuple):
     bias: jax.Array
 
 
-INITIAL = {"layers": [Layer(jnp.ones((3, 2)), jnp.zeros(2))], "scale": jnp.array(0.5), "unused": None}
+INITIAL = {
+    "layers": [Layer(jnp.ones((3, 2)), jnp.zeros(2))],
+    "scale": jnp.array(0.5),
+    "unused": None,
+}
 FEATURES = np.random.default_rng(0).standard_normal((32, 3))
 
 
@@ -168,16 +193,24 @@ def sample_loss(params, sample):
 
 
 def own_problem():
-    return decentral.Problem.from_sample_loss(sample_loss, INITIAL, FEATURES.reshape(4, 8, 3), batch_size=2)
+    return decentral.Problem.from_sample_loss(
+        sample_loss, INITIAL, FEATURES.reshape(4, 8, 3), batch_size=2
+    )
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("times_s", [None, (0.0, 3.0)], ids=["record at the end", "no record at the end"])
+@pytest.mark.parametrize(
+    "times_s", [None, (0.0, 3.0)], ids=["record at the end", "no record at the end"]
+)
 def test_the_average_model_has_the_final_loss(times_s):
-    """A2CiD2's parameters keep moving between events, so the stored state alone would have another loss."""
+    """A2CiD2's parameters keep moving between events, so the stored state alone would
+    have another loss.
+    """
     arguments = own_problem(), RING, decentral.A2CiD2(SGD)
     loss = decentral.simulate(*arguments, stop=10.0, seeds=[3, 5], record=Record(count=2)).metrics
-    result = decentral.simulate(*arguments, stop=10.0, seeds=[3, 5], record=Record(count=2, times_s=times_s))
+    result = decentral.simulate(
+        *arguments, stop=10.0, seeds=[3, 5], record=Record(count=2, times_s=times_s)
+    )
     for k, seed in enumerate(result.seeds):
         model = result.model(seed=seed)
         assert jax.tree.structure(model) == jax.tree.structure(INITIAL)
@@ -188,7 +221,9 @@ def test_the_average_model_has_the_final_loss(times_s):
             jax.tree.map(lambda a, b: np.sum((a - b) ** 2), result.model(w, seed=seed), model)
             for w in range(4)
         ]
-        assert sum(jax.tree.leaves(spread)) / 4 == pytest.approx(loss["consensus_distance"][k, -1], rel=1e-4)
+        assert sum(jax.tree.leaves(spread)) / 4 == pytest.approx(
+            loss["consensus_distance"][k, -1], rel=1e-4
+        )
 
 
 @pytest.mark.slow
@@ -209,7 +244,8 @@ def test_saved_models_are_plain_safetensors_and_come_back_as_the_pytree(tmp_path
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("arguments", "name"), [({"worker": 4}, "worker"), ({"seed": 9}, "seed"), ({"like": np.zeros(4)}, "like")]
+    ("arguments", "name"),
+    [({"worker": 4}, "worker"), ({"seed": 9}, "seed"), ({"like": np.zeros(4)}, "like")],
 )
 def test_a_model_that_does_not_exist_is_rejected(arguments, name):
     with pytest.raises(InvalidInput) as caught:
@@ -241,7 +277,8 @@ def test_saving_overwrites_nothing_unless_asked(tmp_path):
     result.save(tmp_path)
     with pytest.raises(InvalidInput):
         result.save(tmp_path)
-    with pytest.raises(InvalidInput):  # The trace and the models would be deleted before they are read.
+    # The trace and the models would be deleted before they are read.
+    with pytest.raises(InvalidInput):
         decentral.load(tmp_path)[0].save(tmp_path, overwrite=True)
     Comparison({"a": result, "b": result}).save(tmp_path, overwrite=True)
     assert list(decentral.load(tmp_path).keys()) == ["a", "b"]
@@ -249,14 +286,16 @@ def test_saving_overwrites_nothing_unless_asked(tmp_path):
     assert main(["report", str(tmp_path)]) == 0
 
 
-# -- callbacks and running folders -------------------------------------------------------------------------------------
+# -- callbacks and running folders -----------------------------------------------------------------
 
 
 @pytest.mark.slow
 def test_a_callback_receives_every_record_when_it_is_made():
     seen = []
     result = simulated(tables(), callback=seen.append)
-    assert [(one.name, one.record, one.seeds) for one in seen] == [("gossip", k, (0, 1)) for k in range(5)]
+    assert [(one.name, one.record, one.seeds) for one in seen] == [
+        ("gossip", k, (0, 1)) for k in range(5)
+    ]
     stacked = {key: np.stack([one.metrics[key] for one in seen], axis=1) for key in seen[0].metrics}
     assert_same_data(stacked, result.metrics, 0.0)
 
@@ -289,12 +328,16 @@ def test_a_folder_can_be_loaded_while_it_runs(tmp_path, monkeypatch):
     np.testing.assert_array_equal(loaded[0].metrics["loss"], finished.metrics["loss"][:, :records])
 
 
-# -- extension ---------------------------------------------------------------------------------------------------------
+# -- extension -------------------------------------------------------------------------------------
 
 METHODS = {
     "poisson": (decentral.A2CiD2(SGD), None, None),
     "edge clocks": (decentral.A2CiD2(SGD), None, CLUSTER),
-    "unequal speeds": (decentral.A2CiD2(SGD), None, dataclasses.replace(CLUSTER, speeds=(1.0, 2.0))),
+    "unequal speeds": (
+        decentral.A2CiD2(SGD),
+        None,
+        dataclasses.replace(CLUSTER, speeds=(1.0, 2.0)),
+    ),
     "rendezvous": (decentral.Gossip(SGD), decentral.Rendezvous(), CLUSTER),
     "mailbox": (decentral.Gossip(SGD), decentral.Mailbox(), CLUSTER),
     "server": (decentral.SGD(SGD), decentral.Server(), CLUSTER),
@@ -305,7 +348,9 @@ METHODS = {
 
 
 def assert_extends(longer, shorter, uninterrupted):
-    """Check that an extended run keeps its records and ends, bit for bit, as an uninterrupted one does."""
+    """Check that an extended run keeps its records and ends, bit for bit, as an
+    uninterrupted one does.
+    """
     records = shorter.metrics["time_s"].shape[1]
     for key, values in longer.metrics.items():
         np.testing.assert_array_equal(values[:, -1], uninterrupted.metrics[key][:, -1], err_msg=key)
@@ -408,7 +453,9 @@ def gossip(optimizer, stop, **options):
 @pytest.mark.slow
 def test_an_optax_transformation_continues_with_another_learning_rate():
     shorter = gossip(optax.sgd(0.01), 200.0)
-    np.testing.assert_allclose(gossip(optax.sgd(0.0), 300.0, resume_from=shorter).model(), shorter.model())
+    np.testing.assert_allclose(
+        gossip(optax.sgd(0.0), 300.0, resume_from=shorter).model(), shorter.model()
+    )
 
 
 @pytest.mark.slow
@@ -423,9 +470,13 @@ def test_only_a_run_that_never_changed_is_computed_again():
     arguments = QUADRATIC, RING, decentral.Gossip(SGD)
     record = Record(count=4, final="model")
     with pytest.warns(RestartWarning):
-        restarted = decentral.resume(decentral.simulate(*arguments, stop=200.0, record=record), stop=300.0)
+        restarted = decentral.resume(
+            decentral.simulate(*arguments, stop=200.0, record=record), stop=300.0
+        )
     assert_extends(restarted, gossip(SGD, 200.0), gossip(SGD, 300.0))
-    continued = decentral.simulate(*arguments, stop=250.0, record=record, resume_from=gossip(0.03, 200.0))
+    continued = decentral.simulate(
+        *arguments, stop=250.0, record=record, resume_from=gossip(0.03, 200.0)
+    )
     with pytest.raises(decentral.InvalidInput, match="cannot be continued"):
         decentral.resume(continued, stop=300.0)
 
@@ -455,11 +506,15 @@ def test_seeds_that_stop_at_different_times_are_computed_again(tmp_path):
 
 @pytest.fixture(scope="module")
 def finished(tmp_path_factory):
-    """The folder of a finished run of two algorithms, and the results of a longer uninterrupted run."""
+    """The folder of a finished run of two algorithms, and the results of a longer
+    uninterrupted run.
+    """
     root = tmp_path_factory.mktemp("extension")
     spec = tables(algorithm=[{"kind": kind, "optimizer": SGD} for kind in ("gossip", "a2cid2")])
     decentral.run(spec, out=root / "short", stop={"time_s": 200.0}, plot=False)
-    return root / "short", decentral.run(spec, out=root / "long", stop={"time_s": 400.0}, plot=False)
+    return root / "short", decentral.run(
+        spec, out=root / "long", stop={"time_s": 400.0}, plot=False
+    )
 
 
 @pytest.mark.slow
@@ -494,7 +549,9 @@ def test_an_extension_that_is_interrupted_between_two_files_is_resumed(
         with pytest.raises(SystemExit):
             decentral.resume(folder, stop=400.0)
     decentral.resume(folder, plot=False)
-    for results in zip(decentral.load(folder), decentral.load(finished[0]), finished[1], strict=True):
+    for results in zip(
+        decentral.load(folder), decentral.load(finished[0]), finished[1], strict=True
+    ):
         assert_extends(*results)
         assert results[0].trace.horizon_s == 400.0
     assert load_spec(folder / "spec.toml") == load_spec(finished[1].folder / "spec.toml")
@@ -504,7 +561,8 @@ def test_an_extension_that_is_interrupted_between_two_files_is_resumed(
 @pytest.mark.slow
 def test_a_failed_extension_keeps_the_finished_run(finished, tmp_path):
     def fail(evaluation):
-        if evaluation.name == "a2cid2":  # The files of the first algorithm have been replaced by now.
+        if evaluation.name == "a2cid2":
+            # The files of the first algorithm have been replaced by now.
             raise ZeroDivisionError
 
     folder = shutil.copytree(finished[0], tmp_path / "run")

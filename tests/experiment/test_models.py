@@ -33,7 +33,8 @@ def test_batched_executor_cannot_keep_states_on_the_host(tmp_path):
     quadratic = {"kind": "quadratic", "d": 2}
     with raises_invalid("executor", "devices.memory_gib"):
         decentral.run(
-            tables(problem=quadratic, executor="batched", devices={"memory_gib": 1.0}), out=tmp_path / "run"
+            tables(problem=quadratic, executor="batched", devices={"memory_gib": 1.0}),
+            out=tmp_path / "run",
         )
 
 

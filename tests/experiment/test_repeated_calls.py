@@ -1,4 +1,6 @@
-"""The same call with the same folder continues where it stopped, and no other call is taken for it."""
+"""The same call with the same folder continues where it stopped, and no other call
+is taken for it.
+"""
 
 import importlib
 import json
@@ -14,7 +16,10 @@ from decentral._internal import progress
 from decentral.simulation.simulation import Simulation
 from tests.helpers.errors import raises_invalid
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::decentral.errors.GridEdgeWarning")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore::decentral.errors.GridEdgeWarning"),
+]
 
 FEATURES = np.random.default_rng(0).normal(size=(4, 8, 2))
 CODE = {"loss": 1.0, "jitted array": 1.0, "score": 1.0, "update": 1.0, "message": 1.0}
@@ -41,7 +46,12 @@ def scores(x, sample):
 
 def call(out, features=FEATURES, **changes):
     problem = decentral.Problem.from_sample_loss(sample_loss, np.zeros(2), features, scores=scores)
-    arguments = {"topology": "ring", "algorithms": [Scaled(0.05)], "stop": 6.0, "record": Record(count=2)}
+    arguments = {
+        "topology": "ring",
+        "algorithms": [Scaled(0.05)],
+        "stop": 6.0,
+        "record": Record(count=2),
+    }
     return compare(problem, out=out, **arguments | changes)
 
 
@@ -178,7 +188,9 @@ def test_a_pytorch_module_is_reused_only_on_request(tmp_path):
     np.testing.assert_equal(again.metrics, first.metrics)
 
 
-def test_a_trial_that_cannot_run_ranks_last_and_a_log_file_shows_progress(tmp_path, monkeypatch, capsys):
+def test_a_trial_that_cannot_run_ranks_last_and_a_log_file_shows_progress(
+    tmp_path, monkeypatch, capsys
+):
     monkeypatch.setattr(progress, "LOG_INTERVAL_S", 0.0)
     settings = {
         "algorithms": [decentral.A2CiD2(0.05)],
@@ -186,7 +198,9 @@ def test_a_trial_that_cannot_run_ranks_last_and_a_log_file_shows_progress(tmp_pa
         "constants": "realized",
     }
     with pytest.warns(decentral.RunWarning, match="could not run, and ranks last"):
-        runs = call(tmp_path, stop=20.0, tune={"protocol.exchanges_per_gradient": [0.001, 1.0]}, **settings)
+        runs = call(
+            tmp_path, stop=20.0, tune={"protocol.exchanges_per_gradient": [0.001, 1.0]}, **settings
+        )
     assert runs[0].info["tuned"] == {"protocol.exchanges_per_gradient": 1.0}
     trials = json.loads((tmp_path / "tuning.json").read_text())["algorithms"]["a2cid2"]["trials"]
     assert ["error" in trial for trial in trials] == [True, False]
@@ -230,5 +244,7 @@ def test_a_comparison_that_grows_computes_only_what_is_new_and_equals_one_call(
     grown = decentral.load(tmp_path / "grown")
     assert grown.table() == at_once.table()
     for result in at_once:
-        np.testing.assert_allclose(grown[result.name].metrics["loss"], result.metrics["loss"], rtol=1e-12)
+        np.testing.assert_allclose(
+            grown[result.name].metrics["loss"], result.metrics["loss"], rtol=1e-12
+        )
         np.testing.assert_allclose(grown[result.name].model(), result.model(), rtol=1e-12)

@@ -1,4 +1,6 @@
-"""Run folders: their contents, their reproducibility, and what is kept when a run is interrupted or fails."""
+"""Run folders: their contents, their reproducibility, and what is kept when a run is
+interrupted or fails.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +49,10 @@ GOSSIP = {"kind": "gossip", "optimizer": {"learning_rate": 0.1}}
 
 
 def tables(**changes) -> dict:
-    """Return a spec with two algorithms on one trace and two seeds, each with its own data. ``changes`` replace whole tables."""
+    """Return a spec with two algorithms on one trace and two seeds, each with its own data.
+
+    ``changes`` replace whole tables.
+    """
     base = {
         "name": "tiny",
         "seed": 3,
@@ -66,7 +71,10 @@ def tables(**changes) -> dict:
 
 @pytest.fixture(scope="module", autouse=True)
 def _quick_plots():
-    """Skip the figures, which take as long as a small run. Only the test that inspects one draws it."""
+    """Skip the figures, which take as long as a small run.
+
+    Only the test that inspects one draws it.
+    """
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("decentral.Comparison.plot", lambda results, title: Figure())
         yield
@@ -92,7 +100,7 @@ def whole(tmp_path_factory) -> Path:
     return run(tables(), out=tmp_path_factory.mktemp("whole") / "run").folder
 
 
-# -- the folder --------------------------------------------------------------------------------------------------------
+# -- the folder ------------------------------------------------------------------------------------
 
 
 @pytest.fixture(scope="module")
@@ -102,7 +110,9 @@ def three(tmp_path_factory) -> Path:
         problem={"kind": "quadratic", "d": 3, "noise": 0.1, "heterogeneity": 1.0, "seed": 0},
         algorithm=[{"kind": "gossip", "name": "plain"}, {"kind": "a2cid2"}, {"kind": "dadao"}],
     )
-    return run(source, out=tmp_path_factory.mktemp("three") / "run", command_line=["decentral", "run"]).folder
+    return run(
+        source, out=tmp_path_factory.mktemp("three") / "run", command_line=["decentral", "run"]
+    ).folder
 
 
 @pytest.mark.slow
@@ -125,15 +135,26 @@ def test_metrics_and_manifest(three):
     }
     with np.load(three / "metrics.npz", allow_pickle=False) as file:
         metrics = dict(file)
-    names = {"time_s", "gradients", "exchanges", "samples", "messages", "bytes", "loss", "suboptimality"}
+    names = {
+        "time_s",
+        "gradients",
+        "exchanges",
+        "samples",
+        "messages",
+        "bytes",
+        "loss",
+        "suboptimality",
+    }
     names |= {"consensus_distance", "distance_to_optimum", "loss_workers", "loss_worst"}
-    assert {f"{algorithm}/{name}" for algorithm in ("plain", "a2cid2", "dadao") for name in names} <= set(
-        metrics
-    )
+    assert {
+        f"{algorithm}/{name}" for algorithm in ("plain", "a2cid2", "dadao") for name in names
+    } <= set(metrics)
     for key, values in metrics.items():
         assert (values.shape, values.dtype) == ((2, RECORDS), np.float64), key
         assert np.isfinite(values).all()
-    np.testing.assert_array_equal(metrics["plain/time_s"], np.tile(np.linspace(0, 16, RECORDS), (2, 1)))
+    np.testing.assert_array_equal(
+        metrics["plain/time_s"], np.tile(np.linspace(0, 16, RECORDS), (2, 1))
+    )
     np.testing.assert_array_equal(metrics["plain/messages"], 2 * metrics["plain/exchanges"])
 
     manifest = manifest_of(three)
@@ -165,7 +186,9 @@ def test_summary(three):
             last, final = metrics[f"{name}/loss"][:, -1], entry["final"]["loss"]
             assert final["mean"] == pytest.approx(last.mean())
             # Student's t with one degree of freedom: 12.706 standard errors
-            assert final["half_width"] == pytest.approx(12.7062 * last.std(ddof=1) / np.sqrt(2), rel=1e-4)
+            assert final["half_width"] == pytest.approx(
+                12.7062 * last.std(ddof=1) / np.sqrt(2), rel=1e-4
+            )
             trace = Trace.load(three / f"trace_{entry['trace']}.npz")
             assert (entry["counts"], entry["events"]) == (trace.counts, len(trace))
             assert entry["realized_per_worker_and_s"] == trace.realized_rates()
@@ -185,7 +208,8 @@ def test_the_spec_is_resolved_and_runs_again_to_the_same_bytes(three, tmp_path):
     spec = tomllib.loads((three / "spec.toml").read_text())
     plain, acid, dadao = spec["algorithm"]
     assert plain["optimizer"]["learning_rate"] > 0
-    assert acid["eta"] == pytest.approx(0.5 / np.sqrt(1 * 0.75))  # ring of 4: chi_1 = 1, chi_2 = 3/4
+    # ring of 4: chi_1 = 1, chi_2 = 3/4
+    assert acid["eta"] == pytest.approx(0.5 / np.sqrt(1 * 0.75))
     assert acid["alpha_tilde"] == pytest.approx(0.5 * np.sqrt(1 / 0.75))
     assert dadao["delta_tilde"] == 1.0
     again = run(three / "spec.toml", out=tmp_path / "again").folder
@@ -204,16 +228,18 @@ def test_targets(tmp_path):
         target = result.info["to_target"]  # reached from below
         assert target["target"] > 0.9 > result.metrics["validation_accuracy"][:, 0].max(), name
         assert target["time_s"]["reached"] == 2
-    # The step size exceeds 2 / L, so the loss only rises and every algorithm would reach its best value at 0 s.
+    # The step size exceeds 2 / L, so the loss only rises and every algorithm would reach its
+    # best value at 0 s.
     wild = {"kind": "gossip", "optimizer": {"kind": "sgd", "learning_rate": 10.0}}
     with pytest.warns(DivergenceWarning):
         done = run(
-            tables(algorithm=[wild], seeds=1, stop={"kind": "time", "time_s": 5.0}), out=tmp_path / "run"
+            tables(algorithm=[wild], seeds=1, stop={"kind": "time", "time_s": 5.0}),
+            out=tmp_path / "run",
         )
     assert done["gossip"].metrics["loss"][0].argmin() == 0
     assert "to_target" not in done["gossip"].info
-    # With Adam, gradients cannot be scaled by the workers' weights. A mean of all gradients needs no such scaling, whatever the
-    # target.
+    # With Adam, gradients cannot be scaled by the workers' weights. A mean of all gradients needs
+    # no such scaling, whatever the target.
     mean = tables(
         problem={"kind": "digits", "weights": "samples"},
         protocol={"kind": "all_reduce"},
@@ -250,7 +276,7 @@ def test_a_trace_is_shared_where_the_clocks_agree():
         assert set(pairing["trace_hash"]) == set(traces.values())
 
 
-# -- interruptions -----------------------------------------------------------------------------------------------------
+# -- interruptions ---------------------------------------------------------------------------------
 
 DRIVER = """
 import os, signal, sys
@@ -304,7 +330,9 @@ class Killed(BaseException):
 
 
 def stop_at(monkeypatch, step: int, error: BaseException, algorithm: str = "gossip") -> None:
-    """Raise ``error`` once in the given step of an algorithm, after the old state is donated and before a new one exists."""
+    """Raise ``error`` once in the given step of an algorithm, after the old state is donated and
+    before a new one exists.
+    """
     real, raised = Simulation.step, []
 
     def limited(self):
@@ -359,7 +387,8 @@ def test_killed_twice(whole, tmp_path, monkeypatch):
     assert [set(again) for again in manifest["resumed"]] == 2 * [
         {"start", "versions", "commit", "package_hash"}
     ]
-    assert manifest["wall_s"]["gossip"]["compile"] > compiled_s > 0  # The time is summed over all attempts.
+    # The time is summed over all attempts.
+    assert manifest["wall_s"]["gossip"]["compile"] > compiled_s > 0
 
 
 @pytest.fixture(scope="module")
@@ -429,7 +458,9 @@ def test_what_would_change_the_results_is_rejected(cut, tmp_path):
 
     assert_rejected(raises_invalid("trace_hash", "'jax'"), trace_hash={"gossip": ["0"]})
     assert_rejected(raises_invalid("spec.toml"), spec.replace("rate = 0.1", "rate = 0.2"))
-    assert_rejected(raises_invalid("jax_enable_x64", "JAX_ENABLE_X64=0", got=True), flags={"x64": False})
+    assert_rejected(
+        raises_invalid("jax_enable_x64", "JAX_ENABLE_X64=0", got=True), flags={"x64": False}
+    )
     for content in ("{", "[]", ""):
         (folder / "manifest.json").write_text(content)
         with raises_invalid("manifest"):
@@ -474,7 +505,7 @@ def test_checkpoints_take_a_tenth_of_the_time(tmp_path, monkeypatch):
     assert len(written) == 4  # The final state is always saved.
 
 
-# -- failures ----------------------------------------------------------------------------------------------------------
+# -- failures --------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -485,7 +516,9 @@ def test_a_run_that_diverges(tmp_path):
     with pytest.raises(decentral.Diverged) as caught:
         run(tables(algorithm=wild, stop=stop, record=record), out=folder)
     error, words = caught.value, str(caught.value)
-    assert mentions(words, "gossip", f"worker {error.worker}", f"seed {error.seed}", "NaN", "0.2", "60 s")
+    assert mentions(
+        words, "gossip", f"worker {error.worker}", f"seed {error.seed}", "NaN", "0.2", "60 s"
+    )
     assert mentions(words, folder / "metrics.npz")
     with np.load(folder / "metrics.npz") as metrics:
         assert {key.split("/")[0] for key in metrics.files} == {"gossip"}
@@ -526,7 +559,8 @@ def test_interrupted(whole, tmp_path, monkeypatch):
         stop_at(patch, 4, KeyboardInterrupt(), algorithm="a2cid2")
         with (
             raises_with(Interrupted, f"decentral resume {folder}"),
-            contextlib.suppress(Exception),  # A loop that tolerates failed runs must not swallow Ctrl-C.
+            # A loop that tolerates failed runs must not swallow Ctrl-C.
+            contextlib.suppress(Exception),
         ):
             run(tables(), out=folder)
     assert manifest_of(folder)["status"] == "interrupted"
@@ -536,7 +570,9 @@ def test_interrupted(whole, tmp_path, monkeypatch):
         np.testing.assert_array_equal(partial["a2cid2/loss"], full["a2cid2/loss"][:, :4])
     # The results of one attempt are kept, even if the next attempt stops earlier.
     with monkeypatch.context() as patch:
-        patch.setattr(Simulation, "warm_up", lambda self: (_ for _ in ()).throw(KeyboardInterrupt()))
+        patch.setattr(
+            Simulation, "warm_up", lambda self: (_ for _ in ()).throw(KeyboardInterrupt())
+        )
         with pytest.raises(Interrupted):
             resume(folder)
     assert (folder / "metrics.npz").read_bytes() == recorded
@@ -547,7 +583,9 @@ def test_interrupted(whole, tmp_path, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.usefixtures("_listens_to_ctrl_c")
 def test_ctrl_c_that_python_drops(tmp_path, monkeypatch):
-    """If Ctrl-C arrives during a callback of the garbage collector, Python prints the exception and continues."""
+    """If Ctrl-C arrives during a callback of the garbage collector, Python prints the
+    exception and continues.
+    """
     real = Simulation.step
 
     class Collected:
@@ -571,7 +609,10 @@ def test_ctrl_c_that_python_drops(tmp_path, monkeypatch):
 @pytest.mark.sample("3_writes_fit")
 @pytest.mark.parametrize("writes_that_fit", [0, 1, 3], ids="{}_writes_fit".format)
 def test_a_full_disk(writes_that_fit, whole, tmp_path, monkeypatch):
-    """The disk is full after some writes. Earlier checkpoints are kept, and the run can be resumed."""
+    """The disk is full after some writes.
+
+    Earlier checkpoints are kept, and the run can be resumed.
+    """
     folder = tmp_path / "run"
     real_replacing = folders.replacing
     writes = []
@@ -589,7 +630,11 @@ def test_a_full_disk(writes_that_fit, whole, tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(folders, "replacing", replacing)
         with raises_with(RunFailed, "No space left on device", "decentral resume"):
-            run(tables(record={"count": RECORDS - 1, "trace": False}), out=folder, checkpoint_every_s=0)
+            run(
+                tables(record={"count": RECORDS - 1, "trace": False}),
+                out=folder,
+                checkpoint_every_s=0,
+            )
     assert manifest_of(folder)["status"] == "failed"
     assert "No space left" in manifest_of(folder)["error"]
     assert not list(folder.rglob("*.tmp"))
@@ -601,7 +646,9 @@ def test_a_full_disk(writes_that_fit, whole, tmp_path, monkeypatch):
 
 @pytest.mark.slow
 def test_faults_of_the_machine_and_of_the_program(whole, tmp_path, monkeypatch):
-    """A failed run keeps its traceback, a manifest with the error, and the results recorded so far."""
+    """A failed run keeps its traceback, a manifest with the error, and the results
+    recorded so far.
+    """
     full = jax.errors.JaxRuntimeError("RESOURCE_EXHAUSTED: Out of memory allocating 9 bytes")
     for name, error, raised, words in (
         ("full", full, RunFailed, "JaxRuntimeError: RESOURCE_EXHAUSTED"),
@@ -617,7 +664,7 @@ def test_faults_of_the_machine_and_of_the_program(whole, tmp_path, monkeypatch):
     assert same_metrics(tmp_path / "bug", whole)
 
 
-# -- where it is written -----------------------------------------------------------------------------------------------
+# -- where it is written ---------------------------------------------------------------------------
 
 
 def test_folders_are_counted_even_if_many_begin_at_once(tmp_path, monkeypatch):
@@ -645,7 +692,11 @@ def test_a_folder_that_is_taken(whole, tmp_path):
         (tmp_path, raises_invalid("--out", "--overwrite"), False),
         (tmp_path, raises_invalid("--overwrite"), True),
         (tmp_path / "notes.txt", raises_invalid("--out", "notes.txt"), False),
-        (tmp_path / "notes.txt" / "run", raises_invalid("--out", "notes.txt/run", "Errno 20"), False),
+        (
+            tmp_path / "notes.txt" / "run",
+            raises_invalid("--out", "notes.txt/run", "Errno 20"),
+            False,
+        ),
         (whole, raises_invalid("--out", "--overwrite"), False),
     ):
         with rejected:
@@ -696,7 +747,7 @@ def test_files_appear_whole_and_json_has_no_nan(tmp_path):
     assert json.loads(before["x.json"]) == {"a": [None, 1.5, 3, [np.inf, -np.inf, 'x" Infinity']]}
 
 
-# -- rejected before anything is written --------------------------------------------------------------------------------
+# -- rejected before anything is written -----------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -723,7 +774,10 @@ def test_bad_input_leaves_nothing_behind(tmp_path):
             {"record": {"target_metric": "loss", "evaluate": False}},
             raises_invalid("record.target_metric", got="loss"),
         ),
-        ({"algorithm": [momentum]}, raises_invalid("algorithm.gossip.optimizer.momentum", got="much")),
+        (
+            {"algorithm": [momentum]},
+            raises_invalid("algorithm.gossip.optimizer.momentum", got="much"),
+        ),
         (
             {"algorithm": [{"kind": "dadao"}], "protocol": {"gradients_per_s": 2.0}},
             raises_invalid("protocol.gradients_per_s", got=2.0),
@@ -737,7 +791,11 @@ def test_bad_input_leaves_nothing_behind(tmp_path):
             raises_invalid("problem.d", got=1000000),
         ),
         (
-            {"topology": {"kind": "erdos_renyi", "n": 12, "probability": 0.25}, "seed": 0, "seeds": 8},
+            {
+                "topology": {"kind": "erdos_renyi", "n": 12, "probability": 0.25},
+                "seed": 0,
+                "seeds": 8,
+            },
             raises_invalid("graph", 2),
         ),
         (
@@ -756,20 +814,28 @@ def test_bad_input_leaves_nothing_behind(tmp_path):
 
 
 @pytest.mark.slow
-def test_what_does_not_fit_into_memory_is_rejected_with_numbers_before_it_is_built(tmp_path, monkeypatch):
+def test_what_does_not_fit_into_memory_is_rejected_with_numbers_before_it_is_built(
+    tmp_path, monkeypatch
+):
     # Each rejection first collects garbage, which takes seconds late in a test session.
     monkeypatch.setattr("decentral._internal.host_memory.release_unused_memory", lambda: None)
     began = time.process_time()
     for changes, words in (
         (
-            {"topology": {"kind": "ring", "n": 10**7}, "stop": {"kind": "time", "time_s": 10_000.0}},
+            {
+                "topology": {"kind": "ring", "n": 10**7},
+                "stop": {"kind": "time", "time_s": 10_000.0},
+            },
             "for 3e+11 events",
         ),
         ({"stop": {"kind": "time", "time_s": 1e9}}, "for 1.2e+10 events"),
         ({"stop": {"kind": "gradients", "gradients": 2 * 10**9}}, "6e+09"),
         ({"seeds": 10**9}, "9.6e+10"),
         (
-            {"topology": {"kind": "ring", "n": 2 * 10**9}, "stop": {"kind": "time", "time_s": 1e-9}},
+            {
+                "topology": {"kind": "ring", "n": 2 * 10**9},
+                "stop": {"kind": "time", "time_s": 1e-9},
+            },
             "2,000,000,",
         ),
     ):
@@ -779,14 +845,20 @@ def test_what_does_not_fit_into_memory_is_rejected_with_numbers_before_it_is_bui
     assert time.process_time() - began < 20
     monkeypatch.setattr("decentral._internal.host_memory.available_bytes", lambda: 500e3)
     with raises_invalid("memory", "0.0", 8):
-        run(tables(problem={"kind": "quadratic", "d": 1000, "structure": "scalar"}), out=tmp_path / "run")
+        run(
+            tables(problem={"kind": "quadratic", "d": 1000, "structure": "scalar"}),
+            out=tmp_path / "run",
+        )
     assert not list(tmp_path.iterdir())
 
 
 @pytest.mark.slow
 def test_float64_where_the_environment_disables_it(tmp_path, monkeypatch):
     monkeypatch.setenv("JAX_ENABLE_X64", "0")
-    with jax.enable_x64(False), raises_invalid("problem.dtype", "JAX_ENABLE_X64=1", "float32", got="float64"):
+    with (
+        jax.enable_x64(False),
+        raises_invalid("problem.dtype", "JAX_ENABLE_X64=1", "float32", got="float64"),
+    ):
         run(tables(), out=tmp_path / "run")
     assert not list(tmp_path.iterdir())
 
@@ -817,7 +889,8 @@ def test_a_huge_input_file_is_hashed_by_samples(tmp_path):
         ("c", 2**36, b"2"),
         ("d", 2**36 + 1, b"1"),
     ):
-        with open(tmp_path / name, "wb") as file:  # The file is sparse. Reading all of it would take minutes.
+        # The file is sparse. Reading all of it would take minutes.
+        with open(tmp_path / name, "wb") as file:
             file.seek(size)
             file.write(end)
         hashes += input_hashes({"problem": {"path": str(tmp_path / name)}}).values()

@@ -1,4 +1,6 @@
-"""A run loses no file of the user's, accepts only its own checkpoints, and survives SIGTERM and a full disk."""
+"""A run loses no file of the user's, accepts only its own checkpoints, and survives SIGTERM
+and a full disk.
+"""
 
 import errno
 import json
@@ -64,7 +66,9 @@ def status_of(folder: Path) -> str:
 
 
 def terminated(folder: Path, **overrides) -> Interrupted:
-    """Start a run whose first checkpoint would be due in an hour, and send it SIGTERM in the middle."""
+    """Start a run whose first checkpoint would be due in an hour, and send it
+    SIGTERM in the middle.
+    """
 
     def send(evaluation):
         if evaluation.record == 2:
@@ -74,7 +78,9 @@ def terminated(folder: Path, **overrides) -> Interrupted:
             assert status_of(folder) == "interrupted"
 
     with pytest.raises(Interrupted) as caught:
-        decentral.run(SPEC, out=folder, plot=False, callback=send, checkpoint_every_s=3600.0, **overrides)
+        decentral.run(
+            SPEC, out=folder, plot=False, callback=send, checkpoint_every_s=3600.0, **overrides
+        )
     return caught.value
 
 
@@ -90,7 +96,11 @@ def test_sigterm_leaves_a_checkpoint_and_advice_that_can_be_pasted(finished, tmp
     assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
     assert status_of(folder) == "interrupted"
     assert "SIGTERM" in message
-    assert shlex.split(message.partition("To continue: ")[2]) == ["decentral", "resume", str(folder)]
+    assert shlex.split(message.partition("To continue: ")[2]) == [
+        "decentral",
+        "resume",
+        str(folder),
+    ]
     evaluations = []
     resumed = decentral.resume(folder, plot=False, callback=evaluations.append)
     assert [evaluation.record for evaluation in evaluations] == [3, 4]
@@ -115,7 +125,9 @@ def test_the_users_own_handler_of_sigterm_is_kept(tmp_path):
     received = []
     previous = signal.signal(signal.SIGTERM, lambda number, _: received.append(number))
     try:
-        decentral.run(SPEC, out=tmp_path, plot=False, callback=lambda _: signal.raise_signal(signal.SIGTERM))
+        decentral.run(
+            SPEC, out=tmp_path, plot=False, callback=lambda _: signal.raise_signal(signal.SIGTERM)
+        )
     finally:
         signal.signal(signal.SIGTERM, previous)
     assert received == [signal.SIGTERM] * 5
@@ -220,4 +232,6 @@ def test_a_disk_that_fills_at_any_file_gives_one_message_and_loses_nothing(
 def test_each_run_of_a_batch_stores_its_own_models(finished, tmp_path):
     *_, last = decentral.sweep(SPEC, {RATE: [0.01, 0.02, 0.05]}, out=tmp_path)
     assert json.loads((last.folder / "manifest.json").read_text())["merged_with"]
-    np.testing.assert_allclose(decentral.load(last.folder)[0].model(), finished[0].model(), rtol=1e-9)
+    np.testing.assert_allclose(
+        decentral.load(last.folder)[0].model(), finished[0].model(), rtol=1e-9
+    )

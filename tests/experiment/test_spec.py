@@ -1,4 +1,6 @@
-"""Specs: which tables are accepted, how invalid ones are reported, and the effect of --set and [smoke]."""
+"""Specs: which tables are accepted, how invalid ones are reported, and the effect of
+--set and [smoke].
+"""
 
 from __future__ import annotations
 
@@ -50,7 +52,7 @@ def set_(*overrides: str, **changes) -> Spec:
     return load_spec(tables(**changes), overrides=overrides)
 
 
-# -- the grammar -------------------------------------------------------------------------------------------------------
+# -- the grammar -----------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -62,7 +64,9 @@ def test_every_topology_protocol_and_stop_is_reachable():
         protocols = load_spec(tables(protocol={"kind": kind} | needs)).protocols()
         assert all(isinstance(protocol, cls) for protocol in protocols.values())
     for kind, needs in {"time": {"time_s": 3}, "gradients": {"gradients": 50}}.items():
-        assert load_spec(tables(stop={"kind": kind} | needs)).experiment().stop == STOPS[kind](**needs)
+        assert load_spec(tables(stop={"kind": kind} | needs)).experiment().stop == STOPS[kind](
+            **needs
+        )
 
 
 @pytest.mark.slow
@@ -81,7 +85,9 @@ def test_every_problem_is_reachable(kind, tmp_path):
 def test_every_algorithm_is_reachable_with_every_number_it_takes():
     for kind, cls in ALGORITHMS.items():
         arguments = inspect.signature(cls).parameters.items()
-        numbers = {name: 0.25 for name, argument in arguments if "float" in str(argument.annotation)}
+        numbers = {
+            name: 0.25 for name, argument in arguments if "float" in str(argument.annotation)
+        }
         if kind == "demo":  # Its other numbers belong to its outer optimizer.
             numbers = {"error_feedback": 0.25}
         wanted = [{"name": "wanted", "kind": kind, **numbers}]
@@ -107,7 +113,9 @@ def test_every_field_of_record_is_reachable_but_states():
         "final": "model",
     }
     assert load_spec(tables(record=values)).experiment().record == Record(**values)
-    assert load_spec(tables(record={"times_s": [1, 2.5]})).experiment().record == Record(times_s=(1.0, 2.5))
+    assert load_spec(tables(record={"times_s": [1, 2.5]})).experiment().record == Record(
+        times_s=(1.0, 2.5)
+    )
     assert load_spec(tables(record={"events": [1, 2]})).experiment().record == Record(events=(1, 2))
     named = {field.name for field in dataclasses.fields(Record)}
     assert named - set(values) - {"times_s", "events"} == {"states"}
@@ -138,7 +146,8 @@ def test_a_spec_is_frozen_and_its_source_left_as_it_was():
     seed=st.integers(0, 2**31 - 200),
     seeds=st.integers(1, 100),
     time_s=st.floats(1e-6, 1e9),
-    times_s=st.none() | st.lists(st.floats(1e-9, 1e6), min_size=1, max_size=4, unique=True).map(sorted),
+    times_s=st.none()
+    | st.lists(st.floats(1e-9, 1e6), min_size=1, max_size=4, unique=True).map(sorted),
     learning_rate=st.just(0.0) | st.floats(1e-30, 1e3),
     alpha=st.none() | st.floats(1e-30, 1),
     dtype=st.none() | st.sampled_from(["float32", "float64"]),
@@ -174,7 +183,9 @@ def test_packaged_experiments_are_valid(name):
     full, smoke = load_spec(name), load_spec(name, smoke=True)
     length = "time_s" if full.stop.kind == "time" else full.stop.kind
     if smoke.stop.kind == full.stop.kind:
-        size, smaller = (spec.topology.n * spec.seeds * getattr(spec.stop, length) for spec in (full, smoke))
+        size, smaller = (
+            spec.topology.n * spec.seeds * getattr(spec.stop, length) for spec in (full, smoke)
+        )
         assert smaller < size
     else:
         assert smoke.stop.gradients < 20
@@ -185,22 +196,31 @@ def test_seeds_drive_all_draws_but_those_of_a_table_with_its_own_seed():
     random = {"kind": "random_regular", "n": 8, "degree": 3}
     spec = load_spec(tables(topology=random, seeds=2))
     assert (spec.topology_of(0).edges != spec.topology_of(1).edges).any()
-    fixed = load_spec(tables(topology=random | {"seed": 1}, problem={"kind": "quadratic", "d": 3, "seed": 0}))
+    fixed = load_spec(
+        tables(topology=random | {"seed": 1}, problem={"kind": "quadratic", "d": 3, "seed": 0})
+    )
     assert (fixed.topology_of(0).edges == spec.topology_of(1).edges).all()
 
 
 def test_an_algorithm_of_the_users_own_module_needs_none_of_our_imports(monkeypatch):
-    """The base class's annotations are resolved in its own module, whatever the algorithm's module imports."""
+    """The base class's annotations are resolved in its own module, whatever the
+    algorithm's module imports.
+    """
     names = {"__name__": "elsewhere"}
-    code = "import decentral\n\n@decentral.pytree\nclass Own(decentral.Algorithm):\n    part: float = 0.5\n"
+    code = (
+        "import decentral\n\n@decentral.pytree\nclass Own(decentral.Algorithm):\n    "
+        "part: float = 0.5\n"
+    )
     exec(compile(code, "elsewhere.py", "exec", dont_inherit=True), names)
     monkeypatch.setitem(ALGORITHMS, "own", names["Own"])
-    own = load_spec(tables(algorithm={"kind": "own", "part": 0.25, "feedback": {"kind": "backprop"}}))
+    own = load_spec(
+        tables(algorithm={"kind": "own", "part": 0.25, "feedback": {"kind": "backprop"}})
+    )
     assert own.algorithms["own"].part == 0.25
     assert isinstance(own.algorithms["own"], decentral.Algorithm)
 
 
-# -- invalid specs -----------------------------------------------------------------------------------------------------
+# -- invalid specs ---------------------------------------------------------------------------------
 
 
 def test_everything_that_is_wrong_at_once():
@@ -214,7 +234,11 @@ def test_everything_that_is_wrong_at_once():
         stop={"kind": "time", "time_s": 0},
         protocol={"kind": "poisson", "gradients_per_s": -1},
         record={"count": 0},
-        algorithm=[{"kind": "gossip", "alhpa": 0.5}, {"kind": "a2cid2", "order": "sd"}, {"kind": "adao"}],
+        algorithm=[
+            {"kind": "gossip", "alhpa": 0.5},
+            {"kind": "a2cid2", "order": "sd"},
+            {"kind": "adao"},
+        ],
     )
     assert sorted(rejected_keys(wrong)) == sorted(
         [
@@ -247,15 +271,24 @@ def gossip(**keys) -> dict:
     [
         # near misses
         ({"topolgy": {"kind": "ring"}}, raises_invalid("topolgy", "'topology'")),
-        ({"topology": {"kind": "rng", "n": 4}}, raises_invalid("topology.kind", "'ring'", got="rng")),
+        (
+            {"topology": {"kind": "rng", "n": 4}},
+            raises_invalid("topology.kind", "'ring'", got="rng"),
+        ),
         (
             {"topology": {"kind": "torus", "n": 4, "row": 2}},
             raises_invalid("topology.row", "'torus'", "'rows'"),
         ),
         ({"record": {"spacing": "lag"}}, raises_invalid("record.spacing", "'log'", got="lag")),
-        ({"algorithm": [{"kind": "acid"}]}, raises_invalid("algorithm.acid.kind", "'a2cid2'", got="acid")),
+        (
+            {"algorithm": [{"kind": "acid"}]},
+            raises_invalid("algorithm.acid.kind", "'a2cid2'", got="acid"),
+        ),
         (gossip(alhpa=1.0), raises_invalid("algorithm.gossip.alhpa", "'gossip'", "'alpha'")),
-        (gossip(optimizer={"kind": "sdg"}), raises_invalid("algorithm.gossip.optimizer.kind", got="sdg")),
+        (
+            gossip(optimizer={"kind": "sdg"}),
+            raises_invalid("algorithm.gossip.optimizer.kind", got="sdg"),
+        ),
         (
             gossip(optimizer={"momentun": 1}),
             raises_invalid("algorithm.gossip.optimizer.momentun", "'momentum'"),
@@ -273,7 +306,10 @@ def gossip(**keys) -> dict:
         ({"stop": {"kind": "time", "time_s": "10"}}, raises_invalid("stop.time_s", got="10")),
         ({"record": {"times_s": 3}}, raises_invalid("record.times_s", got=3)),
         ({"record": {"times_s": [1, "2"]}}, raises_invalid("record.times_s.1", got="2")),
-        ({"problem": {"kind": "quadratic", "d": 3, "dtype": 64}}, raises_invalid("problem.dtype", got=64)),
+        (
+            {"problem": {"kind": "quadratic", "d": 3, "dtype": 64}},
+            raises_invalid("problem.dtype", got=64),
+        ),
         ({"seed": 1.0}, raises_invalid("seed", got=1.0)),
         ({"name": 3}, raises_invalid("name", got=3)),
         ({"algorithm": 3}, raises_invalid("algorithm", "[[algorithm]]", *ALGORITHMS)),
@@ -331,18 +367,24 @@ def test_one_problem_is_one_line_with_name_value_and_what_is_allowed(changes, re
 
 
 def test_the_graph_that_is_looked_at_is_the_run_s_own():
-    """This random graph is disconnected for some seeds, so whether a spec is valid depends on its seed."""
+    """This random graph is disconnected for some seeds, so whether a spec is valid
+    depends on its seed.
+    """
     sparse = {"kind": "erdos_renyi", "n": 12, "probability": 0.2}
     connected = []
     for seed in range(12):
         with contextlib.suppress(InvalidInputs):
-            connected.append((seed, load_spec(tables(topology=sparse, seed=seed)).topology_of(seed)))
+            connected.append(
+                (seed, load_spec(tables(topology=sparse, seed=seed)).topology_of(seed))
+            )
     assert 0 < len(connected) < 12
     for seed, graph in connected:
-        assert (load_spec(tables(topology=sparse | {"seed": seed})).topology_of(0).edges == graph.edges).all()
+        assert (
+            load_spec(tables(topology=sparse | {"seed": seed})).topology_of(0).edges == graph.edges
+        ).all()
 
 
-# -- files -------------------------------------------------------------------------------------------------------------
+# -- files -----------------------------------------------------------------------------------------
 
 
 def test_files_are_utf_8_and_packaged_ones_are_found_by_name(tmp_path, monkeypatch):
@@ -365,7 +407,7 @@ def test_files_are_utf_8_and_packaged_ones_are_found_by_name(tmp_path, monkeypat
             find_spec(name)
 
 
-# -- overrides and smoke -----------------------------------------------------------------------------------------------
+# -- overrides and smoke ---------------------------------------------------------------------------
 
 
 def test_an_override_is_a_dotted_key_and_a_toml_value_or_a_bare_word():
@@ -400,7 +442,9 @@ def test_overrides_of_tables_and_algorithms():
     assert set_("record.count=7").record.count == 7  # makes the table it needs
     assert set_("topology.n=6", "topology.n=8").topology.n == 8
     everyone = set_("algorithm.optimizer.learning_rate=0.5", "algorithm.alpha=0.25")
-    assert [(one.optimizer["learning_rate"], one.alpha) for one in everyone.algorithm] == [(0.5, 0.25)] * 2
+    assert [(one.optimizer["learning_rate"], one.alpha) for one in everyone.algorithm] == [
+        (0.5, 0.25)
+    ] * 2
     assert set_("algorithm.lr=0.5", "algorithm.alpha=0.25") == everyone
     one = set_("algorithm.a2cid2.eta=0.125", "algorithm.gossip.optimizer.learning_rate=0.5")
     assert (one.algorithm[1].eta, one.algorithm[1].optimizer) == (0.125, None)
@@ -417,7 +461,10 @@ def test_overrides_of_tables_and_algorithms():
         ("topology.n.x=3", raises_invalid("--set topology.n.x", got=3)),
         ('topology.n="6"', raises_invalid("topology.n", got="6")),
         ("algorithm.gosip.alpha=1.0", raises_invalid("algorithm.gossip.gosip")),
-        ("algorithm.gosip.alpha=1.0", raises_invalid("algorithm.gosip", "algorithm.NAME.X", "'gossip'")),
+        (
+            "algorithm.gosip.alpha=1.0",
+            raises_invalid("algorithm.gosip", "algorithm.NAME.X", "'gossip'"),
+        ),
         ("algorithm.gossip=1.0", raises_invalid("--set algorithm.gossip", "algorithm.NAME.X")),
         ("algorithm.eta=0.1", raises_invalid("algorithm.gossip.eta", "'gossip'")),
     ],
@@ -455,13 +502,17 @@ def test_what_smoke_rejects():
     ):
         with rejected:
             load_spec(source, smoke=True)
-    assert read_tables(tables(anything={"goes": [1]})) == tables(anything={"goes": [1]}), "validates nothing"
+    assert read_tables(tables(anything={"goes": [1]})) == tables(anything={"goes": [1]}), (
+        "validates nothing"
+    )
 
 
 @pytest.mark.parametrize("kind", [{}, {"file": "wan_five", "flops_per_gradient": 1e12}])
 def test_the_nic_of_a_server_may_be_unlimited(kind):
     spec = load_spec(tables(cluster=kind | {"server_nic_bytes_per_s": float("inf")}))
-    assert tomllib.loads(tomli_w.dumps(spec.as_dict()))["cluster"]["server_nic_bytes_per_s"] == float("inf")
+    assert tomllib.loads(tomli_w.dumps(spec.as_dict()))["cluster"][
+        "server_nic_bytes_per_s"
+    ] == float("inf")
 
 
 def test_a_table_that_is_set_for_all_algorithms_can_then_be_changed_for_one():
@@ -473,5 +524,7 @@ def test_a_table_that_is_set_for_all_algorithms_can_then_be_changed_for_one():
 
 def test_the_grid_of_a_named_algorithm_takes_precedence_even_if_there_is_no_other():
     tune = {"algorithm": {"gossip": {"lr": [0.1, 0.2]}, "lr": [1.0, 2.0]}}
-    spec = load_spec(tables(algorithm=[{"kind": "gossip", "optimizer": {"kind": "sgd"}}], tune=tune))
+    spec = load_spec(
+        tables(algorithm=[{"kind": "gossip", "optimizer": {"kind": "sgd"}}], tune=tune)
+    )
     assert spec.experiment().grids() == {"gossip": {"optimizer.learning_rate": [0.1, 0.2]}}

@@ -1,4 +1,6 @@
-"""Sweeps: planning, batching and resuming, and that the results do not depend on the launcher or on interruptions."""
+"""Sweeps: planning, batching and resuming, and that the results do not depend on the launcher or
+on interruptions.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,13 @@ BASE = {
     "seed": 3,
     "seeds": 2,
     "topology": {"kind": "ring", "n": 4},
-    "problem": {"kind": "quadratic", "d": 3, "noise": 0.1, "heterogeneity": 1.0, "dtype": "float32"},
+    "problem": {
+        "kind": "quadratic",
+        "d": 3,
+        "noise": 0.1,
+        "heterogeneity": 1.0,
+        "dtype": "float32",
+    },
     "stop": {"kind": "time", "time_s": 16.0},
     "record": {"count": 4},
     "algorithm": [{"kind": "gossip", "optimizer": {"kind": "sgd", "learning_rate": 0.1}}],
@@ -48,14 +56,19 @@ def _in_a_folder_of_its_own(tmp_path, monkeypatch):
 
 
 class Workers:
-    """An executor that only writes a manifest for each run. A process dies if a run has one of the ``deadly`` learning rates."""
+    """An executor that only writes a manifest for each run.
+
+    A process dies if a run has one of the ``deadly`` learning rates.
+    """
 
     def __init__(self, deaths: int = 0) -> None:
         self.deaths, self.deadly, self.ran = deaths, [13.0], list[str]()
 
     def submit(self, function, /, *arguments) -> Future:
         folder, group = Path(arguments[-2]), arguments[-1]
-        runs = [run for run in groups_of(folder)[group] if not (folder / "runs" / run["id"]).exists()]
+        runs = [
+            run for run in groups_of(folder)[group] if not (folder / "runs" / run["id"]).exists()
+        ]
         future: Future = Future()
         self.deaths -= 1
         if self.deaths >= 0 or any(run["set"].get(RATE) in self.deadly for run in runs):
@@ -71,14 +84,18 @@ class Workers:
 
 def groups_of(source: Path | sweep_plan.SweepPlan) -> dict[int, list[dict]]:
     """Return the runs of each group, as listed in ``sweep.json``."""
-    record = json.loads((source / "sweep.json").read_text()) if isinstance(source, Path) else source.record
+    record = (
+        json.loads((source / "sweep.json").read_text())
+        if isinstance(source, Path)
+        else source.record
+    )
     groups: dict[int, list[dict]] = {}
     for run in record["runs"]:
         groups.setdefault(run["group"], []).append(run)
     return groups
 
 
-# -- planning ----------------------------------------------------------------------------------------------------------
+# -- planning --------------------------------------------------------------------------------------
 
 
 def test_points_of_a_grid_and_of_a_list():
@@ -119,7 +136,9 @@ def test_what_is_wrong_is_reported_before_anything_is_written(arguments, words, 
 @pytest.mark.slow
 def test_all_problems_at_once_with_the_messages_of_a_single_run():
     with pytest.raises(InvalidInputs) as caught:
-        sweep_plan.plan_sweep(BASE, {"topology.n": [4, 0], "protocol.kind": ["poisson", "all_reduce"]})
+        sweep_plan.plan_sweep(
+            BASE, {"topology.n": [4, 0], "protocol.kind": ["poisson", "all_reduce"]}
+        )
     # One is in the tables, and one appears when the graph and the problem are built.
     assert len(caught.value.problems) == 2
     tables = BASE | {"record": {"count": 4, "target_metric": "sub_optimality"}}
@@ -131,7 +150,7 @@ def test_all_problems_at_once_with_the_messages_of_a_single_run():
     assert not Path("runs").exists()
 
 
-# -- execution ---------------------------------------------------------------------------------------------------------
+# -- execution -------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -142,13 +161,18 @@ def test_a_run_is_named_by_its_spec_and_points_that_are_one_run_are_folded():
         {"protocol.kind": "poisson"},
         {"algorithm.name": "gossip"},
     ]
-    same += [{"algorithm.optimizer.nesterov": False}, {"algorithm.alpha": 0.5}, {"record.evaluate": True}]
+    same += [
+        {"algorithm.optimizer.nesterov": False},
+        {"algorithm.alpha": 0.5},
+        {"record.evaluate": True},
+    ]
     plan = sweep_plan.plan_sweep(
         BASE, points=[{"topology.n": 8}, *same, {RATE: 1}, {RATE: 1.0}, {"stop.time_s": 16}]
     )
     assert len(plan.specs) == 3
     assert (
-        next(iter(plan.specs)) == source_hash(load_spec(BASE | {"topology": {"kind": "ring", "n": 8}}))[:12]
+        next(iter(plan.specs))
+        == source_hash(load_spec(BASE | {"topology": {"kind": "ring", "n": 8}}))[:12]
     )
     assert plan.folder == Path("runs/tiny-sweep")
     assert not plan.folder.exists()
@@ -187,7 +211,11 @@ def test_a_repeated_sweep_runs_what_is_missing_and_a_larger_one_adds_runs():
     assert workers.ran == [found.runs[0].id]
     workers.deadly = []
     retried = decentral.sweep(BASE, {RATE: [0.1, 13.0]}, launcher=workers, retry=True)
-    assert workers.ran == [run.id for run in retried.having("finished")] == [run.id for run in found.runs]
+    assert (
+        workers.ran
+        == [run.id for run in retried.having("finished")]
+        == [run.id for run in found.runs]
+    )
     groups = groups_of(found.folder)
     more = decentral.sweep(BASE, {RATE: [0.1, 0.2], "topology.n": [4, 8]}, launcher=workers)
     assert len(more.runs) == 5  # The run with topology.n = 4 and the first rate already existed.
@@ -220,8 +248,11 @@ def test_a_folder_is_of_one_sweep():
     decentral.sweep(BASE, {RATE: [0.1, 0.2]}, out="there", launcher=Workers())
     before = Path("there/sweep.json").read_bytes()
     with raises_invalid("--out", "problem"):
-        decentral.sweep(BASE | {"problem": {"kind": "quadratic", "d": 4}}, {RATE: [0.1]}, out="there")
-    # A file in place of a folder emulates a read-only file system, because root ignores permissions.
+        decentral.sweep(
+            BASE | {"problem": {"kind": "quadratic", "d": 4}}, {RATE: [0.1]}, out="there"
+        )
+    # A file in place of a folder emulates a read-only file system, because root
+    # ignores permissions.
     Path("there/checkpoint").touch()
     assert len(decentral.sweep(BASE, {RATE: [0.2, 0.1]}, out="there").having("finished")) == 2
     with raises_invalid("DIR", "Errno", got="there"):
@@ -242,7 +273,9 @@ def test_a_run_that_kills_its_process_fails_alone_and_is_reported_at_once(capsys
     assert [run.status for run in found.runs] == ["finished", "finished", "failed", "finished"]
     assert mentions(found.runs[2].failure["message"], "process", 3)
     assert mentions(
-        capsys.readouterr().err, f"{found.runs[2].id} ({RATE} = 13.0)", found.runs[2].failure["message"]
+        capsys.readouterr().err,
+        f"{found.runs[2].id} ({RATE} = 13.0)",
+        found.runs[2].failure["message"],
     )
 
 
@@ -250,7 +283,9 @@ WARNS = BASE | {  # too few exchanges for DADAO
     "seeds": 1,
     "stop": {"kind": "time", "time_s": 8.0},
     "problem": BASE["problem"] | {"noise": 0.0},
-    "algorithm": [{"kind": "dadao", "protocol": {"kind": "poisson", "exchanges_per_time_unit": 0.5}}],
+    "algorithm": [
+        {"kind": "dadao", "protocol": {"kind": "poisson", "exchanges_per_time_unit": 0.5}}
+    ],
 }
 
 
@@ -294,12 +329,15 @@ def test_not_a_sweep(tmp_path):
             Sweep.load(tmp_path)
 
 
-# -- results -----------------------------------------------------------------------------------------------------------
+# -- results ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
 def test_one_of_a_group_that_diverges_does_not_affect_the_others():
-    """One of three learning rates on one trace diverges. The others are bitwise unaffected, and it fails as it would alone."""
+    """One of three learning rates on one trace diverges.
+
+    The others are bitwise unaffected, and it fails as it would alone.
+    """
     wild = decentral.sweep(BASE, {RATE: [0.1, 0.2, 1e30]}, out="wild")
     assert [run.status for run in wild.runs] == ["finished", "finished", "failed"]
     assert "NaN" in wild.runs[2].failure["message"]
@@ -323,7 +361,10 @@ def test_one_of_a_group_that_diverges_does_not_affect_the_others():
 
 @pytest.mark.slow
 def test_a_sweep_interrupted_anywhere_ends_as_one_that_was_not(monkeypatch):
-    """Two algorithms share a trace, in groups of four runs. The second group is interrupted, and runs of the first are lost."""
+    """Two algorithms share a trace, in groups of four runs.
+
+    The second group is interrupted, and runs of the first are lost.
+    """
     tables = BASE | {"algorithm": [*BASE["algorithm"], {"kind": "a2cid2"}]}
     rate = "algorithm.gossip.optimizer.learning_rate"
     axes = {"topology.n": [4, 6], "topology.kind": ["ring", "star"], rate: [0.1, 0.2]}
@@ -359,7 +400,10 @@ def test_a_sweep_interrupted_anywhere_ends_as_one_that_was_not(monkeypatch):
 @pytest.mark.parametrize(
     "changes",
     [
-        {"protocol.kind": "rendezvous", "cluster.links": [{"latency_s": 0.01}, {"latency_s": 0.05}]},
+        {
+            "protocol.kind": "rendezvous",
+            "cluster.links": [{"latency_s": 0.01}, {"latency_s": 0.05}],
+        },
         {"algorithm.kind": "adpsgd", "protocol.kind": "mailbox", "seed": [3, 4]},
         {"algorithm.kind": "dpsgd", "protocol.kind": "rounds", "topology.kind": ["ring", "star"]},
         {"algorithm.kind": "sgd", "protocol.kind": "server", "seed": [3, 4]},
@@ -368,7 +412,9 @@ def test_a_sweep_interrupted_anywhere_ends_as_one_that_was_not(monkeypatch):
     ids=["slots", "messages", "matrices", "server", "all-reduce"],
 )
 def test_a_run_is_the_same_alone_under_every_protocol(changes):
-    """The result also does not depend on the other runs of its group, in which two of four diverge."""
+    """The result also does not depend on the other runs of its group, in which two
+    of four diverge.
+    """
     tables = BASE | {"cluster": {"kind": "uniform", "slow_workers": 1, "slow_factor": 3.0}}
     merged = decentral.sweep(tables, changes | {RATE: [0.02, 1e30]})
     assert [run.status for run in merged.runs] == ["finished", "failed"] * 2, [
@@ -384,7 +430,8 @@ def test_a_run_is_the_same_alone_under_every_protocol(changes):
         assert {key for key in same if ours.info[key] != alone.info[key]} == set()
 
 
-# Importing submitit closes the streams of all log handlers. Within a command, that would close pytest's capture.
+# Importing submitit closes the streams of all log handlers. Within a command, that would close
+# pytest's capture.
 with contextlib.suppress(ImportError):
     importlib.import_module("submitit")
 
@@ -400,7 +447,16 @@ with contextlib.suppress(ImportError):
     ],
 )
 def test_a_dry_run_checks_the_launcher_and_writes_nothing(launcher, status):
-    words = ["sweep", "quickstart", "--smoke", "--set", "topology.n=4,6", "--out", "there", "--dry-run"]
+    words = [
+        "sweep",
+        "quickstart",
+        "--smoke",
+        "--set",
+        "topology.n=4,6",
+        "--out",
+        "there",
+        "--dry-run",
+    ]
     assert cli.main([*words, "--launcher", launcher]) == status
     assert not Path("there").exists()
 
@@ -419,7 +475,10 @@ def test_the_command_line_plans_runs_and_reuses_a_sweep(capsys):
     assert cli.main(words) == 0
     output = capsys.readouterr().out
     assert "2 of 2 runs finished, 0 failed" in output
-    assert [line.split()[:2] for line in output.splitlines()[2:4]] == [["dadao", "4"], ["dadao", "6"]]
+    assert [line.split()[:2] for line in output.splitlines()[2:4]] == [
+        ["dadao", "4"],
+        ["dadao", "6"],
+    ]
     assert cli.main([*words, "--dry-run"]) == 0
     assert "2 finished, 0 failed, 0 to do" in capsys.readouterr().out
     assert cli.main(["compare", "there", "--format", "json"]) == 0
@@ -485,7 +544,10 @@ def test_run_ids_depend_on_kinds_and_not_on_class_names():
     finally:
         for cls, name in names.items():
             cls.__name__ = name
-    assert source_hash(load_spec(tables | {"cluster": cluster | {"compute": {"kind": "constant"}}})) != before
+    assert (
+        source_hash(load_spec(tables | {"cluster": cluster | {"compute": {"kind": "constant"}}}))
+        != before
+    )
 
 
 @pytest.mark.slow

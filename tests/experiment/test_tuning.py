@@ -1,4 +1,6 @@
-"""Tuning: grids, common random numbers across trials, the selection of the best trial, and resuming."""
+"""Tuning: grids, common random numbers across trials, the selection of the best
+trial, and resuming.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +23,16 @@ from tests.helpers.errors import mentions, raises_invalid, raises_with
 
 RATE = "optimizer.learning_rate"
 BOWL = {"kind": "quadratic", "d": 3, "condition_number": 1.0, "heterogeneity": 0.0}
-"""Identical workers with an isotropic quadratic, which a step of size 1 minimizes from any point."""
+"""Identical workers with an isotropic quadratic, which a step of size 1
+minimizes from any point.
+"""
 
 
 def tables(grid: dict, *kinds: str, tune: dict | None = None, **changes) -> dict:
-    """Return a spec for gossip or the given algorithms. ``grid`` is the table tune.algorithm, and ``changes`` replace tables."""
+    """Return a spec for gossip or the given algorithms.
+
+    ``grid`` is the table tune.algorithm, and ``changes`` replace tables.
+    """
     base = {
         "name": "tiny",
         "seed": 3,
@@ -49,23 +56,32 @@ def tuning_of(folder: Path) -> dict:
 
 
 def tuned(source: dict, folder: Path, *warning: str) -> dict:
-    """Return the first algorithm's entry of ``tuning.json``, after checking that the run issued the given warning or none."""
+    """Return the first algorithm's entry of ``tuning.json``, after checking that the run issued
+    the given warning or none.
+    """
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         record = tuning_of(decentral.run(source, out=folder, plot=False).folder)
     reported = [
-        str(one.message) for one in caught if one.category is GridEdgeWarning or "grid" in str(one.message)
+        str(one.message)
+        for one in caught
+        if one.category is GridEdgeWarning or "grid" in str(one.message)
     ]
     assert [mentions(words, *warning) for words in reported] == [True] * bool(warning), reported
     return next(iter(record["algorithms"].values()))
 
 
-# -- grids -------------------------------------------------------------------------------------------------------------
+# -- grids -----------------------------------------------------------------------------------------
 
 
 def test_a_grid_is_all_combinations():
-    """An algorithm's own lists override the common ones, and one without lists is not tuned. --set and --smoke apply to them."""
-    grid = {"a2cid2": {"eta": [0.1, 0.2], **rates(0.3, 0.4)}, "gossip": {"alpha": [0.2, 0.3, 0.4, 0.5]}}
+    """An algorithm's own lists override the common ones, and one without lists is not tuned.
+    --set and --smoke apply to them.
+    """
+    grid = {
+        "a2cid2": {"eta": [0.1, 0.2], **rates(0.3, 0.4)},
+        "gossip": {"alpha": [0.2, 0.3, 0.4, 0.5]},
+    }
     source = tables(grid, "gossip", "a2cid2", "dadao") | {"smoke": {"tune": {"seeds": 1}}}
     spec = load_spec(source, smoke=True, overrides=[f"tune.algorithm.a2cid2.{RATE}=[0.5,0.6]"])
     assert spec.experiment().grids() == {
@@ -92,16 +108,29 @@ NUMBERS = [0.001 * k for k in range(1, 40)]
             {},
             raises_invalid("tune.algorithm.optimizer.learning_rate", got=0.1),
         ),
-        (rates(0.1, 0.1), {}, raises_invalid("tune.algorithm.optimizer.learning_rate", got=[0.1, 0.1])),
+        (
+            rates(0.1, 0.1),
+            {},
+            raises_invalid("tune.algorithm.optimizer.learning_rate", got=[0.1, 0.1]),
+        ),
         ({"gosip": rates(0.1)}, {}, raises_invalid("algorithm.gosip", "'gossip'")),
-        (rates(0.1, -1.0), {}, raises_invalid("algorithm.gossip.optimizer.learning_rate", got=-1.0)),
+        (
+            rates(0.1, -1.0),
+            {},
+            raises_invalid("algorithm.gossip.optimizer.learning_rate", got=-1.0),
+        ),
         ({"ete": [0.1, 0.2]}, {}, raises_invalid("algorithm.gossip.ete")),
         ({"kind": ["a2cid2", "gossip"]}, {}, raises_invalid("tune.algorithm.kind")),
         (
             {},
             {},
             raises_invalid(
-                "tune.algorithm", "e.g", "[tune]", "algorithm.optimizer.learning_rate", "0.05", got={}
+                "tune.algorithm",
+                "e.g",
+                "[tune]",
+                "algorithm.optimizer.learning_rate",
+                "0.05",
+                got={},
             ),
         ),
         (
@@ -123,18 +152,22 @@ def test_what_is_rejected(grid, tune, rejected):
 @pytest.mark.slow
 def test_a_metric_that_is_not_recorded_leaves_nothing_behind(tmp_path):
     with raises_invalid("tune.metric", got="validation_accuracy"):
-        decentral.run(tables(rates(0.1, 0.2), tune={"metric": "validation_accuracy"}), out=tmp_path / "run")
+        decentral.run(
+            tables(rates(0.1, 0.2), tune={"metric": "validation_accuracy"}), out=tmp_path / "run"
+        )
     assert not list(tmp_path.iterdir())
 
 
-# -- trials ------------------------------------------------------------------------------------------------------------
+# -- trials ----------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
 def test_a_trial_is_the_run_of_that_seed_with_those_values(tmp_path):
-    """Every trial on every tuning seed equals a separate run, with a new graph and new data for each seed.
+    """Every trial on every tuning seed equals a separate run, with a new graph and new
+    data for each seed.
 
-    A diverging trial does not affect the others. A best value at the edge of the grid causes a warning.
+    A diverging trial does not affect the others. A best value at the edge of the grid
+    causes a warning.
     """
     grid = {"alpha": [0.3, 0.5], **rates(0.1, 0.2, 1e30)}
     source = tables(grid, topology={"kind": "random_geometric", "n": 6})
@@ -161,10 +194,18 @@ def test_a_trial_is_the_run_of_that_seed_with_those_values(tmp_path):
 @pytest.mark.slow
 def test_structural_values_are_simulated_separately(tmp_path):
     """The number of local steps is part of the compiled program, and it also changes the events."""
-    local = {"kind": "local_sgd", "optimizer": {"learning_rate": 0.1}, "protocol": {"kind": "rounds"}}
-    source = tables({"local_steps": [1, 4], **rates(1e-4, 2e-4)}, algorithm=[local], record={"count": 2})
+    local = {
+        "kind": "local_sgd",
+        "optimizer": {"learning_rate": 0.1},
+        "protocol": {"kind": "rounds"},
+    }
+    source = tables(
+        {"local_steps": [1, 4], **rates(1e-4, 2e-4)}, algorithm=[local], record={"count": 2}
+    )
     with pytest.warns(GridEdgeWarning):
-        entry = tuning_of(decentral.run(source, out=tmp_path / "run").folder)["algorithms"]["local_sgd"]
+        entry = tuning_of(decentral.run(source, out=tmp_path / "run").folder)["algorithms"][
+            "local_sgd"
+        ]
     assert [tuple(trial["values"].values()) for trial in entry["trials"]] == [
         (1, 1e-4),
         (1, 2e-4),
@@ -202,7 +243,9 @@ def test_time_to_a_target_decides(tmp_path):
 @pytest.mark.filterwarnings("ignore::decentral.errors.GridEdgeWarning")
 def test_more_is_better_where_it_is_accuracy(tmp_path):
     source = tables(
-        rates(0.0, 0.05), problem={"kind": "breast_cancer", "seed": 0}, tune={"metric": "validation_accuracy"}
+        rates(0.0, 0.05),
+        problem={"kind": "breast_cancer", "seed": 0},
+        tune={"metric": "validation_accuracy"},
     )
     with pytest.warns(GridEdgeWarning):
         folder = decentral.run(source, out=tmp_path / "run").folder
@@ -214,14 +257,17 @@ def test_more_is_better_where_it_is_accuracy(tmp_path):
     assert len([words for words in reported if RATE in words]) == 1
 
 
-# -- files -------------------------------------------------------------------------------------------------------------
+# -- files -----------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
 def test_a_tuned_run_is_that_of_what_was_chosen_also_when_it_was_interrupted(tmp_path, monkeypatch):
     """The final run uses the spec's own seeds, and no algorithm is tuned twice."""
     source = tables(
-        {"gossip": rates(0.5, 1.0, 1.5), "a2cid2": rates(0.5, 1.0, 1.5)}, "gossip", "a2cid2", problem=BOWL
+        {"gossip": rates(0.5, 1.0, 1.5), "a2cid2": rates(0.5, 1.0, 1.5)},
+        "gossip",
+        "a2cid2",
+        problem=BOWL,
     )
     whole = decentral.run(source, out=tmp_path / "whole").folder
     spec = tomllib.loads((whole / "spec.toml").read_text())
@@ -278,23 +324,38 @@ def test_a_damaged_record_of_tuning(tmp_path):
 
 
 def test_the_best_scores_are_drawn(tmp_path, monkeypatch):
-    """Each tried value shows its best score over the other keys. Trials that diverged on a seed are omitted."""
+    """Each tried value shows its best score over the other keys.
+
+    Trials that diverged on a seed are omitted.
+    """
     scores = {(0.1, "sde"): 4.0, (0.2, "sde"): 0.5, (0.2, "ode"): 0.2, (0.4, "sde"): None}
     trials = [
-        {"values": {RATE: rate, "order": order}, "score": score} for (rate, order), score in scores.items()
+        {"values": {RATE: rate, "order": order}, "score": score}
+        for (rate, order), score in scores.items()
     ]
-    entry = {"metric": "loss", "direction": "below", "trials": trials, "chosen": trials[2]["values"]}
+    entry = {
+        "metric": "loss",
+        "direction": "below",
+        "trials": trials,
+        "chosen": trials[2]["values"],
+    }
     figures = []
-    monkeypatch.setattr("decentral.plotting.tuning.save_figure", lambda figure, path: figures.append(figure))
+    monkeypatch.setattr(
+        "decentral.plotting.tuning.save_figure", lambda figure, path: figures.append(figure)
+    )
     plot_tuning({"algorithms": {"a2cid2": entry}, "target": None}, tmp_path / "a.png")
     panel, words = figures[0].axes
-    assert (panel.get_xlabel(), words.get_xlabel(), panel.get_ylabel()) == (RATE, "order", "final loss")
+    assert (panel.get_xlabel(), words.get_xlabel(), panel.get_ylabel()) == (
+        RATE,
+        "order",
+        "final loss",
+    )
     line, chosen = panel.get_lines()
     np.testing.assert_allclose(line.get_xydata(), [[0.1, 4.0], [0.2, 0.2]])
     np.testing.assert_allclose(chosen.get_xydata(), [[0.2, 0.2]])
 
 
-# -- a search with a budget --------------------------------------------------------------------------------------------
+# -- a search with a budget ------------------------------------------------------------------------
 
 
 def test_a_budget_allows_grids_of_different_sizes_but_needs_ordered_lists():
@@ -313,14 +374,18 @@ def test_a_budget_allows_grids_of_different_sizes_but_needs_ordered_lists():
 
 @pytest.mark.slow
 def test_a_search_starts_at_the_given_values_keeps_its_budget_and_finds_the_optimum(tmp_path):
-    """One step of local SGD with rate r multiplies the distance to the optimum by 1 - r, so r = 1 is best."""
+    """One step of local SGD with rate r multiplies the distance to the optimum by 1 - r,
+    so r = 1 is best.
+    """
     grid = rates(*(k / 8 for k in range(1, 15))) | {"protocol": {"local_steps": [1, 2, 4]}}
     algorithm = {"kind": "local_sgd", "optimizer": {"kind": "sgd", "learning_rate": 0.25}}
     algorithm["protocol"] = {"kind": "rounds", "local_steps": 4}
     source = tables(grid, problem=BOWL, algorithm=[algorithm], stop={"kind": "time", "time_s": 4.5})
     source["tune"] |= {"trials": 20, "seeds": 1}
     with warnings.catch_warnings(action="ignore", category=GridEdgeWarning):
-        (entry,) = tuning_of(decentral.run(source, out=tmp_path / "run").folder)["algorithms"].values()
+        (entry,) = tuning_of(decentral.run(source, out=tmp_path / "run").folder)[
+            "algorithms"
+        ].values()
     tried = [tuple(trial["values"].values()) for trial in entry["trials"]]
     assert tried[0] == (0.25, 4)
     assert len(set(tried)) == len(tried) == 20
@@ -333,13 +398,17 @@ def test_a_search_starts_at_the_given_values_keeps_its_budget_and_finds_the_opti
 
 @pytest.mark.slow
 def test_a_trial_has_the_same_result_in_a_search_as_in_the_full_grid(tmp_path):
-    """Asynchronous trials with other message rates need other numbers of slots, which a later batch has to provide."""
+    """Asynchronous trials with other message rates need other numbers of slots, which a later
+    batch has to provide.
+    """
     grid = rates(0.01, 0.03, 0.1, 0.3) | {"protocol": {"messages_per_gradient": [0.25, 1.0, 4.0]}}
     algorithm = {"kind": "adpsgd", "optimizer": {"kind": "sgd"}, "protocol": {"kind": "mailbox"}}
     source, scores = tables(grid, algorithm=[algorithm], cluster={"links": {"latency_s": 3.0}}), []
     for name, budget in (("grid", {}), ("search", {"trials": 50})):
         with warnings.catch_warnings(action="ignore"):
-            run = decentral.run(source | {"tune": source["tune"] | budget}, out=tmp_path / name, plot=False)
+            run = decentral.run(
+                source | {"tune": source["tune"] | budget}, out=tmp_path / name, plot=False
+            )
         trials = tuning_of(run.folder)["algorithms"]["adpsgd"]["trials"]
         scores.append({tuple(trial["values"].values()): trial["score"] for trial in trials})
     assert len(scores[1]) == 12
@@ -348,7 +417,9 @@ def test_a_trial_has_the_same_result_in_a_search_as_in_the_full_grid(tmp_path):
 
 @pytest.mark.slow
 def test_a_trial_without_any_update_fails_alone(tmp_path):
-    """Four workers compute about 400 gradients in the run, so a batch of 10,000 is never complete."""
+    """Four workers compute about 400 gradients in the run, so a batch of 10,000
+    is never complete.
+    """
     algorithm = {
         "kind": "sgd",
         "optimizer": {"kind": "sgd", "learning_rate": 0.1},
@@ -360,7 +431,9 @@ def test_a_trial_without_any_update_fails_alone(tmp_path):
     )
     assert [trial["score"] is None for trial in entry["trials"]] == [False, True]
     with raises_invalid("cluster"):
-        decentral.run(tables({"protocol": {"batch": [10_000, 20_000]}}, **options), out=tmp_path / "none")
+        decentral.run(
+            tables({"protocol": {"batch": [10_000, 20_000]}}, **options), out=tmp_path / "none"
+        )
     assert not (tmp_path / "none").exists()
 
 
@@ -378,7 +451,9 @@ def test_a_tuned_key_cannot_be_overridden_or_swept(key, tmp_path):
 
 def test_a_key_that_is_not_tuned_for_its_algorithm_can_be_overridden():
     spec = tables({"gossip": rates(0.1, 0.2)}, "gossip", "a2cid2")
-    loaded = load_spec(spec, overrides=["algorithm.a2cid2.lr=0.3", "algorithm.optimizer.momentum=0.5"])
+    loaded = load_spec(
+        spec, overrides=["algorithm.a2cid2.lr=0.3", "algorithm.optimizer.momentum=0.5"]
+    )
     assert loaded.as_dict()["algorithm"][1]["optimizer"]["learning_rate"] == 0.3
     with raises_invalid("--set algorithm.optimizer"):
         load_spec(spec, overrides=['algorithm.optimizer={kind="adam", learning_rate=0.3}'])
@@ -387,8 +462,14 @@ def test_a_key_that_is_not_tuned_for_its_algorithm_can_be_overridden():
 @pytest.mark.parametrize(
     ("grid", "override"),
     [
-        ({"compressor": [{"kind": "int8"}, {"kind": "top_k", "fraction": 0.5}]}, "compressor.fraction=0.1"),
-        ({"compressor": [{"kind": "int8"}, {"kind": "top_k", "fraction": 0.5}]}, 'compressor={kind="int8"}'),
+        (
+            {"compressor": [{"kind": "int8"}, {"kind": "top_k", "fraction": 0.5}]},
+            "compressor.fraction=0.1",
+        ),
+        (
+            {"compressor": [{"kind": "int8"}, {"kind": "top_k", "fraction": 0.5}]},
+            'compressor={kind="int8"}',
+        ),
         (
             {"optimizer.schedule.final": [0.0, 0.1]},
             'optimizer={schedule={kind="linear", steps=9, final=0.5}}',
@@ -403,7 +484,9 @@ def test_overrides_of_nested_tables_cannot_hide_a_tuned_key(grid, override):
 
 
 def test_the_direction_of_the_target_applies_only_to_the_targets_metric():
-    record = decentral.Record(target=0.5, target_metric="validation_score", target_direction="above")
+    record = decentral.Record(
+        target=0.5, target_metric="validation_score", target_direction="above"
+    )
     recorded = ["validation_score", "loss"]
     grid = {"optimizer": {"learning_rate": [0.1, 1.0]}}
     assert deciding(Tune(grid), record, recorded) == ("validation_score", "above")

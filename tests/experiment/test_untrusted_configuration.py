@@ -29,7 +29,9 @@ def test_configuration_in_the_working_directory_is_ignored(process, tmp_path):
     (tmp_path / ".numba_config.yaml").write_text("chrome_trace: overwritten")
     (tmp_path / "matplotlibrc").write_text("text.usetex: True")
     environment = os.environ | {"PYTHONPATH": str(ROOT)}
-    subprocess.run([sys.executable, "-c", PROGRAMS[process]], cwd=tmp_path, env=environment, check=True)
+    subprocess.run(
+        [sys.executable, "-c", PROGRAMS[process]], cwd=tmp_path, env=environment, check=True
+    )
     assert not (tmp_path / "overwritten").exists()
 
 

@@ -1,4 +1,6 @@
-"""Untrusted files are read as data or rejected with one message, and cannot damage the user's own files."""
+"""Untrusted files are read as data or rejected with one message, and cannot damage the
+user's own files.
+"""
 
 import copy
 import io
@@ -42,7 +44,7 @@ TINY = {
     "algorithm": [{"kind": "gossip", "optimizer": {"learning_rate": 0.1}}],
 }
 
-# -- reading -----------------------------------------------------------------------------------------------------------
+# -- reading ---------------------------------------------------------------------------------------
 
 READERS = {
     "times.csv": lambda path: RecordedTimes(path),
@@ -84,7 +86,9 @@ def npz_of(path, header: bytes, data: bytes = b""):
 
 
 def test_what_a_file_declares_is_held_against_its_size(tmp_path):
-    """A few bytes can declare ten trillion values, and one line can name a worker or feature with an index of two billion."""
+    """A few bytes can declare ten trillion values, and one line can name a worker or feature
+    with an index of two billion.
+    """
     path = tmp_path / "x.npz"
     npz_of(path, b"{'descr': '<f8', 'fortran_order': False, 'shape': (10000000000000,)}\n")
     with raises_invalid("trace file", "(10000000000000,)", 0):
@@ -108,7 +112,7 @@ def test_files_that_expand_too_much(tmp_path, monkeypatch):
             read_tables(tmp_path / "deep.toml")
 
 
-# -- writing -----------------------------------------------------------------------------------------------------------
+# -- writing ---------------------------------------------------------------------------------------
 
 
 def test_nothing_is_written_through_a_link(tmp_path):
@@ -137,13 +141,18 @@ def test_a_list_of_claims_reaches_nothing_outside_its_folder(tmp_path):
     outside.write_text("x")
     run = make_run(tmp_path / "run")
     (run / "link").symlink_to(outside.parent)
-    (run / folders.CLAIMS).write_text(f"../outside/precious.txt\n{outside}\nlink/*\nmanifest.json\n")
+    (run / folders.CLAIMS).write_text(
+        f"../outside/precious.txt\n{outside}\nlink/*\nmanifest.json\n"
+    )
     folders.create(run, "next", {"status": "running"}, overwrite=True)
     assert outside.exists()
 
 
 def test_a_run_that_finished_meanwhile_stays(tmp_path, monkeypatch):
-    """Two runs start at the same moment. Without --overwrite, the second must not delete the results of the first."""
+    """Two runs start at the same moment.
+
+    Without --overwrite, the second must not delete the results of the first.
+    """
     alone = folders.exclusive
 
     def late(folder):
@@ -173,11 +182,14 @@ def test_places_that_cannot_be_written(tmp_path, capsys):
         assert "Traceback" not in capsys.readouterr().err
 
 
-# -- escaping of output ------------------------------------------------------------------------------------------------
+# -- escaping of output ----------------------------------------------------------------------------
 
 
 def test_untrusted_text_is_escaped():
-    rows = {"=1+1": {"kind": "@x", "loss": -1.5, "paired": "-"}, f"a\n\\input{{x}}{ORDERS}": {"kind": "-2+3"}}
+    rows = {
+        "=1+1": {"kind": "@x", "loss": -1.5, "paired": "-"},
+        f"a\n\\input{{x}}{ORDERS}": {"kind": "-2+3"},
+    }
     assert comparison_table(rows, "csv").splitlines()[1] == "'=1+1,'@x,-1.5,-"
     assert ",'-2+3," in comparison_table(rows, "csv")
     for form in ("text", "latex", "html"):
@@ -204,7 +216,7 @@ def test_terminal_control_characters_are_escaped(tmp_path, capsys):
         load_spec(tmp_path / "s.toml")
 
 
-# -- damage ------------------------------------------------------------------------------------------------------------
+# -- damage ----------------------------------------------------------------------------------------
 
 VALUES = [
     None,
@@ -227,7 +239,13 @@ VALUES = [
 
 def places(tree, at=()):
     """Yield the path of every element of a nested structure."""
-    items = tree.items() if isinstance(tree, dict) else enumerate(tree) if isinstance(tree, list) else ()
+    items = (
+        tree.items()
+        if isinstance(tree, dict)
+        else enumerate(tree)
+        if isinstance(tree, list)
+        else ()
+    )
     for key, value in items:
         yield (*at, key)
         yield from places(value, (*at, key))

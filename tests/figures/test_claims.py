@@ -1,4 +1,6 @@
-"""Tests of how verdicts follow from measurements, and of how failed and confirmed statements are reported."""
+"""Tests of how verdicts follow from measurements, and of how failed and confirmed
+statements are reported.
+"""
 
 import json
 import math
@@ -49,22 +51,32 @@ def test_verdict(measured, interval, verdict):
 def test_open_ranges_other_rules_and_reasons():
     assert claim(1e9, accepted=(10.0, None)).verdict == "holds"
     assert claim(1e-9, accepted=(None, 0.0)).verdict == "does not hold"
-    for interval, holds in (((1.7, 1.9), True), ((1.0, 3.0), True), ((1.0, 1.7), False), ((2.3, 3), False)):
+    for interval, holds in (
+        ((1.7, 1.9), True),
+        ((1.0, 3.0), True),
+        ((1.0, 1.7), False),
+        ((2.3, 3), False),
+    ):
         overlapping = claim(1.5, interval, accepted=(1.8, 2.2), rule="overlaps")
         assert overlapping.verdict == ("holds" if holds else "does not hold")
     edge = claim(undecided="the best step is on the edge of its grid")
     assert edge.line().endswith("undecided (the best step is on the edge of its grid)")
     toys = [claim(value, tier="toy network").verdict_text for value in (0.5, 1.0)]
     assert toys == ["mechanism shown", "mechanism not shown"]
-    for field, value in (("tag", "red"), ("tier", "toy"), ("rule", "near"), ("accepted", (2.0, 1.0))):
+    for field, value in (
+        ("tag", "red"),
+        ("tier", "toy"),
+        ("rule", "near"),
+        ("accepted", (2.0, 1.0)),
+    ):
         with raises_invalid(f"claim.{field}"):
             claim(**{field: value})
 
 
 def test_line_contains_statement_source_measurement_range_and_verdict():
     assert claim(0.4697, (0.4624, 0.4769), note="5 seeds").line() == (
-        "B3 (DADAO, convex; read: abstract) gradients grow as sqrt(kappa): 0.4697 [0.4624, 0.4769], accepted 0.42 to 0.56: "
-        "holds [5 seeds]"
+        "B3 (DADAO, convex; read: abstract) gradients grow as sqrt(kappa): 0.4697 [0.4624, "
+        "0.4769], accepted 0.42 to 0.56: holds [5 seeds]"
     )
 
 
@@ -98,7 +110,9 @@ def test_table_counts_all_and_shows_what_does_not_hold():
 
 def test_the_origin_is_required_and_a_derivation_is_never_a_papers():
     with pytest.raises(TypeError):
-        Claims("DADAO", source="abstract", tag="read", tier="convex").check("B3", "a value", (0, 1), 0.5)
+        Claims("DADAO", source="abstract", tag="read", tier="convex").check(
+            "B3", "a value", (0, 1), 0.5
+        )
     for wrong in ({"origin": "theirs"}, {"origin": "paper", "tag": "derived"}):
         with raises_invalid("claim.origin"):
             claim(**wrong)
@@ -107,15 +121,21 @@ def test_the_origin_is_required_and_a_derivation_is_never_a_papers():
 @pytest.mark.parametrize("tier", ["convex", "toy network"])
 def test_conjectures_are_counted_and_listed_apart_from_claims(tier):
     ours = [
-        claim(*measured, id="X1", origin="ours", tier=tier) for measured in ((0.5,), (9.0,), (0.5, (0, 1)))
+        claim(*measured, id="X1", origin="ours", tier=tier)
+        for measured in ((0.5,), (9.0,), (0.5, (0, 1)))
     ]
     assert [one.verdict_text for one in ours] == ["confirmed", "not confirmed", "inconclusive"]
-    by_script = {f"paper_figures/{QUOTED[0]}.py": [claim(), *ours], "paper_figures/not_quoted.py": ours}
+    by_script = {
+        f"paper_figures/{QUOTED[0]}.py": [claim(), *ours],
+        "paper_figures/not_quoted.py": ours,
+    }
     _, claims, conjectures = markdown_table(by_script).split("\n## ")
     assert "| **all** | 1 | 1 |  |\n" in claims
     assert "X1" not in claims
     assert "| **all** | 3 | 1 | 1 | 1 |  |\n" in conjectures
-    assert "| **all** | 1 | 1 | 1 |\n" in markdown_table({"paper_figures/a.py": [claim(tag="not checked")]})
+    assert "| **all** | 1 | 1 | 1 |\n" in markdown_table(
+        {"paper_figures/a.py": [claim(tag="not checked")]}
+    )
     assert conjectures.count("**X1.**") == 2
 
 
@@ -129,7 +149,9 @@ def test_changed_verdicts_ignore_wording_values_and_insertions():
     assert gone.startswith("gone.py, claim B3: holds (0.5) -> absent")
     assert new.startswith("a.py, claim B1: absent -> holds")
     with_same_id = before | {"a.py": [claim(9.0, statement="first"), *before["a.py"]]}
-    assert changed_verdicts(before, with_same_id) == ["a.py, claim B3: absent -> does not hold (9): first"]
+    assert changed_verdicts(before, with_same_id) == [
+        "a.py, claim B3: absent -> does not hold (9): first"
+    ]
 
 
 def test_claims_accept_a_number_seeds_an_interval_or_a_pair():
@@ -138,18 +160,28 @@ def test_claims_accept_a_number_seeds_an_interval_or_a_pair():
     for measured in (2.0, first / second, (2.0, (2.0, 2.0)), paired(first, second)):
         checked.check("B3", "twice as many", (1.999, 2.001), measured)
     checked.check(
-        "B4", "a pair that has no ratio", (0, 3), paired(first, 0 * second), origin="ours", tag="derived"
+        "B4",
+        "a pair that has no ratio",
+        (0, 3),
+        paired(first, 0 * second),
+        origin="ours",
+        tag="derived",
     )
     assert [one.verdict for one in checked] == ["holds"] * 4 + ["does not hold"]
     assert [one.interval is None for one in checked] == [True, False, False, False, True]
-    assert [(one.tag, one.tier) for one in checked[3:]] == [("read", "convex"), ("derived", "convex")]
+    assert [(one.tag, one.tier) for one in checked[3:]] == [
+        ("read", "convex"),
+        ("derived", "convex"),
+    ]
 
 
 def test_decay_rates_of_the_records_that_count():
     time_s = np.arange(6.0)
     y = 3 * np.exp(-np.array([[0.5], [2.0]]) * time_s)
     y[:, 0], y[1, -1] = 100, 0  # A transient, and a rounding error.
-    np.testing.assert_allclose(decay_rate(time_s, y, (time_s > 0) & (y > 0)), [0.5, 2.0], rtol=1e-12)
+    np.testing.assert_allclose(
+        decay_rate(time_s, y, (time_s > 0) & (y > 0)), [0.5, 2.0], rtol=1e-12
+    )
     assert np.isnan(decay_rate(time_s, y, time_s > 0)).tolist() == [False, True]
     assert np.isnan(decay_rate(time_s, y, time_s == 2)).all()
 
@@ -163,7 +195,9 @@ def test_decay_rates_of_the_records_that_count():
     ],
 )
 def test_an_undecided_claim_reports_how_many_seeds_would_decide_it(measured, interval, times):
-    """The factor is (half-width / distance to the nearest bound)^2, which is (0.05 / 0.02)^2 and (0.03 / 0.02)^2 here."""
+    """The factor is (half-width / distance to the nearest bound)^2, which is (0.05 / 0.02)^2 and
+    (0.03 / 0.02)^2 here.
+    """
     assert times in claim(measured, interval).reason
     assert Claim.from_dict(claim(measured, interval).as_dict()) == claim(measured, interval)
 

@@ -16,8 +16,8 @@ def test_inner_products_of_fourier_features_are_the_gaussian_kernel(kind):
     scale = median_distance(samples)
     features = Features(kind, 2048, scale)(jnp.asarray(samples))
     kernel = np.exp(-((samples[:, None] - samples) ** 2).sum(-1) / (2 * scale**2))
-    # With 2,048 rows, each of the 400 entries has a standard deviation of at most 0.7/sqrt(2048) = 0.016. The tolerance is five
-    # times that.
+    # With 2,048 rows, each of the 400 entries has a standard deviation of at most 0.7/sqrt(2048) =
+    # 0.016. The tolerance is five times that.
     np.testing.assert_allclose(features @ features.T, kernel, atol=0.08)
     assert features.shape == (20, Features(kind, 2048).outputs(11))
 

@@ -1,4 +1,6 @@
-"""Tests of the figure scripts, the reuse of their run folders, the files that they write, and the table of claims."""
+"""Tests of the figure scripts, the reuse of their run folders, the files that they write, and
+the table of claims.
+"""
 
 import functools
 import json
@@ -148,7 +150,9 @@ def test_a_committed_table_replaces_the_run_until_the_spec_changes(root, monkeyp
     assert_rejected(experiment, root / "runs")
     experiment.make(root / "runs")
     losses = decentral.load(root / "runs" / "tiny")["gossip"].metrics["loss"]
-    assert experiment.open(root / "elsewhere").metric("gossip", "loss") == pytest.approx(losses, rel=1e-5)
+    assert experiment.open(root / "elsewhere").metric("gossip", "loss") == pytest.approx(
+        losses, rel=1e-5
+    )
     assert experiment.open(root / "runs").cpu_s is not None
     (root / "tiny.toml").write_text(SPEC.replace("n = 4", "n = 5"))
     assert_rejected(experiment, root / "runs")
@@ -162,7 +166,9 @@ def test_the_committed_tables_give_the_recorded_claims(name, tmp_path):
     (script,) = find_scripts(name)
     table = json.loads((ROOT / "docs" / "claims.json").read_text())
     recorded = [claim["measured"] for claim in table[f"paper_figures/{name}.py"]]
-    assert [claim.measured for claim in publish(script, tmp_path, tmp_path)] == pytest.approx(recorded)
+    assert [claim.measured for claim in publish(script, tmp_path, tmp_path)] == pytest.approx(
+        recorded
+    )
 
 
 def test_petra_and_its_baseline_share_a_recipe_of_over_ten_thousand_updates(tmp_path):
@@ -182,7 +188,9 @@ def test_the_speedup_of_petra_is_that_of_simulated_stages(streams):
     script = import_script(*find_scripts("petra/fashion"))
     speeds = [1 / stage.share for stage in stage_workloads(script.blank_problem())]
     petra, baseline = (
-        throughput(pipeline_trace(protocol, len(speeds), StopAtGradients(500), Cluster(speeds=speeds)))
+        throughput(
+            pipeline_trace(protocol, len(speeds), StopAtGradients(500), Cluster(speeds=speeds))
+        )
         for protocol in (Pipeline("petra", streams=streams), Pipeline("backprop"))
     )
     assert script.speedup(streams) == pytest.approx(
@@ -249,12 +257,16 @@ def test_an_interrupted_run_is_left_for_resuming_only_to_the_same_code(root, mon
     ],
 )
 def test_the_code_hash_covers_sources_and_data(tmp_path, changed, matters):
-    same = dict.fromkeys(["decentral/executor/step.py", "decentral/optimizer/data/weights.npz"], "before")
+    same = dict.fromkeys(
+        ["decentral/executor/step.py", "decentral/optimizer/data/weights.npz"], "before"
+    )
     for checkout, files in {"first": same, "second": same | {changed: "after"}}.items():
         for name, text in files.items():
             (tmp_path / checkout / name).parent.mkdir(parents=True, exist_ok=True)
             (tmp_path / checkout / name).write_text(text)
-    first, second = (code_hash(tmp_path / checkout / "decentral") for checkout in ("first", "second"))
+    first, second = (
+        code_hash(tmp_path / checkout / "decentral") for checkout in ("first", "second")
+    )
     assert (first != second) == matters
 
 
@@ -359,8 +371,12 @@ def test_curves_are_those_of_a_run_and_reject_other_names(root):
 
 
 def test_throughput_is_that_of_whole_cycles():
-    """Check an all-reduce of 0.5 s after two 1 s micro-batches on 4 workers, and a pipeline that flushes every 3 (4 + 2) s."""
-    trace = all_reduce_trace(AllReduce(accumulate=2, collective_s=0.5), 4, StopAtTime(26.0), Cluster())
+    """Check an all-reduce of 0.5 s after two 1 s micro-batches on 4 workers, and a pipeline that
+    flushes every 3 (4 + 2) s.
+    """
+    trace = all_reduce_trace(
+        AllReduce(accumulate=2, collective_s=0.5), 4, StopAtTime(26.0), Cluster()
+    )
     assert throughput(trace) == pytest.approx((8 / 2.5, 1 / 2.5))
     with raises_invalid("trace"):
         throughput(trace, cycle=10)
@@ -372,7 +388,9 @@ def test_throughput_is_that_of_whole_cycles():
 def test_every_open_claim_has_a_cause_and_every_cause_an_open_claim():
     table = json.loads((ROOT / "docs" / "claims.json").read_text())
     keys = {path: f"paper_figures/{path.parent.name}/{path.name}" for path in SCRIPTS}
-    assert set(table) == {key for path, key in keys.items() if hasattr(import_script(path), "claims")}
+    assert set(table) == {
+        key for path, key in keys.items() if hasattr(import_script(path), "claims")
+    }
     for path, key in keys.items():
         checked = table.get(key, [])
         given = {claim["cause"] for claim in checked if claim["verdict"] != "holds"}
@@ -381,7 +399,9 @@ def test_every_open_claim_has_a_cause_and_every_cause_an_open_claim():
 
 def test_the_gallery_quotes_the_recorded_measurements():
     table = json.loads((ROOT / "docs" / "claims.json").read_text())
-    gallery = (ROOT / "paper_figures" / "README.md").read_text().partition("<!-- gallery ends -->")[0]
+    gallery = (
+        (ROOT / "paper_figures" / "README.md").read_text().partition("<!-- gallery ends -->")[0]
+    )
     sections = gallery.split("\n## ")[1:]
     assert sorted(re.findall(r"--paper (\w+/\w+)", gallery)) == sorted(GALLERY)
     for section in sections:
@@ -393,13 +413,19 @@ def test_the_gallery_quotes_the_recorded_measurements():
         for text in bold_numbers:
             number = Decimal(text.replace(",", "").replace("%", "e-2"))
             last_digit = 10.0 ** number.as_tuple().exponent
-            assert pytest.approx(float(number), abs=last_digit / 2) in measurements, f"{script}: {text}"
+            assert pytest.approx(float(number), abs=last_digit / 2) in measurements, (
+                f"{script}: {text}"
+            )
 
 
 @pytest.mark.slow
 def test_the_recorded_projections_of_sparse_models_are_those_of_the_present_cost_model():
     table = json.loads((ROOT / "docs" / "claims.json").read_text())
-    recorded = [claim["measured"] for claim in table["paper_figures/cost/sparsity.py"] if claim["id"] != "S3"]
+    recorded = [
+        claim["measured"]
+        for claim in table["paper_figures/cost/sparsity.py"]
+        if claim["id"] != "S3"
+    ]
     (script,) = find_scripts("cost/sparsity")
     claims = import_script(script).projected_claims()
     assert [claim.measured for claim in claims] == pytest.approx(recorded, rel=1e-3)
@@ -417,12 +443,17 @@ def test_command_line_rejects_invalid_input(root, monkeypatch, capsys):
 
 @pytest.mark.slow
 def test_scripts_are_loadable_and_their_specs_valid():
-    """Check that every script has a docstring, and that every experiment is a valid spec with its own folder."""
+    """Check that every script has a docstring, and that every experiment is a valid spec
+    with its own folder.
+    """
     folders = {}
     for path in SCRIPTS:
         module = import_script(path)
         assert module.__doc__
-        assert any(word in module.__doc__.lower() for word in (path.parent.name, path.stem.partition("_")[0]))
+        assert any(
+            word in module.__doc__.lower()
+            for word in (path.parent.name, path.stem.partition("_")[0])
+        )
         for experiment in module.EXPERIMENTS:
             assert folders.setdefault(experiment.name, experiment) == experiment
     assert folders
@@ -436,30 +467,43 @@ def test_scripts_are_loadable_and_their_specs_valid():
 
 @pytest.mark.slow
 def test_figures_from_nothing_and_again(root, capsys):
-    """Check that missing experiments run in other processes, and that a failing script is reported and stops no other."""
+    """Check that missing experiments run in other processes, and that a failing script is
+    reported and stops no other.
+    """
     (root / "tiny_figures" / "tiny" / "bad.py").write_text(
         'EXPERIMENTS = ()\n\ndef draw(runs):\n    raise ValueError("no")\n'
     )
     lines = []
-    assert make_figures(runs=root / "runs", package=root / "tiny_figures", jobs=1, log=lines.append) == 1
+    assert (
+        make_figures(runs=root / "runs", package=root / "tiny_figures", jobs=1, log=lines.append)
+        == 1
+    )
     assert lines[0] == "Figure scripts: 2. Experiments: 1, of which 1 must be run."
     # The failing script needs no experiment, so it runs first.
     assert lines[1].startswith("failed: tiny_figures/tiny/bad.py: ValueError: no (")
     assert "| **all** | 1 | 1 |" in (root / "docs" / "claims.md").read_text()
     (root / "tiny_figures" / "tiny" / "bad.py").unlink()
-    assert make_figures(runs=root / "runs", package=root / "tiny_figures", jobs=1, log=lines.append) == 0
+    assert (
+        make_figures(runs=root / "runs", package=root / "tiny_figures", jobs=1, log=lines.append)
+        == 0
+    )
     assert "Figure scripts: 1. Experiments: 1, of which 0 must be run." in lines
     first, second = (line.splitlines() for line in lines if line.startswith("Verdicts"))
     assert (len(first), len(second)) == (
         2,
         1,
     )  # The claim is new in the first table and unchanged in the second.
-    tasks_s = [float(found[1]) for line in lines if (found := re.search(r" in ([\d.]+) s of CPU", line))]
+    tasks_s = [
+        float(found[1]) for line in lines if (found := re.search(r" in ([\d.]+) s of CPU", line))
+    ]
     assert float(re.findall(r"\d+", lines[-1])[0]) >= tasks_s[-1] - 0.6 > -0.6
 
     change_manifest(root / "runs" / "tiny", package_hash="of other code")
     lines.clear()
-    assert make_figures(runs=root / "runs", package=root / "tiny_figures", jobs=1, log=lines.append) == 0
+    assert (
+        make_figures(runs=root / "runs", package=root / "tiny_figures", jobs=1, log=lines.append)
+        == 0
+    )
     (kept,) = (root / "runs" / "outdated").iterdir()
     assert str(kept) in lines[1]
     tiny(root).open(root / "runs")
@@ -467,7 +511,9 @@ def test_figures_from_nothing_and_again(root, capsys):
     (root / "tiny.toml").write_text(SPEC.replace("1.0", "-1.0"))  # only the small version is wrong
     lines.clear()
     assert (
-        make_figures(runs=root / "runs", package=root / "tiny_figures", jobs=1, smoke=True, log=lines.append)
+        make_figures(
+            runs=root / "runs", package=root / "tiny_figures", jobs=1, smoke=True, log=lines.append
+        )
         == 2
     )
     assert lines[-1] == "2 failed: tiny, tiny_figures/tiny/loss.py"
@@ -475,7 +521,11 @@ def test_figures_from_nothing_and_again(root, capsys):
 
 @pytest.mark.slow
 @pytest.mark.sample(
-    "a2cid2/gossip", "acco/heterogeneity", "dadao/changing_graphs", "optical/families", "petra/throughput"
+    "a2cid2/gossip",
+    "acco/heterogeneity",
+    "dadao/changing_graphs",
+    "optical/families",
+    "petra/throughput",
 )
 @pytest.mark.parametrize(
     "script",
@@ -489,7 +539,9 @@ def test_figures_from_nothing_and_again(root, capsys):
     ],
 )
 def test_a_figure_of_each_paper_in_its_small_version(script, tmp_path):
-    """Check that a smoke test draws the figure, gives no verdicts, and leaves the table of claims unchanged."""
+    """Check that a smoke test draws the figure, gives no verdicts, and leaves the table of
+    claims unchanged.
+    """
     table = (ROOT / "docs" / "claims.md").read_bytes()
     lines = []
     failures = make_figures(paper=script, smoke=True, runs=tmp_path, jobs=1, log=lines.append)

@@ -1,4 +1,6 @@
-"""Tests of the regime map: the settings of its cells, the choice of winners, and the positions of real clusters."""
+"""Tests of the regime map: the settings of its cells, the choice of winners, and the positions
+of real clusters.
+"""
 
 import numpy as np
 import pytest
@@ -10,14 +12,18 @@ from paper_figures.methods import regime_map
 
 
 class Run:
-    """A stand-in for a cell's run folder, in which each method reaches the target at the given time on each seed."""
+    """A stand-in for a cell's run folder, in which each method reaches the target at the given
+    time on each seed.
+    """
 
     def __init__(self, times, edges=()):
         self.tuning = {"algorithms": {name: {"edge": name in edges} for name in times}}
         self.algorithms, self._times = list(times), times
 
     def metric(self, name, what):
-        """Return the times 0, 1, ..., 100 s, or a loss that crosses the target at the given time of each seed."""
+        """Return the times 0, 1, ..., 100 s, or a loss that crosses the target at the given
+        time of each seed.
+        """
         time_s = np.tile(np.arange(101.0), (len(self._times[name]), 1))
         if what == "time_s":
             return time_s
@@ -25,10 +31,13 @@ class Run:
 
 
 def everyone(time_s, **others):
-    """Return the same time on five seeds for all methods, except for those given as keywords, such as ``ad_psgd=[...]``."""
+    """Return the same time on five seeds for all methods, except for those given as keywords,
+    such as ``ad_psgd=[...]``.
+    """
     others = {name.replace("_", "-"): times for name, times in others.items()}
     return {
-        name: others.get(name, [time_s] * 5) for name in (*regime_map.SYNCHRONOUS, *regime_map.ASYNCHRONOUS)
+        name: others.get(name, [time_s] * 5)
+        for name in (*regime_map.SYNCHRONOUS, *regime_map.ASYNCHRONOUS)
     }
 
 
@@ -46,10 +55,12 @@ def test_every_cell_has_its_stated_ratio_and_spread():
         cluster = spec.experiment().cluster
         speeds = cluster.speed_of(spec.topology.n, seed=3)
         assert speeds.max() / speeds.min() == pytest.approx(spread, rel=1e-6)
-        assert cluster.gradient_rate(spec.topology.n) == pytest.approx(1 / regime_map.GRADIENT_S, rel=1e-6)
-        message_ns = LinkTable.between(cluster.links, [0], [1], regime_map.MESSAGE_BYTES, 3).transmission_ns[
-            0
-        ]
+        assert cluster.gradient_rate(spec.topology.n) == pytest.approx(
+            1 / regime_map.GRADIENT_S, rel=1e-6
+        )
+        message_ns = LinkTable.between(
+            cluster.links, [0], [1], regime_map.MESSAGE_BYTES, 3
+        ).transmission_ns[0]
         assert message_ns / 1e9 == pytest.approx(ratio * regime_map.GRADIENT_S)
 
 
@@ -101,12 +112,16 @@ def test_a_claim_takes_the_bound_where_the_target_was_never_reached(above, accep
     assert label.endswith(f"{above.count(NEVER)} and 0")
     inverse = tuple(end and 1 / end for end in reversed(accepted))
     assert (not regime_map.compared([(run, "gossip"), (run, "all-reduce")], inverse)[2]) == decides
-    assert regime_map.compared([(run, "all-reduce"), (run, "d-psgd")], accepted)[2].endswith("from 0 to inf")
+    assert regime_map.compared([(run, "all-reduce"), (run, "d-psgd")], accepted)[2].endswith(
+        "from 0 to inf"
+    )
 
 
 @pytest.mark.slow
 def test_the_map_is_drawn_and_every_claim_checked():
-    """Cover a clear winner, a tie with a method on the edge of its grid, no winner, and a class that misses the target."""
+    """Cover a clear winner, a tie with a method on the edge of its grid, no winner, and a class
+    that misses the target.
+    """
     spread = np.array([-0.4, -0.2, 0.0, 0.2, 0.4])
     cells = [
         everyone(40.0, gossip=20 + spread, d_psgd=25 + spread),

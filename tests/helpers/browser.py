@@ -1,4 +1,6 @@
-"""A headless Chromium for tests, controlled by the DevTools protocol over a pipe, which needs no port and no driver."""
+"""A headless Chromium for tests, controlled by the DevTools protocol over a pipe, which needs no
+port and no driver.
+"""
 
 import base64
 import itertools
@@ -30,7 +32,9 @@ os.dup2(theirs, 3)
 os.dup2(mine, 4)
 os.execv(sys.argv[3], sys.argv[3:])
 """
-"""A launcher script that moves the two pipes to file descriptors 3 and 4, where Chromium reads commands and replies."""
+"""A launcher script that moves the two pipes to file descriptors 3 and 4, where Chromium reads
+commands and replies.
+"""
 
 
 def executable() -> str | None:
@@ -39,7 +43,10 @@ def executable() -> str | None:
 
 
 class Browser:
-    """A browser with one page. ``events`` collects its DevTools events, such as console messages and network requests."""
+    """A browser with one page.
+
+    ``events`` collects its DevTools events, such as console messages and network requests.
+    """
 
     def __init__(self) -> None:
         name = executable()
@@ -86,7 +93,9 @@ class Browser:
         first, self.unread = self.unread.split(b"\0", 1)
         return json.loads(first)
 
-    def open(self, address: str, *, width: int = 1200, height: int = 900, dark: bool = False) -> None:
+    def open(
+        self, address: str, *, width: int = 1200, height: int = 900, dark: bool = False
+    ) -> None:
         """Load a page and wait until it has drawn its timeline, if it has one."""
         self.events.clear()
         self.send(
@@ -101,11 +110,16 @@ class Browser:
         self.send("Page.navigate", url=address)
         while not any(event.get("method") == "Page.loadEventFired" for event in self.events):
             self.events.append(self._read())
-        self.wait("!data.timelines?.length || document.querySelector('canvas')?.dataset.from !== undefined")
+        self.wait(
+            "!data.timelines?.length || "
+            "document.querySelector('canvas')?.dataset.from !== undefined"
+        )
 
     def run(self, script: str):
         """Evaluate a JavaScript expression and return its value."""
-        found = self.send("Runtime.evaluate", expression=script, awaitPromise=True, returnByValue=True)
+        found = self.send(
+            "Runtime.evaluate", expression=script, awaitPromise=True, returnByValue=True
+        )
         assert "exceptionDetails" not in found, found["exceptionDetails"]
         return found["result"].get("value")
 
@@ -134,7 +148,11 @@ class Browser:
             method, output = event.get("method"), event.get("params", {})
             if method == "Runtime.exceptionThrown":
                 found.append(output["exceptionDetails"])
-            elif method == "Runtime.consoleAPICalled" and output["type"] in ("error", "warning", "assert"):
+            elif method == "Runtime.consoleAPICalled" and output["type"] in (
+                "error",
+                "warning",
+                "assert",
+            ):
                 found.append(output)
             elif method == "Log.entryAdded" and output["entry"]["level"] in ("error", "warning"):
                 found.append(output["entry"])
@@ -146,7 +164,9 @@ class Browser:
 
     def requests(self) -> list[str]:
         """Return the URLs of all requests except ``data:`` URLs."""
-        asked = (event for event in self.events if event.get("method") == "Network.requestWillBeSent")
+        asked = (
+            event for event in self.events if event.get("method") == "Network.requestWillBeSent"
+        )
         addresses = [event["params"]["request"]["url"] for event in asked]
         return [address for address in addresses if not address.startswith("data:")]
 

@@ -14,7 +14,9 @@ from decentral.trace.trace import Trace
 
 
 def mostly_slow(cases: Iterable, fast: Container) -> list:
-    """Return the test cases with all except those in ``fast`` marked as slow, for tests dominated by compilation."""
+    """Return the test cases with all except those in ``fast`` marked as slow, for tests
+    dominated by compilation.
+    """
 
     def slow(case):
         return pytest.param(*(case if isinstance(case, tuple) else (case,)), marks=pytest.mark.slow)
@@ -22,8 +24,12 @@ def mostly_slow(cases: Iterable, fast: Container) -> list:
     return [case if case in fast else slow(case) for case in cases]
 
 
-def durations_ns(cluster: Cluster, n: int, seed: int, horizon_s: float) -> tuple[np.ndarray, np.ndarray]:
-    """Return ``(start, ns)``, where ``ns[start[i]:start[i + 1]]`` are the durations of worker i's gradients up to the horizon."""
+def durations_ns(
+    cluster: Cluster, n: int, seed: int, horizon_s: float
+) -> tuple[np.ndarray, np.ndarray]:
+    """Return ``(start, ns)``, where ``ns[start[i]:start[i + 1]]`` are the durations of worker
+    i's gradients up to the horizon.
+    """
     speeds, parts = cluster.speed_of(n, seed), []
     for worker in range(n):
         ends, count = np.zeros(1), 16
@@ -36,10 +42,14 @@ def durations_ns(cluster: Cluster, n: int, seed: int, horizon_s: float) -> tuple
 
 
 def unfolded(trace: Trace) -> Trace:
-    """Return a copy of a trace in which every group event has its own table, in order, instead of sharing equal tables."""
+    """Return a copy of a trace in which every group event has its own table, in order, instead
+    of sharing equal tables.
+    """
     last = np.array([len(op.operands) - 1 for op in trace.ops])[trace.op]
     rows = np.flatnonzero(np.array([op.is_group for op in trace.ops])[trace.op])
-    columns = [getattr(trace.groups, name) for name in ("receiver", "sender", "weight", "duration_s")]
+    columns = [
+        getattr(trace.groups, name) for name in ("receiver", "sender", "weight", "duration_s")
+    ]
     start = trace.groups.start
     tables = [
         tuple(column[start[table] : start[table + 1]] for column in columns)

@@ -1,4 +1,6 @@
-"""The compiler that users get, for tests that depend on it. tests/conftest.py may select a quicker one."""
+"""The compiler that users get, for tests that depend on it. tests/conftest.py may
+select a quicker one.
+"""
 
 from importlib.metadata import version
 

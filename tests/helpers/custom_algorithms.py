@@ -15,7 +15,10 @@ QUADRATIC = problem.quadratic(n=N, d=3)
 
 @decentral.pytree
 class Probe(decentral.Algorithm):
-    """An algorithm that never changes its parameters ``x``. Subclasses store the value that a test inspects in ``seen``."""
+    """An algorithm that never changes its parameters ``x``.
+
+    Subclasses store the value that a test inspects in ``seen``.
+    """
 
     start: str = decentral.static(default="float")
     pattern: str = decentral.static(default="exchange")
@@ -56,7 +59,9 @@ class AveragesRanks(Probe):
 
 @decentral.pytree
 class KeepsKey(Probe):
-    """A probe that advances a random key in its state at every gradient, and stores and sends an empty array."""
+    """A probe that advances a random key in its state at every gradient, and stores and
+    sends an empty array.
+    """
 
     def init(self, params, key):
         return {"x": params, "key": jax.random.key(7), "empty": jnp.zeros((0, 2)), "steps": 0}
@@ -76,5 +81,7 @@ def assert_keys_advanced(final):
     for _ in range(final["steps"].max()):
         keys.append(jax.random.split(keys[-1])[0])
     assert len(keys) > 2
-    np.testing.assert_array_equal(final["key"], jax.random.key_data(jnp.stack(keys))[final["steps"]])
+    np.testing.assert_array_equal(
+        final["key"], jax.random.key_data(jnp.stack(keys))[final["steps"]]
+    )
     assert final["empty"].shape == (len(final["steps"]), 0, 2)

@@ -1,4 +1,6 @@
-"""The six tiny stages on which the authors' PETRA engine was recorded (tests/data/petra_engine.npz)."""
+"""The six tiny stages on which the authors' PETRA engine was
+recorded (tests/data/petra_engine.npz).
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,20 @@ from tests.helpers.paths import DATA
 
 ENGINE = DATA / "petra_engine.npz"
 NAMES = ("stem", "r1", "r2", "d", "r3", "head")
-PARTS = ("stem_W", "stem_b", "r1_W", "r1_b", "r2_W", "r2_b", "d_W", "d_V", "r3_W", "r3_b", "head_W", "head_b")
+PARTS = (
+    "stem_W",
+    "stem_b",
+    "r1_W",
+    "r1_b",
+    "r2_W",
+    "r2_b",
+    "d_W",
+    "d_V",
+    "r3_W",
+    "r3_b",
+    "head_W",
+    "head_b",
+)
 """The order of the parameter tensors in the recorded flat vectors."""
 
 
@@ -36,7 +51,9 @@ def _block_inverse(p, streams):
 
 
 def _down(p, streams):
-    """Apply the downsampling stage, which has a shortcut V on each stream and a residual branch without a bias."""
+    """Apply the downsampling stage, which has a shortcut V on each stream and a residual
+    branch without a bias.
+    """
     x, xt = streams
     return xt @ p["V"].T + jnp.tanh(x @ p["W"].T), x @ p["V"].T
 
@@ -52,25 +69,37 @@ def layout(weights) -> list[tuple[str, str, tuple[int, ...]]]:
 
 def pack(params, weights) -> np.ndarray:
     """Flatten a list of the stages' parameters into one vector."""
-    return np.concatenate([np.ravel(params[NAMES.index(name)][leaf]) for name, leaf, _ in layout(weights)])
+    return np.concatenate(
+        [np.ravel(params[NAMES.index(name)][leaf]) for name, leaf, _ in layout(weights)]
+    )
 
 
 class Recorded(ModelProblem):
-    """A problem that returns the recorded batch with the index ``step``, regardless of the random key."""
+    """A problem that returns the recorded batch with the index ``step``, regardless
+    of the random key.
+    """
 
     def traced_batches(self, shards, worker, stream, step):
         rows = jnp.asarray(step, jnp.int32) * self.batch_size + jnp.arange(self.batch_size)[None]
-        return jax.tree.map(lambda leaf: leaf.at[worker, rows].get(mode="clip"), shards["samples"]), stream
+        return jax.tree.map(
+            lambda leaf: leaf.at[worker, rows].get(mode="clip"), shards["samples"]
+        ), stream
 
 
 @functools.cache
 def engine_problem() -> ModelProblem:
-    """Return the problem of training one pipeline on the recorded batches from the recorded initial parameters."""
+    """Return the problem of training one pipeline on the recorded batches from the recorded
+    initial parameters.
+    """
     recorded = np.load(ENGINE)
 
     def stage(name):
-        start = {leaf: recorded[f"w_{part}_{leaf}"] for part, leaf, _ in layout(recorded) if part == name}
-        functions = {"stem": [_stem], "d": [_down], "head": [_head]}.get(name, [_block, _block_inverse])
+        start = {
+            leaf: recorded[f"w_{part}_{leaf}"] for part, leaf, _ in layout(recorded) if part == name
+        }
+        functions = {"stem": [_stem], "d": [_down], "head": [_head]}.get(
+            name, [_block, _block_inverse]
+        )
         return Stage(lambda key: start, *functions)
 
     data = (np.concatenate(recorded["X"]), recorded["Y"].ravel())

@@ -1,7 +1,8 @@
 """Assertions on the structure of errors and warnings, which hold however the messages are worded.
 
-A *datum* is something that a message must contain in any wording: a value, a key, a path, a number, a command line or a
-suggested name. English phrases are not data; the few that matter are checked in ``tests/project/test_messages.py``.
+A *datum* is something that a message must contain in any wording: a value, a key, a path, a number,
+a command line or a suggested name. English phrases are not data; the few that matter are checked
+in ``tests/project/test_messages.py``.
 """
 
 from __future__ import annotations
@@ -19,18 +20,23 @@ _ANY: Any = object()
 
 
 def mentions(message: object, *data: object) -> bool:
-    """Return whether a message contains every datum, and not merely as a part of a longer word or number."""
+    """Return whether a message contains every datum, and not merely as a part of a
+    longer word or number.
+    """
     return all(re.search(_delimited(str(datum)), str(message)) for datum in data)
 
 
 def _delimited(datum: str) -> str:
-    before = r"(?<!\w)(?<!\d[.,])" if datum[0].isdigit() else r"(?<!\w)" if datum[0].isalpha() else ""
+    before = (
+        r"(?<!\w)(?<!\d[.,])" if datum[0].isdigit() else r"(?<!\w)" if datum[0].isalpha() else ""
+    )
     after = r"(?!\w|[.,]\d)" if datum[-1].isdigit() else r"(?!\w)" if datum[-1].isalpha() else ""
     return before + re.escape(datum) + after
 
 
 class raises_invalid:
-    """Like ``pytest.raises``, for an ``InvalidInput`` about ``name`` or an ``InvalidInputs`` with such a problem.
+    """Like ``pytest.raises``, for an ``InvalidInput`` about ``name`` or an ``InvalidInputs``
+    with such a problem.
 
     An instance can be entered repeatedly, so it can stand in a table of parameters.
 
@@ -52,7 +58,9 @@ class raises_invalid:
         if not self._raises.__exit__(kind, error, traceback):
             return False
         got = "" if self.got is _ANY else f", got={self.got!r}"
-        assert self._matches(error), f"Expected name={self.name!r}, data={self.data}{got}, but: {error}"
+        assert self._matches(error), (
+            f"Expected name={self.name!r}, data={self.data}{got}, but: {error}"
+        )
         return True
 
     def _matches(self, error: InvalidInput) -> bool:
@@ -73,7 +81,10 @@ def raises_with(kind: type[BaseException], *data: object) -> Iterator[pytest.Exc
 
 @contextlib.contextmanager
 def warns_with(category: type[Warning], *data: object) -> Iterator[pytest.WarningsRecorder]:
-    """Like ``pytest.warns``, for a warning of this class whose message contains the data. Others are issued again."""
+    """Like ``pytest.warns``, for a warning of this class whose message contains the data.
+
+    Others are issued again.
+    """
     pattern = "(?s)" + "".join(f"(?=.*{_delimited(str(datum))})" for datum in data)
     with pytest.warns(category, match=pattern) as caught:
         yield caught

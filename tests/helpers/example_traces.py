@@ -63,17 +63,24 @@ SERVED = trace_of(
     (4.0, 0, "abandon", 0, 2),
     horizon_s=5.0,
 )
-COME_BACK = trace_of((1.0, 1.0, "gradient", 0), (2.0, 0, "copy", 1, 0), (2.0, 0, "reset", 2), horizon_s=2.0)
-IDEAL = Trace.from_arrays([0.5, 1.0, 1.5], [0, 1, 0], [[0, -1], [1, 2], [2, -1]], n_workers=3, seed=4)
+COME_BACK = trace_of(
+    (1.0, 1.0, "gradient", 0), (2.0, 0, "copy", 1, 0), (2.0, 0, "reset", 2), horizon_s=2.0
+)
+IDEAL = Trace.from_arrays(
+    [0.5, 1.0, 1.5], [0, 1, 0], [[0, -1], [1, 2], [2, -1]], n_workers=3, seed=4
+)
 
 
 def rounds_of_counts(counts, *, seed=None) -> Trace:
-    """Return a trace of overlapped all-reduces, given gradient counts of shape ``(all-reduces, workers)``."""
+    """Return a trace of overlapped all-reduces, given gradient counts of
+    shape ``(all-reduces, workers)``.
+    """
     counts = np.asarray(counts)
     rounds, n = counts.shape
     number = np.arange(2 * rounds + 1)  # load 0, load 1, reduce 0, load 2, reduce 1, ...
     reduces = (number > 0) & (number % 2 == 0)
-    # The operands are (worker, server, slot, group). Collective r uses slot r and group r, and a load has no group.
+    # The operands are (worker, server, slot, group). Collective r uses slot r and group r, and a
+    # load has no group.
     operands = np.zeros((len(number), 4), np.int32)
     operands[:, 2] = np.where(reduces, number // 2 - 1, (number + 1) // 2)
     operands[:, 3] = np.where(reduces, operands[:, 2], -1)

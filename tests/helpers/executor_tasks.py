@@ -1,4 +1,6 @@
-"""Tasks that tests/experiment/test_launchers.py submits to worker processes, which import this module by name."""
+"""Tasks that tests/experiment/test_launchers.py submits to worker processes, which import
+this module by name.
+"""
 
 from __future__ import annotations
 
@@ -17,16 +19,24 @@ def fail(words):
 
 
 def settings():
-    """Return the process ID, ``OMP_NUM_THREADS``, the number of XLA threads, and the directory of the compilation cache."""
+    """Return the process ID, ``OMP_NUM_THREADS``, the number of XLA threads, and the directory
+    of the compilation cache.
+    """
     import jax
     import jax.numpy as jnp
 
     float(jnp.ones((64, 64)).sum())
     threads = [
-        Path(f"/proc/self/task/{task}/comm").read_text().strip() for task in os.listdir("/proc/self/task")
+        Path(f"/proc/self/task/{task}/comm").read_text().strip()
+        for task in os.listdir("/proc/self/task")
     ]
     libraries = os.environ.get("OMP_NUM_THREADS")
-    return os.getpid(), libraries, threads.count("tf_XLAEigen"), jax.config.jax_compilation_cache_dir
+    return (
+        os.getpid(),
+        libraries,
+        threads.count("tf_XLAEigen"),
+        jax.config.jax_compilation_cache_dir,
+    )
 
 
 def die(marker=None):

@@ -1,4 +1,6 @@
-"""Access to the packaged experiments, some of which need problems that ``paper_figures`` defines."""
+"""Access to the packaged experiments, some of which need problems that
+``paper_figures`` defines.
+"""
 
 import importlib
 

@@ -4,7 +4,9 @@ import numpy as np
 
 
 def progressive_filling(uses, capacity):
-    """Return the max-min fair rates of flows, given a mask of shape (flows, resources), by raising all rates together."""
+    """Return the max-min fair rates of flows, given a mask of shape (flows, resources), by
+    raising all rates together.
+    """
     rates, rising = np.zeros(len(uses)), np.ones(len(uses), bool)
     while rising.any():
         sharers = uses[rising].sum(axis=0)
@@ -17,7 +19,8 @@ def progressive_filling(uses, capacity):
 def reference_finish_s(uses, capacity, links, start_s, sizes):
     """Return the finish times from a fluid simulation that recomputes all rates at every event.
 
-    ``uses`` is a mask of shape (messages, resources). Messages with the same entry in ``links`` are sent in order.
+    ``uses`` is a mask of shape (messages, resources). Messages with the same entry in ``links``
+    are sent in order.
     """
     left, finish_s, now_s = np.array(sizes, float), np.full(len(links), np.inf), 0.0
     order = np.argsort(start_s, kind="stable")

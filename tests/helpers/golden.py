@@ -1,7 +1,8 @@
-"""Golden values that a change of the code must not alter: the events of every protocol and the results of every algorithm.
+"""Golden values that a change of the code must not alter: the events of every protocol and the
+results of every algorithm.
 
-``tests/reference/test_golden_matrix.py`` compares the current code with them. If a change alters values on purpose, regenerate
-them and review the differences:
+``tests/reference/test_golden_matrix.py`` compares the current code with them. If a change alters
+values on purpose, regenerate them and review the differences:
 
     python -m tests.helpers.golden --write
 
@@ -123,13 +124,19 @@ COMPUTE, LINKS = LogNormal(1.0, 0.5), {"latency_s": 0.05, "bandwidth_bytes_per_s
 CLUSTERS = {
     "ideal": None,
     "unequal": Cluster(
-        COMPUTE, Links(latency_sigma=0.5, **LINKS), speeds=(1.0, 0.5, 2.0), slow_workers=1, slow_factor=2.0
+        COMPUTE,
+        Links(latency_sigma=0.5, **LINKS),
+        speeds=(1.0, 0.5, 2.0),
+        slow_workers=1,
+        slow_factor=2.0,
     ),
     "shared half-duplex cards": Cluster(
         COMPUTE, NodeLinks(node_size=2, inter_latency_s=0.05, nic_bytes_per_s=4e3, duplex="half")
     ),
     "jitter": Cluster(COMPUTE, Links(jitter="exponential", **LINKS)),
-    "losses": Cluster(COMPUTE, Links(**LINKS), Faults(0.1, burst_start=0.1, burst_end=0.5, burst_loss=0.8)),
+    "losses": Cluster(
+        COMPUTE, Links(**LINKS), Faults(0.1, burst_start=0.1, burst_end=0.5, burst_loss=0.8)
+    ),
     "crashes, reset": Cluster(
         COMPUTE, Links(**LINKS), Faults(crash_every_s=6.0, down_s=1.0, on_return="reset")
     ),
@@ -152,10 +159,14 @@ CLUSTERS = {
     "sites": Cluster(
         Markov(0.4, 1.7, 0.2, 0.4),
         TableLinks(
-            ((0, 0.11, 0.4), (0.07, 0, 0.2), (0.9, 0.3, 0)), 6e3, same_latency_s=0.002, same_bytes_per_s=5e4
+            ((0, 0.11, 0.4), (0.07, 0, 0.2), (0.9, 0.3, 0)),
+            6e3,
+            same_latency_s=0.002,
+            same_bytes_per_s=5e4,
         ),
     ),
-    # Round numbers make gradients, arrivals, crashes and partitions coincide, so these cells check the tie-breaking rules.
+    # Round numbers make gradients, arrivals, crashes and partitions coincide, so these cells check
+    # the tie-breaking rules.
     "ties": Cluster(Constant(0.5), Links(latency_s=0.25), speeds=(1.0, 2.0, 0.5)),
     "ties, outages": Cluster(
         Constant(0.5),
@@ -175,7 +186,10 @@ PROTOCOLS: dict[str, tuple[Any, str]] = {
     "poisson": (Poisson(), "exchange"),
     "poisson, faster": (Poisson(2.0), "exchange"),
     "poisson, dual": (Poisson(), "dual_exchange"),
-    "poisson, changing graph": (Poisson(schedule="random_geometric", rounds=3, radius=0.9), "exchange"),
+    "poisson, changing graph": (
+        Poisson(schedule="random_geometric", rounds=3, radius=0.9),
+        "exchange",
+    ),
     "rendezvous": (Rendezvous(), "exchange"),
     "rendezvous, atomic": (Rendezvous(1.5, messages="atomic"), "exchange"),
     "rendezvous, stale": (Rendezvous(messages="stale", count="fixed"), "exchange"),
@@ -192,7 +206,10 @@ PROTOCOLS: dict[str, tuple[Any, str]] = {
     "rounds, pairs": (Rounds("random_pairs"), "pairs"),
     "all-reduce": (AllReduce(overlap=0.5), "gradient"),
     "all-reduce, first": (AllReduce(first=4), "gradient"),
-    "all-reduce, by speed": (AllReduce(batches="speed", per_round=9, collective="tree"), "gradient"),
+    "all-reduce, by speed": (
+        AllReduce(batches="speed", per_round=9, collective="tree"),
+        "gradient",
+    ),
     "all-reduce, no no_sync": (AllReduce(accumulate=2, no_sync=False), "gradient"),
     "overlapped": (Overlapped(), "batches"),
     "overlapped, warm-up": (Overlapped(group=2, warm_up=2), "batches"),
@@ -213,7 +230,13 @@ PROTOCOLS: dict[str, tuple[Any, str]] = {
     "pipeline, dfa": (Pipeline("dfa", gossip_every=3, feedback_s=0.1), "feedback"),
     "recorded": (LOG, "exchange"),
     "poisson, rates": (
-        Poisson(exchanges_per_time_unit=2.3, schedule="random_geometric", switch_s=1.7, rounds=4, radius=0.8),
+        Poisson(
+            exchanges_per_time_unit=2.3,
+            schedule="random_geometric",
+            switch_s=1.7,
+            rounds=4,
+            radius=0.8,
+        ),
         "exchange",
     ),
     "rendezvous, rate of the algorithm": (Rendezvous(None, wait=True), "exchange"),
@@ -230,18 +253,38 @@ PROTOCOLS: dict[str, tuple[Any, str]] = {
         AllReduce(first=5, overlap=0.3, accumulate=3, collective_s=0.37, optimizer_s=0.06),
         "gradient",
     ),
-    "overlapped, given times": (Overlapped(group=3, warm_up=1, collective_s=2.3, optimizer_s=0.2), "batches"),
+    "overlapped, given times": (
+        Overlapped(group=3, warm_up=1, collective_s=2.3, optimizer_s=0.2),
+        "batches",
+    ),
     "overlapped, tree": (Overlapped(collective="tree"), "batches"),
     "server, slow optimizer": (Server(max_delay=5), "gradient"),
     "server, batch and slow optimizer": (Server(batch=3), "gradient"),
     "federated, restarts": (Federated(overlap=True), "sync"),
-    "federated, three regions": (Federated(local_steps=3, steps="speed", overlap=True, regions=3), "sync"),
+    "federated, three regions": (
+        Federated(local_steps=3, steps="speed", overlap=True, regions=3),
+        "sync",
+    ),
     "federated, lockstep": (Federated(local_steps=2, quorum=N), "sync quorum"),
-    "federated, optical": (Federated(local_steps=2, quorum=2, grace_s=0.13, overlap=True), "sync quorum"),
+    "federated, optical": (
+        Federated(local_steps=2, quorum=2, grace_s=0.13, overlap=True),
+        "sync quorum",
+    ),
     "spanning tree, given root": (SpanningTree(batch=3, root=5), "gradient"),
-    "spanning tree, everyone at a given root": (SpanningTree(batch=15, everyone=True, root=2), "gradient"),
+    "spanning tree, everyone at a given root": (
+        SpanningTree(batch=15, everyone=True, root=2),
+        "gradient",
+    ),
     "pipeline, given costs": (
-        Pipeline(window=3, forward=0.3, backward=0.5, reconstruct=0.2, turn=0.9, streams=1, gossip_every=3),
+        Pipeline(
+            window=3,
+            forward=0.3,
+            backward=0.5,
+            reconstruct=0.2,
+            turn=0.9,
+            streams=1,
+            gossip_every=3,
+        ),
         "stages",
     ),
     "pipeline, gpipe with two streams": (
@@ -252,11 +295,16 @@ PROTOCOLS: dict[str, tuple[Any, str]] = {
         Pipeline("dfa", micro_batches=3, forward=0.4, backward=0.7, streams=2),
         "feedback",
     ),
-    "pipeline, dfa with a slow unit": (Pipeline("dfa", window=2, forward=0.3, feedback_s=0.9), "feedback"),
+    "pipeline, dfa with a slow unit": (
+        Pipeline("dfa", window=2, forward=0.3, feedback_s=0.9),
+        "feedback",
+    ),
 }
 """The protocol and its communication pattern for each name."""
 SIZES = {"message_bytes": 700, "reply_bytes": 1900, "model_bytes": 1300}
-OPTICAL = {"service": Service(RandomProjection(inputs=100, outputs=400, batch=60), before=0.3, after=0.45)}
+OPTICAL = {
+    "service": Service(RandomProjection(inputs=100, outputs=400, batch=60), before=0.3, after=0.45)
+}
 ALL_REQUIREMENTS: dict[str, dict[str, Any]] = {
     "rendezvous, rate of the algorithm": {"exchanges_per_time_unit": 1.7},
     "mailbox, push-sum": {"returns_lost": True, "reply": True},
@@ -266,7 +314,9 @@ ALL_REQUIREMENTS: dict[str, dict[str, Any]] = {
     "federated, restarts": {"restarts": True, "local_steps": 2},
     "federated, three regions": {"restarts": True},
 }
-"""Protocol name -> the algorithm's requirements, where they differ from those that :func:`asked` sets."""
+"""Protocol name -> the algorithm's requirements, where they differ from those that
+:func:`asked` sets.
+"""
 ALL_COSTS: dict[str, dict[str, Any]] = {
     "rendezvous, rate of the algorithm": SIZES,
     "rendezvous, optical": OPTICAL,
@@ -283,13 +333,19 @@ ALL_COSTS: dict[str, dict[str, Any]] = {
     "federated, three regions": SIZES,
     "federated, optical": SIZES | OPTICAL,
     "spanning tree, given root": SIZES | {"optimizer_s": 0.3},
-    "pipeline, given costs": {"activation_bytes": ((300, 900), (1700, 500)), "optimizer_share": 0.1},
+    "pipeline, given costs": {
+        "activation_bytes": ((300, 900), (1700, 500)),
+        "optimizer_share": 0.1,
+    },
 }
 """Protocol name -> the step costs, where they differ from those that :func:`asked` sets."""
 
 
 def asked(protocol: str, cluster: Cluster | None) -> tuple[Any, Any]:
-    """Return a named protocol and its environment on a cluster. This is the only function here that builds environments."""
+    """Return a named protocol and its environment on a cluster.
+
+    This is the only function here that builds environments.
+    """
     kind, pattern = PROTOCOLS[protocol]
     graph = named("grid", n=N)
     requirements = Requirements(patterns=tuple(pattern.split()))
@@ -298,21 +354,34 @@ def asked(protocol: str, cluster: Cluster | None) -> tuple[Any, Any]:
         graph = named_directed("random_digraph", n=N)
     if isinstance(kind, Pipeline):
         graph = named("pipelines", n=N, stages=3, broadcast=True)
-        stages = StageShape("stem", "", "x"), StageShape("block", "x", "x"), StageShape("head", "x", "")
+        stages = (
+            StageShape("stem", "", "x"),
+            StageShape("block", "x", "x"),
+            StageShape("head", "x", ""),
+        )
         requirements = Requirements(patterns=(pattern,), local_steps=kind.micro_batches or 1)
         costs = StepCosts(stages=stages, activation_bytes=((1000, 1000),) * 2, error_bytes=100)
     requirements = dataclasses.replace(requirements, **ALL_REQUIREMENTS.get(protocol, {}))
     costs = dataclasses.replace(costs, **ALL_COSTS.get(protocol, {}))
     if costs.service is not None:
-        units = {"device": "LightOn OPU Gen-2", "count": 2, "latency_s": 0.02, "bandwidth_bytes_per_s": 4e5}
+        units = {
+            "device": "LightOn OPU Gen-2",
+            "count": 2,
+            "latency_s": 0.02,
+            "bandwidth_bytes_per_s": 4e5,
+        }
         graph = named("grid", n=N)
         if cluster is not None or not isinstance(kind, Poisson):  # Ideal clocks have no cluster.
-            cluster = dataclasses.replace(cluster or Cluster(), optical_units=optical_units_from(units, N))
+            cluster = dataclasses.replace(
+                cluster or Cluster(), optical_units=optical_units_from(units, N)
+            )
     return kind, kind.environment(graph, requirements, cluster, costs)
 
 
 def timeline(protocol: str, cluster: str, seed: int) -> Trace:
-    """Return the trace of one protocol on one cluster, without the markers that test_membership.py checks."""
+    """Return the trace of one protocol on one cluster, without the markers that
+    test_membership.py checks.
+    """
     kind, environment = asked(protocol, CLUSTERS[cluster])
     trace = kind.timeline(environment, StopAtTime(HORIZON_S), seed)
     markers = ["leave", "join", "fetch"]
@@ -321,16 +390,20 @@ def timeline(protocol: str, cluster: str, seed: int) -> Trace:
     kept = np.array([op.name not in markers for op in trace.ops])[trace.op]
     if kept.all():
         return trace
-    columns = {name: getattr(trace, name)[kept] for name in ("time_s", "op", "operands", "duration_s")}
+    columns = {
+        name: getattr(trace, name)[kept] for name in ("time_s", "op", "operands", "duration_s")
+    }
     return dataclasses.replace(trace, **columns)
 
 
 def reported(trace: Trace) -> Iterator[tuple[str, set[str]]]:
-    """Yield a line of text and the set of participants for each event. This is the only function here that reads trace columns.
+    """Yield a line of text and the set of participants for each event.
 
-    A line contains the time in nanoseconds, the op, and its operands. A worker is identified by its index. A message or
-    gradient in flight is identified by the worker that started it and the time, because its own index is arbitrary. A group is
-    listed as its receivers, senders and weights.
+    This is the only function here that reads trace columns.
+
+    A line contains the time in nanoseconds, the op, and its operands. A worker is identified by its
+    index. A message or gradient in flight is identified by the worker that started it and the time,
+    because its own index is arbitrary. A group is listed as its receivers, senders and weights.
     """
     began = {}
     for time_s, code, operands in zip(trace.time_s, trace.op, trace.operands.tolist(), strict=True):
@@ -356,7 +429,9 @@ def reported(trace: Trace) -> Iterator[tuple[str, set[str]]]:
 
 
 def digest(trace: Trace) -> str:
-    """Return a hash of each participant's sequence of events, which ignores the order of unrelated simultaneous events."""
+    """Return a hash of each participant's sequence of events, which ignores the order of
+    unrelated simultaneous events.
+    """
     lives = collections.defaultdict(list)
     for line, parts in reported(trace):
         for part in parts:
@@ -365,9 +440,13 @@ def digest(trace: Trace) -> str:
 
 
 def durations_digest(trace: Trace) -> str:
-    """Return a hash of the events' durations, which the timelines and the idle times are computed from."""
+    """Return a hash of the events' durations, which the timelines and the idle times
+    are computed from.
+    """
     took_s = np.zeros(len(trace)) if trace.duration_s is None else trace.duration_s
-    lines = [f"{line} {seconds:.9f}" for (line, _), seconds in zip(reported(trace), took_s, strict=True)]
+    lines = [
+        f"{line} {seconds:.9f}" for (line, _), seconds in zip(reported(trace), took_s, strict=True)
+    ]
     groups = trace.groups
     if (groups.receiver < -1).any():  # Tables that differ only in their lost messages count as one.
         groups = groups.taken(np.unique(groups.digests, return_index=True)[1])
@@ -376,7 +455,9 @@ def durations_digest(trace: Trace) -> str:
 
 
 def traces() -> dict[str, Any]:
-    """Return both seeds' event counts and hashes for each ``"protocol | cluster"``, or ``"refused"`` if it is unsupported."""
+    """Return both seeds' event counts and hashes for each ``"protocol | cluster"``, or
+    ``"refused"`` if it is unsupported.
+    """
     found = {}
     for name in (f"{protocol} | {cluster}" for protocol in PROTOCOLS for cluster in CLUSTERS):
         try:
@@ -394,10 +475,11 @@ def traces() -> dict[str, Any]:
     return found
 
 
-# -- results -----------------------------------------------------------------------------------------------------------
+# -- results ---------------------------------------------------------------------------------------
 
-# A value of 0, 1/2 or 1 hides faults: it cannot distinguish `a` from `1 - a`, or a product from a quotient. Every parameter below
-# therefore has another value in at least one cell. tools/golden_sensitivity.py checks this.
+# A value of 0, 1/2 or 1 hides faults: it cannot distinguish `a` from `1 - a`, or a product from a
+# quotient. Every parameter below therefore has another value in at least one cell.
+# tools/golden_sensitivity.py checks this.
 MOMENTUM = {"kind": "sgd", "learning_rate": 0.05, "momentum": 0.8}
 ADAM = {"kind": "adam", "learning_rate": 0.3, "b1": 0.8, "b2": 0.95, "eps": 0.02}
 OUTER = {"outer_learning_rate": 0.6, "outer_momentum": 0.35, "local_steps": 2}
@@ -460,7 +542,9 @@ ALGORITHMS: dict[str, Any] = {
     "streaming_diloco": StreamingDiLoCo(
         MOMENTUM, fragments=2, keep=0.3, delay=2, **OUTER | {"local_steps": 4}
     ),
-    "gasloc": GASLoC(MOMENTUM, outer_learning_rate=0.85, gossip_step=1.2, momentum=0.15, local_steps=2),
+    "gasloc": GASLoC(
+        MOMENTUM, outer_learning_rate=0.85, gossip_step=1.2, momentum=0.15, local_steps=2
+    ),
     "ringleader": Ringleader(MOMENTUM),
     "choco": CHOCO(MOMENTUM, {"kind": "top_k", "fraction": 0.7}, 0.4),
     "msda": MSDA(mixings=3, c_2=1.7, c_3=1.4, eta=0.8, momentum=0.3),
@@ -489,7 +573,10 @@ ALGORITHMS: dict[str, Any] = {
     "clipped_gossip": ClippedGossip(MOMENTUM, radius=0.7),
     "lt_admm": LTADMM(0.05, local_steps=2, penalty=0.8, penalty_step=0.07, relaxation=0.4),
     "sparta": SPARTA(MOMENTUM, fraction=0.6),
-    "sgd": SGD(MOMENTUM | {"learning_rate": 0.01, "schedule": {"kind": "cosine", "steps": 30, "final": 0.2}}),
+    "sgd": SGD(
+        MOMENTUM
+        | {"learning_rate": 0.01, "schedule": {"kind": "cosine", "steps": 30, "final": 0.2}}
+    ),
     "acco": ACCO(ADAM),
     "dpu": DPU(MOMENTUM, released=True),
     "wp": WP(MOMENTUM),
@@ -516,7 +603,8 @@ VARIANTS: dict[str, Any] = {
     "d2, theory | rounds": D2(L=2.7),
     "sgp, theory | rounds": SGP(MOMENTUM),
     "sgd, warm-up | server": SGD(
-        MOMENTUM | {"learning_rate": 0.01, "schedule": {"kind": "cosine", "steps": 30, "warmup_steps": 4}}
+        MOMENTUM
+        | {"learning_rate": 0.01, "schedule": {"kind": "cosine", "steps": 30, "warmup_steps": 4}}
     ),
     "diloco, compressed | rounds": DiLoCo(
         MOMENTUM, compressor={"kind": "random_k", "fraction": 0.7}, error_feedback=0.9, **OUTER
@@ -534,11 +622,14 @@ VARIANTS: dict[str, Any] = {
         **OUTER,
     ),
 }
-"""Single cells for the wrappers of the optical figures, and for parameters that have no effect in ``ALGORITHMS``.
+"""Single cells for the wrappers of the optical figures, and for parameters that have no effect
+in ``ALGORITHMS``.
 
 Such parameters include the inputs of the step sizes from theory.
 """
-UNEQUAL = Cluster(LogNormal(0.9, 0.4), Links(latency_s=0.2, bandwidth_bytes_per_s=1e3), speeds=(1.9, 0.8))
+UNEQUAL = Cluster(
+    LogNormal(0.9, 0.4), Links(latency_s=0.2, bandwidth_bytes_per_s=1e3), speeds=(1.9, 0.8)
+)
 FAULTS = Faults(loss=0.1, crash_every_s=10.0, down_s=1.3)
 
 
@@ -610,11 +701,17 @@ def algorithm_of(cell: str) -> Any:
 
 
 def prepared(
-    cell: str, seeds: Sequence[int], *, trace: bool, noiseless_dtype: str | None = None, **changes: Any
+    cell: str,
+    seeds: Sequence[int],
+    *,
+    trace: bool,
+    noiseless_dtype: str | None = None,
+    **changes: Any,
 ) -> Simulation:
     """Return the run of a cell before its first event. ``changes`` replace fields of the algorithm.
 
-    ``noiseless_dtype`` selects a run in which neither gradient noise nor transfer times depend on the precision.
+    ``noiseless_dtype`` selects a run in which neither gradient noise nor transfer times depend
+    on the precision.
 
     Raises:
         InvalidInput: The protocol does not support the algorithm.
@@ -627,14 +724,17 @@ def prepared(
     else:
         task = problem(staged, noiseless_dtype, 0.0)
         cluster = cluster and dataclasses.replace(cluster, links=Links(latency_s=0.07))
-    # A grid has unequal degrees, so that mixing weights and effective resistances differ between edges.
+    # A grid has unequal degrees, so that mixing weights and effective resistances
+    # differ between edges.
     graph = named("pipelines", n=N, stages=3, broadcast=True) if staged else named("grid", n=N)
     if isinstance(algorithm, RelaySGD):
         graph = named("path", n=N)
     start = 5 + np.cos(np.arange(3.0 * N)).reshape(N, 3)
     if staged:  # The problem would draw in float32, whose rounding depends on the compiler.
         shapes = jax.eval_shape(problem(staged).initial, jax.random.key(0))
-        start = jax.tree.map(lambda leaf: np.cos(np.arange(1.0 * leaf.size)).reshape(leaf.shape), shapes)
+        start = jax.tree.map(
+            lambda leaf: np.cos(np.arange(1.0 * leaf.size)).reshape(leaf.shape), shapes
+        )
     return prepare(
         task,
         graph,
@@ -650,8 +750,14 @@ def prepared(
 
 
 def numbers(result: Result) -> dict[str, np.ndarray]:
-    """Return, for every seed, ten records of some metrics and the final parameters of the workers."""
-    states = result.final.algorithm["block"] if isinstance(result.algorithm, StageAlgorithm) else result.final
+    """Return, for every seed, ten records of some metrics and the final
+    parameters of the workers.
+    """
+    states = (
+        result.final.algorithm["block"]
+        if isinstance(result.algorithm, StageAlgorithm)
+        else result.final
+    )
     points = jax.vmap(result.algorithm.eval_params)(jax.tree.map(jnp.asarray, states))
     parameters = np.asarray(jax.tree.leaves(points)[0]).reshape(len(result.seeds), -1)[:, :12]
     names = "loss", "consensus_distance", "messages", "alarms", "statistic"
@@ -660,7 +766,9 @@ def numbers(result: Result) -> dict[str, np.ndarray]:
 
 
 def reported_values(result: Result) -> dict[str, Any]:
-    """Return all metrics, the facts and the warnings of a result, without what can differ between processors."""
+    """Return all metrics, the facts and the warnings of a result, without what can differ
+    between processors.
+    """
     facts = {name: value for name, value in result.info.items() if not name.endswith("_hash")}
     if isinstance(result.protocol, Recorded):
         del facts["protocol"]  # It has the path of the checkout.
@@ -668,7 +776,11 @@ def reported_values(result: Result) -> dict[str, Any]:
     warnings = [message for message in result.warnings if " is not used: " not in message]
     facts.pop("warnings", None)
     has_float32_draws = isinstance(result.algorithm, StageAlgorithm)
-    names = ["gradients", "updates", "messages", "bytes"] if has_float32_draws else sorted(result.metrics)
+    names = (
+        ["gradients", "updates", "messages", "bytes"]
+        if has_float32_draws
+        else sorted(result.metrics)
+    )
     names = [name for name in names if name != "rounds"]  # test_stop_at_rounds.py checks it.
     return {
         "metrics": {name: result.metrics.get(name) for name in names},
@@ -678,7 +790,9 @@ def reported_values(result: Result) -> dict[str, Any]:
 
 
 def noiseless(cell: str, dtype: str) -> dict[str, np.ndarray]:
-    """Return the metrics and parameters of a cell without gradient noise, whose draws would depend on the precision."""
+    """Return the metrics and parameters of a cell without gradient noise, whose draws would
+    depend on the precision.
+    """
     with jax.enable_x64(dtype == "float64"):
         result = run_to_end(prepared(cell, SEEDS, trace=True, noiseless_dtype=dtype))
         assert result.model().dtype == dtype
@@ -694,7 +808,9 @@ def noiseless_results() -> dict[str, Any]:
 
 
 def plain(cell: str, seeds: Sequence[int] = SEEDS, **changes: Any) -> dict[str, np.ndarray]:
-    """Return the metrics and parameters of a cell, computed one seed at a time with the sequential executor."""
+    """Return the metrics and parameters of a cell, computed one seed at a time with the
+    sequential executor.
+    """
     alone = []
     for seed in seeds:
         run = prepared(cell, [seed], trace=True, **changes)
@@ -709,41 +825,54 @@ def plain(cell: str, seeds: Sequence[int] = SEEDS, **changes: Any) -> dict[str, 
 
 
 def results() -> dict[str, Any]:
-    """Return the results, rounded to 12 digits, of every supported combination ``"algorithm | protocol"``."""
+    """Return the results, rounded to 12 digits, of every supported
+    combination ``"algorithm | protocol"``.
+    """
     found = {}
     for cell in (*map(" | ".join, itertools.product(ALGORITHMS, WAYS)), *VARIANTS):
         with contextlib.suppress(InvalidInput):
             rows = {name: values.tolist() for name, values in plain(cell).items()}
             found[cell] = {
-                name: [[float(f"{x:.12g}") for x in row] for row in two] for name, two in rows.items()
+                name: [[float(f"{x:.12g}") for x in row] for row in two]
+                for name, two in rows.items()
             }
     return found
 
 
 def constants() -> dict[str, dict[str, float]]:
-    """Return each algorithm's default step sizes and other constants, which it derives from its theory."""
+    """Return each algorithm's default step sizes and other constants, which it derives
+    from its theory.
+    """
     found = {}
     for name, algorithm in ALGORITHMS.items():
-        opened = {field.name: None for field in dataclasses.fields(algorithm) if field.default is None}
+        opened = {
+            field.name: None for field in dataclasses.fields(algorithm) if field.default is None
+        }
         for way in WAYS:
             with contextlib.suppress(InvalidInput):
-                resolved = prepared(f"{name} | {way}", SEEDS[:1], trace=True, **opened).algorithms[0]
+                resolved = prepared(f"{name} | {way}", SEEDS[:1], trace=True, **opened).algorithms[
+                    0
+                ]
                 values = {key: getattr(resolved, key) for key in opened}
                 found[name] = {
-                    key: float(f"{value:.12g}") for key, value in values.items() if isinstance(value, float)
+                    key: float(f"{value:.12g}")
+                    for key, value in values.items()
+                    if isinstance(value, float)
                 }
                 break
     return {name: values for name, values in found.items() if values}
 
 
-# -- comparing ---------------------------------------------------------------------------------------------------------
+# -- comparing -------------------------------------------------------------------------------------
 
 
 def same(one: Any, other: Any) -> bool:
-    """Return whether two golden entries are equal, allowing for rounding errors in the results of a run.
+    """Return whether two golden entries are equal, allowing for rounding errors in the
+    results of a run.
 
-    The results are of order 1 to 100. Summing in a different order changes them by at most 1e-12 over these few events. Random
-    matrices are drawn in float32 and can change them by 1e-8 on another processor.
+    The results are of order 1 to 100. Summing in a different order changes them by at most 1e-12
+    over these few events. Random matrices are drawn in float32 and can change them by 1e-8 on
+    another processor.
     """
     if not isinstance(one, dict) or "events" in one or other is None:
         return one == other
@@ -753,11 +882,16 @@ def same(one: Any, other: Any) -> bool:
 
 
 def changed(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
-    """Describe the cells that differ. For the results of a run, only the last value of each seed is shown."""
+    """Describe the cells that differ.
+
+    For the results of a run, only the last value of each seed is shown.
+    """
 
     def short(cell):
         return (
-            {name: [row[-1] for row in two] for name, two in cell.items()} if "loss" in (cell or ()) else cell
+            {name: [row[-1] for row in two] for name, two in cell.items()}
+            if "loss" in (cell or ())
+            else cell
         )
 
     names = [name for name in old | new if not same(old.get(name), new.get(name))]
@@ -765,11 +899,15 @@ def changed(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
 
 
 def write(path: Path, new: dict[str, Any]) -> None:
-    """Write golden values with one cell per line, keeping the old value of any cell that is equal up to rounding."""
+    """Write golden values with one cell per line, keeping the old value of any cell that is
+    equal up to rounding.
+    """
     old = json.loads(path.read_text()) if path.exists() else {}
     cells = {name: old[name] if same(old.get(name), cell) else cell for name, cell in new.items()}
     path.write_text(
-        "{\n" + ",\n".join(f" {json.dumps(name)}: {json.dumps(cells[name])}" for name in cells) + "\n}\n"
+        "{\n"
+        + ",\n".join(f" {json.dumps(name)}: {json.dumps(cells[name])}" for name in cells)
+        + "\n}\n"
     )
     print(*changed(old, new), sep="\n")
 
@@ -781,11 +919,15 @@ def main() -> None:
     parser.add_argument(
         "--write", action="store_true", help="regenerate all golden values and list the changes"
     )
-    parser.add_argument("--show", metavar="CELL", help='print the events of a cell: "mailbox | losses"')
+    parser.add_argument(
+        "--show", metavar="CELL", help='print the events of a cell: "mailbox | losses"'
+    )
     given = parser.parse_args()
     if given.show:
         for seed in SEEDS:
-            print(*(line for line, _ in reported(timeline(*given.show.split(" | "), seed))), sep="\n")
+            print(
+                *(line for line, _ in reported(timeline(*given.show.split(" | "), seed))), sep="\n"
+            )
     if given.write:
         warnings.simplefilter("ignore")
         write(TRACES, traces())

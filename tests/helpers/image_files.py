@@ -17,7 +17,11 @@ def write_idx(folder: Path, *, compressed: bool = True, count: int = 20) -> dict
             np.arange(count, dtype=np.uint8) % 10,
         )
         for name, array in zip(("images-idx3", "labels-idx1"), parts[part], strict=True):
-            content = bytes([0, 0, 8, array.ndim]) + np.array(array.shape, ">u4").tobytes() + array.tobytes()
+            content = (
+                bytes([0, 0, 8, array.ndim])
+                + np.array(array.shape, ">u4").tobytes()
+                + array.tobytes()
+            )
             if compressed:
                 (folder / f"{part}-{name}-ubyte.gz").write_bytes(gzip.compress(content))
             else:
@@ -29,7 +33,11 @@ def write_cifar(folder: Path, classes: int = 10, count: int = 10) -> dict[str, n
     """Write the files of CIFAR-10 or CIFAR-100, and return their records by name."""
     folder.mkdir(parents=True, exist_ok=True)
     rng = np.random.default_rng(0)
-    names = [*(f"data_batch_{k}" for k in range(1, 6)), "test_batch"] if classes == 10 else ["train", "test"]
+    names = (
+        [*(f"data_batch_{k}" for k in range(1, 6)), "test_batch"]
+        if classes == 10
+        else ["train", "test"]
+    )
     records = {}
     for name in names:
         records[name] = rng.integers(256, size=(count, 3073 + (classes == 100)), dtype=np.uint8)

@@ -1,4 +1,6 @@
-"""Replay recordings of reference implementations through the public API. ``tests/data/methods/README.md`` has the format.
+"""Replay recordings of reference implementations through the public API.
+
+``tests/data/methods/README.md`` has the format.
 
 A replay depends only on the contents of its file, never on the file's name.
 """
@@ -22,7 +24,9 @@ from decentral.topology import Schedule, named
 from tests.helpers.paths import DATA
 
 SLACK_S = 1e-5
-"""Records are taken this long after an event, because the simulator rounds every duration to nanoseconds."""
+"""Records are taken this long after an event, because the simulator rounds every
+duration to nanoseconds.
+"""
 
 
 class Recording(NamedTuple):
@@ -37,7 +41,9 @@ class Recording(NamedTuple):
 
 
 def files(folder: Path | None) -> list[Path]:
-    """Return the recordings in a folder, or the default ones if it is None or holds only runs of the other format."""
+    """Return the recordings in a folder, or the default ones if it is None or holds only runs of
+    the other format.
+    """
 
     def is_recording(path: Path) -> bool:
         with np.load(path) as file:
@@ -79,14 +85,18 @@ def problem_of(recording: Recording) -> Problem:
 
 
 def flat_gradient(recording: Recording) -> Callable[[np.ndarray, int], np.ndarray]:
-    """Return a function of flat parameters and a worker that computes this worker's gradient without the simulator."""
+    """Return a function of flat parameters and a worker that computes this worker's gradient
+    without the simulator.
+    """
     settings, arrays = recording
 
     def mean_loss(flat, samples):
         return jax.vmap(partial(_sample_loss, settings, _tensors(settings, flat)))(samples).mean()
 
     gradient = jax.jit(jax.grad(mean_loss))
-    return lambda flat, worker: np.asarray(gradient(flat, (arrays["X"][worker], arrays["Y"][worker])))
+    return lambda flat, worker: np.asarray(
+        gradient(flat, (arrays["X"][worker], arrays["Y"][worker]))
+    )
 
 
 def inner_optimizer(settings: dict) -> dict:
@@ -109,7 +119,9 @@ def _compressor(settings: dict) -> dict | None:
     kind = settings.get("compressor")
     if kind is not None and "sign" in kind:
         return {"kind": "sign"}
-    fraction = _first(settings, "fraction", "top_k_fraction", "topk_sparsity_ratio", "top_k", "topk")
+    fraction = _first(
+        settings, "fraction", "top_k_fraction", "topk_sparsity_ratio", "top_k", "topk"
+    )
     if kind is None and fraction is None:
         return None
     return {"kind": "top_k", "fraction": fraction, "packed": False}
@@ -119,7 +131,11 @@ def _demo(recording: Recording):
     s = recording.settings
     blocks = {"k": s["compression_topk"], "side": s["compression_chunk"], "transform": "dct"}
     algorithm = decentral.DeMo(
-        outer_optimizer={"kind": "sign_sgd", "learning_rate": s["lr"], "weight_decay": s["weight_decay"]},
+        outer_optimizer={
+            "kind": "sign_sgd",
+            "learning_rate": s["lr"],
+            "weight_decay": s["weight_decay"],
+        },
         compressor={"kind": "block_top_k", "packed": False, **blocks},
         error_feedback=s["compression_decay"],
     )
@@ -194,7 +210,9 @@ def _choco(recording: Recording):
 def _sgp(recording: Recording):
     identity = np.eye(recording.n)
     matrices = [(identity + identity[:, targets]) / 2 for targets in recording.arrays["sends_to"]]
-    return decentral.SGP(inner_optimizer(recording.settings)), Rounds(mixing=Schedule.of(np.stack(matrices)))
+    return decentral.SGP(inner_optimizer(recording.settings)), Rounds(
+        mixing=Schedule.of(np.stack(matrices))
+    )
 
 
 def _notebook(recording: Recording):
@@ -204,10 +222,16 @@ def _notebook(recording: Recording):
     if inner["kind"] != "sgd" or inner.get("momentum"):  # Plain SGD has no state to reset.
         shared["accumulators"] = "reset"
     if s["sync_method"] == "vanilla":
-        algorithm = decentral.AsyncLocalSGD(inner, s["outer_lr"] / recording.n**0.5, buffer=1, **shared)
+        algorithm = decentral.AsyncLocalSGD(
+            inner, s["outer_lr"] / recording.n**0.5, buffer=1, **shared
+        )
     else:
-        algorithm = decentral.FedBuff(inner, s["outer_lr"], buffer=recording.n, discount=0.0, **shared)
-    return algorithm, Federated(grace_s=s["grace_s"], grace="lookahead") if s["grace_s"] else Federated()
+        algorithm = decentral.FedBuff(
+            inner, s["outer_lr"], buffer=recording.n, discount=0.0, **shared
+        )
+    return algorithm, Federated(grace_s=s["grace_s"], grace="lookahead") if s[
+        "grace_s"
+    ] else Federated()
 
 
 def _delayed_nesterov_arguments(settings: dict) -> dict:
@@ -271,7 +295,9 @@ METHODS = {
     "halos": _halos,
     "fedbuff": _fedbuff,
 }
-"""For each ``method`` of the settings, a function that returns the algorithm and its protocol or trace."""
+"""For each ``method`` of the settings, a function that returns the algorithm and its
+protocol or trace.
+"""
 
 
 def replay(recording: Recording) -> tuple[np.ndarray, Result]:
@@ -287,20 +313,32 @@ def replay(recording: Recording) -> tuple[np.ndarray, Result]:
             cluster = Cluster(speeds=cluster.speeds, links=links)
     else:
         times_s = (
-            np.arange(1, len(arrays["params"]) + 1) * settings["local_steps"] / settings.get("fragments", 1)
+            np.arange(1, len(arrays["params"]) + 1)
+            * settings["local_steps"]
+            / settings.get("fragments", 1)
         )
-    record = Record(times_s=tuple(times_s[is_observable(recording)] + SLACK_S), states=True, evaluate=False)
+    record = Record(
+        times_s=tuple(times_s[is_observable(recording)] + SLACK_S), states=True, evaluate=False
+    )
     problem = problem_of(recording)
     if isinstance(protocol, Trace):
         per_round = len(protocol) // len(times_s)
         record = Record(
-            events=tuple(range(per_round, len(protocol) + 1, per_round)), states=True, evaluate=False
+            events=tuple(range(per_round, len(protocol) + 1, per_round)),
+            states=True,
+            evaluate=False,
         )
         result = decentral.replay(protocol, problem, algorithm, record=record)
     else:
         stop_s = times_s[-1] + 2 * SLACK_S
         result = decentral.simulate(
-            problem, named("complete", n=n), algorithm, protocol, cluster=cluster, stop=stop_s, record=record
+            problem,
+            named("complete", n=n),
+            algorithm,
+            protocol,
+            cluster=cluster,
+            stop=stop_s,
+            record=record,
         )
     params = np.stack([_flat_params(state) for state in result.states])
     # Row 0 of a run with servers is the global server's.
@@ -308,7 +346,9 @@ def replay(recording: Recording) -> tuple[np.ndarray, Result]:
 
 
 def is_observable(recording: Recording) -> np.ndarray:
-    """Return which rows of ``params`` can be recorded by time: of several messages at one instant, only the last."""
+    """Return which rows of ``params`` can be recorded by time: of several messages at one
+    instant, only the last.
+    """
     if "time_s" not in recording.arrays:
         return np.ones(len(recording.arrays["params"]), bool)
     return np.diff(recording.arrays["time_s"], append=np.inf) > 2 * SLACK_S

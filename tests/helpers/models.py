@@ -10,7 +10,9 @@ WIDTH, MOMENTUM = 4, 0.9
 
 
 def data(samples: int = 96, seed: int = 0) -> dict[str, np.ndarray]:
-    """Return a regression task whose inputs are far from normalized, so that wrong statistics show in the loss."""
+    """Return a regression task whose inputs are far from normalized, so that wrong statistics
+    show in the loss.
+    """
     x = np.random.default_rng(seed).normal(size=(samples, 3)) * 3 + 5
     return {"x": x, "y": (x[:, 0] - x[:, 1]) / 4}
 

@@ -79,5 +79,8 @@ def route_of(graph: nx.Graph, source: str, target: str) -> list[tuple[str, str]]
     if graph.has_edge(source, target):
         return [(source, target)]
     paths = nx.all_simple_paths(graph, source, target)
-    best = min(paths, key=lambda path: (round(nx.path_weight(graph, path, "latency_s"), 9), len(path), path))
+    best = min(
+        paths,
+        key=lambda path: (round(nx.path_weight(graph, path, "latency_s"), 9), len(path), path),
+    )
     return list(nx.utils.pairwise(best))

@@ -17,7 +17,10 @@ def protocol_of(**handlers):
 
 def trace_of(protocol, cluster=None, graph=RING, stop_s=10.0, seed=0, **requirements):
     environment = protocol.environment(
-        graph, Requirements(patterns=("push",), **requirements), cluster, StepCosts(message_bytes=500)
+        graph,
+        Requirements(patterns=("push",), **requirements),
+        cluster,
+        StepCosts(message_bytes=500),
     )
     return protocol.timeline(environment, d.StopAtTime(stop_s), seed)
 
@@ -42,7 +45,9 @@ class Pull(d.NodeProtocol):
         def on_timer(self, tag):
             self.attempt += 1
             self.ctx.send(
-                self.ctx.random.choice(self.ctx.neighbors), {"attempt": (self.attempt,)}, model=False
+                self.ctx.random.choice(self.ctx.neighbors),
+                {"attempt": (self.attempt,)},
+                model=False,
             )
             self.timer = self.ctx.set_timer(self.protocol.timeout_s)
 

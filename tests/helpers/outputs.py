@@ -1,6 +1,8 @@
-"""Snapshots of outputs that have too many terms for closed forms: cost estimates, analyses, tables and figures.
+"""Snapshots of outputs that have too many terms for closed forms: cost estimates, analyses,
+tables and figures.
 
-They detect changes, but prove nothing right. After a change on purpose, run ``make snapshots`` and review ``git diff``.
+They detect changes, but prove nothing right. After a change on purpose, run ``make snapshots`` and
+review ``git diff``.
 """
 
 from __future__ import annotations
@@ -21,7 +23,9 @@ from tests.helpers.paths import DATA
 
 MOST_NUMBERS = 8
 MOST_TEXTS = 40
-"""Longer sequences of numbers, or of different texts, are stored as a few entries and statistics."""
+"""Longer sequences of numbers, or of different texts, are stored as a few
+entries and statistics.
+"""
 _NUMBER = re.compile(r"(?<![\w.])-?\d+(?:\.\d+)?(?:e[-+]?\d+)?")
 _ROUNDING_ERROR = 3e-10
 
@@ -33,7 +37,9 @@ def snapshot_path(test: pytest.Item) -> Path:
 
 
 def snapshot_text(value: Any, stored: str = "") -> str:
-    """Describe a nested value line by line, and keep the lines of ``stored`` that differ only by rounding."""
+    """Describe a nested value line by line, and keep the lines of ``stored`` that differ
+    only by rounding.
+    """
     stored_lines = defaultdict(list)
     for line in stored.splitlines():
         stored_lines[_NUMBER.sub("#", line)].append(line)
@@ -43,7 +49,9 @@ def snapshot_text(value: Any, stored: str = "") -> str:
         if line in candidates:
             return line
         numbers = pytest.approx(_numbers_in(line), rel=1e-6, abs=_ROUNDING_ERROR)
-        return next((candidate for candidate in candidates if _numbers_in(candidate) == numbers), line)
+        return next(
+            (candidate for candidate in candidates if _numbers_in(candidate) == numbers), line
+        )
 
     return "".join(f"{as_stored(line.rstrip())}\n" for line in _lines(value))
 
@@ -67,7 +75,10 @@ def _lines(value: Any) -> Iterator[str]:
 
 
 def _collect(value: Any, path: str, columns: dict[str, list]) -> None:
-    """Append the texts and numbers of a nested value to the columns of their paths. The items of a list share its path."""
+    """Append the texts and numbers of a nested value to the columns of their paths.
+
+    The items of a list share its path.
+    """
     if dataclasses.is_dataclass(value):
         value = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
     elif hasattr(value, "_asdict"):
@@ -122,7 +133,9 @@ def _described(numbers: np.ndarray) -> str:
         "geometric mean": np.exp(np.log(sizes[sizes > _ROUNDING_ERROR]).mean()),
         "centroid": np.average(np.flatnonzero(np.isfinite(numbers)), weights=sizes),
     }
-    return ", ".join([summary, *(f"{name} {_listed(number)}" for name, number in statistics.items())])
+    return ", ".join(
+        [summary, *(f"{name} {_listed(number)}" for name, number in statistics.items())]
+    )
 
 
 def _listed(numbers: np.ndarray) -> str:
@@ -157,12 +170,21 @@ def figure_contents(figure: Any) -> dict[str, Any]:
 def _axes_contents(axes: Any) -> dict[str, Any]:
     titles = [axes.get_title(side) for side in ("left", "center", "right")]
     return {
-        "labels": [*titles, axes.get_xlabel(), axes.get_ylabel(), axes.get_xscale(), axes.get_yscale()],
+        "labels": [
+            *titles,
+            axes.get_xlabel(),
+            axes.get_ylabel(),
+            axes.get_xscale(),
+            axes.get_yscale(),
+        ],
         "limits": [axes.get_xlim(), axes.get_ylim()],
-        "lines": [[line.get_xydata(), line.get_linestyle(), line.get_linewidth()] for line in axes.lines],
+        "lines": [
+            [line.get_xydata(), line.get_linestyle(), line.get_linewidth()] for line in axes.lines
+        ],
         "texts": [[text.get_text(), text.get_position()] for text in axes.texts],
         "patches": [
-            patch.get_patch_transform().transform(patch.get_path().vertices) for patch in axes.patches
+            patch.get_patch_transform().transform(patch.get_path().vertices)
+            for patch in axes.patches
         ],
         "shapes": [[path.vertices for path in shapes.get_paths()] for shapes in axes.collections],
         "offsets": [shapes.get_offsets() for shapes in axes.collections],

@@ -54,7 +54,11 @@ class Block:
 def pages() -> list[str]:
     """Return the paths of the pages to check, relative to the root of the repository."""
     generated = {"docs/claims.md", "docs/validation.md"}
-    found = [path for path in (ROOT / "docs").glob("*.md") if str(path.relative_to(ROOT)) not in generated]
+    found = [
+        path
+        for path in (ROOT / "docs").glob("*.md")
+        if str(path.relative_to(ROOT)) not in generated
+    ]
     found += [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *ROOT.glob("[!.]*/README.md")]
     return sorted({str(path.relative_to(ROOT)) for path in found})
 
@@ -79,7 +83,7 @@ def inline_commands(page: str) -> Iterator[str]:
     yield from re.findall(r"`((?:decentral|make) [^`]+)`", text)
 
 
-# -- commands ----------------------------------------------------------------------------------------------------------
+# -- commands --------------------------------------------------------------------------------------
 
 
 def check_command(line: str) -> None:
@@ -97,18 +101,22 @@ def check_command(line: str) -> None:
     elif words[0] == "python":
         assert (ROOT / words[1]).is_file(), f"there is no {words[1]}"
     elif words[0] == "pip":
-        extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+        extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"][
+            "optional-dependencies"
+        ]
         for extra in re.findall(r"(?:\.|decentral)\[([\w,]+)\]", line):
             assert set(extra.split(",")) <= set(extras), f"there is no extra {extra}"
     elif words[0] == "decentral":
-        (commands,) = (one for one in parser()._actions if isinstance(one, argparse._SubParsersAction))
+        (commands,) = (
+            one for one in parser()._actions if isinstance(one, argparse._SubParsersAction)
+        )
         assert words[1] in commands.choices, f"decentral has no command {words[1]}"
         for option in re.findall(r"(?<![\w-])--[a-z][\w-]*", line):
             known = commands.choices[words[1]]._option_string_actions
             assert option in known, f"decentral {words[1]} has no {option}"
 
 
-# -- specs -------------------------------------------------------------------------------------------------------------
+# -- specs -----------------------------------------------------------------------------------------
 
 
 def check_spec(text: str) -> None:
@@ -139,13 +147,14 @@ def check_spec(text: str) -> None:
     load_spec(tables)
 
 
-# -- running -----------------------------------------------------------------------------------------------------------
+# -- running ---------------------------------------------------------------------------------------
 
 
 def run_page(page: str, *, python: bool = True) -> int:
     """Run a page's blocks from top to bottom in the current folder.
 
-    The Python blocks share one namespace, and a spec with a ``name`` is written to a file of that name.
+    The Python blocks share one namespace, and a spec with a ``name`` is written to a
+    file of that name.
 
     Args:
         page: The path of the page, relative to the root of the repository.
@@ -161,7 +170,10 @@ def run_page(page: str, *, python: bool = True) -> int:
             continue
         if block.language == "python" and python:
             with jax.enable_x64(False):  # This is JAX's default for users.
-                exec(compile("\n" * (block.line - 1) + block.text, page, "exec", dont_inherit=True), names)
+                exec(
+                    compile("\n" * (block.line - 1) + block.text, page, "exec", dont_inherit=True),
+                    names,
+                )
         elif block.language == "toml" and (name := tomllib.loads(block.text).get("name")):
             Path(f"{name}.toml").write_text(block.text)
         elif block.language in ("sh", "") and block.commands and not block.is_synopsis:

@@ -1,4 +1,6 @@
-"""Lets tests share the executors' programs, which the package traces again in every call in case the user has edited code."""
+"""Lets tests share the executors' programs, which the package traces again in every call in case
+the user has edited code.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +34,9 @@ def stop_sharing() -> None:
 
 
 def _unshared(patch: Callable) -> Callable:
-    """Wrap a method of ``MonkeyPatch``, so that a test neither uses nor leaves shared programs once it has patched code."""
+    """Wrap a method of ``MonkeyPatch``, so that a test neither uses nor leaves shared programs
+    once it has patched code.
+    """
 
     @functools.wraps(patch)
     def unshared(*arguments, **keywords):
@@ -44,7 +48,8 @@ def _unshared(patch: Callable) -> Callable:
 
 def _cached_between_calls(function: Callable) -> Callable:
     per_call = _cached_per_call(function)
-    is_trace_token = function is object  # It keeps JAX from reusing its own traces within the user's code.
+    # It keeps JAX from reusing its own traces within the user's code.
+    is_trace_token = function is object
     if not (is_trace_token or function.__module__.startswith(SHARED_MODULES)):
         return per_call
     shared = functools.lru_cache(KEPT_PROGRAMS)(function)

@@ -29,7 +29,9 @@ NAMES = [
     for name in OPS
     if name not in (*ANSWERED, "send_to") and all(o.bank != "server" for o in OPS[name].operands)
 ]
-RING = np.array([[0.5, 0.25, 0, 0.25], [0.25, 0.5, 0.25, 0], [0, 0.25, 0.5, 0.25], [0.25, 0, 0.25, 0.5]])
+RING = np.array(
+    [[0.5, 0.25, 0, 0.25], [0.25, 0.5, 0.25, 0], [0, 0.25, 0.5, 0.25], [0.25, 0, 0.25, 0.5]]
+)
 
 
 def matrix(weights):
@@ -49,12 +51,18 @@ GROUPS = Groups.of(
 
 @st.composite
 def traces(draw, names=NAMES):
-    """Draw a trace with an arbitrary sequence of ops, in which every buffer slot is opened before it is used."""
+    """Draw a trace with an arbitrary sequence of ops, in which every buffer slot is opened
+    before it is used.
+    """
     ops = tuple(OPS[name] for name in names)
     choices = draw(
         st.lists(st.tuples(st.sampled_from(names), st.integers(0, 10**6)), min_size=1, max_size=50)
     )
-    op, operands, opened = [], [], {"gradient": [], "pair": [], "message": [], "held": [], "reply": []}
+    op, operands, opened = (
+        [],
+        [],
+        {"gradient": [], "pair": [], "message": [], "held": [], "reply": []},
+    )
     elements = 0
     evaluated, asked = set(), []
     for name, entropy in choices:
@@ -76,7 +84,9 @@ def traces(draw, names=NAMES):
                     asked.remove(columns[-1])
             elif operand.bank == "group":
                 columns.append(
-                    int(rng.choice({"mix": [0, 1], "average": [2], "gather": [2]}.get(name, [2, 3])))
+                    int(
+                        rng.choice({"mix": [0, 1], "average": [2], "gather": [2]}.get(name, [2, 3]))
+                    )
                 )
             elif operand.opens:
                 columns.append(elements)

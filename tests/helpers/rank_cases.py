@@ -1,4 +1,7 @@
-"""Small runs of every protocol family. As a script, ``FOLDER CASE...`` saves each rank's results in the folder."""
+"""Small runs of every protocol family.
+
+As a script, ``FOLDER CASE...`` saves each rank's results in the folder.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +61,9 @@ def pytorch():
         nn.Linear(3, 4, bias=False), nn.BatchNorm1d(4), nn.Dropout(0.1), nn.Tanh(), nn.Linear(4, 2)
     )
     data = models.data()
-    return dc.Problem.from_torch(module.double(), (data["x"], (data["y"] > 0).astype(int)), n=N, batch_size=8)
+    return dc.Problem.from_torch(
+        module.double(), (data["x"], (data["y"] > 0).astype(int)), n=N, batch_size=8
+    )
 
 
 @dc.pytree
@@ -100,18 +105,32 @@ CASES = {
     "mixing": Case(quadratic, dc.DPSGD(0.05), dc.Rounds(), failing()),
     "relay_sgd": Case(quadratic, dc.RelaySGD(0.05), dc.Rounds(), failing(loss=0.1), "path"),
     "clipped_gossip": Case(quadratic, dc.ClippedGossip(0.05), dc.Mailbox(), failing(loss=0.1)),
-    "diloco": Case(network, DILOCO, dc.Rounds(), failing(), "complete", stop_s=16.0, has_collectives=True),
-    "all_reduce": Case(network, dc.SGD(ADAM), dc.AllReduce(accumulate=2), stop_s=16.0, has_collectives=True),
-    "overlapped": Case(quadratic, dc.ACCO(ADAM), dc.Overlapped(), seeds=2, stop_s=16.0, has_collectives=True),
-    "spanning_tree": Case(quadratic, dc.SGD(0.05), dc.SpanningTree(everyone=True), has_collectives=True),
+    "diloco": Case(
+        network, DILOCO, dc.Rounds(), failing(), "complete", stop_s=16.0, has_collectives=True
+    ),
+    "all_reduce": Case(
+        network, dc.SGD(ADAM), dc.AllReduce(accumulate=2), stop_s=16.0, has_collectives=True
+    ),
+    "overlapped": Case(
+        quadratic, dc.ACCO(ADAM), dc.Overlapped(), seeds=2, stop_s=16.0, has_collectives=True
+    ),
+    "spanning_tree": Case(
+        quadratic, dc.SGD(0.05), dc.SpanningTree(everyone=True), has_collectives=True
+    ),
     "server": Case(quadratic, dc.SGD(0.05), dc.Server()),
     "federated": Case(quadratic, dc.FedBuff(0.05, local_steps=2), dc.Federated(), None),
     "regions": Case(
         quadratic, dc.HALoS(0.05, local_steps=1), dc.Federated(regions=2, region_steps=2), failing()
     ),
-    "pipelines": Case(staged, dc.PETRA(0.05), dc.Pipeline(gossip_every=2), None, "complete", stop_s=16.0),
+    "pipelines": Case(
+        staged, dc.PETRA(0.05), dc.Pipeline(gossip_every=2), None, "complete", stop_s=16.0
+    ),
     "two_workers": Case(
-        functools.partial(dc.problem.quadratic, n=2, d=3), dc.Gossip(0.05), dc.Poisson(), None, "complete"
+        functools.partial(dc.problem.quadratic, n=2, d=3),
+        dc.Gossip(0.05),
+        dc.Poisson(),
+        None,
+        "complete",
     ),
     "offloading": Case(
         functools.partial(models.network, 18, 2**10, batch_size=2),
@@ -121,13 +140,17 @@ CASES = {
         devices=dc.Devices(memory_gib=28 * 2**15 / 2**30),
     ),
     "pytorch_a2cid2": Case(pytorch, dc.A2CiD2(ADAM), dc.Poisson()),
-    "pytorch_cuts": Case(pytorch, dc.Gossip(ADAM, cuts={"stages": 2, "compressor": "int8"}), dc.Poisson()),
+    "pytorch_cuts": Case(
+        pytorch, dc.Gossip(ADAM, cuts={"stages": 2, "compressor": "int8"}), dc.Poisson()
+    ),
     "pytorch_diloco": Case(pytorch, DILOCO, dc.Rounds(), stop_s=12.0, has_collectives=True),
 }
 
 
 def run_case(case: Case) -> dict[str, np.ndarray]:
-    """Return the metrics, the final states and the model of a run, and check what the store holds at its end."""
+    """Return the metrics, the final states and the model of a run, and check what the store
+    holds at its end.
+    """
     with warnings.catch_warnings(action="ignore"):
         run = prepare(
             case.problem(),
@@ -146,7 +169,10 @@ def run_case(case: Case) -> dict[str, np.ndarray]:
     assert case.devices is None or run.executor.interpreter.store.capacity_bytes < np.inf
     _check_store(run.executor.interpreter)
     values = {"metrics": dict(result.metrics), "final": result.final, "model": result.model()}
-    return {jax.tree_util.keystr(path): np.asarray(leaf) for path, leaf in jax.tree.leaves_with_path(values)}
+    return {
+        jax.tree_util.keystr(path): np.asarray(leaf)
+        for path, leaf in jax.tree.leaves_with_path(values)
+    }
 
 
 def _check_store(interpreter) -> None:
@@ -160,7 +186,9 @@ def _check_store(interpreter) -> None:
         assert home is None or all(buffer.owner in (home, None) for buffer in element), place
     for buffer in held:
         assert (buffer.value is not None) == (buffer.owner in (ranks.rank(), None))
-    assert sum(store.resident_bytes) == sum(buffer.nbytes for buffer in held if buffer.value is not None)
+    assert sum(store.resident_bytes) == sum(
+        buffer.nbytes for buffer in held if buffer.value is not None
+    )
 
 
 def main(folder: str, *names: str) -> None:
@@ -171,7 +199,9 @@ def main(folder: str, *names: str) -> None:
     transfers.RECEIPT_INTERVAL_BYTES = 0
     for name in names:
         print(name)
-        np.savez(Path(folder) / f"{name}_{ranks.rank()}_of_{ranks.count()}.npz", **run_case(CASES[name]))
+        np.savez(
+            Path(folder) / f"{name}_{ranks.rank()}_of_{ranks.count()}.npz", **run_case(CASES[name])
+        )
 
 
 if __name__ == "__main__":

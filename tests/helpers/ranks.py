@@ -21,7 +21,10 @@ TIMEOUT_S = 900.0
 
 @dataclass(frozen=True)
 class Job:
-    """The running ranks of a job. Unlike torchrun, it does not stop the other ranks when one of them fails."""
+    """The running ranks of a job.
+
+    Unlike torchrun, it does not stop the other ranks when one of them fails.
+    """
 
     processes: list[subprocess.Popen]
     folder: Path
@@ -34,11 +37,14 @@ class Job:
 
     def report(self) -> str:
         return "\n".join(
-            f"--- rank {rank}, status {process.poll()} ---\n{self.stdout(rank)[-2000:]}{self.stderr(rank)[-5000:]}"
+            f"--- rank {rank}, status {process.poll()} "
+            f"---\n{self.stdout(rank)[-2000:]}{self.stderr(rank)[-5000:]}"
             for rank, process in enumerate(self.processes)
         )
 
-    def wait(self, timeout_s: float = TIMEOUT_S, check: bool = False) -> list[subprocess.CompletedProcess]:
+    def wait(
+        self, timeout_s: float = TIMEOUT_S, check: bool = False
+    ) -> list[subprocess.CompletedProcess]:
         """Wait for all ranks. With ``check``, fail as soon as one of them has failed."""
         deadline = time.monotonic() + timeout_s
         while True:
@@ -59,7 +65,9 @@ class Job:
 
 
 def job_variables(count: int) -> dict[str, str]:
-    """Return the variables that all ranks of a new job share, such that the coordinator's port is free."""
+    """Return the variables that all ranks of a new job share, such that the
+    coordinator's port is free.
+    """
     variables = {"MASTER_ADDR": LOOPBACK, "WORLD_SIZE": str(count), "LOCAL_WORLD_SIZE": str(count)}
     while True:
         variables["MASTER_PORT"] = str(free_port(LOOPBACK))
@@ -72,11 +80,18 @@ def job_variables(count: int) -> dict[str, str]:
 
 @contextlib.contextmanager
 def start_ranks(
-    count: int, arguments: Sequence[str | Path], env: Mapping[str, str] | None = None, cwd: Path | None = None
+    count: int,
+    arguments: Sequence[str | Path],
+    env: Mapping[str, str] | None = None,
+    cwd: Path | None = None,
 ) -> Iterator[Job]:
-    """Start ``python ARGUMENTS`` on ``count`` ranks, and kill those that still run when the context ends."""
+    """Start ``python ARGUMENTS`` on ``count`` ranks, and kill those that still run when
+    the context ends.
+    """
     search_path = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
-    shared = os.environ | job_variables(count) | {"PYTHONPATH": search_path, "PYTHONUNBUFFERED": "1"}
+    shared = (
+        os.environ | job_variables(count) | {"PYTHONPATH": search_path, "PYTHONUNBUFFERED": "1"}
+    )
     command = [sys.executable, *map(str, arguments)]
     with tempfile.TemporaryDirectory() as folder:
         job = Job([], Path(folder))

@@ -1,8 +1,8 @@
 """Read the recorded runs of the authors' classes and replay them through the public API.
 
-The files (``tests/data/recorded``: ``runs.json`` and one npz per run) were produced by the authors' optimizer classes
-driven by an event list; see ``meta`` in ``runs.json``. Point ``--recorded-dir`` at another folder of the same format to
-replay other runs.
+The files (``tests/data/recorded``: ``runs.json`` and one npz per run) were produced by the authors'
+optimizer classes driven by an event list; see ``meta`` in ``runs.json``. Point ``--recorded-dir``
+at another folder of the same format to replay other runs.
 """
 
 from __future__ import annotations
@@ -62,7 +62,9 @@ def arrays(folder: Path, name: str) -> dict[str, np.ndarray]:
 
 
 def noise_table_from_events(workers, noise, n: int) -> np.ndarray:
-    """Rearrange noise of shape ``(gradients, d)`` from event order into a table ``(n, K, d)`` by worker, padded with NaN."""
+    """Rearrange noise of shape ``(gradients, d)`` from event order into a table ``(n, K, d)`` by
+    worker, padded with NaN.
+    """
     table = np.full((n, np.bincount(workers).max(initial=0), np.shape(noise)[1]), np.nan)
     for worker in range(n):
         own = np.asarray(noise)[np.equal(workers, worker)]
@@ -85,13 +87,16 @@ def algorithm_of(run: dict):
     """Return the algorithm of a recorded run, with all constants set explicitly."""
     if run["algo"].startswith("DADAO"):
         if "constants" in run:
-            return decentral.DADAO(warm_start=False, **{name: run["constants"][name] for name in CONSTANTS})
+            return decentral.DADAO(
+                warm_start=False, **{name: run["constants"][name] for name in CONSTANTS}
+            )
         return decentral.DADAO(warm_start=False, mu=run["mu"], L=run["L"], chi_1=run["chi_1_star"])
     if run["algo"].startswith("ADOM+"):
         return decentral.ADOM(mixings=run["n_matrix"], scale=1.0, **run["constants"])
     if run["algo"] == "MSDA":
         own = run["constants"]
-        # The authors divide the Laplacian by the number of edges, and we divide it by its largest eigenvalue.
+        # The authors divide the Laplacian by the number of edges, and we divide it by its
+        # largest eigenvalue.
         _, largest = gossip(run)
         c_3 = own["c_3"] * largest[0] / len(run["graphs"][0])
         return decentral.MSDA(
@@ -128,14 +133,17 @@ def laplacian(n: int, edges) -> np.ndarray:
 
 
 def gossip(run: dict) -> tuple[list[np.ndarray], list[float]]:
-    """Return the mixing matrix ``I - L / lambda_max(L)`` and the eigenvalue ``lambda_max(L)`` of each graph."""
+    """Return the mixing matrix ``I - L / lambda_max(L)`` and the eigenvalue
+    ``lambda_max(L)`` of each graph.
+    """
     laplacians = [laplacian(run["n"], edges) for edges in run["graphs"]]
     largest = [float(np.linalg.eigvalsh(matrix)[-1]) for matrix in laplacians]
     return [np.eye(run["n"]) - a / b for a, b in zip(laplacians, largest, strict=True)], largest
 
 
 def rounds_of(run: dict) -> decentral.Trace:
-    """Return the trace of a synchronous run, in which each round has one gradient per worker followed by its mixing steps.
+    """Return the trace of a synchronous run, in which each round has one gradient per worker
+    followed by its mixing steps.
 
     The code of ADOM+ applies the graphs of a round in reverse order, and so does this trace.
     """
@@ -189,7 +197,8 @@ def replay(run: dict, data: dict):
         trace = rounds_of(run)
         per_round = len(trace) // run["steps"]
     else:
-        kind = data.get("kind", np.ones(len(data["t"]), int))  # All events of Continuized are exchanges.
+        # All events of Continuized are exchanges.
+        kind = data.get("kind", np.ones(len(data["t"]), int))
         trace = decentral.Trace.from_arrays(data["t"], kind, data["ab"], n_workers=run["n"])
     references = stored_states(data) or {len(trace): {"x": data["X"]}}
     record = decentral.Record(events=tuple(per_round * k for k in references), states=True)

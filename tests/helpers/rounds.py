@@ -11,7 +11,9 @@ from decentral.topology import Schedule, spectra
 
 
 def rows(trace):
-    """Return every event of a trace as a tuple that includes the senders and weights of its group table."""
+    """Return every event of a trace as a tuple that includes the senders and weights of
+    its group table.
+    """
     groups, rows = trace.groups, []
     for time_s, op, operands in zip(trace.time_s, trace.op, trace.operands, strict=True):
         row = (time_s, trace.ops[op].name, *operands)
@@ -24,7 +26,9 @@ def rows(trace):
 
 
 def check_timeline(protocol, environment, seed, horizon_s):
-    """Check that a timeline is deterministic, that a longer one extends it, and that no worker's computations overlap."""
+    """Check that a timeline is deterministic, that a longer one extends it, and that no worker's
+    computations overlap.
+    """
     trace = protocol.timeline(environment, StopAtTime(horizon_s), seed)
     assert trace.hash == protocol.timeline(environment, StopAtTime(horizon_s), seed).hash
     trace.validate()
@@ -34,7 +38,9 @@ def check_timeline(protocol, environment, seed, horizon_s):
     assert rows(trace) == longer[: len(trace)]
     assert all(row[0] > horizon_s for row in longer[len(trace) :])
     computing = [
-        k for k, op in enumerate(trace.ops) if op.name in ("gradient", "gradient_commit", "evaluate")
+        k
+        for k, op in enumerate(trace.ops)
+        if op.name in ("gradient", "gradient_commit", "evaluate")
     ]
     computes = np.isin(trace.op, computing)
     for worker in range(trace.n_workers):
@@ -59,7 +65,9 @@ CLUSTERS = st.builds(
     links=st.sampled_from(
         [
             Links(),
-            Links(latency_s=0.05, bandwidth_bytes_per_s=1e4, latency_sigma=0.5, jitter="exponential"),
+            Links(
+                latency_s=0.05, bandwidth_bytes_per_s=1e4, latency_sigma=0.5, jitter="exponential"
+            ),
             NodeLinks(node_size=2, inter_latency_s=0.1, inter_bytes_per_s=5e3, duplex="half"),
         ]
     ),

@@ -4,7 +4,12 @@ import numpy as np
 import tomli_w
 
 from decentral import topology
-from decentral.analysis.statistics import AXES, final_metrics, time_to_target, time_to_target_summary
+from decentral.analysis.statistics import (
+    AXES,
+    final_metrics,
+    time_to_target,
+    time_to_target_summary,
+)
 from decentral.protocol import Environment, Poisson, StopAtTime
 from decentral.results.folder import write_arrays, write_json
 from decentral.trace.merging import merge
@@ -15,8 +20,12 @@ def trace_of(n=6, seeds=(0, 1, 2), horizon_s=20.0):
     return merge([Poisson().timeline(environment, StopAtTime(horizon_s), seed) for seed in seeds])
 
 
-def make_run(path, names=("gossip", "a2cid2"), *, status="finished", title="a run", seeds=3, records=12):
-    """Create a run folder like those of :mod:`decentral.experiment.run`, without running anything."""
+def make_run(
+    path, names=("gossip", "a2cid2"), *, status="finished", title="a run", seeds=3, records=12
+):
+    """Create a run folder like those of :mod:`decentral.experiment.run`, without
+    running anything.
+    """
     path.mkdir(parents=True)
     generator = np.random.default_rng(0)
     time_s = np.linspace(0, 20, records)
@@ -58,7 +67,9 @@ def make_run(path, names=("gossip", "a2cid2"), *, status="finished", title="a ru
     }
     (path / "spec.toml").write_text(tomli_w.dumps(spec))
     write_json(path / "manifest.json", manifest)
-    arrays = {f"{name}/{key}": values for name, found in metrics.items() for key, values in found.items()}
+    arrays = {
+        f"{name}/{key}": values for name, found in metrics.items() for key, values in found.items()
+    }
     write_arrays(path / "metrics.npz", arrays)
     file = f"trace_{names[0]}.npz"
     if "/" not in file:
@@ -78,6 +89,11 @@ def make_run(path, names=("gossip", "a2cid2"), *, status="finished", title="a ru
                 "hyper_parameters": {"alpha": 0.5, "optimizer": {"kind": "sgd"}},
                 "to_target": {"metric": "loss", "target": 0.3} | target,
             }
-        summary = {"name": title, "seeds": manifest["seeds"], "paired": "trace", "algorithms": entries}
+        summary = {
+            "name": title,
+            "seeds": manifest["seeds"],
+            "paired": "trace",
+            "algorithms": entries,
+        }
         write_json(path / "summary.json", summary)
     return path

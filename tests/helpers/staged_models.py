@@ -23,11 +23,15 @@ def stages_of(problem):
 
 
 def backpropagated(problem, stages, *, invert=True):
-    """Return the loss, the gradient and the new state of the first batch, computed stage by stage."""
+    """Return the loss, the gradient and the new state of the first batch,
+    computed stage by stage.
+    """
     batch, key = first_batch(problem)
     params = problem.initial(key)
     state = problem.model.initial_state()
-    batch = jax.tree.map(lambda leaf, shape: jax.numpy.asarray(leaf, shape.dtype), batch, stages.batch)
+    batch = jax.tree.map(
+        lambda leaf, shape: jax.numpy.asarray(leaf, shape.dtype), batch, stages.batch
+    )
     activations, auxiliary_loss, _ = stages.forward(params, state, batch, key)
     loss, _, cotangent = stages.error(activations[-1], batch)
     parts = stages.params.split(params)
@@ -37,8 +41,14 @@ def backpropagated(problem, stages, *, invert=True):
         x = activations[j]
         if invert and stages[j].is_reversible:
             x = stages[j].inverse(parts[j], states[j], activations[j + 1], own_key)
-        parts[j], cotangent, states[j] = stages[j].backward(parts[j], states[j], x, own_key, cotangent, 1.0)
-    return loss + auxiliary_loss, stages.params.join(parts, add=True), stages.state.join(states, state)
+        parts[j], cotangent, states[j] = stages[j].backward(
+            parts[j], states[j], x, own_key, cotangent, 1.0
+        )
+    return (
+        loss + auxiliary_loss,
+        stages.params.join(parts, add=True),
+        stages.state.join(states, state),
+    )
 
 
 def assert_stages_equal_model(problem, count, tolerance=2e-5):
@@ -46,6 +56,8 @@ def assert_stages_equal_model(problem, count, tolerance=2e-5):
     assert len(stages) == count
     batch, key = first_batch(problem)
     model = problem.model
-    expected = model.gradient(problem.initial(key), model.initial_state(), [batch], key, jax.devices()[0])
+    expected = model.gradient(
+        problem.initial(key), model.initial_state(), [batch], key, jax.devices()[0]
+    )
     assert_close(backpropagated(problem, stages), tuple(expected), tolerance)
     return stages

@@ -1,4 +1,6 @@
-"""Timelines of message-passing protocols: how to generate and check them, and Hypothesis strategies for their inputs."""
+"""Timelines of message-passing protocols: how to generate and check them, and Hypothesis
+strategies for their inputs.
+"""
 
 import dataclasses
 import itertools
@@ -17,19 +19,28 @@ from decentral.topology import Topology, named
 
 
 def timeline(protocol, topology, cluster, stop, seed=0, **settings):
-    """Return the trace of a protocol. Each of the ``settings`` is a field of ``Requirements`` or of ``StepCosts``."""
+    """Return the trace of a protocol.
+
+    Each of the ``settings`` is a field of ``Requirements`` or of ``StepCosts``.
+    """
     stop = StopAtTime(float(stop)) if isinstance(stop, int | float) else stop
     cost_names = {field.name for field in dataclasses.fields(StepCosts)}
     costs = {name: value for name, value in settings.items() if name in cost_names}
     requirements = {name: value for name, value in settings.items() if name not in cost_names}
-    environment = protocol.environment(topology, Requirements(**requirements), cluster, StepCosts(**costs))
+    environment = protocol.environment(
+        topology, Requirements(**requirements), cluster, StepCosts(**costs)
+    )
     return protocol.timeline(environment, stop, seed)
 
 
 def rows(trace, *names):
-    """Return ``(time, op, *operands)`` for the events with the given op names, or for all events if none are given."""
+    """Return ``(time, op, *operands)`` for the events with the given op names, or for all events
+    if none are given.
+    """
     found = []
-    for time_s, code, operands in zip(trace.time_s.tolist(), trace.op, trace.operands.tolist(), strict=True):
+    for time_s, code, operands in zip(
+        trace.time_s.tolist(), trace.op, trace.operands.tolist(), strict=True
+    ):
         op = trace.ops[code]
         if not names or op.name in names:
             found.append((round(time_s, 9), op.name, *operands[: len(op.operands)]))
@@ -53,7 +64,9 @@ def graphs(draw):
 
 
 def clusters(draw, n):
-    """Draw a cluster with any kind of compute times, links and faults, using round values so that many events coincide."""
+    """Draw a cluster with any kind of compute times, links and faults, using round values so
+    that many events coincide.
+    """
     compute = draw(st.sampled_from([Constant(1.0), Exponential(1.0), LogNormal(1.0, 0.5)]))
     common = {
         "duplex": draw(st.sampled_from(["full", "half"])),
@@ -70,7 +83,11 @@ def clusters(draw, n):
             ]
         )
     )
-    down = draw(st.lists(st.tuples(st.integers(1, n - 1), st.integers(0, 20), st.integers(1, 9)), max_size=2))
+    down = draw(
+        st.lists(
+            st.tuples(st.integers(1, n - 1), st.integers(0, 20), st.integers(1, 9)), max_size=2
+        )
+    )
     faults = Faults(
         loss=draw(st.sampled_from([0.0, 0.3])),
         crash_every_s=draw(st.sampled_from([np.inf, 8.0])),
@@ -92,7 +109,9 @@ def same_as_start(longer, trace, horizon_s):
 
 
 def check(trace, horizon_s):
-    """Check the invariants of every trace on a cluster: its times, buffer slots, compute intervals and durations."""
+    """Check the invariants of every trace on a cluster: its times, buffer slots, compute
+    intervals and durations.
+    """
     trace.validate()
     assert trace.horizon_s == horizon_s
     assert not len(trace) or trace.time_s.max() <= horizon_s

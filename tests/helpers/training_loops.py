@@ -1,10 +1,14 @@
-"""Hand-written training loops that share no code with the executors, for comparison with the framework adapters.
+"""Hand-written training loops that share no code with the executors, for comparison with the
+framework adapters.
 
-A loop drives one *replica* per worker, which wraps an ordinary model and optimizer of some framework:
+A loop drives one *replica* per worker, which wraps an ordinary model and optimizer
+of some framework:
 
-* ``arrays()`` returns copies of the parameters and of the floating-point statistics, as two dictionaries of NumPy arrays.
+* ``arrays()`` returns copies of the parameters and of the floating-point statistics, as two
+  dictionaries of NumPy arrays.
 * ``assign(arrays)`` overwrites some of them.
-* ``gradient(batch, key)`` runs a forward and a backward pass in training mode and returns the gradient by name.
+* ``gradient(batch, key)`` runs a forward and a backward pass in training mode and returns the
+  gradient by name.
 * ``step(gradient)`` applies SGD with ``LEARNING_RATE`` and ``MOMENTUM``.
 """
 
@@ -43,7 +47,9 @@ def _gradient(problem, replicas, worker, step):
 
 def _run(problem, algorithm, protocol=None, cluster=None):
     graph = topology.named("complete", n=problem.n_workers)
-    result = simulate(problem, graph, algorithm, protocol, cluster=cluster, stop=6.5, record=Record(count=1))
+    result = simulate(
+        problem, graph, algorithm, protocol, cluster=cluster, stop=6.5, record=Record(count=1)
+    )
     assert result.metrics["gradients"][0, -1] >= 4 * problem.n_workers
     return result
 
@@ -58,7 +64,9 @@ def single(problem, replicas):
 def all_reduce(problem, replicas):
     result = _run(problem, SGD(OPTIMIZER), AllReduce())
     for step in range(6):
-        gradient = _mean([_gradient(problem, replicas, worker, step) for worker in range(len(replicas))])
+        gradient = _mean(
+            [_gradient(problem, replicas, worker, step) for worker in range(len(replicas))]
+        )
         statistics = _mean([replica.arrays()[1] for replica in replicas])
         for replica in replicas:
             replica.step(gradient)
@@ -75,7 +83,9 @@ def diloco(problem, replicas):
         for worker, replica in enumerate(replicas):
             replica.step(_gradient(problem, replicas, worker, step))
         if (step + 1) % LOCAL_STEPS == 0:
-            mean, statistics = map(_mean, zip(*(replica.arrays() for replica in replicas), strict=True))
+            mean, statistics = map(
+                _mean, zip(*(replica.arrays() for replica in replicas), strict=True)
+            )
             for name in anchor:
                 change = anchor[name] - mean[name]
                 velocity[name] = 0.9 * velocity[name] + change
@@ -88,7 +98,9 @@ def diloco(problem, replicas):
 def exchanged_statistics(current, theirs, sent):
     bounds = {name: [current[name], theirs[name], sent[name]] for name in current}
     return {
-        name: np.clip(current[name] + (theirs[name] - sent[name]) / 2, np.min(values, 0), np.max(values, 0))
+        name: np.clip(
+            current[name] + (theirs[name] - sent[name]) / 2, np.min(values, 0), np.max(values, 0)
+        )
         for name, values in bounds.items()
     }
 
@@ -123,7 +135,9 @@ def gossip(problem, replicas):
 
 
 def assert_equals_hand_written_loop(method, problem, replicas):
-    """Run a method in the simulator and in its loop, compare every worker's arrays, and return the result."""
+    """Run a method in the simulator and in its loop, compare every worker's arrays, and
+    return the result.
+    """
     result = globals()[method](problem, replicas)
     for worker, replica in enumerate(replicas):
         found = result.model(worker) | result.model_state(worker)

@@ -1,4 +1,7 @@
-"""The emulation of links in live runs. Stand-ins for the processes share a virtual clock, so no time is measured."""
+"""The emulation of links in live runs.
+
+Stand-ins for the processes share a virtual clock, so no time is measured.
+"""
 
 import heapq
 import itertools
@@ -18,7 +21,9 @@ from decentral.topology import named
 
 
 class VirtualProcesses:
-    """The part of ``Process`` that the emulation uses, for all ranks at once and with an instant wire."""
+    """The part of ``Process`` that the emulation uses, for all ranks at once and with
+    an instant wire.
+    """
 
     def __init__(self, table, cluster, n):
         self.cause_ns, self.agenda, self.numbers, self.silent = 0, [], itertools.count(), False
@@ -70,8 +75,12 @@ def test_a_star_is_emulated_exactly(links, at_departure):
         processes.at(int(start_ns[message]), processes.send, message, *ends, at_departure)
     processes.run()
     expected_ns = finish_times_ns(table, rows, start_ns) + table.latency_ns[rows]
-    assert (expected_ns > start_ns + table.latency_ns[rows] + table.transmission_ns[rows] + 1e6).sum() > 10
-    np.testing.assert_allclose([processes.arrivals_ns[k] for k in range(60)], expected_ns, rtol=0, atol=100)
+    assert (
+        expected_ns > start_ns + table.latency_ns[rows] + table.transmission_ns[rows] + 1e6
+    ).sum() > 10
+    np.testing.assert_allclose(
+        [processes.arrivals_ns[k] for k in range(60)], expected_ns, rtol=0, atol=100
+    )
 
 
 def test_a_posted_message_arrives_although_its_sender_has_died():
@@ -87,12 +96,16 @@ def test_a_posted_message_arrives_although_its_sender_has_died():
 
 
 @pytest.mark.parametrize(
-    ("node_size", "nic_bytes_per_s", "count"), [(2, 1e6, 1), (2, np.inf, 0), (1, 1e6, 0), (4, 1e6, 0)]
+    ("node_size", "nic_bytes_per_s", "count"),
+    [(2, 1e6, 1), (2, np.inf, 0), (1, 1e6, 0), (4, 1e6, 0)],
 )
-def test_only_a_nic_that_workers_would_share_causes_a_warning(node_size, nic_bytes_per_s, count, recwarn):
+def test_only_a_nic_that_workers_would_share_causes_a_warning(
+    node_size, nic_bytes_per_s, count, recwarn
+):
     cluster = Cluster(links=NodeLinks(node_size=node_size, nic_bytes_per_s=nic_bytes_per_s))
     run = SimpleNamespace(
-        environments=[Environment(named("ring", n=4), cluster=cluster)], problems=[quadratic(4, d=1)]
+        environments=[Environment(named("ring", n=4), cluster=cluster)],
+        problems=[quadratic(4, d=1)],
     )
     support._warn_of_shared_nics(run)
     assert sum("NIC" in str(warning.message) for warning in recwarn) == count

@@ -1,4 +1,5 @@
-"""Tests of live runs: the replay is bitwise equal to the processes, and after a failure a run continues or reports an error.
+"""Tests of live runs: the replay is bitwise equal to the processes, and after a failure a run
+continues or reports an error.
 
 No test depends on the speed of the machine. validation/live.py compares times.
 """
@@ -40,7 +41,9 @@ N = 3
 RING = topology.named("ring", n=N)
 MOMENTUM = {"kind": "sgd", "learning_rate": 0.02, "momentum": 0.5}
 ADAM = {"kind": "adam", "learning_rate": 0.02}
-CLUSTER = d.Cluster(Gamma(0.01, 4.0), d.Links(latency_s=0.002, nic_bytes_per_s=1e5), speeds=(1.0, 0.6))
+CLUSTER = d.Cluster(
+    Gamma(0.01, 4.0), d.Links(latency_s=0.002, nic_bytes_per_s=1e5), speeds=(1.0, 0.6)
+)
 STOP = d.StopAtGradients(90)
 WAYS = {
     "poisson": (d.A2CiD2, d.Poisson()),
@@ -58,12 +61,18 @@ MORE_WAYS = {
     "push_sum": (d.SGP, d.Mailbox(peer="cyclic")),
     "rennala": (d.SGD, d.Server(batch=4)),
     "ringmaster": (d.SGD, d.Server(max_delay=2)),
-    "quorum": (d.DecoupledDiLoCo, d.Federated(local_steps=2, quorum=2, grace_s=0.005, overlap=True)),
+    "quorum": (
+        d.DecoupledDiLoCo,
+        d.Federated(local_steps=2, quorum=2, grace_s=0.005, overlap=True),
+    ),
     "fragments": (
         functools.partial(d.DecoupledDiLoCo, local_steps=4, fragments=2),
         d.Federated(quorum=2, grace_s=0.005),
     ),
-    "streaming": (functools.partial(d.StreamingDiLoCo, local_steps=4, fragments=2, delay=3), d.Rounds()),
+    "streaming": (
+        functools.partial(d.StreamingDiLoCo, local_steps=4, fragments=2, delay=3),
+        d.Rounds(),
+    ),
     "mix": (d.DPSGD, d.Rounds()),
     "barrier": (d.DPSGD, d.Rounds(barrier=True)),
     "pairs": (d.NoLoCo, d.Rounds(local_steps=2)),
@@ -87,7 +96,9 @@ def noisy(dtype="float64", n=N):
     return problem.quadratic(n=n, d=4, noise=0.5, heterogeneity=1.0, dtype=dtype)
 
 
-def checked(pool, algorithm, protocol, cluster=CLUSTER, objective=None, graph=RING, stop=STOP, **options):
+def checked(
+    pool, algorithm, protocol, cluster=CLUSTER, objective=None, graph=RING, stop=STOP, **options
+):
     objective, processes = objective or noisy(), Processes(pool, **options)
     result = live(
         objective,
@@ -107,10 +118,11 @@ def checked(pool, algorithm, protocol, cluster=CLUSTER, objective=None, graph=RI
     return result
 
 
-# -- bitwise equality ---------------------------------------------------------------------------------------------------
+# -- bitwise equality ------------------------------------------------------------------------------
 
 CELLS = list(itertools.product(WAYS, [MOMENTUM, ADAM], ["float32", "float64"], [0.0, 0.01]))
-# By default each protocol runs once. The test with faults adds momentum in float64 with exact clocks.
+# By default each protocol runs once. The test with faults adds momentum in float64
+# with exact clocks.
 if "DECENTRAL_ALL_LIVE" not in os.environ:
     CELLS = [
         ("poisson", ADAM, "float64", 0.01),
@@ -128,14 +140,20 @@ if "DECENTRAL_ALL_LIVE" not in os.environ:
 def test_the_replay_equals_the_processes(pool, way, optimizer, dtype, clock_error):
     kind, protocol = WAYS[way]
     # A busy machine delays messages by many ticks of fast Poisson clocks, and A2CiD2 then diverges.
-    cluster = dataclasses.replace(CLUSTER, compute=Gamma(0.08, 4.0)) if way == "poisson" else CLUSTER
-    result = checked(pool, kind(optimizer), protocol, cluster, noisy(dtype), clock_error=clock_error)
+    cluster = (
+        dataclasses.replace(CLUSTER, compute=Gamma(0.08, 4.0)) if way == "poisson" else CLUSTER
+    )
+    result = checked(
+        pool, kind(optimizer), protocol, cluster, noisy(dtype), clock_error=clock_error
+    )
     assert result.metrics["gradients"][0, -1] == 90
     assert result.metrics["messages"][0, -1] > 0
 
 
 @slow
-@pytest.mark.sample("rendezvous", "push_sum", "ringmaster", "quorum", "barrier", "pairs", "gather", "backup")
+@pytest.mark.sample(
+    "rendezvous", "push_sum", "ringmaster", "quorum", "barrier", "pairs", "gather", "backup"
+)
 @pytest.mark.filterwarnings("ignore:.*on_return")
 @pytest.mark.parametrize("way", WAYS | MORE_WAYS)
 def test_losses_outages_a_late_worker_and_a_partition(pool, way):
@@ -162,7 +180,9 @@ def test_losses_outages_a_late_worker_and_a_partition(pool, way):
 @pytest.mark.sample("True")
 @pytest.mark.parametrize("barrier", [False, True])
 def test_synchronous_gossip_waits_only_for_neighbors_and_has_the_simulated_iterates(pool, barrier):
-    """Worker 0 is not a neighbor of the slow worker 2, so it runs one round ahead unless there is a barrier."""
+    """Worker 0 is not a neighbor of the slow worker 2, so it runs one round ahead unless
+    there is a barrier.
+    """
     path = topology.named("path", n=N)
     cluster = d.Cluster(Constant(0.01), speeds=(1.0, 1.0, 0.02))
     method = (d.DPSGD(MOMENTUM), d.Rounds(barrier=barrier))
@@ -172,12 +192,16 @@ def test_synchronous_gossip_waits_only_for_neighbors_and_has_the_simulated_itera
     ends_s = result.trace.actual_time_s[event]
     assert (ends_s[worker == 0][2] > ends_s[worker == 2][1]) == barrier
     simulated = d.simulate(noisy(), path, *method, cluster=cluster, stop=stop)
-    assert result.metrics["loss"][0, -1] == pytest.approx(simulated.metrics["loss"][0, -1], rel=1e-9)
+    assert result.metrics["loss"][0, -1] == pytest.approx(
+        simulated.metrics["loss"][0, -1], rel=1e-9
+    )
 
 
 @slow
 def test_dadao_runs_live_with_several_exchanges_in_flight(pool):
-    cluster = d.Cluster(Constant(0.02), d.Links(latency_s=0.03, latency_sigma=0.5), speeds=(1.0, 0.5))
+    cluster = d.Cluster(
+        Constant(0.02), d.Links(latency_s=0.03, latency_sigma=0.5), speeds=(1.0, 0.5)
+    )
     result = checked(pool, d.DADAO(), d.Poisson(), cluster, stop=d.StopAtGradients(200))
     assert result.algorithm.time_unit > 1.5
     assert result.environments[0].delayed.weights.max() < 0.7
@@ -189,7 +213,9 @@ def test_dadao_runs_live_with_several_exchanges_in_flight(pool):
 @pytest.mark.filterwarnings("ignore:.*on_return")
 def test_a_run_continues_and_ends_while_all_workers_are_down(pool, way):
     kind, protocol = WAYS[way]
-    down = tuple((worker, *span_s) for worker in range(3) for span_s in ((0.4, 0.7), (1.3, float("inf"))))
+    down = tuple(
+        (worker, *span_s) for worker in range(3) for span_s in ((0.4, 0.7), (1.3, float("inf")))
+    )
     cluster = dataclasses.replace(CLUSTER, faults=d.Faults(down=down))
     trace = checked(pool, kind(MOMENTUM), protocol, cluster, stop=2.0).trace
     assert 0.7 < trace.time_s[trace.gradients_of_events > 0].max() < 1.8
@@ -211,7 +237,9 @@ def test_a_reply_that_arrives_in_an_outage_crosses_the_link_again(pool):
     cluster = d.Cluster(
         Constant(0.01), d.Links(latency_s=1.0), d.Faults(down=((1, 1.9, 4.5),), on_return="keep")
     )
-    trace = checked(pool, d.AsyncLocalSGD(MOMENTUM), d.Federated(local_steps=1), cluster, stop=7.0).trace
+    trace = checked(
+        pool, d.AsyncLocalSGD(MOMENTUM), d.Federated(local_steps=1), cluster, stop=7.0
+    ).trace
     names, of_worker = np.array([op.name for op in trace.ops])[trace.op], trace.operands[:, 0] == 1
     assert np.count_nonzero(of_worker & (names == "answer_again")) == 1
     assert trace.time_s[of_worker & (names == "accept")].min() >= 4.5 + 1.0
@@ -232,9 +260,13 @@ def test_the_server_takes_the_time_of_its_optimizer(pool):
 @slow
 def test_the_algorithms_of_the_docs_run_unchanged(pool):
     """These classes are not defined in any module that a worker process could import."""
-    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "docs/write_an_algorithm.md").read_text(), re.S)
+    blocks = re.findall(
+        r"```python\n(.*?)```", (ROOT / "docs/write_an_algorithm.md").read_text(), re.S
+    )
     page = {"__name__": __name__}
-    for block in (block for block in blocks if re.search(r"class (CarefulGossip|Elastic)\b", block)):
+    for block in (
+        block for block in blocks if re.search(r"class (CarefulGossip|Elastic)\b", block)
+    ):
         exec(block.partition("\ncheck_algorithm(")[0], page)
     checked(pool, page["CarefulGossip"](), d.Rendezvous(), None)
     checked(pool, page["Elastic"](), d.Federated(overlap=True), None)
@@ -242,8 +274,12 @@ def test_the_algorithms_of_the_docs_run_unchanged(pool):
 
 @slow
 def test_a_network_on_unequal_shards_and_the_parameters_that_it_ends_with(pool):
-    digits = problem.mlp(n=N, hidden=(8,), partition="dirichlet", weights="samples", dtype="float32")
-    result = checked(pool, d.LocalSGD(MOMENTUM, local_steps=2), d.Rounds(), objective=digits, stop=2.0)
+    digits = problem.mlp(
+        n=N, hidden=(8,), partition="dirichlet", weights="samples", dtype="float32"
+    )
+    result = checked(
+        pool, d.LocalSGD(MOMENTUM, local_steps=2), d.Rounds(), objective=digits, stop=2.0
+    )
     assert sorted(result.session.kept[0].final) == [0, 1, 2]
 
 
@@ -264,7 +300,8 @@ def test_a_run_folder_is_verified_and_swapped_events_are_found(pool, tmp_path, c
     assert not (tmp_path / "checkpoint").exists()
 
     trace = d.Trace.load(tmp_path / "trace_a2cid2.npz")
-    assert trace.seed_runs[0].unit_s < 0.5  # The time unit is measured, because no cluster specifies it.
+    # The time unit is measured, because no cluster specifies it.
+    assert trace.seed_runs[0].unit_s < 0.5
     again = d.replay(trace, result.problems, result.algorithms)
     np.testing.assert_allclose(again.metrics["loss"], result.metrics["loss"], rtol=1e-12)
 
@@ -281,12 +318,12 @@ def test_a_run_folder_is_verified_and_swapped_events_are_found(pool, tmp_path, c
     assert main(["verify", str(tmp_path)]) == 1
     event = np.count_nonzero(trace.seed_of_event[:a] == 0)
     assert re.search(
-        rf"seed 0: DIFFERS after event {event} .*worker 1, tensor state\.x\n.*seed 1: bitwise equal",
+        rf"seed 0: DIFFERS after event {event} .*worker 1, tensor state\.x\n.*seed 1: bitwise equal",  # noqa: E501
         capsys.readouterr().out,
     )
 
 
-# -- failures -----------------------------------------------------------------------------------------------------------
+# -- failures --------------------------------------------------------------------------------------
 
 
 def process_of(node, folder):
@@ -325,7 +362,9 @@ def test_a_killed_worker_is_replaced_and_the_replay_still_equal(pool, way, tmp_p
             self.tasks += 1
             future = pool.submit(*task)
             if self.tasks == N + 1 + (way == "server"):
-                threading.Thread(target=hold, args=([process_of(node, tmp_path) for node in (0, 2)],)).start()
+                threading.Thread(
+                    target=hold, args=([process_of(node, tmp_path) for node in (0, 2)],)
+                ).start()
             return future
 
     def hold(others):
@@ -358,8 +397,13 @@ def test_a_silent_worker_is_replaced_and_does_no_harm_when_it_wakes_up(pool, tmp
             time.sleep(0.05)
         process.resume()
 
-    with meanwhile(1, tmp_path, suspend_until_replaced), warns_with(UserWarning, "worker 1", "no message"):
-        result = checked(pool, d.DPSGD(MOMENTUM), d.Rounds(), stop=d.StopAtGradients(300), folder=tmp_path)
+    with (
+        meanwhile(1, tmp_path, suspend_until_replaced),
+        warns_with(UserWarning, "worker 1", "no message"),
+    ):
+        result = checked(
+            pool, d.DPSGD(MOMENTUM), d.Rounds(), stop=d.StopAtGradients(300), folder=tmp_path
+        )
     assert result.metrics["gradients"][0, -1] == 300
 
 
@@ -448,7 +492,10 @@ def test_dask_and_submitit_start_the_processes(tmp_path):
             {"protocol.messages": "atomic"},
             raises_invalid("protocol.messages", "'paired'", "'stale'", got="atomic"),
         ),
-        ({"protocol": {"kind": "rounds", "round_s": 1.0}}, raises_invalid("protocol.round_s", got=1.0)),
+        (
+            {"protocol": {"kind": "rounds", "round_s": 1.0}},
+            raises_invalid("protocol.round_s", got=1.0),
+        ),
         ({"algorithm.constants": "realized"}, raises_invalid("algorithm.a2cid2.constants")),
         ({"record.trace": False}, raises_invalid("record.trace")),
         (
@@ -510,14 +557,16 @@ def test_a_clock_advances_past_received_time_stamps():
     assert clock.now_ns() > 10**12 + 10**7
 
 
-# -- from a run back to the simulator -----------------------------------------------------------------------------------
+# -- from a run back to the simulator --------------------------------------------------------------
 
 
 @pytest.mark.parametrize("way", WAYS)
 def test_a_calibrated_cluster_gives_the_run_that_it_is_from(way, tmp_path):
     def events(cluster):
         requirements = kind(MOMENTUM).requirements(d.Environment(RING))
-        return protocol.timeline(protocol.environment(RING, requirements, cluster), d.StopAtTime(20.0), 0)
+        return protocol.timeline(
+            protocol.environment(RING, requirements, cluster), d.StopAtTime(20.0), 0
+        )
 
     kind, protocol = WAYS[way]
     links = TableLinks(((0, 0.01, 0.05), (0.02, 0, 0.01), (0.03, 0.01, 0)), same_latency_s=0.004)
@@ -525,7 +574,9 @@ def test_a_calibrated_cluster_gives_the_run_that_it_is_from(way, tmp_path):
     write_cluster(trace, tmp_path / "mine.toml")
     again = events(d.load_cluster(tmp_path / "mine.toml"))
     np.testing.assert_allclose(again.gradients_of_workers, trace.gradients_of_workers, atol=1)
-    assert summary_of(again)["message_s_mean"] == pytest.approx(summary_of(trace)["message_s_mean"], rel=0.01)
+    assert summary_of(again)["message_s_mean"] == pytest.approx(
+        summary_of(trace)["message_s_mean"], rel=0.01
+    )
     with raises_invalid("--cluster"):
         write_cluster(trace, tmp_path / "mine.toml")
 
@@ -553,7 +604,9 @@ def test_a_trace_stores_its_time_unit_and_a_replay_warns_without_one(tmp_path):
     for environment in (None, RING):
         again = d.replay(trace, result.problems, result.algorithm, environment=environment)
         np.testing.assert_array_equal(again.metrics["loss"], result.metrics["loss"])
-    unknown = dataclasses.replace(trace, seed_runs=(dataclasses.replace(trace.seed_runs[0], unit_s=None),))
+    unknown = dataclasses.replace(
+        trace, seed_runs=(dataclasses.replace(trace.seed_runs[0], unit_s=None),)
+    )
     with warns_with(UserWarning, "with_time_unit"):
         d.replay(unknown, result.problems, result.algorithm)
     with raises_invalid("run"):

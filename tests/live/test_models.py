@@ -1,4 +1,7 @@
-"""The user's own models in live runs. Their classes are local, and therefore as little importable as those of a notebook."""
+"""The user's own models in live runs.
+
+Their classes are local, and therefore as little importable as those of a notebook.
+"""
 
 import jax
 import numpy as np
@@ -18,7 +21,12 @@ def unequal_batches():
         return ((batch[0] @ params - batch[1]) ** 2).mean()
 
     return dc.Problem.from_loss(
-        loss, np.zeros(3), DATA, n=2, partition=[np.arange(24), np.arange(24, 64)], batch_size="full"
+        loss,
+        np.zeros(3),
+        DATA,
+        n=2,
+        partition=[np.arange(24), np.arange(24, 64)],
+        batch_size="full",
     )
 
 

@@ -27,7 +27,9 @@ def run_live(pool, protocol, faults=d.Faults()):  # noqa: B008  frozen
 
 @pytest.mark.slow
 def test_a_users_protocol_runs_live_with_faults_and_is_verified(pool):
-    """A reply is applied only if its tag, a dictionary with a tuple, has survived the wire unchanged."""
+    """A reply is applied only if its tag, a dictionary with a tuple, has survived
+    the wire unchanged.
+    """
     result = run_live(pool, Pull(timeout_s=0.2), d.Faults(loss=0.1, down=((1, 0.2, 0.4),)))
     assert result.trace.counts["receive"] > 0
     assert max(times_of(result.trace, "gradient_commit", 1)) > 0.4

@@ -1,4 +1,6 @@
-"""Regression tests for the ways in which a foreign run folder, a stranger on the network or a frozen worker can do harm."""
+"""Regression tests for the ways in which a foreign run folder, a stranger on the network or a
+frozen worker can do harm.
+"""
 
 import contextlib
 import dataclasses
@@ -52,10 +54,13 @@ SUBMITIT = "submitit?cluster=local&timeout_min=5"
 @pytest.fixture(scope="module")
 def honest(pool, tmp_path_factory):
     path = tmp_path_factory.mktemp("honest")
-    # With a stop by gradients the workers run past the end of the trace, and no final states are stored.
+    # With a stop by gradients the workers run past the end of the trace, and no final
+    # states are stored.
     cluster = {"compute": {"kind": "constant", "mean_s": 0.02}}
     d.run(
-        SPEC | {"stop": {"kind": "time", "time_s": 2.0}, "cluster": cluster}, out=path, live=Processes(pool)
+        SPEC | {"stop": {"kind": "time", "time_s": 2.0}, "cluster": cluster},
+        out=path,
+        live=Processes(pool),
     )
     return path
 
@@ -82,17 +87,22 @@ def python(*arguments, cwd):
     environment = os.environ | {"PYTHONPATH": str(Path(d.__file__).parents[1])}
     environment.pop("PYTHONSAFEPATH", None)
     command = [sys.executable, *map(str, arguments)]
-    return subprocess.run(command, cwd=cwd, env=environment, capture_output=True, text=True, check=False)
+    return subprocess.run(
+        command, cwd=cwd, env=environment, capture_output=True, text=True, check=False
+    )
 
 
-# -- code in the working directory --------------------------------------------------------------------------------------
+# -- code in the working directory -----------------------------------------------------------------
 
-# msvcrt stands for the optional modules that libraries try to import, which are found even at the end of sys.path.
+# msvcrt stands for the optional modules that libraries try to import, which are found even at the
+# end of sys.path.
 PLANTED = "multiprocessing submitit numpy jax pickle signal sitecustomize msvcrt decentral/__init__"
 
 
 def plant(path):
-    """Fill a folder with modules that leave a file when they are executed, and return the path of that file."""
+    """Fill a folder with modules that leave a file when they are executed, and return the
+    path of that file.
+    """
     marker = path.parent / "executed"
     (path / "decentral").mkdir()
     for name in PLANTED.split():
@@ -126,7 +136,7 @@ sys.path.insert(0, {str(Path(d.__file__).parents[1])!r})
 from decentral.experiment.launchers import run_tasks, launcher_from
 with launcher_from("spawn:1", pathlib.Path()) as opened:
     print(dict(run_tasks(*opened, "operator:add", {{0: (1, 2)}}))[0].value, "PYTHONSAFEPATH" in os.environ)
-""")
+""")  # noqa: E501
     done = python(*flags, script, cwd=foreign)
     assert not marker.exists(), marker.read_text()
     assert done.stdout.split() == ["3", "False"], done.stderr
@@ -153,7 +163,7 @@ def test_submitit_does_not_load_a_planted_result(tmp_path):
             job.result()
 
 
-# -- the user's own classes ---------------------------------------------------------------------------------------------
+# -- the user's own classes ------------------------------------------------------------------------
 
 OWN_CLASSES = """
 import dataclasses, pathlib, sys
@@ -206,11 +216,13 @@ def test_an_argument_that_cannot_be_pickled_is_reported(pool):
         list(run_tasks(pool, 1, "operator:call", {0: ([threading.Lock()],)}))
 
 
-# -- forged runs --------------------------------------------------------------------------------------------------------
+# -- forged runs -----------------------------------------------------------------------------------
 
 
 def edit(name, change):
-    """Return a forgery that applies ``change`` to the contents of an npz, safetensors or JSON file."""
+    """Return a forgery that applies ``change`` to the contents of an npz,
+    safetensors or JSON file.
+    """
 
     def forge(path):
         file = path / name
@@ -236,7 +248,9 @@ def states(change):
 
 
 def keep_rows(rows):
-    return lambda data: data.update({key: data[key][rows] for key in ("1/event", "1/node", "1/checksums")})
+    return lambda data: data.update(
+        {key: data[key][rows] for key in ("1/event", "1/node", "1/checksums")}
+    )
 
 
 def drop(prefix):
@@ -260,7 +274,9 @@ def excuse_a_state_that_is_read_later(data):
 
 
 def edit_spec(path):
-    (path / "spec.toml").write_text((path / "spec.toml").read_text().replace("seeds = 2", "seeds = 1"))
+    (path / "spec.toml").write_text(
+        (path / "spec.toml").read_text().replace("seeds = 2", "seeds = 1")
+    )
 
 
 def drop_a_seed_of_the_trace(path):
@@ -269,9 +285,15 @@ def drop_a_seed_of_the_trace(path):
 
 MODEL = "model_local.safetensors"
 FORGERIES = {
-    "other weights": (edit(MODEL, scale("seed_1/workers/parameters", 1.001)), f"DIFFERS in {MODEL}"),
+    "other weights": (
+        edit(MODEL, scale("seed_1/workers/parameters", 1.001)),
+        f"DIFFERS in {MODEL}",
+    ),
     "disguised as a sweep": (lambda path: (path / "sweep.json").write_text("{}"), "sweep.json"),
-    "other titles": (edit("manifest.json", lambda data: data.update(titles={"local": "other"})), "titles"),
+    "other titles": (
+        edit("manifest.json", lambda data: data.update(titles={"local": "other"})),
+        "titles",
+    ),
     "other name": (edit("manifest.json", lambda data: data.update(name="other")), "name = 'other'"),
     "one state left": (states(leave_one_state), r"seed 1: DIFFERS after event \d+ .* has no state"),
     "no state left": (states(keep_rows(slice(0))), r"(\S+) of \1 states are missing"),
@@ -284,11 +306,17 @@ FORGERIES = {
     ),
     "final state removed": (states(drop("1/final/0")), "worker 0 has no final state"),
     "final state changed": (states(scale("1/final/1/0", 2)), "worker 1, tensor"),
-    "final state invented": (states(lambda data: data.update({"1/final/7/0": np.ones(4)})), "node 7"),
+    "final state invented": (
+        states(lambda data: data.update({"1/final/7/0": np.ones(4)})),
+        "node 7",
+    ),
     "states of a seed removed": (states(drop("1/")), "states_local.npz cannot be read"),
     "trace of a seed removed": (drop_a_seed_of_the_trace, r"has the seeds \[0\]"),
     "seed removed from the spec": (edit_spec, "spec.toml does not have the hash"),
-    "better loss": (edit("metrics.npz", scale("local/loss", 0.999)), "metric loss at evaluation point 0"),
+    "better loss": (
+        edit("metrics.npz", scale("local/loss", 0.999)),
+        "metric loss at evaluation point 0",
+    ),
     "fewer bytes": (
         edit("metrics.npz", scale("local/bytes", 1 - 1e-9)),
         "metric bytes at evaluation point 1",
@@ -299,7 +327,10 @@ FORGERIES = {
         "metrics of other",
     ),
     "better summary": (
-        edit("summary.json", lambda data: data["algorithms"]["local"]["final"]["loss"].update(mean=0.0)),
+        edit(
+            "summary.json",
+            lambda data: data["algorithms"]["local"]["final"]["loss"].update(mean=0.0),
+        ),
         r"algorithms\.local\.final\.loss\.mean = 0\.0",
     ),
     "divergence invented": (
@@ -308,7 +339,13 @@ FORGERIES = {
     ),
     **{
         f"{name} removed": (lambda path, name=name: (path / name).unlink(), f"{name} is missing")
-        for name in ("states_local.npz", "trace_local.npz", "metrics.npz", "summary.json", "spec.toml")
+        for name in (
+            "states_local.npz",
+            "trace_local.npz",
+            "metrics.npz",
+            "summary.json",
+            "spec.toml",
+        )
     },
 }
 
@@ -331,7 +368,9 @@ def nest_the_parameters(path):
 @slow
 def test_every_saved_array_is_compared(tmp_path):
     quadratic = problem.quadratic(n=2, d=4)
-    result = d.simulate(quadratic, topology.named("ring", n=2), d.Gossip(SGD), stop=5.0, name="local")
+    result = d.simulate(
+        quadratic, topology.named("ring", n=2), d.Gossip(SGD), stop=5.0, name="local"
+    )
     forgeries = {
         "seed_0/average": edit(MODEL, scale("seed_0/average/parameters", np.nan)),
         "no array state/": edit(MODEL, lambda data: data.update({"state/mean": np.ones(2)})),
@@ -363,7 +402,9 @@ def test_exit_status_of_verify(folder, capsys):
 def test_a_result_in_memory_is_checked_too(pool):
     result = run_live(pool, d.SGD(SGD), d.AllReduce(), stop=d.StopAtGradients(20))
     assert verify(result, launcher=pool)
-    flattering = dataclasses.replace(result, metrics=result.metrics | {"loss": result.metrics["loss"] / 2})
+    flattering = dataclasses.replace(
+        result, metrics=result.metrics | {"loss": result.metrics["loss"] / 2}
+    )
     assert "DIFFERS in the metric loss" in repr(verify(flattering, launcher=pool))
 
     # Both copies of the model after the first step are declared as interrupted.
@@ -400,14 +441,16 @@ def test_a_state_may_be_absent_only_after_a_collective_whose_result_is_never_rea
     assert required_states(trace, replicated=False) == expected
 
 
-# -- strangers on the network -------------------------------------------------------------------------------------------
+# -- strangers on the network ----------------------------------------------------------------------
 
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00" + b"CURVE".ljust(20, b"\0") + bytes(32)
 """The start of a ZMTP 3.0 connection, which needs no key."""
 
 
 def is_disconnected_after(data):
-    """Send bytes to an inbox, and return whether it closes the connection well before ZeroMQ's default timeout of 30 s."""
+    """Send bytes to an inbox, and return whether it closes the connection well before ZeroMQ's
+    default timeout of 30 s.
+    """
     with contextlib.closing(wire.Wire(wire.new_key(), "127.0.0.1")) as inbox:
         host, port = inbox.address.split(":")
         with socket.create_connection((host, int(port)), timeout=15) as stranger:
@@ -450,7 +493,7 @@ def test_a_message_may_be_much_larger_than_a_frame():
     np.testing.assert_equal(received, (header, sent))
 
 
-# -- frozen workers -----------------------------------------------------------------------------------------------------
+# -- frozen workers --------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -497,8 +540,12 @@ def test_a_stalled_coordinator_or_a_death_is_not_a_frozen_worker():
         (1.0, None, "worker 1 .*stop"),
     ],
 )
-def test_a_frozen_worker_gives_a_warning(pool, tmp_path, monkeypatch, freeze_at, resume_at, message):
-    """The coordinator's own loop sends the signals, at shares of the run, so their timing does not depend on the load."""
+def test_a_frozen_worker_gives_a_warning(
+    pool, tmp_path, monkeypatch, freeze_at, resume_at, message
+):
+    """The coordinator's own loop sends the signals, at shares of the run, so their timing does
+    not depend on the load.
+    """
     beat, finish, frozen = coordinator.Coordinator.beat, coordinator.Coordinator._finish, []
 
     def signal_worker(share):
@@ -520,7 +567,8 @@ def test_a_frozen_worker_gives_a_warning(pool, tmp_path, monkeypatch, freeze_at,
         signal_worker(1.0)
         if resume_at is None:
             monkeypatch.setattr(coordinator, "SILENT_S", 1.0)
-        # Worker 0 is given the time that it needs, so that only worker 1 can miss the shortened deadline.
+        # Worker 0 is given the time that it needs, so that only worker 1 can miss the
+        # shortened deadline.
         self.send_to(0, "stop")
         self._futures[0].result()
         finish(self)
@@ -539,6 +587,8 @@ def test_a_frozen_worker_gives_a_warning(pool, tmp_path, monkeypatch, freeze_at,
 
 @slow
 def test_a_planned_outage_or_a_long_gradient_is_not_a_frozen_worker(pool):
-    cluster = d.Cluster(Constant(0.05), speeds=(1.0, 0.01, 1.0), faults=d.Faults(down=((2, 0.0, 10.0),)))
+    cluster = d.Cluster(
+        Constant(0.05), speeds=(1.0, 0.01, 1.0), faults=d.Faults(down=((2, 0.0, 10.0),))
+    )
     result = run_live(pool, cluster=cluster, stop=3.0, n=3)
     assert result.trace.gradients_of_workers[1:].tolist() == [0, 0]

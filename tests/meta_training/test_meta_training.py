@@ -1,4 +1,6 @@
-"""Tests of meta-training: the PES estimator matches the authors' code, episode lengths are right, and resuming is exact."""
+"""Tests of meta-training: the PES estimator matches the authors' code, episode lengths are
+right, and resuming is exact.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,12 @@ from tests.helpers.paths import DATA
 
 estimate = jax.jit(pes_gradient)
 TOY = PES(
-    outer_steps=40, perturbations=8, truncation=4, episode_steps=(4, 9), learning_rate=0.3, warmup_steps=2
+    outer_steps=40,
+    perturbations=8,
+    truncation=4,
+    episode_steps=(4, 9),
+    learning_rate=0.3,
+    warmup_steps=2,
 )
 
 
@@ -78,7 +85,10 @@ def toy(compiled) -> MetaTraining:
 
 @pytest.mark.slow
 def test_the_pes_gradient_is_the_authors():
-    """The authors' estimator can mask steps. A mean over the unmasked steps is expressed here as a weighted mean over all."""
+    """The authors' estimator can mask steps.
+
+    A mean over the unmasked steps is expressed here as a weighted mean over all.
+    """
     with np.load(DATA / "pes_grad.npz") as file:
         recorded = dict(file)
     weight = recorded["mask"] / recorded["mask"].mean(0)
@@ -87,13 +97,18 @@ def test_the_pes_gradient_is_the_authors():
         weight * recorded["loss_neg"],
         *(recorded[key] for key in ("is_done", "accumulator", "perturbation", "std")),
     )
-    np.testing.assert_allclose(gradient, recorded["grad"], rtol=0, atol=1e-6 * np.abs(recorded["grad"]).max())
+    np.testing.assert_allclose(
+        gradient, recorded["grad"], rtol=0, atol=1e-6 * np.abs(recorded["grad"]).max()
+    )
     np.testing.assert_array_equal(accumulated, recorded["new_accumulator"])
 
 
 @pytest.mark.slow
 def test_windows_together_have_the_gradient_of_the_whole_episode():
-    """Each of 6 steps adds theta to x, and the loss is x^2 / 2. Each window of 3 steps has its own perturbations."""
+    """Each of 6 steps adds theta to x, and the loss is x^2 / 2.
+
+    Each window of 3 steps has its own perturbations.
+    """
     theta, std, pairs = 0.7, 0.1, 100_000
     rng = np.random.default_rng(0)
     ends, total = [np.zeros(pairs), np.zeros(pairs)], {"theta": jnp.zeros(pairs)}
@@ -106,10 +121,15 @@ def test_windows_together_have_the_gradient_of_the_whole_episode():
                 ends[side] = ends[side] + theta + sign * shift
                 losses[side].append(ends[side] ** 2 / 2)
         gradient, total = estimate(
-            *map(jnp.asarray, losses), jnp.zeros((3, pairs), bool), total, {"theta": jnp.asarray(shift)}, std
+            *map(jnp.asarray, losses),
+            jnp.zeros((3, pairs), bool),
+            total,
+            {"theta": jnp.asarray(shift)},
+            std,
         )
         found += float(gradient["theta"])
-    expected = sum(k**2 * theta for k in range(1, 7)) / 3  # a window's loss is the mean over its 3 steps
+    # a window's loss is the mean over its 3 steps
+    expected = sum(k**2 * theta for k in range(1, 7)) / 3
     assert found == pytest.approx(expected, rel=0.02)
 
 
@@ -123,8 +143,8 @@ def test_episodes_have_the_lengths_asked_for_and_do_not_end_together(toy):
         *_, steps = after.ends
         if not seen:
             assert (steps == TOY.truncation).all(), "no episode ends inside the first window"
-        # These are the task's own step counts for both members of a pair. The first episode starts at an age above its step
-        # count.
+        # These are the task's own step counts for both members of a pair. The first episode starts
+        # at an age above its step count.
         late = np.where(after.number == 1, after.age - steps[..., 0], 0)
         np.testing.assert_array_equal(steps[..., 0], steps[..., 1])
         np.testing.assert_array_equal(after.age - late, steps[..., 0])
@@ -183,19 +203,34 @@ def test_invalid_arguments_are_rejected():
     mup = Optimizer("learned", meta_parameters="hand_made", parametrization="mup")
     for rejected, call in (
         (raises_invalid("perturbations", got=7), lambda: PES(perturbations=7)),
-        (raises_invalid("episode_steps", 4, got=(3, 9)), lambda: PES(truncation=4, episode_steps=(3, 9))),
+        (
+            raises_invalid("episode_steps", 4, got=(3, 9)),
+            lambda: PES(truncation=4, episode_steps=(3, 9)),
+        ),
         (raises_invalid("episode_steps", got=(900, 500)), lambda: PES(episode_steps=(900, 500))),
         (raises_invalid("episode_steps", got=9), lambda: PES(episode_steps=9)),
         (raises_invalid("std", got=0.0), lambda: PES(std=0.0)),
         (raises_invalid("outer_steps", got=0), lambda: PES(outer_steps=0)),
-        (raises_invalid("warmup_steps", "outer_steps", got=40), lambda: PES(outer_steps=40, warmup_steps=40)),
-        (raises_invalid("learning_rate", got=float("nan")), lambda: PES(learning_rate=float("nan"))),
+        (
+            raises_invalid("warmup_steps", "outer_steps", got=40),
+            lambda: PES(outer_steps=40, warmup_steps=40),
+        ),
+        (
+            raises_invalid("learning_rate", got=float("nan")),
+            lambda: PES(learning_rate=float("nan")),
+        ),
         (raises_invalid("clip", got=-1.0), lambda: PES(clip=-1.0)),
         (raises_invalid("tasks"), lambda: meta_train([], TOY)),
         (raises_invalid("tasks", "ProblemTask", got=1), lambda: meta_train([1])),
-        (raises_invalid("episode_steps", 8, got=[4, 9]), lambda: meta_train(Bowl(max_steps=8), TOY)),
+        (
+            raises_invalid("episode_steps", 8, got=[4, 9]),
+            lambda: meta_train(Bowl(max_steps=8), TOY),
+        ),
         (raises_invalid("devices", 4, got=3), lambda: meta_train(Bowl(), TOY, devices=3)),
-        (raises_invalid("initial", got="mulo_small"), lambda: meta_train(task, initial="mulo_small")),
+        (
+            raises_invalid("initial", got="mulo_small"),
+            lambda: meta_train(task, initial="mulo_small"),
+        ),
         (raises_invalid("seed", got=-1), lambda: meta_train(task, seed=-1)),
         (
             raises_invalid("task.optimizer.kind"),
@@ -214,8 +249,20 @@ LEARNED = {"kind": "learned", "parametrization": "mup"}
 
 
 def spec(**changes) -> dict:
-    student = {"kind": "mlp", "data": "teacher", "hidden": [8], "batch_size": 16, "parametrization": "mup"}
-    pes = {"outer_steps": 6, "perturbations": 4, "truncation": 5, "episode_steps": [5, 10], "warmup_steps": 2}
+    student = {
+        "kind": "mlp",
+        "data": "teacher",
+        "hidden": [8],
+        "batch_size": 16,
+        "parametrization": "mup",
+    }
+    pes = {
+        "outer_steps": 6,
+        "perturbations": 4,
+        "truncation": 5,
+        "episode_steps": [5, 10],
+        "warmup_steps": 2,
+    }
     task = {"problem": student, "optimizer": LEARNED}
     return {"name": "tiny", "hidden": 4, "pes": pes, "task": [task], **changes}
 
@@ -243,7 +290,10 @@ def test_invalid_specs_are_rejected():
             with_task(optimizer=LEARNED | {"meta_parameters": "x"}),
             raises_invalid("task.0.optimizer.meta_parameters"),
         ),
-        (with_task(problem={"kind": "mpl"}), raises_invalid("task.0.problem.kind", "'mlp'", got="mpl")),
+        (
+            with_task(problem={"kind": "mpl"}),
+            raises_invalid("task.0.problem.kind", "'mlp'", got="mpl"),
+        ),
         (with_task(problem=None), raises_invalid("task.0.problem")),
         (with_task(width=3), raises_invalid("task.0.width")),
         (with_task(kind="trace"), raises_invalid("task.0.steps", got=None)),
@@ -265,7 +315,9 @@ def test_a_spec_is_read_overridden_and_written_back():
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in SHIPPED if name != HAND_MADE])
 def test_what_is_shipped_was_made_by_its_spec(name):
-    """Tasks on traces also have the budget of their synchronous counterpart, which is 200 updates of 64 samples in 40 steps."""
+    """Tasks on traces also have the budget of their synchronous counterpart, which is 200
+    updates of 64 samples in 40 steps.
+    """
     origin, read = provenance(name), load_meta_spec(name)
     assert load_meta_spec(origin["spec"]) == read
     assert origin["outer_steps"] == read.pes.outer_steps
@@ -280,7 +332,7 @@ def test_what_is_shipped_was_made_by_its_spec(name):
             assert table["steps"] == read.pes.episode_steps[1] == 40
 
 
-# -- complete runs, which take minutes to compile -------------------------------------------------------------------------
+# -- complete runs, which take minutes to compile --------------------------------------------------
 
 
 @pytest.fixture(scope="module")
@@ -301,11 +353,19 @@ def test_a_folder_holds_the_meta_parameters_and_where_they_come_from(finished):
         "decentral-files.txt",
     }
     manifest = json.loads((finished.folder / "manifest.json").read_text())
-    assert (manifest["status"], manifest["kind"], manifest["devices"]) == ("finished", "meta-training", 1)
+    assert (manifest["status"], manifest["kind"], manifest["devices"]) == (
+        "finished",
+        "meta-training",
+        1,
+    )
     assert manifest["cost"]["inner_steps"] == 6 * 5 * 4
     path = str(finished.folder / "meta_parameters.npz")
     origin = provenance(path)
-    assert (origin["outer_steps"], origin["seed"], origin["versions"]["jax"]) == (6, 0, jax.__version__)
+    assert (origin["outer_steps"], origin["seed"], origin["versions"]["jax"]) == (
+        6,
+        0,
+        jax.__version__,
+    )
     for source in (origin["spec"], finished.folder / "spec.toml"):
         assert load_meta_spec(source) == load_meta_spec(spec())
     # The meta-parameters can be loaded by file name and used with gossip.
@@ -347,7 +407,9 @@ def test_an_interrupted_and_resumed_run_writes_the_same_files(finished, tmp_path
 
 @pytest.mark.slow
 def test_pairs_on_two_devices_are_those_on_one(finished):
-    """A subprocess runs on two virtual devices, which changes only the order of the sum over pairs."""
+    """A subprocess runs on two virtual devices, which changes only the order of
+    the sum over pairs.
+    """
     script = (
         "import jax, json, sys\n"
         "from decentral.meta_training.spec import load_meta_spec\n"
@@ -355,13 +417,16 @@ def test_pairs_on_two_devices_are_those_on_one(finished):
         "assert training.devices == jax.device_count() == 2\n"
         "while not training.done:\n"
         "    training.step()\n"
-        "    assert all(len(leaf.sharding.device_set) == 2 for leaf in jax.tree.leaves(training.state.episodes))\n"
+        "    assert all(len(leaf.sharding.device_set) == 2 for leaf "
+        "in jax.tree.leaves(training.state.episodes))\n"
         "print(json.dumps(training.losses.tolist()))\n"
     )
     flags = os.environ.get("XLA_FLAGS", "") + " --xla_force_host_platform_device_count=2"
     environment = os.environ | {"XLA_FLAGS": flags, "JAX_ENABLE_X64": "1"}
     command = [sys.executable, "-c", script, json.dumps(spec())]
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False, timeout=300)
+    done = subprocess.run(
+        command, env=environment, capture_output=True, text=True, check=False, timeout=300
+    )
     assert done.returncode == 0, done.stderr
     found = np.array(json.loads(done.stdout.splitlines()[-1]))
     np.testing.assert_allclose(found, finished.history["losses"], rtol=1e-5)

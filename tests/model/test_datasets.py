@@ -1,4 +1,6 @@
-"""The forms in which a model's data can be given, their partition over the workers, and the errors for all other forms."""
+"""The forms in which a model's data can be given, their partition over the workers, and the
+errors for all other forms.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,12 @@ import numpy as np
 import pytest
 
 from decentral import Problem
-from decentral.problem import Tokens, least_squares_from_arrays, logistic_from_arrays, softmax_from_arrays
+from decentral.problem import (
+    Tokens,
+    least_squares_from_arrays,
+    logistic_from_arrays,
+    softmax_from_arrays,
+)
 from tests.helpers.errors import raises_invalid
 
 X, Y = np.arange(36.0).reshape(12, 3), np.arange(12)
@@ -94,7 +101,9 @@ def assert_second_half(batch):
 
 @pytest.mark.parametrize("form", ONE_DATA_SET)
 def test_every_form_of_one_data_set_gives_the_same_samples(form):
-    problem = problem_of(ONE_DATA_SET[form](), n=2, partition="contiguous", validation=ONE_DATA_SET[form]())
+    problem = problem_of(
+        ONE_DATA_SET[form](), n=2, partition="contiguous", validation=ONE_DATA_SET[form]()
+    )
     assert_second_half(samples_of(problem, 1))
     assert_second_half(problem.validation.read(np.arange(6, 12)))
 
@@ -103,7 +112,9 @@ def test_every_form_of_one_data_set_gives_the_same_samples(form):
 @pytest.mark.parametrize("form", BY_WORKER)
 def test_every_form_of_partitioned_data_gives_the_same_samples(form):
     assert_second_half(samples_of(problem_of(BY_WORKER[form]), 1))
-    convex = Problem.from_sample_loss(lambda params, sample: params**2, np.float32(0), BY_WORKER[form])
+    convex = Problem.from_sample_loss(
+        lambda params, sample: params**2, np.float32(0), BY_WORKER[form]
+    )
     assert_second_half(jax.tree.map(lambda leaf: np.asarray(leaf[1]), convex.shards["samples"]))
 
 
@@ -185,7 +196,9 @@ def test_the_digest_notices_a_change_in_any_sample():
     x = np.zeros((1000, 2))
     changed = x.copy()
     changed[1, 1] = 1
-    digests = [problem_of((values,), n=1).data[0].dataset.digest() for values in (x, x.copy(), changed)]
+    digests = [
+        problem_of((values,), n=1).data[0].dataset.digest() for values in (x, x.copy(), changed)
+    ]
     assert digests[0] == digests[1] != digests[2]
 
 
@@ -193,7 +206,10 @@ def test_ragged_columns_are_padded_by_a_collate_function():
     def pad(samples):
         longest = max(len(sample["input_ids"]) for sample in samples)
         return UserDict(
-            input_ids=[sample["input_ids"] + [0] * (longest - len(sample["input_ids"])) for sample in samples]
+            input_ids=[
+                sample["input_ids"] + [0] * (longest - len(sample["input_ids"]))
+                for sample in samples
+            ]
         )
 
     problem = problem_of(
@@ -210,7 +226,9 @@ def test_input_ids_count_as_tokens_unless_the_sequence_is_classified():
 
 
 def assert_reproducible(draw, reseed):
-    """Assert that batches depend on seed, worker and step alone, and that reading them leaves the global generator alone."""
+    """Assert that batches depend on seed, worker and step alone, and that reading them leaves
+    the global generator alone.
+    """
     problem = problem_of(Items(lambda index: [draw()]), n=2, batch_size=2)
     reseed(1)
     first, following = problem.batch(0, 3)[0][0], draw()
@@ -227,7 +245,7 @@ def test_random_transforms_are_reproducible(module):
     assert_reproducible(module.random, module.seed)
 
 
-# -- partitions --------------------------------------------------------------------------------------------------------
+# -- partitions ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -247,7 +265,10 @@ def test_a_partition_selects_the_samples(partition):
 
 def test_an_iid_partition_uses_every_sample_once():
     problems = [problem_of((X, Y), n=3, seed=seed) for seed in (0, 1)]
-    orders = [np.concatenate([samples_of(problem, k)[1] for k in range(3)]).tolist() for problem in problems]
+    orders = [
+        np.concatenate([samples_of(problem, k)[1] for k in range(3)]).tolist()
+        for problem in problems
+    ]
     assert sorted(orders[0]) == sorted(orders[1]) == Y.tolist() != orders[0] != orders[1]
 
 
@@ -271,7 +292,7 @@ def test_invalid_partitions_are_rejected(partition, error):
         problem_of((X, Y), n=2, partition=partition)
 
 
-# -- linear models -----------------------------------------------------------------------------------------------------
+# -- linear models ---------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -293,7 +314,7 @@ def test_linear_models_accept_nested_lists(build, targets, options):
         build(X.tolist(), targets.tolist(), dtype="float32", **options)
 
 
-# -- other libraries ---------------------------------------------------------------------------------------------------
+# -- other libraries -------------------------------------------------------------------------------
 
 
 @pytest.mark.slow

@@ -1,4 +1,6 @@
-"""Equinox models learn with BatchNorm and dropout, are evaluated in inference mode, and load back."""
+"""Equinox models learn with BatchNorm and dropout, are evaluated in inference
+mode, and load back.
+"""
 
 import jax
 import jax.numpy as jnp
@@ -34,7 +36,9 @@ def network():
 
 
 def loss(model, state, batch, key):
-    apply = jax.vmap(lambda x, key: model(x, state, key=key), out_axes=(0, None), axis_name="samples")
+    apply = jax.vmap(
+        lambda x, key: model(x, state, key=key), out_axes=(0, None), axis_name="samples"
+    )
     logits, state = apply(batch[0], jax.random.split(key, len(batch[0])))
     return optax.softmax_cross_entropy_with_integer_labels(logits, batch[1]).mean(), state
 
@@ -47,10 +51,18 @@ def first_gradient(problem):
 def test_it_learns_with_batch_norm_and_loads_from_a_folder(tmp_path):
     model, state = network()
     problem = Problem.from_equinox(
-        model, loops.DATA, state=state, frozen="layers.0.bias", n=2, batch_size=16, validation=loops.DATA
+        model,
+        loops.DATA,
+        state=state,
+        frozen="layers.0.bias",
+        n=2,
+        batch_size=16,
+        validation=loops.DATA,
     )
     algorithm = decentral.Gossip({"kind": "adamw", "learning_rate": 0.05})
-    result = simulate(problem, topology.named("complete", n=2), algorithm, stop=80.0, record=Record(count=1))
+    result = simulate(
+        problem, topology.named("complete", n=2), algorithm, stop=80.0, record=Record(count=1)
+    )
     assert result.metrics["validation_accuracy"][0, -1] > 0.8
     result.save(tmp_path / "run")
     (saved,) = decentral.load(tmp_path / "run")
@@ -65,10 +77,14 @@ def test_it_learns_with_batch_norm_and_loads_from_a_folder(tmp_path):
 @pytest.mark.parametrize("given", [loss, None])
 def test_the_gradient_equals_that_of_equinox(given):
     model, state = network()
-    problem = Problem.from_equinox(eqx.nn.inference_mode(model), loops.DATA, given, state=state, n=2)
+    problem = Problem.from_equinox(
+        eqx.nn.inference_mode(model), loops.DATA, given, state=state, n=2
+    )
     _, gradient, new_state = first_gradient(problem)
     (batch,), key = problem.batch(0, 0)
-    expected, expected_state = eqx.filter_jit(eqx.filter_grad(loss, has_aux=True))(model, state, batch, key)
+    expected, expected_state = eqx.filter_jit(eqx.filter_grad(loss, has_aux=True))(
+        model, state, batch, key
+    )
     np.testing.assert_allclose(gradient["layers.0.weight"], expected.layers[0].weight, atol=1e-6)
     for found, wanted in zip(new_state.values(), jax.tree.leaves(expected_state), strict=True):
         np.testing.assert_allclose(found, wanted, rtol=1e-5)

@@ -35,13 +35,23 @@ def _pair(sizes, batch_size, independent):
     [(None, True, "batched"), (2, False, "sequential")],
 )
 def test_seeds_with_unequal_shards(batch_size, independent, executor):
-    models, sums = zip(*(_pair(sizes, batch_size, independent) for sizes in ((3, 5), (6, 2))), strict=True)
+    models, sums = zip(
+        *(_pair(sizes, batch_size, independent) for sizes in ((3, 5), (6, 2))), strict=True
+    )
     graph = decentral.topology.named("complete", n=2)
     sgd = decentral.Gossip({"kind": "sgd", "learning_rate": 0.05})
     options = {"stop": 6.0, "record": decentral.Record(count=2, gradient_norm=True)}
-    actual = decentral.simulate(list(models), graph, sgd, seeds=2, executor=executor, **options).metrics
+    actual = decentral.simulate(
+        list(models), graph, sgd, seeds=2, executor=executor, **options
+    ).metrics
     expected = decentral.simulate(sums[1], graph, sgd, seeds=[1], **options).metrics
-    for name in ("loss", "validation_loss", "validation_loss_worst", "squared_gradient_norm", "samples"):
+    for name in (
+        "loss",
+        "validation_loss",
+        "validation_loss_worst",
+        "squared_gradient_norm",
+        "samples",
+    ):
         np.testing.assert_allclose(actual[name][1:], expected[name], rtol=1e-4)
     assert heterogeneity(models[0], START) == pytest.approx(heterogeneity(sums[0], START), rel=1e-4)
 

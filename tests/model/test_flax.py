@@ -1,4 +1,6 @@
-"""Flax NNX and Linen models train as in hand-written loops, are evaluated in evaluation mode, and load back."""
+"""Flax NNX and Linen models train as in hand-written loops, are evaluated in evaluation
+mode, and load back.
+"""
 
 import jax
 import jax.numpy as jnp
@@ -36,7 +38,10 @@ class Net(nnx.Module):
     def __init__(self, width=8):
         rngs = nnx.Rngs(0)
         self.first, self.last = nnx.Linear(6, width, rngs=rngs), nnx.Linear(width, 3, rngs=rngs)
-        self.norm, self.dropout = nnx.BatchNorm(width, momentum=0.8, rngs=rngs), nnx.Dropout(0.3, rngs=rngs)
+        self.norm, self.dropout = (
+            nnx.BatchNorm(width, momentum=0.8, rngs=rngs),
+            nnx.Dropout(0.3, rngs=rngs),
+        )
 
     def __call__(self, x):
         return self.last(self.dropout(jnp.tanh(self.norm(self.first(x)))))
@@ -62,7 +67,8 @@ class Replica:
     def arrays(self):
         states = nnx.state(self.module, nnx.Param, nnx.BatchStat)
         return [
-            {name: np.array(variable[...]) for name, variable in by_name(state).items()} for state in states
+            {name: np.array(variable[...]) for name, variable in by_name(state).items()}
+            for state in states
         ]
 
     def assign(self, arrays):
@@ -71,10 +77,16 @@ class Replica:
             getattr(getattr(self.module, layer), attribute)[...] = jnp.asarray(value)
 
     def gradient(self, batch, key):
-        return {name: value[...] for name, value in by_name(nnx_gradient(self.module, *batch, key)).items()}
+        return {
+            name: value[...]
+            for name, value in by_name(nnx_gradient(self.module, *batch, key)).items()
+        }
 
     def step(self, gradient):
-        flat = {tuple(name.split(".")): nnx.Param(jnp.asarray(value)) for name, value in gradient.items()}
+        flat = {
+            tuple(name.split(".")): nnx.Param(jnp.asarray(value))
+            for name, value in gradient.items()
+        }
         self.optimizer.update(self.module, nnx.from_flat_state(flat))
 
 
@@ -114,7 +126,10 @@ def test_nnx_layers_get_different_masks_and_keep_a_deliberate_mode():
 def test_nnx_tied_and_frozen_parameters():
     class Tied(nnx.Module):
         def __init__(self):
-            self.embed, self.mix = nnx.Embed(8, 8, rngs=nnx.Rngs(0)), nnx.Linear(8, 8, rngs=nnx.Rngs(1))
+            self.embed, self.mix = (
+                nnx.Embed(8, 8, rngs=nnx.Rngs(0)),
+                nnx.Linear(8, 8, rngs=nnx.Rngs(1)),
+            )
             self.head, self.scale = self.embed.embedding, jnp.full(8, 2.0)
 
         def __call__(self, tokens):
@@ -126,7 +141,9 @@ def test_nnx_tied_and_frozen_parameters():
     ((inputs, targets),) = problem.batch(0, 0)[0]
     expected = nnx.grad(lambda module: cross_entropy(module(inputs), targets))(module)
     assert (problem.n_parameters, state) == (64, None)
-    np.testing.assert_allclose(gradient["embed.embedding"], expected["embed"]["embedding"][...], atol=1e-6)
+    np.testing.assert_allclose(
+        gradient["embed.embedding"], expected["embed"]["embedding"][...], atol=1e-6
+    )
     with raises_invalid("frozen", "mix.kernel", got="mixer.*"):
         Problem.from_flax(module, loops.DATA, n=2, frozen="mixer.*")
 
@@ -165,7 +182,9 @@ def test_the_default_loss_ignores_padding_and_does_not_hide_bad_labels():
     problem = Problem.from_flax(module, loops.DATA, n=2)
 
     def loss(*labels):
-        return problem.model.evaluate(problem.initial(None), None, (x, np.array(labels)), CPU)["loss"].value
+        return problem.model.evaluate(problem.initial(None), None, (x, np.array(labels)), CPU)[
+            "loss"
+        ].value
 
     assert loss(1, -100) == pytest.approx(float(cross_entropy(module(x[:1]), np.array([1]))))
     assert np.isnan([loss(1, 3), loss(1, -1)]).all()
@@ -175,6 +194,13 @@ def test_the_default_loss_ignores_padding_and_does_not_hide_bad_labels():
 
 def test_labels_that_start_at_one_are_not_blamed_on_the_step_size():
     data = np.ones((12, 6), np.float32), np.arange(12) % 3 + 1
-    problem = decentral.problem.from_flax(nnx.Linear(6, 3, rngs=nnx.Rngs(0)), data, n=2, batch_size=2)
+    problem = decentral.problem.from_flax(
+        nnx.Linear(6, 3, rngs=nnx.Rngs(0)), data, n=2, batch_size=2
+    )
     with pytest.raises(decentral.Diverged, match=r"before the first update.*labels"):
-        simulate(problem, topology.named("ring", n=2), decentral.Gossip({"learning_rate": 1e-9}), stop=2.0)
+        simulate(
+            problem,
+            topology.named("ring", n=2),
+            decentral.Gossip({"learning_rate": 1e-9}),
+            stop=2.0,
+        )

@@ -133,5 +133,7 @@ def test_an_equinox_list():
 
 
 def test_petra_trains_with_dropout_and_batch_norm():
-    result = dc.simulate(nnx_sequential(0.1), "path", dc.PETRA(0.05), stop=600.0, record=dc.Record(count=2))
+    result = dc.simulate(
+        nnx_sequential(0.1), "path", dc.PETRA(0.05), stop=600.0, record=dc.Record(count=2)
+    )
     assert result.metrics["loss"][0, -1] < 0.6

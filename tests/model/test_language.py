@@ -33,7 +33,13 @@ def size_of(network: CausalTransformer) -> int:
 
 @pytest.mark.slow
 def test_sizes_are_those_of_gpt2():
-    gpt2 = {"vocabulary_size": 50257, "sequence_length": 1024, "width": 768, "layers": 12, "heads": 12}
+    gpt2 = {
+        "vocabulary_size": 50257,
+        "sequence_length": 1024,
+        "width": 768,
+        "layers": 12,
+        "heads": 12,
+    }
     assert size_of(CausalTransformer(**gpt2, tie_embeddings=True)) == 124_439_808
     assert size_of(CausalTransformer(**gpt2)) == 124_439_808 + 50257 * 768
 
@@ -45,7 +51,9 @@ def test_network_is_causal_and_drops_only_in_training():
         np.array([[1, 2, 3, 4], [1, 2, 9, 4], [256] * 4]),
     )
     params = jax.jit(network.init)(KEY)
-    logits = jax.jit(lambda params, tokens, key=None: network.apply(params, None, tokens, key).value)
+    logits = jax.jit(
+        lambda params, tokens, key=None: network.apply(params, None, tokens, key).value
+    )
     first, changed, outside = np.asarray(logits(params, tokens))
     np.testing.assert_allclose(first[:2], changed[:2], atol=1e-6)
     assert np.abs(first[3] - changed[3]).max() > 1e-4
@@ -53,27 +61,40 @@ def test_network_is_causal_and_drops_only_in_training():
     assert not np.allclose(*(logits(params, tokens[:1], jax.random.key(seed)) for seed in (0, 1)))
     batch = tokens[:2], tokens[:2] + 1
     without = float(jax.jit(CausalTransformer(**TINY).loss)(params, None, batch, KEY)[0])
-    assert float(jax.jit(network.evaluate)(params, None, batch)["loss"]) == pytest.approx(without, rel=1e-6)
+    assert float(jax.jit(network.evaluate)(params, None, batch)["loss"]) == pytest.approx(
+        without, rel=1e-6
+    )
     assert without == pytest.approx(math.log(256), abs=0.5)
 
 
 @pytest.mark.slow
 def test_problem_computes_the_gradient_of_the_public_network_also_in_bfloat16():
-    problem, network, device = tiny(dropout=0.1), CausalTransformer(**TINY, dropout=0.1), jax.devices()[0]
+    problem, network, device = (
+        tiny(dropout=0.1),
+        CausalTransformer(**TINY, dropout=0.1),
+        jax.devices()[0],
+    )
     params, (batches, key) = problem.initial(KEY), problem.batch(1, 3)
-    expected = jax.jit(jax.grad(network.loss, has_aux=True))(network.init(KEY), None, batches[0], key)[0]
+    expected = jax.jit(jax.grad(network.loss, has_aux=True))(
+        network.init(KEY), None, batches[0], key
+    )[0]
     errors = []
     for model in (problem.model, tiny(dropout=0.1, compute_dtype="bfloat16").model):
         found = model.gradient(params, None, batches, key, device)[1]
         errors.append(
-            max(jax.tree.leaves(jax.tree.map(lambda a, b: float(abs(a - b).max()), found, expected)))
+            max(
+                jax.tree.leaves(jax.tree.map(lambda a, b: float(abs(a - b).max()), found, expected))
+            )
         )
     assert errors[0] < 1e-6 < errors[1] < 0.05
 
 
 def test_default_text_does_not_repeat_validation_paragraphs_in_training():
     problem = tiny(sequence_length=64)
-    training, validation = bytes(inputs_of(problem.data[0].dataset)), bytes(inputs_of(problem.validation))
+    training, validation = (
+        bytes(inputs_of(problem.data[0].dataset)),
+        bytes(inputs_of(problem.validation)),
+    )
     assert len(training) > 200_000
     paragraphs = validation.split(b"\n\n")[1:-1]
     assert len(paragraphs) > 20
@@ -89,7 +110,9 @@ def test_seeds_share_one_compiled_model():
 
 
 def test_tail_of_a_token_file_is_held_out(tmp_path):
-    problem = tiny(data=token_file(tmp_path / "train.bin", 300 + np.arange(41)), validation_fraction=0.2)
+    problem = tiny(
+        data=token_file(tmp_path / "train.bin", 300 + np.arange(41)), validation_fraction=0.2
+    )
     assert [inputs_of(shard) for shard in problem.data] == [[*range(300, 316)], [*range(316, 332)]]
     assert inputs_of(problem.validation) == [*range(332, 340)]
     assert jax.eval_shape(problem.initial, KEY)[0]["tokens"].shape == (341, 8)

@@ -20,7 +20,13 @@ nn = torch.nn
 X = np.random.default_rng(0).normal(size=(32, 4)).astype(np.float32)
 DATA = (X, X[:, :3].argmax(1))
 MUON = {"kind": "muon", "learning_rate": 0.02}
-SKETCH = {"kind": "sketch", "projector": "optical", "refresh": "signs", "calibrated": True, "fraction": 0.5}
+SKETCH = {
+    "kind": "sketch",
+    "projector": "optical",
+    "refresh": "signs",
+    "calibrated": True,
+    "fraction": 0.5,
+}
 
 
 def network(width=8, bias=True):
@@ -85,8 +91,12 @@ def test_pytorch_and_jax_train_to_the_same_parameters(name):
     )
     expected = trained(in_jax, ALGORITHMS[name](), 10)
     actual = as_jax(trained(in_torch, ALGORITHMS[name](), 10))
-    assert np.abs(expected["middle"][0] - in_jax.initial(jax.random.key(0))["middle"][0]).max() > 1e-3
-    jax.tree.map(lambda one, other: np.testing.assert_allclose(one, other, atol=5e-6), actual, expected)
+    assert (
+        np.abs(expected["middle"][0] - in_jax.initial(jax.random.key(0))["middle"][0]).max() > 1e-3
+    )
+    jax.tree.map(
+        lambda one, other: np.testing.assert_allclose(one, other, atol=5e-6), actual, expected
+    )
 
 
 @pytest.mark.parametrize(
@@ -94,7 +104,9 @@ def test_pytorch_and_jax_train_to_the_same_parameters(name):
     [
         MUON,
         optax.inject_hyperparams(optax.contrib.muon, static_args="ns_steps")(0.02),
-        optax.contrib.muon(0.02, muon_weight_dimension_numbers=optax.contrib.MuonDimensionNumbers(1, 0)),
+        optax.contrib.muon(
+            0.02, muon_weight_dimension_numbers=optax.contrib.MuonDimensionNumbers(1, 0)
+        ),
     ],
 )
 def test_muon_takes_the_steps_of_pytorch(optimizer):
@@ -104,12 +116,16 @@ def test_muon_takes_the_steps_of_pytorch(optimizer):
     params = problem.initial(jax.random.key(0))
     for parameter in module.parameters():
         parameter.grad = torch.randn_like(parameter)
-    gradient = {name: jnp.array(parameter.grad.numpy()) for name, parameter in module.named_parameters()}
+    gradient = {
+        name: jnp.array(parameter.grad.numpy()) for name, parameter in module.named_parameters()
+    }
     ours = as_optimizer(optimizer).bound_to(problem).transformation()
     steps = jax.jit(lambda: ours.update(gradient, ours.init(params), params)[0])()
     torch.optim.Muon(module.parameters(), lr=0.02, weight_decay=0.0).step()
     for name, after in module.state_dict().items():
-        assert np.linalg.norm(after.numpy() - params[name] - steps[name]) < 0.06 * np.linalg.norm(steps[name])
+        assert np.linalg.norm(after.numpy() - params[name] - steps[name]) < 0.06 * np.linalg.norm(
+            steps[name]
+        )
 
 
 def standard_shapes(problem):
@@ -169,7 +185,9 @@ def test_layouts_and_roles_of_flax_attention():
         "attention.out.kernel": (64, 64),
     }
     assert expected.items() <= standard_shapes(problem)
-    assert [problem.roles[f"{name}.kernel"].kind for name in ("Conv_0", "attention.out", "Dense_0")] == [
+    assert [
+        problem.roles[f"{name}.kernel"].kind for name in ("Conv_0", "attention.out", "Dense_0")
+    ] == [
         "input",
         "hidden",
         "output",
@@ -186,7 +204,11 @@ def test_layouts_and_roles_of_equinox_layers():
 
     def build(width):
         return eqx.nn.Sequential(
-            [eqx.nn.Conv1d(1, width, 4, key=key), eqx.nn.Lambda(jnp.ravel), eqx.nn.Linear(width, 3, key=key)]
+            [
+                eqx.nn.Conv1d(1, width, 4, key=key),
+                eqx.nn.Lambda(jnp.ravel),
+                eqx.nn.Linear(width, 3, key=key),
+            ]
         )
 
     problem = dc.Problem.from_equinox(build(6), (X[:, None], DATA[1]), n=1, mup_base=build(2))
@@ -201,7 +223,9 @@ def test_layouts_and_roles_of_equinox_layers():
 def test_layouts_of_a_jax_function_follow_its_products():
     def loss(params, batch):
         x = jax.nn.relu(jax.vmap(lambda sample: params["left"] @ sample)(batch[0]))
-        x, _ = jax.lax.scan(jax.checkpoint(lambda x, weight: (x @ weight.T, None)), x, params["stack"])
+        x, _ = jax.lax.scan(
+            jax.checkpoint(lambda x, weight: (x @ weight.T, None)), x, params["stack"]
+        )
         return (x @ params["right"]).mean()
 
     params = {"left": np.ones((5, 4)), "stack": np.ones((2, 5, 5)), "right": np.ones((5, 3))}

@@ -46,7 +46,9 @@ def _torch_with_smoothing(**options):
 
 def _flax(**options):
     linen = pytest.importorskip("flax.linen")
-    return Problem.from_flax(linen.Embed(1, 2), DATA, variables={"params": {"embedding": TABLE}}, **options)
+    return Problem.from_flax(
+        linen.Embed(1, 2), DATA, variables={"params": {"embedding": TABLE}}, **options
+    )
 
 
 def _gradient(problem, *micro_batches):
@@ -63,8 +65,12 @@ def _metrics(problem):
 @pytest.mark.slow
 @pytest.mark.parametrize("build", [_jax, _torch, _torch_with_smoothing, _flax])
 def test_batching_changes_neither_gradients_nor_metrics(build):
-    single, whole = (build(n=1, batch_size=size, validation=DATA, tokens_per_sample=9) for size in (1, 3))
-    np.testing.assert_allclose(_gradient(single, [1], [0], [2]), _gradient(whole, [0, 1, 2]), atol=1e-5)
+    single, whole = (
+        build(n=1, batch_size=size, validation=DATA, tokens_per_sample=9) for size in (1, 3)
+    )
+    np.testing.assert_allclose(
+        _gradient(single, [1], [0], [2]), _gradient(whole, [0, 1, 2]), atol=1e-5
+    )
     assert not _gradient(single, [1], [1], [1]).any()
     metrics = _metrics(single)
     assert metrics == pytest.approx(_metrics(whole), rel=1e-5)
@@ -77,8 +83,15 @@ def test_batching_changes_neither_gradients_nor_metrics(build):
 def test_a_hugging_face_model_is_weighted_by_its_shifted_labels():
     torch = pytest.importorskip("torch")
     transformers = pytest.importorskip("transformers")
-    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 2, "num_key_value_heads": 2}
-    config = transformers.MixtralConfig(vocab_size=8, num_hidden_layers=1, router_aux_loss_coef=1.0, **sizes)
+    sizes = {
+        "hidden_size": 8,
+        "intermediate_size": 8,
+        "num_attention_heads": 2,
+        "num_key_value_heads": 2,
+    }
+    config = transformers.MixtralConfig(
+        vocab_size=8, num_hidden_layers=1, router_aux_loss_coef=1.0, **sizes
+    )
     module = transformers.MixtralForCausalLM(config)
     ids = torch.randint(8, (3, 8))
     data = {
@@ -86,7 +99,9 @@ def test_a_hugging_face_model_is_weighted_by_its_shifted_labels():
         "labels": ids.masked_fill(torch.arange(8) >= torch.tensor([[1], [3], [8]]), -100),
     }
     problem = Problem.from_torch(module, data, n=1, batch_size=1)
-    np.testing.assert_allclose(_gradient(problem, [0], [1], [2]), _gradient(problem, [0, 1, 2]), atol=1e-5)
+    np.testing.assert_allclose(
+        _gradient(problem, [0], [1], [2]), _gradient(problem, [0, 1, 2]), atol=1e-5
+    )
 
     cross_entropy = module(**data).loss.item()
     module.config.output_router_logits = True
@@ -98,7 +113,9 @@ def test_a_hugging_face_model_is_weighted_by_its_shifted_labels():
 @pytest.mark.slow
 def test_a_plain_loss_on_ignored_labels_warns_and_has_no_perplexity():
     with pytest.warns(UserWarning, match="WeightedMean"):
-        problem = Problem.from_loss(lambda params, batch: params.sum(), TABLE, DATA, n=1, tokens_per_sample=9)
+        problem = Problem.from_loss(
+            lambda params, batch: params.sum(), TABLE, DATA, n=1, tokens_per_sample=9
+        )
     assert set(_metrics(problem)) == {"loss"}
 
 
@@ -112,5 +129,7 @@ def test_unequal_shards_are_not_padded_for_a_model_with_batch_statistics(batch_s
     problem = Problem.from_loss(loss, np.float32(1), data, batch_size=batch_size)
     sgd = decentral.Gossip({"kind": "sgd", "learning_rate": 0.05})
     graph = decentral.topology.named("complete", n=2)
-    result = decentral.simulate(problem, graph, sgd, stop=5.0, record=decentral.Record(count=1, workers=2))
+    result = decentral.simulate(
+        problem, graph, sgd, stop=5.0, record=decentral.Record(count=1, workers=2)
+    )
     assert result.metrics["loss_worst"][0, -1 if batch_size == "full" else 0] < 1e-9

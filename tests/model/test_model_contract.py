@@ -1,4 +1,6 @@
-"""``Problem.from_loss``: a loss on batches with a key and a state, checked against hand-written loops."""
+"""``Problem.from_loss``: a loss on batches with a key and a state, checked against
+hand-written loops.
+"""
 
 import jax
 import jax.numpy as jnp
@@ -35,7 +37,9 @@ def descend(params, gradient):
 
 def assert_close(found, expected, tolerance=1e-10):
     jax.tree.map(
-        lambda a, b: np.testing.assert_allclose(a, b, rtol=tolerance, atol=tolerance), found, expected
+        lambda a, b: np.testing.assert_allclose(a, b, rtol=tolerance, atol=tolerance),
+        found,
+        expected,
     )
 
 
@@ -45,10 +49,18 @@ def assert_close(found, expected, tolerance=1e-10):
 def test_all_reduce_equals_a_hand_written_loop(executor):
     problem, params, state = models.network(N), models.parameters(), models.statistics()
     result = simulate(
-        problem, GRAPH, decentral.SGD(SGD), decentral.AllReduce(), stop=6.0, record=ONCE, executor=executor
+        problem,
+        GRAPH,
+        decentral.SGD(SGD),
+        decentral.AllReduce(),
+        stop=6.0,
+        record=ONCE,
+        executor=executor,
     )
     for step in range(6):
-        loss, gradient, state = mean_of([gradient_of(problem, k, step, params, state) for k in range(N)])
+        loss, gradient, state = mean_of(
+            [gradient_of(problem, k, step, params, state) for k in range(N)]
+        )
         params = descend(params, gradient)
     assert_close((result.model(), result.model_state()), (params, state))
     expected = models.evaluate(params, state, models.data(32, seed=1))
@@ -64,25 +76,36 @@ def test_all_reduce_equals_a_hand_written_loop(executor):
 def test_local_sgd_averages_the_model_state_only_if_asked(executor, rule):
     problem = models.network(N, model_state=rule)
     algorithm = decentral.LocalSGD(SGD, local_steps=2)
-    result = simulate(problem, GRAPH, algorithm, decentral.Rounds(), stop=4.0, record=ONCE, executor=executor)
+    result = simulate(
+        problem, GRAPH, algorithm, decentral.Rounds(), stop=4.0, record=ONCE, executor=executor
+    )
     params, states = [models.parameters()] * N, [models.statistics()] * N
     for step in range(4):
         for k in range(N):
             _, gradient, states[k] = gradient_of(problem, k, step, params[k], states[k])
             params[k] = descend(params[k], gradient)
         if step % 2:
-            params, states = [mean_of(params)] * N, [mean_of(states)] * N if rule == "average" else states
+            params, states = (
+                [mean_of(params)] * N,
+                [mean_of(states)] * N if rule == "average" else states,
+            )
     assert_close(
-        [(result.model(k), result.model_state(k)) for k in range(N)], list(zip(params, states, strict=True))
+        [(result.model(k), result.model_state(k)) for k in range(N)],
+        list(zip(params, states, strict=True)),
     )
-    assert result.info["message_bytes"] == 8 * (problem.n_parameters + (rule == "average") * 2 * models.WIDTH)
+    assert result.info["message_bytes"] == 8 * (
+        problem.n_parameters + (rule == "average") * 2 * models.WIDTH
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.sample("sequential")
 @EXECUTORS
 def test_gossip_with_latency_equals_a_hand_written_loop(executor):
-    problem, cluster = models.network(N), Cluster(links=Links(latency_s=0.4), speeds=(1.0, 0.7, 1.6))
+    problem, cluster = (
+        models.network(N),
+        Cluster(links=Links(latency_s=0.4), speeds=(1.0, 0.7, 1.6)),
+    )
     result = simulate(
         problem,
         GRAPH,
@@ -118,7 +141,8 @@ def test_gossip_with_latency_equals_a_hand_written_loop(executor):
                 }
     assert len(pairs) > 10
     assert_close(
-        [(result.model(k), result.model_state(k)) for k in range(N)], list(zip(params, states, strict=True))
+        [(result.model(k), result.model_state(k)) for k in range(N)],
+        list(zip(params, states, strict=True)),
     )
 
 
@@ -143,7 +167,8 @@ def test_accumulation_takes_the_mean_of_consecutive_micro_batches(executor):
         )
         gradients.append(gradient)
     assert_close(
-        (result.model(), result.model_state()), (descend(models.parameters(), mean_of(gradients)), state)
+        (result.model(), result.model_state()),
+        (descend(models.parameters(), mean_of(gradients)), state),
     )
     assert result.metrics["samples"][0, -1] == 24
     assert_close(batches[2], models.network(1).batch(0, 2)[0][0])
@@ -166,13 +191,21 @@ def test_frozen_parameters_are_neither_trained_nor_sent(executor):
     frozen, start = models.parameters()["hidden"] / 10, np.ones(models.WIDTH)
     problem = Problem.from_loss(loss, start, models.data(), frozen=frozen, n=N)
     result = simulate(
-        problem, GRAPH, decentral.SGD(SGD), decentral.AllReduce(), stop=1.0, record=ONCE, executor=executor
+        problem,
+        GRAPH,
+        decentral.SGD(SGD),
+        decentral.AllReduce(),
+        stop=1.0,
+        record=ONCE,
+        executor=executor,
     )
     gradient = jax.grad(lambda params: loss(params, None, models.data(), None, frozen)[0])(start)
     assert_close(result.model(), descend(start, gradient))
     assert result.info["message_bytes"] == start.nbytes
     assert result.model_state() is None
-    assert_close(result.metrics["loss"][0, -1], loss(result.model(), None, models.data(), None, frozen)[0])
+    assert_close(
+        result.metrics["loss"][0, -1], loss(result.model(), None, models.data(), None, frozen)[0]
+    )
 
 
 @pytest.mark.slow
@@ -195,7 +228,12 @@ def test_bfloat16_parameters_are_trained_with_a_float32_master_copy():
 def test_the_model_state_is_saved_and_loaded(tmp_path):
     algorithm, problem = decentral.Gossip(SGD), models.network(N, model_state="local")
     result = simulate(
-        problem, GRAPH, algorithm, stop=4.0, record=Record(count=1, workers=2), executor="sequential"
+        problem,
+        GRAPH,
+        algorithm,
+        stop=4.0,
+        record=Record(count=1, workers=2),
+        executor="sequential",
     )
     loaded = decentral.load(result.save(tmp_path / "run"))[0]
     for worker in (None, 2):
@@ -204,8 +242,13 @@ def test_the_model_state_is_saved_and_loaded(tmp_path):
             (result.model(worker), result.model_state(worker)),
             0,
         )
-    assert_close(result.model_state()["mean"], mean_of([result.model_state(k)["mean"] for k in range(N)]))
-    assert result.metrics["validation_loss_worst"][0, -1] > result.metrics["validation_loss_workers"][0, -1]
+    assert_close(
+        result.model_state()["mean"], mean_of([result.model_state(k)["mean"] for k in range(N)])
+    )
+    assert (
+        result.metrics["validation_loss_worst"][0, -1]
+        > result.metrics["validation_loss_workers"][0, -1]
+    )
 
 
 @pytest.mark.slow
@@ -220,7 +263,10 @@ def test_a_stochastic_loss_without_an_evaluation_function_warns():
         ("loss", {"loss": lambda params: 0.0}),
         ("loss", {"loss": lambda params, state, batch, key: params.sum()}),
         ("loss", {"loss": lambda params, state, batch, key: (batch["y"], state)}),
-        ("state", {"loss": lambda params, state, batch, key: (params.sum(), {"mean": batch["x"].mean()})}),
+        (
+            "state",
+            {"loss": lambda params, state, batch, key: (params.sum(), {"mean": batch["x"].mean()})},
+        ),
         ("evaluate", {"evaluate": lambda params, state, batch: {"accuracy": 1.0}}),
         ("evaluate", {"evaluate": lambda params, state, batch: batch["y"]}),
         ("params", {"params": np.arange(3)}),
@@ -248,7 +294,11 @@ def test_invalid_arguments_are_rejected(name, arguments):
 )
 def test_algorithms_that_need_more_than_a_gradient_are_rejected(algorithm, protocol):
     needs_stages = not isinstance(algorithm, decentral.Continuized)
-    with raises_invalid("problem", "stages=") if needs_stages else raises_invalid("algorithm", "Continuized"):
+    with (
+        raises_invalid("problem", "stages=")
+        if needs_stages
+        else raises_invalid("algorithm", "Continuized")
+    ):
         simulate(models.network(N), GRAPH, algorithm, protocol, stop=1.0)
 
 

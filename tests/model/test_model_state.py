@@ -15,7 +15,9 @@ SLOW_LINKS = dc.Cluster(links=dc.Links(latency_s=2.4))
 
 
 def counting(**options):
-    """Return a problem whose state counts forward passes, and whose two workers pull the bias to 1 and to -1."""
+    """Return a problem whose state counts forward passes, and whose two workers pull the
+    bias to 1 and to -1.
+    """
 
     def evaluate(params, state, batch):
         return jnp.mean((params["bias"] - batch["y"]) ** 2) + jnp.sum((params["weight"] - 1) ** 2)
@@ -45,7 +47,14 @@ def counting(**options):
 )
 def test_statistics_advance_once_per_forward_pass(algorithm, protocol, executor):
     result = dc.simulate(
-        counting(), GRAPH, algorithm, protocol, cluster=SLOW_LINKS, stop=200.0, record=ONCE, executor=executor
+        counting(),
+        GRAPH,
+        algorithm,
+        protocol,
+        cluster=SLOW_LINKS,
+        stop=200.0,
+        record=ONCE,
+        executor=executor,
     )
     passes = result.metrics["gradients"][0, -1] / 2
     assert result.model_state()["passes"] == pytest.approx(passes, rel=0.04)
@@ -75,7 +84,9 @@ def test_a_stale_gradient_does_not_turn_back_the_statistics_of_the_server():
 )
 def test_local_statistics_count_their_own_forward_passes(algorithm, protocol, executor):
     problem = counting(local=["passes"])
-    result = dc.simulate(problem, GRAPH, algorithm, protocol, stop=16.0, record=ONCE, executor=executor)
+    result = dc.simulate(
+        problem, GRAPH, algorithm, protocol, stop=16.0, record=ONCE, executor=executor
+    )
     steps = result.trace.gradients_of_workers
     assert steps.all()
     np.testing.assert_array_equal([result.model_state(k)["passes"] for k in (0, 1)], steps)
@@ -92,7 +103,14 @@ def test_local_must_select_only_statistics(patterns):
 def test_the_warning_about_stale_statistics_gives_their_pace_and_a_remedy():
     def run(problem):
         return dc.simulate(
-            problem, GRAPH, dc.ADPSGD(0.01), dc.Mailbox(), cluster=SLOW_LINKS, stop=40.5, seeds=2, record=ONCE
+            problem,
+            GRAPH,
+            dc.ADPSGD(0.01),
+            dc.Mailbox(),
+            cluster=SLOW_LINKS,
+            stop=40.5,
+            seeds=2,
+            record=ONCE,
         )
 
     with pytest.warns(UserWarning, match="normal pace"):
@@ -104,4 +122,6 @@ def test_the_warning_about_stale_statistics_gives_their_pace_and_a_remedy():
 @pytest.mark.slow
 def test_statistics_of_another_iterate_cause_a_warning():
     with pytest.warns(UserWarning, match="schedule-free"):
-        dc.simulate(counting(), GRAPH, dc.SGD(optax.contrib.schedule_free_sgd(0.1)), stop=2.0, record=ONCE)
+        dc.simulate(
+            counting(), GRAPH, dc.SGD(optax.contrib.schedule_free_sgd(0.1)), stop=2.0, record=ONCE
+        )

@@ -64,13 +64,18 @@ def test_only_queries_and_the_output_of_a_standard_transformer_are_rescaled():
     for name, value in problem.initial(jax.random.key(0)).items():
         np.testing.assert_allclose(value, expected[name], rtol=1e-6)
     at_base = problem_of(Transformer(16), Transformer(16))
-    assert [role.kind for role in at_base.roles.values()] == [role.kind for role in problem.roles.values()]
+    assert [role.kind for role in at_base.roles.values()] == [
+        role.kind for role in problem.roles.values()
+    ]
 
 
 def test_a_layer_of_fixed_size_is_scaled_only_for_learned_optimizers():
     def network(width):
         return nn.Sequential(
-            nn.Embedding(16, width), nn.Linear(width, 64), nn.Linear(64, width), nn.Linear(width, 16)
+            nn.Embedding(16, width),
+            nn.Linear(width, 64),
+            nn.Linear(64, width),
+            nn.Linear(width, 16),
         )
 
     role = problem_of(network(16), network(4)).roles["2.weight"]
@@ -80,7 +85,10 @@ def test_a_layer_of_fixed_size_is_scaled_only_for_learned_optimizers():
 def test_a_scale_with_several_axes_is_not_an_output_weight():
     def network(width):
         return nn.Sequential(
-            nn.Embedding(16, width), nn.Unflatten(2, (-1, 1, 1)), nn.LayerNorm([width, 1, 1]), nn.Flatten(2)
+            nn.Embedding(16, width),
+            nn.Unflatten(2, (-1, 1, 1)),
+            nn.LayerNorm([width, 1, 1]),
+            nn.Flatten(2),
         )
 
     assert problem_of(network(32), network(16)).roles["2.weight"].kind == "vector"
@@ -102,7 +110,9 @@ def test_multipliers_that_the_model_applies_itself_are_not_applied_twice(numerat
 
         def forward(self, tokens):
             x = self.embedding(tokens)
-            x = nn.functional.scaled_dot_product_attention(self.query(x), x, x, scale=1 / x.shape[-1])
+            x = nn.functional.scaled_dot_product_attention(
+                self.query(x), x, x, scale=1 / x.shape[-1]
+            )
             return self.head(x) * numerator / x.shape[-1]
 
     roles = problem_of(Scaled(32), Scaled(8)).roles
@@ -140,18 +150,25 @@ def test_gpt2_gets_an_initialization_that_shrinks_with_the_width():
     ("kind", "reference", "factors"), [("adamw", "AdamW", (1, 1 / 4, 1)), ("sgd", "SGD", (4, 1, 4))]
 )
 def test_training_equals_a_loop_with_an_explicit_multiplier(kind, reference, factors):
-    """The loop follows the rules of the mup package for a model that is four times as wide as its base."""
+    """The loop follows the rules of the mup package for a model that is four times as
+    wide as its base.
+    """
 
     def network(width):
         torch.manual_seed(0)
         return nn.Sequential(
-            nn.Embedding(16, width), nn.Linear(width, width, False), nn.Tanh(), nn.Linear(width, 16, False)
+            nn.Embedding(16, width),
+            nn.Linear(width, width, False),
+            nn.Tanh(),
+            nn.Linear(width, 16, False),
         )
 
     module = network(32)
     problem = problem_of(module, network(8))
     ours = train(
-        problem, {"kind": kind, "learning_rate": 0.05, "weight_decay": 0.1, "parametrization": "mup"}, 3
+        problem,
+        {"kind": kind, "learning_rate": 0.05, "weight_decay": 0.1, "parametrization": "mup"},
+        3,
     ).model()
     module[3].weight.data *= 2
     optimizer = getattr(torch.optim, reference)(

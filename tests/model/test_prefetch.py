@@ -100,5 +100,7 @@ def test_a_run_does_not_use_batches_that_were_prefetched_before_it():
         if thread.name == "decentral-prefetch":
             thread.join()
     dataset.read = lambda indices, seed=0: np.zeros((len(indices), 1))
-    result = simulate(problem, "path", Gossip(0.1), stop=8.0, record=Record(count=1), executor="sequential")
+    result = simulate(
+        problem, "path", Gossip(0.1), stop=8.0, record=Record(count=1), executor="sequential"
+    )
     np.testing.assert_array_equal(result.model(), 0)

@@ -1,4 +1,6 @@
-"""The PyTorch adapter computes what PyTorch computes, leaves the user's objects alone, and rejects what cannot work."""
+"""The PyTorch adapter computes what PyTorch computes, leaves the user's objects alone, and
+rejects what cannot work.
+"""
 
 import copy
 import pickle
@@ -45,8 +47,16 @@ class Net(nn.Module):
 
 def gpt2(**settings):
     transformers = pytest.importorskip("transformers")
-    sizes = {"vocab_size": 32, "n_embd": 16, "n_layer": 1, "n_head": 2, "n_positions": 64} | settings
-    return transformers.GPT2LMHeadModel(transformers.GPT2Config(bos_token_id=0, eos_token_id=0, **sizes))
+    sizes = {
+        "vocab_size": 32,
+        "n_embd": 16,
+        "n_layer": 1,
+        "n_head": 2,
+        "n_positions": 64,
+    } | settings
+    return transformers.GPT2LMHeadModel(
+        transformers.GPT2Config(bos_token_id=0, eos_token_id=0, **sizes)
+    )
 
 
 def make(module, data=DATA, **options):
@@ -55,7 +65,9 @@ def make(module, data=DATA, **options):
 
 def first_gradient(problem, step=0):
     model = problem.model
-    return model.gradient(problem.initial(None), model.initial_state(), *problem.batch(0, step), CPU)
+    return model.gradient(
+        problem.initial(None), model.initial_state(), *problem.batch(0, step), CPU
+    )
 
 
 def classification_loss(module, batch):
@@ -67,7 +79,9 @@ def assert_equals_backward(problem, module, loss=classification_loss):
     found_loss, gradient, state = first_gradient(problem)
     batches, key = problem.batch(0, 0)
     torch.manual_seed(int(jax.random.bits(key, dtype="uint32")))
-    expected = sum(loss(module, jax.tree.map(torch.tensor, batch)) for batch in batches) / len(batches)
+    expected = sum(loss(module, jax.tree.map(torch.tensor, batch)) for batch in batches) / len(
+        batches
+    )
     expected.backward()
     assert found_loss == pytest.approx(expected.item(), rel=1e-5)
     trainable = {name: tensor for name, tensor in module.named_parameters() if tensor.requires_grad}
@@ -115,7 +129,9 @@ def test_the_module_the_arrays_and_the_global_generator_are_left_alone():
         for tensor in module.state_dict().values():
             tensor.zero_()
         jax.tree.map(np.testing.assert_array_equal, first_gradient(problem), expected)
-    jax.tree.map(np.testing.assert_array_equal, first_gradient(pickle.loads(pickle.dumps(problem))), expected)
+    jax.tree.map(
+        np.testing.assert_array_equal, first_gradient(pickle.loads(pickle.dumps(problem))), expected
+    )
     assert not problem.model.initial_state()["norm.running_mean"].any()
 
 
@@ -132,7 +148,8 @@ def test_parameters_are_shared_without_a_copy_and_can_be_donated_afterwards():
     problem.model.gradient(params, problem.model.initial_state(), *problem.batch(0, 0), CPU)
     assert seen[-1] == address
     assert (
-        jax.jit(lambda x: x + 1, donate_argnums=0)(params["first.weight"]).unsafe_buffer_pointer() == address
+        jax.jit(lambda x: x + 1, donate_argnums=0)(params["first.weight"]).unsafe_buffer_pointer()
+        == address
     )
 
 
@@ -158,7 +175,9 @@ def test_activation_checkpointing(use_reentrant):
         def forward(self, x):
             if not self.training:
                 return super().forward(x)
-            return self.last(checkpoint(self.hidden, x.requires_grad_(), use_reentrant=use_reentrant))
+            return self.last(
+                checkpoint(self.hidden, x.requires_grad_(), use_reentrant=use_reentrant)
+            )
 
     module = Checkpointed()
     assert_equals_backward(make(module), module)
@@ -168,14 +187,19 @@ def test_recurrent_layers_and_sparse_gradients():
     class Recurrent(nn.Module):
         def __init__(self):
             super().__init__()
-            self.embed, self.lstm = nn.Embedding(32, 8, sparse=True), nn.LSTM(8, 32, batch_first=True)
+            self.embed, self.lstm = (
+                nn.Embedding(32, 8, sparse=True),
+                nn.LSTM(8, 32, batch_first=True),
+            )
 
         def forward(self, tokens):
             return self.lstm(self.embed(tokens))[0]
 
     module = Recurrent()
     problem = make(module, Tokens(TOKENS, 5))
-    assert_equals_backward(problem, module, lambda net, batch: F.cross_entropy(net(batch[0]).mT, batch[1]))
+    assert_equals_backward(
+        problem, module, lambda net, batch: F.cross_entropy(net(batch[0]).mT, batch[1])
+    )
     assert problem.gradient_flops == pytest.approx(6 * 40 * 4 * 32 * (8 + 32), rel=0.1)
 
 
@@ -206,7 +230,9 @@ def test_hugging_face_gpt2_with_tied_weights_shifts_the_targets_once():
     assert problem.n_parameters == module.num_parameters()
     assert problem.model.initial_state() is None
     assert module.config.use_cache
-    assert_equals_backward(problem, module.train(), lambda net, b: F.cross_entropy(net(b[0]).logits.mT, b[1]))
+    assert_equals_backward(
+        problem, module.train(), lambda net, b: F.cross_entropy(net(b[0]).logits.mT, b[1])
+    )
 
     module.zero_grad()
     module.activation_checkpointing_enable()
@@ -218,7 +244,11 @@ def test_hugging_face_gpt2_with_tied_weights_shifts_the_targets_once():
 def test_a_masked_language_model_cannot_predict_the_next_token():
     transformers = pytest.importorskip("transformers")
     config = transformers.BertConfig(
-        vocab_size=32, hidden_size=8, num_hidden_layers=1, num_attention_heads=1, intermediate_size=8
+        vocab_size=32,
+        hidden_size=8,
+        num_hidden_layers=1,
+        num_attention_heads=1,
+        intermediate_size=8,
     )
     with raises_invalid("loss", "BertForMaskedLM"):
         make(transformers.BertForMaskedLM(config), Tokens(TOKENS, 8))
@@ -229,11 +259,15 @@ def test_a_module_that_takes_targets_as_nanogpt_does():
         def forward(self, idx, targets=None):
             logits = super().forward(idx)
             return (
-                (logits[:, -1:], None) if targets is None else (logits, F.cross_entropy(logits.mT, targets))
+                (logits[:, -1:], None)
+                if targets is None
+                else (logits, F.cross_entropy(logits.mT, targets))
             )
 
     module = Nano(32, 32)
-    assert_equals_backward(make(module, Tokens(TOKENS, 8)), module, lambda net, batch: net(*batch)[1])
+    assert_equals_backward(
+        make(module, Tokens(TOKENS, 8)), module, lambda net, batch: net(*batch)[1]
+    )
 
 
 @pytest.mark.parametrize(("batch_size", "accumulate"), [(4, 2), (16, 1)])
@@ -245,8 +279,12 @@ def test_estimates_from_a_few_samples_match_the_profiler(batch_size, accumulate)
     assert max(sizes) < batch_size
     with torch.profiler.profile(profile_memory=True, acc_events=True) as profiler:
         first_gradient(problem)
-    events = [event for event in profiler.profiler.kineto_results.events() if event.name() == "[memory]"]
-    peak = np.cumsum([event.nbytes() for event in sorted(events, key=lambda event: event.start_ns())]).max()
+    events = [
+        event for event in profiler.profiler.kineto_results.events() if event.name() == "[memory]"
+    ]
+    peak = np.cumsum(
+        [event.nbytes() for event in sorted(events, key=lambda event: event.start_ns())]
+    ).max()
     assert estimate == pytest.approx(peak, rel=0.15)
     per_token = 6 * (2 * 12 * 128**2 + 512 * 128) + 12 * 2 * 32 * 128
     assert flops == pytest.approx(per_token * 32 * batch_size * accumulate, rel=0.02)

@@ -1,4 +1,7 @@
-"""PyTorch shares buffers, GPUs and their memory with JAX. CUDA is emulated, so only the adapter's logic is tested."""
+"""PyTorch shares buffers, GPUs and their memory with JAX.
+
+CUDA is emulated, so only the adapter's logic is tested.
+"""
 
 import os
 from types import SimpleNamespace
@@ -35,7 +38,9 @@ def cuda(monkeypatch):
 
 
 def test_packed_tensors_take_one_transfer_per_buffer():
-    module = nn.Sequential(nn.Linear(3, 5), nn.BatchNorm1d(5), nn.Tanh(), nn.BatchNorm1d(5), nn.Linear(5, 2))
+    module = nn.Sequential(
+        nn.Linear(3, 5), nn.BatchNorm1d(5), nn.Tanh(), nn.BatchNorm1d(5), nn.Linear(5, 2)
+    )
     module.unused = nn.Parameter(torch.ones(()))
     problem = Problem.from_torch(module, DATA, n=2, batch_size=8, accumulate=2)
     params = problem.initial(None)
@@ -43,7 +48,9 @@ def test_packed_tensors_take_one_transfer_per_buffer():
     expected = problem.model.gradient(params, state, *problem.batch(0, 0), CPU)
     packed = [Packed.of(params, params), Packed.of(state, params)]
     with mock.patch.object(torch, "from_dlpack", wraps=torch.from_dlpack) as imports:
-        loss, gradient, new_state = problem.model.packed_gradient(*packed, *problem.batch(0, 0), CPU)
+        loss, gradient, new_state = problem.model.packed_gradient(
+            *packed, *problem.batch(0, 0), CPU
+        )
     assert imports.call_count == 3  # The parameters, the statistics and their counters.
     actual = (loss, gradient.unpack(), new_state.unpack())
     jax.tree.map(lambda *pair: np.testing.assert_allclose(*pair, atol=1e-6), actual, expected)
@@ -88,7 +95,12 @@ def test_free_memory_accounts_for_other_processes(cuda, monkeypatch):
 
 def train(problem, **options):
     return simulate(
-        problem, "complete", Gossip({"learning_rate": 0.1}), stop=3.0, record=Record(count=1), **options
+        problem,
+        "complete",
+        Gossip({"learning_rate": 0.1}),
+        stop=3.0,
+        record=Record(count=1),
+        **options,
     )
 
 

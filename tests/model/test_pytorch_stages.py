@@ -44,10 +44,14 @@ def normalized():
 
 def reversible(dropout):
     blocks = [
-        nn.Sequential(nn.ReLU(inplace=True), nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Dropout(dropout))
+        nn.Sequential(
+            nn.ReLU(inplace=True), nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Dropout(dropout)
+        )
         for _ in range(2)
     ]
-    return nn.Sequential(nn.Linear(6, 8), *map(Reversible, blocks), nn.LayerNorm(8), nn.Linear(8, 3))
+    return nn.Sequential(
+        nn.Linear(6, 8), *map(Reversible, blocks), nn.LayerNorm(8), nn.Linear(8, 3)
+    )
 
 
 class Transformer(nn.Module):
@@ -74,7 +78,9 @@ class Transformer(nn.Module):
 
 
 def transformer_problem(dropout=0.0, **options):
-    return problem_of(Transformer(dropout), Tokens(TEXT, 8), n=4, transposed_activations=False, **options)
+    return problem_of(
+        Transformer(dropout), Tokens(TEXT, 8), n=4, transposed_activations=False, **options
+    )
 
 
 @pytest.mark.parametrize("compute_dtype", [None, "bfloat16"])
@@ -132,7 +138,9 @@ def test_the_code_between_blocks_joins_the_earlier_stage():
     problem = problem_of(Irregular(lambda a, b, c, x: 2 * c(b(a(x).relu()).tanh())))
     stages = assert_stages_equal_model(problem, 3)
     key = jax.random.key(0)
-    (hidden, integers) = stages.forward(problem.initial(key), None, (X[:8], DATA[1][:8]), key).output[1]
+    (hidden, integers) = stages.forward(
+        problem.initial(key), None, (X[:8], DATA[1][:8]), key
+    ).output[1]
     assert hidden.min() == 0
     assert integers == []
 
@@ -149,7 +157,9 @@ def test_inversion_and_recomputation_repeat_the_dropout_masks():
     key = jax.random.key(1)
     arguments = (stages.params.split(problem.initial(key))[0], {}, (X[:8], DATA[1][:8]), key)
     y, _ = stages[0].forward(*arguments).output
-    assert_close(stages[0].backward(*arguments, np.ones_like(y), 1.0).params["0.bias"], 2 * (y != 0).sum(0))
+    assert_close(
+        stages[0].backward(*arguments, np.ones_like(y), 1.0).params["0.bias"], 2 * (y != 0).sum(0)
+    )
 
 
 @pytest.mark.parametrize(
@@ -191,12 +201,17 @@ def decoder(family, **options):
 def padded_text():
     tokens = TEXT[:256].reshape(32, 8)
     mask = np.arange(8) >= np.arange(32)[:, None] % 4
-    return {"input_ids": tokens, "attention_mask": mask.astype(int), "labels": np.where(mask, tokens, -100)}
+    return {
+        "input_ids": tokens,
+        "attention_mask": mask.astype(int),
+        "labels": np.where(mask, tokens, -100),
+    }
 
 
 @pytest.mark.sample("llama-sdpa", "gpt_neox-eager")
 @pytest.mark.parametrize(
-    ("family", "attention"), [("gpt2", "sdpa"), ("gemma", "eager"), ("llama", "sdpa"), ("gpt_neox", "eager")]
+    ("family", "attention"),
+    [("gpt2", "sdpa"), ("gemma", "eager"), ("llama", "sdpa"), ("gpt_neox", "eager")],
 )
 def test_hugging_face_decoders(family, attention):
     for data in (Tokens(TEXT, 8), padded_text()):
@@ -208,8 +223,15 @@ def test_hugging_face_decoders(family, attention):
 
 def test_a_hugging_face_classifier_of_images():
     transformers = pytest.importorskip("transformers")
-    sizes = {"hidden_size": 8, "num_hidden_layers": 2, "num_attention_heads": 2, "intermediate_size": 8}
-    config = transformers.ViTConfig(**sizes, image_size=2, patch_size=1, num_channels=1, num_labels=3)
+    sizes = {
+        "hidden_size": 8,
+        "num_hidden_layers": 2,
+        "num_attention_heads": 2,
+        "intermediate_size": 8,
+    }
+    config = transformers.ViTConfig(
+        **sizes, image_size=2, patch_size=1, num_channels=1, num_labels=3
+    )
     data = {"pixel_values": X[:, :4].reshape(-1, 1, 2, 2), "labels": DATA[1]}
     problem = problem_of(transformers.ViTForImageClassification(config), data)
     stages = assert_stages_equal_model(problem, 4)
@@ -232,14 +254,18 @@ def test_feedback_does_not_depend_on_the_order_of_the_axes(method):
 
     def trained(axis, **options):
         problem = problem_of(Tagger(axis), Tokens(TEXT, 8), **options)
-        return dc.simulate(problem, "complete", method, stop=10.0, record=dc.Record(count=1)).model()
+        return dc.simulate(
+            problem, "complete", method, stop=10.0, record=dc.Record(count=1)
+        ).model()
 
-    assert_close(trained(1, transposed_activations=True), trained(0, transposed_activations=False), 1e-6)
+    assert_close(
+        trained(1, transposed_activations=True), trained(0, transposed_activations=False), 1e-6
+    )
     with pytest.warns(UserWarning, match="transposed_activations"):
         trained(1)
 
 
-# -- training --------------------------------------------------------------------------------------------------------------
+# -- training --------------------------------------------------------------------------------------
 
 METHODS = {
     "petra": lambda optimizer: (dc.PETRA(optimizer), 150.0),
@@ -260,7 +286,9 @@ def test_a_flushed_pipeline_equals_a_pytorch_loop():
     net = reversible(0.0)
     problem = problem_of(net, n=2)
     stop = 30.0  # The third flush has ended, and no later backward pass has.
-    result = dc.simulate(problem, "path", dc.GPipe(0.1, accumulate=2), stop=stop, record=dc.Record(count=1))
+    result = dc.simulate(
+        problem, "path", dc.GPipe(0.1, accumulate=2), stop=stop, record=dc.Record(count=1)
+    )
     optimizer = torch.optim.SGD(net.parameters(), 0.1)
     for step in range(6):
         ((x, labels),), _ = problem.pipelined().batch(0, step)
@@ -293,7 +321,9 @@ def test_the_first_and_the_last_stage_draw_the_same_mixup():
         inputs, labels = batch
         share = float(torch.rand(()))
         scores = net(share * inputs + (1 - share) * inputs.flip(0))
-        losses = [nn.functional.cross_entropy(scores, targets) for targets in (labels, labels.flip(0))]
+        losses = [
+            nn.functional.cross_entropy(scores, targets) for targets in (labels, labels.flip(0))
+        ]
         return share * losses[0] + (1 - share) * losses[1]
 
     net = nn.Sequential(nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, 3))

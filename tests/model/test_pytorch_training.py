@@ -1,4 +1,6 @@
-"""Runs with a PyTorch model equal hand-written loops, work with every suitable algorithm, and load back into the model."""
+"""Runs with a PyTorch model equal hand-written loops, work with every suitable algorithm, and
+load back into the model.
+"""
 
 import copy
 import subprocess
@@ -43,7 +45,11 @@ class Replica:
 
     def arrays(self):
         return [
-            {name: tensor.detach().numpy().copy() for name, tensor in named if tensor.is_floating_point()}
+            {
+                name: tensor.detach().numpy().copy()
+                for name, tensor in named
+                if tensor.is_floating_point()
+            }
             for named in (self.module.named_parameters(), self.module.named_buffers())
         ]
 
@@ -80,7 +86,9 @@ def test_a_run_equals_a_hand_written_loop(method, n):
 def test_a_saved_result_loads_into_a_model_in_a_new_process(tmp_path):
     problem = Problem.from_torch(network(), loops.DATA, n=2, validation=loops.DATA)
     ring = topology.named("complete", n=2)
-    result = simulate(problem, ring, decentral.Gossip(loops.OPTIMIZER), stop=5.0, record=Record(count=1))
+    result = simulate(
+        problem, ring, decentral.Gossip(loops.OPTIMIZER), stop=5.0, record=Record(count=1)
+    )
     result.save(tmp_path / "run")
     code = f"""
 import decentral, torch
@@ -91,7 +99,9 @@ print(torch.nn.functional.cross_entropy(result.load_into(network()).eval()(x), y
 """
     printed = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True)
     assert printed.returncode == 0, printed.stderr
-    assert float(printed.stdout) == pytest.approx(result.metrics["validation_loss"][0, -1], rel=1e-5)
+    assert float(printed.stdout) == pytest.approx(
+        result.metrics["validation_loss"][0, -1], rel=1e-5
+    )
 
     for other, datum in (
         (network(9), "0.bias"),
@@ -113,8 +123,12 @@ def test_gpt2_learns_and_keeps_its_tied_and_frozen_weights():
     )
     module, tokens = transformers.GPT2LMHeadModel(config), Tokens(np.arange(801) % 16, 8)
     positions = module.transformer.wpe.weight.requires_grad_(False).clone()
-    problem = Problem.from_torch(module, tokens, n=2, batch_size=4, validation=tokens, eval_samples=4)
-    algorithm = decentral.DiLoCo({"kind": "adamw", "learning_rate": 0.02, "weight_decay": 0.1}, local_steps=5)
+    problem = Problem.from_torch(
+        module, tokens, n=2, batch_size=4, validation=tokens, eval_samples=4
+    )
+    algorithm = decentral.DiLoCo(
+        {"kind": "adamw", "learning_rate": 0.02, "weight_decay": 0.1}, local_steps=5
+    )
     result = simulate(
         problem,
         topology.named("complete", n=2),
@@ -134,7 +148,9 @@ def test_gpt2_learns_and_keeps_its_tied_and_frozen_weights():
 PROTOCOLS = {
     decentral.Poisson(): "gossip a2cid2 dadao",
     decentral.Mailbox(): "adpsgd sgp",
-    decentral.Federated(): "async_local_sgd momentum_look_ahead fedbuff ringleader decoupled_diloco",
+    decentral.Federated(): (
+        "async_local_sgd momentum_look_ahead fedbuff ringleader decoupled_diloco"
+    ),
     decentral.Federated(regions=2): "halos",
     decentral.Server(): "sgd",
     decentral.Overlapped(): "acco dpu wp",
@@ -146,7 +162,9 @@ UNSUPPORTED = {
     **dict.fromkeys(("petra", "gpipe", "1f1b", "pipedream"), decentral.Pipeline()),
     "dfa": decentral.Pipeline("dfa"),
 }
-"""Dual methods need the conjugate of the objective, and pipelines need a model that is divided into stages."""
+"""Dual methods need the conjugate of the objective, and pipelines need a model that is
+divided into stages.
+"""
 
 
 @pytest.fixture(scope="module")
@@ -160,10 +178,14 @@ def small_problem():
 @pytest.mark.filterwarnings("ignore:ClippedGossip does not clip")
 @pytest.mark.parametrize("kind", [kind for kind in golden.ALGORITHMS if kind not in UNSUPPORTED])
 def test_every_algorithm_with_whole_models_runs(kind, small_problem):
-    protocol = next((key for key, kinds in PROTOCOLS.items() if kind in kinds.split()), decentral.Rounds())
+    protocol = next(
+        (key for key, kinds in PROTOCOLS.items() if kind in kinds.split()), decentral.Rounds()
+    )
     graph = topology.named("path" if kind == "relay_sgd" else "ring", n=4)
     record = Record(count=1)
-    result = simulate(small_problem, graph, golden.ALGORITHMS[kind], protocol, stop=8.5, record=record)
+    result = simulate(
+        small_problem, graph, golden.ALGORITHMS[kind], protocol, stop=8.5, record=record
+    )
     assert np.isfinite(result.metrics["loss"]).all()
     assert not np.allclose(result.model()["1.weight"], small_problem.initial(None)["1.weight"])
     assert result.model_state()["0.running_mean"].mean() > 0.05
@@ -178,7 +200,9 @@ def test_the_other_algorithms_are_rejected(kind, small_problem):
         else topology.named("ring", n=4)
     )
     expected = (
-        ("problem", "two stages") if is_pipeline else ("algorithm", type(golden.ALGORITHMS[kind]).__name__)
+        ("problem", "two stages")
+        if is_pipeline
+        else ("algorithm", type(golden.ALGORITHMS[kind]).__name__)
     )
     with raises_invalid(*expected):
         simulate(small_problem, graph, golden.ALGORITHMS[kind], UNSUPPORTED[kind], stop=8.5)
@@ -190,7 +214,9 @@ def test_features_that_trace_the_gradient_are_rejected(small_problem):
         simulate(*arguments, decentral.Gossip(loops.OPTIMIZER), stop=1.0, executor="batched")
     with raises_invalid("problem", "two stages"):
         simulate(
-            *arguments, decentral.Gossip(loops.OPTIMIZER, feedback=as_feedback({"kind": "shallow"})), stop=1.0
+            *arguments,
+            decentral.Gossip(loops.OPTIMIZER, feedback=as_feedback({"kind": "shallow"})),
+            stop=1.0,
         )
 
 

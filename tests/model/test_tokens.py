@@ -73,8 +73,16 @@ def test_a_pickle_does_not_contain_the_file(tmp_path):
         (b"", None, raises_invalid("source", "train.bin")),
         (TOKENS.astype("uint16").tobytes()[:-1], None, raises_invalid("source", 805)),
         (bytes(8), None, raises_invalid("source", 4, 5)),
-        (with_header(20240520, TOKENS.astype("uint16"))[:-2], None, raises_invalid("source", 1830, 1828)),
-        (with_header(20240520, TOKENS.astype("uint16")), "uint32", raises_invalid("dtype", "uint16")),
+        (
+            with_header(20240520, TOKENS.astype("uint16"))[:-2],
+            None,
+            raises_invalid("source", 1830, 1828),
+        ),
+        (
+            with_header(20240520, TOKENS.astype("uint16")),
+            "uint32",
+            raises_invalid("dtype", "uint16"),
+        ),
         (b"PK\x03\x04" + bytes(100), None, raises_invalid("source", "tofile")),
         (b"To be, or not to be.\n" * 10, None, raises_invalid("dtype", "uint8")),
         (TOKENS.astype("uint32").tobytes(), None, raises_invalid("dtype", "uint32")),
@@ -154,14 +162,17 @@ seen = [anonymous_bytes()]
 threading.Thread(target=watch, daemon=True).start()
 train(2**32)
 print(max(seen) - seen[0])
-"""
+"""  # noqa: E501
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="RssAnon is read from /proc.")
 def test_a_file_of_4_gib_adds_less_than_200_mb(tmp_path):
     done = subprocess.run(
-        [sys.executable, "-c", MEASURE_MEMORY, tmp_path], capture_output=True, text=True, check=False
+        [sys.executable, "-c", MEASURE_MEMORY, tmp_path],
+        capture_output=True,
+        text=True,
+        check=False,
     )
     assert done.returncode == 0, done.stderr
     print(f"RssAnon grew by {int(done.stdout) / 1e6:.0f} MB.")

@@ -47,21 +47,31 @@ def test_batch_norm_tracks_statistics_and_uses_them_in_evaluation():
     params, logits = jax.jit(network.init)(KEY), forward(network)
     kernel = np.asarray(params[0]["kernel"])
     hidden = np.stack(
-        [scipy.ndimage.correlate(images, kernel[None, ..., k], mode="constant")[..., 1] for k in range(2)], -1
+        [
+            scipy.ndimage.correlate(images, kernel[None, ..., k], mode="constant")[..., 1]
+            for k in range(2)
+        ],
+        -1,
     )
     hidden = hidden[:, :, :4].reshape(40, 3, 2, 2, 2, 2).max((2, 4))
     mean, variance = hidden.mean((0, 1, 2)), hidden.var((0, 1, 2))
     trained, (running, _) = logits(params, network.initial_state(), images, KEY)
     np.testing.assert_allclose(running["mean"], 0.1 * mean, rtol=1e-4)
-    np.testing.assert_allclose(running["variance"], 0.9 + 0.1 * hidden.var((0, 1, 2), ddof=1), rtol=1e-4)
+    np.testing.assert_allclose(
+        running["variance"], 0.9 + 0.1 * hidden.var((0, 1, 2), ddof=1), rtol=1e-4
+    )
     alone, _ = logits(params, [{"mean": mean, "variance": variance}, None], images[:1])
     np.testing.assert_allclose(alone[0], trained[0], atol=1e-5)
 
 
 def network_inputs(problem, images, key=None):
-    """Return the images as the first layer sees them, for a problem whose network is ``LINEAR`` with a class per pixel."""
+    """Return the images as the first layer sees them, for a problem whose network is ``LINEAR``
+    with a class per pixel.
+    """
     identity = [{"weight": np.eye(90, dtype=np.float32)}]
-    return np.asarray(problem.model.network.apply(identity, None, images, key).value).reshape(images.shape)
+    return np.asarray(problem.model.network.apply(identity, None, images, key).value).reshape(
+        images.shape
+    )
 
 
 def standardized(images):
@@ -74,14 +84,18 @@ def test_each_training_image_gets_its_own_crop_and_flip(crop, flip):
     problem = tiny(network=LINEAR, data=(IMAGES, LABELS), crop=crop, flip=flip)
     copies = np.stack([IMAGES[0]] * 300)
     padded = np.pad(IMAGES[0], [(crop, crop), (crop, crop), (0, 0)])
-    variants = [padded[i : i + 6, j : j + 5] for i, j in itertools.product(range(2 * crop + 1), repeat=2)]
+    variants = [
+        padded[i : i + 6, j : j + 5] for i, j in itertools.product(range(2 * crop + 1), repeat=2)
+    ]
     if flip:
         variants += [variant[:, ::-1] for variant in variants]
     seen = network_inputs(problem, copies, KEY)
     distances = np.abs(seen[:, None] - standardized(np.stack(variants))).max((2, 3, 4))
     assert distances.min(1).max() < 1e-4
     assert set(distances.argmin(1)) == set(range(len(variants)))
-    np.testing.assert_allclose(network_inputs(problem, copies[:2]), standardized(copies[:2]), atol=1e-5)
+    np.testing.assert_allclose(
+        network_inputs(problem, copies[:2]), standardized(copies[:2]), atol=1e-5
+    )
 
 
 @pytest.mark.slow
@@ -90,7 +104,9 @@ def test_each_training_image_gets_its_own_crop_and_flip(crop, flip):
     [("resnet18", 11_173_962, 10), ("resnet20", 272_474, 11), ("revnet18", 11_185_802, 10)],
 )
 def test_sizes_of_the_residual_networks(network, parameters, stages):
-    """With a 7 x 7 stem and 1,000 classes, this RevNet has the 12.2 million parameters that its authors report."""
+    """With a 7 x 7 stem and 1,000 classes, this RevNet has the 12.2 million parameters that
+    its authors report.
+    """
     problem = tiny(network=network, data=(np.zeros((40, 32, 32, 3), np.uint8), np.arange(40) % 10))
     assert (problem.n_parameters, len(problem.model.network.blocks())) == (parameters, stages)
 
@@ -144,7 +160,11 @@ def test_dirichlet_partition_is_skewed_and_leaves_out_the_validation_set():
     ]
     assert shares[0] > 0.4 > 0.2 > shares[1]
     assert skewed.model is iid.model
-    images = [image.tobytes() for part in (*skewed.data, skewed.validation) for image in everything(part)[0]]
+    images = [
+        image.tobytes()
+        for part in (*skewed.data, skewed.validation)
+        for image in everything(part)[0]
+    ]
     assert len(images) == len(set(images)) == 1797
 
 
@@ -154,7 +174,11 @@ def test_all_file_layouts_give_the_same_standardized_images(tmp_path):
     np.save(tmp_path / "y.npy", LABELS)
     layouts = [
         {"data": saved(tmp_path, images=IMAGES, labels=LABELS)},
-        {"data": saved(tmp_path, "torch.npz", x=np.moveaxis(IMAGES, 3, 1) / 255, y=LABELS.astype(float))},
+        {
+            "data": saved(
+                tmp_path, "torch.npz", x=np.moveaxis(IMAGES, 3, 1) / 255, y=LABELS.astype(float)
+            )
+        },
         {"data": saved(tmp_path, "keras.npz", x_train=IMAGES, y_train=LABELS[:, None])},
         {"data": (str(tmp_path / "x.npy"), tmp_path / "y.npy")},
         {"data": (IMAGES, LABELS.tolist())},

@@ -33,11 +33,13 @@ def errors(rows=12, scores=10, seed=0):
     return (chances - jax.nn.one_hot(rng.integers(scores, size=rows), scores)) / rows
 
 
-# -- the signal --------------------------------------------------------------------------------------------------------
+# -- the signal ------------------------------------------------------------------------------------
 
 
 def matrix(feedback, width, layer=0, unit=UNIT, scores=10):
-    """Return the feedback matrix B_l, shape ``(width, scores)``, by applying the feedback to each unit vector."""
+    """Return the feedback matrix B_l, shape ``(width, scores)``, by applying the feedback to
+    each unit vector.
+    """
     return np.asarray(feedback.signal(jnp.eye(scores), width, layer, unit, OTHER)).T
 
 
@@ -46,7 +48,9 @@ def matrix(feedback, width, layer=0, unit=UNIT, scores=10):
     ("kind", "variance"), [("gaussian", 1 / 10), ("shared_slice", 1 / 10), ("uniform", 1 / 3 / 400)]
 )
 def test_matrices_of_layers_and_units(kind, variance):
-    """The entries have the documented variance. Layers share a matrix depending on the kind, and different OPUs never do.
+    """The entries have the documented variance.
+
+    Layers share a matrix depending on the kind, and different OPUs never do.
 
     The tolerance of 7 % is more than two standard errors.
     """
@@ -66,19 +70,25 @@ def test_matrices_of_layers_and_units(kind, variance):
 @pytest.mark.slow
 def test_layers_that_share_an_optical_projection_read_the_pixels_of_the_first():
     shared = Feedback(matrix="shared_optical")
-    np.testing.assert_array_equal(matrix(shared, 400, 2), matrix(Feedback(matrix="optical"), 400, 0))
+    np.testing.assert_array_equal(
+        matrix(shared, 400, 2), matrix(Feedback(matrix="optical"), 400, 0)
+    )
 
 
 @pytest.mark.slow
 def test_optical_feedback_matches_the_matrix_of_the_opu():
-    """The feedback is the component of the field along the anchor's field, at the layer's own pixels.
+    """The feedback is the component of the field along the anchor's field, at the
+    layer's own pixels.
 
     Pixels where the anchor is dark are excluded, because 8 bits cannot resolve them.
     """
     unit = OpticalUnit(UNIT, 10, 400, first=2 * REGION)
     along, rows = np.asarray(unit.field(np.ones(10, bool)))[:, None], np.asarray(unit.rows())
     expected = (2 / 10) ** 0.5 * (np.conj(along) * rows).real / np.abs(along)
-    for feedback in (Feedback(matrix="optical"), Feedback(matrix="optical", error="ternary", threshold=0.2)):
+    for feedback in (
+        Feedback(matrix="optical"),
+        Feedback(matrix="optical", error="ternary", threshold=0.2),
+    ):
         found = matrix(feedback, 400, 2)
         seen = (found != 0).all(1) & (np.abs(along[:, 0]) ** 2 > 3)
         assert seen.mean() > 0.5
@@ -98,12 +108,16 @@ def test_top_k_and_ternary_compress_the_error():
         np.testing.assert_allclose(2 * twice[:2], once, atol=1e-3)
         return 2 * once
 
-    np.testing.assert_allclose(sent(error="top_k", k=1), [[0.5, 0, 0, 0], [0, 0, 0, -0.8]], atol=1e-3)
+    np.testing.assert_allclose(
+        sent(error="top_k", k=1), [[0.5, 0, 0, 0], [0, 0, 0, -0.8]], atol=1e-3
+    )
     ties = sent(error="top_k", k=2)  # Of two equal values, the first is kept.
     np.testing.assert_allclose(ties, [[0.5, -0.3, 0, 0], [0, 0, 0.6, -0.8]], atol=1e-3)
     mean = (0.5 + 0.3 + 0.3) / 3
     np.testing.assert_allclose(
-        sent(error="ternary", threshold=0.26), [[mean, -mean, 0, -mean], [0, 0, 0.7, -0.7]], atol=1e-3
+        sent(error="ternary", threshold=0.26),
+        [[mean, -mean, 0, -mean], [0, 0, 0.7, -0.7]],
+        atol=1e-3,
     )
 
 
@@ -115,19 +129,23 @@ def test_noise_has_the_amplitude_it_should():
     assert float(jnp.std((noisy - clean) / size)) == pytest.approx(2.0, rel=0.02)
 
 
-# -- gradients ---------------------------------------------------------------------------------------------------------
+# -- gradients -------------------------------------------------------------------------------------
 
 
 def chain(widths=(5, 4, 4, 4, 3)):
     """Return the problem, the parameters and a batch of a hand-built tanh network."""
 
     def dense(a, b):
-        return Stage(lambda key: {"w": jax.random.normal(key, (a, b))}, lambda p, x: jnp.tanh(x @ p["w"]))
+        return Stage(
+            lambda key: {"w": jax.random.normal(key, (a, b))}, lambda p, x: jnp.tanh(x @ p["w"])
+        )
 
     kinds = {
         "first": dense(*widths[:2]),
         "inner": dense(4, 4),
-        "head": Stage(lambda key: {"w": jax.random.normal(key, widths[-2:])}, lambda p, x: x @ p["w"]),
+        "head": Stage(
+            lambda key: {"w": jax.random.normal(key, widths[-2:])}, lambda p, x: x @ p["w"]
+        ),
     }
     rng = np.random.default_rng(0)
     data = [(rng.normal(size=(9, widths[0])), rng.integers(widths[-1], size=9).astype(np.int32))]
@@ -157,12 +175,16 @@ def test_gradients_follow_the_dfa_rule():
 
 @pytest.mark.slow
 def test_the_controls_and_the_alignment():
-    """ "shallow" updates only the last layer, "backprop" gives the exact gradient, and alignments are cosines with the latter."""
+    """ "shallow" updates only the last layer, "backprop" gives the exact gradient, and alignments
+    are cosines with the latter.
+    """
     task, params, x, labels = chain()
     exact = jax.grad(lambda p: task.stages.objective(p, None, (x, labels), OTHER))(params)
     shallow, backprop, ours = (
         Feedback(kind)
-        .gradients(task.stages, params, None, (x, labels), OTHER, UNIT, jax.random.fold_in(UNIT, NOISE))
+        .gradients(
+            task.stages, params, None, (x, labels), OTHER, UNIT, jax.random.fold_in(UNIT, NOISE)
+        )
         .tensors
         for kind in ("shallow", "backprop", "dfa")
     )
@@ -190,7 +212,9 @@ def test_every_network_takes_feedback(kind, matrix):
     exact = jax.jit(task.gradient)(*arguments)
     updates = jax.jit(task.oracle(Feedback(matrix=matrix)))(*arguments, UNIT)
     assert jax.tree.map(jnp.shape, updates) == jax.tree.map(jnp.shape, exact)
-    jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-3, atol=1e-5), updates[-1], exact[-1])
+    jax.tree.map(
+        lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-3, atol=1e-5), updates[-1], exact[-1]
+    )
     assert all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(updates))
 
 
@@ -200,12 +224,14 @@ def test_feedback_of_a_token_is_of_its_own_error():
     task = PROBLEMS["transformer"](1, **SMALL["transformer"])
     error = jax.random.normal(UNIT, task.stages.scores.shape)
     outputs = task.stages.boundaries[0]
-    one, other = (Feedback().cotangent(e, outputs, 0, UNIT, OTHER) for e in (error, error.at[:, -1].mul(-1)))
+    one, other = (
+        Feedback().cotangent(e, outputs, 0, UNIT, OTHER) for e in (error, error.at[:, -1].mul(-1))
+    )
     np.testing.assert_allclose(one[:, :-1], other[:, :-1], rtol=1e-6)
     np.testing.assert_allclose(one[:, -1], -other[:, -1], rtol=1e-6)
 
 
-# -- supported problems ------------------------------------------------------------------------------------------------
+# -- supported problems ----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -251,7 +277,10 @@ def trained(feedback, task=None, *, gradients=40, seeds=1, algorithm=SGD, **opti
 
 @pytest.mark.slow
 def test_unsupported_problems_and_algorithms_are_rejected():
-    for task in (problem.mlp(2, hidden=(), batch_size=4), problem.quadratic(2, d=3, dtype="float32")):
+    for task in (
+        problem.mlp(2, hidden=(), batch_size=4),
+        problem.quadratic(2, d=3, dtype="float32"),
+    ):
         with raises_invalid("problem", "feedback"):
             trained(Feedback(), task)
     with raises_invalid("problem.batch_size", got="full"):
@@ -288,7 +317,7 @@ def test_spec_reads_feedback_and_asks_for_the_control():
     load_spec(tables(ours={"kind": "backprop"}))
 
 
-# -- runs --------------------------------------------------------------------------------------------------------------
+# -- runs ------------------------------------------------------------------------------------------
 
 
 def final(result):
@@ -297,7 +326,9 @@ def final(result):
 
 @pytest.mark.slow
 def test_private_opus_differ_and_shared_ones_do_not():
-    """Two workers with the same full batch have the same first gradient of the first layer only if they share an OPU."""
+    """Two workers with the same full batch have the same first gradient of the first layer only
+    if they share an OPU.
+    """
     task = mlp(partition="shared", batch_size=1437, sampling="shuffle", validation_fraction=0.2)
     for units, same in (("shared", True), ("private", False)):
         result = trained(Feedback(units=units), task, gradients=2, algorithm=DPSGD, states=True)
@@ -309,17 +340,24 @@ def test_private_opus_differ_and_shared_ones_do_not():
 @pytest.mark.slow
 def test_backprop_as_feedback_is_the_run_without():
     none, backprop = (trained(feedback, states=True) for feedback in (None, Feedback("backprop")))
-    jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-6), final(none), final(backprop))
+    jax.tree.map(
+        lambda a, b: np.testing.assert_allclose(a, b, atol=1e-6), final(none), final(backprop)
+    )
 
 
 @pytest.mark.slow
 def test_alignment_is_recorded_for_random_and_optical_feedback():
     light = Feedback(matrix="optical", error="ternary", threshold=0.2)
     result = trained(light, gradients=200)
-    assert {name for name in result.metrics if name.startswith("alignment")} == {"alignment_0", "alignment_1"}
+    assert {name for name in result.metrics if name.startswith("alignment")} == {
+        "alignment_0",
+        "alignment_1",
+    }
     assert np.abs(result.metrics["alignment_0"]).max() <= 1
     assert result.metrics["validation_accuracy"][0, -1] > 0.5
-    assert not [name for name in trained(Feedback("shallow")).metrics if name.startswith("alignment")]
+    assert not [
+        name for name in trained(Feedback("shallow")).metrics if name.startswith("alignment")
+    ]
 
 
 # The following targets and tolerances come from the reference study, which used five seeds.
@@ -329,15 +367,20 @@ def test_alignment_is_recorded_for_random_and_optical_feedback():
 def test_digits_are_learned_and_the_shallow_control_is_far_below():
     """A 64-32-32-10 tanh network is trained for 40 epochs of 39 batches (claims T11 and T13).
 
-    The reference has 96.3 % for DFA, 97.2 % for backpropagation and 86.3 % for the shallow control. Our features are centered, so
-    the control reaches 90.7 % and a margin of 5 points cannot be guaranteed.
+    The reference has 96.3 % for DFA, 97.2 % for backpropagation and 86.3 % for the shallow control.
+    Our features are centered, so the control reaches 90.7 % and a margin of 5 points
+    cannot be guaranteed.
     """
-    task = problem.mlp(2, hidden=(32, 32), validation_fraction=0.3, batch_size=16, partition="shared", **TANH)
+    task = problem.mlp(
+        2, hidden=(32, 32), validation_fraction=0.3, batch_size=16, partition="shared", **TANH
+    )
     runs = {
         feedback.kind: trained(feedback, task, gradients=2 * 40 * 39, seeds=3)
         for feedback in (Feedback("backprop"), Feedback(), Feedback("shallow"))
     }
-    accuracy = {kind: float(run.metrics["validation_accuracy"][:, -1].mean()) for kind, run in runs.items()}
+    accuracy = {
+        kind: float(run.metrics["validation_accuracy"][:, -1].mean()) for kind, run in runs.items()
+    }
     assert accuracy["dfa"] >= accuracy["backprop"] - 0.025
     assert accuracy["dfa"] >= accuracy["shallow"] + 0.03
     for layer in (0, 1):
@@ -346,10 +389,14 @@ def test_digits_are_learned_and_the_shallow_control_is_far_below():
 
 @pytest.mark.slow
 def test_parity_needs_the_first_layer_and_intensity_does_not_teach_it():
-    """DFA learns the parity of 3 of 20 bits, but the shallow control and the feedback |B e|^2 do not (claim T11)."""
+    """DFA learns the parity of 3 of 20 bits, but the shallow control and the feedback |B e|^2 do
+    not (claim T11).
+    """
     task = problem.mlp(2, data="parity", hidden=(128,), batch_size=16, partition="shared", **TANH)
     accuracy = {
-        kind: float(trained(Feedback(kind), task, gradients=6000).metrics["validation_accuracy"][0, -1])
+        kind: float(
+            trained(Feedback(kind), task, gradients=6000).metrics["validation_accuracy"][0, -1]
+        )
         for kind in ("dfa", "shallow", "intensity")
     }
     assert accuracy["dfa"] > 0.97
@@ -358,4 +405,6 @@ def test_parity_needs_the_first_layer_and_intensity_does_not_teach_it():
 
 
 def test_two_classes_accept_their_default_threshold():
-    assert callable(mlp(data="parity", hidden=(4,)).oracle(Feedback(error="ternary", threshold=0.5)))
+    assert callable(
+        mlp(data="parity", hidden=(4,)).oracle(Feedback(error="ternary", threshold=0.5))
+    )

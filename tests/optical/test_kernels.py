@@ -1,4 +1,6 @@
-"""Closed-form kernel of optical features against draws, and exact kernel ridge against scikit-learn's primal form."""
+"""Closed-form kernel of optical features against draws, and exact kernel ridge against
+scikit-learn's primal form.
+"""
 
 import numpy as np
 import pytest
@@ -24,13 +26,19 @@ def test_mean_and_variance_of_an_intensity_feature(cosine):
 
 
 def test_kernel_ridge_is_the_dual_of_ridge_on_the_features():
-    """Predictions of string labels match scikit-learn's, including its choice of a large penalty for noisy labels."""
+    """Predictions of string labels match scikit-learn's, including its choice of a large penalty
+    for noisy labels.
+    """
     rng, alphas, chosen = np.random.default_rng(4), [0.01, 1.0, 100.0], set()
     for classes, noise in ((3, 0.0), (2, 0.0), (2, 5.0)):
         train, test = rng.standard_normal((80, 20)), rng.standard_normal((300, 20))
         scores = train[:, :classes] * (np.arange(classes) < 1 if classes == 2 else 1)
         scores[:, 0] += noise * rng.standard_normal(80)
-        labels, train, test = np.array(["a", "b", "c"])[np.argmax(scores, axis=1)], train + 1, test + 1
+        labels, train, test = (
+            np.array(["a", "b", "c"])[np.argmax(scores, axis=1)],
+            train + 1,
+            test + 1,
+        )
         reference = RidgeClassifierCV(alphas).fit(train, labels)
         found = kernels.kernel_ridge(train @ train.T, labels, test @ train.T, alphas)
         np.testing.assert_array_equal(found, reference.predict(test))

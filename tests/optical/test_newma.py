@@ -1,4 +1,6 @@
-"""Tests of change detection: agreement with the authors' code, counting of alarms, feature maps, and invalid input."""
+"""Tests of change detection: agreement with the authors' code, counting of alarms, feature maps,
+and invalid input.
+"""
 
 import json
 import math
@@ -19,14 +21,18 @@ FEATURES = {20: 21, 50: 130, 80: 339, 100: 534, 150: 1220, 250: 3457}
 
 
 class Recorded(Newma):
-    """NEWMA with the forgetting factors of the authors' recording, in which the moments use the factor of the slow mean."""
+    """NEWMA with the forgetting factors of the authors' recording, in which the moments use the
+    factor of the slow mean.
+    """
 
     factors = Factors(REFERENCE["params"]["Lambda"], REFERENCE["params"]["lam"], 1)
 
 
 @pytest.mark.slow
 def test_factors_and_number_of_features_match_the_authors_code():
-    """In addition, the two factors give the same weight to a sample that is one window old, for short and long windows."""
+    """In addition, the two factors give the same weight to a sample that is one window old, for
+    short and long windows.
+    """
     for window, features in FEATURES.items():
         found = newma_parameters(window)
         assert found[:2] == pytest.approx(REFERENCE["factors"][str(window)], abs=1e-6)
@@ -44,7 +50,8 @@ def test_statistic_threshold_and_flag_are_the_authors(dtype, tolerance):
     found = Recorded(quantile=REFERENCE["params"]["quantile"]).run(STREAM.astype(dtype))
     np.testing.assert_allclose(found.statistic, AUTHORS[:, 0], atol=tolerance)
     np.testing.assert_allclose(found.threshold, AUTHORS[:, 1], atol=tolerance)
-    # The first statistic is 0 up to rounding (2e-16 in the authors' code), so their first flag is meaningless.
+    # The first statistic is 0 up to rounding (2e-16 in the authors' code), so their first
+    # flag is meaningless.
     np.testing.assert_array_equal(found.flag[1:], AUTHORS[1:, 2].astype(bool))
     assert not found.flag[0]
 
@@ -60,12 +67,15 @@ def test_step_by_step_and_many_streams_are_what_one_run_is():
         for sample in stream:
             state, reading = detector.step(state, jnp.asarray(sample))
             readings.append([float(value) for value in reading])
-        np.testing.assert_allclose(np.transpose(readings), [column[k] for column in together], atol=1e-14)
+        np.testing.assert_allclose(
+            np.transpose(readings), [column[k] for column in together], atol=1e-14
+        )
 
 
 @pytest.mark.slow
 def test_an_adaptive_threshold_is_exceeded_at_the_rate_of_its_quantile():
-    # The stream has no change. S^2 is neither normal nor independent over time, so the nominal 5 % holds only roughly (2 to 9 %).
+    # The stream has no change. S^2 is neither normal nor independent over time, so the nominal 5 %
+    # holds only roughly (2 to 9 %).
     flags = Newma(100).run(np.random.default_rng(2).standard_normal((4, 20_000, 50))).flag[:, 2000:]
     assert 0.02 < flags.mean() < 0.09
 
@@ -100,7 +110,8 @@ def test_alarms_are_rising_edges_early_ones_detections_late_ones_false():
     assert detection(flags, [20, 40]) == (3.0, 0.5, 1.5)
     standing = np.ones(60, bool)
     standing[0] = False
-    assert detection(standing, [20, 40])[1:] == (1.0, 0.0)  # a flag that never falls raises no alarm
+    # a flag that never falls raises no alarm
+    assert detection(standing, [20, 40])[1:] == (1.0, 0.0)
     both = detection(np.stack([flags, np.zeros(60, bool)]), [20, 40])
     assert both == (3.0, 0.75, 0.75)
 
@@ -114,7 +125,8 @@ def test_the_matched_threshold_is_the_lowest_within_the_false_alarm_limit():
     assert found == detection(statistic > threshold, changes)
     higher = np.median(statistic) * np.arange(1.0, 3.0, 0.005)
     assert all(
-        detection(statistic > level, changes).false_alarms <= 0.5 for level in higher[higher >= threshold]
+        detection(statistic > level, changes).false_alarms <= 0.5
+        for level in higher[higher >= threshold]
     )
 
 
@@ -137,7 +149,10 @@ def test_the_stream_of_mixtures_changes_its_variances_more_than_its_means():
         (lambda: Newma(window=1), raises_invalid("detector.window", 2)),
         (lambda: Newma(20, quantile=1.0), raises_invalid("detector.quantile", 0, 1)),
         (lambda: Newma(20, warmup=-1), raises_invalid("detector.warmup")),
-        (lambda: Newma(20).run(np.array([[1.0], [math.nan]])), raises_invalid("features", "NaN", 1)),
+        (
+            lambda: Newma(20).run(np.array([[1.0], [math.nan]])),
+            raises_invalid("features", "NaN", 1),
+        ),
         (lambda: Newma(20).run(np.full((2, 3, 1), np.inf)), raises_invalid("features", 0)),
         (lambda: Newma(20).run(np.zeros(5)), raises_invalid("features", "(5,)")),
         (

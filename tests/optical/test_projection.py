@@ -1,4 +1,6 @@
-"""Tests of random projections: linearity, adjoints, unbiasedness, reproducibility, and generation in tiles."""
+"""Tests of random projections: linearity, adjoints, unbiasedness, reproducibility, and
+generation in tiles.
+"""
 
 import jax
 import jax.numpy as jnp
@@ -19,7 +21,9 @@ def vectors(*shape, seed=0):
 
 
 def over_matrices(function):
-    """Return the mean over 4,000 keys, and five times its standard error (false-alarm rate 6e-7)."""
+    """Return the mean over 4,000 keys, and five times its standard error
+    (false-alarm rate 6e-7).
+    """
     values = np.asarray(jax.jit(jax.vmap(function))(jax.random.split(jax.random.key(1), 4000)))
     return values.mean(), 5 * values.std() / np.sqrt(4000) + 1e-12
 
@@ -27,7 +31,9 @@ def over_matrices(function):
 @pytest.mark.slow
 def test_the_generator_is_threefry_and_the_transform_is_scipys_matrix():
     words, counters = jnp.array([7, 9], jnp.uint32), jnp.arange(12, dtype=jnp.uint32).reshape(2, 6)
-    np.testing.assert_array_equal(np.stack(threefry(words, *counters)), threefry_2x32(words, counters))
+    np.testing.assert_array_equal(
+        np.stack(threefry(words, *counters)), threefry_2x32(words, counters)
+    )
     for size in (1, 2, 32, 512):
         x = vectors(3, size)
         np.testing.assert_allclose(walsh_hadamard(x), x @ scipy.linalg.hadamard(size), atol=1e-11)
@@ -39,9 +45,11 @@ def test_the_generator_is_threefry_and_the_transform_is_scipys_matrix():
 @pytest.mark.sample("gaussian", "fastfood")
 @DIGITAL
 def test_one_linear_map_however_it_is_used(kind):
-    """A(ax + by) = aAx + bAy and <Ax, y> = <x, A'y>, also under ``vmap``, with a stored matrix, and in both precisions.
+    """A(ax + by) = aAx + bAy and <Ax, y> = <x, A'y>, also under ``vmap``, with a stored matrix, and
+    in both precisions.
 
-    The test covers few and many outputs. Entries are drawn in float32, so another program may round the last digit differently.
+    The test covers few and many outputs. Entries are drawn in float32, so another program may round
+    the last digit differently.
     """
     cls, keys = PROJECTIONS[kind], jax.random.split(jax.random.key(7), 2)
     x, z, y = vectors(2, 20), vectors(2, 20, seed=1), vectors(2, 33, seed=2)
@@ -66,14 +74,18 @@ def test_one_linear_map_however_it_is_used(kind):
     assert np.abs(together[1] - of_x[0]).max() > 0.01
     if kind != "count_sketch":
         few = cls(keys[0], 20, 7).apply(x)
-        np.testing.assert_allclose(np.sqrt(7) * few, np.sqrt(33) * of_x[:, :7], rtol=1e-6, atol=1e-5)
+        np.testing.assert_allclose(
+            np.sqrt(7) * few, np.sqrt(33) * of_x[:, :7], rtol=1e-6, atol=1e-5
+        )
 
 
 @pytest.mark.slow
 @pytest.mark.sample("fastfood", "optical")
 @pytest.mark.parametrize("kind", PROJECTIONS)
 def test_no_setting_of_jax_changes_a_matrix(kind):
-    """The matrix depends neither on the precision, even for seeds beyond 32 bits, nor on JAX's random number generator."""
+    """The matrix depends neither on the precision, even for seeds beyond 32 bits, nor on JAX's
+    random number generator.
+    """
 
     def projected():
         return np.asarray(PROJECTIONS[kind](2**40 + 7, 20, 9).apply(np.ones(20, np.float32)))
@@ -89,7 +101,9 @@ def test_no_setting_of_jax_changes_a_matrix(kind):
 def test_norms_are_unbiased_and_the_contraction_is_that_of_the_formula(kind, outputs):
     """E||Ax||^2 = ||x||^2, and E||A'Ax||^2 = ||x||^2 / delta."""
     x, cls = jnp.linspace(-1, 3, 24), PROJECTIONS[kind]
-    mean, error = over_matrices(lambda key: (cls(key, 24, outputs).apply(x) ** 2).sum() / (x**2).sum())
+    mean, error = over_matrices(
+        lambda key: (cls(key, 24, outputs).apply(x) ** 2).sum() / (x**2).sum()
+    )
     assert abs(mean - 1) <= error
     if kind == "fastfood":
         with raises_invalid("projection"):
@@ -114,12 +128,17 @@ def test_dense_entries_have_the_moments_they_should():
         found = np.sqrt(500) * np.asarray(Dense(2, 500, 500, entries=entries).apply(jnp.eye(500)))
         for power in (1, 2, 3, 4):
             variance = moments[2 * power - 1] - moments[power - 1] ** 2
-            assert abs((found**power).mean() - moments[power - 1]) < 5 * np.sqrt(variance / found.size)
+            assert abs((found**power).mean() - moments[power - 1]) < 5 * np.sqrt(
+                variance / found.size
+            )
 
 
 @pytest.mark.slow
 def test_rows_of_structured_matrices():
-    """Hadamard rows are orthogonal within a block. Fastfood's squared row norms are chi-square with 64 degrees of freedom."""
+    """Hadamard rows are orthogonal within a block.
+
+    Fastfood's squared row norms are chi-square with 64 degrees of freedom.
+    """
     rows = PROJECTIONS["hadamard"](0, 32, 12).apply(jnp.eye(32)).T
     np.testing.assert_allclose(rows @ rows.T, 32 / 12 * np.eye(12), atol=1e-12)
     each = PROJECTIONS["fastfood"](0, 64, 40_960)
@@ -130,7 +149,9 @@ def test_rows_of_structured_matrices():
 
 @pytest.mark.slow
 def test_a_dense_matrix_is_drawn_in_tiles(monkeypatch):
-    """Tiles reproduce the whole matrix, a region equals its later rows, and a 256 MB matrix needs less than 32 MB."""
+    """Tiles reproduce the whole matrix, a region equals its later rows, and a 256 MB matrix
+    needs less than 32 MB.
+    """
     whole, x, y = Dense(5, 40, 23), vectors(2, 40), vectors(2, 23)
     expected, back = whole.apply(x), whole.adjoint(y)
     np.testing.assert_allclose(
@@ -151,7 +172,10 @@ def test_a_dense_matrix_is_drawn_in_tiles(monkeypatch):
         (lambda: Dense(0, 0, 2), raises_invalid("projection.inputs", got=0)),
         (lambda: Dense(0, 3, 0.5), raises_invalid("projection.outputs", got=0.5)),
         (lambda: Dense(-1, 3, 2), raises_invalid("projection.key", got=-1)),
-        (lambda: Dense(0, 3, 2, entries="gaussian"), raises_invalid("projection.entries", got="gaussian")),
+        (
+            lambda: Dense(0, 3, 2, entries="gaussian"),
+            raises_invalid("projection.entries", got="gaussian"),
+        ),
         (lambda: Dense(0, 5, 3).apply(jnp.ones(6)), raises_invalid("projection.x", "(6,)", 5)),
         (lambda: Dense(0, 5, 3).adjoint(jnp.ones(5)), raises_invalid("projection.y", "(5,)")),
     ],

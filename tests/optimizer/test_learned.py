@@ -1,4 +1,6 @@
-"""Tests of the learned optimizer: agreement with the released code, the optax interface, and meta-parameter files."""
+"""Tests of the learned optimizer: agreement with the released code, the optax interface, and
+meta-parameter files.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,10 @@ NUMBERS = {
     for name, argument in inspect.signature(learned).parameters.items()
     if name not in ("meta_parameters", "step_multiplier")
 }
-"""The numeric arguments of ``learned``. They are always passed, so that most tests share one compiled program."""
+"""The numeric arguments of ``learned``.
+
+They are always passed, so that most tests share one compiled program.
+"""
 with np.load(DATA / "mulo_update.npz") as file:
     recorded = dict(file)
     """Gradients and meta-parameters, with the results that the released code computed from them."""
@@ -56,7 +61,9 @@ def _descend(meta, params, gradients, multipliers, numbers):
 
 
 def descend(meta, params, gradients, multipliers=None, step_multiplier=0.001, **numbers):
-    """Apply each tensor's stacked gradients, scaling the updates by its multiplier, and return ``(params, state, updates)``."""
+    """Apply each tensor's stacked gradients, scaling the updates by its multiplier, and
+    return ``(params, state, updates)``.
+    """
     dtype = next(iter(params.values())).dtype
     numbers = {"step_multiplier": step_multiplier, **NUMBERS, **numbers}
     multipliers = multipliers or dict.fromkeys(params, 1.0)
@@ -65,11 +72,15 @@ def descend(meta, params, gradients, multipliers=None, step_multiplier=0.001, **
 
 
 def some():
-    """Return parameter tensors of three different ranks and three gradients for each, in float64."""
+    """Return parameter tensors of three different ranks and three gradients for
+    each, in float64.
+    """
     rng = np.random.default_rng(0)
     shapes = {"kernel": (2, 5, 4), "bias": (6,), "scale": ()}
     params = {name: jnp.asarray(rng.standard_normal(shape)) for name, shape in shapes.items()}
-    gradients = {name: jnp.asarray(rng.standard_normal((3, *shape))) for name, shape in shapes.items()}
+    gradients = {
+        name: jnp.asarray(rng.standard_normal((3, *shape))) for name, shape in shapes.items()
+    }
     return params, gradients
 
 
@@ -77,7 +88,9 @@ def some_meta(seed: int = 0) -> MetaParameters:
     """Return meta-parameters with random weights, biases and decays."""
     rng = np.random.default_rng(seed)
     meta = initial_meta_parameters(jax.random.key(seed), 4)
-    return jax.tree.map(lambda leaf: np.float32(leaf + 0.05 * rng.standard_normal(leaf.shape)), meta)
+    return jax.tree.map(
+        lambda leaf: np.float32(leaf + 0.05 * rng.standard_normal(leaf.shape)), meta
+    )
 
 
 def close(found, expected, tolerance: float) -> None:
@@ -85,7 +98,7 @@ def close(found, expected, tolerance: float) -> None:
         np.testing.assert_allclose(a, b, rtol=tolerance, atol=tolerance)
 
 
-# -- agreement with the released code ----------------------------------------------------------------------------------
+# -- agreement with the released code --------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -99,7 +112,8 @@ def close(found, expected, tolerance: float) -> None:
     ],
 )
 def test_six_steps_are_those_of_the_released_code(case, theta, step_multiplier, scale):
-    """The steps were recorded from AdafacMLPLOpt (google/learned_optimization) and MuAdafacMLPLOpt (µLO) in float32.
+    """The steps were recorded from AdafacMLPLOpt (google/learned_optimization) and MuAdafacMLPLOpt
+    (µLO) in float32.
 
     They cover five tensor shapes.
     """
@@ -107,8 +121,12 @@ def test_six_steps_are_those_of_the_released_code(case, theta, step_multiplier, 
     multipliers = {
         name: float(recorded[f"mult_{name}"]) if case.startswith("mu") else 1.0 for name in TENSORS
     }
-    gradients = {n: np.stack([recorded[f"g{t}_{n}"] for t in range(6)]) * np.float32(scale) for n in TENSORS}
-    layers = tuple((recorded[f"{theta}_theta_w{k}"], recorded[f"{theta}_theta_b{k}"]) for k in range(3))
+    gradients = {
+        n: np.stack([recorded[f"g{t}_{n}"] for t in range(6)]) * np.float32(scale) for n in TENSORS
+    }
+    layers = tuple(
+        (recorded[f"{theta}_theta_w{k}"], recorded[f"{theta}_theta_b{k}"]) for k in range(3)
+    )
     decays = (recorded[f"{theta}_theta_{name}_decays"] for name in ("momentum", "rms", "adafactor"))
     meta = MetaParameters(layers, *decays)
     found, state, _ = descend(meta, params, gradients, multipliers, step_multiplier)
@@ -119,9 +137,13 @@ def test_six_steps_are_those_of_the_released_code(case, theta, step_multiplier, 
         assert error < 1e-4, (name, error)
         averages = {"m": state.momentum[name], "rms": state.rms[name][None]}
         kinds = ("vrow", "vcol") if len(state.adafactor[name]) == 2 else ("vdiag",)
-        for key, average in (averages | dict(zip(kinds, state.adafactor[name], strict=True))).items():
+        for key, average in (
+            averages | dict(zip(kinds, state.adafactor[name], strict=True))
+        ).items():
             expected = recorded[f"{case}_{key}_{name}"]
-            np.testing.assert_allclose(np.moveaxis(average, 0, -1), expected, rtol=1e-4, atol=1e-7 * scale)
+            np.testing.assert_allclose(
+                np.moveaxis(average, 0, -1), expected, rtol=1e-4, atol=1e-7 * scale
+            )
 
 
 @pytest.mark.slow
@@ -155,9 +177,11 @@ def test_the_hand_made_one_is_momentum_over_its_root_mean_square():
 
 @pytest.mark.slow
 def test_blocks_of_a_tensor_are_the_tensor(monkeypatch):
-    """Blockwise updates equal whole ones, for a kernel whose first axis is the largest and for a vector.
+    """Blockwise updates equal whole ones, for a kernel whose first axis is the largest
+    and for a vector.
 
-    There are two blocks along the rows and along the other axis, and the last blocks overlap their predecessors.
+    There are two blocks along the rows and along the other axis, and the last blocks overlap
+    their predecessors.
     """
     rng = np.random.default_rng(2)
     params = {
@@ -181,7 +205,7 @@ def test_zero_gradients_give_finite_updates():
         assert all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(everything))
 
 
-# -- meta-parameters and their files -----------------------------------------------------------------------------------
+# -- meta-parameters and their files ---------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -242,7 +266,10 @@ def test_what_cannot_be_loaded_saved_or_used_is_named(tmp_path):
             raises_invalid("meta_parameters", "'hand_made'", got="handmade"),
             lambda: load_meta_parameters("handmade"),
         ),
-        (raises_invalid("meta_parameters", "meta_parameters.npz"), lambda: load_meta_parameters(tmp_path)),
+        (
+            raises_invalid("meta_parameters", "meta_parameters.npz"),
+            lambda: load_meta_parameters(tmp_path),
+        ),
         (
             raises_invalid("path", "mine.pkl", ".npz"),
             lambda: save_meta_parameters(tmp_path / "mine.pkl", hand_made(), {}),
@@ -265,7 +292,7 @@ def test_what_cannot_be_loaded_saved_or_used_is_named(tmp_path):
     assert not (tmp_path / "mine.npz").exists()
 
 
-# -- as a local optimizer ----------------------------------------------------------------------------------------------
+# -- as a local optimizer --------------------------------------------------------------------------
 
 TABLE = {"kind": "learned", "meta_parameters": "hand_made", "step_multiplier": 0.05}
 
@@ -287,14 +314,20 @@ def test_a_table_and_the_optimizer_are_equivalent():
 @pytest.mark.slow
 def test_arguments_that_do_not_fit_are_named():
     for arguments, rejected in (
-        ({"meta_parameters": None}, raises_invalid("optimizer.meta_parameters", "hand_made", got=None)),
+        (
+            {"meta_parameters": None},
+            raises_invalid("optimizer.meta_parameters", "hand_made", got=None),
+        ),
         ({"meta_parameters": 3}, raises_invalid("optimizer.meta_parameters", got=3)),
         (
             {"meta_parameters": "hand_mad"},
             raises_invalid("optimizer.meta_parameters", "hand_made", got="hand_mad"),
         ),
         ({"step_multiplyer": 1}, raises_invalid("optimizer.step_multiplyer", "'step_multiplier'")),
-        ({"learning_rate": 0.1}, raises_invalid("optimizer.learning_rate", "step_multiplier", got=0.1)),
+        (
+            {"learning_rate": 0.1},
+            raises_invalid("optimizer.learning_rate", "step_multiplier", got=0.1),
+        ),
         ({"step_multiplier": -1}, raises_invalid("optimizer.step_multiplier", 0)),
         ({"rms_epsilon": float("nan")}, raises_invalid("optimizer.rms_epsilon")),
         ({"feature_epsilon": True}, raises_invalid("optimizer.feature_epsilon")),
@@ -331,11 +364,15 @@ def test_a_schedule_multiplies_the_steps_and_weight_decay_joins_the_gradient():
 
 @pytest.mark.slow
 def test_seeds_may_differ_in_meta_parameters_and_multipliers():
-    """Two seeds give the same results together as separately, because meta-parameters are ordinary hyperparameters."""
+    """Two seeds give the same results together as separately, because meta-parameters are
+    ordinary hyperparameters.
+    """
     times, workers = np.arange(6.0), np.array([[0, -1], [1, -1]] * 3)
     traces = [Trace.from_arrays(times, [0] * 6, workers, n_workers=2, seed=seed) for seed in (0, 1)]
     algorithms = [
-        Gossip(optimizer=Optimizer("learned", meta_parameters=some_meta(seed), step_multiplier=size))
+        Gossip(
+            optimizer=Optimizer("learned", meta_parameters=some_meta(seed), step_multiplier=size)
+        )
         for seed, size in ((0, 0.1), (1, 0.03))
     ]
     quadratic = problem.quadratic(n=2, d=3, seed=0)
@@ -354,9 +391,9 @@ def test_a_spec_takes_it_with_overrides_and_a_grid():
         "stop": {"kind": "gradients", "gradients": 8},
         "algorithm": [{"kind": "gossip", "optimizer": dict(TABLE)}],
     }
-    chosen = load_spec(spec, overrides=["algorithm.gossip.optimizer.exponent_multiplier=0.5"]).algorithms[
-        "gossip"
-    ]
+    chosen = load_spec(
+        spec, overrides=["algorithm.gossip.optimizer.exponent_multiplier=0.5"]
+    ).algorithms["gossip"]
     table = TABLE | {"exponent_multiplier": 0.5}
     assert chosen.optimizer == as_optimizer(table)
     assert hyperparameters([chosen, chosen])["optimizer"] == table
@@ -368,7 +405,7 @@ def test_a_spec_takes_it_with_overrides_and_a_grid():
         load_spec(spec, overrides=["algorithm.gossip.optimizer.meta_parameters=hand-made"])
 
 
-# -- parametrization and published weights -----------------------------------------------------------------------------
+# -- parametrization and published weights ---------------------------------------------------------
 
 
 def test_weights_carry_their_parametrization(tmp_path):
@@ -385,7 +422,9 @@ def test_weights_carry_their_parametrization(tmp_path):
 
 
 def test_a_file_in_the_format_of_pylo(tmp_path):
-    """The published file was not available, so this one holds the recorded weights in its layout."""
+    """The published file was not available, so this one holds the recorded
+    weights in its layout.
+    """
     tensors = {}
     layers = [(recorded[f"sp32_theta_w{k}"], recorded[f"sp32_theta_b{k}"]) for k in range(3)]
     for name, (weight, bias) in zip(("input", "linear_0", "output"), layers, strict=True):

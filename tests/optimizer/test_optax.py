@@ -1,4 +1,6 @@
-"""Every optimizer of optax equals a plain optax loop or is rejected, and masks work with every algorithm."""
+"""Every optimizer of optax equals a plain optax loop or is rejected, and masks work with
+every algorithm.
+"""
 
 import functools
 import inspect
@@ -17,7 +19,9 @@ from decentral.optimizer.support import REJECTED
 START = {"body": np.array([[1.0, -2.0, 0.3], [0.5, 3.0, 0.7]]), "head": np.array([0.5, -1.0])}
 STEPS = 5
 SLOW = pytest.mark.slow
-GROUPS = optax.partition({"on": optax.adam(0.1), "off": optax.set_to_zero()}, {"body": "off", "head": "on"})
+GROUPS = optax.partition(
+    {"on": optax.adam(0.1), "off": optax.set_to_zero()}, {"body": "off", "head": "on"}
+)
 
 
 def objective(params):
@@ -29,7 +33,9 @@ def problem():
     def loss(params, state, batch, key):
         return objective(params) * batch.mean(), state
 
-    return dc.Problem.from_loss(loss, START, np.ones(4), n=2, validation=np.ones(2), dtype="float64")
+    return dc.Problem.from_loss(
+        loss, START, np.ones(4), n=2, validation=np.ones(2), dtype="float64"
+    )
 
 
 def simulate(algorithm, steps=STEPS):
@@ -55,12 +61,16 @@ def plain_loop(transformation, steps=STEPS, params=START):
 
 def assert_same_steps(params, expected):
     for name, start in START.items():
-        np.testing.assert_allclose(params[name] - start, expected[name] - start, rtol=1e-4, atol=1e-12)
+        np.testing.assert_allclose(
+            params[name] - start, expected[name] - start, rtol=1e-4, atol=1e-12
+        )
 
 
 def assert_trains_to(result, expected):
     assert_same_steps(result.model(), expected)
-    assert result.metrics["validation_loss"][0, -1] == pytest.approx(float(objective(expected)), rel=1e-5)
+    assert result.metrics["validation_loss"][0, -1] == pytest.approx(
+        float(objective(expected)), rel=1e-5
+    )
 
 
 def test_every_optimizer_of_optax_has_been_reviewed():
@@ -68,9 +78,11 @@ def test_every_optimizer_of_optax_has_been_reviewed():
         name
         for module in (optax, contrib)
         for name, function in vars(module).items()
-        if inspect.isfunction(getattr(function, "func", function)) and not name.startswith(("_", "scale_by_"))
+        if inspect.isfunction(getattr(function, "func", function))
+        and not name.startswith(("_", "scale_by_"))
         if any(
-            key.endswith(("learning_rate", "_optimizer")) for key in inspect.signature(function).parameters
+            key.endswith(("learning_rate", "_optimizer"))
+            for key in inspect.signature(function).parameters
         )
     }
     assert names == {*optimizers(), *REJECTED} - {"learned", "reduce_on_plateau"}
@@ -172,7 +184,9 @@ def test_a_reset_keeps_gradients_that_wait_for_a_step():
 @pytest.mark.parametrize("accumulators", ["reset", "average"])
 def test_a_mask_may_be_a_tree(accumulators):
     arguments = {"learning_rate": 0.1, "weight_decay": 0.5, "mask": {"body": True, "head": False}}
-    algorithm = dc.LocalSGD(Optimizer("adamw", **arguments), local_steps=STEPS, accumulators=accumulators)
+    algorithm = dc.LocalSGD(
+        Optimizer("adamw", **arguments), local_steps=STEPS, accumulators=accumulators
+    )
     assert_trains_to(simulate(algorithm), plain_loop(optax.adamw(**arguments)))
 
 

@@ -26,7 +26,13 @@ from tests.helpers.compiler import usual_jit
 from tests.helpers.errors import raises_invalid
 
 GOYAL = {"kind": "goyal", "warmup_steps": 10, "factor": 4.0, "milestones": [20, 35], "decay": 0.1}
-SGD = {"kind": "sgd", "learning_rate": 0.1, "momentum": 0.9, "weight_decay": 0.05, "schedule": GOYAL}
+SGD = {
+    "kind": "sgd",
+    "learning_rate": 0.1,
+    "momentum": 0.9,
+    "weight_decay": 0.05,
+    "schedule": GOYAL,
+}
 
 
 def goyal(k: int) -> float:
@@ -36,7 +42,9 @@ def goyal(k: int) -> float:
     return 4.0 * 0.1 ** ((k >= 20) + (k >= 35))
 
 
-def by_hand(x: np.ndarray, gradients: np.ndarray, learning_rate: float, decayed: bool = True) -> np.ndarray:
+def by_hand(
+    x: np.ndarray, gradients: np.ndarray, learning_rate: float, decayed: bool = True
+) -> np.ndarray:
     """Run PyTorch's SGD, whose momentum buffer accumulates gradient + weight_decay * x."""
     buffer = np.zeros_like(x)
     for k, gradient in enumerate(gradients):
@@ -46,7 +54,9 @@ def by_hand(x: np.ndarray, gradients: np.ndarray, learning_rate: float, decayed:
 
 
 def descend(optimizer: Optimizer, params, gradients):
-    """Return the parameters after a jitted step for each gradient, and the number of times that the step was traced."""
+    """Return the parameters after a jitted step for each gradient, and the number of times that
+    the step was traced.
+    """
     traced = []
 
     @usual_jit
@@ -75,20 +85,29 @@ def test_the_mask_leaves_out_vectors(decay):
     rng = np.random.default_rng(1)
     shapes = {"bias": (4,), "weights": (4, 3), "kernel": (2, 2, 1, 3), "scale": ()}
     x = {name: rng.standard_normal(shape) for name, shape in shapes.items()}
-    gradients = [{name: rng.standard_normal(shape) for name, shape in shapes.items()} for _ in range(30)]
-    found, _ = descend(as_optimizer(SGD | {"decay": decay}), jax.tree.map(jnp.asarray, x), gradients)
+    gradients = [
+        {name: rng.standard_normal(shape) for name, shape in shapes.items()} for _ in range(30)
+    ]
+    found, _ = descend(
+        as_optimizer(SGD | {"decay": decay}), jax.tree.map(jnp.asarray, x), gradients
+    )
     for name, shape in shapes.items():
-        expected = by_hand(x[name], [g[name] for g in gradients], 0.1, decay == "all" or len(shape) >= 2)
+        expected = by_hand(
+            x[name], [g[name] for g in gradients], 0.1, decay == "all" or len(shape) >= 2
+        )
         np.testing.assert_allclose(found[name], expected, rtol=1e-11, atol=1e-12)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["sgd", "adamw"])
 def test_the_stacked_biases_of_a_mixtures_experts_are_biases(kind):
-    """With a zero gradient, a step multiplies a tensor by 1 - 0.1 * 0.5 if it has weight decay, and by 1 otherwise."""
+    """With a zero gradient, a step multiplies a tensor by 1 - 0.1 * 0.5 if it has weight decay,
+    and by 1 otherwise.
+    """
     shapes = jax.eval_shape(moe(1, width=8, experts=3, sequences=64).initial, jax.random.key(0))
     ones, zeros = (
-        jax.tree.map(lambda leaf, fill=fill: jnp.full(leaf.shape, fill), shapes) for fill in (1.0, 0.0)
+        jax.tree.map(lambda leaf, fill=fill: jnp.full(leaf.shape, fill), shapes)
+        for fill in (1.0, 0.0)
     )
     optimizer = Optimizer(kind, learning_rate=0.1, weight_decay=0.5, decay="matrices")
     found, _ = descend(optimizer, ones, [zeros])
@@ -105,9 +124,14 @@ def test_the_stacked_biases_of_a_mixtures_experts_are_biases(kind):
 )
 def test_optimizers_with_a_decay_of_their_own_keep_it(kind, mask):
     rng = np.random.default_rng(2)
-    x = {"bias": jnp.asarray(rng.standard_normal(3)), "weights": jnp.asarray(rng.standard_normal((3, 2)))}
+    x = {
+        "bias": jnp.asarray(rng.standard_normal(3)),
+        "weights": jnp.asarray(rng.standard_normal((3, 2))),
+    }
     gradients = [jax.tree.map(jnp.sin, x), jax.tree.map(jnp.cos, x), x]
-    ours, _ = descend(Optimizer(kind, learning_rate=0.1, weight_decay=0.3, decay="matrices"), x, gradients)
+    ours, _ = descend(
+        Optimizer(kind, learning_rate=0.1, weight_decay=0.3, decay="matrices"), x, gradients
+    )
     own = getattr(optax, kind)(0.1, weight_decay=0.3, **{mask: {"bias": False, "weights": True}})
     theirs, _ = descend(Optimizer(own), x, gradients)
     jax.tree.map(np.testing.assert_array_equal, ours, theirs)
@@ -118,7 +142,10 @@ def test_optimizers_with_a_decay_of_their_own_keep_it(kind, mask):
     ("table", "expected"),
     [
         ({"kind": "constant"}, lambda k: 1.0),
-        ({"kind": "step", "milestones": [3, 5], "decay": 0.5}, lambda k: 0.5 ** ((k >= 3) + (k >= 5))),
+        (
+            {"kind": "step", "milestones": [3, 5], "decay": 0.5},
+            lambda k: 0.5 ** ((k >= 3) + (k >= 5)),
+        ),
         (
             {"kind": "cosine", "steps": 8, "final": 0.2},
             lambda k: 0.2 + 0.4 * (1 + np.cos(np.pi * min(k, 8) / 8)),
@@ -137,14 +164,16 @@ def test_schedules_are_their_formulas(table, expected):
     )
 
 
-# -- in runs -----------------------------------------------------------------------------------------------------------
+# -- in runs ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
 def test_seeds_with_different_hyperparameters_equal_single_runs():
     quadratic = problem.quadratic(n=4, d=3, seed=0)
     numbers = itertools.product((0.01, 0.02), (1.0, 3.0))
-    tables = [SGD | {"learning_rate": rate, "schedule": GOYAL | {"factor": f}} for rate, f in numbers]
+    tables = [
+        SGD | {"learning_rate": rate, "schedule": GOYAL | {"factor": f}} for rate, f in numbers
+    ]
     algorithms = [Gossip(optimizer=as_optimizer(table)) for table in tables]
     first = simulate(quadratic, named("ring", n=4), algorithms[0], stop=30.0, seeds=[0, 1, 2, 3])
     together = replay(first.trace, quadratic, algorithms)
@@ -158,7 +187,9 @@ def test_seeds_with_different_hyperparameters_equal_single_runs():
 
 @pytest.mark.slow
 def test_decay_and_schedule_reach_both_variables_of_a2cid2():
-    """Without exchanges, x and x_tilde take the same steps, whose weight decay is computed from x."""
+    """Without exchanges, x and x_tilde take the same steps, whose weight decay is
+    computed from x.
+    """
     algorithm = A2CiD2(optimizer=as_optimizer(SGD), eta=0.1, alpha_tilde=0.5)
     rng = np.random.default_rng(3)
     x, gradients = rng.standard_normal(5), rng.standard_normal((40, 5))
@@ -175,14 +206,18 @@ def test_the_schedule_multiplies_the_theorys_step():
     quadratic = problem.quadratic(n=4, d=3, seed=0)
     open_rate = {"kind": "sgd", "schedule": {"kind": "step", "milestones": [5]}}
     result = simulate(
-        quadratic, named("ring", n=4), Gossip(optimizer=as_optimizer(open_rate)), stop=1.0, seeds=[0]
+        quadratic,
+        named("ring", n=4),
+        Gossip(optimizer=as_optimizer(open_rate)),
+        stop=1.0,
+        seeds=[0],
     )
     found = result.algorithms[0].optimizer
     assert found.arguments["learning_rate"] > 0
     assert found.arguments["schedule"] == LearningRateSchedule("step", milestones=[5])
 
 
-# -- in files ----------------------------------------------------------------------------------------------------------
+# -- in files --------------------------------------------------------------------------------------
 
 
 def test_a_spec_makes_it_and_gets_it_back():
@@ -218,7 +253,10 @@ def test_flattening_gives_back_what_was_there():
         ),
         ({"schedule": {}}, raises_invalid("optimizer.schedule.kind", got=None)),
         ({"schedule": "goyal"}, raises_invalid("optimizer.schedule")),
-        ({"schedule": GOYAL | {"warmup": 3}}, raises_invalid("optimizer.schedule.warmup", "'warmup_steps'")),
+        (
+            {"schedule": GOYAL | {"warmup": 3}},
+            raises_invalid("optimizer.schedule.warmup", "'warmup_steps'"),
+        ),
         ({"schedule": {"kind": "step"}}, raises_invalid("optimizer.schedule.milestones")),
         (
             {"schedule": GOYAL | {"milestones": [30, 20]}},
@@ -228,7 +266,10 @@ def test_flattening_gives_back_what_was_there():
             {"schedule": GOYAL | {"milestones": [5]}},
             raises_invalid("optimizer.schedule.milestones", 10, got=[5]),
         ),
-        ({"schedule": GOYAL | {"milestones": 30}}, raises_invalid("optimizer.schedule.milestones", got=30)),
+        (
+            {"schedule": GOYAL | {"milestones": 30}},
+            raises_invalid("optimizer.schedule.milestones", got=30),
+        ),
         (
             {"schedule": GOYAL | {"milestones": [-1, 20]}},
             raises_invalid("optimizer.schedule.milestones", got=-1),
@@ -237,8 +278,14 @@ def test_flattening_gives_back_what_was_there():
             {"schedule": GOYAL | {"warmup_steps": -1}},
             raises_invalid("optimizer.schedule.warmup_steps", got=-1),
         ),
-        ({"schedule": GOYAL | {"factor": -1.0}}, raises_invalid("optimizer.schedule.factor", got=-1.0)),
-        ({"schedule": {"kind": "cosine", "steps": 0}}, raises_invalid("optimizer.schedule.steps", got=0)),
+        (
+            {"schedule": GOYAL | {"factor": -1.0}},
+            raises_invalid("optimizer.schedule.factor", got=-1.0),
+        ),
+        (
+            {"schedule": {"kind": "cosine", "steps": 0}},
+            raises_invalid("optimizer.schedule.steps", got=0),
+        ),
         ({"weight_decay": -0.1}, raises_invalid("optimizer.weight_decay", got=-0.1)),
         (
             {"weight_decay": 0.1, "decay": "matrix"},
@@ -249,7 +296,10 @@ def test_flattening_gives_back_what_was_there():
         ({"momentum": 1.0}, raises_invalid("optimizer.momentum", 1, got=1.0)),
         ({"momentum": float("nan")}, raises_invalid("optimizer.momentum", got=float("nan"))),
         ({"nesterov": "maybe"}, raises_invalid("optimizer.nesterov", got="maybe")),
-        ({"kind": "adam", "mu_dtype": 0.1}, raises_invalid("optimizer.mu_dtype", "bfloat16", got=0.1)),
+        (
+            {"kind": "adam", "mu_dtype": 0.1},
+            raises_invalid("optimizer.mu_dtype", "bfloat16", got=0.1),
+        ),
         (
             {"kind": "adam", "mu_dtype": "bfloat"},
             raises_invalid("optimizer.mu_dtype", "bfloat16", got="bfloat"),
@@ -270,7 +320,9 @@ def test_a_decay_of_the_functions_own_stays_a_number():
 
 @pytest.mark.slow
 @pytest.mark.sample("adafactor", "noisy_sgd", "rmsprop", "sign_sgd", "muon")
-@pytest.mark.parametrize("kind", [kind for kind in optimizers() if kind not in ("learned", *CONTRIBUTED)])
+@pytest.mark.parametrize(
+    "kind", [kind for kind in optimizers() if kind not in ("learned", *CONTRIBUTED)]
+)
 def test_every_optimizer_descends_and_takes_its_own_defaults(kind):
     """The optimizer is jitted as in a run, so its numeric arguments are traced."""
     accepted = inspect.signature(optimizers()[kind]).parameters
@@ -292,13 +344,18 @@ def test_every_optimizer_descends_and_takes_its_own_defaults(kind):
 
 def test_the_moments_may_have_fewer_bits():
     optimizer = Optimizer("adam", learning_rate=0.1, mu_dtype="bfloat16")
-    dtypes = {str(leaf.dtype) for leaf in jax.tree.leaves(optimizer.transformation().init(jnp.ones(2)))}
+    dtypes = {
+        str(leaf.dtype) for leaf in jax.tree.leaves(optimizer.transformation().init(jnp.ones(2)))
+    }
     assert dtypes == {"int32", "bfloat16", "float64"}
 
 
 @pytest.mark.slow
 def test_noisy_workers_draw_noise_of_their_own():
-    """After one zero gradient, each worker's parameters are N(0, eta) noise. The false-alarm rate at 5 sigma is 1e-6."""
+    """After one zero gradient, each worker's parameters are N(0, eta) noise.
+
+    The false-alarm rate at 5 sigma is 1e-6.
+    """
     n, d = 8, 1000
     flat = problem.Quadratic.of(np.zeros(n), np.zeros((n, d)))
     trace = merge(

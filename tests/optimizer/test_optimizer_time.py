@@ -1,4 +1,6 @@
-"""Tests of the compute cost of a learned optimizer's step, and of the simulated time that is charged for it."""
+"""Tests of the compute cost of a learned optimizer's step, and of the simulated time that
+is charged for it.
+"""
 
 import dataclasses
 
@@ -92,7 +94,9 @@ def test_gradients_take_as_much_longer_as_a_learned_step_has_flops(digits, share
 @pytest.mark.slow
 def test_on_a_known_device_a_step_takes_its_roofline(digits):
     device = DeviceTime("H100-SXM5-80GB", flops=1e9, efficiency=0.5)
-    environment, _ = rounds_of(decentral.LocalSGD(LEARNED), digits, "rounds", Cluster(compute=device))
+    environment, _ = rounds_of(
+        decentral.LocalSGD(LEARNED), digits, "rounds", Cluster(compute=device)
+    )
     moved_s = parameters_of(digits) * cost.learned(4).bytes / (0.8 * 3.35e12)
     computed_s = parameters_of(digits) * cost.learned(4).flops / (0.5 * 989e12)
     assert moved_s > computed_s
@@ -110,7 +114,9 @@ def test_an_outer_step_is_charged_after_the_mean_and_an_inner_one_to_gradients(d
     np.testing.assert_allclose(ends_of(outer, "average"), np.arange(1, 3) * (2 + share), rtol=1e-6)
     both = dataclasses.replace(algorithm, optimizer=LEARNED)
     _, both = rounds_of(both, digits, "rounds")
-    np.testing.assert_allclose(ends_of(both, "average"), np.arange(1, 3) * (2 + 3 * share), rtol=1e-6)
+    np.testing.assert_allclose(
+        ends_of(both, "average"), np.arange(1, 3) * (2 + 3 * share), rtol=1e-6
+    )
 
 
 @pytest.mark.slow
@@ -127,7 +133,10 @@ def test_the_global_model_is_stepped_at_the_end_of_an_all_reduce(digits, share):
 
 @pytest.mark.slow
 def test_a_server_steps_for_one_gradient_at_a_time(digits, share):
-    """All gradients arrive at once. The k-th is applied after k optimizer steps, and then its worker continues."""
+    """All gradients arrive at once.
+
+    The k-th is applied after k optimizer steps, and then its worker continues.
+    """
     _, trace = rounds_of(decentral.SGD(LEARNED), digits, "server")
     first = ends_of(trace, "push")[:N]
     np.testing.assert_allclose(first, 1 + share * np.arange(1, N + 1), rtol=1e-6)

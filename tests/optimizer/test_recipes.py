@@ -1,4 +1,6 @@
-"""Schedules, clipping, weight decay, low-precision messages and optimizer resets, compared with optax and with formulas."""
+"""Schedules, clipping, weight decay, low-precision messages and optimizer resets, compared with
+optax and with formulas.
+"""
 
 import re
 import tomllib
@@ -40,11 +42,16 @@ def mean_loss(params, data):
 def final_loss(algorithm, protocol, gradients, n=4, **options):
     problem = Problem.from_sample_loss(loss, START, jax.tree.map(lambda leaf: leaf[:n], DATA))
     options |= {"stop": StopAtGradients(gradients), "record": Record(count=1)}
-    return simulate(problem, named("complete", n=n), algorithm, protocol, **options).metrics["loss"][0, -1]
+    return simulate(problem, named("complete", n=n), algorithm, protocol, **options).metrics[
+        "loss"
+    ][0, -1]
 
 
 def diloco_by_hand(inner, outer, rounds, steps, n=4, wire=lambda leaf: leaf):
-    """Return the loss after DiLoCo. ``inner(k)`` is the optimizer of a round that starts at step k, or None to keep it."""
+    """Return the loss after DiLoCo.
+
+    ``inner(k)`` is the optimizer of a round that starts at step k, or None to keep it.
+    """
     shards = [jax.tree.map(lambda leaf, i=i: leaf[i], DATA) for i in range(n)]
     anchor, outer_state, states = START, outer.init(START), []
     gradient = jax.jit(jax.grad(mean_loss))
@@ -58,7 +65,9 @@ def diloco_by_hand(inner, outer, rounds, steps, n=4, wire=lambda leaf: leaf):
                 step, states[i] = update(gradient(x, shard), states[i], x)
                 x = optax.apply_updates(x, step)
             changes.append(jax.tree.map(lambda a, b: wire(a - b), anchor, x))
-        step, outer_state = outer.update(jax.tree.map(lambda *all_: sum(all_) / n, *changes), outer_state)
+        step, outer_state = outer.update(
+            jax.tree.map(lambda *all_: sum(all_) / n, *changes), outer_state
+        )
         anchor = optax.apply_updates(anchor, step)
     return np.mean([mean_loss(anchor, shard) for shard in shards])
 
@@ -74,7 +83,9 @@ def test_the_documented_diloco_recipe_equals_an_optax_loop(executor):
     spec = tomllib.loads(re.findall(r"```toml\n(.*?)```", PAGE.read_text(), re.DOTALL)[0])
     (table,) = spec["algorithm"]
     protocol, cluster = table.pop("protocol"), Cluster(links=Links(**spec["cluster"]["links"]))
-    found = final_loss(table, protocol, spec["stop"]["gradients"], cluster=cluster, executor=executor)
+    found = final_loss(
+        table, protocol, spec["stop"]["gradients"], cluster=cluster, executor=executor
+    )
 
     rate = optax.warmup_cosine_decay_schedule(0.0, 0.01, 6, 60, 0.001)
     adamw = optax.adamw(
@@ -83,7 +94,10 @@ def test_the_documented_diloco_recipe_equals_an_optax_loop(executor):
         weight_decay=0.1,
         mask={"weight": True, "bias": False},
     )
-    inner, outer = optax.chain(optax.clip_by_global_norm(1.0), adamw), optax.sgd(0.7, 0.9, nesterov=True)
+    inner, outer = (
+        optax.chain(optax.clip_by_global_norm(1.0), adamw),
+        optax.sgd(0.7, 0.9, nesterov=True),
+    )
     expected = diloco_by_hand(
         lambda k: None if k else inner,
         outer,
@@ -114,7 +128,10 @@ def test_schedules_follow_a_warm_up(kind, arguments, expected):
     ("arguments", "name"),
     [
         ({"schedule": {"kind": "cosine", "steps": 5, "warmup_steps": 5}}, "schedule.steps"),
-        ({"schedule": {"kind": "wsd", "steps": 5, "warmup_steps": 2, "decay_steps": 4}}, "schedule.steps"),
+        (
+            {"schedule": {"kind": "wsd", "steps": 5, "warmup_steps": 2, "decay_steps": 4}},
+            "schedule.steps",
+        ),
         ({"schedule": {"kind": "wsd", "steps": 5, "decay_steps": 0}}, "schedule.decay_steps"),
         ({"clip": 0}, "clip"),
         ({"clip": True}, "clip"),
@@ -149,7 +166,9 @@ def test_clipping_that_would_undo_the_weights_of_workers_is_rejected(algorithm, 
 
 @pytest.mark.slow
 @pytest.mark.sample("noisy_sgd", "novograd", "rmsprop", "rprop", "muon")
-@pytest.mark.parametrize("kind", [kind for kind in optimizers() if kind not in ("learned", *CONTRIBUTED)])
+@pytest.mark.parametrize(
+    "kind", [kind for kind in optimizers() if kind not in ("learned", *CONTRIBUTED)]
+)
 def test_every_optimizer_has_masked_decay_of_both_kinds_and_a_schedule(kind):
     gradient = jax.tree.map(jnp.cos, START)
     table = {"learning_rate": 0.2, "schedule": {"kind": "goyal", "warmup_steps": 0, "factor": 0.5}}
@@ -167,7 +186,9 @@ def test_every_optimizer_has_masked_decay_of_both_kinds_and_a_schedule(kind):
     plain, penalized, default, decoupled, coupled = steps()
     for found in (default, decoupled, coupled):
         np.testing.assert_allclose(found["bias"], plain["bias"], rtol=1e-6)
-    np.testing.assert_allclose(decoupled["weight"], plain["weight"] - 0.03 * START["weight"], rtol=1e-6)
+    np.testing.assert_allclose(
+        decoupled["weight"], plain["weight"] - 0.03 * START["weight"], rtol=1e-6
+    )
     np.testing.assert_allclose(coupled["weight"], penalized["weight"], rtol=1e-6)
     assert not np.array_equal(default["weight"], plain["weight"])
 
@@ -175,7 +196,9 @@ def test_every_optimizer_has_masked_decay_of_both_kinds_and_a_schedule(kind):
 @pytest.mark.slow
 def test_the_mask_reaches_the_arrays_that_muon_leaves_to_adam():
     params = {"weight": jnp.ones((2, 2)), "kernel": jnp.ones((2, 2, 2)), "bias": jnp.ones(2)}
-    optimizer = Optimizer("muon", learning_rate=0.1, weight_decay=1, adam_weight_decay=2.0, decay="matrices")
+    optimizer = Optimizer(
+        "muon", learning_rate=0.1, weight_decay=1, adam_weight_decay=2.0, decay="matrices"
+    )
     found = first_step(optimizer, params, jax.tree.map(jnp.zeros_like, params))
     assert {name: leaf.mean() for name, leaf in found.items()} == pytest.approx(
         {"weight": 0.9, "kernel": 0.8, "bias": 1.0}
@@ -185,14 +208,32 @@ def test_the_mask_reaches_the_arrays_that_muon_leaves_to_adam():
 def decayed_paths(params):
     optimizer = Optimizer("sgd", learning_rate=1.0, weight_decay=1.0, decay="matrices")
     ones = jax.tree.map(jnp.ones_like, params)
-    found = jax.tree.leaves_with_path(first_step(optimizer, ones, jax.tree.map(jnp.zeros_like, ones)))
-    return {jax.tree_util.keystr(path, simple=True, separator=".") for path, leaf in found if not leaf.any()}
+    found = jax.tree.leaves_with_path(
+        first_step(optimizer, ones, jax.tree.map(jnp.zeros_like, ones))
+    )
+    return {
+        jax.tree_util.keystr(path, simple=True, separator=".")
+        for path, leaf in found
+        if not leaf.any()
+    }
 
 
 @pytest.mark.slow
 def test_the_mask_recognizes_stacked_biases_and_norms_by_name():
-    decayed = {"h.0.mlp.weight", "head.weight", "normal.weight", "norm_block.dense.kernel", "lora.b"}
-    kept = {"h.0.ln_1.weight", "attn.bias_k", "attn.in_proj_bias", "input_layernorm.weight", "norms.2.weight"}
+    decayed = {
+        "h.0.mlp.weight",
+        "head.weight",
+        "normal.weight",
+        "norm_block.dense.kernel",
+        "lora.b",
+    }
+    kept = {
+        "h.0.ln_1.weight",
+        "attn.bias_k",
+        "attn.in_proj_bias",
+        "input_layernorm.weight",
+        "norms.2.weight",
+    }
     params = dict.fromkeys(decayed | kept, jnp.ones((3, 1)))
     params["LayerNorm_0"] = {"scale": jnp.ones((2, 3)), "bias": {"value": jnp.ones((2, 3))}}
     assert decayed_paths(params) == decayed
@@ -212,7 +253,9 @@ def round_trip(kind, leaf, seed=0):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("kind", "size"), [("bf16", 202), ("fp16", 203), ("int4", 55), ("e3m0", 55)])
+@pytest.mark.parametrize(
+    ("kind", "size"), [("bf16", 202), ("fp16", 203), ("int4", 55), ("e3m0", 55)]
+)
 def test_low_precision_messages_have_their_size_in_runs_and_in_pricing(kind, size):
     found, sent = round_trip(kind, jnp.zeros(101, jnp.float32))
     assert (sent, found.dtype, found.any()) == (size, np.float32, False)
@@ -246,7 +289,9 @@ def test_fedavg_clients_start_each_round_without_momentum():
     )
     optimizer = {"kind": "sgd", "learning_rate": 0.1, "momentum": 0.9}
     fedavg = decentral.LocalSGD(optimizer, local_steps=3, accumulators="reset")
-    result = simulate(problem, named("complete", n=2), fedavg, Rounds(), stop=6.5, record=Record(count=1))
+    result = simulate(
+        problem, named("complete", n=2), fedavg, Rounds(), stop=6.5, record=Record(count=1)
+    )
     x = 1.0
     for _ in range(2):
         momentum = 0.0
@@ -303,7 +348,9 @@ def test_a_reset_does_not_repeat_noise():
     ids=["noloco", "gasloc"],
 )
 def test_two_gossiping_workers_average_accumulators_like_local_sgd(algorithm):
-    expected = final_loss(decentral.LocalSGD(ADAM, local_steps=3, accumulators="average"), Rounds(), 18, 2)
+    expected = final_loss(
+        decentral.LocalSGD(ADAM, local_steps=3, accumulators="average"), Rounds(), 18, 2
+    )
     assert final_loss(algorithm, Rounds(), 18, 2) == pytest.approx(expected, rel=1e-9)
 
 
@@ -326,7 +373,9 @@ def test_averaged_accumulators_need_whole_models_at_one_time(algorithm):
     ids=["overlap", "concurrency", "halos", "decoupled"],
 )
 def test_a_lossless_compressor_changes_nothing_at_an_asynchronous_server(kind, protocol):
-    cluster = Cluster(links=Links(latency_s=0.7), faults=decentral.Faults(crash_every_s=9.0, down_s=2.0))
+    cluster = Cluster(
+        links=Links(latency_s=0.7), faults=decentral.Faults(crash_every_s=9.0, down_s=2.0)
+    )
     sgd = {"kind": "sgd", "learning_rate": 0.05}
     plain, compressed = (
         final_loss(kind(sgd, local_steps=3, compressor=compressor), protocol, 60, cluster=cluster)
@@ -337,11 +386,15 @@ def test_a_lossless_compressor_changes_nothing_at_an_asynchronous_server(kind, p
 
 @pytest.mark.slow
 @pytest.mark.sample("downloads")
-@pytest.mark.parametrize("protocol", [Federated(), Federated(concurrency=1)], ids=["replies", "downloads"])
+@pytest.mark.parametrize(
+    "protocol", [Federated(), Federated(concurrency=1)], ids=["replies", "downloads"]
+)
 def test_a_client_does_not_keep_what_its_compressor_dropped(protocol):
     sgd, shared = {"kind": "sgd", "learning_rate": 0.05}, {"local_steps": 3, "compressor": "sign"}
     found = final_loss(decentral.FedBuff(sgd, **shared), protocol, 12, n=1)
-    assert found == pytest.approx(final_loss(decentral.DiLoCo(sgd, 1.0, 0.0, **shared), Rounds(), 12, n=1))
+    assert found == pytest.approx(
+        final_loss(decentral.DiLoCo(sgd, 1.0, 0.0, **shared), Rounds(), 12, n=1)
+    )
 
 
 @pytest.mark.slow

@@ -42,7 +42,9 @@ def test_under_an_all_reduce_every_unit_is_a_multiple_of_updates(unit, per_updat
     problem, stop = regression(4, tokens_per_sample=5), dc.StopAtGradients(48)
     in_updates = sgd(kind="cosine", steps=12, warmup_steps=3)
     in_unit = sgd(kind="cosine", unit=unit, steps=12 * per_update, warmup_steps=3 * per_update)
-    expected, actual = (trained(problem, dc.SGD(optimizer), stop=stop) for optimizer in (in_updates, in_unit))
+    expected, actual = (
+        trained(problem, dc.SGD(optimizer), stop=stop) for optimizer in (in_updates, in_unit)
+    )
     np.testing.assert_allclose(actual, expected, rtol=1e-12)
 
 
@@ -52,11 +54,15 @@ def test_under_an_all_reduce_every_unit_is_a_multiple_of_updates(unit, per_updat
 @pytest.mark.parametrize("method", [dc.Gossip, dc.ACCO, dc.LocalSGD])
 def test_unequal_workers_all_stop_learning_at_the_same_simulated_second(method, executor):
     optimizer = sgd(kind="step", unit="seconds", milestones=[9.5], decay=0.0)
-    options = {"cluster": UNEQUAL, "executor": executor, "record": dc.Record(times_s=[5.0, 30.0, 60.0])}
+    options = {
+        "cluster": UNEQUAL,
+        "executor": executor,
+        "record": dc.Record(times_s=[5.0, 30.0, 60.0]),
+    }
     protocol = dc.Rounds(local_steps=2) if method is dc.LocalSGD else None
-    losses = dc.simulate(regression(4), "ring", method(optimizer), protocol, stop=60.0, **options).metrics[
-        "loss"
-    ][0]
+    losses = dc.simulate(
+        regression(4), "ring", method(optimizer), protocol, stop=60.0, **options
+    ).metrics["loss"][0]
     assert losses[1] < 0.999 * losses[0]
     assert losses[2] == pytest.approx(losses[1], rel=1e-12)
 
@@ -66,7 +72,9 @@ def test_acco_completes_a_schedule_of_the_budget_and_warns_of_one_in_updates():
     def constant_slope(params, batch):
         return params.sum()
 
-    problem = dc.Problem.from_loss(constant_slope, np.zeros(1), X, n=4, batch_size=4, dtype="float64")
+    problem = dc.Problem.from_loss(
+        constant_slope, np.zeros(1), X, n=4, batch_size=4, dtype="float64"
+    )
     options = {
         "cluster": dc.Cluster(links=dc.Links(latency_s=1.0)),
         "stop": dc.StopAtGradients(1600),
@@ -75,9 +83,11 @@ def test_acco_completes_a_schedule_of_the_budget_and_warns_of_one_in_updates():
     with pytest.warns(dc.errors.RunWarning, match="schedule ends after 200"):
         dc.simulate(problem, "complete", dc.ACCO(sgd(kind="cosine", steps=200)), **options)
     result = dc.simulate(problem, "complete", dc.ACCO(sgd(kind="cosine", unit="budget")), **options)
-    # Each update subtracts its learning rate, and a complete cosine has the mean 1/2. Reading it at the start of
-    # each of about 35 updates adds 0.02.
-    assert -result.model()[0] / (0.05 * result.metrics["updates"][0, -1]) == pytest.approx(0.52, abs=0.01)
+    # Each update subtracts its learning rate, and a complete cosine has the mean 1/2. Reading it at
+    # the start of each of about 35 updates adds 0.02.
+    assert -result.model()[0] / (0.05 * result.metrics["updates"][0, -1]) == pytest.approx(
+        0.52, abs=0.01
+    )
 
 
 @pytest.mark.slow
@@ -89,7 +99,9 @@ def test_on_unequal_workers_a_schedule_in_gradients_follows_the_index_of_the_ste
         if name == "DiLoCo":
             return dc.DiLoCo(0.05, outer_optimizer=optimizer, local_steps=2)
         return (
-            dc.LocalSGD(optimizer, local_steps=3) if name == "LocalSGD" else dc.GPipe(optimizer, accumulate=2)
+            dc.LocalSGD(optimizer, local_steps=3)
+            if name == "LocalSGD"
+            else dc.GPipe(optimizer, accumulate=2)
         )
 
     problem = dc.problem.mlp(4, hidden=(4,), batch_size=4, dtype="float64")
@@ -99,15 +111,22 @@ def test_on_unequal_workers_a_schedule_in_gradients_follows_the_index_of_the_ste
     # The events alone must suffice, also after they were saved.
     expected.trace.save(tmp_path / "trace.npz")
     actual = dc.replay(
-        dc.Trace.load(tmp_path / "trace.npz"), problem, method("gradients", per_update), record=RECORD
+        dc.Trace.load(tmp_path / "trace.npz"),
+        problem,
+        method("gradients", per_update),
+        record=RECORD,
     )
     jax.tree.map(partial(np.testing.assert_allclose, rtol=1e-10), actual.model(), expected.model())
 
 
 @pytest.mark.slow
 def test_both_halves_of_an_update_of_acco_have_one_rate():
-    """Every gradient is 1, so the estimate of the next parameters is exact if both halves have the same rate."""
-    problem = dc.Problem.from_loss(lambda params, batch: params.sum(), np.zeros(1), X, n=4, dtype="float64")
+    """Every gradient is 1, so the estimate of the next parameters is exact if both halves
+    have the same rate.
+    """
+    problem = dc.Problem.from_loss(
+        lambda params, batch: params.sum(), np.zeros(1), X, n=4, dtype="float64"
+    )
     record = dc.Record(events=range(1, 12), states=True, evaluate=False)
     method = dc.ACCO(sgd(kind="linear", unit="budget"))
     result = dc.simulate(
@@ -120,17 +139,23 @@ def test_both_halves_of_an_update_of_acco_have_one_rate():
 
 @pytest.mark.slow
 def test_under_a_deadline_all_workers_have_one_rate_in_a_round():
-    problem = dc.Problem.from_loss(lambda params, batch: params.sum(), np.zeros(1), X, n=2, dtype="float64")
+    problem = dc.Problem.from_loss(
+        lambda params, batch: params.sum(), np.zeros(1), X, n=2, dtype="float64"
+    )
     method = dc.LocalSGD(sgd(kind="linear", unit="budget"))
     options = {"cluster": dc.Cluster(speeds=(1.0, 3.0)), "stop": dc.StopAtGradients(8)}
     # Each of two rounds has 1 and 3 steps, at the factors 1 and 1/2.
-    assert trained(problem, method, dc.Rounds(round_s=1.1), **options) == pytest.approx(-0.05 * 2 * 1.5)
+    assert trained(problem, method, dc.Rounds(round_s=1.1), **options) == pytest.approx(
+        -0.05 * 2 * 1.5
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*was ever applied")
 def test_workers_that_are_down_do_not_advance_a_schedule():
-    problem = dc.Problem.from_loss(lambda params, batch: params.sum(), np.zeros(1), X, n=4, dtype="float64")
+    problem = dc.Problem.from_loss(
+        lambda params, batch: params.sum(), np.zeros(1), X, n=4, dtype="float64"
+    )
     method = dc.LocalSGD(sgd(kind="linear", unit="budget"), local_steps=4)
     cluster = dc.Cluster(faults=dc.Faults(down=((2, 0.01, 1e9), (3, 0.01, 1e9))))
     factors = 1 - np.arange(8) / 8
@@ -172,7 +197,9 @@ def test_both_executors_follow_the_same_schedule_for_each_seed(method):
 @pytest.mark.sample("LTADMM", "QuasiGlobalMomentum")
 @pytest.mark.parametrize("method", [dc.EXTRA, dc.D2, dc.LTADMM, dc.QuasiGlobalMomentum])
 def test_a_method_without_an_optimizer_stops_learning_once_its_schedule_is_zero(method):
-    frozen = method(0.01, schedule={"kind": "step", "unit": "budget", "milestones": [0.3], "decay": 0.0})
+    frozen = method(
+        0.01, schedule={"kind": "step", "unit": "budget", "milestones": [0.3], "decay": 0.0}
+    )
     result = dc.simulate(regression(4), "ring", frozen, stop=40.0, record=dc.Record(count=2))
     first, middle, last = result.metrics["loss"][0]
     assert middle < first

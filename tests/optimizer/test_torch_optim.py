@@ -24,7 +24,9 @@ STEPS = 6
 def net():
     torch.manual_seed(0)
     linear = torch.nn.Linear
-    return torch.nn.Sequential(linear(3, 5), torch.nn.Tanh(), linear(5, 5), linear(5, 5), linear(5, 2))
+    return torch.nn.Sequential(
+        linear(3, 5), torch.nn.Tanh(), linear(5, 5), linear(5, 5), linear(5, 2)
+    )
 
 
 def data():
@@ -37,7 +39,9 @@ def problem_of(net, n=1):
 
 def trained(problem, algorithm):
     graph = dc.topology.named("complete", n=1)
-    return dc.simulate(problem, graph, algorithm, stop=dc.StopAtGradients(STEPS), record=dc.Record(count=1))
+    return dc.simulate(
+        problem, graph, algorithm, stop=dc.StopAtGradients(STEPS), record=dc.Record(count=1)
+    )
 
 
 def assert_equals_loop(params, net, optimizers, schedulers=(), atol=1e-5):
@@ -93,7 +97,9 @@ def test_muon_with_adamw(net):
 
 def test_a_new_learning_rate_and_a_schedule_scale_all_groups(net):
     optimizers = mixture(net)
-    scheduled = dc.Optimizer(optimizers, learning_rate=0.2, schedule={"kind": "linear", "steps": 10})
+    scheduled = dc.Optimizer(
+        optimizers, learning_rate=0.2, schedule={"kind": "linear", "steps": 10}
+    )
     params = trained(problem_of(net), dc.SGD(scheduled)).model()
     schedulers = [optim.lr_scheduler.LambdaLR(one, lambda step: 2 - step / 5) for one in optimizers]
     assert_equals_loop(params, net, optimizers, schedulers)
@@ -137,7 +143,9 @@ def test_groups_reach_equal_stages(net):
     params = dc.simulate(
         problem, "ring", dc.PETRA(optimizer), stop=dc.StopAtGradients(24), record=dc.Record(count=1)
     ).model()
-    assert {name: not np.allclose(params[name], old) for name, old in net.state_dict().items()} == chosen
+    assert {
+        name: not np.allclose(params[name], old) for name, old in net.state_dict().items()
+    } == chosen
 
 
 def test_an_unused_parameter_causes_a_warning_only_if_it_moves(net):
@@ -151,7 +159,9 @@ def test_an_unused_parameter_causes_a_warning_only_if_it_moves(net):
 def test_a_parameter_that_only_an_earlier_run_left_unused_causes_no_warning(net, recwarn):
     net[0].spare = torch.nn.Parameter(torch.ones(1))
     is_used = False
-    net[0].register_forward_hook(lambda layer, _, output: output * layer.spare if is_used else output)
+    net[0].register_forward_hook(
+        lambda layer, _, output: output * layer.spare if is_used else output
+    )
     problem = problem_of(net)
     trained(problem, dc.SGD(optim.Adam(net.parameters())))
     is_used = True
@@ -163,7 +173,9 @@ def test_a_parameter_in_no_group_causes_a_warning_only_if_it_moves(net):
     problem = problem_of(net)
     inner = optim.SGD(net[4].parameters(), lr=0.1)
     harmless = dc.DiLoCo(inner, local_steps=2, outer_optimizer=optax.sgd(1.0), compressor="sign")
-    np.testing.assert_array_equal(trained(problem, harmless).model()["0.bias"], net[0].bias.detach())
+    np.testing.assert_array_equal(
+        trained(problem, harmless).model()["0.bias"], net[0].bias.detach()
+    )
     for algorithm in (
         dc.DiLoCo(inner, local_steps=2, outer_optimizer=optax.adamw(0.01)),
         dc.LocalSGD(inner, local_steps=2, compressor="bf16"),
@@ -173,7 +185,9 @@ def test_a_parameter_in_no_group_causes_a_warning_only_if_it_moves(net):
 
 
 def test_a_group_can_switch_off_the_decoupling_of_adamw(net):
-    optimizer = optim.AdamW([{"params": net.parameters(), "decoupled_weight_decay": False}], weight_decay=0.5)
+    optimizer = optim.AdamW(
+        [{"params": net.parameters(), "decoupled_weight_decay": False}], weight_decay=0.5
+    )
     assert_equals_loop(trained(problem_of(net), dc.SGD(optimizer)).model(), net, [optimizer])
 
 
@@ -191,7 +205,9 @@ def test_pruning_parametrizations_attributes_and_hooks_of_layers_equal_a_loop(ne
     prune.l1_unstructured(net[0], "weight", amount=0.5)
     torch.nn.utils.parametrizations.weight_norm(net[2])
     net[3].weight.gain = 3.0
-    net[3].register_forward_hook(lambda layer, _, output: output * getattr(layer.weight, "gain", 1.0))
+    net[3].register_forward_hook(
+        lambda layer, _, output: output * getattr(layer.weight, "gain", 1.0)
+    )
     net[4].register_full_backward_pre_hook(lambda _, gradients: (-gradients[0],))
     net.register_parameter("marker", torch.nn.Parameter(torch.empty(0)))
     optimizer = optim.SGD(net.parameters(), lr=0.1)

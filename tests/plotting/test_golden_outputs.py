@@ -30,20 +30,28 @@ def test_curves(comparison, golden_output):
         {"metric": "validation_accuracy", "venue": "icml"},
     ]
     golden_output(
-        [outcome(lambda options: figure_contents(comparison.plot(**options)), options) for options in choices]
+        [
+            outcome(lambda options: figure_contents(comparison.plot(**options)), options)
+            for options in choices
+        ]
     )
 
 
 def test_tables(comparison, golden_output):
     formats = ("text", "latex")
     tables = {name: comparison.table(format=name) for name in formats}
-    golden_output(tables | {"hours": comparison.table(hours=True), "html": comparison.table(format="html")})
+    golden_output(
+        tables | {"hours": comparison.table(hours=True), "html": comparison.table(format="html")}
+    )
 
 
 def test_other_figures(golden_output):
     change = np.exp(np.sin(np.arange(24.0))).reshape(3, 2, 2, 2)
     check = CoordinateCheck(("first", "last"), (8, 16, 64), (1, 5), change)
-    parts = {"a": {"compute": 0.7, "network": 0.2, "bubble": 0.01}, "b": {"compute": 1.9, "optimizer": 0.3}}
+    parts = {
+        "a": {"compute": 0.7, "network": 0.2, "bubble": 0.01},
+        "b": {"compute": 1.9, "optimizer": 0.3},
+    }
     figures = {
         "coordinates": coordinate_figure({"mup": check, "standard": check}),
         "breakdown": breakdown_figure("a step", parts),

@@ -43,7 +43,9 @@ def test_devices_and_opus_are_named_on_the_axes_of_the_user():
     assert axes.get_legend_handles_labels()[1] == ["1 × H100-SXM5-80GB", "OPU"]
 
 
-@pytest.mark.parametrize("graph", [nx.barbell_graph(4, 0), nx.cycle_graph(5, nx.DiGraph), nx.path_graph(2)])
+@pytest.mark.parametrize(
+    "graph", [nx.barbell_graph(4, 0), nx.cycle_graph(5, nx.DiGraph), nx.path_graph(2)]
+)
 def test_no_two_workers_share_a_position(graph):
     (workers,) = markers(network_figure({"title": graph}).axes[0])
     assert len(np.unique(np.round(workers.get_offsets(), 3), axis=0)) == len(graph)
@@ -70,18 +72,28 @@ def test_a_comparison_can_grow_although_that_renames_its_rows(tmp_path):
         runs = decentral.compare(
             problem, "ring", list(map(decentral.Gossip, rates)), stop=5.0, out=tmp_path / "run"
         )
-    assert runs[0].name == decentral.load(tmp_path / "run")[0].name == "gossip (learning_rate = 0.1)"
+    assert (
+        runs[0].name == decentral.load(tmp_path / "run")[0].name == "gossip (learning_rate = 0.1)"
+    )
 
 
 @pytest.mark.slow
 def test_a_result_shows_its_traffic_and_errors():
     problem = decentral.problem.quadratic(n=3, d=2)
     methods = [decentral.Gossip(0.1), decentral.Gossip(0.05), decentral.SGD(0.1)]
-    runs = decentral.compare(problem, cities(), methods, stop=50.0, record={"states": True, "count": 5})
-    assert list(runs.keys()) == ["gossip (learning_rate = 0.1)", "gossip (learning_rate = 0.05)", "sgd"]
+    runs = decentral.compare(
+        problem, cities(), methods, stop=50.0, record={"states": True, "count": 5}
+    )
+    assert list(runs.keys()) == [
+        "gossip (learning_rate = 0.1)",
+        "gossip (learning_rate = 0.05)",
+        "sgd",
+    ]
     for result in runs:  # Every message crosses two lines, and a few are still in flight.
         sent_bytes = result.metrics["bytes"][0, -1]
-        assert drawn_graph(result).size("bytes_per_s") * 50 == pytest.approx(2 * sent_bytes, rel=0.05)
+        assert drawn_graph(result).size("bytes_per_s") * 50 == pytest.approx(
+            2 * sent_bytes, rel=0.05
+        )
     errors = [np.sum((runs[0].model(worker) - problem.optimum) ** 2) for worker in range(3)]
     *_, color_bar = network_figure(runs[0], times_s=[50.0]).axes
     assert color_bar.get_ylim()[1] == pytest.approx(max(errors))

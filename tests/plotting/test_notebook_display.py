@@ -33,7 +33,9 @@ def both():
 
 
 class Page(html.parser.HTMLParser):
-    """A parser that collects the tags and the text, and checks that every opened tag is closed in order."""
+    """A parser that collects the tags and the text, and checks that every opened tag is
+    closed in order.
+    """
 
     def __init__(self, page: str) -> None:
         super().__init__()
@@ -57,26 +59,34 @@ class Page(html.parser.HTMLParser):
 
 @pytest.mark.slow
 def test_what_a_notebook_shows(both):
-    """The HTML display has a table and a figure, loads no external resources, and escapes all names."""
+    """The HTML display has a table and a figure, loads no external resources, and
+    escapes all names.
+    """
     result = both["gossip"]
     page = Page(result._repr_html_())
     (image,) = (attributes for tag, attributes in page.tags if tag == "img")
     assert image["src"].startswith("data:image/png;base64,iVBORw0KGgo")
     assert "gossip" in image["alt"]
     mean, half_width = result.interval("suboptimality")
-    table = analysis.comparison_table({"": {"x": {"mean": mean[-1], "half_width": half_width[-1]}}}, "html")
+    table = analysis.comparison_table(
+        {"": {"x": {"mean": mean[-1], "half_width": half_width[-1]}}}, "html"
+    )
     shown = Page(table).cells[-1]
     for output in ("quadratic", "Poisson", "ring", result.trace.hashes[0], shown):
         assert output in page.text, output
     assert "http" not in page.text
     counts = result.trace.counts
     assert repr(result).startswith("<Result gossip: seeds [0, 1], 4 records")
-    words = f"<Trace: 2 x 4 workers, 5 s: {counts['gradient']} gradient, {counts['exchange']} exchange>"
+    words = (
+        f"<Trace: 2 x 4 workers, 5 s: {counts['gradient']} gradient, {counts['exchange']} exchange>"
+    )
     assert repr(result.trace) == words
     assert repr(topology.named("star", n=5)) == "<Topology star: 5 workers, 4 edges, rate 1>"
 
     row = {"loss": {"mean": 1.0, "half_width": 0.1, "best": True}, "name": "<script>x"}
-    table = analysis.comparison_table({"a": row, "b": {"loss": {"mean": 2.0, "half_width": None}}}, "html")
+    table = analysis.comparison_table(
+        {"a": row, "b": {"loss": {"mean": 2.0, "half_width": None}}}, "html"
+    )
     assert "<b>1.00 ± 0.10</b>" in table  # A significantly better value is bold.
     assert Page(table).cells == [
         "algorithm",
@@ -124,9 +134,18 @@ def test_results_are_paired_by_what_they_ran_on_not_by_names():
             {"y": np.full((2, 3), target, np.float32)},
             dtype="float32",
         )
-        gossip, record = decentral.Gossip(optimizer={"learning_rate": 0.01}), decentral.Record(count=3)
+        gossip, record = (
+            decentral.Gossip(optimizer={"learning_rate": 0.01}),
+            decentral.Record(count=3),
+        )
         return decentral.simulate(
-            own, topology.named("path", n=2), gossip, stop=5.0, seeds=seeds, record=record, name=name
+            own,
+            topology.named("path", n=2),
+            gossip,
+            stop=5.0,
+            seeds=seeds,
+            record=record,
+            name=name,
         )
 
     first = run("first")
@@ -165,10 +184,16 @@ def test_a_custom_score_needs_an_explicit_direction():
         scores=lambda params, sample: {"closeness": -abs(params["w"] - sample["y"])},
         dtype="float32",
     )
-    run = own, topology.named("path", n=2), decentral.Gossip(optimizer={"kind": "sgd", "learning_rate": 0.1})
+    run = (
+        own,
+        topology.named("path", n=2),
+        decentral.Gossip(optimizer={"kind": "sgd", "learning_rate": 0.1}),
+    )
     result = decentral.simulate(*run, stop=20.0, record=decentral.Record(count=10))
     assert "validation_closeness_workers" in result.metrics
-    assert "validation_closeness_worst" not in result.metrics, "the highest or the lowest: nobody knows"
+    assert "validation_closeness_worst" not in result.metrics, (
+        "the highest or the lowest: nobody knows"
+    )
     assert 0 < result.time_to_target("validation_closeness", -0.5, direction="above")[0] < 20
     with raises_invalid("direction", "'above'", "'below'", got=None):
         result.time_to_target("validation_closeness", -0.5)
@@ -182,11 +207,17 @@ def test_a_custom_score_needs_an_explicit_direction():
 
 @pytest.mark.slow
 def test_figures(both):
-    paper = both.plot("loss", against="seconds", log=False, names={"gossip": "Gossip SGD"}, venue="icml")
+    paper = both.plot(
+        "loss", against="seconds", log=False, names={"gossip": "Gossip SGD"}, venue="icml"
+    )
     assert paper.get_figwidth() == 3.25
     assert [text.get_text() for text in paper.legends[0].get_texts()] == ["Gossip SGD", "A2CiD2"]
     (axes,) = paper.axes
-    assert (axes.get_yscale(), axes.get_title(loc="left"), paper.get_supxlabel()) == ("linear", "", "")
+    assert (axes.get_yscale(), axes.get_title(loc="left"), paper.get_supxlabel()) == (
+        "linear",
+        "",
+        "",
+    )
     assert len(both["gossip"].plot().axes) == 3
     figure = both.plot("suboptimality", against="bytes", log=True)
     (axes,) = figure.axes
@@ -206,7 +237,10 @@ def test_figures(both):
 
 @pytest.mark.slow
 def test_idle_share_and_what_averaging_sends(both):
-    """Three of four workers wait 3/4 of the time for a worker with 1/4 of their speed. Ideal clocks have no idle share."""
+    """Three of four workers wait 3/4 of the time for a worker with 1/4 of their speed.
+
+    Ideal clocks have no idle share.
+    """
     assert both["gossip"].idle_share is None
     waiting = decentral.simulate(
         both["gossip"].problems[0],

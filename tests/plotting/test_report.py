@@ -1,4 +1,6 @@
-"""Tests of `decentral report`: the HTML file is self-contained, shows the stored results, and escapes all names."""
+"""Tests of `decentral report`: the HTML file is self-contained, shows the stored results, and
+escapes all names.
+"""
 
 import base64
 import hashlib
@@ -54,7 +56,9 @@ class Reader(HTMLParser):
 
 @pytest.mark.slow
 def test_a_run(tmp_path):
-    """The report shows the warnings first, then the results, curves with intervals, timeline, spec and provenance."""
+    """The report shows the warnings first, then the results, curves with intervals, timeline,
+    spec and provenance.
+    """
     run = make_run(tmp_path / "run")
     manifest = json.loads((run / "manifest.json").read_text())
     write_json(run / "manifest.json", manifest | {"warnings": ["too <few> exchanges"]})
@@ -83,14 +87,18 @@ def test_a_run(tmp_path):
 
 
 def test_nothing_is_loaded_and_only_own_scripts_run(tmp_path):
-    """The content security policy allows exactly the page's own scripts and styles by hash, and names are escaped."""
+    """The content security policy allows exactly the page's own scripts and styles by hash, and
+    names are escaped.
+    """
     name = "x<script>window.hacked = 1<\\script>"
     found = Reader(report(make_run(tmp_path / "run", (name, "b&<i>"), title=NASTY)))
     data, script = found.texts["script"]
     assert NASTY in found.words
     assert name in found.cells
     assert [line["name"] for line in json.loads(data)["curves"]["lines"]] == [name, "b&<i>"]
-    policy = next(value for tag, key, value in found.attributes if (tag, key) == ("meta", "content"))
+    policy = next(
+        value for tag, key, value in found.attributes if (tag, key) == ("meta", "content")
+    )
     assert policy.startswith("default-src 'none'")
     hashes = [
         base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()
@@ -100,12 +108,18 @@ def test_nothing_is_loaded_and_only_own_scripts_run(tmp_path):
     assert "unsafe" not in policy
     for tag, key, value in found.attributes:
         assert not key.startswith(("on", "style")), tag
-        assert key not in ("src", "href", "action", "srcset") or value.startswith("data:"), (tag, value)
+        assert key not in ("src", "href", "action", "srcset") or value.startswith("data:"), (
+            tag,
+            value,
+        )
     assert not re.search(r"\b(fetch|XMLHttpRequest|import|eval|innerHTML|url)\s*\(", script)
 
 
 def test_an_unfinished_run(tmp_path):
-    """Partial results are shown. Algorithms with unequal progress are not compared, and a diverged run gets no resume hint."""
+    """Partial results are shown.
+
+    Algorithms with unequal progress are not compared, and a diverged run gets no resume hint.
+    """
     run = make_run(tmp_path / "run", status="interrupted")
     found = Reader(report(run))
     assert f"To resume it, run: decentral resume {run}" in found.words
@@ -113,12 +127,17 @@ def test_an_unfinished_run(tmp_path):
     assert "<b>" in (run / "report.html").read_text()
     arrays = dict(np.load(run / "metrics.npz"))
     write_arrays(
-        run / "metrics.npz", {key: a[:, : 6 if key[0] == "a" else None] for key, a in arrays.items()}
+        run / "metrics.npz",
+        {key: a[:, : 6 if key[0] == "a" else None] for key, a in arrays.items()},
     )
     manifest = json.loads((run / "manifest.json").read_text())
-    write_json(run / "manifest.json", manifest | {"error": "Diverged: gossip at event 3", "diverged": True})
+    write_json(
+        run / "manifest.json", manifest | {"error": "Diverged: gossip at event 3", "diverged": True}
+    )
     found = Reader(report(run))
-    assert "Diverged: gossip at event 3. The results recorded so far are shown below." in found.words
+    assert (
+        "Diverged: gossip at event 3. The results recorded so far are shown below." in found.words
+    )
     assert "decentral resume" not in found.words
     assert "<b>" not in (run / "report.html").read_text()
     for file in ("metrics.npz", "spec.toml", "trace_gossip.npz"):
@@ -157,7 +176,9 @@ def test_command(tmp_path, capsys, monkeypatch):
 
 
 def make_sweep(path, *, names=("gossip", "a2cid2")):
-    """Create a sweep over learning rates and graphs, in which three runs finished, one failed and two are missing."""
+    """Create a sweep over learning rates and graphs, in which three runs finished, one failed
+    and two are missing.
+    """
     rates, sizes = [0.1, 0.3, 1e20], [6, 12]
     source = {
         "name": "a sweep",
@@ -172,7 +193,10 @@ def make_sweep(path, *, names=("gossip", "a2cid2")):
     }
     key = "algorithm.optimizer.learning_rate"
     points = [{key: rate, "topology.n": n} for rate in rates for n in sizes]
-    runs = [{"id": f"{place:012x}", "set": point, "group": place % 2} for place, point in enumerate(points)]
+    runs = [
+        {"id": f"{place:012x}", "set": point, "group": place % 2}
+        for place, point in enumerate(points)
+    ]
     path.mkdir()
     record = {
         "name": "a sweep",
@@ -196,9 +220,10 @@ def test_a_sweep(tmp_path, capsys):
     found = Reader(report(path))
     assert "A sweep of 6 runs: 3 finished, 2 missing, 1 failed." in found.words
     assert "repeat the same decentral sweep command" in found.words
-    assert {f"diverged {NASTY}", "algorithm.optimizer.learning_rate = 1e+20, topology.n = 6"} <= set(
-        found.cells
-    )
+    assert {
+        f"diverged {NASTY}",
+        "algorithm.optimizer.learning_rate = 1e+20, topology.n = 6",
+    } <= set(found.cells)
     # Graphs of 6 and 12 workers are different tasks, so each has its own best settings.
     best = found.words.split("Best settings")[1].split("Plots")[0]
     assert len(re.findall("gossip|a2cid2", best)) == 4
@@ -208,7 +233,9 @@ def test_a_sweep(tmp_path, capsys):
     lines = {line["name"]: line for line in curves["lines"]}
     line = lines["Gossip (topology.n = 6)"]
     assert line["axes"] == {"optimizer.learning_rate": [0, 1]}
-    final = json.loads((path / "runs/000000000000/summary.json").read_text())["algorithms"]["gossip"]["final"]
+    final = json.loads((path / "runs/000000000000/summary.json").read_text())["algorithms"][
+        "gossip"
+    ]["final"]
     assert line["metrics"]["loss"]["mean"][0] == pytest.approx(final["loss"]["mean"], rel=1e-5)
     (path / "runs").rename(path / "others")
     assert "No run is finished." in Reader(report(path)).words
@@ -218,21 +245,24 @@ def test_a_sweep(tmp_path, capsys):
 
 
 def test_the_folder_of_a_meta_training_is_rejected(tmp_path):
-    write_json(tmp_path / "manifest.json", {"status": "finished", "kind": "meta-training", "name": "small"})
+    write_json(
+        tmp_path / "manifest.json", {"status": "finished", "kind": "meta-training", "name": "small"}
+    )
     with pytest.raises(InvalidInput) as caught:
         report(tmp_path)
     assert caught.value.name == "DIR"
     assert not (tmp_path / "report.html").exists()
 
 
-# -- in a real browser -------------------------------------------------------------------------------------------------
+# -- in a real browser -----------------------------------------------------------------------------
 
 
 @pytest.fixture(scope="module")
 def browser():
     if executable() is None:
         pytest.skip(
-            "no Chromium on this machine (apt-get install chromium): what a browser shows is not tested"
+            "no Chromium on this machine (apt-get install chromium): what a browser "
+            "shows is not tested"
         )
     chromium = Browser()
     yield chromium
@@ -255,8 +285,9 @@ def window(browser):
 
 def center(browser, selector):
     return browser.run(
-        f"(() => {{ const node = document.querySelector({json.dumps(selector)}); node.scrollIntoView({{block: 'center'}});"
-        " const box = node.getBoundingClientRect(); return [box.x + box.width / 2, box.y + box.height / 2]; })()"
+        f"(() => {{ const node = document.querySelector({json.dumps(selector)}); "
+        "node.scrollIntoView({block: 'center'}); const box = node.getBoundingClientRect(); return "
+        "[box.x + box.width / 2, box.y + box.height / 2]; })()"
     )
 
 
@@ -264,9 +295,13 @@ def center(browser, selector):
 class TestInChromium:
     @pytest.mark.parametrize("dark", [False, True])
     def test_it_is_quiet_and_names_do_nothing(self, browser, tmp_path, dark):
-        """The page has no errors or external requests, follows the system's color scheme, and fits a phone screen."""
+        """The page has no errors or external requests, follows the system's color scheme, and
+        fits a phone screen.
+        """
         path = report(
-            make_run(tmp_path / "run", ("x<img src=x onerror='window.hacked = 1'>", "y"), title=NASTY)
+            make_run(
+                tmp_path / "run", ("x<img src=x onerror='window.hacked = 1'>", "y"), title=NASTY
+            )
         )
         browser.open(path.as_uri(), dark=dark, width=390)
         assert browser.complaints() == []
@@ -282,11 +317,16 @@ class TestInChromium:
     def test_the_policy_holds(self, browser, tmp_path):
         """Even injected markup cannot load or run anything."""
         text = report(make_run(tmp_path / "run")).read_text()
-        planted = "<script>window.hacked = 1</script><img src='http://127.0.0.1:9/x.png' onerror='window.hacked = 1'>"
+        planted = (
+            "<script>window.hacked = 1</script><img src='http://127.0.0.1:9/x.png' "
+            "onerror='window.hacked = 1'>"
+        )
         (tmp_path / "planted.html").write_text(text.replace("<h1", planted + "<h1"))
         browser.open((tmp_path / "planted.html").as_uri())
         assert browser.run("window.hacked === undefined")
-        output = [event for event in browser.events if event.get("method") == "Network.loadingFailed"]
+        output = [
+            event for event in browser.events if event.get("method") == "Network.loadingFailed"
+        ]
         assert [event["params"].get("blockedReason") for event in output] == ["csp"]
 
     def test_zoom_with_keys(self, shown):
@@ -325,7 +365,12 @@ class TestInChromium:
         assert window(shown) == later
 
     def test_zoomed_out_and_in_it_draws(self, shown):
-        drawn = "(() => { const c = document.querySelector('canvas'); const d = c.getContext('2d').getImageData(0, 0, c.width, c.height).data; const seen = new Set(); for (let k = 0; k < d.length; k += 4) seen.add(d[k] + ',' + d[k + 1] + ',' + d[k + 2]); return [...seen]; })()"  # noqa: E501
+        drawn = (
+            "(() => { const c = document.querySelector('canvas'); const d = "
+            "c.getContext('2d').getImageData(0, 0, c.width, c.height).data; const seen = new "
+            "Set(); for (let k = 0; k < d.length; k += 4) seen.add(d[k] + ',' + d[k + 1] + ',' + "
+            "d[k + 2]); return [...seen]; })()"
+        )
         shown.run("document.querySelector('canvas').focus()")
         shown.press("0")
         whole = shown.run(drawn)
@@ -339,15 +384,17 @@ class TestInChromium:
         shown.press("0")
         shown.run("document.querySelector('canvas').scrollIntoView({block: 'center'})")
         found = shown.run(
-            "(() => { const c = document.querySelector('canvas'), b = c.getBoundingClientRect();"
-            " for (let x = 60; x < b.width - 60; x++) {"
-            " c.dispatchEvent(new PointerEvent('pointermove', {clientX: b.x + x, clientY: b.y + 12}));"
-            " const t = c.parentNode.querySelector('.bubble'); if (!t.hidden) return t.innerText; } })()"
+            "(() => { const c = document.querySelector('canvas'), b = c.getBoundingClientRect(); "
+            "for (let x = 60; x < b.width - 60; x++) { c.dispatchEvent(new "
+            "PointerEvent('pointermove', {clientX: b.x + x, clientY: b.y + 12})); const t = "
+            "c.parentNode.querySelector('.bubble'); if (!t.hidden) return t.innerText; } })()"
         )
         assert re.match(r"worker 0\ngradient: \d+\.\d+ s", found)
 
     def test_curves(self, shown):
-        """The axis, the scale and the visible lines can be changed, and the last point of each curve agrees with the table."""
+        """The axis, the scale and the visible lines can be changed, and the last point of each
+        curve agrees with the table.
+        """
         points = "document.querySelector('.plot polyline').getAttribute('points')"
         before = shown.run(points)
         change = (
@@ -364,20 +411,29 @@ class TestInChromium:
             shown.run(f"document.querySelector('{box}').click()")
             assert shown.run(points) == before
         x, y = center(shown, ".plot")
-        shown.mouse("mouseMoved", x + 0.47 * shown.run("document.querySelector('.plot').clientWidth"), y)
+        shown.mouse(
+            "mouseMoved", x + 0.47 * shown.run("document.querySelector('.plot').clientWidth"), y
+        )
         shown.wait("!document.querySelector('figure .bubble').hidden")
         output = shown.run("document.querySelector('figure .bubble').innerText")
         assert output.startswith("simulated time (s): 20")
         for row in shown.run(
             "[...document.querySelector('table').tBodies[0].rows].map(r => r.cells[1].textContent)"
         ):
-            # The table rounds a whole column to the same decimals, and the tooltip rounds each value by itself.
+            # The table rounds a whole column to the same decimals, and the tooltip rounds each
+            # value by itself.
             mean, half_width = map(float, row.split(" ± "))
-            assert any(abs(float(one) - mean) <= half_width / 10 for one in re.findall(r"([\d.]+) ±", output))
+            assert any(
+                abs(float(one) - mean) <= half_width / 10
+                for one in re.findall(r"([\d.]+) ±", output)
+            )
 
     def test_tables_sort(self, shown):
-        order = "[...document.querySelector('table').tBodies[0].rows].map(r => r.cells[0].textContent)"
-        for expected in (["a2cid2", "gossip"], ["gossip", "a2cid2"]):  # by loss, then the other way round
+        order = (
+            "[...document.querySelector('table').tBodies[0].rows].map(r => r.cells[0].textContent)"
+        )
+        # by loss, then the other way round
+        for expected in (["a2cid2", "gossip"], ["gossip", "a2cid2"]):
             shown.run("document.querySelectorAll('th button')[1].click()")
             assert shown.run(order) == expected
 
@@ -387,7 +443,10 @@ class TestInChromium:
         assert browser.run("document.querySelector('.plot').querySelectorAll('circle').length") == 6
 
     def test_a_million_events(self, browser, tmp_path):
-        """The report stays below 3 MB. Events beyond the limit are aggregated into bins, and the caption explains this."""
+        """The report stays below 3 MB.
+
+        Events beyond the limit are aggregated into bins, and the caption explains this.
+        """
         run = make_run(tmp_path / "run")
         trace = trace_of(n=64, seeds=(0,), horizon_s=11_000.0)
         assert len(trace) > 1_000_000

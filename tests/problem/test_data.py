@@ -1,4 +1,5 @@
-"""Tests of the built-in data sets: sizes, standardization, Markov languages, file loaders and invalid input.
+"""Tests of the built-in data sets: sizes, standardization, Markov languages, file loaders
+and invalid input.
 
 Statistical tests have fixed seeds; their false-alarm rate for another seed is stated.
 """
@@ -36,11 +37,13 @@ def test_sizes_and_standardization():
     assert not np.array_equal(other.validation_labels[:100], loaded.validation_labels[:100])
 
 
-# -- the language ------------------------------------------------------------------------------------------------------
+# -- the language ----------------------------------------------------------------------------------
 
 
 def test_entropy_of_two_states_is_the_textbooks():
-    """P = [[1-a, a], [b, 1-b]]: stationary (b, a)/(a+b), entropy rate (b H(a) + a H(b))/(a+b) (Cover and Thomas, 4.2)."""
+    """P = [[1-a, a], [b, 1-b]]: stationary (b, a)/(a+b), entropy rate (b H(a) + a H(b))/(a+b)
+    (Cover and Thomas, 4.2).
+    """
     a, b = 0.1, 0.4
     language = MarkovLanguage.of(np.array([[1 - a, a], [b, 1 - b]]))
     np.testing.assert_allclose(language.contexts, [b / (a + b), a / (a + b)], rtol=1e-13)
@@ -54,7 +57,9 @@ def test_entropy_of_two_states_is_the_textbooks():
 
 @pytest.mark.parametrize("order", [1, 2, 3])
 def test_contexts_are_stationary_and_the_rate_is_that_of_independent_tokens_if_they_are(order):
-    language = data.markov(vocabulary=3, order=order, sequences=1, validation_sequences=0, seed=5).language
+    language = data.markov(
+        vocabulary=3, order=order, sequences=1, validation_sequences=0, seed=5
+    ).language
     joint = language.contexts[..., None] * language.table
     np.testing.assert_allclose(joint.sum(0), language.contexts, atol=1e-14)
     assert language.contexts.sum() == pytest.approx(1)
@@ -65,8 +70,12 @@ def test_contexts_are_stationary_and_the_rate_is_that_of_independent_tokens_if_t
 
 
 def test_sequences_are_of_the_language():
-    """The counts of (context, token) match the table, and the optimal predictor's mean loss matches the entropy rate."""
-    loaded = data.markov(vocabulary=4, order=2, length=10, sequences=4000, concentration=1.0, seed=3)
+    """The counts of (context, token) match the table, and the optimal predictor's mean loss
+    matches the entropy rate.
+    """
+    loaded = data.markov(
+        vocabulary=4, order=2, length=10, sequences=4000, concentration=1.0, seed=3
+    )
     features, labels, language = loaded.train_features, loaded.train_labels, loaded.language
     assert features.shape == labels.shape == (4000, 10)
     assert (labels[:, 0] == -1).all()  # Half of the first position's context is unknown.
@@ -78,12 +87,14 @@ def test_sequences_are_of_the_language():
     # A chi-square with 16 x 3 = 48 degrees of freedom exceeds 120 for one seed in 3e7.
     assert ((cells - expected) ** 2 / expected).sum() < 120
     surprise = -np.log(table[contexts, labels[:, 1:]]).mean(1)
-    # The tolerance is five standard errors of 4,000 independent sequences, which fails for one seed in two million.
+    # The tolerance is five standard errors of 4,000 independent sequences, which fails for one
+    # seed in two million.
     error = 5 * surprise.std() / np.sqrt(4000)
     assert surprise.mean() == pytest.approx(language.entropy_rate, abs=error)
     first = np.bincount(4 * features[:, 0] + features[:, 1], minlength=16)
     share = 4000 * language.contexts.ravel()
-    # The first context is stationary. A chi-square with 15 degrees of freedom exceeds 65 for one seed in 3e7.
+    # The first context is stationary. A chi-square with 15 degrees of freedom exceeds 65 for
+    # one seed in 3e7.
     assert ((first - share) ** 2 / share).sum() < 65
 
 
@@ -95,7 +106,7 @@ def test_language_and_sequences_come_from_the_seed():
     np.testing.assert_array_equal(one.train_features, longer.train_features)
 
 
-# -- users' files ------------------------------------------------------------------------------------------------------
+# -- users' files ----------------------------------------------------------------------------------
 
 
 def test_libsvm_files(tmp_path):
@@ -105,8 +116,12 @@ def test_libsvm_files(tmp_path):
     train, test = data.split(10, 0.3, 4)
     dense = np.array([[k, 0, k * k] for k in range(10)], float)
     centered = dense - dense[train].mean(0)
-    np.testing.assert_allclose(loaded.train_features, centered[train] / centered[train].std(), rtol=1e-12)
-    np.testing.assert_allclose(loaded.validation_features, centered[test] / centered[train].std(), rtol=1e-12)
+    np.testing.assert_allclose(
+        loaded.train_features, centered[train] / centered[train].std(), rtol=1e-12
+    )
+    np.testing.assert_allclose(
+        loaded.validation_features, centered[test] / centered[train].std(), rtol=1e-12
+    )
     np.testing.assert_array_equal(loaded.train_labels, train % 2)
     assert loaded.classes == 2
 
@@ -153,7 +168,10 @@ def test_libsvm_error_names_the_damaged_compressed_file(tmp_path, ending, compre
         ({"length": 1}, raises_invalid("problem.length", got=1)),
         ({"concentration": 0.0}, raises_invalid("problem.concentration", got=0.0)),
         ({"concentration": 1e6}, raises_invalid("problem.concentration", "1e+06", got=1000000.0)),
-        ({"concentration": float("inf")}, raises_invalid("problem.concentration", got=float("inf"))),
+        (
+            {"concentration": float("inf")},
+            raises_invalid("problem.concentration", got=float("inf")),
+        ),
         ({"sequences": 0}, raises_invalid("problem.sequences", got=0)),
     ],
 )
@@ -176,7 +194,9 @@ def test_a_missing_package_is_one_message(monkeypatch):
 
 def problem_with_labels(labels):
     samples = {"features": np.ones((len(labels), 1)), "target": np.array(labels)}
-    return from_sample_loss(lambda params, sample: params @ sample["features"], np.zeros(1), [samples])
+    return from_sample_loss(
+        lambda params, sample: params @ sample["features"], np.zeros(1), [samples]
+    )
 
 
 @pytest.mark.parametrize("label", [-(2**63), 2**31])

@@ -25,7 +25,9 @@ NETWORKS = {
     "revnet": lambda: problem.image_classifier(
         2, network={"kind": "revnet18", "widths": (4, 8), "blocks_per_group": 1}, batch_size=5
     ),
-    "moe": lambda: problem.moe(2, width=8, length=6, sequences=40, validation_sequences=8, batch_size=5),
+    "moe": lambda: problem.moe(
+        2, width=8, length=6, sequences=40, validation_sequences=8, batch_size=5
+    ),
     "language_model": lambda: problem.language_model(
         2, sequence_length=6, width=8, layers=2, heads=2, batch_size=5
     ),
@@ -46,7 +48,11 @@ def test_partitions(golden_output):
     labels = np.arange(61) ** 2 % 5
     kinds = ("iid", "label", "dirichlet")
     golden_output(
-        [outcome(partition, labels, n, kind, seed=2, at_least=3) for kind in kinds for n in (1, 4, 20, 21)]
+        [
+            outcome(partition, labels, n, kind, seed=2, at_least=3)
+            for kind in kinds
+            for n in (1, 4, 20, 21)
+        ]
     )
 
 

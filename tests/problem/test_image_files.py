@@ -25,17 +25,25 @@ def only_local_data(tmp_path, monkeypatch):
 def loaded(name, **options):
     """Return the training and the test set of a problem."""
     problem = image_classifier(1, network="mlp", data=name, batch_size=2, **options)
-    return [part.read(np.arange(len(part))) for part in (problem.data[0].dataset, problem.validation)]
+    return [
+        part.read(np.arange(len(part))) for part in (problem.data[0].dataset, problem.validation)
+    ]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("folder", "path", "compressed"),
-    [("data/fashion-mnist", None, True), ("root/FashionMNIST/raw", "root", False), ("mine", "mine", True)],
+    [
+        ("data/fashion-mnist", None, True),
+        ("root/FashionMNIST/raw", "root", False),
+        ("mine", "mine", True),
+    ],
 )
 def test_idx_files_of_debian_torchvision_and_the_user(tmp_path, folder, path, compressed):
     parts = write_idx(tmp_path / folder, compressed=compressed)
-    for (pixels, labels), expected in zip(loaded("fashion_mnist", path=path), parts.values(), strict=True):
+    for (pixels, labels), expected in zip(
+        loaded("fashion_mnist", path=path), parts.values(), strict=True
+    ):
         np.testing.assert_array_equal(pixels[..., 0], expected[0])
         np.testing.assert_array_equal(labels, expected[1])
     assert mlp(2, data="fashion_mnist", path=path, hidden=(128,)).n_parameters == 101_770
@@ -48,7 +56,9 @@ def test_fashion_mnist_is_not_mistaken_for_mnist(tmp_path):
         loaded("mnist")
 
 
-@pytest.mark.parametrize(("classes", "folder"), [(10, "cifar-10-batches-bin"), (100, "cifar-100-binary")])
+@pytest.mark.parametrize(
+    ("classes", "folder"), [(10, "cifar-10-batches-bin"), (100, "cifar-100-binary")]
+)
 def test_cifar_is_read_plane_after_plane_with_its_fine_labels(tmp_path, classes, folder):
     *training, test = write_cifar(tmp_path / "data" / folder, classes).values()
     for (pixels, labels), records in zip(
@@ -72,7 +82,9 @@ def test_the_pickles_of_torchvision_point_to_the_binary_version(tmp_path):
         loaded("cifar10", path="root")
 
 
-@pytest.mark.parametrize("content", [b"", b"\0\0\x08\x01\0\0\0\x14", b"\x0a" + bytes(3072), bytes(3072)])
+@pytest.mark.parametrize(
+    "content", [b"", b"\0\0\x08\x01\0\0\0\x14", b"\x0a" + bytes(3072), bytes(3072)]
+)
 def test_damaged_files_are_rejected(tmp_path, content):
     write_cifar(tmp_path)
     write_idx(tmp_path, compressed=False)

@@ -56,7 +56,9 @@ def test_the_optimum_with_unscaled_features_is_stationary():
     features = FEATURES * [1e3, 1.0, 1e-2, 1.0, 0.0]
     labels = np.sign(TARGETS)
     x = logistic_from_arrays(features, labels, l2=0.0, l1=0.01).optimum
-    gradient = np.einsum("imd,im->d", features, -labels / (1 + np.exp(labels * (features @ x)))) / 40
+    gradient = (
+        np.einsum("imd,im->d", features, -labels / (1 + np.exp(labels * (features @ x)))) / 40
+    )
     np.testing.assert_allclose(gradient[x != 0], -0.01 * np.sign(x[x != 0]), atol=1e-10)
     assert np.abs(gradient[x == 0]).max() <= 0.01
 
@@ -68,11 +70,17 @@ def test_extra_follows_the_recursion_of_pg_extra(executor, optimum):
     half = MIXING @ previous - RATE * gradients(previous)
     x = shrunk(half)
     for _ in range(7):
-        half += MIXING @ x - (previous + MIXING @ previous) / 2 - RATE * (gradients(x) - gradients(previous))
+        half += (
+            MIXING @ x
+            - (previous + MIXING @ previous) / 2
+            - RATE * (gradients(x) - gradients(previous))
+        )
         previous, x = x, shrunk(half)
     result = run(decentral.EXTRA(RATE), 8, executor=executor)
     np.testing.assert_allclose(result.final.x, x, atol=1e-13)
-    assert result.metrics["suboptimality"][0, -1] == pytest.approx(objective(x.mean(0)) - objective(optimum))
+    assert result.metrics["suboptimality"][0, -1] == pytest.approx(
+        objective(x.mean(0)) - objective(optimum)
+    )
 
 
 @pytest.mark.slow

@@ -11,7 +11,10 @@ FEATURES = np.array([[10.0, 0.0], [0.0, 0.5], [30.0, 2.0], [-5.0, 1.0]])
 
 
 def written(folder, labels):
-    lines = [f"{label} 1:{first} 2:{second}" for label, (first, second) in zip(labels, FEATURES, strict=True)]
+    lines = [
+        f"{label} 1:{first} 2:{second}"
+        for label, (first, second) in zip(labels, FEATURES, strict=True)
+    ]
     path = folder / "data.svm"
     path.write_text("\n".join(lines))
     return str(path)
@@ -29,7 +32,12 @@ def test_least_squares_is_unscaled(tmp_path):
 def test_logistic_regression_in_a_spec(tmp_path):
     spec = {
         "name": "libsvm",
-        "problem": {"kind": "libsvm", "path": written(tmp_path, [2, 1, 1, 2]), "l2": 0.1, "l1": 0.01},
+        "problem": {
+            "kind": "libsvm",
+            "path": written(tmp_path, [2, 1, 1, 2]),
+            "l2": 0.1,
+            "l1": 0.01,
+        },
         "topology": {"kind": "ring", "n": 2},
         "algorithm": [{"kind": "extra"}],
         "stop": {"kind": "rounds", "rounds": 3},

@@ -1,4 +1,6 @@
-"""Tests of µP: the models match µLO's code, the update factors are right, and activation changes do not depend on width."""
+"""Tests of µP: the models match µLO's code, the update factors are right, and activation changes
+do not depend on width.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,9 @@ LANGUAGE = {"sequences": 64, "validation_sequences": 16, "batch_size": 8}
 
 
 def student(width: int, parametrization: str = "mup"):
-    return mlp(1, data="teacher", hidden=(width,) * 3, batch_size=64, parametrization=parametrization)
+    return mlp(
+        1, data="teacher", hidden=(width,) * 3, batch_size=64, parametrization=parametrization
+    )
 
 
 def speaker(width: int, parametrization: str = "mup", **options):
@@ -38,17 +42,22 @@ def hand_made(parametrization: str = "mup") -> Optimizer:
     """The step sizes of target U3."""
     size = {"mup": 0.1, "standard": 0.003}[parametrization]
     return Optimizer(
-        "learned", meta_parameters="hand_made", step_multiplier=size, parametrization=parametrization
+        "learned",
+        meta_parameters="hand_made",
+        step_multiplier=size,
+        parametrization=parametrization,
     )
 
 
-# -- models ------------------------------------------------------------------------------------------------------------
+# -- models ----------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("width", [16, 64])
 def test_the_mlp_is_that_of_the_released_code(width):
-    """Recorded from MuMLP of µLO (three hidden layers, 20 inputs, 10 outputs), its last layer not 0 but N(0, 1)."""
+    """Recorded from MuMLP of µLO (three hidden layers, 20 inputs, 10 outputs), its last layer
+    not 0 but N(0, 1).
+    """
     recorded = np.load(DATA / "mulo_mumlp.npz")
     network = MLP(20, (width,) * 3, 10, layers.Linear(parametrization="mup"), "relu")
     names = [{"weight": f"w{k}_{width}", "bias": f"b{k}_{width}"} for k in range(4)]
@@ -59,12 +68,19 @@ def test_the_mlp_is_that_of_the_released_code(width):
     roles = jax.tree.leaves(network.roles())
     own = jax.tree.map(lambda role: role.update_factor("learned"), network.roles())
     assert own == jax.tree.map(lambda name: float(recorded[f"mult_{name}"]), names)
-    assert [role.kind for role in roles if role.kind != "vector"] == ["input", "hidden", "hidden", "output"]
+    assert [role.kind for role in roles if role.kind != "vector"] == [
+        "input",
+        "hidden",
+        "hidden",
+        "output",
+    ]
 
 
 @pytest.mark.slow
 def test_the_mlp_begins_as_in_the_released_code():
-    """The standard deviations are within 2 %, which is 5 standard errors for 64 x 512 values or more."""
+    """The standard deviations are within 2 %, which is 5 standard errors for 64 x
+    512 values or more.
+    """
     params = mlp(1, hidden=(512, 1024), parametrization="mup").initial(KEY)
     cut = stats.truncnorm(-2, 2).std()
     for layer, fan_in in zip(params[:2], (64, 512), strict=True):
@@ -91,25 +107,33 @@ def test_the_teachers_classes_begin_with_the_same_score_and_none_is_most_of_them
 
 @pytest.mark.slow
 def test_the_transformers_attention_is_divided_by_the_size_of_a_head():
-    """The standard parametrization divides by the square root of that size instead. In µP, logits are divided by the width."""
+    """The standard parametrization divides by the square root of that size instead.
+
+    In µP, logits are divided by the width.
+    """
     tokens = jnp.arange(6) % 5
     build = functools.partial(speaker, 32, heads=2, blocks=1, length=6)
     rng = np.random.default_rng(0)
     shapes = jax.eval_shape(build().initial, KEY)
     params = jax.tree.map(lambda leaf: jnp.float32(0.3 * rng.normal(size=leaf.shape)), shapes)
     for name, divisor in {"mup": 16.0, "standard": 4.0}.items():
-        seen = jax.jit(build(parametrization=name).model.named_activations)(params, (tokens[None], None))
+        seen = jax.jit(build(parametrization=name).model.named_activations)(
+            params, (tokens[None], None)
+        )
         seen = {layer: values[0] for layer, values in seen.items()}
         _, block, head = params
         mixed = layers.dense(block["mix"], layers.layer_norm(block["norm_1"], seen["embedding"]))
-        query, key = mixed[:, 16:32], mixed[:, 48:64]  # These belong to the second of the two heads.
+        # These belong to the second of the two heads.
+        query, key = mixed[:, 16:32], mixed[:, 48:64]
         np.testing.assert_allclose(seen["scores"][1], query @ key.T / divisor, atol=1e-5)
         h = seen["embedding"] + seen["attention"] + seen["feed-forward"]
         plain = layers.dense(head["dense"], layers.layer_norm(head["norm"], h))
-        np.testing.assert_allclose(seen["logits"], plain / (32 if name == "mup" else 1), rtol=1e-4, atol=1e-4)
+        np.testing.assert_allclose(
+            seen["logits"], plain / (32 if name == "mup" else 1), rtol=1e-4, atol=1e-4
+        )
 
 
-# -- factors -----------------------------------------------------------------------------------------------------------
+# -- factors ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -117,12 +141,15 @@ def test_the_transformers_attention_is_divided_by_the_size_of_a_head():
     ("kind", "factors"), [("adam", (1.0, 1 / 32, 1.0, 1.0)), ("sgd", (32.0, 1.0, 32.0, 32.0))]
 )
 def test_updates_are_multiplied_as_tensor_programs_v_has_it(kind, factors):
-    """The factors of weights and biases are those of table 8 in Tensor Programs V (not checked against the paper)."""
+    """The factors of weights and biases are those of table 8 in Tensor Programs V (not checked
+    against the paper).
+    """
     model = mlp(1, hidden=(32, 32), parametrization="mup")
     rng = np.random.default_rng(0)
     params, gradient = (
         jax.tree.map(
-            lambda leaf: jnp.float32(rng.normal(size=leaf.shape)), jax.eval_shape(model.initial, KEY)
+            lambda leaf: jnp.float32(rng.normal(size=leaf.shape)),
+            jax.eval_shape(model.initial, KEY),
         )
         for _ in range(2)
     )
@@ -153,7 +180,7 @@ def test_a_users_own_roles_reach_the_optimizer():
     np.testing.assert_allclose(moved["a"], 0.25 * np.repeat(moved["b"], 12, axis=1), rtol=1e-5)
 
 
-# -- coordinate check --------------------------------------------------------------------------------------------------
+# -- coordinate check ------------------------------------------------------------------------------
 
 
 def scaled(width: int):
@@ -173,11 +200,19 @@ def scaled(width: int):
 
 @pytest.mark.slow
 def test_a_coordinate_check_measures_the_spread_of_the_change():
-    """The samples 1 and 3 change by -0.01 width and -0.03 width, a standard deviation of 0.01 width. Layers keep their order."""
-    check = coordinate_check(scaled, (2, 4, 8), Optimizer("sgd", learning_rate=0.01), steps=(1, 2), seeds=2)
+    """The samples 1 and 3 change by -0.01 width and -0.03 width, a standard
+    deviation of 0.01 width.
+
+    Layers keep their order.
+    """
+    check = coordinate_check(
+        scaled, (2, 4, 8), Optimizer("sgd", learning_rate=0.01), steps=(1, 2), seeds=2
+    )
     assert check.layers == ("z", "a")
     assert check.change.shape == (3, 2, 2, 2)
-    np.testing.assert_allclose(check.change[:, 0, :, 0], 0.01 * np.array([[2, 2], [4, 4], [8, 8]]), rtol=1e-4)
+    np.testing.assert_allclose(
+        check.change[:, 0, :, 0], 0.01 * np.array([[2, 2], [4, 4], [8, 8]]), rtol=1e-4
+    )
     slopes = check.slopes(1)
     np.testing.assert_allclose(slopes["z"], (1.0, 0.0), atol=1e-4)
     assert np.isnan(slopes["a"]).all()  # This layer does not change.
@@ -218,7 +253,10 @@ SETTINGS = {
 @pytest.mark.sample("adam", "sgd")
 @pytest.mark.parametrize("kind", SETTINGS)
 def test_activation_changes_are_independent_of_the_width_only_in_mup(kind):
-    """This checks claim U6 on three fixed seeds. Other seeds change the slopes by a few hundredths, or a tenth for the logits."""
+    """This checks claim U6 on three fixed seeds.
+
+    Other seeds change the slopes by a few hundredths, or a tenth for the logits.
+    """
     widths = (16, 64, 256)
     for name, optimizer in SETTINGS[kind].items():
         check = coordinate_check(lambda width, name=name: student(width, name), widths, optimizer)
@@ -234,29 +272,38 @@ def test_activation_changes_are_independent_of_the_width_only_in_mup(kind):
 
 @pytest.mark.slow
 def test_activation_changes_of_transformer_blocks_are_independent_of_the_width():
-    """Attention scores are excluded, because they grow from order 1 / sqrt(d) to order 1 as queries and keys align."""
+    """Attention scores are excluded, because they grow from order 1 / sqrt(d) to order 1 as
+    queries and keys align.
+    """
     begin = speaker(16, blocks=1).initial(KEY)
     assert not any(np.any(leaf) for leaf in jax.tree.leaves(begin[-1]["dense"]))
     np.testing.assert_allclose(begin[0]["tokens"].std(), 1.0, rtol=0.25)
     for name, rate in (("mup", 0.01), ("standard", 0.003)):
         optimizer = Optimizer("adam", learning_rate=rate, parametrization=name)
         check = coordinate_check(
-            lambda width, name=name: speaker(width, name, blocks=1, length=8), (16, 128), optimizer, seeds=2
+            lambda width, name=name: speaker(width, name, blocks=1, length=8),
+            (16, 128),
+            optimizer,
+            seeds=2,
         )
         slopes = {layer: slope for layer, (slope, _) in check.slopes().items()}
         blocks = [slopes["attention"], slopes["feed-forward"]]
         if name == "mup":
-            assert all(abs(slope) < 0.15 for slope in [*blocks, slopes["embedding"], slopes["logits"]]), (
-                slopes
-            )
+            assert all(
+                abs(slope) < 0.15 for slope in [*blocks, slopes["embedding"], slopes["logits"]]
+            ), slopes
         else:
             assert all(slope > 0.4 for slope in blocks), slopes
 
 
-# -- bad input ---------------------------------------------------------------------------------------------------------
+# -- bad input -------------------------------------------------------------------------------------
 
 ADAM = {"learning_rate": 0.1, "parametrization": "mup"}
-OWN = {"loss": lambda p, x: jnp.sum(p["a"] * x), "params": {"a": np.ones(2)}, "data": np.ones((1, 3, 2))}
+OWN = {
+    "loss": lambda p, x: jnp.sum(p["a"] * x),
+    "params": {"a": np.ones(2)},
+    "data": np.ones((1, 3, 2)),
+}
 
 
 @pytest.mark.slow
@@ -264,7 +311,10 @@ OWN = {"loss": lambda p, x: jnp.sum(p["a"] * x), "params": {"a": np.ones(2)}, "d
     ("call", "rejected"),
     [
         (lambda: student(8, "mu"), raises_invalid("problem.parametrization", got="mu")),
-        (lambda: mlp(1, hidden=(), parametrization="mup"), raises_invalid("problem.hidden", got=[])),
+        (
+            lambda: mlp(1, hidden=(), parametrization="mup"),
+            raises_invalid("problem.hidden", got=[]),
+        ),
         (
             lambda: mlp(1, initialization="he_normal", parametrization="mup"),
             raises_invalid("problem.initialization", got="he_normal"),

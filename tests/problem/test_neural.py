@@ -1,4 +1,5 @@
-"""Tests of the built-in neural networks: gradients, causality, expert routing, shuffling, shared data and training.
+"""Tests of the built-in neural networks: gradients, causality, expert routing, shuffling, shared
+data and training.
 
 Statistical tests have fixed seeds; their false-alarm rate for another seed is stated.
 """
@@ -20,7 +21,13 @@ import decentral
 from decentral import A2CiD2, Gossip, Record
 from decentral.model.zoo import layers
 from decentral.optical.feedback import Feedback
-from decentral.problem import PROBLEMS, from_sample_loss, gradient_noise, heterogeneity, stack_shards
+from decentral.problem import (
+    PROBLEMS,
+    from_sample_loss,
+    gradient_noise,
+    heterogeneity,
+    stack_shards,
+)
 from decentral.problem.linear import accuracy, cross_entropy
 from decentral.problem.sampling import batch_indices, shuffled
 from decentral.trace.merging import merge
@@ -64,7 +71,7 @@ def row(problem, worker: int = 0):
     return jax.tree.map(lambda leaf: leaf[worker], problem.shards)
 
 
-# -- models ------------------------------------------------------------------------------------------------------------
+# -- models ----------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -84,7 +91,9 @@ def test_gradients_match_directional_derivatives(kind):
     def loss(x):
         return problem.model.network.loss(unravel(x), problem.model.initial_state(), batch, KEY)[0]
 
-    gradient = jax.jit(problem.gradient)(unravel(flat), problem.shards, jnp.int32(1), KEY, jnp.uint32(3))
+    gradient = jax.jit(problem.gradient)(
+        unravel(flat), problem.shards, jnp.int32(1), KEY, jnp.uint32(3)
+    )
     derivative = ravel_pytree(gradient)[0] @ direction
     ends = [loss(flat + sign * step * direction) for sign in (1, -1)]
     assert derivative == pytest.approx(float(ends[0] - ends[1]) / (2 * step), rel=1e-5)
@@ -122,7 +131,12 @@ def test_sizes_are_the_documented_ones():
 @pytest.mark.parametrize("name", layers.INITIALIZATIONS)
 def test_initializations_have_the_variance_of_their_name(name):
     fan_in, fan_out = 300, 200
-    expected = {"pytorch": 1 / (3 * fan_in), "he": 2 / fan_in, "lecun": 1 / fan_in, "glorot": 2 / 500}
+    expected = {
+        "pytorch": 1 / (3 * fan_in),
+        "he": 2 / fan_in,
+        "lecun": 1 / fan_in,
+        "glorot": 2 / 500,
+    }
     first = layers.Linear(name).init(KEY, (fan_in, fan_out))
     weight = np.asarray(first["weight"], np.float64)
     # The tolerance is six standard deviations of the variance of 60,000 draws, each below 0.6 %.
@@ -172,7 +186,8 @@ def test_no_token_affects_earlier_predictions(kind):
     for t in (2, 6):
         after = apply(x.at[t].set((x[t] + 1) % 5))
         np.testing.assert_array_equal(after[:t], before[:t])
-        assert np.abs(after[t:] - before[t:]).max(1).min() > 1e-7  # every later position is affected
+        # every later position is affected
+        assert np.abs(after[t:] - before[t:]).max(1).min() > 1e-7
 
 
 @pytest.mark.slow
@@ -180,7 +195,8 @@ def test_tokens_go_to_the_experts_of_the_largest_probabilities_and_none_is_dropp
     experts, k = 5, 2
     problem = small("moe", length=6, blocks=2, experts=experts, top_k=k)
     params = problem.initial(KEY)
-    # After a normalization with scale 0, every token equals the bias, so the router's probabilities are known.
+    # After a normalization with scale 0, every token equals the bias, so the router's
+    # probabilities are known.
     seen = np.random.default_rng(0).normal(size=8).astype(np.float32)
     params[2]["norm_2"] = {"scale": jnp.zeros(8), "bias": jnp.asarray(seen)}
     inside = outputs(problem, params, jnp.array([[0, 1, 2, 3, 0, 1]]))
@@ -199,13 +215,18 @@ def test_one_expert_is_the_transformer():
     params = mixture.initial(KEY)
 
     def of_the_expert(block):
-        own = {k: jax.tree.map(lambda leaf: leaf[0], block["feed_forward"][k]) for k in ("in", "out")}
+        own = {
+            k: jax.tree.map(lambda leaf: leaf[0], block["feed_forward"][k]) for k in ("in", "out")
+        }
         return block | {"feed_forward": own}
 
     same = [params[0], *map(of_the_expert, params[1:-1]), params[-1]]
     x = jnp.array([[0, 1, 2, 3, 0, 1]])
     np.testing.assert_allclose(
-        outputs(mixture, params, x)["logits"], outputs(dense, same, x)["logits"], rtol=1e-5, atol=1e-6
+        outputs(mixture, params, x)["logits"],
+        outputs(dense, same, x)["logits"],
+        rtol=1e-5,
+        atol=1e-6,
     )
     np.testing.assert_allclose(outputs(mixture, params, x)["balance 1"], 1, rtol=1e-6)
 
@@ -222,7 +243,9 @@ def test_recorded_loads_add_up_and_balance_is_part_of_the_objective_only():
     assert sum(loads[3:]) == pytest.approx(2, rel=1e-5)
     inside = outputs(problem, params, batch[0])
     balance = (inside["balance 1"] + inside["balance 2"]).mean() / 2
-    extra = jax.jit(problem.model.network.loss)(params, None, batch, KEY)[0] - values["validation_loss"]
+    extra = (
+        jax.jit(problem.model.network.loss)(params, None, batch, KEY)[0] - values["validation_loss"]
+    )
     assert values["validation_auxiliary_loss"] == pytest.approx(float(extra), rel=1e-4)
     assert float(extra) == pytest.approx(weight * float(balance), rel=1e-4)
 
@@ -234,7 +257,10 @@ def test_recorded_loads_add_up_and_balance_is_part_of_the_objective_only():
     [
         ("moe", SMALL["moe"] | {"balance": 10.0}),
         ("language_model", TEXT | {"dropout": 0.3, "reversible": True}),
-        ("image_classifier", {"network": {"kind": "resnet18", "widths": (2, 3), "blocks_per_group": 1}}),
+        (
+            "image_classifier",
+            {"network": {"kind": "resnet18", "widths": (2, 3), "blocks_per_group": 1}},
+        ),
     ],
 )
 def test_stages_compute_the_objective_and_the_state_of_the_whole_network(kind, options):
@@ -261,7 +287,11 @@ def test_the_language_model_trains_by_stages_and_with_mup(method):
             decentral.Pipeline(),
             {"reversible": True, "compute_dtype": "bfloat16"},
         ),
-        "dfa": (Gossip(optimizer=adam, feedback=Feedback()), decentral.Poisson(), {"tie_embeddings": True}),
+        "dfa": (
+            Gossip(optimizer=adam, feedback=Feedback()),
+            decentral.Poisson(),
+            {"tie_embeddings": True},
+        ),
         "mulo": (
             Gossip(optimizer={"kind": "learned", "meta_parameters": "mulo_small"}),
             decentral.Poisson(),
@@ -270,7 +300,9 @@ def test_the_language_model_trains_by_stages_and_with_mup(method):
     }[method]
     problem = PROBLEMS["language_model"](3, dropout=0.1, **TEXT | options)
     graph = decentral.topology.named("path", n=3)
-    result = decentral.simulate(problem, graph, algorithm, protocol, stop=200.0, record=Record(count=1))
+    result = decentral.simulate(
+        problem, graph, algorithm, protocol, stop=200.0, record=Record(count=1)
+    )
     first, last = result.metrics["validation_loss"][0]
     assert last < first - 1
 
@@ -279,22 +311,29 @@ def test_the_language_model_trains_by_stages_and_with_mup(method):
 def test_a_batch_is_one_product_per_layer():
     problem = small("mlp", hidden=(32,), **SHUFFLED)
     params = jax.eval_shape(problem.initial, KEY)
-    lowered = jax.jit(problem.gradient).lower(params, problem.shards, jnp.int32(0), KEY, jnp.uint32(0))
+    lowered = jax.jit(problem.gradient).lower(
+        params, problem.shards, jnp.int32(0), KEY, jnp.uint32(0)
+    )
     products = [line for line in lowered.as_text().splitlines() if "dot_general" in line]
-    # There are two forward products, two for the weight gradients, and one backward through the second layer.
+    # There are two forward products, two for the weight gradients, and one backward through
+    # the second layer.
     assert len(products) == 5
     assert not any("batching_dims" in line for line in products)
 
 
-# -- shuffling ---------------------------------------------------------------------------------------------------------
+# -- shuffling -------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3, 8, 61, 1438])
 def test_a_shuffle_is_a_permutation(size):
     keys = jax.random.split(KEY, 50)
-    orders = jax.jit(jax.vmap(lambda key: shuffled(key, jnp.arange(size, dtype=jnp.uint32), size)))(keys)
-    np.testing.assert_array_equal(np.sort(orders, axis=1), np.broadcast_to(np.arange(size), orders.shape))
+    orders = jax.jit(jax.vmap(lambda key: shuffled(key, jnp.arange(size, dtype=jnp.uint32), size)))(
+        keys
+    )
+    np.testing.assert_array_equal(
+        np.sort(orders, axis=1), np.broadcast_to(np.arange(size), orders.shape)
+    )
     if size > 50:
         assert len(np.unique(np.asarray(orders), axis=0)) == 50
 
@@ -304,7 +343,9 @@ def test_a_shuffle_is_a_permutation(size):
 def test_every_order_is_equally_likely(size):
     draws, orders = 48_000, math.factorial(size)
     keys = jax.random.split(jax.random.key(7), draws)
-    drawn = jax.jit(jax.vmap(lambda key: shuffled(key, jnp.arange(size, dtype=jnp.uint32), size)))(keys)
+    drawn = jax.jit(jax.vmap(lambda key: shuffled(key, jnp.arange(size, dtype=jnp.uint32), size)))(
+        keys
+    )
     _, counts = np.unique(np.asarray(drawn), axis=0, return_counts=True)
     assert len(counts) == orders
     # Chi-squares with 5 and 23 degrees of freedom exceed 45 and 80 for one seed in 7e7 and in 3e7.
@@ -314,9 +355,15 @@ def test_every_order_is_equally_likely(size):
 
 @pytest.mark.slow
 def test_adjacent_positions_of_a_shuffle_are_uniformly_distributed():
-    """All 132 pairs of values at positions 0 and 1 of a shuffle of 12 are equally likely, with keys derived as in a run."""
+    """All 132 pairs of values at positions 0 and 1 of a shuffle of 12 are equally likely, with
+    keys derived as in a run.
+    """
     pairs = jax.jit(
-        jax.vmap(lambda epoch: shuffled(jax.random.fold_in(KEY, epoch), jnp.arange(2, dtype=jnp.uint32), 12))
+        jax.vmap(
+            lambda epoch: shuffled(
+                jax.random.fold_in(KEY, epoch), jnp.arange(2, dtype=jnp.uint32), 12
+            )
+        )
     )(jnp.arange(66_000, dtype=jnp.uint32))
     _, counts = np.unique(np.asarray(pairs), axis=0, return_counts=True)
     assert len(counts) == 132
@@ -345,12 +392,16 @@ def test_epochs_of_workers_with_unequal_shards():
             orders[worker, epoch] = tuple(together)
     # The epochs of a worker differ. With 12 samples, two orders coincide for only one seed in 3e7.
     assert len({orders[2, epoch] for epoch in range(epochs)}) == epochs
-    # The omitted samples change between epochs. Of 5 samples, the same one is always omitted for one seed in 3,000.
+    # The omitted samples change between epochs. Of 5 samples, the same one is always omitted for
+    # one seed in 3,000.
     assert len({frozenset(orders[0, epoch]) for epoch in range(epochs)}) > 1
 
 
 def identity(n=4, m=6, unit=1.0):
-    """Return a problem in which a sample is its own gradient. The samples are 1, 10, 100, ... times ``unit``."""
+    """Return a problem in which a sample is its own gradient.
+
+    The samples are 1, 10, 100, ... times ``unit``.
+    """
     data = [unit * np.array([[10.0**k] for k in range(m)])]
     return from_sample_loss(
         lambda x, s: jnp.vdot(x, s), np.zeros(1), data, batch_size=1, sampling="shuffle", sharing=n
@@ -367,7 +418,10 @@ def gradients_only(n, each, seed):
 
 @pytest.mark.slow
 def test_a_run_goes_through_the_samples_epoch_by_epoch():
-    """After each epoch a worker's sum of gradients is the sum of all samples. Within an epoch, workers and seeds differ."""
+    """After each epoch a worker's sum of gradients is the sum of all samples.
+
+    Within an epoch, workers and seeds differ.
+    """
     n, m = 4, 6
     still = Gossip(optimizer={"kind": "sgd", "learning_rate": 1.0})
 
@@ -378,8 +432,8 @@ def test_a_run_goes_through_the_samples_epoch_by_epoch():
 
     for epoch in (1, 2):
         np.testing.assert_array_equal(after(epoch * m), epoch * 111_111)
-    # Sums of powers of ten identify the samples. Four equal workers, or two equal collections of sets, occur for one seed in
-    # 10^4.
+    # Sums of powers of ten identify the samples. Four equal workers, or two equal collections of
+    # sets, occur for one seed in 10^4.
     half = after(3), after(3, seed=1), after(m + 3) - 111_111
     for sums in half:
         digits = np.array([[int(d) for d in f"{int(s):06d}"] for s in sums])
@@ -389,7 +443,7 @@ def test_a_run_goes_through_the_samples_epoch_by_epoch():
     assert all(not np.array_equal(a, b) for a, b in itertools.combinations(half, 2))
 
 
-# -- shared data -------------------------------------------------------------------------------------------------------
+# -- shared data -----------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -406,20 +460,24 @@ def test_shared_data_are_stored_once_for_all_workers():
     full = small("mlp", 50, partition="shared")
     for worker in (0, 49):
         one = jax.jit(full.gradient)(x, full.shards, jnp.int32(worker), KEY, jnp.uint32(0))
-        jax.tree.map(functools.partial(np.testing.assert_allclose, rtol=1e-5, atol=1e-7), one, whole)
+        jax.tree.map(
+            functools.partial(np.testing.assert_allclose, rtol=1e-5, atol=1e-7), one, whole
+        )
     assert heterogeneity(many, x) == 0
 
 
 @pytest.mark.slow
 def test_noise_of_shuffled_batches_is_that_of_drawing_without_replacement():
-    """sigma^2 = S^2 (1/B - 1/m), S^2 the unbiased variance of the sample gradients (Cochran, Sampling Techniques, 2.3)."""
+    """sigma^2 = S^2 (1/B - 1/m), S^2 the unbiased variance of the sample gradients (Cochran,
+    Sampling Techniques, 2.3).
+    """
     data = [np.random.default_rng(0).normal(size=(12, 3))]
     problem = from_sample_loss(
         lambda x, s: jnp.vdot(x, s), np.zeros(3), data, batch_size=4, sampling="shuffle", sharing=5
     )
     expected = data[0].var(0, ddof=1).sum() * (1 / 4 - 1 / 12)
-    # The tolerance is six standard errors of 5 x 3,000 draws with a coefficient of variation below 1. The three draws of an epoch
-    # are dependent.
+    # The tolerance is six standard errors of 5 x 3,000 draws with a coefficient of variation
+    # below 1. The three draws of an epoch are dependent.
     found = gradient_noise(problem, jnp.zeros(3), KEY, draws=3000)
     assert found == pytest.approx(expected, rel=6 * np.sqrt(3 / 15_000))
 
@@ -437,7 +495,9 @@ def test_the_optimum_of_shared_data_does_not_depend_on_weights():
 
 @pytest.mark.slow
 def test_seeds_with_shared_data_of_their_own():
-    """After an epoch, x is minus the sum of the seed's own samples, and the loss is taken on them."""
+    """After an epoch, x is minus the sum of the seed's own samples, and the loss
+    is taken on them.
+    """
     n, m, units = 3, 6, np.array([1.0, 2.0])
     problems = [identity(n, m, unit) for unit in units]
     assert len(stack_shards(problems)["count"]) == 2
@@ -445,10 +505,12 @@ def test_seeds_with_shared_data_of_their_own():
     still = Gossip(optimizer={"kind": "sgd", "learning_rate": 1.0})
     result = decentral.replay(trace, problems, still, record=Record(count=1))
     np.testing.assert_array_equal(np.asarray(result.final.x)[:, 0], -111_111 * np.repeat(units, n))
-    np.testing.assert_allclose(result.metrics["loss"][:, -1], -((111_111 * units) ** 2) / m, rtol=1e-14)
+    np.testing.assert_allclose(
+        result.metrics["loss"][:, -1], -((111_111 * units) ** 2) / m, rtol=1e-14
+    )
 
 
-# -- runs --------------------------------------------------------------------------------------------------------------
+# -- runs ------------------------------------------------------------------------------------------
 
 MOMENTUM = {"kind": "sgd", "learning_rate": 0.05, "momentum": 0.9}
 
@@ -458,7 +520,9 @@ def test_fewer_recorded_workers_leave_the_averaged_model_alone():
     graph, algorithm = decentral.topology.named("ring", n=4), A2CiD2(optimizer=MOMENTUM)
     problem = decentral.problem.quadratic(4, d=2, dtype="float32")
     one, every = (
-        decentral.simulate(problem, graph, algorithm, stop=5.0, record=Record(count=1, workers=k)).metrics
+        decentral.simulate(
+            problem, graph, algorithm, stop=5.0, record=Record(count=1, workers=k)
+        ).metrics
         for k in (1, 16)
     )
     np.testing.assert_allclose(one["loss"], every["loss"], rtol=1e-6)
@@ -466,7 +530,9 @@ def test_fewer_recorded_workers_leave_the_averaged_model_alone():
     assert every["loss_workers"][0, -1] < every["loss_worst"][0, -1]
     with raises_invalid("record.workers"):
         Record(workers=-1)
-    none = decentral.simulate(problem, graph, algorithm, stop=5.0, record=Record(count=1, workers=0)).metrics
+    none = decentral.simulate(
+        problem, graph, algorithm, stop=5.0, record=Record(count=1, workers=0)
+    ).metrics
     assert set(every) - set(none) == {"loss_workers", "loss_worst"}
     np.testing.assert_allclose(none["loss"], every["loss"], rtol=1e-6)
 
@@ -476,7 +542,9 @@ def test_single_deep_models_are_recorded_on_held_out_data():
     graph, algorithm = decentral.topology.named("ring", n=4), A2CiD2(optimizer=MOMENTUM)
     for fraction in (None, 0.0):
         problem = small("mlp", validation_fraction=fraction, **SHUFFLED)
-        metrics = decentral.simulate(problem, graph, algorithm, stop=5.0, record=Record(count=1)).metrics
+        metrics = decentral.simulate(
+            problem, graph, algorithm, stop=5.0, record=Record(count=1)
+        ).metrics
         of_one = {"loss_workers", "loss_worst", "train_accuracy_workers"}
         assert {"loss", "train_accuracy"} <= set(metrics)
         if fraction is None:
@@ -488,12 +556,16 @@ def test_single_deep_models_are_recorded_on_held_out_data():
 
 @pytest.mark.slow
 def test_large_data_sets_are_evaluated_in_chunks():
-    """Means cover all samples, even if their number exceeds the chunk size and is not a multiple of it."""
+    """Means cover all samples, even if their number exceeds the chunk size and is not
+    a multiple of it.
+    """
     problem = small("mlp", dtype="float64", partition="shared")
     params, shard = problem.initial(KEY), row(problem)
     assert len(shard["samples"][1]) == 1438
     expected = jax.jit(problem.model.network.evaluate)(params, None, shard["samples"])
-    assert float(jax.jit(problem.loss)(params, shard)) == pytest.approx(float(expected["loss"]), rel=1e-12)
+    assert float(jax.jit(problem.loss)(params, shard)) == pytest.approx(
+        float(expected["loss"]), rel=1e-12
+    )
     metrics = problem.evaluate_model(params, None, None)
     assert metrics["loss"] == pytest.approx(float(expected["loss"]), rel=1e-12)
     assert metrics["train_accuracy"] == pytest.approx(float(expected["accuracy"]), rel=1e-12)
@@ -511,7 +583,9 @@ def trained(problem, steps: int, learning_rate: float):
             change, state = adam.update(gradient, state, params)
             return (optax.apply_updates(params, change), state), None
 
-        return jax.lax.scan(step, (params, adam.init(params)), jnp.arange(steps, dtype=jnp.uint32))[0][0]
+        return jax.lax.scan(step, (params, adam.init(params)), jnp.arange(steps, dtype=jnp.uint32))[
+            0
+        ][0]
 
     return learn(problem.initial(KEY))
 
@@ -526,19 +600,25 @@ def test_the_mlp_reads_digits():
 
 @pytest.mark.slow
 def test_a_network_learns_a_language_up_to_its_entropy_and_not_beyond():
-    language = LANGUAGE | {"sequences": 1024, "validation_sequences": 512, "width": 16, "concentration": 0.5}
+    language = LANGUAGE | {
+        "sequences": 1024,
+        "validation_sequences": 512,
+        "width": 16,
+        "concentration": 0.5,
+    }
     problem = PROBLEMS["moe"](2, partition="shared", batch_size=16, sampling="shuffle", **language)
     params = trained(problem, 300, 1e-2)
     inputs, targets = validation_batch(problem)
     losses = jax.vmap(cross_entropy)(outputs(problem, params, inputs)["logits"], targets)
     found = problem.evaluate_model(params, None, None)["validation_loss"]
-    # The tolerance is five standard errors of the mean of 512 sequences, which fails for one seed in two million.
+    # The tolerance is five standard errors of the mean of 512 sequences, which fails for one
+    # seed in two million.
     error = 5 * float(losses.std()) / np.sqrt(len(losses))
     assert problem.best_loss - error < found < problem.best_loss + 0.05 + error
     assert problem.best_loss + 0.05 + error < math.log(4) - 0.2
 
 
-# -- bad input ---------------------------------------------------------------------------------------------------------
+# -- bad input -------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -549,8 +629,16 @@ def test_a_network_learns_a_language_up_to_its_entropy_and_not_beyond():
         ("mlp", {"data": "markov"}, raises_invalid("problem.data", got="markov")),
         ("transformer", {"data": "digits"}, raises_invalid("problem.data", got="digits")),
         ("mlp", {"data": "libsvm"}, raises_invalid("problem.path", got=None)),
-        ("mlp", {"data": "libsvm", "path": "nowhere.svm"}, raises_invalid("problem.path", got="nowhere.svm")),
-        ("mlp", {"data": "cifar10", "path": "nowhere"}, raises_invalid("problem.path", got="nowhere")),
+        (
+            "mlp",
+            {"data": "libsvm", "path": "nowhere.svm"},
+            raises_invalid("problem.path", got="nowhere.svm"),
+        ),
+        (
+            "mlp",
+            {"data": "cifar10", "path": "nowhere"},
+            raises_invalid("problem.path", got="nowhere"),
+        ),
         ("mlp", {"path": "here"}, raises_invalid("problem.path", "'digits'", got="here")),
         (
             "mlp",
@@ -563,7 +651,11 @@ def test_a_network_learns_a_language_up_to_its_entropy_and_not_beyond():
         ("mlp", {"initial": "zeros"}, raises_invalid("problem.initial", got="zeros")),
         ("mlp", {"hidden": (0,)}, raises_invalid("problem.hidden", got=0)),
         ("mlp", {"partition": "shared", "n": 0}, raises_invalid("problem.n", got=0)),
-        ("mlp", {"batch_size": 500, "sampling": "shuffle"}, raises_invalid("problem.batch_size", got=500)),
+        (
+            "mlp",
+            {"batch_size": 500, "sampling": "shuffle"},
+            raises_invalid("problem.batch_size", got=500),
+        ),
         ("mlp", {"reversible": True}, raises_invalid("problem.blocks", got=0)),
         ("transformer", {"width": 9}, raises_invalid("problem.heads", 9)),
         ("moe", {"experts": 2, "top_k": 3}, raises_invalid("problem.top_k", 1, 2)),

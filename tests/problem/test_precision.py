@@ -1,4 +1,6 @@
-"""Tests of low-precision emulation: all three products of a layer match NumPy with ml_dtypes, also under ``vmap``."""
+"""Tests of low-precision emulation: all three products of a layer match NumPy with ml_dtypes,
+also under ``vmap``.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,14 @@ ROUNDED = PRECISIONS[1:]
 LARGE = ("transformer", "moe")
 # XLA's older code generator rounds to float8 by way of float16, and so rounds twice.
 blockwise = usual_jit(mxfp8, static_argnums=1)
-LANGUAGE = {"vocabulary": 4, "order": 1, "length": 6, "sequences": 64, "validation_sequences": 16, "width": 8}
+LANGUAGE = {
+    "vocabulary": 4,
+    "order": 1,
+    "length": 6,
+    "sequences": 64,
+    "validation_sequences": 16,
+    "width": 8,
+}
 SMALL = {
     "mlp": {"data": "clusters", "hidden": (8,)},
     "transformer": LANGUAGE | {"blocks": 1},
@@ -31,7 +40,7 @@ SMALL = {
 }
 
 
-# -- the same in NumPy, value by value or block by block -----------------------------------------------------------------
+# -- the same in NumPy, value by value or block by block -------------------------------------------
 
 
 def e4m3(x):
@@ -69,8 +78,12 @@ REFERENCE = {
 
 
 def by_hand(precision, x, weight, cotangent):
-    """Return the output and the gradients of input and weight, computed from rounded operands with sums in float64."""
-    value, grade = (lambda a, axis, f=f: f(a, axis).astype(np.float64) for f in REFERENCE[precision])
+    """Return the output and the gradients of input and weight, computed from rounded operands
+    with sums in float64.
+    """
+    value, grade = (
+        lambda a, axis, f=f: f(a, axis).astype(np.float64) for f in REFERENCE[precision]
+    )
     return (
         value(x, 1) @ value(weight, 0),
         grade(cotangent, 1) @ value(weight, 1).T,
@@ -81,15 +94,20 @@ def by_hand(precision, x, weight, cotangent):
 def normal(*shape, seed=0, spread=3.0):
     """Return random values that span many powers of two."""
     rng = np.random.default_rng([seed, *shape])
-    return (rng.normal(size=shape) * np.exp2(rng.normal(scale=spread, size=shape))).astype(np.float32)
+    return (rng.normal(size=shape) * np.exp2(rng.normal(scale=spread, size=shape))).astype(
+        np.float32
+    )
 
 
 def close(got, expected):
-    """Assert equality up to float32 rounding of the sums. The products of rounded operands are exact."""
+    """Assert equality up to float32 rounding of the sums.
+
+    The products of rounded operands are exact.
+    """
     np.testing.assert_allclose(got, expected, rtol=1e-5, atol=1e-5 * np.abs(expected).max())
 
 
-# -- MXFP8 ---------------------------------------------------------------------------------------------------------------
+# -- MXFP8 -----------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -105,7 +123,9 @@ def test_blocks_are_those_of_ml_dtypes_bit_for_bit(shape, axis):
 
 @pytest.mark.slow
 def test_every_exponent_and_every_tie():
-    """Test all e4m3 values, their midpoints and the neighbors of these, in blocks whose maximum fixes the scale at 1."""
+    """Test all e4m3 values, their midpoints and the neighbors of these, in blocks whose maximum
+    fixes the scale at 1.
+    """
     grid = np.arange(256, dtype=np.uint8).view(ml_dtypes.float8_e4m3fn).astype(np.float32)
     grid = np.sort(grid[np.isfinite(grid)])
     half = (grid[1:] + grid[:-1]) / 2
@@ -160,7 +180,9 @@ def test_other_blocks_do_not_notice():
         y = x.copy()
         y[0, 40] = bad
         same = np.asarray(blockwise(y, -1))[0, [*range(32), *range(64, 96)]]
-        np.testing.assert_array_equal(same, np.asarray(blockwise(x, -1))[0, [*range(32), *range(64, 96)]])
+        np.testing.assert_array_equal(
+            same, np.asarray(blockwise(x, -1))[0, [*range(32), *range(64, 96)]]
+        )
 
 
 @pytest.mark.slow
@@ -175,7 +197,7 @@ def test_errors_are_within_half_a_step():
     assert 2**-4 < error[saturated].max() <= 2**-3
 
 
-# -- bfloat16 and per-tensor FP8 -----------------------------------------------------------------------------------------
+# -- bfloat16 and per-tensor FP8 -------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -184,13 +206,15 @@ def test_one_scale_for_a_matrix(dtype, largest):
     x = normal(40, 9)
     matrixwise = usual_jit(lambda x: fp8_tensor(x, -1, getattr(jnp, dtype)))
     # not bit for bit: XLA divides by a quotient in another order
-    np.testing.assert_allclose(matrixwise(x), whole(x, getattr(ml_dtypes, dtype), largest), rtol=1e-6)
+    np.testing.assert_allclose(
+        matrixwise(x), whole(x, getattr(ml_dtypes, dtype), largest), rtol=1e-6
+    )
     assert not np.asarray(matrixwise(0 * x)).any()
     x[3, 4] = np.inf
     assert np.isnan(matrixwise(x)).all()
 
 
-# -- products ------------------------------------------------------------------------------------------------------------
+# -- products --------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -220,7 +244,8 @@ def test_all_three_products_have_rounded_operands(precision, sizes):
     ["mxfp8", "bfloat16", "fp8_tensor"],
 )
 def test_samples_of_a_batch_are_one_matrix_and_experts_and_workers_are_not(precision):
-    """As in a run, workers are mapped outside the gradient, samples inside it, and experts inside the model.
+    """As in a run, workers are mapped outside the gradient, samples inside it, and experts
+    inside the model.
 
     Seven tokens do not fill a block.
     """
@@ -246,15 +271,18 @@ def test_samples_of_a_batch_are_one_matrix_and_experts_and_workers_are_not(preci
             close(to_weight[i, e], wgrad)
             total = total + dgrad
         close(to_x[i].reshape(-1, 5), total)
-    close(forward.reshape(-1, 4), by_hand(precision, x[0].reshape(-1, 5), weight[0, 0], np.ones((42, 4)))[0])
+    close(
+        forward.reshape(-1, 4),
+        by_hand(precision, x[0].reshape(-1, 5), weight[0, 0], np.ones((42, 4)))[0],
+    )
 
 
 @pytest.mark.slow
 def test_gradients_agree_with_and_without_vmap():
     x, weight, cotangents = normal(32, 8), normal(8, 4), normal(3, 32, 4)
-    together = usual_jit(lambda cotangents: jax.vmap(jax.vjp(product("mxfp8"), x, weight)[1])(cotangents))(
-        cotangents
-    )
+    together = usual_jit(
+        lambda cotangents: jax.vmap(jax.vjp(product("mxfp8"), x, weight)[1])(cotangents)
+    )(cotangents)
     for i, cotangent in enumerate(cotangents):
         for a, b in zip(together, by_hand("mxfp8", x, weight, cotangent)[1:], strict=True):
             close(a[i], b)
@@ -278,14 +306,18 @@ def test_in_a_loop_and_in_float64():
     total, _ = usual_jit(lambda x: jax.lax.scan(one, jnp.zeros_like(weight), x))(x)
     outputs = [by_hand("mxfp8", sample, weight, np.zeros((6, 3)))[0] for sample in x]
     close(
-        total, sum(by_hand("mxfp8", a, weight, 2 * np.float32(y))[2] for a, y in zip(x, outputs, strict=True))
+        total,
+        sum(
+            by_hand("mxfp8", a, weight, 2 * np.float32(y))[2]
+            for a, y in zip(x, outputs, strict=True)
+        ),
     )
     wide = usual_jit(multiply)(jnp.asarray(x[0], jnp.float64), jnp.asarray(weight, jnp.float64))
     assert wide.dtype == np.float64
     np.testing.assert_allclose(wide, outputs[0], rtol=1e-14)
 
 
-# -- problems ------------------------------------------------------------------------------------------------------------
+# -- problems --------------------------------------------------------------------------------------
 
 
 def make(kind, **options):
@@ -293,7 +325,9 @@ def make(kind, **options):
 
 
 def some_params(init):
-    """Return random parameters with a scale that suits a fan-in of about 16, without compiling ``init``."""
+    """Return random parameters with a scale that suits a fan-in of about 16, without
+    compiling ``init``.
+    """
     rng = np.random.default_rng(0)
     return jax.tree.map(
         lambda leaf: np.float32(0.25 * rng.normal(size=leaf.shape)), jax.eval_shape(init, KEY)
@@ -342,7 +376,12 @@ def test_only_the_linear_layers_are_rounded():
     rounded, plain = make("moe", precision="mxfp8"), make("moe")
     params = some_params(plain.initial)
     layers = params[1]
-    for part in (layers["mix"], layers["out"], layers["feed_forward"]["in"], layers["feed_forward"]["out"]):
+    for part in (
+        layers["mix"],
+        layers["out"],
+        layers["feed_forward"]["in"],
+        layers["feed_forward"]["out"],
+    ):
         part["weight"] *= 0  # zeros are exact
     x = jnp.array([[0, 1, 2, 3, 0, 1]])
     both = usual_jit(

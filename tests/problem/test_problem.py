@@ -1,4 +1,5 @@
-"""Tests of the convex problems: gradients, curvature, minimizers, sampling, partitions and invalid input.
+"""Tests of the convex problems: gradients, curvature, minimizers, sampling, partitions
+and invalid input.
 
 Statistical tests have fixed seeds; their false-alarm rate for another seed is stated.
 """
@@ -43,7 +44,8 @@ from tests.helpers.recorded import noise_table_from_events
 jax.config.update("jax_enable_x64", True)
 
 KEY = jax.random.key(0)
-# The problem digits has 650 parameters, so only slow tests compute its Hessians. The others use a small softmax.
+# The problem digits has 650 parameters, so only slow tests compute its Hessians. The others use
+# a small softmax.
 WITH_HESSIAN = [
     *("quadratic", "least_squares", "logistic", "softmax"),
     *(pytest.param(name, marks=pytest.mark.slow) for name in ("breast_cancer", "digits")),
@@ -109,7 +111,7 @@ def mlp_loss(params, sample):
     return (hidden @ params["out"] - sample["y"]) ** 2
 
 
-# ---------------------------------------------------------------------------------------------- gradients and losses
+# ----------------------------------------------------------------------------- gradients and losses
 
 
 @pytest.mark.slow
@@ -121,7 +123,9 @@ def test_full_gradient_is_the_derivative_of_the_loss(name):
     flat, unravel = ravel_pytree(x)
     direction = np.random.default_rng(1).normal(size=flat.size)
     step = 1e-5
-    ends = [jax.jit(problem.loss)(unravel(flat + sign * step * direction), shard) for sign in (1, -1)]
+    ends = [
+        jax.jit(problem.loss)(unravel(flat + sign * step * direction), shard) for sign in (1, -1)
+    ]
     derivative = ravel_pytree(problem.full_gradient(x, shard))[0] @ direction
     np.testing.assert_allclose(derivative, (ends[0] - ends[1]) / (2 * step), rtol=1e-6)
 
@@ -156,10 +160,16 @@ def test_quadratic_matches_its_formula(ndim):
     problem = Quadratic.of(given_, centers)
     for i in range(n):
         away = x - centers[i]
-        np.testing.assert_allclose(problem.loss(x, row(problem, i)), away @ dense[i] @ away / 2, rtol=1e-12)
-        np.testing.assert_allclose(problem.full_gradient(x, row(problem, i)), dense[i] @ away, rtol=1e-12)
+        np.testing.assert_allclose(
+            problem.loss(x, row(problem, i)), away @ dense[i] @ away / 2, rtol=1e-12
+        )
+        np.testing.assert_allclose(
+            problem.full_gradient(x, row(problem, i)), dense[i] @ away, rtol=1e-12
+        )
     eigenvalues = np.linalg.eigvalsh(dense)
-    np.testing.assert_allclose([problem.mu, problem.L], [eigenvalues.min(), eigenvalues.max()], rtol=1e-12)
+    np.testing.assert_allclose(
+        [problem.mu, problem.L], [eigenvalues.min(), eigenvalues.max()], rtol=1e-12
+    )
     best = np.linalg.solve(dense.sum(0), np.einsum("nij,nj->i", dense, centers))
     np.testing.assert_allclose(problem.optimum, best, rtol=1e-12)
 
@@ -169,14 +179,20 @@ def test_linear_models_match_their_formulas():
     rng = np.random.default_rng(0)
     a, b, x = rng.normal(size=(2, 6, 3)), rng.choice([-1.0, 1.0], (2, 6)), rng.normal(size=3)
     squares = least_squares_from_arrays(a, b)
-    np.testing.assert_allclose(squares.loss(x, row(squares, 1)), np.mean((a[1] @ x - b[1]) ** 2), rtol=1e-12)
     np.testing.assert_allclose(
-        jax.jit(squares.full_gradient)(x, row(squares, 1)), 2 / 6 * a[1].T @ (a[1] @ x - b[1]), rtol=1e-12
+        squares.loss(x, row(squares, 1)), np.mean((a[1] @ x - b[1]) ** 2), rtol=1e-12
+    )
+    np.testing.assert_allclose(
+        jax.jit(squares.full_gradient)(x, row(squares, 1)),
+        2 / 6 * a[1].T @ (a[1] @ x - b[1]),
+        rtol=1e-12,
     )
     log = logistic_from_arrays(a, b, l2=0.7)
     margin = b[1] * (a[1] @ x)
     np.testing.assert_allclose(
-        jax.jit(log.loss)(x, row(log, 1)), np.mean(np.log1p(np.exp(-margin))) + 0.35 * x @ x, rtol=1e-12
+        jax.jit(log.loss)(x, row(log, 1)),
+        np.mean(np.log1p(np.exp(-margin))) + 0.35 * x @ x,
+        rtol=1e-12,
     )
     np.testing.assert_allclose(
         jax.jit(log.full_gradient)(x, row(log, 1)),
@@ -226,7 +242,11 @@ def test_no_implicit_promotion_and_the_dtype_asked_for(name):
                 ],
                 KEY,
             )
-            assert {leaf.dtype for leaf in jax.tree.leaves(out)} == {np.dtype(dtype)} == {problem.dtype}
+            assert (
+                {leaf.dtype for leaf in jax.tree.leaves(out)}
+                == {np.dtype(dtype)}
+                == {problem.dtype}
+            )
 
 
 @pytest.mark.slow
@@ -244,7 +264,7 @@ def test_train_accuracy_adds_up_over_unequal_shards():
     assert right.sum() == expected
 
 
-# ------------------------------------------------------------------------------------------------------ mini-batches
+# ------------------------------------------------------------------------------------- mini-batches
 
 
 @pytest.mark.slow
@@ -252,9 +272,9 @@ def test_mini_batches_are_unbiased():
     problem = small("logistic", batch_size=3)
     x, draws = somewhere(problem), 20_000
     keys = jax.random.split(jax.random.key(5), draws)
-    grads = jax.vmap(lambda k: jax.jit(problem.gradient)(x, problem.shards, jnp.int32(2), k, jnp.uint32(0)))(
-        keys
-    )
+    grads = jax.vmap(
+        lambda k: jax.jit(problem.gradient)(x, problem.shards, jnp.int32(2), k, jnp.uint32(0))
+    )(keys)
     error = grads.mean(0) - jax.jit(problem.full_gradient)(x, row(problem, 2))
     # One of 4 normal coordinates exceeds 5 standard deviations for 2 seeds in a million.
     assert (jnp.abs(error) < 5 * grads.std(0) / np.sqrt(draws)).all()
@@ -306,7 +326,9 @@ def test_mini_batches_draw_every_own_sample_equally_often_and_no_other():
     for worker, own in enumerate(data):
         keys = jax.random.split(jax.random.key(worker), draws)
         got = jax.vmap(
-            lambda k, w=worker: jax.jit(problem.gradient)(0.0, problem.shards, jnp.int32(w), k, jnp.uint32(0))
+            lambda k, w=worker: jax.jit(problem.gradient)(
+                0.0, problem.shards, jnp.int32(w), k, jnp.uint32(0)
+            )
         )(keys)
         values, counts = np.unique(np.asarray(got), return_counts=True)
         np.testing.assert_array_equal(values, own)
@@ -316,7 +338,9 @@ def test_mini_batches_draw_every_own_sample_equally_often_and_no_other():
 
 @pytest.mark.slow
 def test_draws_depend_on_the_key_alone():
-    single, double = (small("logistic", batch_size=2, dtype=dtype) for dtype in ("float32", "float64"))
+    single, double = (
+        small("logistic", batch_size=2, dtype=dtype) for dtype in ("float32", "float64")
+    )
     x = somewhere(double)
 
     def draw(problem, key, worker=1):
@@ -334,7 +358,7 @@ def test_draws_depend_on_the_key_alone():
     assert np.abs(draw(double, KEY) - draw(double, jax.random.key(1))).max() > 1e-3
 
 
-# ----------------------------------------------------------------------------------------------- padding and stacking
+# ----------------------------------------------------------------------------- padding and stacking
 
 
 def log_loss(x, sample):
@@ -347,9 +371,11 @@ def log_loss(x, sample):
 def test_padding_changes_nothing(counts, seed):
     rng = np.random.default_rng(seed)
     data = [(rng.normal(size=(m, 2)), rng.normal(size=m)) for m in counts]
-    other = [(rng.normal(size=(8, 2)), rng.normal(size=8))]  # one shape for all examples: one compilation
+    # one shape for all examples: one compilation
+    other = [(rng.normal(size=(8, 2)), rng.normal(size=8))]
     problem, longer = (
-        from_sample_loss(log_loss, np.zeros(2), d, accuracy=lambda x, s: s[1] > 0) for d in (data, other)
+        from_sample_loss(log_loss, np.zeros(2), d, accuracy=lambda x, s: s[1] > 0)
+        for d in (data, other)
     )
     shards = stack_shards([problem, longer])
     x = jnp.zeros(2) if seed % 2 else jnp.asarray(rng.normal(size=2))
@@ -358,7 +384,9 @@ def test_padding_changes_nothing(counts, seed):
         shard = jax.tree.map(lambda leaf, i=i: leaf[i], shards)
         np.testing.assert_allclose(problem.loss(x, shard), expected, rtol=1e-12, atol=1e-12)
         derivative = np.mean(2 * (a @ x)[:, None] * a / (b**2 + (a @ x) ** 2)[:, None], axis=0)
-        np.testing.assert_allclose(problem.full_gradient(x, shard), derivative, rtol=1e-10, atol=1e-12)
+        np.testing.assert_allclose(
+            problem.full_gradient(x, shard), derivative, rtol=1e-10, atol=1e-12
+        )
         right, total = problem.train_metrics(x, shard)["accuracy"]
         assert (right, total) == (np.sum(b > 0), len(b))
 
@@ -373,7 +401,9 @@ def test_stacked_problems_keep_their_gradients(name):
     for k, problem in enumerate(problems):
         for worker in (0, 4):
             alone = problem.gradient(x, problem.shards, jnp.int32(worker), KEY, jnp.uint32(0))
-            together = problems[0].gradient(x, shards, jnp.int32(5 * k + worker), KEY, jnp.uint32(0))
+            together = problems[0].gradient(
+                x, shards, jnp.int32(5 * k + worker), KEY, jnp.uint32(0)
+            )
             np.testing.assert_array_equal(alone, together)
 
 
@@ -385,7 +415,7 @@ def test_stacking_rejects_incompatible_problems():
         stack_shards([small("logistic"), small("logistic", d=7)])
 
 
-# ------------------------------------------------------------------------------------------------------ noise tables
+# ------------------------------------------------------------------------------------- noise tables
 
 
 @pytest.mark.slow
@@ -415,7 +445,8 @@ def test_recorded_noise_is_read_by_worker_and_count():
 @pytest.mark.slow
 def test_stacked_noise_tables_of_unequal_length_still_end_in_nan():
     short, long = (
-        Quadratic.of(np.ones(2), np.zeros((2, 1)), noise_table=np.full((2, k, 1), float(k))) for k in (1, 3)
+        Quadratic.of(np.ones(2), np.zeros((2, 1)), noise_table=np.full((2, k, 1), float(k)))
+        for k in (1, 3)
     )
     shards = stack_shards([short, long])
     read = [
@@ -425,7 +456,7 @@ def test_stacked_noise_tables_of_unequal_length_still_end_in_nan():
     np.testing.assert_array_equal(read, [1.0, np.nan, 3.0])
 
 
-# ------------------------------------------------------------------------------------- curvature, minimizers, sigma, zeta
+# --------------------------------------------------------------- curvature, minimizers, sigma, zeta
 
 
 @pytest.mark.slow
@@ -445,9 +476,13 @@ def test_mu_and_L_bound_every_hessian(name):
 
 @pytest.mark.slow
 def test_mu_and_L_are_reached():
-    # Quadratics reach the bounds everywhere, and the logistic loss at 0. This would detect an L without l2, as in the authors'
-    # code.
-    for name, x in (("least_squares", np.ones(4)), ("quadratic", np.ones(4)), ("logistic", np.zeros(4))):
+    # Quadratics reach the bounds everywhere, and the logistic loss at 0. This would detect an L
+    # without l2, as in the authors' code.
+    for name, x in (
+        ("least_squares", np.ones(4)),
+        ("quadratic", np.ones(4)),
+        ("logistic", np.zeros(4)),
+    ):
         problem = small(name)
         hessians = jax.jit(jax.vmap(jax.hessian(problem.loss), (None, 0)))
         eigenvalues = np.linalg.eigvalsh(hessians(x, problem.shards))
@@ -492,7 +527,8 @@ def test_the_optimum_is_exact_in_float64_for_a_float32_run_without_x64():
 @pytest.mark.slow
 def test_no_optimum_where_there_is_none_or_many():
     assert small("logistic", n=1, samples_per_worker=2, l2=0.0).optimum is None  # separable
-    assert small("least_squares", n=1, samples_per_worker=3).optimum is None  # fewer samples than unknowns
+    # fewer samples than unknowns
+    assert small("least_squares", n=1, samples_per_worker=3).optimum is None
     assert Quadratic.of(np.array([[1.0, 0.0]]), np.zeros((1, 2))).optimum is None
     assert mlp().optimum is None
     assert mlp().optimal_value is None
@@ -501,7 +537,8 @@ def test_no_optimum_where_there_is_none_or_many():
 
 @pytest.mark.slow
 def test_newton_halves_steps_that_are_too_long():
-    # Newton's method on sqrt(1 + u^2) maps u to -u^3, so full steps diverge from x = 0, where u = -2.
+    # Newton's method on sqrt(1 + u^2) maps u to -u^3, so full steps diverge from x =
+    # 0, where u = -2.
     problem = from_sample_loss(
         lambda x, s: jnp.sqrt(1 + (x - s) ** 2), np.zeros(()), np.full((2, 1), 2.0), mu=0.0
     )
@@ -509,13 +546,17 @@ def test_newton_halves_steps_that_are_too_long():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rates", [(0.25, 1.25, 1.25, 1.25), (0.0, 0.0, 1.0, 3.0), (1e-4, 1e-4, 1e-4, 400.0)])
+@pytest.mark.parametrize(
+    "rates", [(0.25, 1.25, 1.25, 1.25), (0.0, 0.0, 1.0, 3.0), (1e-4, 1e-4, 1e-4, 400.0)]
+)
 def test_a_weighted_optimum_of_float32_data_is_as_exact_as_that_of_float64_data(rates):
     random = np.random.default_rng(0)
     features = random.normal(size=(4, 9, 3)).astype(np.float32)
     labels = np.sign(random.normal(size=(4, 9)))
     single, double = (
-        logistic_from_arrays(features, labels, l2=2**-7, dtype=dtype).weighted_optimum(np.array(rates))
+        logistic_from_arrays(features, labels, l2=2**-7, dtype=dtype).weighted_optimum(
+            np.array(rates)
+        )
         for dtype in ("float32", "float64")
     )
     np.testing.assert_allclose(single, double, rtol=1e-11)
@@ -544,7 +585,9 @@ def test_recorded_constants_and_minimizers(recorded_dir):
             assert problem.mu == pytest.approx(run["mu"], rel=1e-11)
             # The authors compute L of the logistic loss from the mean ||a||^2, without l2.
             squares = (np.asarray(arrays["D"]) ** 2).sum(-1).mean(1).max() / 4
-            assert (problem.L if linear else max(squares, run["mu"])) == pytest.approx(run["L"], rel=1e-11)
+            assert (problem.L if linear else max(squares, run["mu"])) == pytest.approx(
+                run["L"], rel=1e-11
+            )
             if "fstar" in run:
                 assert problem.optimal_value == pytest.approx(run["fstar"], rel=1e-12)
         else:
@@ -559,7 +602,8 @@ def test_gradient_noise():
     d, sigma = 10, 0.5
     noisy = quadratic(4, d=d, noise=sigma)
     x = somewhere(noisy)
-    # The relative standard error is sqrt(2/d)/sqrt(64 * 4) = 0.028. Six of these are exceeded by one seed in 5e8.
+    # The relative standard error is sqrt(2/d)/sqrt(64 * 4) = 0.028. Six of these are exceeded by
+    # one seed in 5e8.
     assert gradient_noise(noisy, x, KEY) == pytest.approx(d * sigma**2, rel=6 * 0.028)
     assert gradient_noise(small("logistic"), somewhere(small("logistic")), KEY) == 0.0
     table = noise_table_from_events([0, 0, 1], [[1.0], [2.0], [3.0]], n=3)
@@ -574,7 +618,8 @@ def test_gradient_noise_of_mini_batches_is_the_sample_variance_over_the_batch_si
     samples = problem.shards["samples"]
     each = jax.vmap(jax.vmap(jax.grad(problem.sample_loss), (None, 0)), (None, 0))(x, samples)
     expected = float(((each - each.mean(1, keepdims=True)) ** 2).sum(2).mean()) / 4
-    # With 16,000 draws of 5 workers and coefficients of variation below 2, six standard errors are 4.2 %.
+    # With 16,000 draws of 5 workers and coefficients of variation below 2, six standard
+    # errors are 4.2 %.
     assert gradient_noise(problem, x, KEY, draws=16_000) == pytest.approx(expected, rel=0.042)
 
 
@@ -596,7 +641,7 @@ def test_heterogeneity_of_quadratics_vanishes_at_a_shared_minimizer():
     assert heterogeneity(quadratic(6), jnp.asarray(quadratic(6).optimum)) > 0.1
 
 
-# ------------------------------------------------------------------------------------------------------- partitions
+# --------------------------------------------------------------------------------------- partitions
 
 
 @pytest.mark.slow
@@ -694,7 +739,7 @@ def test_softmax_reads_digits():
     assert jax.jit(problem.evaluate)(problem.optimum, problem.validation)["accuracy"] > 0.94
 
 
-# ------------------------------------------------------------------------------------------------ seeds and determinism
+# ---------------------------------------------------------------------------- seeds and determinism
 
 
 @pytest.mark.slow
@@ -731,7 +776,9 @@ def test_the_data_do_not_depend_on_how_they_are_used(options):
 def test_float32_data_are_the_float64_data_rounded():
     for name in SMALL:
         single, double = (small(name, dtype=dtype) for dtype in ("float32", "float64"))
-        for a, b in zip(jax.tree.leaves(single.shards), jax.tree.leaves(double.shards), strict=True):
+        for a, b in zip(
+            jax.tree.leaves(single.shards), jax.tree.leaves(double.shards), strict=True
+        ):
             np.testing.assert_array_equal(a, np.asarray(b).astype(a.dtype))
 
 
@@ -739,21 +786,28 @@ def test_float32_data_are_the_float64_data_rounded():
 def test_starting_points():
     other = jax.random.key(1)
     zeros, common, own, fixed = (
-        quadratic(3, d=4, initial=initial) for initial in ("zeros", "common", "per_worker", np.arange(4.0))
+        quadratic(3, d=4, initial=initial)
+        for initial in ("zeros", "common", "per_worker", np.arange(4.0))
     )
-    assert [p.initial_per_worker for p in (zeros, common, own, fixed)] == [False, False, True, False]
+    assert [p.initial_per_worker for p in (zeros, common, own, fixed)] == [
+        False,
+        False,
+        True,
+        False,
+    ]
     np.testing.assert_array_equal(zeros.initial(KEY), np.zeros(4))
     np.testing.assert_array_equal(fixed.initial(KEY), np.arange(4.0))
     assert np.abs(own.initial(KEY) - own.initial(other)).max() > 1e-3
     assert logistic(3).initial_per_worker
     assert least_squares(3).initial_per_worker
     draws = np.asarray(jax.vmap(common.initial)(jax.random.split(KEY, 20_000)))
-    # The mean and the standard deviation of 80,000 normal draws are checked at six standard errors (false-alarm rate 1 in 5e8).
+    # The mean and the standard deviation of 80,000 normal draws are checked at six standard errors
+    # (false-alarm rate 1 in 5e8).
     assert abs(draws.mean()) < 6 / np.sqrt(80_000)
     assert abs(draws.std() - 1) < 6 / np.sqrt(160_000)
 
 
-# ---------------------------------------------------------------------------------------------------- a user's model
+# ----------------------------------------------------------------------------------- a user's model
 
 
 @pytest.mark.slow
@@ -805,7 +859,7 @@ def test_from_loss_keeps_integers_and_the_dtype_of_params():
     assert [leaf.dtype for leaf in problem.shards["samples"]] == [np.float32, np.int32]
 
 
-# ------------------------------------------------------------------------------------------------------- bad input
+# ---------------------------------------------------------------------------------------- bad input
 
 NAN = float("nan")
 
@@ -833,11 +887,23 @@ NAN = float("nan")
             {"dtype": "flaot32"},
             raises_invalid("problem.dtype", "'float32'", "'float64'", got="flaot32"),
         ),
-        ("quadratic", {"initial": "zero"}, raises_invalid("problem.initial", "'zeros'", got="zero")),
+        (
+            "quadratic",
+            {"initial": "zero"},
+            raises_invalid("problem.initial", "'zeros'", got="zero"),
+        ),
         ("quadratic", {"initial": np.zeros(3)}, raises_invalid("problem.initial", "(3,)")),
-        ("least_squares", {"samples_per_worker": 0}, raises_invalid("problem.samples_per_worker", got=0)),
+        (
+            "least_squares",
+            {"samples_per_worker": 0},
+            raises_invalid("problem.samples_per_worker", got=0),
+        ),
         ("least_squares", {"batch_size": 0}, raises_invalid("problem.batch_size", got=0)),
-        ("least_squares", {"batch_size": 101}, raises_invalid("problem.batch_size", 1, 100, got=101)),
+        (
+            "least_squares",
+            {"batch_size": 101},
+            raises_invalid("problem.batch_size", 1, 100, got=101),
+        ),
         ("logistic", {"l2": -0.1}, raises_invalid("problem.l2", got=-0.1)),
         ("logistic", {"l2": "small"}, raises_invalid("problem.l2", got="small")),
         ("breast_cancer", {"partition": "labels"}, raises_invalid("problem.partition", "'label'")),
@@ -847,7 +913,11 @@ NAN = float("nan")
             raises_invalid("problem.validation_fraction", 1, got=1.0),
         ),
         ("breast_cancer", {"n": 500}, raises_invalid("problem data", 455)),
-        ("breast_cancer", {"partition": "dirichlet", "alpha": 0.0}, raises_invalid("problem.alpha", 0)),
+        (
+            "breast_cancer",
+            {"partition": "dirichlet", "alpha": 0.0},
+            raises_invalid("problem.alpha", 0),
+        ),
         (
             "breast_cancer",
             {"n": 40, "partition": "dirichlet", "alpha": 0.01},
@@ -896,17 +966,33 @@ def square(x, s):
             {},
             raises_invalid("problem data", 1, 2),
         ),
-        ((square, np.zeros(1), [np.zeros((2, 1)), np.zeros((2, 3))]), {}, raises_invalid("data", "tuple")),
+        (
+            (square, np.zeros(1), [np.zeros((2, 1)), np.zeros((2, 3))]),
+            {},
+            raises_invalid("data", "tuple"),
+        ),
         ((square, np.zeros(1), []), {}, raises_invalid("problem data")),
-        ((square, np.zeros(1, int), np.zeros((2, 3, 1))), {}, raises_invalid("params", got=["int64"])),
+        (
+            (square, np.zeros(1, int), np.zeros((2, 3, 1))),
+            {},
+            raises_invalid("params", got=["int64"]),
+        ),
         ((square, np.full(1, NAN), np.zeros((2, 3, 1))), {}, raises_invalid("params", "NaN")),
-        ((lambda x, s: x - s, np.zeros(1), np.zeros((2, 3, 1))), {}, raises_invalid("loss", "(1,)")),
+        (
+            (lambda x, s: x - s, np.zeros(1), np.zeros((2, 3, 1))),
+            {},
+            raises_invalid("loss", "(1,)"),
+        ),
         (
             (square, np.zeros(1), np.zeros((2, 3, 1))),
             {"batch_size": 4},
             raises_invalid("problem.batch_size", 1, 3, got=4),
         ),
-        ((square, np.zeros(1), np.zeros((2, 3, 1))), {"mu": 2.0, "L": 1.0}, raises_invalid("L", got=1.0)),
+        (
+            (square, np.zeros(1), np.zeros((2, 3, 1))),
+            {"mu": 2.0, "L": 1.0},
+            raises_invalid("L", got=1.0),
+        ),
         (
             (square, np.zeros(1), np.zeros((2, 3, 1))),
             {"initial_per_worker": True},
@@ -928,7 +1014,9 @@ def test_float64_without_x64_is_rejected_instead_of_downcast():
             partial(breast_cancer, 3),
             partial(from_sample_loss, square, np.zeros(1), np.zeros((2, 3, 1))),
         ):
-            with raises_invalid("problem.dtype", "jax.config.update", '"jax_enable_x64"', got="float64"):
+            with raises_invalid(
+                "problem.dtype", "jax.config.update", '"jax_enable_x64"', got="float64"
+            ):
                 build(dtype="float64")
             assert build().initial(KEY).dtype == np.float32
     assert quadratic(3).dtype == np.float64
@@ -952,7 +1040,7 @@ def test_a_large_dimension_fits_with_diagonal_or_scalar_matrices():
         assert gradient.shape == (100_000,)
 
 
-# ----------------------------------------------------------------------------------------------- the compiled program
+# ----------------------------------------------------------------------------- the compiled program
 
 
 @pytest.mark.slow
@@ -990,4 +1078,6 @@ def test_the_logistic_loss_is_exact_to_rounding_for_any_margin(dtype):
     shard = jax.tree.map(lambda leaf: leaf[0], problem.shards)
     margins = np.append(np.linspace(-60, 60, 1201), [-1e4, 1e4]).astype(dtype)
     losses = jax.jit(jax.vmap(problem.loss, (0, None)))(margins[:, None], shard)
-    np.testing.assert_allclose(losses, np.logaddexp(0, -margins.astype(float)), rtol=6 * np.finfo(dtype).eps)
+    np.testing.assert_allclose(
+        losses, np.logaddexp(0, -margins.astype(float)), rtol=6 * np.finfo(dtype).eps
+    )

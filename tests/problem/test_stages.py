@@ -26,7 +26,10 @@ def weights(*shape):
 TOKENS = RNG.integers(5, size=(64, 3))
 LABELS = np.where(RNG.random((64, 3)) < 0.7, -100, TOKENS)
 PARAMS = {"embed": weights(5, 4), "blocks": [weights(2, 2), weights(2, 2)], "head": weights(4, 5)}
-STATE = {"blocks": [{"mean": np.zeros(2, np.float32), "batches": np.int32(0)}] * 2, "unused": np.float32(7)}
+STATE = {
+    "blocks": [{"mean": np.zeros(2, np.float32), "batches": np.int32(0)}] * 2,
+    "unused": np.float32(7),
+}
 PAIRS = (weights(32, 3), weights(32, 3))
 LAYERS = [weights(3, 3) for _ in range(3)]
 
@@ -49,12 +52,18 @@ def token_loss(params, state, batch, key):
     for j in range(2):
         h, new = block(params["blocks"][j], state["blocks"][j], h, jax.random.fold_in(key, j + 1))
         states.append(new)
-    losses = optax.softmax_cross_entropy_with_integer_labels(h @ params["head"], jnp.maximum(labels, 0))
-    return WeightedMean(losses.mean(where=labels >= 0), (labels >= 0).sum()), state | {"blocks": states}
+    losses = optax.softmax_cross_entropy_with_integer_labels(
+        h @ params["head"], jnp.maximum(labels, 0)
+    )
+    return WeightedMean(losses.mean(where=labels >= 0), (labels >= 0).sum()), state | {
+        "blocks": states
+    }
 
 
 def token_problem(n, data=(TOKENS, LABELS), **options):
-    """Return a model with dropout, running statistics and so many padded labels that some batches have none."""
+    """Return a model with dropout, running statistics and so many padded labels that some
+    batches have none.
+    """
     return Problem.from_loss(
         token_loss,
         PARAMS,
@@ -62,8 +71,14 @@ def token_problem(n, data=(TOKENS, LABELS), **options):
         n=n,
         batch_size=2,
         state=STATE,
-        evaluate=lambda params, state, batch: token_loss(params, state, batch, jax.random.key(0))[0],
-        stages={"embed": lambda table, tokens: table[tokens], "blocks": [block, block], "head": linear},
+        evaluate=lambda params, state, batch: token_loss(params, state, batch, jax.random.key(0))[
+            0
+        ],
+        stages={
+            "embed": lambda table, tokens: table[tokens],
+            "blocks": [block, block],
+            "head": linear,
+        },
         **options,
     )
 
@@ -90,7 +105,9 @@ def assert_close(actual, expected):
 def test_one_batch_at_a_time_equals_a_single_worker(executor, n, method):
     options = {"stop": StopAtGradients(6), "record": LAST, "executor": executor}
     feedback = "dfa" if method is DFA else None
-    expected = simulate(token_problem(1, accumulate=2), "complete", SGD(0.3, feedback=feedback), **options)
+    expected = simulate(
+        token_problem(1, accumulate=2), "complete", SGD(0.3, feedback=feedback), **options
+    )
     protocol = Pipeline("dfa", micro_batches=1) if method is DFA else Pipeline("backprop")
     options["stop"] = 6 * (n + 1 if method is DFA else 3 * n) + 0.5
     actual = simulate(token_problem(n, accumulate=2), "complete", method(0.3), protocol, **options)
@@ -109,12 +126,15 @@ def test_a_flush_weights_its_batches_by_their_labels():
 
     def loss(params):
         means = [
-            token_loss(params, STATE, batch, key)[0] for (batch,), key in batches if (batch[1] >= 0).any()
+            token_loss(params, STATE, batch, key)[0]
+            for (batch,), key in batches
+            if (batch[1] >= 0).any()
         ]
         return sum(mean.value * mean.weight for mean in means) / sum(mean.weight for mean in means)
 
     assert_close(
-        result.model(), jax.tree.map(lambda x, g: x - 0.3 * g, PARAMS, jax.jit(jax.grad(loss))(PARAMS))
+        result.model(),
+        jax.tree.map(lambda x, g: x - 0.3 * g, PARAMS, jax.jit(jax.grad(loss))(PARAMS)),
     )
 
 
@@ -144,7 +164,11 @@ def test_each_seed_reads_its_own_data():
     "stages",
     [
         {"a": lambda weight, x: jnp.tanh(x @ weight), "b": linear, "c": linear},
-        [lambda p, batch: jnp.tanh(batch[0] @ p["a"]), lambda p, x: x @ p["b"], lambda p, x: x @ p["c"]],
+        [
+            lambda p, batch: jnp.tanh(batch[0] @ p["a"]),
+            lambda p, x: x @ p["b"],
+            lambda p, x: x @ p["c"],
+        ],
     ],
 )
 def test_stages_take_their_own_entry_or_all_parameters(stages):
@@ -155,10 +179,14 @@ def test_stages_take_their_own_entry_or_all_parameters(stages):
 @pytest.mark.slow
 def test_only_equal_programs_share_a_kind():
     def scaled(factor):
-        return Stage(lambda key: LAYERS[0], lambda weight, x: x @ weight * np.full(3, factor, np.float32))
+        return Stage(
+            lambda key: LAYERS[0], lambda weight, x: x @ weight * np.full(3, factor, np.float32)
+        )
 
     definitions = {"one": scaled(1), "same": scaled(1), "two": scaled(2)}
-    task = from_stages(definitions, ["one", "one", "two", "same", "one"], (PAIRS[0], np.zeros(32, int)), n=5)
+    task = from_stages(
+        definitions, ["one", "one", "two", "same", "one"], (PAIRS[0], np.zeros(32, int)), n=5
+    )
     assert task.stages.kinds == ["stage0", "stage1", "stage2", "stage1", "stage4"]
 
 
@@ -192,7 +220,13 @@ def test_masks_frozen_stages_and_auxiliary_losses():
 
     params = LAYERS[:2]
     task = Problem.from_loss(
-        loss, params, PAIRS, n=3, frozen=LAYERS[2], stages=[first, second, third], output_loss=output_loss
+        loss,
+        params,
+        PAIRS,
+        n=3,
+        frozen=LAYERS[2],
+        stages=[first, second, third],
+        output_loss=output_loss,
     )
     result = simulate(task, "path", PETRA(0.1), Pipeline("backprop"), stop=9.5, record=LAST)
     (batch,), key = task.pipelined().batch(0, 0)
@@ -207,7 +241,9 @@ def test_tied_weights_are_summed_under_feedback_and_rejected_in_pipelines():
 
     task = Problem.from_loss(loss, LAYERS[0], PAIRS, n=2, stages=[linear, linear])
     arguments = (LAYERS[0], task.device_shards, 0, jax.random.key(0), 0)
-    assert_close(jax.jit(task.oracle(Feedback("backprop")))(*arguments), jax.jit(task.gradient)(*arguments))
+    assert_close(
+        jax.jit(task.oracle(Feedback("backprop")))(*arguments), jax.jit(task.gradient)(*arguments)
+    )
     with raises_invalid("algorithm", "untie"):
         simulate(task, "path", PETRA(0.1), stop=9.0)
 
@@ -254,7 +290,13 @@ def test_each_stage_takes_the_time_of_its_own_workload(compute):
     task = mlp_problem(params=[weights(3, 4), weights(4, 12), weights(12, 3)])
     protocol = Pipeline("backprop")
     result = simulate(
-        task, "path", PETRA(0.01), protocol, cluster=Cluster(compute), stop=StopAtGradients(3), record=LAST
+        task,
+        "path",
+        PETRA(0.01),
+        protocol,
+        cluster=Cluster(compute),
+        stop=StopAtGradients(3),
+        record=LAST,
     )
     first, second = result.trace.duration_s[:2]
     assert second / first == pytest.approx(4, rel=0.01)
@@ -278,4 +320,6 @@ def test_a_pipeline_queues_for_an_optical_unit():
 @pytest.mark.parametrize("order", [[], ["without_init"]])
 def test_missing_stages_and_missing_initializers_are_each_rejected(order):
     with raises_invalid("definitions"):
-        from_stages({"without_init": Stage(init=None, apply=lambda params, x: x)}, order, PAIRS, n=1)
+        from_stages(
+            {"without_init": Stage(init=None, apply=lambda params, x: x)}, order, PAIRS, n=1
+        )

@@ -1,7 +1,9 @@
-"""Run the examples in the package's docstrings as a new user would: ``python tests/project/docstring_examples.py``.
+"""Run the examples in the package's docstrings as a new user
+would: ``python tests/project/docstring_examples.py``.
 
-This script does not import ``conftest``, which enables float64. An example must import every name that it uses, including the
-object that it documents. Output is compared only where an example shows some. Files are written to the working directory.
+This script does not import ``conftest``, which enables float64. An example must import every name
+that it uses, including the object that it documents. Output is compared only where an example shows
+some. Files are written to the working directory.
 """
 
 import doctest
@@ -24,7 +26,9 @@ def main() -> int:
     for file in sorted(root.rglob("*.py")):
         if ">>>" not in file.read_text():
             continue
-        module = importlib.import_module(".".join(file.relative_to(root.parent).with_suffix("").parts))
+        module = importlib.import_module(
+            ".".join(file.relative_to(root.parent).with_suffix("").parts)
+        )
         for test in doctest.DocTestFinder().find(module, globs={}):
             if test.examples:
                 test.globs = {"__name__": "__main__"}

@@ -1,4 +1,5 @@
-"""Each private API of another package is used only in ``decentral/_internal/compat.py``, and still does what we rely on.
+"""Each private API of another package is used only in ``decentral/_internal/compat.py``, and still
+does what we rely on.
 
 If a release removes one, we do without it, or the error names that release.
 """
@@ -46,13 +47,16 @@ def test_no_other_module_uses_a_private_name_of_another_package():
                 own_names.add(name)
             case ast.Attribute(attr=name):
                 uses.append((path.name, name))
-            case ast.Call(func=ast.Name(id="getattr" | "hasattr"), args=[_, ast.Constant(value=name), *_]):
+            case ast.Call(
+                func=ast.Name(id="getattr" | "hasattr"), args=[_, ast.Constant(value=name), *_]
+            ):
                 uses.append((path.name, name))
             case ast.Import(names=aliases):
                 uses += [(path.name, part) for alias in aliases for part in alias.name.split(".")]
             case ast.ImportFrom(module=module, names=aliases) if not module.startswith("decentral"):
                 uses += [
-                    (path.name, part) for part in (*module.split("."), *(alias.name for alias in aliases))
+                    (path.name, part)
+                    for part in (*module.split("."), *(alias.name for alias in aliases))
                 ]
     assert not [(file, name) for file, name in uses if is_private(name) and name not in own_names]
 
@@ -116,7 +120,7 @@ assert state.client.get_live_nodes
 assert not compat.has_started_devices()
 jax.devices()
 assert compat.has_started_devices()
-"""
+"""  # noqa: E501
     subprocess.run([sys.executable, "-c", script], check=True)
 
 
@@ -128,7 +132,9 @@ from decentral._internal import compat
 compat.set_xla_log_level(0)
 jax.devices()
 """
-    log = subprocess.run([sys.executable, "-c", script], check=True, capture_output=True, text=True).stderr
+    log = subprocess.run(
+        [sys.executable, "-c", script], check=True, capture_output=True, text=True
+    ).stderr
     assert re.search(r"^I\d{4} ", log, re.MULTILINE)
 
 
@@ -207,7 +213,8 @@ def rename_attribute(monkeypatch, module, name):
             function = member.fget if isinstance(member, property) else member
             if inspect.isfunction(function) and name in function.__code__.co_names:
                 names = tuple(
-                    f"{name}_renamed" if used == name else used for used in function.__code__.co_names
+                    f"{name}_renamed" if used == name else used
+                    for used in function.__code__.co_names
                 )
                 monkeypatch.setattr(function, "__code__", function.__code__.replace(co_names=names))
             if member_name == name:
@@ -273,7 +280,9 @@ def test_torch_dispatch_mode_schema_and_operator_names(monkeypatch, torch):
 
 @pytest.mark.slow
 def test_torch_flash_attention_operators(torch):
-    formulas = pytest.importorskip("torch.utils.flop_counter").FlopCounterMode(display=False).flop_registry
+    formulas = (
+        pytest.importorskip("torch.utils.flop_counter").FlopCounterMode(display=False).flop_registry
+    )
     assert all(on_gpu in formulas for on_gpu in compat.fused_cpu_attention().values())
 
 
@@ -313,7 +322,10 @@ def test_torch_compile_orig_mod(torch):
     layer = torch.nn.Linear(1, 1)
     module = torch.compile(torch.nn.Sequential(torch.compile(layer)))
     assert compat.is_compiled(module)
-    assert [compat.uncompiled_name(name) for name, _ in module.named_parameters()] == ["0.weight", "0.bias"]
+    assert [compat.uncompiled_name(name) for name, _ in module.named_parameters()] == [
+        "0.weight",
+        "0.bias",
+    ]
     assert compat.uncompiled(module)[0] is layer
 
 

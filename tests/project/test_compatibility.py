@@ -20,7 +20,8 @@ def cells() -> dict[tuple[str, ...], str]:
             algorithm = first.strip("`")
             protocol = row[0].strip("`").partition("(")[0]
             found |= {
-                (algorithm, protocol, name): cell for name, cell in zip(CONDITIONS, row[1:], strict=True)
+                (algorithm, protocol, name): cell
+                for name, cell in zip(CONDITIONS, row[1:], strict=True)
             }
     return found
 
@@ -32,7 +33,9 @@ def listed_losses(model: str) -> list[str]:
 
 
 def test_every_algorithm_and_protocol_is_listed():
-    protocols = {cls.__name__ for cls in PROTOCOLS.values() if cls.__module__.startswith("decentral.")}
+    protocols = {
+        cls.__name__ for cls in PROTOCOLS.values() if cls.__module__.startswith("decentral.")
+    }
     assert {key[0] for key in cells()} == set(compatibility.algorithms())
     assert {key[1] for key in cells()} == protocols - {"Recorded"}
 
@@ -57,12 +60,16 @@ def test_every_algorithm_and_protocol_is_listed():
 def test_a_cell_predicts_whether_a_simulation_converges(key, expected):
     algorithm, protocol, condition = (*key, "no cluster")[:3]
     assert cells().get((algorithm, protocol, condition), NO) == expected
-    assert compatibility.trained_mark(algorithm, getattr(decentral, protocol)(), condition) == expected
+    assert (
+        compatibility.trained_mark(algorithm, getattr(decentral, protocol)(), condition) == expected
+    )
 
 
 @pytest.mark.slow
 def test_the_page_lists_what_is_accepted():
-    """Training every combination takes too long, so the marks of the accepted ones are taken from the page."""
+    """Training every combination takes too long, so the marks of the accepted ones are
+    taken from the page.
+    """
     accepted = {key: cell for key, cell in cells().items() if cell != NO}
 
     def mark(algorithm, protocol, condition):
@@ -85,11 +92,14 @@ def classifier(model: str) -> decentral.Problem:
 @pytest.mark.slow
 @pytest.mark.sample("Flax-PETRA", "Equinox-\\xb5LO")
 @pytest.mark.parametrize(
-    ("model", "method"), [("Flax", "PETRA"), ("Flax", "µLO"), ("Equinox", "optical DFA"), ("Equinox", "µLO")]
+    ("model", "method"),
+    [("Flax", "PETRA"), ("Flax", "µLO"), ("Equinox", "optical DFA"), ("Equinox", "µLO")],
 )
 def test_the_loss_falls_as_the_table_of_models_says(model, method):
     listed = dict(zip(model_compatibility.METHODS, listed_losses(model), strict=True))
-    remaining = model_compatibility.remaining_loss(model_compatibility.train(classifier(model), method))
+    remaining = model_compatibility.remaining_loss(
+        model_compatibility.train(classifier(model), method)
+    )
     assert remaining < 0.9
     assert remaining == pytest.approx(float(listed[method]), abs=0.03)
 
@@ -98,7 +108,9 @@ def test_the_loss_falls_as_the_table_of_models_says(model, method):
 @pytest.mark.sample("A2CiD2", "PETRA", "optical DFA")
 @pytest.mark.parametrize("method", ["A2CiD2", "DiLoCo", "ACCO", "PETRA", "µLO", "optical DFA"])
 def test_pytorch_and_jax_train_the_same_parameters(method):
-    """These methods cover gossip, rounds and what a model provides: gradients, stages, µP roles and feedback."""
+    """These methods cover gossip, rounds and what a model provides: gradients, stages, µP
+    roles and feedback.
+    """
     in_pytorch = model_compatibility.train(classifier("PyTorch"), method, stop_s=12.0)
     in_jax = model_compatibility.train(classifier("`from_loss`"), method, stop_s=12.0)
     assert model_compatibility.remaining_loss(in_jax) < 1

@@ -1,4 +1,6 @@
-"""The code in the README and the documentation runs, and their commands, specs and links are valid."""
+"""The code in the README and the documentation runs, and their commands, specs and
+links are valid.
+"""
 
 import json
 import re
@@ -43,10 +45,14 @@ NOT_RUN = {
     "docs/paper_figures.md": 2,
     "docs/write_an_algorithm.md": 2,
 }
-"""The number of blocks on each page that are marked as not run, so that none is added by accident."""
+"""The number of blocks on each page that are marked as not run, so that none is
+added by accident.
+"""
 PAGES = pages()
 README = [block for block in blocks("README.md") if block.language == "python"]
-README_COMPARISON, README_COST = (block.text for block in blocks("README.md") if block.language == "text")
+README_COMPARISON, README_COST = (
+    block.text for block in blocks("README.md") if block.language == "text"
+)
 
 
 @pytest.fixture
@@ -79,11 +85,13 @@ def test_commands_and_specs_are_valid(page):
 @pytest.mark.parametrize("page", PAGES)
 def test_links_between_files(page):
     """Relative links work in the repository, also on pages that Sphinx does not build."""
-    text = re.sub(r"```.*?```", "", (ROOT / page).read_text(), flags=re.S)  # Code may look like a link.
+    # Code may look like a link.
+    text = re.sub(r"```.*?```", "", (ROOT / page).read_text(), flags=re.S)
     for target in re.findall(r"\]\(([^)#\s]+)[^)]*\)", text):
         if not re.match(r"[a-z]+:", target):
             path = ROOT / page / ".." / unquote(target)
-            made = {"docs/api", "docs/generated"} if page.startswith("docs/") else ()  # Sphinx checks these.
+            # Sphinx checks these.
+            made = {"docs/api", "docs/generated"} if page.startswith("docs/") else ()
             if not any(path.resolve().is_relative_to(ROOT / folder) for folder in made):
                 assert path.resolve().exists(), f"{page}: {target}"
 
@@ -95,7 +103,8 @@ def test_readme_code_runs(number, tmp_path, monkeypatch, capsys):
     with jax.enable_x64(False):  # This is JAX's default for users.
         exec(compile(README[number].text, str(README[number]), "exec"), {"__name__": "readme"})
     if number == 0:
-        # The tolerances allow for the last printed digit, and for the rounding of a loss in float32.
+        # The tolerances allow for the last printed digit, and for the rounding of a
+        # loss in float32.
         shown = pytest.approx(decimals(README_COMPARISON), rel=0.05, abs=3e-7)
         assert decimals(capsys.readouterr().out) == shown
 
@@ -112,10 +121,13 @@ def test_readme_is_short():
 
 @pytest.mark.slow
 def test_getting_started_shows_the_output_of_the_quickstart(tmp_path, monkeypatch):
-    monkeypatch.delenv("XLA_FLAGS", raising=False)  # The demo runs with the compiler's optimizations.
+    # The demo runs with the compiler's optimizations.
+    monkeypatch.delenv("XLA_FLAGS", raising=False)
     command = [sys.executable, "-m", "decentral", "run", "quickstart"]
     printed = subprocess.check_output(command, cwd=tmp_path, text=True)
-    shown = next(block.text for block in blocks("docs/getting_started.md") if block.language == "text")
+    shown = next(
+        block.text for block in blocks("docs/getting_started.md") if block.language == "text"
+    )
     for cell in re.split(r"\s{2,}|\n", shown.strip()):  # The page shows only some of the columns.
         assert cell in printed
 
@@ -125,7 +137,9 @@ def test_every_reference_has_a_link():
         r"^@\w+\{(\w+),(.*?)^\}", (ROOT / "docs" / "references.bib").read_text(), re.S | re.M
     )
     assert entries
-    assert not [key for key, fields in entries if not re.search(r"^  (url|doi|eprint) = ", fields, re.M)]
+    assert not [
+        key for key, fields in entries if not re.search(r"^  (url|doi|eprint) = ", fields, re.M)
+    ]
 
 
 @pytest.mark.slow
@@ -137,9 +151,13 @@ def test_template_runs(capsys):
 def pages_with_code():
     for page in PAGES:
         runs = [
-            block for block in blocks(page) if block.language in ("python", "sh", "") and not block.not_run
+            block
+            for block in blocks(page)
+            if block.language in ("python", "sh", "") and not block.not_run
         ]
-        if page != "README.md" and any(block.language == "python" or block.commands for block in runs):
+        if page != "README.md" and any(
+            block.language == "python" or block.commands for block in runs
+        ):
             yield page
     yield "README.md"
 
@@ -147,8 +165,11 @@ def pages_with_code():
 @pytest.fixture
 def own_registries():
     """Restore the registries after a page has added entries to them."""
-    # A ChainMap is restored map by map, because writing to it would copy all its entries into the first one.
-    maps = [own for registry in REGISTRIES.values() for own in getattr(registry, "maps", [registry])]
+    # A ChainMap is restored map by map, because writing to it would copy all its entries
+    # into the first one.
+    maps = [
+        own for registry in REGISTRIES.values() for own in getattr(registry, "maps", [registry])
+    ]
     before = [(registry, dict(registry)) for registry in (OPS, INSTRUCTIONS, *maps)]
     yield
     for registry, entries in before:
@@ -160,10 +181,13 @@ def own_registries():
 @pytest.mark.slow
 @pytest.mark.parametrize("page", list(pages_with_code()))
 def test_page_runs(page, monkeypatch, capsys):
-    """A page's Python blocks and commands run in order, and their results are as the page describes."""
+    """A page's Python blocks and commands run in order, and their results are as
+    the page describes.
+    """
     skip_if_it_imports_an_absent_framework("\n".join(block.text for block in blocks(page)))
     monkeypatch.setenv("COLUMNS", "80")
-    assert run_page(page, python=page != "README.md") > 0  # test_readme_code_runs covers its Python.
+    # test_readme_code_runs covers its Python.
+    assert run_page(page, python=page != "README.md") > 0
     output = capsys.readouterr()
     if check := AFTER.get(page):
         check(output)
@@ -186,12 +210,16 @@ def runs_page(output):
     described = set(re.findall(r"`([^`\n]+)`", text))
     record = json.loads(Path("runs/grid/sweep.json").read_text())
     assert set(record) | set(record["runs"][0]) <= described
-    manifest = json.loads(Path(f"runs/grid/runs/{record['runs'][0]['id']}/manifest.json").read_text())
+    manifest = json.loads(
+        Path(f"runs/grid/runs/{record['runs'][0]['id']}/manifest.json").read_text()
+    )
     assert set(manifest) <= described
 
 
 def cost_page(output):
-    """Check that the page shows the table that its command prints, and explains the names of methods."""
+    """Check that the page shows the table that its command prints, and explains the
+    names of methods.
+    """
     (table,) = (block.text for block in blocks("docs/cost_model.md") if block.language == "text")
     assert table in output.out
     text = (ROOT / "docs" / "cost_model.md").read_text()
@@ -200,11 +228,14 @@ def cost_page(output):
 
 
 def formats_page(output):
-    """Check that every file of a run folder and every key of its manifest and summary is documented."""
+    """Check that every file of a run folder and every key of its manifest and
+    summary is documented.
+    """
     text = (ROOT / "docs" / "file_formats.md").read_text()
     described = set(re.findall(r"`([^`\n]+)`", FENCE.sub("", text)))
     files = {
-        re.sub(r"^(trace|model|final)_\w+", r"\1_NAME", path.name) for path in Path("runs/example").iterdir()
+        re.sub(r"^(trace|model|final)_\w+", r"\1_NAME", path.name)
+        for path in Path("runs/example").iterdir()
     }
     assert files >= {"spec.toml", "manifest.json", "metrics.npz", "summary.json", "trace_NAME.npz"}
     assert files <= described
@@ -216,8 +247,13 @@ def formats_page(output):
 
 
 def getting_started_page(output):
-    """Check that the page shows what its Python code prints. Its first output is that of the demo."""
-    _, *shown = (block.text for block in blocks("docs/getting_started.md") if block.language == "text")
+    """Check that the page shows what its Python code prints.
+
+    Its first output is that of the demo.
+    """
+    _, *shown = (
+        block.text for block in blocks("docs/getting_started.md") if block.language == "text"
+    )
     assert output.out.endswith("".join(shown))
 
 
@@ -240,4 +276,6 @@ AFTER = {
 def test_architecture_lists_every_package():
     text = (ROOT / "docs" / "architecture.md").read_text()
     for path in (ROOT / "decentral").glob("*/__init__.py"):
-        assert f"`{path.parent.name}/" in text, f"{path.parent.name}/ is not on the architecture page"
+        assert f"`{path.parent.name}/" in text, (
+            f"{path.parent.name}/ is not on the architecture page"
+        )

@@ -1,4 +1,7 @@
-"""The documentation builds without warnings and works offline. A broken link or an undocumented name fails the build."""
+"""The documentation builds without warnings and works offline.
+
+A broken link or an undocumented name fails the build.
+"""
 
 import os
 import re
@@ -18,10 +21,23 @@ FETCHES = re.compile(
 
 
 def build(source, target, *arguments):
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])}
-    command = [sys.executable, "-m", "sphinx", "--fail-on-warning", "--keep-going", "--nitpicky", "--quiet"]
+    environment = os.environ | {
+        "PYTHONPATH": os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
+    }
+    command = [
+        sys.executable,
+        "-m",
+        "sphinx",
+        "--fail-on-warning",
+        "--keep-going",
+        "--nitpicky",
+        "--quiet",
+    ]
     return subprocess.run(
-        [*command, *arguments, str(source), str(target)], env=environment, capture_output=True, text=True
+        [*command, *arguments, str(source), str(target)],
+        env=environment,
+        capture_output=True,
+        text=True,
     )
 
 
@@ -60,13 +76,16 @@ def test_broken_links_and_missing_docstrings_fail_the_build(tmp_path):
         if page.name != "scope.md":
             page.unlink()
     (docs / "index.md").write_text(
-        "# Broken\n\n```{toctree}\nscope\n```\n\n[a page](nowhere.md) [a heading](scope.md#nowhere) [a file](../nowhere.py)\n"
+        "# Broken\n\n```{toctree}\nscope\n```\n\n[a page](nowhere.md) [a "
+        "heading](scope.md#nowhere) [a file](../nowhere.py)\n"
         "{py:func}`decentral.nowhere` {doc}`nowhere`\n"
     )
     with open(docs / "conf.py", "a") as conf:
         conf.write(
-            "\nfrom decentral import protocol\n\nexclude_patterns += ['api', 'api.rst', 'generated']\n"
-            "protocol.Undocumented = type('Undocumented', (), {})\nprotocol.__all__.append('Undocumented')\n"
+            "\nfrom decentral import protocol\n\nexclude_patterns += ['api', "
+            "'api.rst', 'generated']\n"
+            "protocol.Undocumented = type('Undocumented', (), "
+            "{})\nprotocol.__all__.append('Undocumented')\n"
         )
     done = build(docs, tmp_path / "built")
     assert done.returncode != 0

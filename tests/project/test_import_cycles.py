@@ -42,7 +42,11 @@ def test_planted_cycles_are_reported(tmp_path, source, reported):
         (tmp_path / "planted" / f"{name}.py").write_text(text)
     (tmp_path / "pyproject.toml").write_text(CONFIGURATION)
     done = subprocess.run(
-        [sys.executable, "-c", "from importlinter.cli import lint_imports_command; lint_imports_command()"],
+        [
+            sys.executable,
+            "-c",
+            "from importlinter.cli import lint_imports_command; lint_imports_command()",
+        ],
         cwd=tmp_path,
         env=os.environ | {"PYTHONPATH": str(ROOT)},
         capture_output=True,

@@ -1,4 +1,7 @@
-"""The wording of errors. Other tests check only their structure, with ``tests/helpers/errors.py``."""
+"""The wording of errors.
+
+Other tests check only their structure, with ``tests/helpers/errors.py``.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,10 @@ def message_of(call) -> str:
 
 def test_an_error_says_what_it_got_what_is_allowed_and_what_to_do():
     assert str(InvalidInput("a.b", "x", "a number")) == "a.b: got 'x'; allowed: a number."
-    assert str(InvalidInput("n", 0, "at least 1", "Add one.")) == "n: got 0; allowed: at least 1. Add one."
+    assert (
+        str(InvalidInput("n", 0, "at least 1", "Add one."))
+        == "n: got 0; allowed: at least 1. Add one."
+    )
 
 
 def test_a_conflict_is_a_sentence_that_keeps_its_key_in_a_list_of_problems():
@@ -30,14 +36,20 @@ def test_a_conflict_is_a_sentence_that_keeps_its_key_in_a_list_of_problems():
     problems: list[str] = []
     attempt(fail, problems, "algorithm extra: protocol.{}".format)
     assert problems == [
-        "algorithm extra: protocol.local_steps: EXTRA needs one local step, but it is 3. Set it to 1."
+        (
+            "algorithm extra: protocol.local_steps: EXTRA needs one local step, but it "
+            "is 3. Set it to 1."
+        )
     ]
     assert InvalidInputs("spec", problems).names == ("protocol.local_steps",)
 
 
 def test_several_problems_take_a_line_each():
     assert str(InvalidInputs("x.toml", ["a: wrong"])) == "x.toml: a: wrong"
-    assert str(InvalidInputs("x.toml", ["a: one", "b: two"])) == "x.toml: 2 problems\n- a: one\n- b: two"
+    assert (
+        str(InvalidInputs("x.toml", ["a: one", "b: two"]))
+        == "x.toml: 2 problems\n- a: one\n- b: two"
+    )
 
 
 @pytest.mark.parametrize(
@@ -73,16 +85,21 @@ def test_the_keys_of_problems_survive_collecting_wrapping_and_pickling():
 
     problems: list[str] = []
     attempt(lambda: fail(InvalidInput("n", "a: b", "a number")), problems, "topology.{}".format)
-    attempt(lambda: fail(InvalidInput("seed", -1, "at least 0")), problems, "algorithm a: {}".format)
     attempt(
-        lambda: fail(InvalidInputs("inner", ["color: unknown key. Allowed: name", "and 3 more"])), problems
+        lambda: fail(InvalidInput("seed", -1, "at least 0")), problems, "algorithm a: {}".format
+    )
+    attempt(
+        lambda: fail(InvalidInputs("inner", ["color: unknown key. Allowed: name", "and 3 more"])),
+        problems,
     )
     error = pickle.loads(pickle.dumps(InvalidInputs("spec", problems)))
     assert (error.name, error.names) == ("spec", ("topology.n", "seed", "color", "spec"))
 
 
 @pytest.mark.parametrize("several", [False, True])
-@pytest.mark.parametrize("other", [raises_invalid("m"), raises_invalid("n", got=1), raises_invalid("n", 2)])
+@pytest.mark.parametrize(
+    "other", [raises_invalid("m"), raises_invalid("n", got=1), raises_invalid("n", 2)]
+)
 def test_raises_invalid_tells_errors_apart(other, several):
     error = InvalidInput("n", 12, "at most 2.5")
     if several:
@@ -95,4 +112,6 @@ def test_raises_invalid_tells_errors_apart(other, several):
 
 def test_a_part_of_a_word_or_number_is_not_mentioned():
     assert mentions("worker 12 waited 1.5 s.", "worker 12", "1.5 s")
-    assert not any(mentions("worker 12 waited 1.5 s.", datum) for datum in ("worker 1", "5 s", "wait", 1))
+    assert not any(
+        mentions("worker 12 waited 1.5 s.", datum) for datum in ("worker 1", "5 s", "wait", 1)
+    )

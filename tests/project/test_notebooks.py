@@ -1,4 +1,6 @@
-"""The notebooks run at their reduced size in a real Jupyter kernel, and produce the expected output."""
+"""The notebooks run at their reduced size in a real Jupyter kernel, and produce the
+expected output.
+"""
 
 import json
 import re
@@ -30,7 +32,10 @@ def test_a_stored_notebook_was_run_from_top_to_bottom_without_warnings(path):
     assert [cell["execution_count"] for cell in cells] == list(range(1, len(cells) + 1))
     stored = [output for cell in cells for output in cell["outputs"]]
     assert not [output for output in stored if output.get("name") == "stderr"]
-    assert sum("image/png" in output.get("data", {}) for output in stored) == FIGURES[int(path.name[:2])]
+    assert (
+        sum("image/png" in output.get("data", {}) for output in stored)
+        == FIGURES[int(path.name[:2])]
+    )
 
 
 @pytest.mark.parametrize("name", [name for name in NAMES if name.endswith(".py")])
@@ -46,7 +51,9 @@ def test_it_opens_as_a_notebook(name):
 
 
 def executed_cells(text: str, first: str, folder: Path):
-    """Run the code ``first`` and then a notebook in a kernel, and return the notebook's code cells."""
+    """Run the code ``first`` and then a notebook in a kernel, and return the
+    notebook's code cells.
+    """
     import jupytext
     import nbclient
     import nbformat
@@ -71,17 +78,22 @@ def outputs(cells, kind: str) -> list:
 
 
 def stderr(cells) -> str:
-    """Return the standard error, without the explanations of waits, which depend on the machine's speed."""
+    """Return the standard error, without the explanations of waits, which depend on the
+    machine's speed.
+    """
     text = "".join(o.text for cell in cells for o in cell.outputs if o.get("name") == "stderr")
     return re.sub(r"^(Preparing|Compiling|Simulating) the .*\n", "", text, flags=re.MULTILINE)
 
 
 FIGURES = {1: 4, 2: 3, 3: 5, 4: 3, 5: 5, 6: 5, 7: 1, 8: 1, 9: 1, 10: 1}
-"""The number of figures in each notebook, without those that are embedded in the HTML display of a result."""
+"""The number of figures in each notebook, without those that are embedded in the HTML
+display of a result.
+"""
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("default")  # Jupyter's own warnings are allowed. Those in the kernel are errors.
+# Jupyter's own warnings are allowed. Those in the kernel are errors.
+@pytest.mark.filterwarnings("default")
 @pytest.mark.parametrize("name", NAMES)
 def test_it_runs_in_jupyter(name, tmp_path, monkeypatch):
     skip_if_it_imports_an_absent_framework((FOLDER / name).read_text())
@@ -102,7 +114,9 @@ def test_it_runs_in_jupyter(name, tmp_path, monkeypatch):
             "conserved (float32)",
             "All checks pass.",
         )
-        assert [found for found in re.findall("|".join(map(re.escape, order)), printed)] == list(order)
+        assert [found for found in re.findall("|".join(map(re.escape, order)), printed)] == list(
+            order
+        )
     if name.startswith("03"):
         pages = [output.data["text/html"] for output in outputs(cells, "text/html")]
         assert any('<img src="data:image/png;base64,' in page for page in pages)
@@ -120,7 +134,7 @@ import decentral
 from decentral import problem, topology
 quadratic = problem.quadratic(n=4, d=2, dtype="float32")
 decentral.simulate(quadratic, topology.named("ring", n=4), decentral.Gossip(), stop=10.0, progress=True)
-"""
+"""  # noqa: E501
     cells = executed_cells(small, WITHOUT_WIDGETS, tmp_path)
     assert not outputs(cells, "application/vnd.jupyter.widget-view+json")
     assert "Warning" not in stderr(cells)

@@ -16,6 +16,8 @@ CLASS_TEST = re.compile(
 def test_no_package_of_the_core_tests_the_class_of_a_problem():
     root = ROOT / "decentral"
     packages = {
-        path.relative_to(root).parts[0] for path in root.rglob("*.py") if CLASS_TEST.search(path.read_text())
+        path.relative_to(root).parts[0]
+        for path in root.rglob("*.py")
+        if CLASS_TEST.search(path.read_text())
     }
     assert packages <= {"problem", "model", "workload"}

@@ -1,4 +1,6 @@
-"""The public API is what the ``__all__`` lists say, and the documentation refers only to names and files that exist."""
+"""The public API is what the ``__all__`` lists say, and the documentation refers only to names
+and files that exist.
+"""
 
 import ast
 import importlib
@@ -32,7 +34,7 @@ STABLE = """
     Algorithm Optimizer Problem Protocol Node NodeProtocol Environment PerWorker pytree static
     DecentralError InvalidInput RunFailed Diverged ProtocolError RunWarning StopRun
     algorithm analysis cluster cost errors loggers optical plotting problem protocol ranks testing topology
-"""
+"""  # noqa: E501
 """The top-level names other than the algorithm and protocol classes."""
 
 
@@ -67,9 +69,13 @@ def test_every_public_name_has_one_meaning(reference):
 
 @pytest.mark.slow
 def test_no_public_name_hides_a_module(reference):
-    """Otherwise ``package.name`` would be a function or a module, depending on the order of imports."""
+    """Otherwise ``package.name`` would be a function or a module, depending on the
+    order of imports.
+    """
     for package in reference.public_modules():
-        submodules = {found.name for found in pkgutil.iter_modules(getattr(package, "__path__", []))}
+        submodules = {
+            found.name for found in pkgutil.iter_modules(getattr(package, "__path__", []))
+        }
         for name in submodules & set(package.__all__):
             module = importlib.import_module(f"{package.__name__}.{name}")
             assert getattr(package, name) is module, module.__name__
@@ -79,13 +85,17 @@ def test_no_public_name_hides_a_module(reference):
 def test_public_names_are_documented(reference):
     entries = list(reference.entries())
     assert not [one.name for one in entries if not one.line]
-    top_level = {name for name in decentral.__all__ if not inspect.ismodule(getattr(decentral, name))}
+    top_level = {
+        name for name in decentral.__all__ if not inspect.ismodule(getattr(decentral, name))
+    }
     assert {f"decentral.{name}" for name in top_level} <= {one.name for one in entries}
 
 
 @pytest.mark.slow
 def test_every_public_module_has_an_api_page(reference):
-    listed = re.findall(r"^   (decentral[\w.]*)$", (ROOT / "docs" / "api.rst").read_text(), re.MULTILINE)
+    listed = re.findall(
+        r"^   (decentral[\w.]*)$", (ROOT / "docs" / "api.rst").read_text(), re.MULTILINE
+    )
     assert sorted(listed) == sorted(module.__name__ for module in reference.public_modules())
 
 
@@ -95,7 +105,7 @@ def test_a_convex_run_imports_only_the_core():
 import sys, decentral
 decentral.simulate(decentral.problem.quadratic(n=4, d=2), "ring", decentral.A2CiD2(), stop=20.0).metrics
 print(*(name for name in sys.modules if name.startswith("decentral")))
-"""
+"""  # noqa: E501
     modules = subprocess.check_output([sys.executable, "-c", code], text=True, cwd=ROOT).split()
     extensions = (
         "data",
@@ -116,17 +126,22 @@ def test_the_lazy_names_exist():
     assert all(hasattr(lazy_names, name) for names in lazy_names.NAMES.values() for name in names)
     assert all(hasattr(decentral.problem, name) for name in decentral.problem.__all__)
     stub = ast.parse((PACKAGE / "problem" / "__init__.pyi").read_text())
-    assert {alias.name for line in stub.body for alias in line.names} == set(decentral.problem.__all__)
+    assert {alias.name for line in stub.body for alias in line.names} == set(
+        decentral.problem.__all__
+    )
 
 
 def test_importing_a_package_of_an_application_is_cheap():
     """Child processes import these packages before they configure JAX."""
     apps = ["decentral.live", "decentral.meta_training", "decentral.experiment"]
-    code = f"import sys, {', '.join(apps)}; sys.exit(sorted({{'jax', 'numpy'}} & set(sys.modules)) or None)"
+    code = (
+        f"import sys, {', '.join(apps)}; sys.exit(sorted({{'jax', 'numpy'}} & "
+        "set(sys.modules)) or None)"
+    )
     subprocess.run([sys.executable, "-c", code], check=True, cwd=ROOT)
 
 
-# -- names used in the documentation -----------------------------------------------------------------------------------
+# -- names used in the documentation ---------------------------------------------------------------
 
 
 def test_private_names_are_recognized():
@@ -185,12 +200,16 @@ def test_dotted_names_exist(reference):
 
 @pytest.mark.slow
 def test_paths_exist():
-    """A path may be relative to the repository, to the package, or to the folder of the file that mentions it."""
+    """A path may be relative to the repository, to the package, or to the folder of the file
+    that mentions it.
+    """
     folders = {path.name for base in (ROOT, PACKAGE) for path in base.iterdir() if path.is_dir()}
     missing = [
         (file, path)
         for file, text in prose().items()
-        for path in sorted(set(re.findall(r"(?<![\w./-])\w+(?:/\w+)+\.(?:py|pyi|md|toml|json|bib)\b", text)))
+        for path in sorted(
+            set(re.findall(r"(?<![\w./-])\w+(?:/\w+)+\.(?:py|pyi|md|toml|json|bib)\b", text))
+        )
         if path.endswith(".py") or path.split("/")[0] in folders - {"runs"}
         if not any((base / path).exists() for base in (ROOT, PACKAGE, (ROOT / file).parent))
     ]

@@ -1,4 +1,7 @@
-"""Mistakes that the type checker must find. `make lint` fails if one of the suppressions is unnecessary."""
+"""Mistakes that the type checker must find.
+
+`make lint` fails if one of the suppressions is unnecessary.
+"""
 
 # pyright: reportUnnecessaryTypeIgnoreComment=error
 

@@ -1,4 +1,6 @@
-"""AllReduce: the cost of the barrier, the duration of collectives, backup workers, faults and invalid settings."""
+"""AllReduce: the cost of the barrier, the duration of collectives, backup workers, faults and
+invalid settings.
+"""
 
 import dataclasses
 import itertools
@@ -27,7 +29,9 @@ COSTS = StepCosts(model_bytes=1000)
 
 def run(protocol, cluster=None, n=8, stop=10.0, seed=1):
     environment = protocol.environment(named("complete", n=n), REQUIREMENTS, cluster, COSTS)
-    trace = protocol.timeline(environment, StopAtTime(stop) if isinstance(stop, float) else stop, seed)
+    trace = protocol.timeline(
+        environment, StopAtTime(stop) if isinstance(stop, float) else stop, seed
+    )
     trace.validate()
     return unfolded(trace)
 
@@ -40,17 +44,20 @@ def members(trace, step):
 def steps_of(trace):
     """Return a trace with only the step events, without the discarded work."""
     rows = np.array([op.name for op in trace.ops])[trace.op] == "step"
-    columns = {name: getattr(trace, name)[rows] for name in ("time_s", "op", "operands", "duration_s")}
+    columns = {
+        name: getattr(trace, name)[rows] for name in ("time_s", "op", "operands", "duration_s")
+    }
     return dataclasses.replace(trace, **columns)
 
 
-# -- the cost of the barrier -------------------------------------------------------------------------------------------
+# -- the cost of the barrier -----------------------------------------------------------------------
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("n", [2, 4, 8, 16, 64, 128, 512])
 def test_a_round_takes_the_expected_maximum(n):
-    """The mean is within 3 % of Blom's mu + sigma Phi^-1((n - 3/8)/(n + 1/4)) for normal times, and of H_n for exponential ones.
+    """The mean is within 3 % of Blom's mu + sigma Phi^-1((n - 3/8)/(n + 1/4)) for normal times, and
+    of H_n for exponential ones.
 
     With 4,000 rounds, the standard error is below 1 %.
     """
@@ -63,7 +70,9 @@ def test_a_round_takes_the_expected_maximum(n):
 
 
 def test_the_first_k_make_the_step():
-    """Round r lasts as long as the k-th smallest of the workers' r-th draws, and includes the k fastest workers."""
+    """Round r lasts as long as the k-th smallest of the workers' r-th draws, and includes the k
+    fastest workers.
+    """
     cluster = Cluster(LogNormal(1.0, 0.5))
     trace = steps_of(run(AllReduce(first=3), cluster, stop=100.0))
     start, ns = durations_ns(cluster, 8, 1, 400.0)
@@ -75,7 +84,8 @@ def test_the_first_k_make_the_step():
         assert members(trace, step) == sorted(np.argsort(draws[step])[:3].tolist())
     np.testing.assert_allclose(trace.groups.weight, 1 / 3)
     np.testing.assert_allclose(
-        trace.groups.duration_s[:3], np.sort(draws[0])[np.argsort(np.argsort(draws[0]))][members(trace, 0)]
+        trace.groups.duration_s[:3],
+        np.sort(draws[0])[np.argsort(np.argsort(draws[0]))][members(trace, 0)],
     )
     everyone = run(AllReduce(first=8), cluster)
     assert everyone.hash == run(AllReduce(), cluster).hash
@@ -83,7 +93,9 @@ def test_the_first_k_make_the_step():
 
 @pytest.mark.slow
 def test_discarded_work_appears_in_the_trace():
-    """With speeds 1, 1 and 0.4 and steps of the first two, the third worker is stopped after 1 s, and no worker is idle."""
+    """With speeds 1, 1 and 0.4 and steps of the first two, the third worker is stopped after 1
+    s, and no worker is idle.
+    """
     trace = run(AllReduce(first=2), Cluster(speeds=(1.0, 1.0, 0.4)), 3, 5.0)
     names = [trace.ops[code].name for code in trace.op]
     assert names == ["work", "step"] * 5
@@ -136,7 +148,10 @@ def test_a_crash_does_not_count_as_work():
 
 
 def test_batches_by_speed():
-    """At speeds 1 and 0.5, a round of 2 s has 4 gradients, or 6 if they are split by speed. A very slow worker computes none."""
+    """At speeds 1 and 0.5, a round of 2 s has 4 gradients, or 6 if they are split by speed.
+
+    A very slow worker computes none.
+    """
     cluster = Cluster(speeds=(1.0, 1.0, 0.5, 0.5))
     assert run(AllReduce(), cluster, 4, 12.0).gradients_of_events.sum() == 24
     trace = run(AllReduce(batches="speed", per_round=6), cluster, 4, 12.0)
@@ -153,9 +168,12 @@ def test_batches_by_speed():
 
 
 def test_micro_batches():
-    """Two micro-batches per step take 4 s at speed 0.5. An all-reduce of 0.75 s follows both or each, and the optimizer 0.25 s.
+    """Two micro-batches per step take 4 s at speed 0.5.
 
-    Overlap hides the communication that fits under the slow worker's last micro-batch of 2 s, or under each of them.
+    An all-reduce of 0.75 s follows both or each, and the optimizer 0.25 s.
+
+    Overlap hides the communication that fits under the slow worker's last micro-batch of 2 s, or
+    under each of them.
     """
     cluster = Cluster(speeds=(1.0, 0.5))
     for no_sync, overlap, step_s, length_s in (
@@ -176,22 +194,28 @@ def test_micro_batches():
         np.testing.assert_allclose(trace.groups.weight, 1 / 4)
         entries = trace.groups.sender[: trace.groups.start[1]]
         np.testing.assert_array_equal(trace.groups.duration_s[: len(entries)], 1 + entries)
-    busy = utilization(run(AllReduce(accumulate=2, no_sync=False, collective_s=0.75), cluster, 2, 5.5))
+    busy = utilization(
+        run(AllReduce(accumulate=2, no_sync=False, collective_s=0.75), cluster, 2, 5.5)
+    )
     np.testing.assert_allclose(busy.communication_s, 2 * 0.75)
-    # With a split by speed, the workers compute 1 + 1 s and 2 s. The overlap uses the fast worker's second micro-batch.
+    # With a split by speed, the workers compute 1 + 1 s and 2 s. The overlap uses the fast worker's
+    # second micro-batch.
     shared = AllReduce(batches="speed", per_round=3, overlap=0.5, collective_s=5.0)
     np.testing.assert_allclose(np.diff(run(shared, cluster, 2, 30.0).time_s), 2 + 5 - 0.5 * 1)
     first = run(AllReduce(accumulate=3, first=1), cluster, 2, 10.0)
     assert members(first, 0) == [0, 0, 0]
     assert steps_of(first).time_s.tolist() == [3.0, 6.0, 9.0]
-    # The step after the crash includes the first micro-batch of the crashed worker, but not the second.
+    # The step after the crash includes the first micro-batch of the crashed worker,
+    # but not the second.
     down = dataclasses.replace(cluster, faults=Faults(down=((0, 2.5, 4.5),)))
     parts = run(AllReduce(accumulate=2, no_sync=False), down, 2, 9.0)
     assert [members(parts, k) for k in range(2)] == [[0, 1, 1], [1, 0, 1]]
 
 
 def test_micro_batches_use_the_same_draws():
-    """A worker's k-th gradient takes equally long with and without no_sync, but waiting after each one takes longer overall."""
+    """A worker's k-th gradient takes equally long with and without no_sync, but waiting after
+    each one takes longer overall.
+    """
     cluster = Cluster(LogNormal(1.0, 0.5))
     one, other = (
         run(AllReduce(accumulate=4, no_sync=no_sync), cluster, 8, 60.0) for no_sync in (True, False)
@@ -199,7 +223,9 @@ def test_micro_batches_use_the_same_draws():
     steps = min(len(one), len(other))
     for worker in range(8):
         took = [
-            t.groups.duration_s[: t.groups.start[steps]][t.groups.sender[: t.groups.start[steps]] == worker]
+            t.groups.duration_s[: t.groups.start[steps]][
+                t.groups.sender[: t.groups.start[steps]] == worker
+            ]
             for t in (one, other)
         ]
         np.testing.assert_array_equal(*took)
@@ -218,12 +244,14 @@ def test_shares_minimize_the_makespan(speeds, total):
     assert (taken / speeds).max() <= best * (1 + 1e-12)
 
 
-# -- collectives -------------------------------------------------------------------------------------------------------
+# -- collectives -----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("n", [2, 5, 8])
 def test_how_long_an_all_reduce_takes(n):
-    """Ring: 2 (n - 1) (latency + bytes/n/bandwidth); tree: 2 ceil(log2 n) (latency + bytes/bandwidth)."""
+    """Ring: 2 (n - 1) (latency + bytes/n/bandwidth); tree: 2 ceil(log2 n)
+    (latency + bytes/bandwidth).
+    """
     links = Links(latency_s=0.01, bandwidth_bytes_per_s=1e4)
     for kind, expected in (
         ("ring", 2 * (n - 1) * (0.01 + 0.1 / n)),
@@ -240,7 +268,10 @@ def test_how_long_an_all_reduce_takes(n):
 
 
 def test_the_slowest_link_of_the_ring_decides():
-    """Sites lie on a line with 10 ms per hop. The link that closes the ring takes 30 ms, or 20 ms without worker 3."""
+    """Sites lie on a line with 10 ms per hop.
+
+    The link that closes the ring takes 30 ms, or 20 ms without worker 3.
+    """
     latency = tuple(tuple(0.01 * abs(i - j) for j in range(4)) for i in range(4))
     cluster = Cluster(links=TableLinks(latency), faults=Faults(down=((3, 2.0, 100.0),)))
     trace = run(AllReduce(), cluster, 4, 5.0)
@@ -249,18 +280,22 @@ def test_the_slowest_link_of_the_ring_decides():
     np.testing.assert_allclose(trace.duration_s[0], 4 * 0.02)
 
 
-# -- faults ------------------------------------------------------------------------------------------------------------
+# -- faults ----------------------------------------------------------------------------------------
 
 
 def test_crashes_and_returns():
-    """A worker is down from the start or crashes during a gradient, or all workers crash at once."""
+    """A worker is down from the start or crashes during a gradient, or all
+    workers crash at once.
+    """
     trace = run(AllReduce(), Cluster(faults=Faults(down=((1, 0.0, 1.5), (2, 2.5, 2.75)))), 3, 4.0)
     assert [members(trace, k) for k in range(4)] == [[0, 2], [0, 2], [0, 1], [0, 1, 2]]
     np.testing.assert_allclose([trace.groups.weight[0], trace.groups.weight[-1]], [1 / 2, 1 / 3])
     all_down = tuple((i, 1.5, 4.0 + i) for i in range(3))
     trace = run(AllReduce(), Cluster(faults=Faults(down=all_down)), 3, 6.0)
     assert trace.time_s[trace.gradients_of_events > 0].tolist() == [1.0, 5.0, 6.0]
-    few = run(AllReduce(first=2), Cluster(faults=Faults(down=((1, 0.0, 9.0), (2, 0.0, 9.0)))), 3, 2.0)
+    few = run(
+        AllReduce(first=2), Cluster(faults=Faults(down=((1, 0.0, 9.0), (2, 0.0, 9.0)))), 3, 2.0
+    )
     assert [members(few, k) for k in range(2)] == [[0], [0]]  # Fewer than `first` workers are up.
 
 
@@ -295,12 +330,14 @@ def test_every_timeline(cluster, protocol, seed):
     np.testing.assert_allclose(sums, 1)
 
 
-# -- stops and invalid settings ----------------------------------------------------------------------------------------
+# -- stops and invalid settings --------------------------------------------------------------------
 
 
 def test_stops_and_rates():
     protocol = AllReduce()
-    environment = protocol.environment(named("ring", n=8), REQUIREMENTS, Cluster(LogNormal(2.0, 0.3)), COSTS)
+    environment = protocol.environment(
+        named("ring", n=8), REQUIREMENTS, Cluster(LogNormal(2.0, 0.3)), COSTS
+    )
     assert (
         environment.gradients_per_s,
         environment.time_unit_s,
@@ -326,7 +363,10 @@ def test_stops_and_rates():
         ({"per_round": 9}, raises_invalid("protocol.per_round")),
         ({"collective": "star"}, raises_invalid("protocol.collective")),
         ({"accumulate": 0}, raises_invalid("protocol.accumulate", got=0)),
-        ({"accumulate": 2, "batches": "speed"}, raises_invalid("protocol.accumulate", "per_round", got=2)),
+        (
+            {"accumulate": 2, "batches": "speed"},
+            raises_invalid("protocol.accumulate", "per_round", got=2),
+        ),
         ({"no_sync": 1}, raises_invalid("protocol.no_sync", got=1)),
         ({"no_sync": False, "first": 2}, raises_invalid("protocol.no_sync", got=False)),
         ({"no_sync": False, "batches": "speed"}, raises_invalid("protocol.no_sync", got=False)),

@@ -56,7 +56,9 @@ def test_a_long_round_of_communication_is_not_mistaken_for_the_end_of_all_gradie
 def test_a_slow_link_to_the_server_of_a_single_worker_is_waited_for():
     cluster = Cluster(Constant(1.0), Links(latency_s=1e6))
     protocol, pattern = golden.PROTOCOLS["server"]
-    environment = protocol.environment(named("complete", n=1), Requirements(patterns=(pattern,)), cluster)
+    environment = protocol.environment(
+        named("complete", n=1), Requirements(patterns=(pattern,)), cluster
+    )
     assert protocol.timeline(environment, StopAtGradients(3), 0).gradients_of_events.sum() == 3
 
 
@@ -88,7 +90,9 @@ def test_all_down_intervals():
 def test_a_run_ends_or_continues(name):
     """The events until the stop do not depend on whether the workers recover after it."""
     stagger_s = 0.13 * (list(PROTOCOLS).index(name) % 2)
-    temporary, permanent = (everyone(10.0, until_s, stagger_s=stagger_s) for until_s in (40.0, math.inf))
+    temporary, permanent = (
+        everyone(10.0, until_s, stagger_s=stagger_s) for until_s in (40.0, math.inf)
+    )
     continued = timeline(name, temporary, StopAtTime(55.0))
     assert gradients(continued, 0.0, 10.0) > 0
     assert gradients(continued, 45.0) > 0

@@ -21,7 +21,9 @@ SIZE = 1000
 
 
 class RandomNetwork:
-    """A random link model, and the capacities that it stands for, which are derived without the library."""
+    """A random link model, and the capacities that it stands for, which are derived
+    without the library.
+    """
 
     def __init__(self, rng, n):
         ties = rng.random() < 0.5
@@ -39,7 +41,10 @@ class RandomNetwork:
             self.links = Links(latency_s, float(bandwidth[0, 0]), tuple(self.nic_rate), **common)
         elif kind == 1:
             intra, inter, nic = rates(3).tolist()
-            bandwidth, latency = np.where(np.eye(3), intra, inter), np.where(np.eye(3), 1e-4, latency_s)
+            bandwidth, latency = (
+                np.where(np.eye(3), intra, inter),
+                np.where(np.eye(3), 1e-4, latency_s),
+            )
             self.nic, self.nic_rate = self.site, np.full(3, nic)
             self.links = NodeLinks(
                 None, 1e-4, intra, latency_s, inter, nic, placement=tuple(self.site), **common
@@ -54,10 +59,14 @@ class RandomNetwork:
         self.link_rate = np.minimum(bandwidth, 2 * window / (latency + latency.T))
 
     def busiest_s(self, messages):
-        """Return the seconds that the busiest link or NIC needs for some messages ``(source, target, bytes)``."""
+        """Return the seconds that the busiest link or NIC needs for some
+        messages ``(source, target, bytes)``.
+        """
         busy_s = Counter()
         for source, target, size in messages:
-            busy_s["link", source, target] += size / self.link_rate[self.site[source], self.site[target]]
+            busy_s["link", source, target] += (
+                size / self.link_rate[self.site[source], self.site[target]]
+            )
             out, into = self.nic[source], self.nic[target]
             if out != into:
                 busy_s["out", out] += size / self.nic_rate[out]
@@ -92,14 +101,18 @@ PROTOCOLS = {
 
 
 @pytest.mark.slow
-@pytest.mark.sample("average, gather-True", "all-reduce, tree-True", "overlapped, tree-True", "mix-False")
+@pytest.mark.sample(
+    "average, gather-True", "all-reduce, tree-True", "overlapped, tree-True", "mix-False"
+)
 @pytest.mark.parametrize(
     ("name", "has_barrier"),
     [(name, True) for name in PROTOCOLS]
     + [(name, False) for name in PROTOCOLS if PROTOCOLS[name][2] is None],
 )
 def test_no_link_or_nic_carries_more_than_its_rate(name, has_barrier):
-    """The busiest resource bounds each synchronization, or all of them together if they can overlap."""
+    """The busiest resource bounds each synchronization, or all of them together if
+    they can overlap.
+    """
     protocol, pattern, collective = PROTOCOLS[name]
     if collective is None:
         protocol = dataclasses.replace(protocol, barrier=has_barrier)
@@ -111,7 +124,8 @@ def test_no_link_or_nic_carries_more_than_its_rate(name, has_barrier):
         random = RandomNetwork(rng, n)
         crashes = seed % 2 and "participants" not in name
         cluster = Cluster(
-            compute=1.0 if has_barrier else 0.2,  # Short gradients keep the bound on the total tight.
+            # Short gradients keep the bound on the total tight.
+            compute=1.0 if has_barrier else 0.2,
             links=random.links,
             faults=Faults(crash_every_s=15.0, down_s=2.0) if crashes else Faults(),
         )
@@ -131,7 +145,9 @@ def test_no_link_or_nic_carries_more_than_its_rate(name, has_barrier):
             entries = slice(*trace.groups.start[operands[-1] : operands[-1] + 2])
             senders, receivers = trace.groups.sender[entries], trace.groups.addressee[entries]
             if collective is None:
-                messages += [(a, b, SIZE) for a, b in zip(senders, receivers, strict=True) if a != b]
+                messages += [
+                    (a, b, SIZE) for a, b in zip(senders, receivers, strict=True) if a != b
+                ]
             else:
                 messages += random.messages_of(
                     collective, set(senders[trace.groups.weight[entries] > 0].tolist())
@@ -160,7 +176,9 @@ def test_the_closed_form_of_a_step_equals_max_min_sharing():
 
 
 def test_messages_with_jitter_share_a_nic():
-    """The hub's NIC is busy until it has sent, and received, all 8 messages, so a step takes the larger of two sums."""
+    """The hub's NIC is busy until it has sent, and received, all 8 messages, so a step takes the
+    larger of two sums.
+    """
     links = Links(nic_bytes_per_s=(1e3, *[math.inf] * 8), jitter="log_normal", jitter_sigma=0.3)
     environment = Rounds(barrier=True).environment(
         named("star", n=9),
@@ -172,7 +190,8 @@ def test_messages_with_jitter_share_a_nic():
 
     def total_s(pairs, step):
         return sum(
-            links.jitter_factor(four_uniforms(0, int(Purpose.LINK_JITTER), *pair, step)) for pair in pairs
+            links.jitter_factor(four_uniforms(0, int(Purpose.LINK_JITTER), *pair, step))
+            for pair in pairs
         )
 
     directions = [(0, leaf) for leaf in range(1, 9)], [(leaf, 0) for leaf in range(1, 9)]
@@ -183,7 +202,10 @@ def test_messages_with_jitter_share_a_nic():
 def test_jitter_on_a_dense_graph_warns_that_it_is_slow():
     cluster = Cluster(links=Links(nic_bytes_per_s=1e3, jitter="exponential"))
     environment = Rounds().environment(
-        named("complete", n=40), Requirements(patterns=("mix",)), cluster, StepCosts(message_bytes=SIZE)
+        named("complete", n=40),
+        Requirements(patterns=("mix",)),
+        cluster,
+        StepCosts(message_bytes=SIZE),
     )
     with raises_with(
         UserWarning, "1,560", "cluster.links.jitter"
@@ -197,7 +219,9 @@ def collective_s(links, n, kind):
 
 def test_collectives_pay_the_tcp_window_and_the_host_costs():
     """Two streams with windows of 50 bytes carry 1,000 bytes/s at a round-trip time of 0.1 s."""
-    links = Links(0.05, tcp_window_bytes=50, tcp_streams=2, host_s_per_message=0.01, host_s_per_byte=1e-4)
+    links = Links(
+        0.05, tcp_window_bytes=50, tcp_streams=2, host_s_per_message=0.01, host_s_per_byte=1e-4
+    )
     assert collective_s(links, 4, "ring") == pytest.approx(6 * (0.06 + 0.25 + 0.025))
     assert collective_s(links, 4, "tree") == pytest.approx(4 * (0.06 + 1 + 0.1))
     assert collective_s(links, 4, "gather") == pytest.approx(3 * (0.06 + 1 + 0.1))
@@ -207,22 +231,26 @@ def test_the_messages_of_a_step_share_a_nic():
     half = Links(0.05, nic_bytes_per_s=1e3, duplex="half")
     assert collective_s(half, 4, "ring") == pytest.approx(6 * (0.05 + 2 * 0.25))
     # With nodes of 4 and 8 workers, only one of the three levels of the tree leaves a node.
-    assert collective_s(NodeLinks(4, intra_bytes_per_s=1e4, nic_bytes_per_s=1e3), 8, "tree") == pytest.approx(
-        2 * 1.2
-    )
+    assert collective_s(
+        NodeLinks(4, intra_bytes_per_s=1e4, nic_bytes_per_s=1e3), 8, "tree"
+    ) == pytest.approx(2 * 1.2)
     # With nodes of 3 and 6 workers, the links 3 -> 2 and 4 -> 0 do, on two different levels.
     assert collective_s(NodeLinks(3, nic_bytes_per_s=1e3), 6, "tree") == pytest.approx(2 * 2.0)
 
 
 def diloco(compressor, links, collective="auto", n=16):
-    """Return the duration of one mean of 4,096 float32 parameters, and the bytes that each worker sends for it."""
+    """Return the duration of one mean of 4,096 float32 parameters, and the bytes that each
+    worker sends for it.
+    """
     problem = decentral.Problem.from_sample_loss(
         lambda w, sample: 0.5 * ((w - sample) ** 2).sum(),
         np.zeros(4096, np.float32),
         np.ones((n, 1)),
         dtype="float32",
     )
-    algorithm = decentral.DiLoCo({"kind": "sgd", "learning_rate": 0.05}, local_steps=1, compressor=compressor)
+    algorithm = decentral.DiLoCo(
+        {"kind": "sgd", "learning_rate": 0.05}, local_steps=1, compressor=compressor
+    )
     result = decentral.simulate(
         problem,
         named("complete", n=n),
@@ -247,7 +275,9 @@ def diloco(compressor, links, collective="auto", n=16):
         ({"kind": "top_k", "fraction": 1 / 32}, 128 * 8, 15),
     ],
 )
-def test_quantized_messages_are_all_reduced_and_sparse_ones_gathered(compressor, message_bytes, messages):
+def test_quantized_messages_are_all_reduced_and_sparse_ones_gathered(
+    compressor, message_bytes, messages
+):
     duration_s, sent_bytes = diloco(compressor, Links(bandwidth_bytes_per_s=4096.0))
     assert duration_s == pytest.approx(messages * message_bytes / 4096)
     assert sent_bytes == pytest.approx(messages * message_bytes)
@@ -256,6 +286,8 @@ def test_quantized_messages_are_all_reduced_and_sparse_ones_gathered(compressor,
 @pytest.mark.slow
 @pytest.mark.sample("links0-ring", "links1-tree")
 @pytest.mark.parametrize("collective", ["ring", "tree"])
-@pytest.mark.parametrize("links", [Links(0.1, 1e12), NodeLinks(4, inter_latency_s=0.01, nic_bytes_per_s=1e4)])
+@pytest.mark.parametrize(
+    "links", [Links(0.1, 1e12), NodeLinks(4, inter_latency_s=0.01, nic_bytes_per_s=1e4)]
+)
 def test_8_bits_are_never_slower_than_32(links, collective):
     assert diloco("int8", links, collective)[0] < diloco(None, links, collective)[0]

@@ -39,7 +39,9 @@ def where(trace, *names):
 
 
 def computing(trace):
-    return np.cumsum(where(trace, "gradient_start").astype(int) - where(trace, "gradient_commit", "abandon"))
+    return np.cumsum(
+        where(trace, "gradient_start").astype(int) - where(trace, "gradient_commit", "abandon")
+    )
 
 
 @pytest.mark.slow
@@ -54,12 +56,18 @@ def test_clients_are_drawn_uniformly_up_to_the_limit():
 def test_a_single_client_at_a_time_is_never_stale():
     trace = events(1, **SLOW)
     assert not staleness(trace).server_steps.any()
-    assert bytes_per_link(trace, 1.0).messages.sum() == trace.counts["upload"] + trace.counts["download"]
+    assert (
+        bytes_per_link(trace, 1.0).messages.sum()
+        == trace.counts["upload"] + trace.counts["download"]
+    )
 
 
 def test_the_limit_holds_under_crashes_and_losses():
     trace = events(3, faults=Faults(crash_every_s=8.0, down_s=3.0, loss=0.2), **SLOW)
-    assert min(trace.counts[name] for name in ("abandon", "discard", "upload_again", "answer_again")) > 0
+    assert (
+        min(trace.counts[name] for name in ("abandon", "discard", "upload_again", "answer_again"))
+        > 0
+    )
     assert computing(trace).max() == computing(trace)[-200:].max() == 3
 
 
@@ -76,7 +84,11 @@ def test_a_limit_of_all_clients_changes_nothing(cluster):
     fedbuff, options = FedBuff(SGD, local_steps=2, buffer=2), {"cluster": cluster, "stop": 20.0}
     limited, plain = (
         simulate(
-            quadratic(n=3, d=2), named("complete", n=3), fedbuff, Federated(concurrency=limit), **options
+            quadratic(n=3, d=2),
+            named("complete", n=3),
+            fedbuff,
+            Federated(concurrency=limit),
+            **options,
         )
         for limit in (3, None)
     )
@@ -88,7 +100,9 @@ def test_a_limit_of_all_clients_changes_nothing(cluster):
 @pytest.mark.parametrize("executor", ["batched", "sequential"])
 def test_a_sampled_client_starts_from_the_current_model(executor):
     targets = np.arange(5.0)
-    problem = Problem.from_sample_loss(lambda w, y: 0.5 * (w - y) ** 2, np.float64(9), targets[:, None])
+    problem = Problem.from_sample_loss(
+        lambda w, y: 0.5 * (w - y) ** 2, np.float64(9), targets[:, None]
+    )
     result = simulate(
         problem,
         named("complete", n=5),
@@ -106,11 +120,14 @@ def test_a_sampled_client_starts_from_the_current_model(executor):
             starts[worker] = server
         elif trace.ops[code].name == "deliver":
             server -= (1 - 0.95**2) * (starts[worker] - targets[worker])
-    assert result.metrics["loss"][0, -1] == pytest.approx(np.mean(0.5 * (server - targets) ** 2), rel=1e-10)
+    assert result.metrics["loss"][0, -1] == pytest.approx(
+        np.mean(0.5 * (server - targets) ** 2), rel=1e-10
+    )
 
 
 @pytest.mark.parametrize(
-    "others", [{"regions": 2}, {"quorum": 2}, {"grace_s": 1.0}, {"overlap": True}, {"concurrency": 0}]
+    "others",
+    [{"regions": 2}, {"quorum": 2}, {"grace_s": 1.0}, {"overlap": True}, {"concurrency": 0}],
 )
 def test_unsupported_settings_are_rejected(others):
     with raises_invalid("protocol.concurrency"):
@@ -121,5 +138,9 @@ def test_unsupported_settings_are_rejected(others):
 def test_too_few_workers_and_algorithms_that_need_all_are_rejected(algorithm, limit):
     with raises_invalid("protocol.concurrency", got=limit):
         simulate(
-            quadratic(n=3, d=2), named("complete", n=3), algorithm, Federated(concurrency=limit), stop=5.0
+            quadratic(n=3, d=2),
+            named("complete", n=3),
+            algorithm,
+            Federated(concurrency=limit),
+            stop=5.0,
         )

@@ -1,4 +1,6 @@
-"""Gossip, A2CiD2 and DADAO on clusters with unequal links and speeds: edge clocks, step sizes and fair pairing."""
+"""Gossip, A2CiD2 and DADAO on clusters with unequal links and speeds: edge clocks, step sizes
+and fair pairing.
+"""
 
 import dataclasses
 import itertools
@@ -62,13 +64,17 @@ def reduction(result):
     return (error[:, -1] / error[:, 0]).max()
 
 
-# -- events ------------------------------------------------------------------------------------------------------------
+# -- events ----------------------------------------------------------------------------------------
 
 
 def test_edges_tick_as_without_a_cluster_and_messages_take_their_latency():
     ring = alternating_ring(4, 5.0)
-    trace = d.Poisson().timeline(environment_of(ring, d.Cluster(speeds=(1.5, 0.5))), d.StopAtTime(100.0), 3)
-    ideal = d.Poisson().timeline(d.Poisson().environment(ring, Requirements()), d.StopAtTime(100.0), 3)
+    trace = d.Poisson().timeline(
+        environment_of(ring, d.Cluster(speeds=(1.5, 0.5))), d.StopAtTime(100.0), 3
+    )
+    ideal = d.Poisson().timeline(
+        d.Poisson().environment(ring, Requirements()), d.StopAtTime(100.0), 3
+    )
     start_s, started, _ = events(trace, "exchange_start")
     np.testing.assert_array_equal(start_s, ideal.time_s[ideal.op == 1])
     np.testing.assert_array_equal(started[:, :2], ideal.operands[ideal.op == 1])
@@ -90,21 +96,36 @@ def test_edges_tick_as_without_a_cluster_and_messages_take_their_latency():
     ("protocol", "cluster"),
     [
         (d.Poisson(), d.Cluster()),
-        (d.Poisson(), d.Cluster(LogNormal(1.0, 0.5), d.Links(0.3, latency_sigma=0.5), speeds=(1.0, 0.3))),
+        (
+            d.Poisson(),
+            d.Cluster(LogNormal(1.0, 0.5), d.Links(0.3, latency_sigma=0.5), speeds=(1.0, 0.3)),
+        ),
         (d.Poisson(), d.Cluster(Markov(0.4, 1.7, 0.2, 0.4), NodeLinks(2, inter_latency_s=2.0))),
         # Most events share their nanosecond with others, which checks the order of ties.
-        (d.Poisson(), d.Cluster(Constant(3e-9), NodeLinks(2, inter_latency_s=4e-9), speeds=(1.0, 3.0))),
+        (
+            d.Poisson(),
+            d.Cluster(Constant(3e-9), NodeLinks(2, inter_latency_s=4e-9), speeds=(1.0, 3.0)),
+        ),
         (d.Poisson(0.0), d.Cluster(links=d.Links(0.25))),
         (d.Poisson(), d.Cluster(faults=LOSSY)),
         (
             d.Poisson(),
-            d.Cluster(STEADY, d.Links(0.3, bandwidth_bytes_per_s=8.0, jitter="exponential"), faults=LOSSY),
+            d.Cluster(
+                STEADY, d.Links(0.3, bandwidth_bytes_per_s=8.0, jitter="exponential"), faults=LOSSY
+            ),
         ),
-        (d.Poisson(), d.Cluster(STEADY, d.Links(0.3, latency_sigma=1.0, nic_bytes_per_s=16.0), faults=LOSSY)),
+        (
+            d.Poisson(),
+            d.Cluster(STEADY, d.Links(0.3, latency_sigma=1.0, nic_bytes_per_s=16.0), faults=LOSSY),
+        ),
         # Only some links are limited, and many transfers end in the nanosecond in which they begin.
         (
             d.Poisson(),
-            d.Cluster(Constant(3e-9), NodeLinks(2, nic_bytes_per_s=8e9, jitter="exponential"), faults=LOSSY),
+            d.Cluster(
+                Constant(3e-9),
+                NodeLinks(2, nic_bytes_per_s=8e9, jitter="exponential"),
+                faults=LOSSY,
+            ),
         ),
     ],
 )
@@ -161,14 +182,18 @@ def test_a_changing_graph_runs_on_a_cluster_with_instant_links():
         protocol.timeline(environment, d.StopAtTime(50.0), 1),
         joined(list(d.NodeProtocol.run(protocol, environment, 1, 50.0, 1000))),
     ):
-        np.testing.assert_allclose(events(trace, "exchange_start")[0], ideal.time_s[ideal.op == 1], atol=2e-9)
+        np.testing.assert_allclose(
+            events(trace, "exchange_start")[0], ideal.time_s[ideal.op == 1], atol=2e-9
+        )
     with raises_invalid("protocol.schedule", "cluster.links"):
         environment_of(graph, d.Cluster(links=d.Links(0.1)), protocol)
 
 
 def test_a_gradient_longer_than_any_run_does_not_overflow():
     environment = environment_of(topology.named("ring", n=3), d.Cluster(speeds=(1.0, 1e-15, 1.0)))
-    time_s, operands, _ = events(d.Poisson().timeline(environment, d.StopAtTime(10.0), 0), "gradient_commit")
+    time_s, operands, _ = events(
+        d.Poisson().timeline(environment, d.StopAtTime(10.0), 0), "gradient_commit"
+    )
     assert (len(time_s), set(operands[:, 0])) == (20, {0, 2})
 
 
@@ -176,7 +201,10 @@ def test_no_exchange_starts_with_a_worker_that_is_down_or_across_a_partition():
     faults = d.Faults(down=((1, 10.0, 30.0),), partitions=((40.0, 60.0, 2),))
     graph = topology.named("complete", n=4)
     healthy, failing = (
-        events(d.Poisson().timeline(environment_of(graph, cluster), d.StopAtTime(80.0), 0), "exchange_start")
+        events(
+            d.Poisson().timeline(environment_of(graph, cluster), d.StopAtTime(80.0), 0),
+            "exchange_start",
+        )
         for cluster in (d.Cluster(links=d.Links(0.5)), d.Cluster(links=d.Links(0.5), faults=faults))
     )
     time_s, (low, high) = healthy[0], healthy[1][:, :2].T
@@ -189,7 +217,8 @@ def test_no_exchange_starts_with_a_worker_that_is_down_or_across_a_partition():
 
 @pytest.mark.slow
 def test_the_mean_is_conserved_under_delays_losses_and_crashes():
-    # The final partition lets all exchanges finish. Without it, one end of an exchange might not have applied it yet.
+    # The final partition lets all exchanges finish. Without it, one end of an exchange might not
+    # have applied it yet.
     partitions = tuple((60.0, 100.0, k) for k in range(1, 5))
     faults = d.Faults(loss=0.2, crash_every_s=8.0, down_s=2.0, partitions=partitions)
     cluster = d.Cluster(links=d.Links(1.5, 200.0, latency_sigma=0.8), faults=faults)
@@ -208,7 +237,7 @@ def test_the_mean_is_conserved_under_delays_losses_and_crashes():
     assert (result.final.x.std(axis=0) < 0.05 * start.std(axis=0)).all()
 
 
-# -- capacities --------------------------------------------------------------------------------------------------------
+# -- capacities ------------------------------------------------------------------------------------
 
 
 def test_edge_rates_stay_within_the_capacity_of_links_and_nics():
@@ -217,7 +246,8 @@ def test_edge_rates_stay_within_the_capacity_of_links_and_nics():
     np.testing.assert_allclose(
         environment_of(path, message_bytes=100).topology.edge_rates, [0.5 / 4, 2 / 3, 2 / 3]
     )
-    # The hub's NIC needs a second for each message, and a half-duplex one needs two for each exchange.
+    # The hub's NIC needs a second for each message, and a half-duplex one needs two
+    # for each exchange.
     for duplex, total in (("full", 0.8), ("half", 0.4)):
         cluster = d.Cluster(links=d.Links(nic_bytes_per_s=100.0, duplex=duplex))
         environment = environment_of(
@@ -238,7 +268,9 @@ def test_simulate_limits_the_rates_by_the_size_of_the_algorithms_messages():
             cluster=cluster,
             stop=2000.0,
         )
-    np.testing.assert_allclose(exchanges_per_edge(result.trace, ring), 2000 * 0.5 * 8 / 40, rtol=0.2)
+    np.testing.assert_allclose(
+        exchanges_per_edge(result.trace, ring), 2000 * 0.5 * 8 / 40, rtol=0.2
+    )
     # An M/D/1 queue at a utilization of 1/2 adds half a transmission time.
     assert events(result.trace, "exchange_commit")[2].mean() == pytest.approx(1.5 * 5, rel=0.1)
 
@@ -277,7 +309,7 @@ def test_optimal_rates_are_optimal_under_the_capacities():
     assert root[0] < 0.85 * root[2]
 
 
-# -- step sizes --------------------------------------------------------------------------------------------------------
+# -- step sizes ------------------------------------------------------------------------------------
 
 
 @d.pytree
@@ -323,7 +355,9 @@ def test_the_expected_delay_is_that_of_a_processor_sharing_queue():
 
 def test_weights_and_constants_of_a_ring_have_closed_forms():
     n, rate, delay = 8, 0.5, 3.0  # The gradients take 2 s, so 6 s are three time units.
-    delayed = environment_of(topology.named("ring", n=n), d.Cluster(Constant(2.0), d.Links(6.0))).delayed
+    delayed = environment_of(
+        topology.named("ring", n=n), d.Cluster(Constant(2.0), d.Links(6.0))
+    ).delayed
     weight = 1 / (1 + 2 * rate * delay)
     np.testing.assert_allclose(delayed.weights, weight)
     assert delayed.chi_1 == pytest.approx(1 / (rate * weight * (2 - 2 * math.cos(2 * math.pi / n))))
@@ -347,13 +381,17 @@ def test_the_weighted_exchanges_in_flight_are_bounded_for_any_spread_of_delays()
 def test_faults_do_not_raise_the_weights():
     """Between outages and bursts of losses, the edges run at their full rates."""
     ring, faults = alternating_ring(8, 2.0), d.Faults(loss=0.3, crash_every_s=300.0, down_s=150.0)
-    healthy, failing = (environment_of(ring, d.Cluster(faults=each)).delayed for each in (d.Faults(), faults))
+    healthy, failing = (
+        environment_of(ring, d.Cluster(faults=each)).delayed for each in (d.Faults(), faults)
+    )
     np.testing.assert_array_equal(failing.weights, healthy.weights)
     assert failing.chi_1 == pytest.approx(healthy.chi_1 / (0.7 * 2 / 3) ** 2)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("graph", [nx.random_regular_graph(4, 200, seed=0), nx.circular_ladder_graph(100)])
+@pytest.mark.parametrize(
+    "graph", [nx.random_regular_graph(4, 200, seed=0), nx.circular_ladder_graph(100)]
+)
 def test_the_effective_delay_of_large_graphs_is_that_of_the_dense_calculation(graph, monkeypatch):
     graph = with_edges(graph, latency_s=[100.0] + [0.05] * 500)
     dense = environment_of(graph).delayed.effective_delay
@@ -364,7 +402,9 @@ def test_the_effective_delay_of_large_graphs_is_that_of_the_dense_calculation(gr
 
 @pytest.mark.parametrize("links", [d.Links(latency_s=1e6), d.Links(nic_bytes_per_s=1e-3)])
 def test_exchanges_that_take_longer_than_the_run_are_reported(links):
-    environment = environment_of(topology.named("ring", n=4), d.Cluster(links=links), message_bytes=24)
+    environment = environment_of(
+        topology.named("ring", n=4), d.Cluster(links=links), message_bytes=24
+    )
     with warns_with(UserWarning, "4 of 4"):
         d.Poisson().timeline(environment, d.StopAtTime(100.0), 0)
 
@@ -394,7 +434,9 @@ def test_without_delays_and_at_equal_speeds_the_constants_are_those_of_the_paper
         with raises_invalid("protocol", "Poisson()", got="rendezvous"):
             protocol.environment(graph, requirements, d.Cluster())
         return
-    environment = protocol.environment(graph, requirements, d.Cluster(LogNormal(0.37, 0.5), speeds=(1.3,)))
+    environment = protocol.environment(
+        graph, requirements, d.Cluster(LogNormal(0.37, 0.5), speeds=(1.3,))
+    )
     ours = method().resolve(quadratic, environment)
     if method is d.DADAO:
         assert ours.gradient_time == d.PerWorker(np.ones(graph.n))
@@ -412,7 +454,10 @@ def test_the_constants_of_the_papers_are_an_option_on_any_cluster(method):
     )
     resolved = paper.resolve(quadratic, environment)
     assert resolved == paper.resolve(quadratic, d.Poisson().environment(graph, requirements))
-    assert dataclasses.replace(method().resolve(quadratic, environment), step_sizes="paper") != resolved
+    assert (
+        dataclasses.replace(method().resolve(quadratic, environment), step_sizes="paper")
+        != resolved
+    )
     with raises_invalid("algorithm.step_sizes"):
         method(step_sizes="papers")
 
@@ -422,21 +467,32 @@ def test_a_replay_needs_the_network_for_the_weights(tmp_path):
     quadratic, ring = problem.quadratic(n=4, d=2), alternating_ring(4, 2.0)
     result = d.simulate(quadratic, ring, d.Gossip(SGD), stop=30.0)
     again = d.replay(
-        result.trace, quadratic, d.Gossip(SGD), environment=result.environments, executor="sequential"
+        result.trace,
+        quadratic,
+        d.Gossip(SGD),
+        environment=result.environments,
+        executor="sequential",
     )
     np.testing.assert_allclose(again.final.x, result.final.x, rtol=1e-12)
     with pytest.warns(UserWarning, match="environment=result.environments"):
         d.replay(result.trace, quadratic, d.Gossip(SGD), executor="sequential")
     result.trace.save(tmp_path / "trace.npz")
     with pytest.warns(UserWarning, match="environment=result.environments"):
-        d.simulate(quadratic, ring, d.Gossip(SGD), d.Recorded(str(tmp_path / "trace.npz")), stop=30.0)
+        d.simulate(
+            quadratic, ring, d.Gossip(SGD), d.Recorded(str(tmp_path / "trace.npz")), stop=30.0
+        )
 
 
 @pytest.mark.slow
 def test_a_replay_of_a_rendezvous_needs_no_weights():
     quadratic, cluster = problem.quadratic(n=4, d=2), d.Cluster(faults=d.Faults(loss=0.2))
     result = d.simulate(
-        quadratic, alternating_ring(4, 2.0), d.Gossip(SGD), d.Rendezvous(), cluster=cluster, stop=30.0
+        quadratic,
+        alternating_ring(4, 2.0),
+        d.Gossip(SGD),
+        d.Rendezvous(),
+        cluster=cluster,
+        stop=30.0,
     )
     again = d.replay(result.trace, quadratic, d.Gossip(SGD), executor="sequential")
     np.testing.assert_allclose(again.final.x, result.final.x, rtol=1e-12)
@@ -450,7 +506,7 @@ def test_settings_that_need_ideal_clocks_are_rejected_on_a_cluster():
         d.simulate(quadratic, ring, d.Gossip(), d.Poisson(2.0), cluster=d.Cluster(), stop=5.0)
 
 
-# -- convergence -------------------------------------------------------------------------------------------------------
+# -- convergence -----------------------------------------------------------------------------------
 
 SITES = TableLinks(((0, 0.05, 2.0), (0.3, 0, 1.0), (3.0, 0.5, 0)))
 
@@ -463,13 +519,19 @@ SITES = TableLinks(((0, 0.05, 2.0), (0.3, 0, 1.0), (3.0, 0.5, 0)))
         ("ring", d.Cluster(Exponential(1.0), SITES, speeds=(1.0, 0.125, 0.5)), 10),
         ("star", d.Cluster(STEADY, d.Links(3.0)), 10),
         ("path", d.Cluster(STEADY, d.Links(0.05)), 1000),
-        ("ring", d.Cluster(STEADY, d.Links(0.05, 40.0, nic_bytes_per_s=60.0, jitter="exponential")), 10),
+        (
+            "ring",
+            d.Cluster(STEADY, d.Links(0.05, 40.0, nic_bytes_per_s=60.0, jitter="exponential")),
+            10,
+        ),
         ("ring", d.Cluster(STEADY, d.Links(0.2), d.Faults(loss=0.3)), 10),
         ("grid", d.Cluster(STEADY, d.Links(0.2), d.Faults(crash_every_s=20.0, down_s=3.0)), 10),
         (
             "ring",
             d.Cluster(
-                STEADY, d.Links(0.2), d.Faults(down=((3, 20.0, 60.0),), partitions=((80.0, 110.0, 4),))
+                STEADY,
+                d.Links(0.2),
+                d.Faults(down=((3, 20.0, 60.0),), partitions=((80.0, 110.0, 4),)),
             ),
             10,
         ),
@@ -487,7 +549,10 @@ def test_dadao_converges_at_the_rate_of_its_own_time_unit(kind, cluster, conditi
         for environment in first.environments
     )
     stop_s = 130 * math.sqrt(condition_number) * unit_s
-    assert reduction(d.simulate(quadratic, graph, d.DADAO(), cluster=cluster, stop=stop_s, seeds=2)) < 1e-6
+    assert (
+        reduction(d.simulate(quadratic, graph, d.DADAO(), cluster=cluster, stop=stop_s, seeds=2))
+        < 1e-6
+    )
 
 
 @slow
@@ -516,7 +581,7 @@ def test_a2cid2_keeps_its_gain_when_every_second_link_is_slow(protocol):
     assert accelerated[2.0] < 3 * accelerated[0.05]
 
 
-# -- rendezvous --------------------------------------------------------------------------------------------------------
+# -- rendezvous ------------------------------------------------------------------------------------
 
 
 def rendezvous_counts(graph, pairing, cluster=None):
@@ -551,7 +616,10 @@ def test_fair_pairing_starves_no_edge_where_the_greedy_one_does(graph):
         ([0.2], d.Cluster(STEADY, slow_workers=1, slow_factor=50.0)),
         (
             [1.0],
-            d.Cluster(STEADY, faults=d.Faults(down=((3, 10.0, math.inf),), partitions=((100.0, 400.0, 9),))),
+            d.Cluster(
+                STEADY,
+                faults=d.Faults(down=((3, 10.0, math.inf),), partitions=((100.0, 400.0, 9),)),
+            ),
         ),
     ],
     ids=["slow link", "straggler", "faults"],

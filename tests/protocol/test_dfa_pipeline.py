@@ -1,4 +1,6 @@
-"""Pipelines with direct feedback alignment: exact makespans, invariants of the trace, and invalid settings."""
+"""Pipelines with direct feedback alignment: exact makespans, invariants of the trace, and
+invalid settings.
+"""
 
 import itertools
 
@@ -33,7 +35,9 @@ def run(protocol, stages, stop, pipelines=1, cluster=None, seed=0, **sizes):
     requirements = Requirements(patterns=(pattern,), local_steps=protocol.micro_batches or 1)
     costs = StepCosts(stages=shapes(stages), **sizes)
     environment = protocol.environment(topology, requirements, cluster, costs)
-    trace = protocol.timeline(environment, StopAtTime(stop) if isinstance(stop, float) else stop, seed)
+    trace = protocol.timeline(
+        environment, StopAtTime(stop) if isinstance(stop, float) else stop, seed
+    )
     trace.validate()
     return trace
 
@@ -42,14 +46,16 @@ def dfa(**arguments):
     return Pipeline(schedule="dfa", **arguments)
 
 
-# -- makespans ---------------------------------------------------------------------------------------------------------
+# -- makespans -------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("stages", [2, 4, 8, 16, 32])
 @pytest.mark.parametrize("micro_batches", [1, 4, 8, 32])
 def test_t21_makespans(stages, micro_batches):
-    """The makespan is (P - 1) + 2 M for DFA and 3 (M + P - 1) for backpropagation, exactly as in the cost model."""
+    """The makespan is (P - 1) + 2 M for DFA and 3 (M + P - 1) for backpropagation, exactly as
+    in the cost model.
+    """
     found = dfa_times(micro_batches, stages)
     trace = run(dfa(micro_batches=micro_batches), stages, found.makespan)
     makespan = pipeline_analysis.batch_ends_s(trace)[0, :micro_batches].max()
@@ -59,7 +65,8 @@ def test_t21_makespans(stages, micro_batches):
     for schedule in ("gpipe", "1f1b"):
         backward = Pipeline(schedule=schedule, micro_batches=micro_batches)
         assert (
-            pipeline_analysis.batch_ends_s(run(backward, stages, slow_s))[0, :micro_batches].max() == slow_s
+            pipeline_analysis.batch_ends_s(run(backward, stages, slow_s))[0, :micro_batches].max()
+            == slow_s
         )
 
 
@@ -86,7 +93,9 @@ def test_the_step_period_equals_the_closed_form(arguments, stages, micro_batches
     ends = pipeline_analysis.batch_ends_s(trace)[0].reshape(-1, micro_batches).max(axis=1)
     np.testing.assert_allclose(ends, found.makespan + found.period * np.arange(4), rtol=1e-12)
     first = rows(trace, "forward")[trace.operands[rows(trace, "forward"), 0] == 0]
-    np.testing.assert_allclose(trace.time_s[first][::micro_batches][:4], found.period * np.arange(4))
+    np.testing.assert_allclose(
+        trace.time_s[first][::micro_batches][:4], found.period * np.arange(4)
+    )
     # No gradient is stale within a flush.
     assert (pipeline_analysis.delays(trace, k=micro_batches).updates == 0).all()
     if not arguments and micro_batches >= stages:
@@ -107,7 +116,9 @@ def test_the_step_period_equals_the_closed_form(arguments, stages, micro_batches
     ],
 )
 def test_rates_without_a_flush(arguments, per_s, stages):
-    """The rate is limited by the longest pass, by the window over a batch's round trip, or by the OPU."""
+    """The rate is limited by the longest pass, by the window over a batch's round
+    trip, or by the OPU.
+    """
     protocol = dfa(**arguments)
     trace = run(protocol, stages, StopAtGradients(90))
     turns = trace.time_s[trace.gradients_of_events > 0]
@@ -126,12 +137,17 @@ def test_rates_without_a_flush(arguments, per_s, stages):
 @pytest.mark.slow
 @pytest.mark.parametrize("stages", range(2, 17))
 def test_staleness_of_updates_without_a_flush(stages):
-    """With two streams, every pass takes one tick. Batch b passes stage j at b + j, and its error is applied at b + J + 1."""
+    """With two streams, every pass takes one tick.
+
+    Batch b passes stage j at b + j, and its error is applied at b + J + 1.
+    """
     trace = run(dfa(streams=2), stages, 6.0 * stages)
     late = pipeline_analysis.delays(trace)
     assert late.steady()[0].tolist() == [stages - j for j in range(stages)]
     np.testing.assert_array_equal(late.seconds, stages + 1 - late.worker)
-    assert pipeline_analysis.in_flight(trace).batches[0].tolist() == [stages + 1 - j for j in range(stages)]
+    assert pipeline_analysis.in_flight(trace).batches[0].tolist() == [
+        stages + 1 - j for j in range(stages)
+    ]
     assert not pipeline_analysis.in_flight(trace).activation_gradients.any()
     every = pipeline_analysis.delays(trace, k=2)
     warm = every.batch >= 2 * stages
@@ -141,14 +157,20 @@ def test_staleness_of_updates_without_a_flush(stages):
 
 
 def test_the_broadcast_is_one_hop_of_its_own_links():
-    """An error of 40 bytes at 10 bytes/s and 0.5 s latency reaches all stages 4.5 s after the last forward pass.
+    """An error of 40 bytes at 10 bytes/s and 0.5 s latency reaches all stages 4.5 s after the
+    last forward pass.
 
     If the three messages share a NIC of that rate, they take three times as long.
     """
     cluster = Cluster(links=Links(latency_s=0.5, bandwidth_bytes_per_s=10.0))
     stages = 4
     trace = run(
-        dfa(micro_batches=1), stages, 30.0, cluster=cluster, activation_bytes=((20, 0),) * 3, error_bytes=40
+        dfa(micro_batches=1),
+        stages,
+        30.0,
+        cluster=cluster,
+        activation_bytes=((20, 0),) * 3,
+        error_bytes=40,
     )
     error, updates = rows(trace, "error")[0], rows(trace, "update")[:stages]
     assert trace.time_s[error] == 3 * (1 + 2.5)
@@ -157,10 +179,16 @@ def test_the_broadcast_is_one_hop_of_its_own_links():
     assert [at[j] - trace.time_s[error] for j in range(3)] == [1 + 0.5 + 4 + 1] * 3
     cluster = Cluster(links=Links(latency_s=0.5, nic_bytes_per_s=10.0))
     shared = run(
-        dfa(micro_batches=1), stages, 30.0, cluster=cluster, activation_bytes=((20, 0),) * 3, error_bytes=40
+        dfa(micro_batches=1),
+        stages,
+        30.0,
+        cluster=cluster,
+        activation_bytes=((20, 0),) * 3,
+        error_bytes=40,
     )
     assert (
-        shared.time_s[rows(shared, "update")[1:stages]].tolist() == [3 * (1 + 2.5) + 1 + 0.5 + 3 * 4 + 1] * 3
+        shared.time_s[rows(shared, "update")[1:stages]].tolist()
+        == [3 * (1 + 2.5) + 1 + 0.5 + 3 * 4 + 1] * 3
     )
     nothing = run(dfa(micro_batches=1), stages, 30.0, cluster=Cluster(links=Links(latency_s=0.5)))
     updates = rows(nothing, "update")[:stages]
@@ -168,7 +196,10 @@ def test_the_broadcast_is_one_hop_of_its_own_links():
 
 
 def test_the_projector_serves_errors_in_order():
-    """Each pipeline has its own OPU. Errors leave the last stage every second, and the OPU every three seconds."""
+    """Each pipeline has its own OPU.
+
+    Errors leave the last stage every second, and the OPU every three seconds.
+    """
     trace = run(dfa(micro_batches=4, feedback_s=3.0), 3, 40.0, pipelines=2)
     for first in (0, 3):
         mine = rows(trace, "update")[trace.operands[rows(trace, "update"), 0] == first][:4]
@@ -178,7 +209,7 @@ def test_the_projector_serves_errors_in_order():
         assert trace.time_s[last].tolist() == [2 + 4 + b + 1 for b in range(4)]
 
 
-# -- invariants of every timeline --------------------------------------------------------------------------------------
+# -- invariants of every timeline ------------------------------------------------------------------
 
 
 PROTOCOL = st.builds(
@@ -193,7 +224,9 @@ LINKS = st.sampled_from(
     [
         Links(),
         Links(latency_s=0.7, bandwidth_bytes_per_s=100.0, jitter="exponential"),
-        NodeLinks(2, intra_bytes_per_s=200.0, inter_bytes_per_s=50.0, nic_bytes_per_s=50.0, duplex="half"),
+        NodeLinks(
+            2, intra_bytes_per_s=200.0, inter_bytes_per_s=50.0, nic_bytes_per_s=50.0, duplex="half"
+        ),
     ]
 )
 
@@ -202,7 +235,8 @@ LINKS = st.sampled_from(
 @settings(deadline=None, max_examples=50)
 @given(PROTOCOL, LINKS, st.integers(2, 6), st.integers(1, 3), st.integers(0, 99))
 def test_timelines_are_possible(protocol, links, stages, pipelines, seed):
-    """Buffer slots are opened and closed once, and an error's slot is closed when all stages have read it.
+    """Buffer slots are opened and closed once, and an error's slot is closed when all
+    stages have read it.
 
     Messages keep their order and never arrive before they are sent.
     """
@@ -244,7 +278,10 @@ def test_timelines_are_possible(protocol, links, stages, pipelines, seed):
             ended.append(trace.time_s[up] + trace.duration_s[up])
             updated.append(trace.time_s[back])
             starts = trace.time_s[back] - trace.duration_s[back]
-            both = [list(zip(began[j], ended[j], strict=True)), list(zip(starts, updated[j], strict=True))]
+            both = [
+                list(zip(began[j], ended[j], strict=True)),
+                list(zip(starts, updated[j], strict=True)),
+            ]
             for passes in both if protocol.streams == 2 else [sorted(itertools.chain(*both))]:
                 assert all(a[1] <= b[0] + instant for a, b in itertools.pairwise(passes))
             if j:
@@ -275,14 +312,18 @@ def test_same_seed_same_trace_and_longer_runs_extend_it():
     # Compute times come from the same random streams under every schedule.
     other = run(Pipeline(), 4, 50.0, 2, cluster)
     took = [
-        trace.duration_s[rows(trace, "forward")][trace.operands[rows(trace, "forward"), 0] == 0][:10]
+        trace.duration_s[rows(trace, "forward")][trace.operands[rows(trace, "forward"), 0] == 0][
+            :10
+        ]
         for trace in (short, other)
     ]
     np.testing.assert_array_equal(*took)
 
 
 def test_saved_read_and_merged(tmp_path):
-    traces = [run(dfa(gossip_every=3), 4, 40.0, 2, Cluster(LogNormal(1.0, 0.3)), seed) for seed in (1, 2)]
+    traces = [
+        run(dfa(gossip_every=3), 4, 40.0, 2, Cluster(LogNormal(1.0, 0.3)), seed) for seed in (1, 2)
+    ]
     traces[0].save(tmp_path / "trace.npz")
     assert Trace.load(tmp_path / "trace.npz").hash == traces[0].hash
     both = merge(traces)
@@ -290,22 +331,29 @@ def test_saved_read_and_merged(tmp_path):
     make_plan(both)
     for index, trace in enumerate(traces):
         one = both.of_seed(index)
-        assert (pipeline_analysis.delays(one).steady() == pipeline_analysis.delays(trace).steady()).all()
+        assert (
+            pipeline_analysis.delays(one).steady() == pipeline_analysis.delays(trace).steady()
+        ).all()
         assert one.counts == trace.counts
     assert both.messages_of_events.sum() == sum(trace.messages_of_events.sum() for trace in traces)
     # A pipeline with a backward pass has none of the feedback ops.
     assert not {op.instruction for op in pipeline_ops(shapes(4))} & {"error", "update", "release"}
-    assert {op.instruction for op in feedback_ops(shapes(4))} == {*("forward", "error", "update", "release")}
+    assert {op.instruction for op in feedback_ops(shapes(4))} == {
+        *("forward", "error", "update", "release")
+    }
 
 
 @pytest.mark.slow
 def test_charts_and_summaries():
     trace = run(dfa(micro_batches=6), 4, 15.0)
     assert pipeline_analysis.shape_of(trace) == (1, 4)
-    # A stage that has done its updates begins the next flush, so with more batches than stages none waits.
+    # A stage that has done its updates begins the next flush, so with more batches than
+    # stages none waits.
     assert utilization(trace).compute_s.tolist() == [15, 14, 13, 12]
     traffic = bytes_per_link(trace, 1)
-    links = dict(zip(zip(traffic.sender, traffic.receiver, strict=True), traffic.messages, strict=True))
+    links = dict(
+        zip(zip(traffic.sender, traffic.receiver, strict=True), traffic.messages, strict=True)
+    )
     assert set(links) == {(0, 1), (1, 2), (2, 3), (3, 0), (3, 1), (3, 2)}
     assert [links[3, j] for j in range(3)] == [6, 6, 6]
     # All activations have been consumed, and three parts of five errors.
@@ -319,7 +367,7 @@ def test_charts_and_summaries():
     assert labels == ["forward", "update from the broadcast error", "idle"]
 
 
-# -- invalid settings --------------------------------------------------------------------------------------------------
+# -- invalid settings ------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -327,7 +375,10 @@ def test_charts_and_summaries():
     [
         ({"schedule": "dfa", "turn": 2.0}, raises_invalid("protocol.turn", got=2.0)),
         ({"schedule": "dfa", "window": 0}, raises_invalid("protocol.window", got=0)),
-        ({"schedule": "dfa", "window": "unlimited"}, raises_invalid("protocol.window", got="unlimited")),
+        (
+            {"schedule": "dfa", "window": "unlimited"},
+            raises_invalid("protocol.window", got="unlimited"),
+        ),
         ({"schedule": "dfa", "micro_batches": 0}, raises_invalid("protocol.micro_batches", got=0)),
         ({"schedule": "dfa", "feedback_s": -1.0}, raises_invalid("protocol.feedback_s", got=-1.0)),
         ({"schedule": "petra", "feedback_s": 1.0}, raises_invalid("protocol.feedback_s", got=1.0)),
@@ -340,7 +391,9 @@ def test_bad_arguments(arguments, rejected):
 
 
 def test_unsuitable_environments_are_rejected():
-    def check_rejected(rejected, protocol, topology, pattern="feedback", cluster=None, local_steps=1):
+    def check_rejected(
+        rejected, protocol, topology, pattern="feedback", cluster=None, local_steps=1
+    ):
         requirements = Requirements(patterns=(pattern,), local_steps=local_steps)
         costs = StepCosts(stages=shapes(4))
         with rejected:
@@ -352,9 +405,14 @@ def test_unsuitable_environments_are_rejected():
     check_rejected(raises_invalid("protocol", "'dfa'", got="pipeline"), Pipeline("petra"), line)
     joined = named("pipelines", n=8, stages=4, broadcast=True)
     check_rejected(
-        raises_invalid("protocol.micro_batches", 2, got=4), dfa(micro_batches=4), joined, local_steps=2
+        raises_invalid("protocol.micro_batches", 2, got=4),
+        dfa(micro_batches=4),
+        joined,
+        local_steps=2,
     )
-    check_rejected(raises_invalid("cluster.faults"), dfa(), joined, cluster=Cluster(faults=Faults(loss=0.1)))
+    check_rejected(
+        raises_invalid("cluster.faults"), dfa(), joined, cluster=Cluster(faults=Faults(loss=0.1))
+    )
     for broadcast, edges in ((False, 10), (True, 14)):
         assert len(named("pipelines", n=8, stages=4, broadcast=broadcast).edges) == edges
     assert len(named("pipelines", n=4, stages=2, broadcast=True).edges) == 4

@@ -73,7 +73,10 @@ def servers_of(trace, algorithm=ALGORITHM, environment=None):
 
 
 class PlainServer:
-    """Algorithm 3 of arXiv:2401.09135, with a discount for stale updates. The servers of the other papers follow below."""
+    """Algorithm 3 of arXiv:2401.09135, with a discount for stale updates.
+
+    The servers of the other papers follow below.
+    """
 
     def __init__(self, rate=0.7, beta=0.9, buffer=N, c=0.0, discount=0.0):
         self.rate, self.beta, self.buffer, self.c, self.discount = rate, beta, buffer, c, discount
@@ -86,7 +89,10 @@ class PlainServer:
         if len(self.held) == self.buffer:
             self.m, self.held = self.beta * self.m + np.mean(self.held, axis=0), []
             share = 1 - self.c * self.buffer + self.c
-        self.x, self.t = self.x - self.rate * (share * self.beta * self.m + g / self.buffer), self.t + 1
+        self.x, self.t = (
+            self.x - self.rate * (share * self.beta * self.m + g / self.buffer),
+            self.t + 1,
+        )
 
     def reply(self):
         return self.x, self.t
@@ -123,9 +129,12 @@ class PlainSyncer(PlainServer):
 def from_the_paper(trace, servers, merge):
     """Return every server's final parameters.
 
-    ``merge`` is the weight with which a region merges a reply. If it is None, all keep their local progress.
+    ``merge`` is the weight with which a region merges a reply. If it is None, all keep
+    their local progress.
     """
-    workers = [SimpleNamespace(x=np.zeros(3), start=np.zeros(3), since=0, steps=0) for _ in range(N)]
+    workers = [
+        SimpleNamespace(x=np.zeros(3), start=np.zeros(3), since=0, steps=0) for _ in range(N)
+    ]
     points, sent, replies = {}, {}, {}
 
     def leave(end):
@@ -205,7 +214,14 @@ QUORUM = Federated(steps="speed", overlap=True, quorum=2, grace_s=0.7)
         ),
         (FedBuff, {"buffer": 3}, Federated(overlap=True), CLUSTER, [PlainFedBuff(buffer=3)], None),
         (MomentumLookAhead, {}, Federated(), CLUSTER, [PlainLookAhead()], None),
-        (HALoS, {}, REGIONS, CLUSTER, [PlainServer(0.3, 0.5, 2), *[PlainServer(3.2, 0.9, 16)] * 2], 0.25),
+        (
+            HALoS,
+            {},
+            REGIONS,
+            CLUSTER,
+            [PlainServer(0.3, 0.5, 2), *[PlainServer(3.2, 0.9, 16)] * 2],
+            0.25,
+        ),
         (DecoupledDiLoCo, {}, QUORUM, CLUSTER, [PlainSyncer()], 1.0),
     ],
 )
@@ -235,7 +251,11 @@ def test_replies_wait_for_the_quorum_and_the_grace_window(quorum, grace_s, at_s,
 
 @pytest.mark.parametrize(
     ("options", "at_s", "replied"),
-    [({"grace_s": 0.5}, 1.0, 1), ({"grace_s": 1.5}, 2.0, 2), ({"grace_s": 1.5, "quorum": 3}, 4.0, 4)],
+    [
+        ({"grace_s": 0.5}, 1.0, 1),
+        ({"grace_s": 1.5}, 2.0, 2),
+        ({"grace_s": 1.5, "quorum": 3}, 4.0, 4),
+    ],
 )
 def test_a_grace_window_with_lookahead_ends_at_its_last_message(options, at_s, replied):
     """Worker i sends after i + 1 seconds."""
@@ -248,7 +268,10 @@ def test_a_grace_window_with_lookahead_ends_at_its_last_message(options, at_s, r
 
 
 def test_lookahead_waits_no_longer_than_the_window_for_a_worker_that_is_late():
-    """Worker 0's message arrives at 1.4 s. The others finish within its window, but their messages arrive after it."""
+    """Worker 0's message arrives at 1.4 s.
+
+    The others finish within its window, but their messages arrive after it.
+    """
     cluster = Cluster(speeds=(1.0, *[1 / 1.8] * (N - 1)), links=Links(latency_s=0.4))
     trace, _ = run(Federated(local_steps=1, grace="lookahead", grace_s=0.5), cluster, stop=3.0)
     assert trace.time_s[[name == "respond" for name, _ in events(trace)]][0] == pytest.approx(1.9)
@@ -265,7 +288,9 @@ def test_rounding_of_steps_by_speed(rounding, steps):
 def test_steps_that_a_reply_replaces_do_not_count():
     """A worker takes three steps, waits about two seconds for the reply, and takes three more."""
     algorithm = DecoupledDiLoCo(ALGORITHM.optimizer, local_steps=3)
-    trace, _ = run(Federated(overlap=True), Cluster(links=Links(latency_s=1.1)), algorithm, stop=14.0)
+    trace, _ = run(
+        Federated(overlap=True), Cluster(links=Links(latency_s=1.1)), algorithm, stop=14.0
+    )
     assert set(trace.time_s[[name == "upload" for name, _ in events(trace)]]) == {3, 8, 13}
 
 
@@ -326,11 +351,15 @@ def test_ringleader_keeps_a_table_of_everyones_gradients(cluster):
 
 @pytest.mark.slow
 def test_fast_workers_do_not_pull_ringleader_to_their_own_data():
-    """Speeds 1 to 16: a server that steps along each gradient ends far off, Ringleader at the optimum of the mean."""
+    """Speeds 1 to 16: a server that steps along each gradient ends far off, Ringleader at the
+    optimum of the mean.
+    """
     cluster = Cluster(speeds=(1.0, 2.0, 4.0, 8.0, 16.0))
     optimizer, distance = {"kind": "sgd", "learning_rate": 0.05}, []
     for algorithm, protocol in ((SGD(optimizer), Server()), (Ringleader(optimizer), Federated())):
-        result = simulate(PROBLEM, named("ring", n=N), algorithm, protocol, cluster=cluster, stop=200.0)
+        result = simulate(
+            PROBLEM, named("ring", n=N), algorithm, protocol, cluster=cluster, stop=200.0
+        )
         distance.append(result.metrics["distance_to_optimum"][0, -1])
     assert distance[0] > 0.1
     assert distance[1] < 1e-20
@@ -342,22 +371,33 @@ def test_messages_that_take_no_time_are_one_event():
     cluster = Cluster(LogNormal(1.0, 0.5))
     at_once, environment = run(Federated(), cluster)
     # This partition starts after the run has ended.
-    apart, _ = run(Federated(), Cluster(LogNormal(1.0, 0.5), faults=Faults(partitions=((90.0, 91.0, 2),))))
+    apart, _ = run(
+        Federated(), Cluster(LogNormal(1.0, 0.5), faults=Faults(partitions=((90.0, 91.0, 2),)))
+    )
     assert at_once.counts["sync"] == apart.counts["answer"] == apart.counts["accept"] > 50
     assert at_once.counts["answer"] == apart.counts["sync"] == 0
     one, other = (
-        replay(trace, PROBLEM, ALGORITHM, environment=environment).final.x for trace in (at_once, apart)
+        replay(trace, PROBLEM, ALGORITHM, environment=environment).final.x
+        for trace in (at_once, apart)
     )
     np.testing.assert_allclose(one, other, rtol=1e-12)
 
 
 def test_workers_wait_for_replies_unless_they_overlap():
-    """With gradients of 1 s and a latency of 1 s, a worker waits 2 s after three steps, or with overlap keeps computing."""
+    """With gradients of 1 s and a latency of 1 s, a worker waits 2 s after three steps, or with
+    overlap keeps computing.
+    """
     cluster = Cluster(links=Links(latency_s=1.0))
-    waiting, computing = (run(Federated(overlap=overlap), cluster, stop=30.5)[0] for overlap in (False, True))
+    waiting, computing = (
+        run(Federated(overlap=overlap), cluster, stop=30.5)[0] for overlap in (False, True)
+    )
     assert waiting.counts["gradient_commit"] == N * 3 * 6
     assert computing.counts["gradient_commit"] == N * 30
-    starts = [k for k, (name, who) in enumerate(events(waiting)) if name == "gradient_start" and who[0] == 0]
+    starts = [
+        k
+        for k, (name, who) in enumerate(events(waiting))
+        if name == "gradient_start" and who[0] == 0
+    ]
     assert waiting.time_s[starts].tolist()[:7] == [0, 1, 2, 5, 6, 7, 10]
 
 
@@ -376,14 +416,20 @@ def test_slow_workers_take_fewer_steps():
 
 @pytest.mark.slow
 def test_no_worker_waits_forever():
-    """With half of all messages lost, and workers down half of the time, each message eventually gets one reply."""
+    """With half of all messages lost, and workers down half of the time, each message
+    eventually gets one reply.
+    """
     faults = Faults(loss=0.5, crash_every_s=5.0, down_s=5.0)
-    trace, _ = run(Federated(), Cluster(LogNormal(1.0, 0.5), Links(**SLOW_LINKS), faults), stop=500.0)
+    trace, _ = run(
+        Federated(), Cluster(LogNormal(1.0, 0.5), Links(**SLOW_LINKS), faults), stop=500.0
+    )
     sent, replied, accepted = (trace.counts[name] for name in ("upload", "answer", "accept"))
     accepted += trace.counts["discard"] - trace.counts["download"]
     assert sent - N <= accepted <= replied <= sent
     last = {
-        who[0]: at for at, (name, who) in zip(trace.time_s, events(trace), strict=True) if name == "accept"
+        who[0]: at
+        for at, (name, who) in zip(trace.time_s, events(trace), strict=True)
+        if name == "accept"
     }
     assert len(last) == N
     assert min(last.values()) > 400
@@ -391,7 +437,10 @@ def test_no_worker_waits_forever():
 
 @pytest.mark.slow
 def test_several_servers(tmp_path):
-    """Two servers in one trace, each with its own workers, equal two runs with one server. Both seeds are saved and reloaded."""
+    """Two servers in one trace, each with its own workers, equal two runs with one server.
+
+    Both seeds are saved and reloaded.
+    """
 
     def drawn(seed, servers, mine=range(N)):
         random, rows = np.random.default_rng(seed), []
@@ -408,7 +457,9 @@ def test_several_servers(tmp_path):
     merge([drawn(0, 2), drawn(1, 2)]).save(tmp_path / "trace.npz")
     together = Trace.load(tmp_path / "trace.npz")
     assert together.of_seed(1).hash == drawn(1, 2).hash
-    alone = [servers_of(drawn(seed, 1, range(first, N, 2)))[1][0] for seed in (0, 1) for first in (0, 1)]
+    alone = [
+        servers_of(drawn(seed, 1, range(first, N, 2)))[1][0] for seed in (0, 1) for first in (0, 1)
+    ]
     np.testing.assert_allclose(servers_of(together)[1], alone, rtol=1e-12)
 
 
@@ -427,7 +478,10 @@ def test_the_messages_of_a_federated_run(protocol, cluster):
 
 
 def test_staleness_of_messages():
-    """Workers upload in turn, so all others update the server between two uploads. Bytes count both directions."""
+    """Workers upload in turn, so all others update the server between two uploads.
+
+    Bytes count both directions.
+    """
     workers = np.arange(3 * N) % N
     trace = Trace.from_arrays(
         np.arange(3.0 * N),
@@ -444,7 +498,9 @@ def test_staleness_of_messages():
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*was ever applied")
 def test_streamed_events():
-    """With two seeds and regional servers, streamed events give the same metrics as stored ones, including the bytes."""
+    """With two seeds and regional servers, streamed events give the same metrics as stored ones,
+    including the bytes.
+    """
     kept, drawn = (
         simulate(
             PROBLEM,

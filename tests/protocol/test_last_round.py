@@ -1,4 +1,6 @@
-"""A stop by gradient count ends on a whole step, and includes the communication that completes the last round."""
+"""A stop by gradient count ends on a whole step, and includes the communication that
+completes the last round.
+"""
 
 from collections import Counter
 
@@ -28,7 +30,9 @@ SLOW = Cluster(compute=LogNormal(1.0, 0.5), links=Links(latency_s=0.3))
 
 def environment_of(protocol, pattern, cluster=SLOW, **requirements):
     needs = Requirements(patterns=(pattern, "quorum"), local_steps=3, **requirements)
-    return protocol.environment(named("complete", n=4), needs, cluster, StepCosts(message_bytes=1000))
+    return protocol.environment(
+        named("complete", n=4), needs, cluster, StepCosts(message_bytes=1000)
+    )
 
 
 def events(protocol, pattern, gradients, cluster=SLOW, **requirements):
@@ -65,7 +69,9 @@ def test_a_budget_gives_all_workers_the_same_steps_in_the_last_round(
     protocol, pattern, op, links, piece_events, monkeypatch
 ):
     monkeypatch.setattr(cluster_protocol, "PIECE_EVENTS", piece_events)
-    environment = environment_of(protocol, pattern, Cluster(speeds=(1.0, 0.1, 0.5, 3.0), links=links))
+    environment = environment_of(
+        protocol, pattern, Cluster(speeds=(1.0, 0.1, 0.5, 3.0), links=links)
+    )
     participants = getattr(protocol, "participants", None) or 4
     for seed in range(3):
         whole_round = protocol.timeline(environment, StopAtGradients(3 * participants), seed)
@@ -85,7 +91,8 @@ def test_a_flushed_pipeline_drains_after_a_whole_update(schedule, pipelines):
     environment = protocol.environment(named("complete", n=3 * pipelines), needs, SLOW, costs)
     trace = protocol.timeline(environment, StopAtGradients(3 * pipelines + 1), 0)
     per_worker = Counter(
-        (trace.ops[op].instruction, worker) for op, worker in zip(trace.op, trace.operands[:, 0], strict=True)
+        (trace.ops[op].instruction, worker)
+        for op, worker in zip(trace.op, trace.operands[:, 0], strict=True)
     )
     for worker in range(3 * pipelines):
         assert sum(per_worker[name, worker] for name in ("backward", "turn", "update")) == 6
@@ -122,7 +129,9 @@ def test_every_kind_of_round_is_completed():
 )
 @pytest.mark.parametrize("gradients", [24, 29])
 def test_every_upload_reaches_the_server_and_gets_a_reply(protocol, gradients):
-    cluster = Cluster(compute=LogNormal(1.0, 0.5), links=Links(latency_s=4.0), faults=Faults(loss=0.3))
+    cluster = Cluster(
+        compute=LogNormal(1.0, 0.5), links=Links(latency_s=4.0), faults=Faults(loss=0.3)
+    )
     counts = events(protocol, "sync", gradients, cluster).counts
     assert counts["upload"] == counts["accept"] > 0
     assert counts["relay"] == counts["adopt"]
@@ -154,7 +163,11 @@ def test_a_recorded_trace_stops_where_its_protocol_would(tmp_path):
 @pytest.mark.parametrize(("kind", "protocol"), [("diloco", "rounds"), ("fedbuff", "federated")])
 def test_an_extended_run_equals_an_uninterrupted_one(kind, protocol, tmp_path):
     def spec(gradients):
-        algorithm = {"kind": kind, "local_steps": 3, "optimizer": {"kind": "sgd", "learning_rate": 0.1}}
+        algorithm = {
+            "kind": kind,
+            "local_steps": 3,
+            "optimizer": {"kind": "sgd", "learning_rate": 0.1},
+        }
         return {
             "name": "budget",
             "topology": {"kind": "complete", "n": 4},

@@ -33,7 +33,9 @@ COMPLETE = topology.named("complete", n=4)
 
 
 def final(result):
-    """Return the parameters of every worker or of the global model, shape ``(seeds, models, d)``."""
+    """Return the parameters of every worker or of the global model,
+    shape ``(seeds, models, d)``.
+    """
     points = jax.vmap(result.algorithm.eval_params)(jax.tree.map(jax.numpy.asarray, result.final))
     return np.asarray(points).reshape(len(result.seeds), -1, points.shape[-1])
 
@@ -46,7 +48,13 @@ def test_on_the_complete_graph_a2cid2_is_gossip(messages):
     graph, task = topology.named("complete", n=6), problem.quadratic(n=6, d=3, noise=0.5, seed=3)
     results = [
         decentral.simulate(
-            task, graph, algorithm, Rendezvous(messages=messages), cluster=cluster, stop=40.0, seeds=2
+            task,
+            graph,
+            algorithm,
+            Rendezvous(messages=messages),
+            cluster=cluster,
+            stop=40.0,
+            seeds=2,
         )
         for algorithm in (Gossip(optimizer=RATE), A2CiD2(optimizer=RATE))
     ]
@@ -75,7 +83,9 @@ def test_push_sum_on_a_directed_ring_reaches_the_exact_mean(protocol, stop):
 
 
 def opposed(n=16):
-    """Return the problem f_i = (x -+ 1)^2 / 2, whose minimizer is 1 for even workers and -1 for odd ones."""
+    """Return the problem f_i = (x -+ 1)^2 / 2, whose minimizer is 1 for even workers and
+    -1 for odd ones.
+    """
     return Quadratic.of(np.ones((n, 1, 1)), np.where(np.arange(n) % 2 == 0, 1.0, -1.0)[:, None])
 
 
@@ -99,7 +109,9 @@ SMALL = {"kind": "sgd", "learning_rate": 0.02}
     "ignore:a2cid2. chi_2"
 )  # Pairing on this cluster does not reach the assumed rates.
 def test_speed_bias(algorithm, settles_at):
-    """If half of the workers are four times slower, gossip minimizes sum r_i f_i, whose optimum is (1 - 1/4)/(1 + 1/4)."""
+    """If half of the workers are four times slower, gossip minimizes sum r_i f_i, whose optimum
+    is (1 - 1/4)/(1 + 1/4).
+    """
     ring = topology.named("ring", n=16)
     result = decentral.simulate(
         opposed(), ring, algorithm, Rendezvous(), cluster=HALF_SLOW, stop=3000.0, seeds=2
@@ -108,7 +120,8 @@ def test_speed_bias(algorithm, settles_at):
     mean = final(result).mean((1, 2))
     np.testing.assert_allclose(mean, settles_at, atol=0.02)
     to_true, to_weighted = (
-        np.sqrt(result.metrics[f"mean_distance_to_{which}optimum"][:, -1]) for which in ("", "weighted_")
+        np.sqrt(result.metrics[f"mean_distance_to_{which}optimum"][:, -1])
+        for which in ("", "weighted_")
     )
     np.testing.assert_allclose(to_true, np.abs(mean), rtol=1e-9)
     np.testing.assert_allclose(to_weighted, np.abs(mean - 0.6), rtol=1e-6)
@@ -116,21 +129,30 @@ def test_speed_bias(algorithm, settles_at):
 
 @pytest.mark.slow
 def test_dadao_has_no_speed_bias():
-    """The test uses Poisson clocks of unequal rates, which is DADAO's setting. Its rates do not hold if exchanges must wait."""
+    """The test uses Poisson clocks of unequal rates, which is DADAO's setting.
+
+    Its rates do not hold if exchanges must wait.
+    """
     ring = topology.named("ring", n=16)
-    result = decentral.simulate(opposed(), ring, DADAO(), Poisson(), cluster=HALF_SLOW, stop=500.0, seeds=2)
+    result = decentral.simulate(
+        opposed(), ring, DADAO(), Poisson(), cluster=HALF_SLOW, stop=500.0, seeds=2
+    )
     np.testing.assert_allclose(final(result), 0.0, atol=1e-3)
 
 
 @pytest.mark.slow
 def test_int8_messages_take_a_quarter_of_the_time():
-    """A message has 512 values of 4 bytes, or of 1 byte plus a 4-byte scale, and its transfer time is proportional."""
+    """A message has 512 values of 4 bytes, or of 1 byte plus a 4-byte scale, and its transfer
+    time is proportional.
+    """
     task = problem.quadratic(n=4, d=512, dtype="float32")
     cluster = Cluster(links=decentral.Links(bandwidth_bytes_per_s=1e5))
     took = []
     for compressor, size in ((None, 2048), ("int8", 516)):
         algorithm = A2CiD2(optimizer=RATE, eta=0.3, alpha_tilde=0.9, compressor=compressor)
-        result = decentral.simulate(task, COMPLETE, algorithm, Rendezvous(), cluster=cluster, stop=5.0)
+        result = decentral.simulate(
+            task, COMPLETE, algorithm, Rendezvous(), cluster=cluster, stop=5.0
+        )
         assert result.info["message_bytes"] == size
         assert result.metrics["bytes"][0, -1] == size * result.metrics["messages"][0, -1]
         commits = result.trace.op == [op.name for op in result.trace.ops].index("exchange_commit")
@@ -141,17 +163,24 @@ def test_int8_messages_take_a_quarter_of_the_time():
 
 @pytest.mark.slow
 def test_dadao_on_graphs_that_change():
-    """As in DADAO's experiment, a new random geometric graph comes every 1/chi_1, and the constants come from the worst one."""
+    """As in DADAO's experiment, a new random geometric graph comes every 1/chi_1, and the
+    constants come from the worst one.
+    """
     protocol = Poisson(schedule="random_geometric", rounds=10)
     task, n = problem.quadratic(n=8, d=3), 8
-    result = decentral.simulate(task, topology.named("ring", n=n), DADAO(), protocol, stop=150.0, seeds=2)
+    result = decentral.simulate(
+        task, topology.named("ring", n=n), DADAO(), protocol, stop=150.0, seeds=2
+    )
     assert (
-        result.metrics["distance_to_optimum"][:, -1] < 1e-2 * result.metrics["distance_to_optimum"][:, 0]
+        result.metrics["distance_to_optimum"][:, -1]
+        < 1e-2 * result.metrics["distance_to_optimum"][:, 0]
     ).all()
     environment = environment_of(protocol, topology.named("ring", n=n), DADAO(), task)
     assert environment.chi_1 * environment.chi_2 == pytest.approx(0.5)
     expected = environment.topology.total_rate
-    assert result.trace.counts["exchange"] / 300.0 == pytest.approx(expected, rel=5 / np.sqrt(300 * expected))
+    assert result.trace.counts["exchange"] / 300.0 == pytest.approx(
+        expected, rel=5 / np.sqrt(300 * expected)
+    )
 
 
 def test_edges_tick_only_while_their_graph_is_there():
@@ -173,7 +202,9 @@ def test_edges_tick_only_while_their_graph_is_there():
 
 @pytest.mark.slow
 def test_a_slow_round_is_not_the_last_one():
-    """A run with a stop by gradient count continues even if a round takes far longer than its gradients."""
+    """A run with a stop by gradient count continues even if a round takes far longer
+    than its gradients.
+    """
     links = decentral.Links(latency_s=200.0)
     result = decentral.simulate(
         problem.quadratic(n=4, d=2),
@@ -194,7 +225,11 @@ def test_a_recorded_trace_must_have_a_pattern_of_the_algorithm(tmp_path):
     protocol = decentral.Recorded(str(path))
     result = decentral.simulate(task, ring, Gossip(optimizer=RATE), protocol, stop=1.5)
     assert result.trace.counts == {"exchange": 2, "gradient": 1}
-    for algorithm in (DPSGD(optimizer=RATE), SGD(optimizer=RATE), decentral.LocalSGD(optimizer=RATE)):
+    for algorithm in (
+        DPSGD(optimizer=RATE),
+        SGD(optimizer=RATE),
+        decentral.LocalSGD(optimizer=RATE),
+    ):
         with raises_invalid("protocol", "recorded", "exchange"):
             decentral.simulate(task, ring, algorithm, protocol, stop=1.5)
 
@@ -213,7 +248,10 @@ def test_push_sum_through_a_mailbox_does_not_blow_up():
 
 @pytest.mark.slow
 def test_canceled_exchanges_did_not_happen():
-    """Half of all messages are lost. Paired and atomic exchanges both happen only if both messages arrive."""
+    """Half of all messages are lost.
+
+    Paired and atomic exchanges both happen only if both messages arrive.
+    """
     cluster = Cluster(LogNormal(1.0, 0.3), faults=decentral.Faults(loss=0.5))
     ring = topology.named("ring", n=8)
     rates = [
@@ -227,7 +265,8 @@ def test_canceled_exchanges_did_not_happen():
         .rate
         for messages in ("paired", "atomic")
     ]
-    # A quarter of 1,600 exchanges succeed, so four standard errors are 17 % (false-alarm rate 1e-4).
+    # A quarter of 1,600 exchanges succeed, so four standard errors are 17 %
+    # (false-alarm rate 1e-4).
     np.testing.assert_allclose(rates, 0.25, rtol=0.17)
 
 
@@ -259,12 +298,21 @@ def test_a_cluster_that_never_computes_is_rejected():
     ids=["mix", "average", "step", "rennala"],
 )
 def test_where_a_run_is_cut_into_chunks_does_not_matter(protocol, algorithm, monkeypatch):
-    """Sections with group ops are cut between these ops, or between batches of events if a section is too long."""
+    """Sections with group ops are cut between these ops, or between batches of events if a
+    section is too long.
+    """
     task, cluster = problem.quadratic(n=4, d=2, noise=0.3), Cluster(LogNormal(1.0, 0.5))
 
     def run():
         return decentral.simulate(
-            task, COMPLETE, algorithm, protocol, cluster=cluster, stop=12.0, seeds=2, record=Record(count=3)
+            task,
+            COMPLETE,
+            algorithm,
+            protocol,
+            cluster=cluster,
+            stop=12.0,
+            seeds=2,
+            record=Record(count=3),
         )
 
     whole = final(run())
@@ -278,7 +326,10 @@ def test_where_a_run_is_cut_into_chunks_does_not_matter(protocol, algorithm, mon
 
 @pytest.mark.slow
 def test_step_sizes_from_the_rates_that_happened():
-    """Fast and slow workers alternate on a ring. Exchanges wait for the slow ones, so chi is 2.5 times its assumed value."""
+    """Fast and slow workers alternate on a ring.
+
+    Exchanges wait for the slow ones, so chi is 2.5 times its assumed value.
+    """
     ring, task = topology.named("ring", n=16), problem.quadratic(n=16, d=2)
     assumed, realized = (
         decentral.simulate(
@@ -293,16 +344,19 @@ def test_step_sizes_from_the_rates_that_happened():
         for constants, step_sizes in (("assumed", "paper"), ("realized", "cluster"))
     )
     ratio = assumed.algorithm.eta / realized.algorithm.eta
-    # A pair exchanges once per gradient of its slow worker, which is 0.25 times per second instead of the assumed 0.625.
+    # A pair exchanges once per gradient of its slow worker, which is 0.25 times per second instead
+    # of the assumed 0.625.
     assert ratio == pytest.approx(2.5, rel=0.1)
     predicted = A2CiD2(optimizer=RATE).resolve(task, assumed.environments[0])
     assert predicted.eta == pytest.approx(realized.algorithm.eta, rel=0.2)
     happened = realized.trace.realized_topology(1.6)
     assert realized.algorithm.eta == pytest.approx(0.5 / np.sqrt(happened.chi_1 * happened.chi_2))
-    assert realized.algorithm.alpha_tilde == pytest.approx(0.5 * np.sqrt(happened.chi_1 / happened.chi_2))
+    assert realized.algorithm.alpha_tilde == pytest.approx(
+        0.5 * np.sqrt(happened.chi_1 / happened.chi_2)
+    )
 
 
-# -- the same cluster is the same in every protocol --------------------------------------------------------------------
+# -- the same cluster is the same in every protocol ------------------------------------------------
 
 
 def timeline(protocol, pattern, cluster, stop, graph=COMPLETE, **more):
@@ -322,12 +376,19 @@ def took(trace, op):
     [
         (Links(0.05, bandwidth_bytes_per_s=1000.0), 0.25, 0.3),
         (Links(0.05, nic_bytes_per_s=1000.0), 0.25, 0.3),
-        (Links(0.05, nic_bytes_per_s=1000.0, duplex="half"), 0.45, 0.5),  # Both directions share each NIC.
-        (Links(0.05, tcp_window_bytes=100, host_s_per_message=0.01, host_s_per_byte=1e-4), 0.28, 0.34),
+        # Both directions share each NIC.
+        (Links(0.05, nic_bytes_per_s=1000.0, duplex="half"), 0.45, 0.5),
+        (
+            Links(0.05, tcp_window_bytes=100, host_s_per_message=0.01, host_s_per_byte=1e-4),
+            0.28,
+            0.34,
+        ),
     ],
 )
 def test_a_message_takes_as_long_in_every_protocol(links, exchange_s, all_reduce_s):
-    """Two workers send each other 200 bytes at 1,000 bytes/s; an all-reduce is two such exchanges of half the bytes."""
+    """Two workers send each other 200 bytes at 1,000 bytes/s; an all-reduce is two such
+    exchanges of half the bytes.
+    """
     cluster = Cluster(links=links)
     for protocol, pattern, op in (
         (Rendezvous(), "exchange", "exchange_commit"),
@@ -346,7 +407,9 @@ def test_a_message_takes_as_long_in_every_protocol(links, exchange_s, all_reduce
 )
 def test_no_state_is_copied_across_a_partition(protocol, pattern):
     faults = Faults(down=((1, 1.5, 2.5),), partitions=((0.5, 100.0, 1),), on_return="copy")
-    trace = timeline(protocol, pattern, Cluster(faults=faults), StopAtTime(6.0), topology.named("path", n=3))
+    trace = timeline(
+        protocol, pattern, Cluster(faults=faults), StopAtTime(6.0), topology.named("path", n=3)
+    )
     copies = trace.op == [op.name for op in trace.ops].index("copy")
     assert trace.operands[copies, :2].tolist() == [[1, 2]]
 
@@ -360,7 +423,11 @@ ALL_GO = Faults(down=tuple((worker, 5.0, FOREVER) for worker in range(4)))
     ("protocol", "pattern", "faults"),
     [
         *[(protocol, "gradient", ALL_GO) for protocol in (Server(), AllReduce())],
-        *[(Rounds(), "mix", ALL_GO), (Rendezvous(), "exchange", ALL_GO), (Mailbox(), "push", ALL_GO)],
+        *[
+            (Rounds(), "mix", ALL_GO),
+            (Rendezvous(), "exchange", ALL_GO),
+            (Mailbox(), "push", ALL_GO),
+        ],
         (Overlapped(), "batches", ALL_GO),
         (
             Rendezvous(wait=True),
@@ -386,20 +453,28 @@ def test_numpy_scalars_are_accepted():
     clocks = Poisson(gradients_per_s=np.float32(1.0))
     for stop in (np.int64(2), np.float32(2.0)):
         simulation = prepare(
-            task, ring, Gossip(optimizer=RATE), clocks, stop=stop, seeds=np.int64(2), devices=np.int64(1)
+            task,
+            ring,
+            Gossip(optimizer=RATE),
+            clocks,
+            stop=stop,
+            seeds=np.int64(2),
+            devices=np.int64(1),
         )
         assert simulation.trace.horizon_s == 2.0
     with raises_invalid("stop", got="2"):
         prepare(task, ring, Gossip(optimizer=RATE), stop="2")
 
 
-# -- workers of unequal size ---------------------------------------------------------------------------------------------
+# -- workers of unequal size -----------------------------------------------------------------------
 
 TWO = topology.named("complete", n=2)
 
 
 def clients(**options):
-    """90 samples at 0 and 10 at 1: their mean loss is least at 0.1, the mean of the two workers' at 0.5."""
+    """90 samples at 0 and 10 at 1: their mean loss is least at 0.1, the mean of the two
+    workers' at 0.5.
+    """
     return decentral.Problem.from_sample_loss(
         lambda x, sample: 0.5 * jnp.sum((x - sample["y"]) ** 2),
         np.full(1, 0.5),
@@ -459,10 +534,18 @@ def test_loss_and_accuracy_use_the_same_weights(weights, wrong):
 @pytest.mark.slow
 @pytest.mark.parametrize("kept", [True, False])
 def test_samples_are_those_of_the_workers_that_computed_the_gradients(kept):
-    """In 100 s, the slow worker computes 25 full gradients of 90 samples, and the other computes 100 of 10 samples."""
+    """In 100 s, the slow worker computes 25 full gradients of 90 samples, and the other computes
+    100 of 10 samples.
+    """
     record, cluster = Record(count=1, trace=kept), Cluster(speeds=(0.25, 1.0))
     result = decentral.simulate(
-        clients(), TWO, Gossip(optimizer=RATE), Mailbox(), cluster=cluster, stop=100.0, record=record
+        clients(),
+        TWO,
+        Gossip(optimizer=RATE),
+        Mailbox(),
+        cluster=cluster,
+        stop=100.0,
+        record=record,
     )
     assert (result.trace is None) != kept
     assert result.metrics["samples"][0, -1] == 25 * 90 + 100 * 10

@@ -1,4 +1,6 @@
-"""Mailbox: messages that share links and NICs, against hand-made schedules and the theory of queues."""
+"""Mailbox: messages that share links and NICs, against hand-made schedules and the
+theory of queues.
+"""
 
 import numpy as np
 import pytest
@@ -22,7 +24,7 @@ def communication(trace):
     return [row for row in rows(trace) if "gradient" not in row[1]]
 
 
-# -- schedules computed by hand ----------------------------------------------------------------------------------------
+# -- schedules computed by hand --------------------------------------------------------------------
 
 
 def test_two_workers_of_unequal_speed():
@@ -51,7 +53,8 @@ def test_two_workers_of_unequal_speed():
 @pytest.mark.parametrize(
     ("duplex", "arrivals"),
     [
-        # The messages of 1 and 2 share the hub's incoming NIC, while its own message leaves at full rate.
+        # The messages of 1 and 2 share the hub's incoming NIC, while its own message
+        # leaves at full rate.
         ("full", [(1.375, 1), (1.625, 0), (1.625, 0)]),
         # All three messages share the hub's NIC.
         ("half", [(1.875, 0), (1.875, 0), (1.875, 1)]),
@@ -59,7 +62,9 @@ def test_two_workers_of_unequal_speed():
 )
 def test_three_workers_and_the_hubs_nic(duplex, arrivals):
     links = Links(latency_s=0.125, nic_bytes_per_s=400.0, duplex=duplex)
-    trace = timeline(Mailbox(peer="cyclic"), named("star", n=3), Cluster(links=links), 1.9, message_bytes=100)
+    trace = timeline(
+        Mailbox(peer="cyclic"), named("star", n=3), Cluster(links=links), 1.9, message_bytes=100
+    )
     assert sorted(row[0::2] for row in rows(trace, "receive")) == arrivals
 
 
@@ -87,7 +92,10 @@ def test_a_reply_is_what_the_receiver_had_before():
         (1.375, "receive", 1, 0),
         (1.75, "receive", 0, 1),
     ]
-    assert timeline(Mailbox(reply=False), named("path", n=2), cluster, 1.9, reply=True).counts["send"] == 1
+    assert (
+        timeline(Mailbox(reply=False), named("path", n=2), cluster, 1.9, reply=True).counts["send"]
+        == 1
+    )
 
 
 def test_without_delays_a_pair_averages_at_one_instant():
@@ -97,18 +105,22 @@ def test_without_delays_a_pair_averages_at_one_instant():
     pairs = [(0, 1), (1, 2), (2, 3), (3, 0)]
     assert now[:4] == [("gradient_commit", w) for w in range(4)]
     assert now[4:20] == [
-        event for i, j in pairs for event in (("send", i), ("send", j), ("receive", j), ("receive", i))
+        event
+        for i, j in pairs
+        for event in (("send", i), ("send", j), ("receive", j), ("receive", i))
     ]
     assert now[20:] == [("gradient_start", w) for w in range(4)]
 
 
 def test_nics_of_a_node_are_shared_and_bypassed_within_it():
-    links = NodeLinks(node_size=2, inter_latency_s=0.5, nic_bytes_per_s=100.0, intra_bytes_per_s=200.0)
+    links = NodeLinks(
+        node_size=2, inter_latency_s=0.5, nic_bytes_per_s=100.0, intra_bytes_per_s=200.0
+    )
     trace = timeline(
         Mailbox(peer="cyclic"), named("complete", n=4), Cluster(links=links), 1.99, message_bytes=25
     )
-    # The messages 0 -> 1 and 2 -> 3 stay within a node and take 0.125 s. The messages 1 -> 2 and 3 -> 0 cross between nodes
-    # through different NICs, and take 0.5 + 0.25 s.
+    # The messages 0 -> 1 and 2 -> 3 stay within a node and take 0.125 s. The messages 1 -> 2 and 3
+    # -> 0 cross between nodes through different NICs, and take 0.5 + 0.25 s.
     assert sorted(row[0::2] for row in rows(trace, "receive")) == [
         (1.125, 1),
         (1.125, 3),
@@ -130,7 +142,9 @@ def test_messages_accumulate(per_gradient, sent):
     trace = timeline(Mailbox(per_gradient), named("ring", n=4), Cluster(), 10)
     assert trace.counts["send"] == 4 * sent
     environment = Mailbox(per_gradient).environment(named("ring", n=4), Requirements(), Cluster())
-    assert Mailbox(per_gradient).events_per_gradient(environment) == pytest.approx(2 + 2 * per_gradient)
+    assert Mailbox(per_gradient).events_per_gradient(environment) == pytest.approx(
+        2 + 2 * per_gradient
+    )
     assert environment.topology.rate == pytest.approx(per_gradient)
 
 
@@ -144,19 +158,21 @@ def test_peers():
         counts = dict.fromkeys(arcs, 0)
         for row in rows(trace, "receive"):
             counts[sends[row[3]], row[2]] += 1
-        # Each of 30 counts is 200 +- 4.5 standard deviations of 11.5, for 600 draws among 3 (false-alarm rate below 3e-4).
+        # Each of 30 counts is 200 +- 4.5 standard deviations of 11.5, for 600 draws among 3
+        # (false-alarm rate below 3e-4).
         spread = 52 if peer == "random" else 0
         assert all(abs(count - 200) <= spread for count in counts.values())
 
 
-# -- queues ------------------------------------------------------------------------------------------------------------
+# -- queues ----------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
 @pytest.mark.sample("0.7")
 @pytest.mark.parametrize("load", [0.3, 0.7])
 def test_poisson_arrivals_wait_as_in_mm1(load):
-    """The mean wait in the sender's queue is rho / (mu - lambda), within 4.5 standard errors over 120 independent queues.
+    """The mean wait in the sender's queue is rho / (mu - lambda), within 4.5 standard errors over
+    120 independent queues.
 
     The false-alarm rate is 2e-5.
     """
@@ -196,10 +212,14 @@ def test_nothing_is_faster_than_a_nic():
         else:
             trace = timeline(Mailbox(), named(kind, n=n), cluster, horizon, message_bytes=100)
         received[kind] = np.bincount([row[2] for row in rows(trace, "receive")], minlength=n)
-    assert horizon / 0.25 - 16 < received["star"][0] <= horizon / 0.25  # busy from the first message on
+    # busy from the first message on
+    assert horizon / 0.25 - 16 < received["star"][0] <= horizon / 0.25
     for kind in ("ring", "complete"):
-        # All sent messages arrive. Their number is Poisson(1,800), checked at 4.5 standard deviations.
-        assert received[kind].sum() == pytest.approx(n * horizon, abs=4.5 * np.sqrt(n * horizon) + 3)
+        # All sent messages arrive. Their number is Poisson(1,800), checked at 4.5
+        # standard deviations.
+        assert received[kind].sum() == pytest.approx(
+            n * horizon, abs=4.5 * np.sqrt(n * horizon) + 3
+        )
 
 
 @pytest.mark.slow
@@ -209,10 +229,12 @@ def test_half_duplex_and_replies_double_the_load(duplex, reply):
     timeline(Mailbox(peer="cyclic"), named("ring", n=4), cluster, 200, message_bytes=100)
     cluster = Cluster(Constant(0.375), Links(nic_bytes_per_s=400.0, duplex=duplex))
     with warns_with(UserWarning, "NIC", "bytes/s"):
-        timeline(Mailbox(peer="cyclic", reply=reply), named("ring", n=4), cluster, 200, message_bytes=100)
+        timeline(
+            Mailbox(peer="cyclic", reply=reply), named("ring", n=4), cluster, 200, message_bytes=100
+        )
 
 
-# -- faults ------------------------------------------------------------------------------------------------------------
+# -- faults ----------------------------------------------------------------------------------------
 
 
 def test_a_crash():
@@ -247,11 +269,16 @@ def test_losses_and_partitions():
     trace = timeline(Mailbox(peer="cyclic"), named("complete", n=8), Cluster(faults=faults), 800.5)
     counts = trace.counts
     assert counts["receive"] + counts["drop"] == counts["send"]
-    # From 100 s until just before 200 s, 4 of 7 messages are not sent. Of about 6,000 sent messages, a quarter are lost.
+    # From 100 s until just before 200 s, 4 of 7 messages are not sent. Of about 6,000 sent
+    # messages, a quarter are lost.
     assert counts["send"] == pytest.approx(6400 - 800 * 4 / 7, abs=8)
-    assert counts["drop"] / counts["send"] == pytest.approx(0.25, abs=4.5 * np.sqrt(0.25 * 0.75 / 5900))
+    assert counts["drop"] / counts["send"] == pytest.approx(
+        0.25, abs=4.5 * np.sqrt(0.25 * 0.75 / 5900)
+    )
     sides = {row[3]: row[2] // 4 for row in rows(trace, "send")}
-    assert all(sides[row[3]] == row[2] // 4 for row in rows(trace, "receive") if 100 <= row[0] < 200)
+    assert all(
+        sides[row[3]] == row[2] // 4 for row in rows(trace, "receive") if 100 <= row[0] < 200
+    )
 
 
 def test_bad_arguments():
@@ -281,7 +308,7 @@ def test_the_environments_rates():
     assert path.edge_rates.tolist() == pytest.approx([0.75, 0.5, 0.75])
 
 
-# -- properties --------------------------------------------------------------------------------------------------------
+# -- properties ------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -299,7 +326,9 @@ def test_invariants_on_any_cluster(data):
         near, reply = {tuple(arc) for arc in topology.arcs.tolist()}, False
     cluster = clusters(data.draw, topology.n)
     protocol = Mailbox(
-        data.draw(st.sampled_from([0.5, 1.0, 2.5])), data.draw(st.sampled_from(["random", "cyclic"])), reply
+        data.draw(st.sampled_from([0.5, 1.0, 2.5])),
+        data.draw(st.sampled_from(["random", "cyclic"])),
+        reply,
     )
     seed = data.draw(st.integers(0, 5))
     longer = timeline(protocol, topology, cluster, 20, seed, message_bytes=100)
@@ -309,7 +338,10 @@ def test_invariants_on_any_cluster(data):
     assert timeline(protocol, topology, cluster, 12, seed, message_bytes=100).hash == trace.hash
     sent, closed = {}, set()
     for event in range(len(longer)):
-        name, (worker, slot, *_) = longer.ops[longer.op[event]].name, longer.operands[event].tolist()
+        name, (worker, slot, *_) = (
+            longer.ops[longer.op[event]].name,
+            longer.operands[event].tolist(),
+        )
         if name == "send":
             sent[slot] = worker, longer.time_s[event]
         elif name in ("receive", "drop"):
@@ -330,7 +362,9 @@ def test_a_stop_by_gradients():
 
 def test_messages_returned_to_push_sum_are_reported_as_lost():
     cluster = Cluster(links=SLOW, faults=Faults(loss=0.3))
-    trace = timeline(Mailbox(), named("ring", n=4), cluster, 30.0, message_bytes=100, returns_lost=True)
+    trace = timeline(
+        Mailbox(), named("ring", n=4), cluster, 30.0, message_bytes=100, returns_lost=True
+    )
     sent = bytes_per_link(trace, 100)
     assert 5 < sent.lost.sum() < sent.messages.sum() / 2
     assert (sent.sender != sent.receiver)[sent.lost == 0].all()
@@ -338,5 +372,7 @@ def test_messages_returned_to_push_sum_are_reported_as_lost():
 
 def test_a_stop_by_gradients_waits_for_the_first_permanent_recovery():
     down = ((0, 10.0, 20.0), (0, 15.0, 25.0), (1, 5.0, 40.0))
-    trace = timeline(Mailbox(), named("path", n=2), Cluster(faults=Faults(down=down)), StopAtGradients(4))
+    trace = timeline(
+        Mailbox(), named("path", n=2), Cluster(faults=Faults(down=down)), StopAtGradients(4)
+    )
     assert trace.gradients_of_events.sum() == 4

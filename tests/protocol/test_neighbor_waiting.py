@@ -23,7 +23,9 @@ LATE_PARTITION = ((1e6, 2e6, 1),)
 
 def timeline(cluster, stop, protocol=NO_BARRIER, requirements=MIXES, n=6, graph="ring"):
     topology = decentral.topology.named(graph, n=n)
-    environment = protocol.environment(topology, requirements, cluster, StepCosts(message_bytes=100))
+    environment = protocol.environment(
+        topology, requirements, cluster, StepCosts(message_bytes=100)
+    )
     return protocol.timeline(environment, stop, 0)
 
 
@@ -48,7 +50,9 @@ def test_rounds_follow_the_recurrence_over_senders(protocol):
         ready_s = ends_s + row_s
         is_needed = schedule.rounds[number % schedule.period].toarray() != 0
         ends_s = np.where(is_needed, ready_s + 0.25 * (1 - np.eye(8)), 0).max(axis=1)
-        assert [gradient_ends_s(trace, worker)[number] for worker in range(8)] == pytest.approx(ready_s)
+        assert [gradient_ends_s(trace, worker)[number] for worker in range(8)] == pytest.approx(
+            ready_s
+        )
         assert trace.time_s[rows_of(trace, "mix")][number] == pytest.approx(ends_s.max())
 
 
@@ -68,7 +72,9 @@ def test_rounds_follow_the_recurrence_over_senders(protocol):
         Cluster(links=Links(nic_bytes_per_s=400.0, latency_s=0.1)),
         Cluster(
             compute=Exponential(1.0),
-            links=Links(bandwidth_bytes_per_s=400.0, latency_s=0.1, latency_sigma=1.0, jitter="exponential"),
+            links=Links(
+                bandwidth_bytes_per_s=400.0, latency_s=0.1, latency_sigma=1.0, jitter="exponential"
+            ),
             faults=Faults(loss=0.2),
         ),
     ],
@@ -76,7 +82,9 @@ def test_rounds_follow_the_recurrence_over_senders(protocol):
 def test_a_fault_after_the_end_changes_nothing(protocol, requirements, cluster):
     faults = dataclasses.replace(cluster.faults, partitions=LATE_PARTITION)
     plain = timeline(cluster, StopAtTime(30.0), protocol, requirements)
-    faulty = timeline(dataclasses.replace(cluster, faults=faults), StopAtTime(30.0), protocol, requirements)
+    faulty = timeline(
+        dataclasses.replace(cluster, faults=faults), StopAtTime(30.0), protocol, requirements
+    )
     np.testing.assert_array_equal(plain.time_s, faulty.time_s)
     np.testing.assert_array_equal(plain.groups.digests, faulty.groups.digests)
     for worker in range(6):
@@ -84,7 +92,8 @@ def test_a_fault_after_the_end_changes_nothing(protocol, requirements, cluster):
 
 
 def test_messages_of_different_rounds_share_a_nic():
-    # Both pairs straddle two nodes. Pair (0, 2) sends for its second round at 3 s, as pair (1, 3) does for its first.
+    # Both pairs straddle two nodes. Pair (0, 2) sends for its second round at 3 s, as pair (1, 3)
+    # does for its first.
     protocol = Rounds(in_turn(4, *[[(0, 2), (1, 3)]] * 3, [(0, 1), (2, 3)]))
     links = NodeLinks(node_size=2, nic_bytes_per_s=100.0)
     trace = timeline(
@@ -104,7 +113,9 @@ def test_random_pairs_share_nics_like_the_same_pairs_in_a_list():
 
 
 def test_the_sides_of_a_partition_keep_their_own_pace_and_then_meet():
-    cluster = Cluster(speeds=(1, 1, 1, 0.25, 0.25, 0.25), faults=Faults(partitions=((0.0, 40.0, 3),)))
+    cluster = Cluster(
+        speeds=(1, 1, 1, 0.25, 0.25, 0.25), faults=Faults(partitions=((0.0, 40.0, 3),))
+    )
     assert timeline(cluster, StopAtTime(40.5)).gradients_of_workers.tolist() == [40] * 3 + [10] * 3
     healed = timeline(cluster, StopAtTime(44.5))
     assert healed.messages_of_events[rows_of(healed, "mix")][-1] == 12
@@ -140,7 +151,12 @@ def test_the_barrier_changes_the_time_but_not_the_iterates():
     cluster = Cluster(compute=Exponential(1.0), links=Links(nic_bytes_per_s=100.0))
     free, barred = (
         decentral.simulate(
-            problem, ring, algorithm, Rounds(barrier=barrier), cluster=cluster, stop=StopAtGradients(60)
+            problem,
+            ring,
+            algorithm,
+            Rounds(barrier=barrier),
+            cluster=cluster,
+            stop=StopAtGradients(60),
         )
         for barrier in (False, True)
     )
@@ -152,5 +168,9 @@ def test_a_saved_trace_shows_when_workers_really_worked(tmp_path):
     cluster = Cluster(speeds=(0.1, 1, 1, 1, 1, 1), links=Links(latency_s=0.5))
     timeline(cluster, StopAtTime(35.0)).save(tmp_path / "trace.npz")
     intervals = activity(Trace.load(tmp_path / "trace.npz"))
-    assert intervals.compute.start_s[intervals.compute.worker == 3][:3] == pytest.approx([0, 1.5, 3])
-    assert intervals.communication.start_s[intervals.communication.worker == 3][:2] == pytest.approx([1, 2.5])
+    assert intervals.compute.start_s[intervals.compute.worker == 3][:3] == pytest.approx(
+        [0, 1.5, 3]
+    )
+    assert intervals.communication.start_s[intervals.communication.worker == 3][
+        :2
+    ] == pytest.approx([1, 2.5])

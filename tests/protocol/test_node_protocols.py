@@ -1,4 +1,6 @@
-"""User-defined node protocols: the guarantees of the context, and the errors for common mistakes."""
+"""User-defined node protocols: the guarantees of the context, and the errors for
+common mistakes.
+"""
 
 import dataclasses
 import pdb
@@ -21,7 +23,7 @@ PAIR = topology.named("complete", n=2)
 SLOW_LINKS = d.Links(latency_s=0.25, bandwidth_bytes_per_s=1000.0)
 
 
-# -- what the context promises -------------------------------------------------------------------------------------------
+# -- what the context promises ---------------------------------------------------------------------
 
 
 def test_the_defaults_compute_back_to_back():
@@ -43,8 +45,14 @@ def test_a_model_takes_latency_and_transmission_and_a_bare_tag_only_latency():
         arrivals.append((message.tag, message.sender, message.has_model, self.ctx.now_s))
         d.Node.on_message(self, message)
 
-    trace = trace_of(protocol_of(on_start=on_start, on_message=on_message), d.Cluster(links=SLOW_LINKS))
-    assert arrivals == [("bare", 0, False, 0.25), ("first", 0, True, 0.75), ("second", 0, True, 1.25)]
+    trace = trace_of(
+        protocol_of(on_start=on_start, on_message=on_message), d.Cluster(links=SLOW_LINKS)
+    )
+    assert arrivals == [
+        ("bare", 0, False, 0.25),
+        ("first", 0, True, 0.75),
+        ("second", 0, True, 1.25),
+    ]
     assert trace.counts["send"] == trace.counts["receive"] == 2
 
 
@@ -95,7 +103,9 @@ def test_a_worker_that_was_waiting_does_not_compute_after_an_outage():
         if self.ctx.rank == 0:
             self.ctx.compute()
 
-    trace = trace_of(protocol_of(on_start=on_start), d.Cluster(faults=d.Faults(down=((1, 1.0, 2.0),))), PAIR)
+    trace = trace_of(
+        protocol_of(on_start=on_start), d.Cluster(faults=d.Faults(down=((1, 1.0, 2.0),))), PAIR
+    )
     assert trace.gradients_of_workers.tolist() == [10, 0]
 
 
@@ -124,7 +134,9 @@ def test_a_held_message_is_applied_later():
             self.ctx.apply(self.inbox.pop())
         self.ctx.compute()
 
-    protocol = protocol_of(on_start=on_start, on_message=on_message, on_gradient_done=on_gradient_done)
+    protocol = protocol_of(
+        on_start=on_start, on_message=on_message, on_gradient_done=on_gradient_done
+    )
     assert times_of(trace_of(protocol, d.Cluster(links=SLOW_LINKS), PAIR), "receive", 0) == [1.0]
 
 
@@ -134,7 +146,9 @@ def test_push_sum_gets_a_discarded_message_back():
         if self.ctx.rank == 0:
             self.ctx.send(1)
 
-    protocol = protocol_of(on_start=on_start, on_message=lambda self, message: self.ctx.discard(message))
+    protocol = protocol_of(
+        on_start=on_start, on_message=lambda self, message: self.ctx.discard(message)
+    )
     trace = trace_of(protocol, d.Cluster(links=SLOW_LINKS), PAIR, returns_lost=True)
     assert (times_of(trace, "receive", 0), trace.counts["drop"]) == ([0.75], 0)
 
@@ -149,7 +163,9 @@ def test_a_tag_is_copied_and_numpy_scalars_become_plain():
         self.ctx.compute()
 
     trace_of(
-        protocol_of(on_start=on_start, on_message=lambda self, message: received.append(message.tag)),
+        protocol_of(
+            on_start=on_start, on_message=lambda self, message: received.append(message.tag)
+        ),
         graph=PAIR,
     )
     assert repr(received) == "[{'seen': [3]}, {'seen': [3]}]"
@@ -190,7 +206,10 @@ def test_retries_keep_a_protocol_going_under_all_faults_and_the_model_learns():
         for protocol in (protocol_of(), Pull())
     )
     assert all(max(times_of(result.trace, "receive", worker)) > 180 for worker in range(4))
-    assert result.metrics["consensus_distance"][0, -1] < 0.1 * alone.metrics["consensus_distance"][0, -1]
+    assert (
+        result.metrics["consensus_distance"][0, -1]
+        < 0.1 * alone.metrics["consensus_distance"][0, -1]
+    )
 
 
 @pytest.mark.slow
@@ -219,12 +238,13 @@ def test_the_memory_of_a_stream_does_not_grow_with_its_length():
         return peak
 
     peak_bytes(1.0)  # This run loads what is compiled.
-    # The longer run has over 30,000 more events, so keeping 24 bytes of each would fail. The bound is absolute because the
-    # interpreter itself occasionally allocates 100 kB, which is half of the whole peak.
+    # The longer run has over 30,000 more events, so keeping 24 bytes of each would fail. The bound
+    # is absolute because the interpreter itself occasionally allocates 100 kB, which is half
+    # of the whole peak.
     assert peak_bytes(10_000.0) < peak_bytes(1000.0) + 500_000
 
 
-# -- mistakes ------------------------------------------------------------------------------------------------------------
+# -- mistakes --------------------------------------------------------------------------------------
 
 
 def apply_twice(self, message):
@@ -260,7 +280,10 @@ def greet(self, **options):
         ),
         ({"on_start": greet, "on_message": lambda self: None}, r"worker 1 .* 0.75 s.*TypeError"),
         ({"on_start": greet, "on_message": apply_twice}, r"worker 1 .* 0.75 s.*apply"),
-        ({"on_start": lambda self: greet(self, model=False), "on_message": apply_twice}, "model=False"),
+        (
+            {"on_start": lambda self: greet(self, model=False), "on_message": apply_twice},
+            "model=False",
+        ),
         ({"on_crash": greet}, r"worker 3 .* 5 s .*on_recovery"),
         ({"__init__": lambda self, ctx: None}, r"super\(\).__init__\(ctx\)"),
     ],
@@ -388,7 +411,10 @@ def test_flooding_is_stopped_before_it_exhausts_memory(latency_s, expected, monk
     monkeypatch.setattr(simulator, "_STEPS_PER_INSTANT", 1000 if latency_s == 0 else 10**9)
     monkeypatch.setattr(simulator, "_MOST_PENDING", 50_000)
     with pytest.raises(d.ProtocolError, match=expected):
-        trace_of(protocol_of(on_start=flood, on_message=flood), d.Cluster(links=d.Links(latency_s=latency_s)))
+        trace_of(
+            protocol_of(on_start=flood, on_message=flood),
+            d.Cluster(links=d.Links(latency_s=latency_s)),
+        )
 
 
 @pytest.mark.slow

@@ -79,7 +79,9 @@ def test_no_protocol_exceeds_the_rate_of_its_opu(protocol, pattern, faults):
 
 
 def test_a_synchronous_step_waits_for_all_requests():
-    environment = environment_with_opu(AllReduce(), "gradient", Cluster(Constant(3.0)), latency_s=0.01)
+    environment = environment_with_opu(
+        AllReduce(), "gradient", Cluster(Constant(3.0)), latency_s=0.01
+    )
     cost = request_cost(SERVICE.task, environment.optical_units[0])
     trace = AllReduce().timeline(environment, StopAtGradients(8), 0)
     assert trace.horizon_s == pytest.approx(2 * (2.0 + cost.seconds + 3 * cost.serve_s))
@@ -87,12 +89,15 @@ def test_a_synchronous_step_waits_for_all_requests():
 
 def test_a_straggler_does_not_block_an_idle_opu():
     cluster = Cluster(Constant(3000.0), speeds=(1.0, 1.0, 1.0, 0.1))
-    trace = Overlapped().timeline(environment_with_opu(Overlapped(), "batches", cluster), StopAtTime(1e5), 0)
+    trace = Overlapped().timeline(
+        environment_with_opu(Overlapped(), "batches", cluster), StopAtTime(1e5), 0
+    )
     assert np.bincount(served(trace).worker)[0] >= 40
 
 
 @pytest.mark.parametrize(
-    ("protocol", "pattern"), [(Rounds(local_steps=5), "average"), (Federated(local_steps=5), "sync")]
+    ("protocol", "pattern"),
+    [(Rounds(local_steps=5), "average"), (Federated(local_steps=5), "sync")],
 )
 def test_one_request_follows_the_local_steps(protocol, pattern):
     environment = environment_with_opu(

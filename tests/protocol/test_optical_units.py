@@ -1,4 +1,6 @@
-"""Optical processing units (OPUs) in a cluster: their assignment to workers, their queues and their service times."""
+"""Optical processing units (OPUs) in a cluster: their assignment to workers, their queues and
+their service times.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +40,7 @@ from tests.helpers.errors import raises_invalid
 GEN_2, GEN_3 = "LightOn OPU Gen-2", "LightOn OPU Gen-3"
 
 
-# -- in a cluster -----------------------------------------------------------------------------------------------------
+# -- in a cluster ----------------------------------------------------------------------------------
 
 
 def rack_of(n, units):
@@ -67,7 +69,10 @@ def test_workers_are_dealt_out_in_blocks():
 @pytest.mark.parametrize(
     ("units", "rejected"),
     [
-        ({"device": "LightOn OPU Gen-9"}, raises_invalid("optical_unit.name", got="LightOn OPU Gen-9")),
+        (
+            {"device": "LightOn OPU Gen-9"},
+            raises_invalid("optical_unit.name", got="LightOn OPU Gen-9"),
+        ),
         ({"device": GEN_2, "count": 0}, raises_invalid("cluster.optical_units.count", 0)),
         ({"device": GEN_2, "serves": []}, raises_invalid("cluster.optical_units", 0)),
         ({"device": GEN_2, "serves": [4]}, raises_invalid("cluster.optical_units", 0, 3)),
@@ -76,14 +81,20 @@ def test_workers_are_dealt_out_in_blocks():
             {"device": GEN_2, "serves": [0], "count": 1},
             raises_invalid("cluster.optical_units", "serves", "count"),
         ),
-        ({"device": GEN_2, "latency": 1}, raises_invalid("cluster.optical_units.latency", "latency_s")),
+        (
+            {"device": GEN_2, "latency": 1},
+            raises_invalid("cluster.optical_units.latency", "latency_s"),
+        ),
         ({"device": GEN_2, "latency_s": -1.0}, raises_invalid("cluster.optical_units.latency_s")),
         (
             {"device": GEN_2, "bandwidth_bytes_per_s": 0.0},
             raises_invalid("cluster.optical_units.bandwidth_bytes_per_s"),
         ),
         (
-            [{"device": GEN_2, "name": "a", "serves": [0]}, {"device": GEN_2, "name": "a", "serves": [1]}],
+            [
+                {"device": GEN_2, "name": "a", "serves": [0]},
+                {"device": GEN_2, "name": "a", "serves": [1]},
+            ],
             raises_invalid("cluster.optical_units"),
         ),
         ("LightOn", raises_invalid("cluster.optical_units", got="LightOn")),
@@ -94,11 +105,15 @@ def test_invalid_opus_are_rejected(units, rejected):
         rack_of(4, units)
 
 
-# -- a timeline by hand ------------------------------------------------------------------------------------------------
+# -- a timeline by hand ----------------------------------------------------------------------------
 
 
-def served(n=2, *, device=GEN_2, latency_s=1e-3, bandwidth=1e6, batch=100, before=0.25, after=0.5, **task):
-    """Return a cluster of n workers with one OPU, and a service of ``batch`` frames with 1,000 bits in and 500 bytes out."""
+def served(
+    n=2, *, device=GEN_2, latency_s=1e-3, bandwidth=1e6, batch=100, before=0.25, after=0.5, **task
+):
+    """Return a cluster of n workers with one OPU, and a service of ``batch`` frames with 1,000
+    bits in and 500 bytes out.
+    """
     units = {"device": device, "latency_s": latency_s, "bandwidth_bytes_per_s": bandwidth}
     rack = rack_of(n, units)
     sizes = {"inputs": 1000, "outputs": 500} | task
@@ -116,15 +131,18 @@ def events_of(trace, *names):
     """``[(name, ns, worker, duration in ns)]`` of some ops, in order."""
     return [
         (trace.ops[op].name, round(t * 1e9), int(who[0]), round(d * 1e9))
-        for op, t, who, d in zip(trace.op, trace.time_s, trace.operands, trace.duration_s, strict=True)
+        for op, t, who, d in zip(
+            trace.op, trace.time_s, trace.operands, trace.duration_s, strict=True
+        )
         if trace.ops[op].name in names
     ]
 
 
 @pytest.mark.parametrize("protocol", [Mailbox(), Rendezvous(count="fixed")])
 def test_two_workers_queue_for_one_unit_to_the_nanosecond(protocol):
-    # A draw of 1 s gives 0.25 s before the request and 0.5 s after it. The 100 frames of 1,000 bits are 12,500 bytes, or 12.5 ms
-    # at 1 MB/s. The OPU takes 50 ms at 2 kHz, and the reply of 50,000 bytes takes 50 ms. The latency is 1 ms each way.
+    # A draw of 1 s gives 0.25 s before the request and 0.5 s after it. The 100 frames of 1,000 bits
+    # are 12,500 bytes, or 12.5 ms at 1 MB/s. The OPU takes 50 ms at 2 kHz, and the reply of 50,000
+    # bytes takes 50 ms. The latency is 1 ms each way.
     rack, service = served()
     trace = traced(protocol, rack, service, 2.0)
     ms = 10**6
@@ -168,14 +186,14 @@ def test_an_exposure_or_frame_rate_is_the_hardwares():
         request_cost(dataclasses.replace(service.task, inputs=2_000_000), rack.optical_units[0])
 
 
-# -- queues ------------------------------------------------------------------------------------------------------------
+# -- queues ----------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("protocol", [Mailbox(), Rendezvous()])
 def test_many_workers_saturate_the_unit(protocol):
-    # 64 workers compute for 0.75 s and need the OPU for 50 ms. It is never idle after the first request, and serves 20 per
-    # second.
+    # 64 workers compute for 0.75 s and need the OPU for 50 ms. It is never idle after the first
+    # request, and serves 20 per second.
     rack, service = served(64, latency_s=0.0, bandwidth=math.inf)
     trace = traced(protocol, rack, service, 40.0)
     assert trace.counts["serve"] == math.floor((40.0 - 0.25) / 0.05 + 1e-9)
@@ -184,15 +202,18 @@ def test_many_workers_saturate_the_unit(protocol):
     rack, service = served(4, latency_s=0.0, bandwidth=math.inf)
     trace = traced(protocol, rack, service, 80.0)
     assert math.isclose(
-        trace.counts["gradient_commit"] / 320, gradient_rate(graph_of(rack), service, rack), rel_tol=0.02
+        trace.counts["gradient_commit"] / 320,
+        gradient_rate(graph_of(rack), service, rack),
+        rel_tol=0.02,
     )
     assert math.isclose(gradient_rate(graph_of(rack), service, rack), 1 / 0.8)
 
 
 @pytest.mark.slow
 def test_the_waiting_time_is_that_of_a_queue_with_one_server():
-    # Many workers send rare requests at random times, so arrivals are nearly Poisson and service is deterministic. An M/D/1 queue
-    # waits rho / (2 (1 - rho)) service times on average. Here it is a little less, as waiting workers send no requests.
+    # Many workers send rare requests at random times, so arrivals are nearly Poisson and service is
+    # deterministic. An M/D/1 queue waits rho / (2 (1 - rho)) service times on average. Here it is a
+    # little less, as waiting workers send no requests.
     n, rho, serve_s = 200, 0.5, 0.01
     rack, service = served(n, latency_s=0.0, bandwidth=math.inf, batch=20, before=1.0, after=0.0)
     cluster = Cluster(Exponential(n * serve_s / rho))
@@ -236,7 +257,9 @@ def test_events_do_not_depend_on_companions_and_only_units_change_a_trace():
         idle = traced(protocol, rack, None, 20.0, cluster, seed=5)
         assert idle.hash == plain.hash != one.hash
         clocks = [
-            protocol.environment(graph_of(rack), Requirements(), units, StepCosts(service=service)).timing_key
+            protocol.environment(
+                graph_of(rack), Requirements(), units, StepCosts(service=service)
+            ).timing_key
             for units in (rack, served(8, latency_s=2e-3)[0])
         ]
         assert clocks[0] != clocks[1]
@@ -244,7 +267,9 @@ def test_events_do_not_depend_on_companions_and_only_units_change_a_trace():
 
 def test_a_stop_by_gradients_counts_what_the_units_let_through():
     rack, service = served(32, latency_s=0.0, bandwidth=math.inf)
-    environment = Mailbox().environment(graph_of(rack), Requirements(), rack, StepCosts(service=service))
+    environment = Mailbox().environment(
+        graph_of(rack), Requirements(), rack, StepCosts(service=service)
+    )
     trace = Mailbox().timeline(environment, StopAtGradients(500), 0)
     assert trace.gradients_of_events.sum() == 500
     assert abs(trace.horizon_s - 500 / 20) < 1.0
@@ -259,7 +284,7 @@ def test_a_thousand_workers_and_ten_units():
     assert np.bincount(units).tolist() == [len(units) // 10] * 10
 
 
-# -- with an algorithm -------------------------------------------------------------------------------------------------
+# -- with an algorithm -----------------------------------------------------------------------------
 
 
 @dataclasses.dataclass(frozen=True)
@@ -284,7 +309,9 @@ def test_feedback_determines_the_request_of_a_gradient(layered):
     def environment(rack, feedback, protocol=None, cluster=cluster):
         protocol = protocol or Mailbox()
         algorithm = ADPSGD(optimizer={"learning_rate": 0.1}, feedback=feedback)
-        return environment_of(protocol, named("ring", n=4), algorithm, layered, with_units(cluster, rack))
+        return environment_of(
+            protocol, named("ring", n=4), algorithm, layered, with_units(cluster, rack)
+        )
 
     assert environment(plain, None).gradients_per_s == 1 / 3.0
     assert math.isclose(environment(plain, "dfa").gradients_per_s, 1 / 2.0)
@@ -305,9 +332,12 @@ def test_feedback_determines_the_request_of_a_gradient(layered):
 
 
 def test_a_gradient_asks_for_a_projection_of_every_error(layered):
-    # The stem and the block each output two streams of width 4, so an error of 10 classes is projected onto 8 + 8 pixels.
+    # The stem and the block each output two streams of width 4, so an error of 10 classes is
+    # projected onto 8 + 8 pixels.
     optical = Feedback(matrix="optical", error="ternary", threshold=0.2)
-    assert optical.projection(layered) == RandomProjection(10, 16, 16, "anchor", bits=1, signed=True)
+    assert optical.projection(layered) == RandomProjection(
+        10, 16, 16, "anchor", bits=1, signed=True
+    )
     assert Feedback(matrix="optical").projection(layered).bits == 6
     assert Feedback().projection(layered) is None
     (unit,) = rack_of(4, {"device": GEN_3}).optical_units
@@ -318,13 +348,18 @@ def test_a_gradient_asks_for_a_projection_of_every_error(layered):
 def test_workers_have_the_matrix_of_their_unit(layered):
     cluster = Cluster(Constant(0.1))
     optical = ADPSGD(
-        optimizer={"learning_rate": 0.1}, feedback=Feedback(matrix="optical", error="ternary", threshold=0.2)
+        optimizer={"learning_rate": 0.1},
+        feedback=Feedback(matrix="optical", error="ternary", threshold=0.2),
     )
 
     def keys(units, algorithm=optical):
         rack = rack_of(4, units)
         environment = environment_of(
-            Mailbox(), named("ring", n=4), algorithm, layered, with_units(cluster, rack) if units else None
+            Mailbox(),
+            named("ring", n=4),
+            algorithm,
+            layered,
+            with_units(cluster, rack) if units else None,
         )
         trace = Mailbox().timeline(environment, StopAtTime(1.5), 7)
         return jax.random.key_data(
@@ -339,12 +374,12 @@ def test_workers_have_the_matrix_of_their_unit(layered):
     assert two[2] == two[3] != one[0]
 
 
-# -- usage of the OPUs -------------------------------------------------------------------------------------------------
+# -- usage of the OPUs -----------------------------------------------------------------------------
 
 
 def test_an_account_of_the_timeline_by_hand():
-    # This is the timeline of test_two_workers_queue..., cut at 1.2 s. The OPU has served workers 0, 1 and 0, and has been serving
-    # worker 1 since 1.178 s.
+    # This is the timeline of test_two_workers_queue..., cut at 1.2 s. The OPU has served workers 0,
+    # 1 and 0, and has been serving worker 1 since 1.178 s.
     rack, service = served()
     trace = traced(Mailbox(), rack, service, 1.2)
     (account,) = unit_accounts(trace, rack, service)
@@ -382,7 +417,8 @@ def test_busy_time_is_frames_taken_and_no_request_is_lost_to_the_count():
 
 
 def test_waiting_for_a_unit_is_not_computing():
-    # A gradient computes for 0.25 s, waits for the OPU, and computes for 0.5 s. Its chart has two bars with a gap.
+    # A gradient computes for 0.25 s, waits for the OPU, and computes for 0.5 s. Its chart has two
+    # bars with a gap.
     rack, service = served()
     trace = traced(Mailbox(messages_per_gradient=0.01), rack, service, 2.0)
     busy = activity(trace).compute
@@ -390,7 +426,10 @@ def test_waiting_for_a_unit_is_not_computing():
     spans = sorted(zip(busy.start_s[first].round(9), busy.end_s[first].round(9), strict=True))
     assert spans[:2] == [(0.0, 0.25), (0.3645, 0.8645)]
     under_way = np.flatnonzero((busy.worker == 0) & (busy.outcome == Outcome.IN_PROGRESS))
-    assert [busy.start_s[under_way[0]].round(9), busy.end_s[under_way[0]].round(9)] == [1.729, 1.979]
+    assert [busy.start_s[under_way[0]].round(9), busy.end_s[under_way[0]].round(9)] == [
+        1.729,
+        1.979,
+    ]
 
 
 @pytest.mark.slow
@@ -412,13 +451,19 @@ def test_a_run_reports_opu_usage_and_executors_agree(layered, tmp_path):
     assert result.summary()["optical_units"][0][0]["hardware"] == GEN_2
     # Requests are not part of any batch of events, so the executors never see them.
     eager = replay(result.trace, layered, algorithm, executor="sequential")
-    np.testing.assert_allclose(eager.metrics["loss"][:, -1], result.metrics["loss"][:, -1], rtol=1e-4)
+    np.testing.assert_allclose(
+        eager.metrics["loss"][:, -1], result.metrics["loss"][:, -1], rtol=1e-4
+    )
     waves = result.info["waves"]
-    assert [width for op, width in zip(result.trace.ops, waves["widths"], strict=True) if op.is_mark] == [
+    assert [
+        width for op, width in zip(result.trace.ops, waves["widths"], strict=True) if op.is_mark
+    ] == [
         0,
         0,
     ]
-    untraced = simulate(layered, "ring", algorithm, Mailbox(), record=Record(trace=False), **arguments)
+    untraced = simulate(
+        layered, "ring", algorithm, Mailbox(), record=Record(trace=False), **arguments
+    )
     assert untraced.optical_units == result.optical_units
     np.testing.assert_array_equal(untraced.metrics["loss"], result.metrics["loss"])
     path = tmp_path / "trace.npz"

@@ -1,4 +1,6 @@
-"""Pipelines: delays, throughput and batches in flight against closed forms, invariants of the trace, and invalid settings."""
+"""Pipelines: delays, throughput and batches in flight against closed forms, invariants of the
+trace, and invalid settings.
+"""
 
 import itertools
 
@@ -49,25 +51,31 @@ def run(protocol, stages, stop, pipelines=1, cluster=None, seed=0, **sizes):
     topology = named("pipelines", n=stages * pipelines, stages=stages)
     wanted = requirements(local_steps=protocol.micro_batches or 1)
     environment = protocol.environment(topology, wanted, cluster, step_costs(stages, **sizes))
-    trace = protocol.timeline(environment, StopAtTime(stop) if isinstance(stop, float) else stop, seed)
+    trace = protocol.timeline(
+        environment, StopAtTime(stop) if isinstance(stop, float) else stop, seed
+    )
     trace.validate()
     return trace
 
 
 def steady_rate(trace, cycle=1):
-    """Return the batches per second over a number of complete cycles, after the first third of the run."""
+    """Return the batches per second over a number of complete cycles, after the first
+    third of the run.
+    """
     turns = trace.time_s[rows(trace, "turn")]
     first = len(turns) // 3
     last = first + (len(turns) - 1 - first) // cycle * cycle
     return (last - first) / (turns[last] - turns[first])
 
 
-# -- lockstep ----------------------------------------------------------------------------------------------------------
+# -- lockstep --------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("stages", [2, 3, 6, 18])
 def test_lock_step_is_a_loop_over_ticks(stages):
-    """Batch b passes stage j forward in tick b + j, and backward in tick b + 2 (J - 1) - j, which ends one tick later."""
+    """Batch b passes stage j forward in tick b + j, and backward in tick b + 2 (J - 1) - j,
+    which ends one tick later.
+    """
     trace = run(LOCKSTEP, stages, 3.0 * stages + 20)
     worker, forward, backward = pipeline_analysis.passes(trace)
     batch = np.arange(worker.size) - np.searchsorted(worker, worker)
@@ -88,19 +96,23 @@ def test_p3_p5_updates_between_the_passes_of_a_batch_and_batches_in_flight(stage
     assert (pipeline_analysis.in_flight(trace).batches[0] == late + 1).all()
     every = pipeline_analysis.delays(trace, k=2)
     warm = every.batch >= 2 * stages
-    assert set(zip(every.worker[warm], every.updates[warm], strict=True)) == set(enumerate(late // 2))
+    assert set(zip(every.worker[warm], every.updates[warm], strict=True)) == set(
+        enumerate(late // 2)
+    )
     for k in (
         1,
         2,
         4,
     ):  # With the default durations, the delays of single batches vary around the same means.
-        delays = pipeline_analysis.delays(run(Pipeline(), stages, StopAtGradients(8 * k * stages)), k)
+        delays = pipeline_analysis.delays(
+            run(Pipeline(), stages, StopAtGradients(8 * k * stages)), k
+        )
         is_full = (delays.batch >= 2 * k * stages) & (delays.batch < 4 * k * stages)
         means = [delays.updates[is_full & (delays.worker == j)].mean() for j in range(stages)]
         np.testing.assert_array_equal(means, late / k)
 
 
-# -- rates -------------------------------------------------------------------------------------------------------------
+# -- rates -----------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -113,7 +125,8 @@ def test_p4_rate_against_backprop(stages):
     # With two streams, no stage takes longer per batch than a forward and a backward pass.
     assert rate == pytest.approx(1 / 3, rel=1e-12)
     assert rate / one_by_one == pytest.approx(stages, rel=1e-12)
-    # The paper's 4 J assumes that the last stage reconstructs what it has just computed, which it does not do here.
+    # The paper's 4 J assumes that the last stage reconstructs what it has just computed, which it
+    # does not do here.
     assert rate / reversible == pytest.approx((4 * stages - 1) / 3, rel=1e-12)
 
 
@@ -132,17 +145,24 @@ def test_p4_one_stream_and_a_window_of_j(stages):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("latency_s", "rate"), [(0.0, 1 / 3), (1.0, 1 / 3), (3.0, 0.207), (6.0, 0.132)])
+@pytest.mark.parametrize(
+    ("latency_s", "rate"), [(0.0, 1 / 3), (1.0, 1 / 3), (3.0, 0.207), (6.0, 0.132)]
+)
 def test_p4_latency(latency_s, rate):
-    """With latency c, a batch's round trip takes 31 + 14 c. Above 45, the window of 15 limits the rate to 15 / (31 + 14 c)."""
+    """With latency c, a batch's round trip takes 31 + 14 c.
+
+    Above 45, the window of 15 limits the rate to 15 / (31 + 14 c).
+    """
     cluster = Cluster(links=Links(latency_s=latency_s))
     trace = run(Pipeline(), 8, StopAtGradients(480), cluster=cluster)
-    assert steady_rate(trace, 15) == pytest.approx(min(1 / 3, 15 / (31 + 14 * latency_s)), rel=1e-12)
+    assert steady_rate(trace, 15) == pytest.approx(
+        min(1 / 3, 15 / (31 + 14 * latency_s)), rel=1e-12
+    )
     turns = trace.time_s[rows(trace, "turn")]
     assert 320 / (turns[-1] - turns[160]) == pytest.approx(rate, abs=2e-3)
-    assert steady_rate(run(Pipeline(window=43), 8, StopAtGradients(480), cluster=cluster)) == pytest.approx(
-        1 / 3
-    )
+    assert steady_rate(
+        run(Pipeline(window=43), 8, StopAtGradients(480), cluster=cluster)
+    ) == pytest.approx(1 / 3)
 
 
 @pytest.mark.slow
@@ -156,7 +176,10 @@ def test_p4_the_slowest_stage_sets_the_rate(slow):
 @pytest.mark.parametrize("schedule", ["gpipe", "1f1b"])
 @pytest.mark.parametrize(("stages", "micro_batches"), [(2, 1), (4, 4), (4, 16), (8, 5), (8, 32)])
 def test_flushes_have_the_bubble_of_the_papers(schedule, stages, micro_batches):
-    """Each flush takes (m + p - 1) (t_f + t_b) and uses constant parameters. The schedules differ in their memory."""
+    """Each flush takes (m + p - 1) (t_f + t_b) and uses constant parameters.
+
+    The schedules differ in their memory.
+    """
     flush_s = 3.0 * (micro_batches + stages - 1)
     trace = run(Pipeline(schedule=schedule, micro_batches=micro_batches), stages, 4 * flush_s)
     assert len(rows(trace, "turn")) == 4 * micro_batches
@@ -167,14 +190,18 @@ def test_flushes_have_the_bubble_of_the_papers(schedule, stages, micro_batches):
     most = pipeline_analysis.in_flight(trace).batches[0]
     j = np.arange(stages - 1)
     held = (
-        np.full(stages - 1, micro_batches) if schedule == "gpipe" else np.minimum(stages - j, micro_batches)
+        np.full(stages - 1, micro_batches)
+        if schedule == "gpipe"
+        else np.minimum(stages - j, micro_batches)
     )
     assert (most == [*held, 1]).all()
 
 
 @pytest.mark.slow
 def test_expected_rate_is_what_comes_about():
-    """With equal stages and instant messages, every schedule reaches the expected rate that sizes runs and sets the time unit."""
+    """With equal stages and instant messages, every schedule reaches the expected rate that
+    sizes runs and sets the time unit.
+    """
     for protocol, cycle in (
         (Pipeline(), 1),
         (Pipeline(window=5), 5),
@@ -191,11 +218,13 @@ def test_expected_rate_is_what_comes_about():
                 cycle / protocol.throughput(5)
             )
         wanted = requirements(local_steps=protocol.micro_batches or 1)
-        environment = protocol.environment(named("pipelines", n=10, stages=5), wanted, costs=step_costs(5))
+        environment = protocol.environment(
+            named("pipelines", n=10, stages=5), wanted, costs=step_costs(5)
+        )
         assert environment.gradients_per_s * 5 == pytest.approx(protocol.throughput(5))
 
 
-# -- invariants of every timeline --------------------------------------------------------------------------------------
+# -- invariants of every timeline ------------------------------------------------------------------
 
 
 PROTOCOL = st.one_of(
@@ -205,20 +234,26 @@ PROTOCOL = st.one_of(
         streams=st.sampled_from([1, 2]),
         gossip_every=st.sampled_from([None, 1, 3]),
     ),
-    st.builds(Pipeline, schedule=st.sampled_from(["gpipe", "1f1b"]), micro_batches=st.integers(1, 6)),
+    st.builds(
+        Pipeline, schedule=st.sampled_from(["gpipe", "1f1b"]), micro_batches=st.integers(1, 6)
+    ),
     st.just(Pipeline(schedule="backprop")),
 )
 LINKS = st.sampled_from(
     [
         Links(),
         Links(latency_s=0.7, bandwidth_bytes_per_s=100.0, jitter="exponential"),
-        NodeLinks(2, intra_bytes_per_s=200.0, inter_bytes_per_s=50.0, nic_bytes_per_s=50.0, duplex="half"),
+        NodeLinks(
+            2, intra_bytes_per_s=200.0, inter_bytes_per_s=50.0, nic_bytes_per_s=50.0, duplex="half"
+        ),
     ]
 )
 
 
 def occupied(trace, stages, worker):
-    """Return the ``(start, end)`` intervals of a stage's forward passes, and those of its turn or backward events, in order."""
+    """Return the ``(start, end)`` intervals of a stage's forward passes, and those of its turn
+    or backward events, in order.
+    """
     forward, backward = ([], [])
     for event in np.flatnonzero(trace.operands[:, 0] == worker):
         instruction, time_s, took_s = (
@@ -238,12 +273,21 @@ def occupied(trace, stages, worker):
 @settings(deadline=None, max_examples=60)
 @given(PROTOCOL, LINKS, st.integers(2, 6), st.integers(1, 3), st.integers(0, 99))
 def test_timelines_are_possible(protocol, links, stages, pipelines, seed):
-    """Buffer slots are opened and closed once, batches keep their order, and each stream runs one pass at a time.
+    """Buffer slots are opened and closed once, batches keep their order, and each stream runs
+    one pass at a time.
 
     No message arrives before it is sent.
     """
     cluster = Cluster(LogNormal(1.0, 0.5), links, speed_sigma=0.3)
-    trace = run(protocol, stages, 60.0, pipelines, cluster, seed, activation_bytes=((20, 40),) * (stages - 1))
+    trace = run(
+        protocol,
+        stages,
+        60.0,
+        pipelines,
+        cluster,
+        seed,
+        activation_bytes=((20, 40),) * (stages - 1),
+    )
     open_slots = set()
     for code, operands in zip(trace.op, trace.operands, strict=True):
         for operand, number in zip(trace.ops[code].operands, operands, strict=False):
@@ -266,7 +310,9 @@ def test_timelines_are_possible(protocol, links, stages, pipelines, seed):
                 takes = [start for start, _ in (forward if j < stages - 1 else backward)]
                 assert all(a <= b + instant for a, b in zip(arrives, takes, strict=False))
                 arrives = [end + latency_s for _, end in backward]
-                assert all(a <= b[0] + instant for a, b in zip(arrives, each[j - 1][1], strict=False))
+                assert all(
+                    a <= b[0] + instant for a, b in zip(arrives, each[j - 1][1], strict=False)
+                )
     most = pipeline_analysis.in_flight(trace).batches
     limit = {"gpipe": protocol.micro_batches, "1f1b": stages, "backprop": 1}.get(protocol.schedule)
     limit = limit or protocol.window or 2 * stages - 1
@@ -291,7 +337,8 @@ def test_same_seed_same_trace_and_random_streams_are_shared():
     assert hashes[0] == hashes[1]
     assert len(set(hashes)) == 3
     took = [
-        trace.duration_s[rows(trace, "turn")][trace.operands[rows(trace, "turn"), 0] == 7] for trace in traces
+        trace.duration_s[rows(trace, "turn")][trace.operands[rows(trace, "turn"), 0] == 7]
+        for trace in traces
     ]
     few = min(map(len, took))
     assert few > 5
@@ -315,13 +362,17 @@ def test_replicas_gossip_in_pairs_that_alternate():
     events = rows(trace, "exchange")
     passes = rows(trace, "turn", "backward")
     for event in events:
-        assert (trace.operands[passes[passes < event], 0] == trace.operands[event, 0]).sum() % 5 == 0
+        assert (
+            trace.operands[passes[passes < event], 0] == trace.operands[event, 0]
+        ).sum() % 5 == 0
     partners = trace.operands[events[trace.operands[events, 0] == 0], 2]
     assert partners[:4].tolist() in ([1, 3, 1, 3], [3, 1, 3, 1])
 
 
 def test_the_all_reduce_of_replicas_takes_the_time_of_a_ring():
-    """Three replicas send 4 / 3 of 30 bytes at 10 bytes/s in four hops, after two passes of 3 s and two messages."""
+    """Three replicas send 4 / 3 of 30 bytes at 10 bytes/s in four hops, after two passes of 3 s
+    and two messages.
+    """
     cluster = Cluster(links=Links(latency_s=0.25, bandwidth_bytes_per_s=10.0))
     sizes = {"activation_bytes": ((0, 0),), "stage_bytes": (30, 0)}
     trace = run(Pipeline("gpipe"), 2, 30.0, 3, cluster, **sizes)
@@ -339,7 +390,9 @@ def test_the_shape_is_known_before_a_batch_comes_through():
 
 
 def test_exchange_partners_are_read_from_the_trace():
-    """A worker exchanges with the same stage of other pipelines, and the realized rates match a direct count."""
+    """A worker exchanges with the same stage of other pipelines, and the realized rates
+    match a direct count.
+    """
     trace = run(Pipeline(gossip_every=2), 4, 200.0, 3)
     events = rows(trace, "exchange")
     for code, op in enumerate(trace.ops):
@@ -347,21 +400,28 @@ def test_exchange_partners_are_read_from_the_trace():
             ends = trace.ends_of_exchanges(np.flatnonzero(trace.op == code))
             assert (ends[:, 0] != ends[:, 1]).all()
             np.testing.assert_array_equal(ends[:, 0] % 4, ends[:, 1] % 4)
-    assert trace.realized_rates()["exchange"] == pytest.approx(2 * len(events) / 12 / trace.horizon_s)
+    assert trace.realized_rates()["exchange"] == pytest.approx(
+        2 * len(events) / 12 / trace.horizon_s
+    )
     assert run(Pipeline(), 4, 200.0, 3).realized_rates()["exchange"] == 0
 
 
 @pytest.mark.slow
 def test_a_slow_link_sets_the_rate():
-    """An activation takes 4 s from stage 1 to 2, longer than any pass. A backward message delays it by 0.1 s at each NIC."""
+    """An activation takes 4 s from stage 1 to 2, longer than any pass.
+
+    A backward message delays it by 0.1 s at each NIC.
+    """
     cluster = Cluster(links=Links(nic_bytes_per_s=10.0))
     for down, each_s in ((0, 4.0), (1, 4.2)):
         tokens = ((10, down), (40, down), (10, down))
-        trace = run(Pipeline(window=20), 4, StopAtGradients(100), cluster=cluster, activation_bytes=tokens)
+        trace = run(
+            Pipeline(window=20), 4, StopAtGradients(100), cluster=cluster, activation_bytes=tokens
+        )
         assert steady_rate(trace) == pytest.approx(1 / each_s, rel=1e-6)
 
 
-# -- invalid settings --------------------------------------------------------------------------------------------------
+# -- invalid settings ------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -370,12 +430,21 @@ def test_a_slow_link_sets_the_rate():
         ({"window": 0}, raises_invalid("protocol.window", got=0)),
         ({"window": 2.5}, raises_invalid("protocol.window", got=2.5)),
         ({"window": "none"}, raises_invalid("protocol.window", "'none'")),
-        ({"window": 10**30}, raises_invalid("protocol.window", got=1000000000000000000000000000000)),
+        (
+            {"window": 10**30},
+            raises_invalid("protocol.window", got=1000000000000000000000000000000),
+        ),
         ({"forward": None}, raises_invalid("protocol.forward", got=None)),
         ({"schedule": "petro"}, raises_invalid("protocol.schedule")),
         ({"schedule": "1f1b", "micro_batches": 0}, raises_invalid("protocol.micro_batches", got=0)),
-        ({"schedule": "1f1b", "micro_batches": 4, "window": 3}, raises_invalid("protocol.window", got=3)),
-        ({"schedule": "petra", "micro_batches": 4}, raises_invalid("protocol.micro_batches", got=4)),
+        (
+            {"schedule": "1f1b", "micro_batches": 4, "window": 3},
+            raises_invalid("protocol.window", got=3),
+        ),
+        (
+            {"schedule": "petra", "micro_batches": 4},
+            raises_invalid("protocol.micro_batches", got=4),
+        ),
         ({"forward": 0.0}, raises_invalid("protocol.forward")),
         ({"reconstruct": -1.0}, raises_invalid("protocol.reconstruct")),
         ({"streams": 3}, raises_invalid("protocol.streams")),
@@ -391,7 +460,9 @@ def test_bad_arguments(arguments, rejected):
 def test_unsuitable_environments_are_rejected():
     def check_rejected(rejected, topology, wanted=None, cluster=None, costs=None):
         with rejected:
-            Pipeline().environment(topology, wanted or requirements(), cluster, costs or step_costs(4))
+            Pipeline().environment(
+                topology, wanted or requirements(), cluster, costs or step_costs(4)
+            )
 
     check_rejected(raises_invalid("topology.n", 4, got=6), named("path", n=6))
     check_rejected(raises_invalid("topology", 1, 2), named("star", n=4))
@@ -400,7 +471,9 @@ def test_unsuitable_environments_are_rejected():
         DirectedTopology("ring", 4, np.array([[0, 1], [1, 2], [2, 3], [3, 0]])),
     )
     check_rejected(
-        raises_invalid("cluster.faults"), named("path", n=4), cluster=Cluster(faults=Faults(loss=0.1))
+        raises_invalid("cluster.faults"),
+        named("path", n=4),
+        cluster=Cluster(faults=Faults(loss=0.1)),
     )
     check_rejected(raises_invalid("protocol", got="pipeline"), named("path", n=4), Requirements())
     with raises_invalid("protocol.micro_batches", 2, got=4):
@@ -408,7 +481,9 @@ def test_unsuitable_environments_are_rejected():
             named("path", n=4), requirements(local_steps=2), costs=step_costs(4)
         )
     with raises_invalid("protocol.gossip_every", "connect"):
-        Pipeline(gossip_every=1).environment(named("path", n=8), requirements(), costs=step_costs(4))
+        Pipeline(gossip_every=1).environment(
+            named("path", n=8), requirements(), costs=step_costs(4)
+        )
 
 
 def test_the_topology_of_pipelines():
@@ -424,11 +499,13 @@ def test_the_topology_of_pipelines():
     assert isinstance(grid, Topology)
 
 
-# -- formulas ----------------------------------------------------------------------------------------------------------
+# -- formulas --------------------------------------------------------------------------------------
 
 
 def test_memory_read_off_a_trace_is_the_formulas():
-    """In lockstep, delayed gradients store 2 (J - j) + 1 batches at stage j < J, whereas PETRA stores only those of the stem."""
+    """In lockstep, delayed gradients store 2 (J - j) + 1 batches at stage j < J, whereas PETRA
+    stores only those of the stem.
+    """
     flying = pipeline_analysis.in_flight(run(LOCKSTEP, 6, 60.0))
     delayed = pipeline_analysis.stage_bytes(flying, 150, stash=[7, 7, 7, 7, 7, 0])
     assert delayed[0].tolist() == [150 + 7 * (2 * (6 - j) + 1) for j in range(1, 6)] + [150]
@@ -436,7 +513,7 @@ def test_memory_read_off_a_trace_is_the_formulas():
     assert petra[0].tolist() == [177, 100, 100, 100, 100, 100]
 
 
-# -- charts and summaries ----------------------------------------------------------------------------------------------
+# -- charts and summaries --------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -453,7 +530,9 @@ def test_saved_drawn_and_in_a_table(tmp_path):
 
 
 def test_charts_and_summaries_of_a_pipeline():
-    """In lockstep, the staleness equals the delays, the middle stages are always busy, and each link has a message per batch."""
+    """In lockstep, the staleness equals the delays, the middle stages are always busy, and each
+    link has a message per batch.
+    """
     trace = run(LOCKSTEP, 4, 40.0)
     assert sorted(set(staleness(trace).updates.tolist())) == [0, 1, 2, 3, 4, 5, 6]
     busy_s = utilization(trace).compute_s
@@ -470,8 +549,11 @@ def test_charts_and_summaries_of_a_pipeline():
     forward, backward = (rows(trace, *names) for names in (("forward",), ("turn", "backward")))
     up = [(trace.operands[forward, 0] == w).sum() for w in range(4)]
     down = [(trace.operands[backward, 0] == w).sum() for w in range(4)]
-    # Backward messages are consumed at once or are waiting at the end. The last forward message is still in flight.
-    arrived = dict(zip(zip(traffic.sender, traffic.receiver, strict=True), traffic.messages, strict=True))
+    # Backward messages are consumed at once or are waiting at the end. The last forward message is
+    # still in flight.
+    arrived = dict(
+        zip(zip(traffic.sender, traffic.receiver, strict=True), traffic.messages, strict=True)
+    )
     for w in range(3):
         assert 0 <= up[w] - arrived[w, w + 1] <= 2
         assert 0 <= down[w + 1] - arrived[w + 1, w] <= 1
@@ -485,16 +567,21 @@ def test_two_seeds_in_one_trace():
     both.validate()
     for index, trace in enumerate(traces):
         one = both.of_seed(index)
-        assert (pipeline_analysis.delays(one).steady() == pipeline_analysis.delays(trace).steady()).all()
         assert (
-            pipeline_analysis.in_flight(one).activations == pipeline_analysis.in_flight(trace).activations
+            pipeline_analysis.delays(one).steady() == pipeline_analysis.delays(trace).steady()
+        ).all()
+        assert (
+            pipeline_analysis.in_flight(one).activations
+            == pipeline_analysis.in_flight(trace).activations
         ).all()
     with raises_invalid("trace", 2):
         pipeline_analysis.delays(both)
     early = run(Pipeline(), 8, 5.0)  # no batch has come to the last stage
     assert not pipeline_analysis.in_flight(early).activation_gradients.any()
     assert trace_table({"early": early}).splitlines()[-1].split()[:3] == ["8", "-", "-"]
-    gossip = Poisson().timeline(Poisson().environment(named("ring", n=4), Requirements()), StopAtTime(5.0), 0)
+    gossip = Poisson().timeline(
+        Poisson().environment(named("ring", n=4), Requirements()), StopAtTime(5.0), 0
+    )
     with raises_invalid("trace"):
         pipeline_analysis.in_flight(gossip)
 
@@ -503,11 +590,17 @@ def test_two_seeds_in_one_trace():
 def test_errors_go_to_forty_stages_at_once():
     """The last stage sends more messages at one instant than a node of most protocols does."""
     pipeline = named("pipelines", n=40, stages=40, broadcast=True)
-    kinds = StageShape("stem", "", "x"), *[StageShape("block", "x", "x")] * 38, StageShape("head", "x", "")
+    kinds = (
+        StageShape("stem", "", "x"),
+        *[StageShape("block", "x", "x")] * 38,
+        StageShape("head", "x", ""),
+    )
     requirements = Requirements(patterns=("feedback",))
     costs = StepCosts(stages=kinds, activation_bytes=((8, 8),) * 39, error_bytes=8)
     protocol = Pipeline("dfa")
-    trace = protocol.timeline(protocol.environment(pipeline, requirements, costs=costs), StopAtTime(200.0), 0)
+    trace = protocol.timeline(
+        protocol.environment(pipeline, requirements, costs=costs), StopAtTime(200.0), 0
+    )
     trace.validate()
     updates = [code for code, op in enumerate(trace.ops) if op.name.startswith("update")]
     done = np.bincount(trace.operands[np.isin(trace.op, updates), 0], minlength=40)

@@ -1,4 +1,6 @@
-"""Rendezvous: the pairing of workers, the effect of crashes, and invariants that hold on every cluster."""
+"""Rendezvous: the pairing of workers, the effect of crashes, and invariants that hold
+on every cluster.
+"""
 
 import dataclasses
 
@@ -22,10 +24,10 @@ from tests.helpers.timelines import check, clusters, disjoint, graphs, rows, sam
 QUARTER = Links(latency_s=0.25)
 
 
-# -- helpers, for test_mailbox too -------------------------------------------------------------------------------------
+# -- helpers, for test_mailbox too -----------------------------------------------------------------
 
 
-# -- schedules computed by hand ----------------------------------------------------------------------------------------
+# -- schedules computed by hand --------------------------------------------------------------------
 
 
 def test_two_workers_of_unequal_speed():
@@ -57,7 +59,9 @@ def test_two_workers_of_unequal_speed():
 @pytest.mark.parametrize(
     ("rate", "transfer_s"), [(1.0, 0.25), (1.0, 2.0), (2.0, 0.5), (0.5, 0.75), (0.5, 2.0)]
 )
-def test_a_released_step_takes_the_longer_of_its_gradient_and_its_exchanges(messages, rate, transfer_s):
+def test_a_released_step_takes_the_longer_of_its_gradient_and_its_exchanges(
+    messages, rate, transfer_s
+):
     protocol = Rendezvous(rate, "fixed", messages, pairing="released")
     trace = timeline(protocol, named("ring", n=4), Cluster(links=Links(latency_s=transfer_s)), 40)
     ends_s = [row[0] for row in rows(trace, "gradient_commit") if row[2] == 0]
@@ -67,17 +71,27 @@ def test_a_released_step_takes_the_longer_of_its_gradient_and_its_exchanges(mess
 @pytest.mark.slow
 @pytest.mark.parametrize("rate", [0.3, 1.0, 3.0])
 def test_released_workers_keep_their_exchange_rate_beside_a_straggler(rate):
-    """The tolerance is at least 4 standard errors of 1,000 Poisson counts: false alarms below 1e-4."""
+    """The tolerance is at least 4 standard errors of 1,000 Poisson counts: false
+    alarms below 1e-4.
+    """
     cluster = Cluster(speeds=(4.0, 1.0))
-    trace = timeline(Rendezvous(rate, pairing="released"), named("path", n=2), cluster, StopAtGradients(2000))
-    np.testing.assert_allclose(trace.counts["exchange_start"] / trace.gradients_of_workers, rate, rtol=0.13)
+    trace = timeline(
+        Rendezvous(rate, pairing="released"), named("path", n=2), cluster, StopAtGradients(2000)
+    )
+    np.testing.assert_allclose(
+        trace.counts["exchange_start"] / trace.gradients_of_workers, rate, rtol=0.13
+    )
 
 
 @pytest.mark.parametrize("messages", ["paired", "atomic", "stale"])
 def test_released_workers_continue_after_faults(messages):
     faults = Faults(loss=0.3, down=((0, 1.5, 4.0), (2, 0.0, 3.0)), partitions=((6.0, 9.0, 1),))
-    cluster = Cluster(compute=LogNormal(), links=Links(latency_s=0.75, latency_sigma=0.5), faults=faults)
-    trace = timeline(Rendezvous(messages=messages, pairing="released"), named("ring", n=5), cluster, 40)
+    cluster = Cluster(
+        compute=LogNormal(), links=Links(latency_s=0.75, latency_sigma=0.5), faults=faults
+    )
+    trace = timeline(
+        Rendezvous(messages=messages, pairing="released"), named("ring", n=5), cluster, 40
+    )
     check(trace, 40.0)
     assert {row[2] for row in rows(trace, "gradient_commit") if row[0] > 20} == set(range(5))
     finished = [row[3] // 2 for row in rows(trace, "exchange_commit")]
@@ -92,13 +106,16 @@ def test_the_released_timing_cannot_block():
 def test_three_workers_on_a_triangle():
     trace = timeline(Rendezvous(count="fixed"), named("ring", n=3), Cluster(links=QUARTER), 1.5)
     who = [row[0:1] + row[2:4] for row in rows(trace, "exchange_start")]
-    # Worker 2 is unmatched at first, and at 1 s it has waited longest. At 1.25 s, workers 1 and 2 both have a pending exchange.
+    # Worker 2 is unmatched at first, and at 1 s it has waited longest. At 1.25 s, workers 1 and 2
+    # both have a pending exchange.
     assert who == [(0.0, 0, 1), (1.0, 0, 2), (1.25, 1, 2)]
     assert [row[0] for row in rows(trace, "exchange_commit")] == [0.25] * 2 + [1.25] * 2 + [1.5] * 2
 
 
 def test_blocking_gossip_computes_when_no_exchange_is_pending():
-    trace = timeline(Rendezvous(count="fixed", wait=True), named("path", n=2), Cluster(links=QUARTER), 2.5)
+    trace = timeline(
+        Rendezvous(count="fixed", wait=True), named("path", n=2), Cluster(links=QUARTER), 2.5
+    )
     expected = [
         (0.0, "exchange_start"),
         (0.25, "exchange_commit"),
@@ -129,7 +146,9 @@ def test_without_delays_every_second_is_a_perfect_matching(kind, wait):
     for second in range(31):
         now = [row for row in rows(trace) if row[0] == second]
         names = [row[1] for row in now]
-        expected = ["gradient_commit"] * 8 * (second > 0) + ["exchange"] * 4 + ["gradient_start"] * 8
+        expected = (
+            ["gradient_commit"] * 8 * (second > 0) + ["exchange"] * 4 + ["gradient_start"] * 8
+        )
         assert names == expected  # a gradient starts after the exchanges of its instant
         pairs = [row[2:] for row in now if row[1] == "exchange"]
         assert sorted(sum(pairs, ())) == list(range(8))
@@ -151,7 +170,12 @@ def test_without_delays_every_second_is_a_perfect_matching(kind, wait):
         ),
         (
             "stale",
-            [(0.0, "send", 1, 0), (0.0, "send", 0, 1), (0.25, "receive", 1, 1), (0.5, "receive", 0, 0)],
+            [
+                (0.0, "send", 1, 0),
+                (0.0, "send", 0, 1),
+                (0.25, "receive", 1, 1),
+                (0.5, "receive", 0, 0),
+            ],
         ),
     ],
 )
@@ -203,7 +227,7 @@ def test_workers_of_a_node_share_its_nic():
     ]
 
 
-# -- rates -------------------------------------------------------------------------------------------------------------
+# -- rates -----------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -222,7 +246,8 @@ def test_every_worker_exchanges_at_the_requested_rate(count, rate):
 @pytest.mark.slow
 def test_large_poisson_numbers():
     trace = timeline(Rendezvous(1200.0, messages="atomic"), named("path", n=2), Cluster(), 40)
-    # Each of two workers draws 40 Poisson numbers, and the smaller sum counts, which is 48,000 - 0.56 x 219 +- 183.
+    # Each of two workers draws 40 Poisson numbers, and the smaller sum counts, which is 48,000 -
+    # 0.56 x 219 +- 183.
     assert 47_000 < trace.counts["exchange"] < 48_900
 
 
@@ -233,7 +258,10 @@ def test_the_algorithm_may_ask_for_its_rate():
         topology, Requirements(exchanges_per_time_unit=2.5), Cluster(compute=Constant(0.1))
     )
     assert environment.topology.rate == pytest.approx(2.5)
-    assert (environment.gradients_per_s, environment.time_unit_s) == (pytest.approx(10), pytest.approx(0.1))
+    assert (environment.gradients_per_s, environment.time_unit_s) == (
+        pytest.approx(10),
+        pytest.approx(0.1),
+    )
     trace = protocol.timeline(environment, StopAtTime(50.0), 1)
     rates = trace.realized_rates()
     assert rates["exchange"] == pytest.approx(25, rel=0.04)
@@ -244,26 +272,34 @@ def test_the_algorithm_may_ask_for_its_rate():
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "at_once"), [("star", 1), ("ring", 5), ("complete", 5)])
 def test_the_hub_of_a_star_costs_what_it_must(kind, at_once):
-    """An exchange occupies two workers for T = 0.1 s. The rate is 1/T in a star, and n/2/T if all can exchange at once."""
+    """An exchange occupies two workers for T = 0.1 s.
+
+    The rate is 1/T in a star, and n/2/T if all can exchange at once.
+    """
     protocol = Rendezvous(100.0, "fixed", "atomic", pairing="greedy")
     cluster = Cluster(links=Links(latency_s=0.06, nic_bytes_per_s=1e4))
     trace = timeline(protocol, named(kind, n=10), cluster, 20, message_bytes=400)
-    # One exchange is pending at the start. After 1 s, there are always more pending exchanges than can be made.
+    # One exchange is pending at the start. After 1 s, there are always more pending exchanges
+    # than can be made.
     assert trace.counts["exchange"] == at_once * (1 + 190)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mean", [0.4, 2.0, 30.0, 1200.0])
 def test_the_requested_counts_are_poisson(mean):
-    """Chi-squared over the sum and the squares of 4,000 draws, 4.5 standard errors each: false alarms below 2e-5."""
+    """Chi-squared over the sum and the squares of 4,000 draws, 4.5 standard errors each: false
+    alarms below 2e-5.
+    """
     counts = poisson_counts(mean, iter(np.random.default_rng(7).random, None))
     drawn = np.array([next(counts) for _ in range(4000)])
     assert drawn.mean() == pytest.approx(mean, abs=4.5 * np.sqrt(mean / 4000))
     # The variance of (k - mean)^2 is mean + 2 mean^2.
-    assert ((drawn - mean) ** 2).mean() == pytest.approx(mean, abs=4.5 * np.sqrt((mean + 2 * mean**2) / 4000))
+    assert ((drawn - mean) ** 2).mean() == pytest.approx(
+        mean, abs=4.5 * np.sqrt((mean + 2 * mean**2) / 4000)
+    )
 
 
-# -- faults ------------------------------------------------------------------------------------------------------------
+# -- faults ----------------------------------------------------------------------------------------
 
 
 def test_a_crash_loses_the_gradient_but_the_exchange_is_finished_at_both_ends():
@@ -328,14 +364,17 @@ def test_lost_messages_cancel_both_ends():
     cluster = Cluster(links=QUARTER, faults=Faults(loss=0.3))
     counts = timeline(Rendezvous(), named("ring", n=16), cluster, 300.9).counts
     assert counts["exchange_commit"] + counts["cancel"] == 2 * counts["exchange_start"]
-    # The share of exchanges of which one message is lost: 1 - 0.7^2 = 0.51; 2,400 of them: 4.5 standard errors are 0.046
+    # The share of exchanges of which one message is lost: 1 - 0.7^2 = 0.51; 2,400 of them: 4.5
+    # standard errors are 0.046
     assert counts["cancel"] / 2 / counts["exchange_start"] == pytest.approx(0.51, abs=0.046)
 
 
 def test_waiting_for_workers_that_stay_down():
     faults = Faults(down=((1, 1.5, np.inf),))
     with raises_with(RunFailed, "worker 0", "1 (down)", "2 s"):
-        timeline(Rendezvous(count="fixed", wait=True), named("path", n=2), Cluster(faults=faults), 100)
+        timeline(
+            Rendezvous(count="fixed", wait=True), named("path", n=2), Cluster(faults=faults), 100
+        )
     protocol = Rendezvous(count="fixed", wait=True)
     with warns_with(UserWarning, "1 of 4", "worker 0", "1 (down)", "2 s"):
         timeline(protocol, named("path", n=4), Cluster(faults=faults), 100)
@@ -358,11 +397,13 @@ def test_bad_arguments():
         Rendezvous().environment(named("ring", n=4), Requirements(patterns=("average",)))
 
 
-# -- properties --------------------------------------------------------------------------------------------------------
+# -- properties ------------------------------------------------------------------------------------
 
 
 def exchanges(trace, messages, horizon_s):
-    """Return each worker's communication intervals ``(begin, end)``, after checking that both ends have the same outcome."""
+    """Return each worker's communication intervals ``(begin, end)``, after checking that both
+    ends have the same outcome.
+    """
     streams, open_, fate = {}, {}, {}
     for event in range(len(trace)):
         name, operands = trace.ops[trace.op[event]].name, trace.operands[event].tolist()
@@ -438,7 +479,9 @@ def test_a_stop_by_gradients():
 
 
 def in_quarters(topology, compute, latency, requested, until):
-    """Return ``(time, i, j)`` for each exchange, from a direct implementation of the pairing rules in integer time steps."""
+    """Return ``(time, i, j)`` for each exchange, from a direct implementation of the pairing
+    rules in integer time steps.
+    """
     n = topology.n
     near = [set() for _ in range(n)]
     for i, j in topology.edges.tolist():
@@ -485,10 +528,14 @@ def in_quarters(topology, compute, latency, requested, until):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("kind", "n", "requested"), [("complete", 14, 1), ("complete", 40, 2), ("ring", 9, 1), ("star", 20, 3)]
+    ("kind", "n", "requested"),
+    [("complete", 14, 1), ("complete", 40, 2), ("ring", 9, 1), ("star", 20, 3)],
 )
 def test_first_come_first_served(kind, n, requested):
-    """The pairing matches a direct implementation, with many ties. Dense and sparse graphs use different searches."""
+    """The pairing matches a direct implementation, with many ties.
+
+    Dense and sparse graphs use different searches.
+    """
     log = tuple(tuple(float((3 * k * k + 5 * w) % 7 + 1) / 4 for w in range(n)) for k in range(11))
     cluster = Cluster(compute=RecordedTimes(values=log), links=QUARTER)
     topology = named(kind, n=n)

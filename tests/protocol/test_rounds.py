@@ -1,4 +1,6 @@
-"""Rounds: the cost of the barrier, the participants of a round, the effect of links and faults, and invalid settings."""
+"""Rounds: the cost of the barrier, the participants of a round, the effect of links and faults,
+and invalid settings.
+"""
 
 import io
 import itertools
@@ -62,8 +64,12 @@ def requirements(pattern="mix", **more):
 
 
 def run(protocol, wish=None, cluster=None, n=8, stop=10.0, seed=1, topology=None):
-    environment = protocol.environment(topology or named("ring", n=n), wish or requirements(), cluster, COSTS)
-    trace = protocol.timeline(environment, StopAtTime(stop) if isinstance(stop, float) else stop, seed)
+    environment = protocol.environment(
+        topology or named("ring", n=n), wish or requirements(), cluster, COSTS
+    )
+    trace = protocol.timeline(
+        environment, StopAtTime(stop) if isinstance(stop, float) else stop, seed
+    )
     trace.validate()
     make_plan(trace)
     return trace
@@ -77,9 +83,10 @@ def table(trace, g, n):
     return dense
 
 
-# -- the cost of the barrier -------------------------------------------------------------------------------------------
+# -- the cost of the barrier -----------------------------------------------------------------------
 
-# The seconds of a round by (sigma, n), from a Monte Carlo simulation of log-normal steps with mean 1.
+# The seconds of a round by (sigma, n), from a Monte Carlo simulation of log-normal
+# steps with mean 1.
 BLOCKING = {(0.1, 8): 1.149, (0.1, 64): 1.258, (0.3, 8): 1.498, (0.3, 64): 1.953}
 
 
@@ -90,7 +97,7 @@ def test_blocking_gossip_costs_what_is_published(sigma, n):
     assert 2500.0 * n / trace.counts["gradient"] == pytest.approx(BLOCKING[sigma, n], rel=0.02)
 
 
-# -- rounds without faults ---------------------------------------------------------------------------------------------
+# -- rounds without faults -------------------------------------------------------------------------
 
 
 def test_a_round_is_gradients_then_a_synchronization():
@@ -112,7 +119,10 @@ def test_local_steps_come_from_the_algorithm_or_the_protocol():
 @pytest.mark.slow
 def test_some_clients_take_part_and_all_have_their_mean():
     """In FedAvg, each round samples three of the eight clients anew, and each takes two steps."""
-    protocol, problem = Rounds(participants=3), Quadratic.of(np.ones((8, 2)), np.arange(16.0).reshape(8, 2))
+    protocol, problem = (
+        Rounds(participants=3),
+        Quadratic.of(np.ones((8, 2)), np.arange(16.0).reshape(8, 2)),
+    )
     result = simulate(
         problem,
         named("ring", n=8),
@@ -127,17 +137,26 @@ def test_some_clients_take_part_and_all_have_their_mean():
     assert 0.6 * 2 * rounds * 3 / 8 < gradients.min() <= gradients.max() < 1.4 * 2 * rounds * 3 / 8
     means = np.array([state.x for state in result.states[1:]])
     np.testing.assert_array_equal(means, means[:, :1].repeat(8, axis=1))
-    # A step of size 1 takes each client to its own minimizer, so these are sums of three integers from 0 to 7.
+    # A step of size 1 takes each client to its own minimizer, so these are sums of three
+    # integers from 0 to 7.
     chosen = means[:, 0, 0] * 3 / 2
     np.testing.assert_allclose(chosen, np.round(chosen), atol=1e-9)
     assert len(np.unique(np.round(chosen))) > 10
 
 
 def test_equal_times_take_as_many_gradients_as_fit():
-    """In a round of 2 s, workers of speeds 1, 2 and 0.4 finish 2, 4 and 0 gradients. The slowest one's work is discarded."""
+    """In a round of 2 s, workers of speeds 1, 2 and 0.4 finish 2, 4 and 0 gradients.
+
+    The slowest one's work is discarded.
+    """
     cluster = Cluster(speeds=(1.0, 2.0, 0.4))
     trace = run(
-        Rounds(round_s=2.0), requirements("average"), cluster, n=3, stop=8.0, topology=named("complete", n=3)
+        Rounds(round_s=2.0),
+        requirements("average"),
+        cluster,
+        n=3,
+        stop=8.0,
+        topology=named("complete", n=3),
     )
     assert trace.gradients_of_workers.tolist() == [8, 16, 0]
     assert ticks(trace, "average")[0].tolist() == [2.0, 4.0, 6.0, 8.0]
@@ -145,7 +164,9 @@ def test_equal_times_take_as_many_gradients_as_fit():
 
 
 def test_compute_times_do_not_depend_on_waiting():
-    """The k-th gradient of a worker takes the k-th duration of its random stream, across blocks of draws."""
+    """The k-th gradient of a worker takes the k-th duration of its random stream, across
+    blocks of draws.
+    """
     cluster = Cluster(LogNormal(1.0, 0.3), speeds=(1.0, 0.5))
     trace = run(Rounds(), cluster=cluster, stop=500.0)
     start, ns = durations_ns(cluster, 8, 1, 500.0)
@@ -156,7 +177,10 @@ def test_compute_times_do_not_depend_on_waiting():
 
 
 def test_the_messages_of_a_star_share_the_nic_of_its_hub():
-    """On a star of 9, the hub's NIC carries 8 messages of 0.1 s in each direction. Separate links carry them in parallel."""
+    """On a star of 9, the hub's NIC carries 8 messages of 0.1 s in each direction.
+
+    Separate links carry them in parallel.
+    """
     for links, took in (
         (Links(latency_s=0.05, nic_bytes_per_s=1e4), 0.85),
         (Links(latency_s=0.05, nic_bytes_per_s=1e4, duplex="half"), 1.65),
@@ -168,11 +192,21 @@ def test_the_messages_of_a_star_share_the_nic_of_its_hub():
 
 
 def test_workers_of_a_node_share_its_nic():
-    """Pairs i, i + 2 between two nodes of 2: both messages of 1,000 bytes leave by one NIC of 10 kB/s: 0.2 s."""
+    """Pairs i, i + 2 between two nodes of 2: both messages of 1,000 bytes leave by one NIC
+    of 10 kB/s: 0.2 s.
+    """
     links = NodeLinks(node_size=2, inter_latency_s=0.01, nic_bytes_per_s=1e4)
     across = Rounds(in_turn(4, [(0, 2), (1, 3)], [(0, 1), (2, 3)]))
-    trace = run(across, requirements("exchange"), Cluster(links=links), stop=5.0, topology=named("ring", n=4))
-    np.testing.assert_allclose(ticks(trace, "exchange")[0], [1.21, 1.21, 2.21, 2.21, 3.42, 3.42, 4.42, 4.42])
+    trace = run(
+        across,
+        requirements("exchange"),
+        Cluster(links=links),
+        stop=5.0,
+        topology=named("ring", n=4),
+    )
+    np.testing.assert_allclose(
+        ticks(trace, "exchange")[0], [1.21, 1.21, 2.21, 2.21, 3.42, 3.42, 4.42, 4.42]
+    )
 
 
 def test_overlap_hides_the_shorter_of_computing_and_sending():
@@ -185,9 +219,12 @@ def test_overlap_hides_the_shorter_of_computing_and_sending():
         trace = run(Rounds(overlap=True), cluster=Cluster(links=links), stop=4.5)
         names = [trace.ops[op].name for op in trace.op]
         assert (
-            names[:25] == ["gradient_start"] * 8 + ["mix"] + ["gradient_commit"] * 8 + ["gradient_start"] * 8
+            names[:25]
+            == ["gradient_start"] * 8 + ["mix"] + ["gradient_commit"] * 8 + ["gradient_start"] * 8
         )
-        np.testing.assert_allclose(np.unique(ticks(trace, "gradient_start")[0]), np.arange(0, 4.5, round_s))
+        np.testing.assert_allclose(
+            np.unique(ticks(trace, "gradient_start")[0]), np.arange(0, 4.5, round_s)
+        )
         np.testing.assert_allclose(ticks(trace, "mix")[0][0], 2 * message_s + 0.1)
 
 
@@ -200,7 +237,9 @@ def test_random_pairs_are_perfect_matchings_that_change():
     ):
         trace = run(protocol, wish, n=n, stop=50.0)
         times, pairs = ticks(trace, "exchange")
-        matchings = {tuple(sorted(map(tuple, pairs[times == t].tolist()))) for t in np.unique(times)}
+        matchings = {
+            tuple(sorted(map(tuple, pairs[times == t].tolist()))) for t in np.unique(times)
+        }
         assert len(matchings) > 30
         for t in np.unique(times):
             assert np.unique(pairs[times == t]).size == n // 2 * 2
@@ -236,17 +275,21 @@ def test_stops_and_rates():
     protocol = Rounds("matchings", local_steps=2)
     environment = protocol.environment(named("ring", n=8), requirements("exchange"), cluster, COSTS)
     assert (environment.gradients_per_s, environment.time_unit_s) == (0.5, 2.0)
-    assert environment.topology.rate == pytest.approx(0.5)  # every worker exchanges once per two gradients
+    # every worker exchanges once per two gradients
+    assert environment.topology.rate == pytest.approx(0.5)
     trace = protocol.timeline(environment, StopAtGradients(100), 0)
     assert trace.gradients_of_workers.tolist() == [13] * 8
     assert len(trace) == pytest.approx(100 * protocol.events_per_gradient(environment), rel=0.15)
 
 
-# -- faults ------------------------------------------------------------------------------------------------------------
+# -- faults ----------------------------------------------------------------------------------------
 
 
 def test_workers_that_are_down_or_crash_are_left_out():
-    """Worker 2 is down from 1.5 to 3.5 s. It misses the mixing steps at 2, 3 and 4 s, and takes part again at 5 s."""
+    """Worker 2 is down from 1.5 to 3.5 s.
+
+    It misses the mixing steps at 2, 3 and 4 s, and takes part again at 5 s.
+    """
     faults = Faults(down=((2, 1.5, 3.5),))
     trace = run(Rounds(), cluster=Cluster(faults=faults), stop=5.0, n=4)
     full, without = np.full((4, 4), 1 / 3) * (named("ring", n=4).metropolis().toarray() > 0), None
@@ -266,9 +309,16 @@ def test_workers_that_are_down_or_crash_are_left_out():
 
 
 def test_the_others_wait_until_a_crash_is_seen():
-    """Worker 1 needs 4 s but crashes at 2.5 s, which ends the round. It returns at 2.6 s and joins the third round."""
-    cluster = Cluster(RecordedTimes(values=((1.0, 4.0, 1.0),)), faults=Faults(down=((1, 2.5, 2.6),)))
-    trace = run(Rounds(), requirements("average"), cluster, stop=9.0, topology=named("complete", n=3))
+    """Worker 1 needs 4 s but crashes at 2.5 s, which ends the round.
+
+    It returns at 2.6 s and joins the third round.
+    """
+    cluster = Cluster(
+        RecordedTimes(values=((1.0, 4.0, 1.0),)), faults=Faults(down=((1, 2.5, 2.6),))
+    )
+    trace = run(
+        Rounds(), requirements("average"), cluster, stop=9.0, topology=named("complete", n=3)
+    )
     assert ticks(trace, "average")[0].tolist() == [2.5, 3.5, 7.5]
     assert table(trace, 0, 3)[1, 1] == 0
 
@@ -289,14 +339,24 @@ def test_all_down_begin_again_with_the_first_to_return():
     ],
 )
 def test_a_gradient_that_ends_at_a_crash_counts(protocol, pattern):
-    trace = run(protocol, requirements(pattern), Cluster(faults=Faults(down=((1, 1.0, 2.0),))), n=3, stop=3.0)
+    trace = run(
+        protocol,
+        requirements(pattern),
+        Cluster(faults=Faults(down=((1, 1.0, 2.0),))),
+        n=3,
+        stop=3.0,
+    )
     assert trace.groups.sender[: trace.groups.start[1]].tolist() == [0, 1, 2]
 
 
 def test_waiting_takes_no_gradients():
     """The stop would allow too many gradients if the workers never waited."""
     trace = run(
-        AllReduce(collective_s=10.0), requirements("gradient"), Cluster(Constant(1e-3)), n=1000, stop=1000.0
+        AllReduce(collective_s=10.0),
+        requirements("gradient"),
+        Cluster(Constant(1e-3)),
+        n=1000,
+        stop=1000.0,
     )
     assert trace.counts == {"step": 99}
 
@@ -312,15 +372,21 @@ def test_a_returning_workers_state(way, barrier):
         _, operands = ticks(trace, way)
         is_restored = np.array([op.name == way for op in trace.ops])[trace.op]
         assert trace.actual_time_s[is_restored].tolist() == [3.25, 3.5]
-        # Worker 0 is still down when its neighbor 1 returns, so 1 copies from 2. Then 0 copies from 1.
+        # Worker 0 is still down when its neighbor 1 returns, so 1 copies from 2. Then
+        # 0 copies from 1.
         assert operands.tolist() == ([[1, 2], [0, 1]] if way == "copy" else [[1, -1], [0, -1]])
 
 
 def test_a_common_state_is_copied_from_a_reachable_worker():
-    """Worker 2 returns at 2.5 s but cannot reach the others until 10 s. Worker 0 later copies from the first available worker."""
+    """Worker 2 returns at 2.5 s but cannot reach the others until 10 s.
+
+    Worker 0 later copies from the first available worker.
+    """
     wish, faults = (
         requirements("average", common_state=True),
-        Faults(down=((2, 1.5, 2.5), (0, 11.5, 12.5)), partitions=((1.2, 10.0, 2),), on_return="reset"),
+        Faults(
+            down=((2, 1.5, 2.5), (0, 11.5, 12.5)), partitions=((1.2, 10.0, 2),), on_return="reset"
+        ),
     )
     trace = run(Rounds(), wish, Cluster(faults=faults), stop=14.0, n=3)
     times, operands = ticks(trace, "copy")
@@ -331,7 +397,10 @@ def test_a_common_state_is_copied_from_a_reachable_worker():
 
 @pytest.mark.slow
 def test_lost_messages_leave_means_means():
-    """Mixing rows and push-sum columns still sum to 1, as the sender keeps what was lost. The loss rate is as specified."""
+    """Mixing rows and push-sum columns still sum to 1, as the sender keeps what was lost.
+
+    The loss rate is as specified.
+    """
     cluster = Cluster(faults=Faults(loss=0.3))
     trace = run(Rounds(), cluster=cluster, stop=200.0, n=6)
     dense = [table(trace, g, 6) for g in ticks(trace, "mix")[1][:, 1]]
@@ -389,17 +458,23 @@ def test_every_timeline_of_rounds(cluster, pattern, mixing, way, seed):
         np.testing.assert_allclose(sums, 1)
 
 
-# -- invalid settings--------------------------------------------------------------------------------------------------
+# -- invalid settings-------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     ("arguments", "rejected"),
     [
-        ({"mixing": "metropolitan"}, raises_invalid("protocol.mixing", "'metropolis'", got="metropolitan")),
+        (
+            {"mixing": "metropolitan"},
+            raises_invalid("protocol.mixing", "'metropolis'", got="metropolitan"),
+        ),
         ({"mixing": "metropolis", "k": 2}, raises_invalid("protocol.k")),
         ({"local_steps": 0}, raises_invalid("protocol.local_steps", got=0)),
         ({"round_s": -1.0}, raises_invalid("protocol.round_s", got=-1.0)),
-        ({"round_s": 1.0, "local_steps": 2}, raises_invalid("protocol.round_s", "local_steps", "overlap")),
+        (
+            {"round_s": 1.0, "local_steps": 2},
+            raises_invalid("protocol.round_s", "local_steps", "overlap"),
+        ),
         ({"collective": "rings"}, raises_invalid("protocol.collective", "'ring'")),
         ({"overlap": 1}, raises_invalid("protocol.overlap", got=1)),
     ],
@@ -412,7 +487,12 @@ def test_bad_arguments_are_rejected(arguments, rejected):
 @pytest.mark.parametrize(
     ("protocol", "wish", "cluster", "rejected"),
     [
-        (Rounds(), requirements("push"), None, raises_invalid("protocol", "Mailbox()", got="rounds")),
+        (
+            Rounds(),
+            requirements("push"),
+            None,
+            raises_invalid("protocol", "Mailbox()", got="rounds"),
+        ),
         (
             Rounds(),
             requirements("exchange"),
@@ -420,7 +500,12 @@ def test_bad_arguments_are_rejected(arguments, rejected):
             raises_invalid("protocol", "Poisson()", got="rounds"),
         ),  # no schedule of pairs
         (Rounds(overlap=True), requirements("average"), None, raises_invalid("protocol.overlap")),
-        (Rounds(overlap=True), requirements(local_steps=4), None, raises_invalid("protocol.overlap", 4)),
+        (
+            Rounds(overlap=True),
+            requirements(local_steps=4),
+            None,
+            raises_invalid("protocol.overlap", 4),
+        ),
         (
             Rounds(Schedule("own", 2, (np.full((2, 2), 0.5),))),
             requirements(),
@@ -440,10 +525,12 @@ def test_incompatible_settings_are_rejected(protocol, wish, cluster, rejected):
         run(protocol, wish, cluster)
 
 
-# -- user-defined graphs and matrices ----------------------------------------------------------------------------------
+# -- user-defined graphs and matrices --------------------------------------------------------------
 
 STEP = {"kind": "sgd", "learning_rate": 0.1}
-RING = np.array([[0.5, 0.25, 0, 0.25], [0.25, 0.5, 0.25, 0], [0, 0.25, 0.5, 0.25], [0.25, 0, 0.25, 0.5]])
+RING = np.array(
+    [[0.5, 0.25, 0, 0.25], [0.25, 0.5, 0.25, 0], [0, 0.25, 0.5, 0.25], [0.25, 0, 0.25, 0.5]]
+)
 UNEQUAL = np.array([[0.7, 0.3, 0, 0], [0.2, 0.5, 0.3, 0], [0, 0.4, 0.4, 0.2], [0, 0, 0.6, 0.4]])
 """A mixing matrix on a path, whose rows sum to one but whose columns do not."""
 
@@ -583,7 +670,9 @@ def test_matrices_of_another_convention_are_rejected(algorithm, mixing, rejected
 @pytest.mark.slow
 def test_an_unused_matrix_is_warned_of():
     with warns_with(UserWarning, "protocol.mixing"):
-        simulate(targets(4), named("ring", n=4), LocalSGD(optimizer=STEP), Rounds(mixing=RING), stop=8.0)
+        simulate(
+            targets(4), named("ring", n=4), LocalSGD(optimizer=STEP), Rounds(mixing=RING), stop=8.0
+        )
 
 
 def test_a_transposed_matrix_is_detected_on_a_directed_graph():
@@ -594,7 +683,7 @@ def test_a_transposed_matrix_is_detected_on_a_directed_graph():
     assert run(Rounds(mixing=shares.T), requirements("push_sum"), topology=ring).counts["mix"] == 10
 
 
-# -- one worker, and the protocol that an algorithm needs --------------------------------------------------------------
+# -- one worker, and the protocol that an algorithm needs ------------------------------------------
 
 
 @pytest.mark.slow
@@ -613,7 +702,9 @@ def test_a_transposed_matrix_is_detected_on_a_directed_graph():
 )
 def test_one_worker_is_plain_gradient_descent(algorithm, protocol):
     alone = Quadratic.of(np.ones(1), np.full((1, 1), 3.0))
-    result = simulate(alone, named("complete", n=1), algorithm, protocol, stop=8.0, record=Record(count=1))
+    result = simulate(
+        alone, named("complete", n=1), algorithm, protocol, stop=8.0, record=Record(count=1)
+    )
     assert result.metrics["gradients"][0, -1] == 8
     assert result.metrics["loss"][0, -1] == pytest.approx((3 * 0.9**8) ** 2 / 2, rel=1e-12)
 
@@ -633,7 +724,17 @@ def test_a_protocol_that_does_not_fit_names_those_that_do(name):
     typed = re.findall(r"\b[A-Z]\w+\([^)]*\)", caught.value.advice)
     classes = {
         kind.__name__: kind
-        for kind in (AllReduce, Federated, Mailbox, Overlapped, Pipeline, Poisson, Rendezvous, Rounds, Server)
+        for kind in (
+            AllReduce,
+            Federated,
+            Mailbox,
+            Overlapped,
+            Pipeline,
+            Poisson,
+            Rendezvous,
+            Rounds,
+            Server,
+        )
     }
     for call in typed:
         protocol = eval(call, classes)
@@ -654,13 +755,15 @@ def test_idle_clients_receive_no_mean_across_a_partition():
     protocol, asked = Rounds(participants=1), Requirements(patterns=("average",))
     apart = Cluster(faults=Faults(partitions=((2.5, 99.0, 2),)))
     assert (
-        protocol.timeline(protocol.environment(named("ring", n=4), asked, apart), StopAtTime(9.0), 0).counts[
-            "average"
-        ]
+        protocol.timeline(
+            protocol.environment(named("ring", n=4), asked, apart), StopAtTime(9.0), 0
+        ).counts["average"]
         == 2
     )
     with raises_invalid("protocol.participants"):
-        protocol.environment(named("ring", n=4), asked, Cluster(faults=Faults(crash_every_s=9.0, down_s=1.0)))
+        protocol.environment(
+            named("ring", n=4), asked, Cluster(faults=Faults(crash_every_s=9.0, down_s=1.0))
+        )
 
 
 @pytest.mark.parametrize(

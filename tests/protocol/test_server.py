@@ -27,7 +27,9 @@ COSTS = StepCosts(model_bytes=1000)
 
 def run(protocol, cluster=None, n=8, stop=10.0, seed=1):
     environment = protocol.environment(named("complete", n=n), REQUIREMENTS, cluster, COSTS)
-    trace = protocol.timeline(environment, StopAtTime(stop) if isinstance(stop, float) else stop, seed)
+    trace = protocol.timeline(
+        environment, StopAtTime(stop) if isinstance(stop, float) else stop, seed
+    )
     trace.validate()
     make_plan(trace)
     return trace
@@ -50,14 +52,20 @@ def delays(trace):
     names, _, slot = columns(trace)
     updates = np.cumsum(names == "push") - (names == "push")
     at = dict(zip(slot[names == "pull"].tolist(), updates[names == "pull"].tolist(), strict=True))
-    return np.array([u - at[s] for s, u in zip(slot[names == "push"], updates[names == "push"], strict=True)])
+    return np.array(
+        [u - at[s] for s, u in zip(slot[names == "push"], updates[names == "push"], strict=True)]
+    )
 
 
 @pytest.mark.slow
 def test_the_mean_delay_is_n_minus_1():
-    """Each update adds 1 to the delay of every other worker's gradient, including the gradients in progress at the end."""
+    """Each update adds 1 to the delay of every other worker's gradient, including the gradients
+    in progress at the end.
+    """
     for compute in (Exponential(1.0), LogNormal(1.0, 0.3)):
-        assert delays(run(Server(), Cluster(compute), 16, 400.0)).mean() == pytest.approx(15, rel=0.01)
+        assert delays(run(Server(), Cluster(compute), 16, 400.0)).mean() == pytest.approx(
+            15, rel=0.01
+        )
 
 
 def test_one_worker_is_sequential_sgd():
@@ -85,11 +93,16 @@ def test_rennala_of_all_with_equal_times_is_all_reduce():
 
 
 def test_rennala_takes_gradients_at_the_current_parameters_only():
-    """With speeds 1 and 0.3 and batches of 2, worker 0 makes every step alone. Worker 1's first gradient (3.33 s) is stale."""
+    """With speeds 1 and 0.3 and batches of 2, worker 0 makes every step alone.
+
+    Worker 1's first gradient (3.33 s) is stale.
+    """
     trace = run(Server(batch=2), Cluster(speeds=(1.0, 0.3)), 2, 12.5)
     assert steps(trace).tolist() == [2, 4, 6, 8, 10, 12]
     sent = trace.op == 0  # This includes the stale gradients of worker 1.
-    np.testing.assert_allclose(trace.time_s[sent & (trace.operands[:, 0] == 1)], np.arange(1, 4) / 0.3)
+    np.testing.assert_allclose(
+        trace.time_s[sent & (trace.operands[:, 0] == 1)], np.arange(1, 4) / 0.3
+    )
     assert (sent & (trace.operands[:, 0] == 0)).sum() == 12
     assert not trace.groups.duration_s.any()
     np.testing.assert_allclose(utilization(trace).compute_s, [12, 10])
@@ -122,8 +135,13 @@ def test_ringmaster_discards_stale_gradients():
 @pytest.mark.parametrize("duplex", ["full", "half"])
 @pytest.mark.filterwarnings("ignore:Identical clients")
 def test_equal_workers_share_the_servers_nic_in_lockstep(duplex):
-    """Eight messages of 1 s each take 8 s together. The workers download, compute for 0.01 s and upload simultaneously."""
-    trace = run(Server(), Cluster(Constant(0.01), Links(nic_bytes_per_s=1000.0, duplex=duplex)), 8, 200.0)
+    """Eight messages of 1 s each take 8 s together.
+
+    The workers download, compute for 0.01 s and upload simultaneously.
+    """
+    trace = run(
+        Server(), Cluster(Constant(0.01), Links(nic_bytes_per_s=1000.0, duplex=duplex)), 8, 200.0
+    )
     pushes = columns(trace)[0] == "push"
     np.testing.assert_allclose(trace.time_s[pushes], 16.01 * np.arange(1, 13).repeat(8))
     np.testing.assert_allclose(trace.duration_s[pushes], 8.0)
@@ -132,7 +150,8 @@ def test_equal_workers_share_the_servers_nic_in_lockstep(duplex):
 def test_a_message_takes_latency_and_transmission():
     """A single worker takes 0.1 + 0.5 s to download, 1 s to compute, and 0.5 + 0.1 s to upload."""
     cluster = Cluster(
-        links=Links(latency_s=0.1, bandwidth_bytes_per_s=2000.0), faults=Faults(down=((1, 0.0, 99.0),))
+        links=Links(latency_s=0.1, bandwidth_bytes_per_s=2000.0),
+        faults=Faults(down=((1, 0.0, 99.0),)),
     )
     names, _, _ = columns(trace := run(Server(), cluster, 2, 10.0))
     np.testing.assert_allclose(trace.time_s[names == "push"], 2.2 * np.arange(1, 5))
@@ -150,7 +169,8 @@ def test_crashes_abandon_gradients_in_progress():
     assert list(zip(trace.time_s[mine], names[mine], strict=True)) == [
         *((1.0, "evaluate"), (1.0, "push"), (1.5, "abandon"), (4.25, "evaluate"), (4.25, "push"))
     ]
-    # Worker 1's gradient ends as it crashes, and still counts. The worker is down when the parameters arrive at 2.0 s.
+    # Worker 1's gradient ends as it crashes, and still counts. The worker is down when the
+    # parameters arrive at 2.0 s.
     assert [(t, k) for t, k, w in zip(trace.time_s, names, worker, strict=True) if w == 1][5:8] == [
         *((2.0, "push"), (2.0, "pull"), (2.0, "abandon"))
     ]
@@ -159,7 +179,9 @@ def test_crashes_abandon_gradients_in_progress():
         run(Server(), Cluster(faults=forever), 2)
 
 
-@pytest.mark.parametrize(("down", "evaluates"), [((0.25, 5.0), [6.25, 7.75]), ((0.1, 0.25), [1.25, 2.75])])
+@pytest.mark.parametrize(
+    ("down", "evaluates"), [((0.25, 5.0), [6.25, 7.75]), ((0.1, 0.25), [1.25, 2.75])]
+)
 def test_parameters_that_come_when_a_worker_goes_or_returns(down, evaluates):
     """A worker counts as down at the start of an outage, and as up at its end."""
     cluster = Cluster(links=Links(latency_s=0.25), faults=Faults(down=((1, *down),)))
@@ -176,7 +198,10 @@ ASYNCHRONOUS = pytest.mark.parametrize(
 
 @ASYNCHRONOUS
 def test_a_crash_takes_the_draw(protocol, needs):
-    """Worker 0 draws 0.25, 4 and 0.5 s. The crash at 1 s discards the draw of 4 s, so the worker resumes with 0.5 s."""
+    """Worker 0 draws 0.25, 4 and 0.5 s.
+
+    The crash at 1 s discards the draw of 4 s, so the worker resumes with 0.5 s.
+    """
     compute = RecordedTimes(values=((0.25, 9.0), (4.0, 9.0), (0.5, 9.0)))
     cluster = Cluster(compute, faults=Faults(down=((0, 1.0, 2.0),)))
     environment = protocol.environment(named("path", n=2), Requirements(patterns=(needs,)), cluster)
@@ -188,15 +213,19 @@ def test_a_crash_takes_the_draw(protocol, needs):
 @pytest.mark.sample("protocol0-push")
 @ASYNCHRONOUS
 def test_the_same_cluster_gives_the_same_gradients(protocol, needs):
-    """Workers that are up for 1 s and down for 2 s on average, with exponential times of 1 s, compute 1/3 gradient per second.
+    """Workers that are up for 1 s and down for 2 s on average, with exponential times of 1 s,
+    compute 1/3 gradient per second.
 
-    The exponential law is memoryless, so a worker that is up finishes gradients at rate 1, whatever work it loses. A cycle of C
-    seconds (mean 3) yields G gradients (mean 1) with var(G - C/3) <= 2 + 5/9 - 2/3 < 2. The rate over 64 workers and 2,000 s thus
-    has a standard error below sqrt(2 / 3 / 128,000) = 0.0023. The tolerance of 0.012 is five standard errors, with a false-alarm
-    rate below 1e-6. Repeating the lost draw after a crash gave a far lower rate.
+    The exponential law is memoryless, so a worker that is up finishes gradients at rate 1, whatever
+    work it loses. A cycle of C seconds (mean 3) yields G gradients (mean 1) with var(G - C/3) <=
+    2 + 5/9 - 2/3 < 2. The rate over 64 workers and 2,000 s thus has a standard error below sqrt(2 /
+    3 / 128,000) = 0.0023. The tolerance of 0.012 is five standard errors, with a false-alarm rate
+    below 1e-6. Repeating the lost draw after a crash gave a far lower rate.
     """
     cluster = Cluster(Exponential(1.0), faults=Faults(crash_every_s=1.0, down_s=2.0))
-    environment = protocol.environment(named("ring", n=64), Requirements(patterns=(needs,)), cluster)
+    environment = protocol.environment(
+        named("ring", n=64), Requirements(patterns=(needs,)), cluster
+    )
     trace = protocol.timeline(environment, StopAtTime(2000.0), 3)
     assert trace.gradients_of_events.sum() / (64 * 2000) == pytest.approx(1 / 3, abs=0.012)
 
@@ -204,7 +233,10 @@ def test_the_same_cluster_gives_the_same_gradients(protocol, needs):
 @pytest.mark.slow
 @ASYNCHRONOUS
 def test_more_draws_than_fit_into_the_run(protocol, needs):
-    """Crashes every 0.25 s discard long gradients whose durations alone exceed the horizon. The run continues with new draws."""
+    """Crashes every 0.25 s discard long gradients whose durations alone exceed the horizon.
+
+    The run continues with new draws.
+    """
     cluster = Cluster(LogNormal(1.0, 2.0), faults=Faults(crash_every_s=0.25, down_s=0.01))
     environment = protocol.environment(named("ring", n=4), Requirements(patterns=(needs,)), cluster)
     long, short = (protocol.timeline(environment, StopAtTime(stop), 3) for stop in (100.0, 60.0))
@@ -218,7 +250,9 @@ def test_more_draws_than_fit_into_the_run(protocol, needs):
 
 
 def messages_sent(cluster, n, stop):
-    """Return the numbers of pulls and of sent gradients for a server with instant messages, counted worker by worker."""
+    """Return the numbers of pulls and of sent gradients for a server with instant messages,
+    counted worker by worker.
+    """
     starts, ns = durations_ns(cluster, n, 1, 2 * stop)
     pulls = sent = 0
     for worker in range(n):
@@ -281,7 +315,9 @@ def test_every_timeline(cluster, protocol, seed):
 
 def test_stops_and_rates():
     protocol = Server()
-    environment = protocol.environment(named("ring", n=8), REQUIREMENTS, Cluster(LogNormal(2.0, 0.3)), COSTS)
+    environment = protocol.environment(
+        named("ring", n=8), REQUIREMENTS, Cluster(LogNormal(2.0, 0.3)), COSTS
+    )
     assert (
         environment.gradients_per_s,
         environment.time_unit_s,
@@ -309,8 +345,12 @@ def test_gossip_is_rejected():
 
 
 def test_a_saturated_server_serves_its_workers_in_turn():
-    """Each gradient arrives just as an optimizer step ends, and must not overtake those that are waiting."""
+    """Each gradient arrives just as an optimizer step ends, and must not overtake those
+    that are waiting.
+    """
     costs = StepCosts(model_bytes=1000, optimizer_s=0.25)
-    environment = Server().environment(named("complete", n=8), REQUIREMENTS, Cluster(Constant(1.0)), costs)
+    environment = Server().environment(
+        named("complete", n=8), REQUIREMENTS, Cluster(Constant(1.0)), costs
+    )
     names, worker, _ = columns(Server().timeline(environment, StopAtGradients(32), 0))
     assert worker[names == "push"].tolist() == list(range(8)) * 4

@@ -27,14 +27,18 @@ from tests.helpers.errors import raises_invalid
 
 N = 6
 FAULTS = Faults(loss=0.2, crash_every_s=30.0, down_s=2.0, partitions=((20.0, 25.0, 2),))
-ROUGH = Cluster(LogNormal(1.0, 0.5), Links(0.2, 1e3, latency_sigma=0.5), FAULTS, speeds=(1.0, 0.3, 3.0))
+ROUGH = Cluster(
+    LogNormal(1.0, 0.5), Links(0.2, 1e3, latency_sigma=0.5), FAULTS, speeds=(1.0, 0.3, 3.0)
+)
 REQUIREMENTS = Requirements(patterns=("gradient",))
 COSTS = StepCosts(model_bytes=100)
 PLAIN = SGD({"kind": "sgd", "learning_rate": 0.1})
 
 
 def timeline(protocol, graph, cluster, stop):
-    trace = protocol.timeline(protocol.environment(graph, REQUIREMENTS, cluster, COSTS), StopAtTime(stop), 0)
+    trace = protocol.timeline(
+        protocol.environment(graph, REQUIREMENTS, cluster, COSTS), StopAtTime(stop), 0
+    )
     trace.validate()
     return trace
 
@@ -51,18 +55,29 @@ def steps(trace):
 def test_sums_come_up_hop_by_hop():
     """On a path with 0.3 s per hop, the first gradients reach the root at 1, 1.3 and 1.6 s.
 
-    After a step they take 1, 1.6 and 2.2 s, so the root's own second gradient arrives before that of the farthest worker.
+    After a step they take 1, 1.6 and 2.2 s, so the root's own second gradient arrives before that
+    of the farthest worker.
     """
-    trace = timeline(SpanningTree(batch=3, root=0), named("path", n=3), Cluster(links=Links(0.3)), 6.0)
+    trace = timeline(
+        SpanningTree(batch=3, root=0), named("path", n=3), Cluster(links=Links(0.3)), 6.0
+    )
     assert steps(trace) == [(1.6, [1, 1, 1]), (3.6, [2, 1, 0]), (5.6, [2, 1, 0])]
     traffic = bytes_per_link(trace, 100)
-    assert set(zip(traffic.sender, traffic.receiver, strict=True)) == {(0, 1), (1, 0), (1, 2), (2, 1)}
+    assert set(zip(traffic.sender, traffic.receiver, strict=True)) == {
+        (0, 1),
+        (1, 0),
+        (1, 2),
+        (2, 1),
+    }
     assert traffic.messages.sum() == trace.messages_of_events.sum()
     assert (utilization(trace).compute_s > 5).all()
 
 
 def test_everyone_is_waited_for_until_the_harmonic_mean_is_enough():
-    """With speeds 1 and 4 and S = 6, we have 1/1 + 1/4 > 4/6 >= 1/2 + 1/6. The report, the call and the sum take 0.1 s each."""
+    """With speeds 1 and 4 and S = 6, we have 1/1 + 1/4 > 4/6 >= 1/2 + 1/6.
+
+    The report, the call and the sum take 0.1 s each.
+    """
     cluster = Cluster(links=Links(0.1), speeds=(1.0, 4.0))
     trace = timeline(SpanningTree(batch=6, everyone=True, root=1), named("path", n=2), cluster, 5.0)
     assert steps(trace) == [(2.3, [2, 6]), (4.7, [2, 6])]
@@ -89,7 +104,9 @@ def test_the_papers_steps_whatever_goes_wrong(everyone):
         assert (N**2 / np.sum(1 / np.array(counts)) if everyone else sum(counts)) >= 10 - 1e-9
         # No gradient started before its parameters had arrived.
         fresh = (
-            (trace.op == 0) & (trace.time_s - trace.duration_s > before_s - 1e-9) & (trace.time_s <= time_s)
+            (trace.op == 0)
+            & (trace.time_s - trace.duration_s > before_s - 1e-9)
+            & (trace.time_s <= time_s)
         )
         assert (np.bincount(trace.operands[fresh, 0], minlength=N) >= counts).all()
         before_s = time_s
@@ -104,18 +121,27 @@ def test_a_batch_larger_than_a_piece(everyone):
     environment = protocol.environment(named("ring", n=N), REQUIREMENTS, ROUGH, COSTS)
     whole = protocol.timeline(environment, StopAtTime(300.0), 0)
     assert len(steps(whole)) > 2
-    assert steps(joined(list(protocol.stream(environment, StopAtTime(300.0), 0).pieces(7)))) == steps(whole)
+    assert steps(
+        joined(list(protocol.stream(environment, StopAtTime(300.0), 0).pieces(7)))
+    ) == steps(whole)
 
 
 def test_one_worker_is_its_own_root():
-    assert steps(timeline(SpanningTree(batch=2), named("ring", n=1), None, 5.0)) == [(2.0, [2]), (4.0, [2])]
+    assert steps(timeline(SpanningTree(batch=2), named("ring", n=1), None, 5.0)) == [
+        (2.0, [2]),
+        (4.0, [2]),
+    ]
 
 
 @pytest.mark.parametrize(
     ("protocol", "graph", "rejected"),
     [
         (SpanningTree(root=N), named("ring", n=N), raises_invalid("protocol.root")),
-        (SpanningTree(batch=10**9), named("ring", n=N), raises_invalid("protocol.batch", got=1000000000)),
+        (
+            SpanningTree(batch=10**9),
+            named("ring", n=N),
+            raises_invalid("protocol.batch", got=1000000000),
+        ),
         (
             SpanningTree(),
             named_directed("random_digraph", n=N),

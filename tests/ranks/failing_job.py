@@ -1,4 +1,6 @@
-"""One rank of a job that is killed during a checkpoint, or that resumes and extends the killed run."""
+"""One rank of a job that is killed during a checkpoint, or that resumes and
+extends the killed run.
+"""
 
 import os
 import signal
@@ -72,4 +74,6 @@ def resume_and_be_stopped(folder: Path) -> None:
 
 
 if __name__ == "__main__":
-    {"die": die_during_third_checkpoint, "resume": resume_and_be_stopped}[sys.argv[1]](Path(sys.argv[2]))
+    {"die": die_during_third_checkpoint, "resume": resume_and_be_stopped}[sys.argv[1]](
+        Path(sys.argv[2])
+    )

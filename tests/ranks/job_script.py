@@ -1,4 +1,7 @@
-"""A user's script, which test_job.py runs on two ranks. Each rank writes what it saw to ``report_RANK.json``."""
+"""A user's script, which test_job.py runs on two ranks.
+
+Each rank writes what it saw to ``report_RANK.json``.
+"""
 
 import json
 import os
@@ -31,7 +34,9 @@ def loss(params, state, batch, key):
 def regression(initial: float = 0.0, data_seed: int = 0) -> decentral.Problem:
     params = jnp.full(3, initial, jnp.float32)
     inputs = np.random.default_rng(data_seed).normal(size=(32, 3)).astype(np.float32)
-    return decentral.Problem.from_loss(loss, params, {"x": inputs, "y": inputs.sum(1)}, n=4, batch_size=4)
+    return decentral.Problem.from_loss(
+        loss, params, {"x": inputs, "y": inputs.sum(1)}, n=4, batch_size=4
+    )
 
 
 def gossip(learning_rate: float = 0.1) -> decentral.Gossip:
@@ -59,7 +64,12 @@ def main() -> None:
             written.add(os.path.relpath(arguments[1]))
 
     def simulate(**changes) -> decentral.Result:
-        defaults = {"problem": problem, "topology": "ring", "algorithm": gossip(), "record": {"count": 2}}
+        defaults = {
+            "problem": problem,
+            "topology": "ring",
+            "algorithm": gossip(),
+            "record": {"count": 2},
+        }
         return decentral.simulate(**defaults | changes, stop=decentral.StopAtGradients(8))
 
     sys.addaudithook(audit)
@@ -84,7 +94,9 @@ def main() -> None:
         "cannot be batched": error_of(simulate, executor="batched"),
         "would run once": error_of(decentral.sweep, "spec.toml", {"topology.n": [4, 8]}),
         "is not empty": error_of(result.save, "saved"),
-        "does not see the same folder": error_of(decentral.resume, "elsewhere" if rank else "runs/small-001"),
+        "does not see the same folder": error_of(
+            decentral.resume, "elsewhere" if rank else "runs/small-001"
+        ),
     }
     report = {
         "errors": errors,

@@ -22,7 +22,9 @@ BASIC_CASES = [
     "two_workers",
 ]
 OTHER_CASES = [name for name in CASES if name not in BASIC_CASES + PYTORCH_CASES]
-NEEDS_PYTORCH = pytest.mark.skipif(importlib.util.find_spec("torch") is None, reason="It needs torch.")
+NEEDS_PYTORCH = pytest.mark.skipif(
+    importlib.util.find_spec("torch") is None, reason="It needs torch."
+)
 
 
 @pytest.mark.sample("basic", "pytorch")
@@ -50,6 +52,8 @@ def test_ranks_equal_one_process(n_ranks, names, tmp_path):
         first = load(name, 0, n_ranks)
         assert first.keys() == expected.keys()
         for key, values in expected.items():
-            np.testing.assert_allclose(first[key], values, tolerance, tolerance, err_msg=f"{name}: {key}")
+            np.testing.assert_allclose(
+                first[key], values, tolerance, tolerance, err_msg=f"{name}: {key}"
+            )
         for rank in range(1, n_ranks):
             np.testing.assert_equal(load(name, rank, n_ranks), first, err_msg=name)

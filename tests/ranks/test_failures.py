@@ -28,7 +28,9 @@ def test_a_killed_run_resumes_on_other_numbers_of_ranks(tmp_path):
     next(damaged.glob("checkpoint/*-1.shard")).unlink()
     with pytest.raises(decentral.InvalidInput, match="missing or damaged"):
         decentral.resume(damaged)
-    folders.write_arrays(damaged / "checkpoint/gossip.npz", {"shards": np.array(["./../../metrics.npz"])})
+    folders.write_arrays(
+        damaged / "checkpoint/gossip.npz", {"shards": np.array(["./../../metrics.npz"])}
+    )
     with pytest.raises(decentral.InvalidInput, match="does not name a shard"):
         decentral.resume(damaged)
     suffix = next(damaged.glob("checkpoint/*-0.shard")).name.removeprefix("gossip")

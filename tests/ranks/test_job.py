@@ -1,4 +1,6 @@
-"""A script on two real ranks prints, logs and writes once, and is stopped if the ranks' inputs differ."""
+"""A script on two real ranks prints, logs and writes once, and is stopped if the
+ranks' inputs differ.
+"""
 
 import json
 
@@ -23,7 +25,7 @@ decentral.ranks.initialize()
 jax.numpy.zeros(1)
 assert "--xla_gpu_shard_autotuning=false" in os.environ["XLA_FLAGS"]
 print(decentral.ranks.rank(), jax.process_count())
-"""
+"""  # noqa: E501
 
 
 def test_a_script_runs_on_two_ranks(tmp_path):
@@ -51,14 +53,17 @@ def test_a_script_runs_on_two_ranks(tmp_path):
     assert reports[0]["status"] == 0
     assert len((tmp_path / "own.csv").read_text().splitlines()) == 1 + reports[0]["evaluations"]
 
-    np.testing.assert_array_equal(decentral.load(tmp_path / "saved")[0].model(), reports[0]["model"])
+    np.testing.assert_array_equal(
+        decentral.load(tmp_path / "saved")[0].model(), reports[0]["model"]
+    )
     folder = tmp_path / "runs" / "small-001"
     assert decentral.load(folder)[0].metrics["time_s"][0, -1] == 6.0
     assert json.loads((folder / "manifest.json").read_text())["ranks"] == 2
 
 
 def test_a_script_can_initialize_jax_distributed_itself(tmp_path):
-    # As with a GPU plug-in, the ranks then set a flag, which XLA would reject if it no longer knew it.
+    # As with a GPU plug-in, the ranks then set a flag, which XLA would reject if it
+    # no longer knew it.
     (tmp_path / "jax_plugins").mkdir()
     processes = run_ranks(2, ["-c", OWN_CONNECTION], cwd=tmp_path)
     assert [process.stdout.split() for process in processes] == [["0", "2"], ["1", "2"]]
@@ -69,7 +74,7 @@ def test_the_coordinator_of_a_real_job_is_bound_to_its_address():
 import psutil, decentral
 decentral.ranks.initialize()
 print(*{socket.laddr.ip for socket in psutil.Process().net_connections() if socket.status == "LISTEN"})
-"""
+"""  # noqa: E501
     address = f"localhost:{free_port('127.0.0.1')}"
     first, _ = run_ranks(2, ["-c", script], env={"JAX_COORDINATOR_ADDRESS": address})
     assert {ip.removeprefix("::ffff:") for ip in first.stdout.split()} == {"127.0.0.1"}

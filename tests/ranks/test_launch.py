@@ -1,4 +1,6 @@
-"""Launchers are recognized from their environment variables, and other processes are not mistaken for ranks."""
+"""Launchers are recognized from their environment variables, and other processes are not
+mistaken for ranks.
+"""
 
 import socket
 import subprocess
@@ -20,13 +22,16 @@ def variables(text: str) -> dict[str, str]:
 
 
 TORCHRUN = "RANK=5 WORLD_SIZE=8 LOCAL_RANK=1 LOCAL_WORLD_SIZE=4 MASTER_ADDR=head MASTER_PORT=29500"
-SBATCH = "SLURM_JOB_ID=7 SLURM_PROCID=0 SLURM_NTASKS=8 SLURM_LOCALID=0 SLURM_JOB_NODELIST=gpu[03-09]"
+SBATCH = (
+    "SLURM_JOB_ID=7 SLURM_PROCID=0 SLURM_NTASKS=8 SLURM_LOCALID=0 SLURM_JOB_NODELIST=gpu[03-09]"
+)
 SRUN = (
-    f"{SBATCH} SLURM_PROCID=5 SLURM_LOCALID=1 SLURM_STEP_ID=0 SLURM_STEP_NUM_TASKS=8 SLURM_STEP_TASKS_PER_NODE=4(x2) "
-    "SLURM_STEP_NODELIST=gpu[07,09]-ib,other"
+    f"{SBATCH} SLURM_PROCID=5 SLURM_LOCALID=1 SLURM_STEP_ID=0 SLURM_STEP_NUM_TASKS=8 "
+    "SLURM_STEP_TASKS_PER_NODE=4(x2) SLURM_STEP_NODELIST=gpu[07,09]-ib,other"
 )
 OPEN_MPI = (
-    "OMPI_COMM_WORLD_RANK=5 OMPI_COMM_WORLD_SIZE=8 OMPI_COMM_WORLD_LOCAL_RANK=1 OMPI_COMM_WORLD_LOCAL_SIZE=4"
+    "OMPI_COMM_WORLD_RANK=5 OMPI_COMM_WORLD_SIZE=8 "
+    "OMPI_COMM_WORLD_LOCAL_RANK=1 OMPI_COMM_WORLD_LOCAL_SIZE=4"
 )
 MPICH = "PMI_RANK=5 PMI_SIZE=8 MPI_LOCALRANKID=1 MPI_LOCALNRANKS=4"
 
@@ -75,7 +80,11 @@ def test_neighboring_jobs_use_different_ports():
 
 @pytest.mark.parametrize(
     ("environment", "name"),
-    [(OPEN_MPI, "JAX_COORDINATOR_ADDRESS"), (f"{TORCHRUN} RANK=8", "RANK"), (f"{TORCHRUN} RANK=x", "RANK")],
+    [
+        (OPEN_MPI, "JAX_COORDINATOR_ADDRESS"),
+        (f"{TORCHRUN} RANK=8", "RANK"),
+        (f"{TORCHRUN} RANK=x", "RANK"),
+    ],
 )
 def test_an_incomplete_launch_is_explained(environment, name):
     with pytest.raises(InvalidInput, match=f"^{name}: "):
@@ -91,11 +100,15 @@ def test_an_incomplete_launch_is_explained(environment, name):
         ("head", 4, None),
     ],
 )
-def test_the_coordinator_listens_only_on_the_selected_address(host, local_ranks, expected, monkeypatch):
+def test_the_coordinator_listens_only_on_the_selected_address(
+    host, local_ranks, expected, monkeypatch
+):
     look_up = socket.getaddrinfo
     hosts = {"head": "127.0.1.1"}  # As in Debian's /etc/hosts.
     monkeypatch.setattr(
-        socket, "getaddrinfo", lambda name, *more, **named: look_up(hosts.get(name, name), *more, **named)
+        socket,
+        "getaddrinfo",
+        lambda name, *more, **named: look_up(hosts.get(name, name), *more, **named),
     )
     monkeypatch.setattr("decentral._internal.addresses.free_port", lambda interface, port: port)
     launch = detect_launch(
@@ -125,7 +138,9 @@ def as_first_rank(monkeypatch):
 
 @pytest.mark.slow
 def test_importing_does_not_connect_and_children_are_not_ranks(as_first_rank):
-    report = "import sys, decentral; print(decentral.ranks.count(), 'jax' in sys.modules, flush=True)"
+    report = (
+        "import sys, decentral; print(decentral.ranks.count(), 'jax' in sys.modules, flush=True)"
+    )
     process = as_first_rank(
         "-c", f"{report}; import subprocess; subprocess.run([sys.executable, '-c', {report!r}])"
     )
@@ -141,13 +156,18 @@ def test_a_command_that_would_be_repeated_is_rejected(as_first_rank):
 
 @pytest.mark.slow
 def test_a_script_that_does_not_connect_is_told_how(as_first_rank):
-    script = "import decentral as d; d.simulate(d.problem.quadratic(n=2, d=2), 'complete', d.Gossip(0.1), stop=2.0)"
+    script = (
+        "import decentral as d; d.simulate(d.problem.quadratic(n=2, d=2), 'complete', "
+        "d.Gossip(0.1), stop=2.0)"
+    )
     assert "Call decentral.ranks.initialize() at the start" in as_first_rank("-c", script).stderr
 
 
 @pytest.mark.slow
 def test_connecting_too_late_is_explained(as_first_rank):
-    process = as_first_rank("-c", "import jax; jax.devices(); import decentral; decentral.ranks.initialize()")
+    process = as_first_rank(
+        "-c", "import jax; jax.devices(); import decentral; decentral.ranks.initialize()"
+    )
     assert "JAX started its devices before" in process.stderr
 
 

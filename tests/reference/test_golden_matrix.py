@@ -1,8 +1,9 @@
-"""Compare every protocol and algorithm with stored golden values (written by ``python -m tests.helpers.golden --write``).
+"""Compare every protocol and algorithm with stored golden values (written
+by ``python -m tests.helpers.golden --write``).
 
-The golden values come from the simplest kind of run: one seed at a time, sequential, with all events kept and no interruption.
-The compared run has several seeds, batches and streams its events, and resumes from a checkpoint, so each case tests these
-features too.
+The golden values come from the simplest kind of run: one seed at a time, sequential, with all
+events kept and no interruption. The compared run has several seeds, batches and streams its events,
+and resumes from a checkpoint, so each case tests these features too.
 """
 
 import json
@@ -31,13 +32,17 @@ def first_cell_of_each_algorithm() -> list[str]:
 
 
 def test_events_are_those_of_before():
-    """Check each protocol's events, or its error, on ideal, heterogeneous, congested, noisy and failing clusters."""
+    """Check each protocol's events, or its error, on ideal, heterogeneous, congested, noisy and
+    failing clusters.
+    """
     assert not golden.changed(json.loads(golden.TRACES.read_text()), golden.traces())
 
 
 def test_every_algorithm_is_here():
     assert {kind: type(instance) for kind, instance in golden.ALGORITHMS.items()} == ALGORITHMS
-    assert {cell.partition(" | ")[0] for cell in RESULTS.keys() - golden.VARIANTS} == ALGORITHMS.keys()
+    assert {
+        cell.partition(" | ")[0] for cell in RESULTS.keys() - golden.VARIANTS
+    } == ALGORITHMS.keys()
     assert golden.VARIANTS.keys() <= RESULTS.keys()
     assert {cell.partition(" | ")[2] for cell in RESULTS} == golden.WAYS.keys()
 
@@ -54,7 +59,9 @@ def test_step_sizes_of_theory_are_those_of_before():
 # Unlike monkeypatch, this keeps the programs shared.
 @mock.patch.object(stream, "window_events", mock.Mock(return_value=20))
 def test_results_equal_the_golden_values(cell, golden_output):
-    """Run two seeds on the batched executor, in several windows if events are streamed, and resume halfway from a snapshot."""
+    """Run two seeds on the batched executor, in several windows if events are streamed, and
+    resume halfway from a snapshot.
+    """
     cut_off, again = (golden.prepared(cell, golden.SEEDS, trace=False) for _ in range(2))
     assert cut_off.last_window > 0
     for _ in range(5):
@@ -71,7 +78,11 @@ def test_results_equal_the_golden_values(cell, golden_output):
         metrics = run_to_end(simulation).metrics
         distance = metrics["consensus_distance"]
         # The loss is that of the averaged model, which changes while a worker is down.
-        whole = golden.prepared(cell, golden.SEEDS, trace=True) if simulation.members is not None else None
+        whole = (
+            golden.prepared(cell, golden.SEEDS, trace=True)
+            if simulation.members is not None
+            else None
+        )
         for seed, loss in enumerate(metrics["loss"]):
             if whole is not None:
                 loss = loss[[whole.members_after(events)[seed].all() for events in whole.events]]
@@ -87,13 +98,18 @@ def test_results_equal_the_golden_values(cell, golden_output):
 @pytest.mark.filterwarnings("ignore:.* is not used", "ignore::decentral.RunWarning")
 @pytest.mark.parametrize("cell", golden.FLOAT32_CELLS)
 def test_results_in_32_bit_mode(cell):
-    """Users run without ``jax_enable_x64``. Their results must agree with those in float64 to single precision."""
+    """Users run without ``jax_enable_x64``.
+
+    Their results must agree with those in float64 to single precision.
+    """
     expected = json.loads(golden.NOISELESS.read_text())[cell]
     # The draws of stochastic rounding depend on the precision.
     is_rounded = cell == "a2cid2 | rendezvous"
     tolerance = 3e-2 if is_rounded else 1e-4
     for name, values in golden.noiseless(cell, "float32").items():
-        np.testing.assert_allclose(values, expected[name], rtol=tolerance, atol=tolerance, err_msg=name)
+        np.testing.assert_allclose(
+            values, expected[name], rtol=tolerance, atol=tolerance, err_msg=name
+        )
 
 
 @pytest.mark.filterwarnings("ignore")

@@ -1,4 +1,7 @@
-"""Recordings of reference implementations, replayed through the real protocols. ``--recorded-dir`` selects other recordings."""
+"""Recordings of reference implementations, replayed through the real protocols.
+
+``--recorded-dir`` selects other recordings.
+"""
 
 import numpy as np
 import pytest
@@ -22,20 +25,22 @@ def test_parameters_and_message_sizes_match_the_reference(path):
     expected = np.broadcast_to(expected if expected.ndim == 3 else expected[:, None], params.shape)
     np.testing.assert_allclose(params, expected, rtol=0, atol=1e-8)
 
-    # We do not model the header that MuLoCo adds to each compressed tensor, nor how the recorder packed CHOCO's signs.
+    # We do not model the header that MuLoCo adds to each compressed tensor, nor how the recorder
+    # packed CHOCO's signs.
     has_own_format = getattr(result.algorithm, "compressor", None) is not None and (
         settings["method"] in ("diloco", "muloco") or "sign" in settings.get("compressor", "")
     )
     if "sent_bytes" in arrays and not has_own_format:
-        # A message to a server also carries the 4-byte version of its model, and in HALoS a 1-byte flag for its level.
+        # A message to a server also carries the 4-byte version of its model, and in HALoS a 1-byte
+        # flag for its level.
         header = {"delayed_nesterov": 4, "halos": 5}.get(settings["method"], 0)
         # Push-sum's weight is one more number.
         header += 8 * (settings["method"] == "sgp")
         assert result.info["message_bytes"] == arrays["sent_bytes"] + header
 
 
-# The following tests cover settings that have no recording here. They take a recording's problem, and compute the expected
-# parameters by a plain loop over the reference's rule.
+# The following tests cover settings that have no recording here. They take a recording's problem,
+# and compute the expected parameters by a plain loop over the reference's rule.
 
 
 def variant(name, **settings):
@@ -52,9 +57,14 @@ def assert_replays(recording, **arrays):
 
 
 def server_loop(recording, grace_s, update, count=60):
-    """Return the arrays of a server that closes a grace window as soon as no further message will arrive in it."""
+    """Return the arrays of a server that closes a grace window as soon as no further message
+    will arrive in it.
+    """
     settings, arrays = recording
-    gradient, work_s = method_replays.flat_gradient(recording), settings["local_steps"] * arrays["step_s"]
+    gradient, work_s = (
+        method_replays.flat_gradient(recording),
+        settings["local_steps"] * arrays["step_s"],
+    )
     x, due_s = arrays["x0"], work_s.copy()
     starts, params, times_s = [x] * recording.n, [], []
     while len(params) < count:
@@ -72,7 +82,9 @@ def server_loop(recording, grace_s, update, count=60):
 
 
 def buffered_momentum(size, rate, beta, nesterov):
-    """Return a server's update that takes a momentum step along the sum of every ``size`` changes."""
+    """Return a server's update that takes a momentum step along the sum of every
+    ``size`` changes.
+    """
     held, momentum = [], 0.0
 
     def update(x, change):
@@ -104,11 +116,18 @@ def test_fedbuff_with_heavy_ball_momentum():
 
 @pytest.mark.slow
 def test_sgp_decays_the_model_where_weights_are_not_one():
-    recording = variant("sgp_a", inner={"kind": "sgd", "lr": 0.03, "momentum": 0.9, "weight_decay": 0.1})
-    gradient, sends_to = method_replays.flat_gradient(recording), np.array([[1, 2, 3, 0], [2, 0, 0, 0]] * 5)
+    recording = variant(
+        "sgp_a", inner={"kind": "sgd", "lr": 0.03, "momentum": 0.9, "weight_decay": 0.1}
+    )
+    gradient, sends_to = (
+        method_replays.flat_gradient(recording),
+        np.array([[1, 2, 3, 0], [2, 0, 0, 0]] * 5),
+    )
     x, w, momentum, params = np.tile(recording.arrays["x0"], (4, 1)), np.ones((4, 1)), 0.0, []
     for targets in sends_to:
-        momentum = 0.9 * momentum + np.stack([gradient(x[i] / w[i], i) for i in range(4)]) + 0.1 * x / w
+        momentum = (
+            0.9 * momentum + np.stack([gradient(x[i] / w[i], i) for i in range(4)]) + 0.1 * x / w
+        )
         x, w = (x - 0.03 * momentum) / 2, w / 2
         for half in (x, w):
             np.add.at(half, targets, half.copy())
@@ -130,6 +149,8 @@ def test_choco_with_scaled_signs_mixes_before_it_sends():
             + 0.45 * (arrays["W"] @ public - public)
         )
         tensors = np.split(x - public, cuts, axis=1)
-        public = public + np.hstack([np.sign(t) * np.abs(t).mean(1, keepdims=True) for t in tensors])
+        public = public + np.hstack(
+            [np.sign(t) * np.abs(t).mean(1, keepdims=True) for t in tensors]
+        )
         params.append(x)
     assert_replays(recording, params=np.array(params))

@@ -1,7 +1,9 @@
-"""Quantitative targets of the papers. The figures' scripts state each claim with its source and check it; here they must hold.
+"""Quantitative targets of the papers.
 
-Exact ones come from matrices read off ``flow``, ``query_point``, ``update``, ``message`` and ``receive``
-(``paper_figures._lib.moments``), not from formulas typed again.
+The figures' scripts state each claim with its source and check it; here they must hold.
+
+Exact ones come from matrices read off ``flow``, ``query_point``, ``update``, ``message`` and
+``receive`` (``paper_figures._lib.moments``), not from formulas typed again.
 """
 
 import dataclasses
@@ -39,7 +41,7 @@ def all_hold(checked) -> set[str]:
     return {claim.id for claim in checked}
 
 
-# -- exact -------------------------------------------------------------------------------------------------------------
+# -- exact -----------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -57,7 +59,10 @@ def test_targets_without_runs(script, ids):
 
 @pytest.mark.slow
 def test_dadao_is_as_fast_as_its_theorem_guarantees():
-    """E||X - X*||^2 decays at least at the rate s / 8, with s = sqrt(mu / 2 L). The extremes were computed independently."""
+    """E||X - X*||^2 decays at least at the rate s / 8, with s = sqrt(mu / 2 L).
+
+    The extremes were computed independently.
+    """
     ratios = []
     for kind, kappa in itertools.product(("complete", "path", "star", "ring"), (2.0, 10.0, 100.0)):
         topology = named(kind, n=6)
@@ -76,7 +81,9 @@ def test_a_conservative_constant_costs_dadao_the_square_root_of_its_error():
     methods = {name: DADAO(warm_start=False, **factor) for name, factor in factors.items()}
     problem = {"kind": "quadratic", "condition_number": 10.0}
     record = Record(count=300, evaluate=False)
-    runs = decentral.compare(problem, named("ring", n=16), methods, stop=600.0, seeds=5, record=record)
+    runs = decentral.compare(
+        problem, named("ring", n=16), methods, stop=600.0, seeds=5, record=record
+    )
     times_s = {}
     for name in methods:
         distances = runs[name].metrics["distance_to_optimum"]
@@ -88,7 +95,9 @@ def test_a_conservative_constant_costs_dadao_the_square_root_of_its_error():
 
 
 def dadao_decay(kind, exchanges=1.0):
-    """Return the decay of DADAO's second moment for six workers with kappa = 10, at a multiple of its required exchange rate."""
+    """Return the decay of DADAO's second moment for six workers with kappa = 10, at a multiple
+    of its required exchange rate.
+    """
     topology = named(kind, n=6)
     rated = topology.with_total_rate(exchanges * Environment(topology).dadao_rate)
     algorithm = DADAO(mu=1.0, L=10.0, chi_1=rated.chi_1).resolve(None, None)
@@ -97,7 +106,9 @@ def dadao_decay(kind, exchanges=1.0):
 
 @pytest.mark.slow
 def test_the_slowest_mode_is_the_slowest():
-    """In one case of claim B1, the full spectrum confirms Arnoldi's rightmost eigenvalue, and that mode is a covariance."""
+    """In one case of claim B1, the full spectrum confirms Arnoldi's rightmost eigenvalue, and
+    that mode is a covariance.
+    """
     decay = dadao_decay("path")
     eigenvalues = np.linalg.eigvals(decay.operator)
     assert eigenvalues.real.max() == pytest.approx(-decay.rate, rel=1e-8)
@@ -107,7 +118,9 @@ def test_the_slowest_mode_is_the_slowest():
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["path", "complete"])
 def test_too_few_exchanges_let_dadao_diverge(kind):
-    """The second moment grows at half the rate sqrt(2 chi_1 chi_2), and decays at twice that rate (claim B9)."""
+    """The second moment grows at half the rate sqrt(2 chi_1 chi_2), and decays at twice that
+    rate (claim B9).
+    """
     assert dadao_decay(kind, 0.5).rate < 0 < dadao_decay(kind, 2.0).rate
 
 
@@ -131,14 +144,19 @@ C1 = {
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "n"), C1)
 def test_c1_gossip_is_accelerated(kind, n):
-    """Without gradients, the ratio of the consensus rates of A2CiD2 and gossip matches claim C1 to 1e-3."""
+    """Without gradients, the ratio of the consensus rates of A2CiD2 and gossip matches
+    claim C1 to 1e-3.
+    """
     ratio = gossip_decay(A2CiD2, kind, n) / gossip_decay(Gossip, kind, n)
     assert ratio == pytest.approx(C1[kind, n], abs=1e-3)
 
 
 @pytest.mark.slow
 def test_baseline_decay_on_the_complete_graph_by_hand():
-    """An exchange lowers ||x||^2 by (x_i - x_j)^2 / 2, on average ||x||^2 / (n - 1). With n/2 per second, n = 8 gives 4/7."""
+    """An exchange lowers ||x||^2 by (x_i - x_j)^2 / 2, on average ||x||^2 / (n - 1).
+
+    With n/2 per second, n = 8 gives 4/7.
+    """
     assert gossip_decay(Gossip, "complete", 8) == pytest.approx(4 / 7, rel=1e-12)
 
 
@@ -153,17 +171,22 @@ def test_c2_rates_are_linear_in_the_rate_of_exchanges(algorithm):
 def stationary(algorithm, n, source, momentum=0.0, kind="ring"):
     clocks = Environment(named(kind, n=n))
     optimizer = {"kind": "sgd", "learning_rate": 1.0, "momentum": momentum}
-    return stationary_consensus(algorithm(optimizer=optimizer).resolve(None, clocks), clocks.topology, source)
+    return stationary_consensus(
+        algorithm(optimizer=optimizer).resolve(None, clocks), clocks.topology, source
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [Gossip, A2CiD2])
 def test_stationary_consensus_on_the_complete_graph_by_hand(algorithm):
-    """Per second, noise adds n - 1 to sum (x_i - mean)^2 and exchanges remove a share n/2 / (n - 1), so n V = 2 (n - 1)^2 / n.
+    """Per second, noise adds n - 1 to sum (x_i - mean)^2 and exchanges remove a share n/2 / (n -
+    1), so n V = 2 (n - 1)^2 / n.
 
     On the complete graph, A2CiD2 equals gossip.
     """
-    assert stationary(algorithm, 8, "white", kind="complete") == pytest.approx(2 * 49 / 64, rel=1e-8)
+    assert stationary(algorithm, 8, "white", kind="complete") == pytest.approx(
+        2 * 49 / 64, rel=1e-8
+    )
 
 
 @pytest.mark.slow
@@ -177,7 +200,9 @@ def test_stationary_consensus_on_the_complete_graph_by_hand(algorithm):
     ],
 )
 def test_what_a2cid2_helps_against(source, momentum, n, ratio, within):
-    """The ratio of the stationary consensus distances of gossip and A2CiD2 on a ring matches claims C3, C4 and C5."""
+    """The ratio of the stationary consensus distances of gossip and A2CiD2 on a ring matches
+    claims C3, C4 and C5.
+    """
     found = [stationary(a, n, source, momentum) for a in (Gossip, A2CiD2)]
     assert found[0] / found[1] == pytest.approx(ratio, abs=within)
 
@@ -193,11 +218,13 @@ def test_exact_moments_reject_unsupported_input():
         second_moment_decay(Gossip(optimizer=SGD).resolve(None, clocks), clocks.topology, [1.0])
 
 
-# -- the same by simulation --------------------------------------------------------------------------------------------
+# -- the same by simulation ------------------------------------------------------------------------
 
 
 def simulated_decay(algorithm, n, start, seeds, window_s):
-    """Fit the decay of the log consensus distance over a time window by least squares, after averaging over seeds."""
+    """Fit the decay of the log consensus distance over a time window by least squares, after
+    averaging over seeds.
+    """
     topology, gossip = named("ring", n=n), Poisson(gradients_per_s=0.0)
     clocks = gossip.environment(topology, algorithm.requirements(Environment(topology)))
     trace = merge([gossip.timeline(clocks, StopAtTime(window_s[1]), seed) for seed in range(seeds)])
@@ -215,15 +242,18 @@ def simulated_decay(algorithm, n, start, seeds, window_s):
 
 @pytest.mark.slow
 def test_c1_by_simulation():
-    """On a ring of 16, both decay rates from 200 seeds are within 10 % of the exact ones (claim C1).
+    """On a ring of 16, both decay rates from 200 seeds are within 10 % of the exact
+    ones (claim C1).
 
-    Over eight sets of 200 seeds, their standard deviations are 0.9 and 2.1 %, so the false-alarm rate is below 1e-5. The seeds
-    are fixed.
+    Over eight sets of 200 seeds, their standard deviations are 0.9 and 2.1 %, so the false-alarm
+    rate is below 1e-5. The seeds are fixed.
     """
     n = 16
     angle = 2 * np.pi * np.arange(n) / n
     start = np.stack([np.cos(angle), np.sin(angle)], axis=1)  # the slowest modes
-    decays = [simulated_decay(a(optimizer=SGD), n, start, 200, (10.0, 40.0)) for a in (Gossip, A2CiD2)]
+    decays = [
+        simulated_decay(a(optimizer=SGD), n, start, 200, (10.0, 40.0)) for a in (Gossip, A2CiD2)
+    ]
     exact = [gossip_decay(a, "ring", n) for a in (Gossip, A2CiD2)]
     np.testing.assert_allclose(decays, exact, rtol=0.1)
     assert decays[1] / decays[0] == pytest.approx(2.635, rel=0.1)
@@ -231,11 +261,12 @@ def test_c1_by_simulation():
 
 @pytest.mark.slow
 def test_c9_the_released_order_is_slower_and_drifts():
-    """Gossip on a ring of 16 from N(0, 1) until T = 60 reproduces the orders of magnitude of claim C9.
+    """Gossip on a ring of 16 from N(0, 1) until T = 60 reproduces the orders of
+    magnitude of claim C9.
 
-    An independent measurement gave consensus distances of 1.3e-4 (released order) and 4.6e-7, and squared drifts of the mean of
-    9e-9 and 5e-33. The median of 64 seeds is within a factor of ten of each. Five other sets of 64 seeds gave 1.2-1.9e-4,
-    2.6e-7-1.2e-6, 0.7-1.3e-8 and 1-3e-33.
+    An independent measurement gave consensus distances of 1.3e-4 (released order) and 4.6e-7, and
+    squared drifts of the mean of 9e-9 and 5e-33. The median of 64 seeds is within a factor of ten
+    of each. Five other sets of 64 seeds gave 1.2-1.9e-4, 2.6e-7-1.2e-6, 0.7-1.3e-8 and 1-3e-33.
     """
     problem = quadratic(16, d=1, initial="per_worker")
     medians = {}
@@ -267,7 +298,10 @@ def test_c9_the_released_order_is_slower_and_drifts():
 @pytest.mark.sample("8-0.014-20.0")
 @pytest.mark.parametrize(("n", "gain", "horizon_s"), [(8, 0.014, 20.0), (16, 0.039, 40.0)])
 def test_the_step_sizes_of_a2cid2_are_nearly_optimal(n, gain, horizon_s):
-    """The best ones raise the exact consensus rate by a gain that a prototype measured. Tuning through a run finds good ones."""
+    """The best ones raise the exact consensus rate by a gain that a prototype measured.
+
+    Tuning through a run finds good ones.
+    """
     environment = Environment(named("ring", n=n))
     theory = A2CiD2(optimizer=SGD).resolve(None, environment)
 
@@ -301,7 +335,9 @@ def test_the_step_sizes_of_a2cid2_are_nearly_optimal(n, gain, horizon_s):
 
 @pytest.mark.parametrize("rate", [1.0, 2.0])
 def test_poisson_clocks_give_the_expected_counts(rate):
-    """A run has n T gradients and n T rate / 2 exchanges, within four standard deviations of a Poisson count."""
+    """A run has n T gradients and n T rate / 2 exchanges, within four standard deviations of
+    a Poisson count.
+    """
     topology = named("ring", n=16)
     protocol = Poisson(exchanges_per_time_unit=rate)
     environment = protocol.environment(topology, Gossip().requirements(Environment(topology)))
@@ -315,7 +351,10 @@ def test_poisson_clocks_give_the_expected_counts(rate):
 
 @pytest.mark.slow
 def test_reversible_blocks_reconstruct_their_input_as_measured_independently():
-    """The error in float32 is negligible for shallow chains. It is within a factor of five of that of other random draws."""
+    """The error in float32 is negligible for shallow chains.
+
+    It is within a factor of five of that of other random draws.
+    """
     block = residual(
         "block", lambda params, state, x, key: Output(jnp.tanh(dense(params, x))), reversible=True
     )
@@ -335,9 +374,17 @@ def test_reversible_blocks_reconstruct_their_input_as_measured_independently():
         restored = jax.lax.fori_loop(
             0, depth, lambda j, y: block.inverse(layer(depth - 1 - j), None, y, None), outputs
         )
-        return jnp.abs(jnp.stack(restored) - jnp.stack(inputs)).max() / jnp.abs(jnp.stack(inputs)).max()
+        return (
+            jnp.abs(jnp.stack(restored) - jnp.stack(inputs)).max()
+            / jnp.abs(jnp.stack(inputs)).max()
+        )
 
-    for depth, gain, measured in ((8, 1.0, 3e-7), (32, 1.0, 2e-6), (128, 1.0, 1e-4), (128, 2.0, 7e-3)):
+    for depth, gain, measured in (
+        (8, 1.0, 3e-7),
+        (32, 1.0, 2e-6),
+        (128, 1.0, 1e-4),
+        (128, 2.0, 7e-3),
+    ):
         errors = np.array([relative_error(depth, gain, jax.random.key(seed)) for seed in range(5)])
         assert np.log10(errors).mean() == pytest.approx(np.log10(measured), abs=0.7)
         assert depth > 32 or errors.max() < 1e-5

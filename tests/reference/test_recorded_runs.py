@@ -35,7 +35,9 @@ def assert_states_match(run, result, references):
             if run["algo"] == "async baseline" and field == "x_tilde":
                 continue
             worst = np.abs(getattr(state, field) - reference).max()
-            assert worst <= 1e-10 * max(1.0, np.abs(reference).max()), f"{field} after {events} events"
+            assert worst <= 1e-10 * max(1.0, np.abs(reference).max()), (
+                f"{field} after {events} events"
+            )
 
 
 def assert_metrics_match(run, result, references):
@@ -58,7 +60,9 @@ def assert_metrics_match(run, result, references):
 
 
 def assert_dual_distances_match(run, data, result, references):
-    """For their metrics, the authors recompute the dual gradient, at x for MSDA and at z for Continuized."""
+    """For their metrics, the authors recompute the dual gradient, at x for MSDA and at z
+    for Continuized.
+    """
     field = "x" if run["algo"] == "MSDA" else "z"
     problem = recorded.problem_of(run, data)
     primal = jax.vmap(problem.dual_gradient)
@@ -75,7 +79,9 @@ def assert_dual_distances_match(run, data, result, references):
 
 
 def test_the_official_event_stream_from_its_seed(recorded_dir):
-    """The events of ``dadao_official_e2e_cycle10`` follow from its seed by the procedure of the authors' code."""
+    """The events of ``dadao_official_e2e_cycle10`` follow from its seed by the procedure of
+    the authors' code.
+    """
     name = "dadao_official_e2e_cycle10"
     if name not in recorded.load(recorded_dir):
         pytest.skip(f"{name} is not in {recorded_dir}")
@@ -92,7 +98,9 @@ def test_the_official_event_stream_from_its_seed(recorded_dir):
 
 
 def official_events(run):
-    """Draw waiting times of each process from ``RandomState(seed)`` until t_max, and merge them until one list is exhausted."""
+    """Draw waiting times of each process from ``RandomState(seed)`` until t_max, and merge them
+    until one list is exhausted.
+    """
     random = np.random.RandomState(run["seed"])
 
     def ticks(rate):

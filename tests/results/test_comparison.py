@@ -21,7 +21,13 @@ SEEDS = np.array([0.0, 10.0, 20.0, 30.0])
 
 
 def folder(
-    path: Path, losses: dict[str, np.ndarray], *, seeds=(0, 1, 2, 3), spec=(), recorded=(), **manifest
+    path: Path,
+    losses: dict[str, np.ndarray],
+    *,
+    seeds=(0, 1, 2, 3),
+    spec=(),
+    recorded=(),
+    **manifest,
 ) -> Path:
     """Write a finished run folder with the given final losses, without running anything.
 
@@ -29,12 +35,23 @@ def folder(
     """
     path.mkdir()
     metrics = {
-        name: {"gradients": np.full((len(values), 2), 9.0), "loss": np.stack([values + 1, values], axis=1)}
-        | {metric: np.full((len(values), 2), float(ends[k])) for metric, ends in dict(recorded).items()}
+        name: {
+            "gradients": np.full((len(values), 2), 9.0),
+            "loss": np.stack([values + 1, values], axis=1),
+        }
+        | {
+            metric: np.full((len(values), 2), float(ends[k]))
+            for metric, ends in dict(recorded).items()
+        }
         for k, (name, values) in enumerate(losses.items())
     }
-    np.savez(path / "metrics.npz", **{f"{name}/{key}": of[key] for name, of in metrics.items() for key in of})
-    algorithms = {name: {"final": final_metrics(of), "seeds": list(seeds)} for name, of in metrics.items()}
+    np.savez(
+        path / "metrics.npz",
+        **{f"{name}/{key}": of[key] for name, of in metrics.items() for key in of},
+    )
+    algorithms = {
+        name: {"final": final_metrics(of), "seeds": list(seeds)} for name, of in metrics.items()
+    }
     summary = {"name": "x", "seeds": list(seeds), "paired": "trace", "algorithms": algorithms}
     (path / "summary.json").write_text(json.dumps(summary))
     manifest = {
@@ -58,7 +75,9 @@ def compare(paths, format: str = "text", **how) -> str:
 
 def bold(table: str) -> list[str]:
     """Return the names of the rows that have a bold cell."""
-    return [line.split(" & ")[0] for line in table.splitlines() if r"\mathbf" in line and " & " in line]
+    return [
+        line.split(" & ")[0] for line in table.splitlines() if r"\mathbf" in line and " & " in line
+    ]
 
 
 def cells(line: str) -> list[str]:
@@ -70,7 +89,9 @@ JITTER = np.array([0.1, -0.1, 0.05, -0.05])
 
 
 def test_exact_latex_output(tmp_path):
-    """The spread over seeds is 17 times the difference, but every seed shows the difference, so the better mean is bold."""
+    """The spread over seeds is 17 times the difference, but every seed shows the difference, so
+    the better mean is bold.
+    """
     path = folder(tmp_path / "a", {"plain_sgd": SEEDS + 11, "a2cid2": SEEDS + 10 + JITTER})
     assert compare([path], "latex").splitlines()[2:] == [
         r"algorithm & loss & gradients \\",
@@ -80,8 +101,8 @@ def test_exact_latex_output(tmp_path):
         r"\bottomrule",
         r"\end{tabular}",
         "% mean ± 95% confidence interval over 4 seeds, on the same events",
-        "% bold: significantly better than every other row (paired over seeds, 95% level, not corrected for multiple "
-        "comparisons)",
+        "% bold: significantly better than every other row (paired over seeds, 95% level, not "
+        "corrected for multiple comparisons)",
     ]
 
 
@@ -112,11 +133,18 @@ def test_bold_follows_the_paired_interval(others, rows, tmp_path):
     ],
 )
 def test_runs_are_paired_if_they_share_their_random_streams(changes, differs, tmp_path):
-    paths = [folder(tmp_path / "x", {"a": SEEDS}), folder(tmp_path / "y", {"b": SEEDS + 1}, **changes)]
+    paths = [
+        folder(tmp_path / "x", {"a": SEEDS}),
+        folder(tmp_path / "y", {"b": SEEDS + 1}, **changes),
+    ]
     assert bold(compare(paths, "latex")) == ([] if differs else ["a"])
     (_, other) = json.loads(compare(paths, "json"))
     assert (other["loss_minus_best"]["mean"] is None) == bool(differs)
-    output = f"because they differ in {differs}: a, b" if differs else "4 seeds, with common random numbers"
+    output = (
+        f"because they differ in {differs}: a, b"
+        if differs
+        else "4 seeds, with common random numbers"
+    )
     assert output in compare(paths)
 
 
@@ -134,19 +162,28 @@ def test_a_trace_is_shared_where_its_hash_is_the_same(tmp_path):
     ("target", "judged"),
     [
         (("loss", 0.5), True),
-        (("loss", 0.5 + 1e-9), False),  # The column heading shows six digits, so it is the same for both.
+        # The column heading shows six digits, so it is the same for both.
+        (("loss", 0.5 + 1e-9), False),
         (("suboptimality", 0.5), False),  # The machine-readable heading is the same for both.
     ],
 )
 def test_times_to_different_targets_are_not_judged_against_each_other(target, judged, tmp_path):
     """``a`` reaches the target 5 s earlier on every seed, within 0.1 s."""
     path = folder(tmp_path / "run", {"a": 0 * SEEDS, "b": 0 * SEEDS})
-    summary, arrays = json.loads((path / "summary.json").read_text()), dict(np.load(path / "metrics.npz"))
+    summary, arrays = (
+        json.loads((path / "summary.json").read_text()),
+        dict(np.load(path / "metrics.npz")),
+    )
     axes = ("time_s", "bytes")
-    for name, (metric, level), times in (("a", ("loss", 0.5), 1 + SEEDS), ("b", target, 6 + SEEDS + JITTER)):
+    for name, (metric, level), times in (
+        ("a", ("loss", 0.5), 1 + SEEDS),
+        ("b", target, 6 + SEEDS + JITTER),
+    ):
         mean, half_width = map(float, mean_interval(times))
         reached = {"mean": mean, "half_width": half_width, "seeds": 4, "reached": 4}
-        output = {"metric": metric, "target": level, "is_given": True} | dict.fromkeys(axes, reached)
+        output = {"metric": metric, "target": level, "is_given": True} | dict.fromkeys(
+            axes, reached
+        )
         summary["algorithms"][name]["to_target"] = output
         progress = np.tile([0.0, 0.1, 1.0], (4, 1))
         arrays[f"{name}/gradients"] = 9 * progress
@@ -167,7 +204,9 @@ def test_csv_and_json_have_the_paired_differences(tmp_path):
     path = folder(tmp_path / "run", {"a": SEEDS + 1, "b": SEEDS + JITTER})
     worse, best = json.loads(compare([path], "json"))
     assert worse["loss_minus_best"]["mean"] == pytest.approx(1.0)
-    assert worse["loss_minus_best"]["half_width"] == pytest.approx(float(mean_interval(1 - JITTER)[1]))
+    assert worse["loss_minus_best"]["half_width"] == pytest.approx(
+        float(mean_interval(1 - JITTER)[1])
+    )
     assert best["loss_minus_best"] is None
     assert best["loss"]["best"] is True
     assert "best" not in worse["loss"]
@@ -199,14 +238,32 @@ def test_hours(tmp_path):
 
 
 def test_the_default_is_at_most_six_columns_starting_with_those_in_which_the_rows_differ(tmp_path):
-    same = {"time_s": (4, 4), "bytes": (48, 48), "samples": (72, 72), "updates": (9, 9), "exchanges": (0, 0)}
-    losses, few = {"a": SEEDS, "b": SEEDS + 1}, same | {"updates": (9, 3), "consensus_distance": (0, 0)}
+    same = {
+        "time_s": (4, 4),
+        "bytes": (48, 48),
+        "samples": (72, 72),
+        "updates": (9, 9),
+        "exchanges": (0, 0),
+    }
+    losses, few = (
+        {"a": SEEDS, "b": SEEDS + 1},
+        same | {"updates": (9, 3), "consensus_distance": (0, 0)},
+    )
     table = compare([folder(tmp_path / "few", losses, recorded=few)]).splitlines()
     assert table[0].split("  ")[0] == "algorithm"
     assert cells(table[0])[1:] == ["loss", "updates", "simulated time (s)", "sent (B)", "gradients"]
-    assert table[-1] == "more columns (decentral compare --columns): consensus_distance, exchanges, samples"
-    faster = folder(tmp_path / "faster", losses, recorded=same | {"time_s": (4, 5), "bytes": (48, 0)})
-    assert cells(compare([faster]).splitlines()[0])[1:4] == ["loss", "simulated time (s)", "sent (B)"]
+    assert (
+        table[-1]
+        == "more columns (decentral compare --columns): consensus_distance, exchanges, samples"
+    )
+    faster = folder(
+        tmp_path / "faster", losses, recorded=same | {"time_s": (4, 5), "bytes": (48, 0)}
+    )
+    assert cells(compare([faster]).splitlines()[0])[1:4] == [
+        "loss",
+        "simulated time (s)",
+        "sent (B)",
+    ]
 
 
 def test_printed_tables_have_readable_units_and_files_have_raw_values(tmp_path):
@@ -217,8 +274,13 @@ def test_printed_tables_have_readable_units_and_files_have_raw_values(tmp_path):
     assert first == ["a", "23.889 ± 0.000", "20.000 ± 0.000", "2.500 ± 0.000"]
     assert second == ["b", "1.500 ± 0.000", "1.500 ± 0.000", "3.000 ± 0.000"]
     for format in ("latex", "html"):
-        assert all(text in runs.table(list(recorded), format=format) for text in (*header, "23.889"))
-    assert cells(runs.table("bytes", {"bytes": "Traffic"}).splitlines()[0]) == ["algorithm", "Traffic (MB)"]
+        assert all(
+            text in runs.table(list(recorded), format=format) for text in (*header, "23.889")
+        )
+    assert cells(runs.table("bytes", {"bytes": "Traffic"}).splitlines()[0]) == [
+        "algorithm",
+        "Traffic (MB)",
+    ]
     assert json.loads(runs.table(format="json"))[0]["bytes"]["mean"] == 23_889_300
     assert float(next(csv.DictReader(io.StringIO(runs.table(format="csv"))))["bytes"]) == 23_889_300
 
@@ -280,13 +342,16 @@ def test_separate_runs_of_one_problem_share_the_target_of_a_joint_run():
     methods = {"slow": decentral.Gossip(0.02), "fast": decentral.Gossip(0.1)}
     options = {"stop": 10.0, "record": decentral.Record(count=5)}
     separate = {
-        name: decentral.simulate(problem, "ring", method, **options) for name, method in methods.items()
+        name: decentral.simulate(problem, "ring", method, **options)
+        for name, method in methods.items()
     }
     unrelated = decentral.simulate(other, "ring", methods["slow"], **options)
 
     def rows(comparison):
         table = comparison.table(["target", "time_s_to_target"], format="csv")
-        return [(row["target"], row["time_s_to_target"]) for row in csv.DictReader(io.StringIO(table))]
+        return [
+            (row["target"], row["time_s_to_target"]) for row in csv.DictReader(io.StringIO(table))
+        ]
 
     *shared, own = rows(decentral.Comparison(separate | {"unrelated": unrelated}))
     assert shared == rows(decentral.compare(problem, "ring", methods, **options))
@@ -294,4 +359,6 @@ def test_separate_runs_of_one_problem_share_the_target_of_a_joint_run():
     given = decentral.simulate(
         problem, "ring", methods["fast"], stop=10.0, record={"count": 5, "target": 0.75}
     )
-    assert {target for target, _ in rows(decentral.Comparison(separate | {"given": given}))} == {"0.75"}
+    assert {target for target, _ in rows(decentral.Comparison(separate | {"given": given}))} == {
+        "0.75"
+    }

@@ -37,7 +37,10 @@ def table(path, *columns):
 
 
 def events(directory):
-    """Return the events in a directory. A record has 8 bytes of length, a checksum, the event, and another checksum."""
+    """Return the events in a directory.
+
+    A record has 8 bytes of length, a checksum, the event, and another checksum.
+    """
     from tensorboardX.proto.event_pb2 import Event
 
     data, found = b"".join(path.read_bytes() for path in sorted(directory.iterdir())), []
@@ -50,7 +53,11 @@ def events(directory):
 
 def scalars(directory, tag):
     values = ((event, value) for event in events(directory) for value in event.summary.value)
-    return [(event.step, event.wall_time, value.simple_value) for event, value in values if value.tag == tag]
+    return [
+        (event.step, event.wall_time, value.simple_value)
+        for event, value in values
+        if value.tag == tag
+    ]
 
 
 @pytest.mark.slow
@@ -126,13 +133,20 @@ def test_csv_leaves_a_foreign_file_alone(tmp_path, text):
 @pytest.mark.slow
 def test_tensorboard_has_simulated_time_and_marks_restarts(tmp_path):
     with TensorBoardLogger(tmp_path) as logger:
-        for each in (evaluation(0), evaluation(1, loss=0.5), evaluation(0, "b", seeds=(3,), accuracy=0.25)):
+        for each in (
+            evaluation(0),
+            evaluation(1, loss=0.5),
+            evaluation(0, "b", seeds=(3,), accuracy=0.25),
+        ):
             logger(each)
         assert scalars(tmp_path / "a", "loss") == [(0, 0.5, 1.5), (1, 10.5, 1.0)]
         assert scalars(tmp_path / "a", "loss/seed_7") == [(0, 1.0, 2.0), (1, 11.0, 1.5)]
         assert scalars(tmp_path / "b", "accuracy") == [(0, 0.0, 0.25)]
         logger(evaluation(1))
-    assert [event.step for event in events(tmp_path / "a") if event.HasField("session_log")] == [0, 1]
+    assert [event.step for event in events(tmp_path / "a") if event.HasField("session_log")] == [
+        0,
+        1,
+    ]
 
 
 @pytest.mark.slow
@@ -150,7 +164,9 @@ def test_wandb_continues_its_run_and_leaves_the_users_open(tmp_path, monkeypatch
                 logger(evaluation(1, "b", accuracy=0.5))
                 first = logger.run.id
                 assert logger.run.settings.disable_git
-                assert [logger.run.summary[key] for key in ("a/loss", "b/accuracy/seed_7", "time_s")] == [
+                assert [
+                    logger.run.summary[key] for key in ("a/loss", "b/accuracy/seed_7", "time_s")
+                ] == [
                     1.5,
                     1.5,
                     10.5,
@@ -178,7 +194,9 @@ def test_logs_follow_a_run_that_is_interrupted_extended_and_overwritten(tmp_path
     decentral.resume(tmp_path, log=log, plot=False)
     (result,) = decentral.resume(tmp_path, stop=8.0, log=log, plot=False)
     logged = np.array(table(tmp_path / "metrics.csv", "time_s", "loss"), float)
-    np.testing.assert_array_equal(logged.T, [result.metrics[key].T.ravel() for key in ("time_s", "loss")])
+    np.testing.assert_array_equal(
+        logged.T, [result.metrics[key].T.ravel() for key in ("time_s", "loss")]
+    )
     assert scalars(tmp_path / "tensorboard" / "gossip", "loss")[-1][1] == 8.0
 
     decentral.run(SPEC, out=tmp_path, overwrite=True, plot=False)

@@ -12,7 +12,9 @@ from decentral.analysis import comparison_table
 
 def printed(key: str, *values, format: str = "text") -> str:
     """Return a table with one column. A pair is a mean and its half-width."""
-    cells = [{"mean": one[0], "half_width": one[1]} if isinstance(one, tuple) else one for one in values]
+    cells = [
+        {"mean": one[0], "half_width": one[1]} if isinstance(one, tuple) else one for one in values
+    ]
     return comparison_table({f"r{k}": {key: cell} for k, cell in enumerate(cells)}, format)
 
 
@@ -38,7 +40,11 @@ def printed(key: str, *values, format: str = "text") -> str:
         ),
         ("gradients", [(12_800, 0), (9, 0)], ["gradients", "12800 ± 0", "9 ± 0"]),
         ("loss", [(0.4207, 0.0069), (2.5, 0.31)], ["loss", "0.4207 ± 0.0069", "2.5000 ± 0.3100"]),
-        ("loss", [(0.5, 0.01), (1.5e-9, 2e-10)], ["loss", "5.000e-01 ± 1.0e-02", "1.500e-09 ± 2.0e-10"]),
+        (
+            "loss",
+            [(0.5, 0.01), (1.5e-9, 2e-10)],
+            ["loss", "5.000e-01 ± 1.0e-02", "1.500e-09 ± 2.0e-10"],
+        ),
         ("loss", [1234.5678, 0.0123], ["loss", "1234.568", "0.012"]),
         ("loss", [(4.0, 1e-16), float("nan"), float("inf")], ["loss", "4 ± 0", "nan", "inf"]),
         ("loss", [(-1e-9, 0.25)], ["loss", "0.00 ± 0.25"]),
@@ -60,7 +66,8 @@ def test_latex_converts_both_exponents():
 def test_csv_and_json_keep_keys_and_raw_values():
     value = (23_889_300.5, 3_600.25)
     assert (
-        printed("bytes", value, format="csv") == "algorithm,bytes,bytes_half_width\nr0,23889300.5,3600.25\n"
+        printed("bytes", value, format="csv")
+        == "algorithm,bytes,bytes_half_width\nr0,23889300.5,3600.25\n"
     )
     assert json.loads(printed("bytes", value, format="json"))[0]["bytes"] == {
         "mean": value[0],

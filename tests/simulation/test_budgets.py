@@ -1,4 +1,6 @@
-"""Budgets and axes in samples, epochs and tokens, and the default metrics of a run that has only a validation loss."""
+"""Budgets and axes in samples, epochs and tokens, and the default metrics of a run that has only
+a validation loss.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,16 @@ import optax
 import pytest
 
 import decentral
-from decentral import Comparison, Gossip, Problem, Record, StopAtEpochs, StopAtSamples, StopAtTokens, simulate
+from decentral import (
+    Comparison,
+    Gossip,
+    Problem,
+    Record,
+    StopAtEpochs,
+    StopAtSamples,
+    StopAtTokens,
+    simulate,
+)
 from decentral.cli.main import main
 from decentral.problem import Tokens, least_squares_from_arrays, quadratic
 from tests.helpers.errors import raises_invalid
@@ -21,14 +32,18 @@ X = np.random.default_rng(0).normal(size=(4, 50, 2))
 
 def regression(sizes=(50,) * 4, **options):
     features = [x[:size] for x, size in zip(X, sizes, strict=True)]
-    return least_squares_from_arrays(features, [x.sum(1) for x in features], dtype="float32", **options)
+    return least_squares_from_arrays(
+        features, [x.sum(1) for x in features], dtype="float32", **options
+    )
 
 
 def bigram_model():
     """Return a problem with 200 samples of 8 tokens, and 10 samples per gradient."""
 
     def loss(params, state, batch, key):
-        return optax.softmax_cross_entropy_with_integer_labels(params[batch[0]], batch[1]).mean(), state
+        return optax.softmax_cross_entropy_with_integer_labels(
+            params[batch[0]], batch[1]
+        ).mean(), state
 
     tokens = Tokens(np.arange(1601) % 7, 8)
     return Problem.from_loss(
@@ -60,9 +75,17 @@ def test_a_run_ends_with_the_gradient_that_uses_up_its_budget(stop, trace, sampl
 @pytest.mark.parametrize(
     ("problem", "stop", "error"),
     [
-        (lambda: quadratic(n=4, d=2, dtype="float32"), StopAtEpochs(1), raises_invalid("stop.epochs")),
+        (
+            lambda: quadratic(n=4, d=2, dtype="float32"),
+            StopAtEpochs(1),
+            raises_invalid("stop.epochs"),
+        ),
         (regression, StopAtTokens(1e3), raises_invalid("stop.tokens", "tokens_per_sample")),
-        (lambda: regression((50, 50, 50, 9)), StopAtEpochs(1), raises_invalid("stop.epochs", "batch_size")),
+        (
+            lambda: regression((50, 50, 50, 9)),
+            StopAtEpochs(1),
+            raises_invalid("stop.epochs", "batch_size"),
+        ),
         (
             lambda: [regression(batch_size=k) for k in (1, 2)],
             StopAtEpochs(1),
@@ -79,10 +102,19 @@ def test_a_budget_without_a_number_of_gradients_is_rejected(problem, stop, error
 
 @pytest.fixture(scope="module")
 def runs():
-    problem, options = bigram_model(), {"cluster": {"compute": {"kind": "constant", "mean_s": 900.0}}}
+    problem, options = (
+        bigram_model(),
+        {"cluster": {"compute": {"kind": "constant", "mean_s": 900.0}}},
+    )
     results = [
         simulate(
-            problem, RING, gossip(rate), stop=StopAtTokens(4000), record=Record(count=5), name=name, **options
+            problem,
+            RING,
+            gossip(rate),
+            stop=StopAtTokens(4000),
+            record=Record(count=5),
+            name=name,
+            **options,
         )
         for name, rate in (("slow", 0.5), ("fast", 2.0))
     ]
@@ -127,7 +159,9 @@ def test_the_validation_loss_is_the_default_metric(runs, tmp_path):
     assert slow.info["to_target"]["metric"] == "validation_loss"
     loaded = decentral.load(runs.save(tmp_path / "run"))
     first_panel = loaded.plot(against="hours").axes[0]
-    np.testing.assert_array_equal(first_panel.lines[0].get_ydata(), slow.metrics["validation_loss"][0])
+    np.testing.assert_array_equal(
+        first_panel.lines[0].get_ydata(), slow.metrics["validation_loss"][0]
+    )
     assert "LOSS" in loaded.table(names={"validation_loss": "LOSS"}).splitlines()[0]
     assert "validation_loss" in loaded.table(format="csv").splitlines()[0]
     for text in (loaded.table(format="json"), (tmp_path / "run" / "summary.json").read_text()):

@@ -1,6 +1,8 @@
-"""Random combinations of algorithms, protocols, clusters, faults, compressors and optimizers satisfy basic properties.
+"""Random combinations of algorithms, protocols, clusters, faults, compressors and optimizers
+satisfy basic properties.
 
-The oracles need no reference implementation. The draws are fixed, and ``DECENTRAL_DRAWS=500`` makes more of them.
+The oracles need no reference implementation. The draws are fixed, and ``DECENTRAL_DRAWS=500``
+makes more of them.
 """
 
 import dataclasses
@@ -32,7 +34,9 @@ FIXED = settings(
 SHIFT = 100.0
 MAIN = ("A2CiD2", "DADAO", "Gossip")
 PAIRWISE = ("poisson", "rendezvous", "mailbox", "rounds")
-PROTOCOLS = dict.fromkeys((*MAIN, "ADPSGD", "NoLoCo", "SGP"), PAIRWISE) | {"SGD": ("server", "spanning_tree")}
+PROTOCOLS = dict.fromkeys((*MAIN, "ADPSGD", "NoLoCo", "SGP"), PAIRWISE) | {
+    "SGD": ("server", "spanning_tree")
+}
 OPTIMIZERS = {
     "sgd": {"kind": "sgd", "learning_rate": 0.01},
     "momentum": {"kind": "sgd", "learning_rate": 0.003, "momentum": 0.7},
@@ -115,9 +119,17 @@ def cases(draw):
 
 
 def schedule_in(unit: str, gradients: int) -> dict[str, Any]:
-    """Return a schedule that changes in every step, and lasts for a number of gradients or for the whole budget."""
+    """Return a schedule that changes in every step, and lasts for a number of gradients or for
+    the whole budget.
+    """
     steps = 1.0 if unit == "budget" else gradients * UNITS_PER_GRADIENT[unit]
-    return {"kind": "cosine", "unit": unit, "steps": steps, "warmup_steps": steps / 10, "final": 0.2}
+    return {
+        "kind": "cosine",
+        "unit": unit,
+        "steps": steps,
+        "warmup_steps": steps / 10,
+        "final": 0.2,
+    }
 
 
 def graph_of(case: Case) -> Any:
@@ -137,7 +149,11 @@ def algorithm_of(case: Case) -> decentral.Algorithm:
         optimizer = optimizer | {name: value for name, value in options.items() if value}
     arguments = {"optimizer": optimizer, "compressor": case.compressor, "schedule": case.schedule}
     if case.schedule:
-        arguments["outer_optimizer"] = {"kind": "sgd", "learning_rate": 0.7, "schedule": case.schedule}
+        arguments["outer_optimizer"] = {
+            "kind": "sgd",
+            "learning_rate": 0.7,
+            "schedule": case.schedule,
+        }
     fields = {field.name for field in dataclasses.fields(cls)}
     arguments = {key: value for key, value in arguments.items() if value and key in fields}
     return cls(**arguments | compatibility.STEP_SIZES.get(case.algorithm, {}) | case.arguments)
@@ -213,19 +229,27 @@ def check_advice(result: decentral.Result, messages: list[str]) -> None:
 
 
 def check_warm_start(case: Case, result: decentral.Result) -> None:
-    """Moving the problem together with the start changes nothing, so the origin attracts no method."""
+    """Moving the problem together with the start changes nothing, so the origin
+    attracts no method.
+    """
     is_compressed = getattr(result.algorithm, "compressor", None) is not None
     if is_compressed and case.algorithm in ("Gossip", "A2CiD2", "LocalSGD"):
         # The error of a compressed model is relative to its size.
-        assert case.compressor in ("int8", "bf16") or any("whole models" in text for text in result.warnings)
+        assert case.compressor in ("int8", "bf16") or any(
+            "whole models" in text for text in result.warnings
+        )
         return
     moved, _ = run(case, quadratic(case.n, SHIFT))
     if result.algorithm.oracle == "dual":
         assert any("initial parameters" in text for text in moved.warnings)
     elif is_compressed or case.optimizer in ("adam", "optax"):  # These can amplify rounding errors.
-        np.testing.assert_allclose(relative_errors(moved), relative_errors(result), rtol=0.5, atol=0.05)
+        np.testing.assert_allclose(
+            relative_errors(moved), relative_errors(result), rtol=0.5, atol=0.05
+        )
     else:
-        np.testing.assert_allclose(relative_errors(moved), relative_errors(result), rtol=1e-5, atol=1e-8)
+        np.testing.assert_allclose(
+            relative_errors(moved), relative_errors(result), rtol=1e-5, atol=1e-8
+        )
 
 
 @pytest.mark.slow
@@ -259,7 +283,9 @@ def test_a_combination_learns_from_any_start_or_says_why_not(case):
 
 
 def regression(n: int, weight_decay: float = 0.0) -> decentral.Problem:
-    """Return a non-IID problem with samples, tokens and two stages, and optionally with weight decay in its loss."""
+    """Return a non-IID problem with samples, tokens and two stages, and optionally with weight
+    decay in its loss.
+    """
     generator = np.random.default_rng(0)
     features = generator.normal(size=(N_SAMPLES, 3))
     targets = features @ generator.normal(size=(3, 3)) + np.linspace(-1, 1, N_SAMPLES)[:, None]
@@ -324,19 +350,25 @@ SYNCHRONOUS = {
     "Push-Pull": Case("GradientTracking", graph="directed", arguments=THREE_STEPS),
     "SGD": Case("SGD", decentral.AllReduce()),
     "full quorum": Case(
-        "DecoupledDiLoCo", decentral.Federated(quorum=4), arguments={"local_steps": 4, "fragments": 1}
+        "DecoupledDiLoCo",
+        decentral.Federated(quorum=4),
+        arguments={"local_steps": 4, "fragments": 1},
     ),
     "AsyncLocalSGD": Case("AsyncLocalSGD", decentral.Federated(quorum=4), arguments=THREE_STEPS),
     "GPipe": Case("GPipe", graph="complete"),
     "OneFOneB": Case("OneFOneB", graph="complete"),
-    "DFA": Case("DFA", decentral.Pipeline(micro_batches=2), graph="complete", arguments={"accumulate": 2}),
+    "DFA": Case(
+        "DFA", decentral.Pipeline(micro_batches=2), graph="complete", arguments={"accumulate": 2}
+    ),
 }
 """Every method that can run synchronously, and the variants of its protocol."""
 PIPELINES = ("GPipe", "OneFOneB", "DFA")
 
 
 def drawn_variants(name: str) -> list[Case]:
-    """Draw a unit of the schedule, a budget that divides a step, an optimizer and a cluster for a synchronous method."""
+    """Draw a unit of the schedule, a budget that divides a step, an optimizer and a cluster for
+    a synchronous method.
+    """
     generator = np.random.default_rng(zlib.crc32(name.encode()))
     variants = []
     for _ in range(max(1, DRAWS // 6)):
@@ -362,7 +394,9 @@ def test_synchronous_iterates_do_not_depend_on_speeds_or_links(name):
         on_equal_workers = models_of(dataclasses.replace(case, cluster="none"), problem)
         for cluster in (case.cluster, "slow NICs"):
             models = models_of(dataclasses.replace(case, cluster=cluster), problem)
-            np.testing.assert_allclose(models, on_equal_workers, rtol=1e-9, atol=1e-12, err_msg=str(case))
+            np.testing.assert_allclose(
+                models, on_equal_workers, rtol=1e-9, atol=1e-12, err_msg=str(case)
+            )
 
 
 @pytest.mark.slow
@@ -372,7 +406,8 @@ def test_synchronous_iterates_do_not_depend_on_speeds_or_links(name):
     [
         name
         for name, case in SYNCHRONOUS.items()
-        # The decay of DeMo is decoupled. With overlap, a gradient is applied at a later point than it was computed.
+        # The decay of DeMo is decoupled. With overlap, a gradient is applied at a later point than
+        # it was computed.
         if "optimizer" in getattr(decentral, case.algorithm).__dataclass_fields__
         and name not in (*PIPELINES, "DeMo", "overlap")
     ],
@@ -390,9 +425,13 @@ def test_push_pull_tracks_the_decay_of_a_pytorch_optimizer_and_warns_of_decouple
     module = torch.nn.Linear(1, 1)
 
     def loss(module, batch):
-        return (module.weight - batch).square().mean() / 2 + (module.bias - batch).square().mean() / 2
+        return (module.weight - batch).square().mean() / 2 + (
+            module.bias - batch
+        ).square().mean() / 2
 
-    problem = decentral.Problem.from_torch(module, np.float32([0, 1, 2, 9]).reshape(4, 1, 1), loss=loss)
+    problem = decentral.Problem.from_torch(
+        module, np.float32([0, 1, 2, 9]).reshape(4, 1, 1), loss=loss
+    )
     groups = [{"params": [module.weight], "weight_decay": 0.5}, {"params": [module.bias]}]
     case = Case(
         "GradientTracking",
@@ -402,13 +441,17 @@ def test_push_pull_tracks_the_decay_of_a_pytorch_optimizer_and_warns_of_decouple
     )
     result, messages = run(case, problem)
     assert not messages
-    assert (result.model(0)["weight"], result.model(0)["bias"]) == pytest.approx((2.0, 3.0), abs=1e-3)
+    assert (result.model(0)["weight"], result.model(0)["bias"]) == pytest.approx(
+        (2.0, 3.0), abs=1e-3
+    )
     for optimizer in (
         torch.optim.AdamW(module.parameters()),
         optax.adamw(0.1),
         {"kind": "adamw", "learning_rate": 0.1},
     ):
-        _, messages = run(dataclasses.replace(case, stop=1.0, arguments={"optimizer": optimizer}), problem)
+        _, messages = run(
+            dataclasses.replace(case, stop=1.0, arguments={"optimizer": optimizer}), problem
+        )
         assert any("biased" in text for text in messages)
 
 
@@ -425,8 +468,13 @@ def test_push_pull_tracks_the_decay_of_a_pytorch_optimizer_and_warns_of_decouple
 @example("Gossip", "momentum", "average", "poisson")
 @example("Gossip", "optax", "average", "poisson")
 @example("Gossip", "sgd", "local", "mailbox")
-def test_rescaling_removes_the_bias_toward_fast_workers(algorithm, optimizer, accumulators, protocol):
-    """Fast workers have their minimum at 0 and slow ones at 1. Without rescaling, the model ends below 0.25."""
+def test_rescaling_removes_the_bias_toward_fast_workers(
+    algorithm, optimizer, accumulators, protocol
+):
+    """Fast workers have their minimum at 0 and slow ones at 1.
+
+    Without rescaling, the model ends below 0.25.
+    """
     problem = Quadratic.of(np.ones(8), np.tile([[0.0], [1.0]], (4, 1)), noise=0.5)
     arguments = {"rescale": "realized_rate"}
     if algorithm != "A2CiD2":
@@ -453,7 +501,9 @@ def test_rescaling_removes_the_bias_toward_fast_workers(algorithm, optimizer, ac
 @pytest.mark.slow
 @pytest.mark.parametrize("optimizer", [*OPTIMIZERS.values(), optax.adam(0.01), optax.sgd(0.01)])
 def test_sample_weights_move_the_optimum_or_are_rejected(optimizer):
-    """One worker has three samples at 0 and the other has one at 1, so the weighted optimum is 0.25 instead of 0.5."""
+    """One worker has three samples at 0 and the other has one at 1, so the weighted optimum is
+    0.25 instead of 0.5.
+    """
     problem = decentral.Problem.from_sample_loss(
         lambda params, sample: ((params - sample["x"]) ** 2).sum(),
         np.full(1, 2.0),
@@ -480,7 +530,9 @@ def test_rescaling_reaches_an_update_that_bypasses_the_optimizer():
 
     problem = Quadratic.of(np.ones(2), np.array([[0.0], [1.0]]))
     algorithm = ByHand(0.01, rescale="realized_rate")
-    result = decentral.simulate(problem, "path", algorithm, cluster=CLUSTERS["unequal speeds"], stop=1000.0)
+    result = decentral.simulate(
+        problem, "path", algorithm, cluster=CLUSTERS["unequal speeds"], stop=1000.0
+    )
     assert result.model()[0] == pytest.approx(0.5, abs=0.05)
 
 

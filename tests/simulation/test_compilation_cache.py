@@ -104,7 +104,7 @@ cluster = decentral.Cluster(decentral.cluster.compute.Exponential(), faults=dece
 quadratic = decentral.problem.quadratic(n=4, d=2, dtype="float32")
 result = decentral.simulate(quadratic, ring, gossip, decentral.Rendezvous(), cluster=cluster, stop=5.0)
 print(result.trace.hash, result.metrics["loss"][0, -1])
-"""
+"""  # noqa: E501
 
 
 @pytest.mark.slow
@@ -113,7 +113,9 @@ def test_a_run_is_the_same_with_numba_switched_off():
 
     def run(**environment):
         command = [sys.executable, "-W", "error::RuntimeWarning", "-c", EVENTS]
-        return subprocess.run(command, env=os.environ | environment, capture_output=True, check=True).stdout
+        return subprocess.run(
+            command, env=os.environ | environment, capture_output=True, check=True
+        ).stdout
 
     assert run(NUMBA_DISABLE_JIT="1") == run()
 
@@ -127,7 +129,10 @@ def test_a_cached_kernel_follows_a_change_in_another_module(tmp_path):
     environment = os.environ | {"XDG_CACHE_HOME": str(tmp_path)}
     for value in (1, 22):
         (tmp_path / "inner.py").write_text(f"{header}@subroutine\ndef g(): return {value}")
-        assert int(subprocess.check_output([sys.executable, tmp_path / "outer.py"], env=environment)) == value
+        assert (
+            int(subprocess.check_output([sys.executable, tmp_path / "outer.py"], env=environment))
+            == value
+        )
 
 
 @pytest.mark.slow
@@ -158,7 +163,8 @@ def test_the_oldest_files_of_a_full_cache_are_deleted_from_time_to_time(tmp_path
     environment = {name: value for name, value in os.environ.items() if not name.startswith("JAX_")}
     environment["XDG_CACHE_HOME"] = str(tmp_path)
     program = (
-        "from decentral._internal import cache; cache.LARGEST_BYTES = 15; cache.enable_compilation_cache()"
+        "from decentral._internal import cache; cache.LARGEST_BYTES = "
+        "15; cache.enable_compilation_cache()"
     )
     root = tmp_path / "decentral"
 
@@ -205,8 +211,12 @@ assert settings() == before
 
 @pytest.mark.slow
 @pytest.mark.parametrize("switch", ["1", "0"])
-def test_a_run_uses_the_cache_unless_it_is_off_and_leaves_all_settings_as_they_were(switch, tmp_path):
-    variables = {name: value for name, value in os.environ.items() if not name.startswith(("JAX_", "TF_"))}
+def test_a_run_uses_the_cache_unless_it_is_off_and_leaves_all_settings_as_they_were(
+    switch, tmp_path
+):
+    variables = {
+        name: value for name, value in os.environ.items() if not name.startswith(("JAX_", "TF_"))
+    }
     variables |= {
         "XDG_CACHE_HOME": str(tmp_path),
         "JAX_ENABLE_COMPILATION_CACHE": switch,
@@ -222,7 +232,9 @@ def test_another_stop_learning_rate_or_seed_compiles_nothing(caplog):
     cluster = decentral.Cluster(speed_sigma=0.3, links=decentral.Links(latency_s=0.05))
     decentral.simulate(problem, "ring", decentral.Gossip(0.02), cluster=cluster, stop=100.0)
     with caplog.at_level(logging.DEBUG, "jax._src.compiler"):
-        decentral.simulate(problem, "ring", decentral.Gossip(0.01), cluster=cluster, stop=300.0, seeds=[3])
+        decentral.simulate(
+            problem, "ring", decentral.Gossip(0.01), cluster=cluster, stop=300.0, seeds=[3]
+        )
     assert "cache hit" in caplog.text.lower()
     assert "cache miss" not in caplog.text.lower()
 
@@ -232,5 +244,7 @@ def test_a_long_wait_is_explained_in_a_terminal(monkeypatch, capsys):
     monkeypatch.setattr(progress, "DELAY_S", 0.0)
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     monkeypatch.delenv("TQDM_DISABLE", raising=False)
-    decentral.simulate(decentral.problem.quadratic(n=3, d=7), "ring", decentral.Gossip(0.1), stop=5.0)
+    decentral.simulate(
+        decentral.problem.quadratic(n=3, d=7), "ring", decentral.Gossip(0.1), stop=5.0
+    )
     assert "Compiling the updates" in capsys.readouterr().err

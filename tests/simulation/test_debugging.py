@@ -1,4 +1,6 @@
-"""Debugging in a notebook: real values without jit, callbacks that read, record and stop, and continued runs."""
+"""Debugging in a notebook: real values without jit, callbacks that read, record and stop,
+and continued runs.
+"""
 
 import signal
 import sys
@@ -18,7 +20,9 @@ EXECUTORS = pytest.mark.parametrize("executor", ["batched", "sequential"])
 
 def run(algorithm=None, stop=4.0, **options):
     options = {"record": Record(count=int(stop)), "seeds": 2} | options
-    return decentral.simulate(QUADRATIC, "ring", algorithm or decentral.A2CiD2(), stop=stop, **options)
+    return decentral.simulate(
+        QUADRATIC, "ring", algorithm or decentral.A2CiD2(), stop=stop, **options
+    )
 
 
 def stop_at_2_s(evaluation):
@@ -36,7 +40,9 @@ def stop_at_2_s(evaluation):
         (decentral.SGD, True),
     ],
 )
-def test_without_jit_prints_and_breakpoints_see_only_real_values(base, is_model, monkeypatch, capsys):
+def test_without_jit_prints_and_breakpoints_see_only_real_values(
+    base, is_model, monkeypatch, capsys
+):
     @decentral.pytree
     class Watched(base):
         def update(self, state, gradient, key):
@@ -48,7 +54,9 @@ def test_without_jit_prints_and_breakpoints_see_only_real_values(base, is_model,
     monkeypatch.setattr(sys, "breakpointhook", seen.append)
     problem = models.network(4) if is_model else QUADRATIC
     with jax.disable_jit():
-        result = decentral.simulate(problem, "complete", Watched(0.01), stop=2.0, record=Record(count=1))
+        result = decentral.simulate(
+            problem, "complete", Watched(0.01), stop=2.0, record=Record(count=1)
+        )
         with pytest.raises(InvalidInput, match="disable_jit"):
             run(executor="batched")
     printed = [float(line) for line in capsys.readouterr().out.splitlines()]
@@ -110,7 +118,9 @@ def test_ctrl_c_keeps_the_result_so_far(executor):
 
     with pytest.raises(Interrupted) as caught:
         run(executor=executor, callback=press)
-    np.testing.assert_allclose(caught.value.result.model(), run(stop=2.0, executor=executor).model())
+    np.testing.assert_allclose(
+        caught.value.result.model(), run(stop=2.0, executor=executor).model()
+    )
     assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
 
 

@@ -34,7 +34,13 @@ def test_the_findings_of_all_moments_are_issued_once_and_kept():
     algorithm = Doubtful({"kind": "sgd", "learning_rate": 0.0}, compressor="sign")
     cluster = Cluster(links=decentral.Links(latency_s=100.0))
     result, issued = recorded(
-        decentral.simulate, quadratic(n=3, d=2), "ring", algorithm, "rendezvous", cluster=cluster, stop=3.0
+        decentral.simulate,
+        quadratic(n=3, d=2),
+        "ring",
+        algorithm,
+        "rendezvous",
+        cluster=cluster,
+        stop=3.0,
     )
     assert issued == list(result.warnings)
     for words in ("a doubt", "is applied to whole models", "before its first communication"):
@@ -43,9 +49,9 @@ def test_the_findings_of_all_moments_are_issued_once_and_kept():
 
 def test_only_one_function_of_the_package_issues_warnings():
     call = re.compile(r"warnings\.warn\(")
-    assert [path.name for path in (ROOT / "decentral").rglob("*.py") if call.search(path.read_text())] == [
-        "errors.py"
-    ]
+    assert [
+        path.name for path in (ROOT / "decentral").rglob("*.py") if call.search(path.read_text())
+    ] == ["errors.py"]
 
 
 @pytest.mark.slow
@@ -54,7 +60,13 @@ def test_a_warning_about_a_table_is_issued_once_and_kept(tmp_path):
     problem = {"kind": "quadratic", "d": 2}
     ring = {"kind": "ring", "n": 3}
     stop = {"kind": "time", "time_s": 9.0}
-    spec = {"name": "tiny", "problem": problem, "topology": ring, "stop": stop, "algorithm": [algorithm]}
+    spec = {
+        "name": "tiny",
+        "problem": problem,
+        "topology": ring,
+        "stop": stop,
+        "algorithm": [algorithm],
+    }
     results = [recorded(decentral.simulate, problem, ring, algorithm, stop=stop)]
     comparisons = [
         recorded(decentral.compare, problem, ring, [algorithm], stop=stop),

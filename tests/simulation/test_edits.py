@@ -169,7 +169,9 @@ def test_a_pipeline_notices_that_its_equal_stages_now_differ():
 
     data = (np.zeros((4, 1), np.float32),) * 2
     params = [np.zeros(1, np.float32)] * 4
-    problem = decentral.Problem.from_loss(loss, params, data, n=4, batch_size=1, stages=stages).pipelined()
+    problem = decentral.Problem.from_loss(
+        loss, params, data, n=4, batch_size=1, stages=stages
+    ).pipelined()
     record = decentral.Record(count=1, evaluate=False)
     for shifts[2] in (1.0, 3.0):
         result = decentral.simulate(
@@ -192,7 +194,9 @@ def test_the_price_of_a_pytorch_model_follows_an_edit():
             batch = module(batch)
         return batch.square().mean()
 
-    problem = decentral.Problem.from_torch(torch.nn.Linear(8, 8), np.ones((8, 8), np.float32), n=2, loss=loss)
+    problem = decentral.Problem.from_torch(
+        torch.nn.Linear(8, 8), np.ones((8, 8), np.float32), n=2, loss=loss
+    )
     flops = problem.gradient_flops
     repeats = 4
     decentral.cost.price(decentral.SGD(0.1), decentral.Cluster(), problem=problem)

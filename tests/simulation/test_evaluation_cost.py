@@ -10,7 +10,10 @@ from decentral.topology import named
 
 
 def prepared(gradients=100, record=None, **options):
-    """Set up a run with 1,000 validation batches, without executing it. Warnings are errors in tests."""
+    """Set up a run with 1,000 validation batches, without executing it.
+
+    Warnings are errors in tests.
+    """
     x = np.ones((2000, 1), np.float32)
     problem = decentral.Problem.from_loss(
         lambda params, state, batch, key: ((batch @ params).mean(), state),
@@ -23,7 +26,9 @@ def prepared(gradients=100, record=None, **options):
     )
     algorithm = decentral.SGD({"kind": "sgd", "learning_rate": 0.1})
     arguments = problem, named("complete", n=2), algorithm, decentral.AllReduce()
-    return prepare(*arguments, stop=StopAtGradients(gradients), record=record, executor="sequential")
+    return prepare(
+        *arguments, stop=StopAtGradients(gradients), record=record, executor="sequential"
+    )
 
 
 @pytest.mark.slow

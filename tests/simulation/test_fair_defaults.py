@@ -49,7 +49,9 @@ def test_a_later_partition_does_not_change_the_rescaled_steps_of_workers_that_wa
         cluster = decentral.Cluster(faults=decentral.Faults(partitions=partitions))
         gossip = decentral.Gossip(0.2, rescale="realized_rate")
         options = {"cluster": cluster, "stop": 400.0, "record": {"times_s": [19.0]}}
-        result = decentral.simulate(problem, "complete", gossip, decentral.Rendezvous(wait=True), **options)
+        result = decentral.simulate(
+            problem, "complete", gossip, decentral.Rendezvous(wait=True), **options
+        )
         return result.metrics["distance_to_optimum"]
 
     assert error((25.0, 380.0, 1)) == pytest.approx(error())
@@ -59,7 +61,11 @@ def test_a_schedule_of_own_steps_is_reported_on_unequal_workers(problem):
     def run(optimizer):
         cluster = decentral.Cluster(speeds=(1.0, 0.5))
         return decentral.simulate(
-            problem, "ring", decentral.Gossip(optimizer, rescale="realized_rate"), cluster=cluster, stop=40.0
+            problem,
+            "ring",
+            decentral.Gossip(optimizer, rescale="realized_rate"),
+            cluster=cluster,
+            stop=40.0,
         )
 
     named = {"kind": "sgd", "learning_rate": 0.05, "schedule": {"kind": "cosine", "steps": 40}}
@@ -108,12 +114,16 @@ def test_dadao_reports_a_time_unit_that_leaves_it_few_steps(problem):
 
 def test_tuning_for_a_target_avoids_divergence_and_reports_that_target():
     centers = 1 + 0.02 * np.random.default_rng(0).normal(size=(8, 6))
-    problem = decentral.problem.Quadratic.of(np.tile(np.logspace(-2.5, 0, 6), (8, 1)), centers, noise=0.003)
+    problem = decentral.problem.Quadratic.of(
+        np.tile(np.logspace(-2.5, 0, 6), (8, 1)), centers, noise=0.003
+    )
     cluster = decentral.Cluster(speed_sigma=0.3, links=decentral.Links(0.05))
     gossip = decentral.Gossip("sgd", rescale="realized_rate")
     tune = {"learning_rate": [0.5, 1.0], "target": 0.003, "seeds": 8}
     with pytest.warns(RunWarning) as caught:
-        (result,) = decentral.compare(problem, "ring", [gossip], cluster=cluster, stop=80.0, tune=tune)
+        (result,) = decentral.compare(
+            problem, "ring", [gossip], cluster=cluster, stop=80.0, tune=tune
+        )
     assert result.info["tuned"] == {"optimizer.learning_rate": 0.5}
     assert result.info["to_target"]["target"] == 0.003
     assert any("which diverged" in str(warning.message) for warning in caught)
@@ -187,7 +197,9 @@ def test_a_mask_sees_the_tree_of_the_framework(framework):
         {"trained": optax.adam(0.01), "frozen": optax.set_to_zero()}, lambda _: labels
     )
     trained = decentral.simulate(problem, "path", decentral.Gossip(optimizer), stop=5.0).model()
-    for before, after in zip(jax.tree.leaves(problem.initial(key)), jax.tree.leaves(trained), strict=True):
+    for before, after in zip(
+        jax.tree.leaves(problem.initial(key)), jax.tree.leaves(trained), strict=True
+    ):
         assert np.allclose(before, after) == (before.ndim == 1)
 
 
@@ -204,15 +216,21 @@ class WithAttacker(decentral.Gossip):
 def test_an_algorithm_names_the_workers_of_its_model(problem, executor):
     method = WithAttacker(0.1, is_honest=decentral.PerWorker([1.0, 0.0, 1.0, 1.0]))
     cluster = decentral.Cluster(faults=decentral.Faults(down=[(2, 6.5, math.inf)]))
-    short = decentral.simulate(problem, "complete", method, cluster=cluster, stop=5.0, executor=executor)
+    short = decentral.simulate(
+        problem, "complete", method, cluster=cluster, stop=5.0, executor=executor
+    )
     for result, members in ((short, [0, 2, 3]), (decentral.resume(short, stop=9.0), [0, 3])):
         models = np.asarray(result.final.x)[members]
         np.testing.assert_allclose(result.model(), models.mean(axis=0))
-        assert result.metrics["consensus_distance"][0, -1] == pytest.approx(models.var(axis=0).sum())
+        assert result.metrics["consensus_distance"][0, -1] == pytest.approx(
+            models.var(axis=0).sum()
+        )
 
 
 def staged_problem(framework, data):
-    """Return a classifier of two stages with dropout, which is validated on its own data in other batches."""
+    """Return a classifier of two stages with dropout, which is validated on its own data
+    in other batches.
+    """
     options = {"n": 2, "batch_size": 4, "validation": data, "eval_batch_size": 6}
     key = jax.random.key(0)
     if framework == "torch":
@@ -237,12 +255,16 @@ def test_evaluation_passes_through_the_forward_compressor_without_dropout(framew
     labels = (inputs[:, 0] > 0).astype(int)
     problem = staged_problem(framework, (inputs, labels)).with_cuts(CUTS)
     params = problem.initial(jax.random.key(0))
-    first, second = (weight if framework == "nnx" else weight.T for weight in jax.tree.leaves(params))
+    first, second = (
+        weight if framework == "nnx" else weight.T for weight in jax.tree.leaves(params)
+    )
     logits = CUTS.received_activations(inputs @ first, jax.random.key(0)) @ second
     metrics = problem.evaluate_model(params, None, jax.devices()[0])
     expected = optax.softmax_cross_entropy_with_integer_labels(logits, labels).mean()
     assert metrics["validation_loss"] == pytest.approx(float(expected), rel=1e-5)
-    assert metrics["validation_accuracy"] == pytest.approx(float(np.mean(logits.argmax(axis=1) == labels)))
+    assert metrics["validation_accuracy"] == pytest.approx(
+        float(np.mean(logits.argmax(axis=1) == labels))
+    )
 
 
 def test_a_network_that_was_trained_in_a_subspace_is_reported_with_its_accuracy():

@@ -1,4 +1,6 @@
-"""``simulate`` accepts what a new user has at hand, and every route agrees on an algorithm's default protocol."""
+"""``simulate`` accepts what a new user has at hand, and every route agrees on an algorithm's
+default protocol.
+"""
 
 import copy
 import io
@@ -51,7 +53,9 @@ def test_a_shorthand_gives_the_result_of_the_full_form(shorthand):
         "cluster": Cluster(decentral.cluster.Constant(0.5)),
     }
     expected = simulate(PROBLEM, **full, stop=5.0)
-    np.testing.assert_array_equal(simulate(PROBLEM, **full | shorthand, stop=5.0).model(), expected.model())
+    np.testing.assert_array_equal(
+        simulate(PROBLEM, **full | shorthand, stop=5.0).model(), expected.model()
+    )
 
 
 @pytest.mark.slow
@@ -68,7 +72,10 @@ def test_a_graph_of_another_size_is_rejected():
 @pytest.mark.slow
 def test_a_loss_needs_no_state_and_no_key():
     problem = decentral.Problem.from_loss(
-        lambda params, batch: ((params - batch["x"]) ** 2).mean(), np.zeros(1), {"x": np.ones((64, 1))}, n=2
+        lambda params, batch: ((params - batch["x"]) ** 2).mean(),
+        np.zeros(1),
+        {"x": np.ones((64, 1))},
+        n=2,
     )
     assert simulate(problem, "path", decentral.SGD(0.5), stop=1.0).model() == pytest.approx(1.0)
 
@@ -83,7 +90,8 @@ def test_the_precision_of_a_spec_does_not_follow_jax():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("kind", "protocol"), [("a2cid2", "Poisson()"), ("local_sgd", "Rounds()"), ("acco", "Overlapped()")]
+    ("kind", "protocol"),
+    [("a2cid2", "Poisson()"), ("local_sgd", "Rounds()"), ("acco", "Overlapped()")],
 )
 def test_runs_specs_and_prices_use_the_same_default_protocol(kind, protocol):
     algorithm = {"kind": kind, "optimizer": SGD}
@@ -120,7 +128,10 @@ def test_a_pickled_result_keeps_everything_but_the_problem(executor, tmp_path):
     np.testing.assert_array_equal(restored.final.x, result.final.x)
     assert restored.trace.hashes == result.trace.hashes
     assert dict(restored.info) == dict(result.info)
-    assert decentral.Comparison([restored]).table() == decentral.load(restored.save(tmp_path / "run")).table()
+    assert (
+        decentral.Comparison([restored]).table()
+        == decentral.load(restored.save(tmp_path / "run")).table()
+    )
     with pytest.raises(NotHeld):
         _ = restored.problems
     assert copy.deepcopy(result).problems == result.problems
@@ -128,7 +139,8 @@ def test_a_pickled_result_keeps_everything_but_the_problem(executor, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("is_terminal", "delay_s", "is_shown"), [(True, 0.0, True), (True, 1e3, False), (False, 0.0, False)]
+    ("is_terminal", "delay_s", "is_shown"),
+    [(True, 0.0, True), (True, 1e3, False), (False, 0.0, False)],
 )
 def test_only_long_runs_in_a_terminal_show_progress(is_terminal, delay_s, is_shown, monkeypatch):
     stream = io.StringIO()

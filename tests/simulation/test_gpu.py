@@ -29,7 +29,9 @@ def test_waves_are_kept_in_a_cache_on_a_cpu_alone(monkeypatch):
         topology.named("ring", n=n),
         decentral.Gossip().requirements(decentral.Environment(topology.named("ring", n=n))),
     )
-    trace = decentral.Poisson(gradients_per_s=0.0).timeline(environment, decentral.StopAtTime(20.0), 0)
+    trace = decentral.Poisson(gradients_per_s=0.0).timeline(
+        environment, decentral.StopAtTime(20.0), 0
+    )
     problem = Quadratic.of(np.ones(n), np.zeros((n, d)), dtype="float32")
 
     def waves():
@@ -65,8 +67,12 @@ def test_a_batched_run_must_fit_on_the_device(monkeypatch):
 @pytest.mark.parametrize("kind", ["quadratic", "least_squares", "logistic"])
 def test_convex_gradients_and_their_mean_avoid_tf32(kind):
     problem = getattr(decentral.problem, kind)(n=3, d=2)
-    run = prepare(problem, "ring", decentral.SGD({"learning_rate": 0.1}), decentral.AllReduce(), stop=2.0)
-    wave = jax.tree.map(lambda column: column[0], run.executor.plan.group_inputs(0, 1, 1, run.dtype))
+    run = prepare(
+        problem, "ring", decentral.SGD({"learning_rate": 0.1}), decentral.AllReduce(), stop=2.0
+    )
+    wave = jax.tree.map(
+        lambda column: column[0], run.executor.plan.group_inputs(0, 1, 1, run.dtype)
+    )
     lowered = jax.jit(group_step, static_argnums=0).lower(
         run.layout.program, run.executor.banks, wave, run.layout.context
     )
@@ -90,7 +96,10 @@ def test_a_run_on_a_gpu_warns_of_slow_or_inexact_arithmetic(monkeypatch, tmp_pat
     runs = decentral.run(spec, problem={"dtype": "float32"}, out=tmp_path / "float32", plot=False)
     with pytest.warns(UserWarning, match="not deterministic"):
         decentral.resume(runs.folder, stop=6.0)
-    with jax.default_matmul_precision("highest"), pytest.warns(UserWarning, match="jax_matmul_precision"):
+    with (
+        jax.default_matmul_precision("highest"),
+        pytest.warns(UserWarning, match="jax_matmul_precision"),
+    ):
         decentral.resume(runs.folder, stop=8.0)
 
 
@@ -118,7 +127,10 @@ def test_the_script_measures_and_writes_its_page(tmp_path):
     assert "## One GPU" in text
     assert done.stdout.count("| logistic | 8 |") == 1
     # A table from another platform is kept.
-    kept["cuda"] = {"about": kept["cpu"]["about"] | {"device": "H100"}, "lines": kept["cpu"]["lines"]}
+    kept["cuda"] = {
+        "about": kept["cpu"]["about"] | {"device": "H100"},
+        "lines": kept["cpu"]["lines"],
+    }
     (tmp_path / "gpu.json").write_text(json.dumps(kept))
     subprocess.run([*command, "--only", "gossip"], env=environment, check=True, capture_output=True)
     text = (tmp_path / "gpu.md").read_text()

@@ -1,4 +1,6 @@
-"""Gradient durations that follow from the problem: measured on this machine, or derived from its FLOPs."""
+"""Gradient durations that follow from the problem: measured on this machine, or
+derived from its FLOPs.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,9 @@ def linear_model(before=lambda x: x):
 
 
 def gradient_s(problem, cluster, **options):
-    """Return the duration of a gradient in the events of a short run, after checking that the result reports it."""
+    """Return the duration of a gradient in the events of a short run, after checking that the
+    result reports it.
+    """
     result = simulate(
         problem,
         decentral.topology.named("complete", n=5),
@@ -61,15 +65,17 @@ def test_a_gradient_is_timed_once_with_all_its_micro_batches():
 def test_a_device_takes_the_flops_of_the_problem_on_a_named_network():
     compute = {"kind": "device", "name": "A100-SXM4-80GB", "efficiency": 1e-9}
     found_s = gradient_s(linear_model(), {"file": "wan_five", "compute": compute})
-    # Each of 3 micro-batches needs one product of 4 x 16 x 8 in the forward pass, and one in the backward pass.
-    # The exchanges overlap with all of it, which slows it down.
+    # Each of 3 micro-batches needs one product of 4 x 16 x 8 in the forward pass, and one in the
+    # backward pass. The exchanges overlap with all of it, which slows it down.
     slowdown = 1 + decentral.cost.Constants().interference
     assert found_s == pytest.approx(slowdown * 3 * 2 * (2 * 4 * 16 * 8) / (312e12 * 1e-9))
 
 
 @pytest.mark.parametrize("compute", [MeasuredTime(), DeviceTime("A100-SXM4-80GB")])
 def test_the_time_is_unknown_without_a_problem(compute):
-    with raises_invalid(f"cluster.compute.{'flops' if isinstance(compute, DeviceTime) else 'measured_s'}"):
+    with raises_invalid(
+        f"cluster.compute.{'flops' if isinstance(compute, DeviceTime) else 'measured_s'}"
+    ):
         Cluster(compute).gradient_rate(4)
 
 

@@ -1,4 +1,6 @@
-"""Tests of gradient-based tuning: hypergradients match finite differences, and the tuned values improve the run."""
+"""Tests of gradient-based tuning: hypergradients match finite differences, and the tuned values
+improve the run.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,9 @@ def tuned(algorithm, tune, protocol=None, problem=NOISY, **options):
 
 @pytest.mark.slow
 def test_the_tuned_values_improve_the_run():
-    """The gradient matches finite differences in float64, and a run with the best values reproduces the best objective."""
+    """The gradient matches finite differences in float64, and a run with the best values
+    reproduces the best objective.
+    """
     found = tuned(A2CiD2(optimizer=SGD), (*RATE, "eta", "alpha_tilde"), steps=12)
     assert found.gradient_error < 1e-8
     assert found.objective.shape == (13,)
@@ -43,13 +47,20 @@ def test_the_tuned_values_improve_the_run():
     assert found.improvement > 1.02
     for name, of in found.history.items():
         assert of[0] != of[found.best] == found.values[name]
-    run = decentral.simulate(NOISY, named("ring", n=N), found.algorithm, stop=8.0, record=Record(count=1))
-    assert run.metrics["distance_to_optimum"][0, -1] == pytest.approx(found.objective.min(), rel=1e-9)
+    run = decentral.simulate(
+        NOISY, named("ring", n=N), found.algorithm, stop=8.0, record=Record(count=1)
+    )
+    assert run.metrics["distance_to_optimum"][0, -1] == pytest.approx(
+        found.objective.min(), rel=1e-9
+    )
 
 
 @pytest.mark.slow
 def test_where_a_run_diverges():
-    """A divergence during tuning returns the best values so far. A divergence at the start raises an error with advice."""
+    """A divergence during tuning returns the best values so far.
+
+    A divergence at the start raises an error with advice.
+    """
     found = tuned(Gossip(optimizer=SGD | {"learning_rate": 1e-3}), RATE, step_size=1000.0, steps=12)
     assert len(found.objective) < 13
     assert np.isfinite(found.objective).all()

@@ -26,5 +26,7 @@ class Own(decentral.Algorithm):
     ],
 )
 def test_the_nearest_keyword_is_proposed(function, keyword, meant):
-    with pytest.raises(decentral.InvalidInput, match=f"no argument {keyword} .* Did you mean '{meant}'"):
+    with pytest.raises(
+        decentral.InvalidInput, match=f"no argument {keyword} .* Did you mean '{meant}'"
+    ):
         function(**{keyword: 1})

@@ -27,7 +27,9 @@ ALGORITHM = ADPSGD({"kind": "sgd", "learning_rate": 0.01}, reply=False)
 def run(bytes_per_s, *, trace=True):
     cluster = Cluster(links=Links(nic_bytes_per_s=bytes_per_s))
     ring, record = topology.named("ring", n=N), Record(count=2, trace=trace, final="model")
-    return simulate(QUADRATIC, ring, ALGORITHM, Mailbox(), cluster=cluster, stop=100.0, record=record)
+    return simulate(
+        QUADRATIC, ring, ALGORITHM, Mailbox(), cluster=cluster, stop=100.0, record=record
+    )
 
 
 @pytest.mark.slow
@@ -40,7 +42,9 @@ def test_a_saturated_link_raises_before_messages_are_allocated(kind, monkeypatch
     assert peak > 0.8 * 100 * N
 
     # There is enough memory for 50 times the state, which is less than the queued messages take.
-    monkeypatch.setattr("decentral._internal.host_memory.available_bytes", lambda: 50 * N * MODEL_BYTES)
+    monkeypatch.setattr(
+        "decentral._internal.host_memory.available_bytes", lambda: 50 * N * MODEL_BYTES
+    )
     monkeypatch.setattr(stream, "window_events", lambda total_workers: 100)
     run(100 * MODEL_BYTES, trace=kind != "streamed")
     again = partial(replay, result.trace, QUADRATIC, ALGORITHM)
@@ -52,7 +56,9 @@ def test_a_saturated_link_raises_before_messages_are_allocated(kind, monkeypatch
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="It tests the allocator of the GNU C library.")
+@pytest.mark.skipif(
+    platform.libc_ver()[0] != "glibc", reason="It tests the allocator of the GNU C library."
+)
 def test_memory_that_an_earlier_run_has_freed_counts_as_available(monkeypatch):
     def resident_bytes():
         return int(Path("/proc/self/statm").read_text().split()[1]) * mmap.PAGESIZE

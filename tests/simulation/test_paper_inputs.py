@@ -1,4 +1,6 @@
-"""What a paper needs: cool-downs, functions as rates, budgets of bytes, and the algorithm's own state and metrics."""
+"""What a paper needs: cool-downs, functions as rates, budgets of bytes, and the algorithm's own
+state and metrics.
+"""
 
 import jax.numpy as jnp
 import numpy as np
@@ -66,8 +68,12 @@ def test_a_function_of_the_step_is_a_learning_rate():
     schedule = optax.linear_schedule(1.0, 0.0, 10)
     assert descend(20, learning_rate=schedule).model()[0] == pytest.approx(5.5)
     with raises_invalid("tune.optimizer.learning_rate"):
-        decentral.compare(SLOPE, "complete", [SGD(schedule)], stop=2.0, tune={"learning_rate": [0.1, 0.2]})
-    result = simulate(SLOPE, "complete", SGD(lambda step: 2.0**-step), stop=StopAtRounds(3), record=BRIEF)
+        decentral.compare(
+            SLOPE, "complete", [SGD(schedule)], stop=2.0, tune={"learning_rate": [0.1, 0.2]}
+        )
+    result = simulate(
+        SLOPE, "complete", SGD(lambda step: 2.0**-step), stop=StopAtRounds(3), record=BRIEF
+    )
     assert result.model()[0] == pytest.approx(1.75)
 
 
@@ -104,9 +110,15 @@ def test_a_callback_sees_the_state_on_a_network_and_a_metric_can_be_the_axis():
         "callback": lambda evaluation: seen.append(evaluation.states.x),
     }
     result = simulate(problem, "complete", Counting(0.05), **options)
-    np.testing.assert_allclose(np.abs(seen[-1]).sum(1).mean(), result.metrics["length"][0, -1], rtol=1e-6)
+    np.testing.assert_allclose(
+        np.abs(seen[-1]).sum(1).mean(), result.metrics["length"][0, -1], rtol=1e-6
+    )
     baseline = simulate(problem, "complete", Gossip(0.05), stop=4.0, record=Record(count=2))
-    (axes,) = decentral.Comparison({"own": result, "baseline": baseline}).plot("loss", against="length").axes
+    (axes,) = (
+        decentral.Comparison({"own": result, "baseline": baseline})
+        .plot("loss", against="length")
+        .axes
+    )
     np.testing.assert_array_equal(axes.lines[0].get_xdata(), result.metrics["length"][0])
 
 
@@ -134,7 +146,9 @@ def test_a_state_may_start_with_a_python_float():
             return state[0], state
 
         def receive(self, state, message, mine, weight):
-            return optax.tree.add_scale(state[0], weight / 2, optax.tree.sub(message, mine)), state[1]
+            return optax.tree.add_scale(state[0], weight / 2, optax.tree.sub(message, mine)), state[
+                1
+            ]
 
         def eval_params(self, state):
             return state[0]
@@ -144,7 +158,12 @@ def test_a_state_may_start_with_a_python_float():
 
 def test_an_image_classifier_takes_the_users_partition():
     data = np.zeros((12, 4, 4, 1), np.float32), np.arange(12) % 2
-    settings = {"data": data, "network": "mlp", "batch_size": 2, "partition": [range(8), range(8, 12)]}
+    settings = {
+        "data": data,
+        "network": "mlp",
+        "batch_size": 2,
+        "partition": [range(8), range(8, 12)],
+    }
     problem = decentral.problem.image_classifier(2, validation=data, **settings)
     assert [len(shard) for shard in problem.data] == [8, 4]
     with raises_invalid("problem.partition"):

@@ -1,4 +1,6 @@
-"""Runs on real devices derive their durations from the workload, and report throughput, MFU and memory."""
+"""Runs on real devices derive their durations from the workload, and report
+throughput, MFU and memory.
+"""
 
 import pytest
 
@@ -42,7 +44,9 @@ def test_the_layout_leaves_room_for_the_state_of_the_algorithm():
     [(1, [(0,), (0,)]), (2, [(0,), (1,)]), (16, [tuple(range(8)), tuple(range(8, 16))])],
 )
 def test_opus_are_counted_per_device(workers, served):
-    assert [unit.serves for unit in load_cluster(TWO_NODES, workers=workers).optical_units] == served
+    assert [
+        unit.serves for unit in load_cluster(TWO_NODES, workers=workers).optical_units
+    ] == served
 
 
 @pytest.mark.slow
@@ -79,7 +83,8 @@ def test_a_worker_waits_for_its_slowest_replica():
 def test_slow_storage_stalls_checkpoints():
     fast, slow = (
         restart_goodput(
-            load_cluster(TWO_NODES, failures={"device_mtbf_s": 1e7, "storage_bytes_per_s": rate}), 7e9
+            load_cluster(TWO_NODES, failures={"device_mtbf_s": 1e7, "storage_bytes_per_s": rate}),
+            7e9,
         )
         for rate in (1e11, 1e8)
     )
@@ -88,7 +93,9 @@ def test_slow_storage_stalls_checkpoints():
 
 def test_a_learned_optimizer_costs_time_and_memory():
     layout = {"dp": 8, "sharding": "zero_1", "micro_batch": 1, "recompute": "none"}
-    adam, learned = (step_on(TWO_NODES, name, parallelism=layout) for name in ("all_reduce", "mulo"))
+    adam, learned = (
+        step_on(TWO_NODES, name, parallelism=layout) for name in ("all_reduce", "mulo")
+    )
     assert learned.step_s > adam.step_s
     assert learned.memory.total_bytes > adam.memory.total_bytes
 
@@ -100,11 +107,17 @@ def test_a_pipeline_runs_at_the_rate_of_its_price(streams):
     proxy = reversible_mlp(4, data="digits", stages=4, hidden=4, batch_size=4)
     cluster = {"file": "nvlink_node", "model": "7b", "workers": 4}
     result = decentral.simulate(
-        proxy, "path", decentral.PETRA(SGD), {"streams": streams}, cluster=cluster, stop=StopAtGradients(200)
+        proxy,
+        "path",
+        decentral.PETRA(SGD),
+        {"streams": streams},
+        cluster=cluster,
+        stop=StopAtGradients(200),
     )
     price = decentral.cost.price("petra", cluster, {"streams": streams})
     step = price.environment.worker_step
-    # The run includes the filling of the pipeline, and counts batches whose backward passes are still under way.
+    # The run includes the filling of the pipeline, and counts batches whose backward passes are
+    # still under way.
     assert 0.9 < result.performance.tokens_per_s / price.performance.tokens_per_s <= 1.02
     assert result.metrics["bytes"][0, -1] > 200 * step.tokens * 4096 * 2
 
@@ -112,20 +125,28 @@ def test_a_pipeline_runs_at_the_rate_of_its_price(streams):
 @pytest.mark.slow
 @pytest.mark.sample("cluster1")
 @pytest.mark.parametrize(
-    "cluster", ["a40_25gbe", decentral.Cluster(decentral.cluster.DeviceTime("A40", efficiency=1e-6))]
+    "cluster",
+    ["a40_25gbe", decentral.Cluster(decentral.cluster.DeviceTime("A40", efficiency=1e-6))],
 )
 def test_a_run_of_the_users_problem_reports_its_performance(cluster):
     own = problem.mlp(n=2, data="digits", hidden=(4,), batch_size=4, dtype="float32")
-    result = decentral.simulate(own, "ring", decentral.SGD(SGD), cluster=cluster, stop=StopAtGradients(8))
-    assert result.performance.samples_per_s == pytest.approx(8 * 4 / result.metrics["time_s"][0, -1])
+    result = decentral.simulate(
+        own, "ring", decentral.SGD(SGD), cluster=cluster, stop=StopAtGradients(8)
+    )
+    assert result.performance.samples_per_s == pytest.approx(
+        8 * 4 / result.metrics["time_s"][0, -1]
+    )
     assert 0 < result.performance.mfu < 0.5
     assert mentions(table([result]), "samples/s", "MFU", "evidence")
-    assert mentions(table([result], ["memory_bytes", "layout"]), "memory", result.performance.layout)
+    assert mentions(
+        table([result], ["memory_bytes", "layout"]), "memory", result.performance.layout
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("optimizer", "expected"), [("sgd", 12), (SGD | {"momentum": 0.9}, 8), ("adamw", 12), ("amsgrad", 16)]
+    ("optimizer", "expected"),
+    [("sgd", 12), (SGD | {"momentum": 0.9}, 8), ("adamw", 12), ("amsgrad", 16)],
 )
 @pytest.mark.parametrize("kind", ["sgd", "petra"])
 def test_the_memory_is_that_of_the_chosen_optimizer(kind, optimizer, expected):

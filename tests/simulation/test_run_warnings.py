@@ -13,7 +13,17 @@ import pytest
 import tomli_w
 
 import decentral
-from decentral import Cluster, Faults, Gossip, Record, Rendezvous, RunWarning, problem, simulate, topology
+from decentral import (
+    Cluster,
+    Faults,
+    Gossip,
+    Record,
+    Rendezvous,
+    RunWarning,
+    problem,
+    simulate,
+    topology,
+)
 from decentral.cli.main import main
 from decentral.cluster.compute import LogNormal
 from decentral.errors import DivergenceWarning
@@ -42,21 +52,32 @@ def warning_of(call):
     return result, str(warning.message)
 
 
-# -- divergence --------------------------------------------------------------------------------------------------------
+# -- divergence ------------------------------------------------------------------------------------
 
 
 def bowl(start=1.0, offset=0.0, noise=0.0):
-    """Return f(x) = x^2 / 2 + offset on 8 workers, without a known optimum. Its gradients have noise of +-``noise``."""
+    """Return f(x) = x^2 / 2 + offset on 8 workers, without a known optimum.
+
+    Its gradients have noise of +-``noise``.
+    """
     shards = np.tile([[-noise], [noise]], (8, 1, 1))
     return decentral.problem.from_sample_loss(
-        lambda x, sample: jnp.sum(x**2 / 2 + x * sample) + offset, jnp.full(1, start), shards, batch_size=1
+        lambda x, sample: jnp.sum(x**2 / 2 + x * sample) + offset,
+        jnp.full(1, start),
+        shards,
+        batch_size=1,
     )
 
 
 def descend(objective, learning_rate, stop=20.0, **options):
     """Run gradient descent with one step per second, which multiplies x by 1 - learning_rate."""
     return simulate(
-        objective, RING, decentral.SGD(sgd(learning_rate)), decentral.AllReduce(), stop=stop, **options
+        objective,
+        RING,
+        decentral.SGD(sgd(learning_rate)),
+        decentral.AllReduce(),
+        stop=stop,
+        **options,
     )
 
 
@@ -101,7 +122,9 @@ def test_a_known_optimum_and_a_streamed_run(monkeypatch):
     monkeypatch.setattr(stream, "WINDOW_EVENTS", 64)
     quadratic, messages = problem.quadratic(n=8, d=3), []
     for record in (Record(evaluate=False), Record(evaluate=False, trace=False)):
-        _, message = warning_of(lambda: simulate(quadratic, RING, Gossip(sgd(4.0)), stop=30.0, record=record))  # noqa: B023
+        _, message = warning_of(
+            lambda: simulate(quadratic, RING, Gossip(sgd(4.0)), stop=30.0, record=record)  # noqa: B023
+        )
         messages.append(message)
     assert "distance_to_optimum" in messages[0]
     assert messages[0] == messages[1]
@@ -161,21 +184,31 @@ def test_an_overshoot_that_recovers_is_no_divergence():
     assert loss[-1] < loss[0]
 
 
-# -- mixing ------------------------------------------------------------------------------------------------------------
+# -- mixing ----------------------------------------------------------------------------------------
 
 
 def events(graph, protocol, cluster=None, stop=300.0, method=None, **options):
-    """Generate the events of a run, which is when their warnings are issued, without executing them."""
+    """Generate the events of a run, which is when their warnings are issued,
+    without executing them.
+    """
     objective = problem.quadratic(n=graph.n, d=2)
     return prepare(
-        objective, graph, method or Gossip(sgd(0.01)), protocol, cluster=cluster, stop=stop, **options
+        objective,
+        graph,
+        method or Gossip(sgd(0.01)),
+        protocol,
+        cluster=cluster,
+        stop=stop,
+        **options,
     )
 
 
 def ring_with_slow_links():
     graph = nx.cycle_graph(16)
     for i in range(16):
-        graph.edges[i, (i + 1) % 16].update(latency_s=2.0 if i % 2 else 0.05, bandwidth_bytes_per_s=1e9)
+        graph.edges[i, (i + 1) % 16].update(
+            latency_s=2.0 if i % 2 else 0.05, bandwidth_bytes_per_s=1e9
+        )
     return topology.Topology.from_graph(graph)
 
 
@@ -195,7 +228,9 @@ def test_starved_edges_are_named(monkeypatch):
     events(arguments[0], Rendezvous(), *arguments[2:])  # The remedy works.
 
     monkeypatch.setattr(stream, "WINDOW_EVENTS", 1000)
-    streamed, again = warning_of(lambda: events(*arguments, record=Record(trace=False), may_stream=True))
+    streamed, again = warning_of(
+        lambda: events(*arguments, record=Record(trace=False), may_stream=True)
+    )
     assert streamed.stream is not None
     assert again == message
 
@@ -215,7 +250,9 @@ def test_a_worker_that_is_down_is_named_by_its_label():
 @pytest.mark.parametrize(("from_s", "disconnected"), [(0.0, True), (3.0, False)])
 def test_a_partition_of_a_dense_graph(from_s, disconnected):
     cluster = Cluster(compute=NOISY_COMPUTE, faults=Faults(partitions=((from_s, np.inf, 10),)))
-    _, message = warning_of(lambda: events(topology.named("complete", n=40), Rendezvous(), cluster, 150.0))
+    _, message = warning_of(
+        lambda: events(topology.named("complete", n=40), Rendezvous(), cluster, 150.0)
+    )
     assert mentions(message, "disconnected") == disconnected
     assert mentions(message, "0, 1, 2, 3", 6)
     assert "partition" in message
@@ -252,7 +289,7 @@ def test_stragglers_are_reported_only_if_mixing_is_ten_times_worse():
     assert mentions(message, "100 times")
 
 
-# -- protocols, run folders and many runs ------------------------------------------------------------------------------
+# -- protocols, run folders and many runs ----------------------------------------------------------
 
 
 @dataclasses.dataclass(frozen=True)
@@ -269,7 +306,9 @@ class Complaining(Rendezvous):
 def test_a_protocol_warns_once_with_the_name_of_the_algorithm(keep, monkeypatch):
     monkeypatch.setattr(stream, "WINDOW_EVENTS", 64)
     options = {"stop": 10.0, "seeds": 3, "record": Record(trace=keep), "name": "mine"}
-    result, message = warning_of(lambda: simulate(bowl(), RING, Gossip(sgd(0.1)), Complaining(), **options))
+    result, message = warning_of(
+        lambda: simulate(bowl(), RING, Gossip(sgd(0.1)), Complaining(), **options)
+    )
     assert message == "mine: link 3 has 10 messages queued."
     assert result.warnings == (message,)
 
@@ -279,7 +318,13 @@ def test_saturation_reaches_the_result():
     cluster = Cluster(links=decentral.Links(bandwidth_bytes_per_s=1.0))
     result, message = warning_of(
         lambda: simulate(
-            bowl(), RING, Gossip(sgd(0.1)), decentral.Mailbox(), cluster=cluster, stop=200.0, seeds=2
+            bowl(),
+            RING,
+            Gossip(sgd(0.1)),
+            decentral.Mailbox(),
+            cluster=cluster,
+            stop=200.0,
+            seeds=2,
         )
     )
     assert re.match("gossip: .* bytes/s", message)
@@ -326,7 +371,9 @@ def test_the_command_line_the_summary_and_the_report_have_each_warning_once(tmp_
 def test_tuning_is_silent_and_gives_a_diverged_trial_no_score(tmp_path):
     tables = spec(tune={"algorithm": {"optimizer": {"learning_rate": [1e-4, 0.1, 4.0]}}})
     decentral.run(tables, out=tmp_path / "run")
-    trials = json.loads((tmp_path / "run/tuning.json").read_text())["algorithms"]["gossip"]["trials"]
+    trials = json.loads((tmp_path / "run/tuning.json").read_text())["algorithms"]["gossip"][
+        "trials"
+    ]
     assert [trial["score"] is None for trial in trials] == [False, False, True]
     tables["tune"]["algorithm"]["optimizer"]["learning_rate"] = [4.0, 5.0]
     with raises_with(decentral.RunFailed, "all 2"):
@@ -335,11 +382,14 @@ def test_tuning_is_silent_and_gives_a_diverged_trial_no_score(tmp_path):
 
 @pytest.mark.slow
 def test_a_sweep_warns_once_and_never_chooses_a_diverged_run(tmp_path):
-    # Every run is below this target from the start, so the time to reach it does not reveal the divergence.
+    # Every run is below this target from the start, so the time to reach it does not
+    # reveal the divergence.
     tables = spec(record={"count": 10, "target": 1e3})
     with pytest.warns(DivergenceWarning) as caught:
         decentral.sweep(
-            tables, {"algorithm.optimizer.learning_rate": [4.0, 4.5, 5.0, 0.1]}, out=tmp_path / "sweep"
+            tables,
+            {"algorithm.optimizer.learning_rate": [4.0, 4.5, 5.0, 0.1]},
+            out=tmp_path / "sweep",
         )
     assert len(caught) == 1
     found = decentral.Sweep.load(tmp_path / "sweep")
@@ -364,4 +414,6 @@ def test_a_bfloat16_state_that_overflows_is_blamed_for_the_divergence():
         lambda updates, state, params=None: (0 * updates, state / 0),
     )
     with pytest.raises(decentral.Diverged, match="NaN or infinite"):
-        simulate(problem.quadratic(8, d=2), RING, Gossip(overflowing), stop=2.0, record=Record(count=1))
+        simulate(
+            problem.quadratic(8, d=2), RING, Gossip(overflowing), stop=2.0, record=Record(count=1)
+        )

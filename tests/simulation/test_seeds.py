@@ -13,7 +13,9 @@ class SeedAware(decentral.Gossip):
     seen_seed: float = -1.0
 
     def resolve(self, problem, environment):
-        return dataclasses.replace(super().resolve(problem, environment), seen_seed=float(environment.seed))
+        return dataclasses.replace(
+            super().resolve(problem, environment), seen_seed=float(environment.seed)
+        )
 
 
 @pytest.mark.slow
@@ -34,5 +36,7 @@ class SeedAware(decentral.Gossip):
 )
 def test_resolve_sees_each_seed(protocol, cluster):
     problem = decentral.problem.quadratic(n=4, d=2)
-    run = prepare(problem, "ring", SeedAware(0.05), protocol, cluster=cluster, stop=8.0, seeds=[3, 5])
+    run = prepare(
+        problem, "ring", SeedAware(0.05), protocol, cluster=cluster, stop=8.0, seeds=[3, 5]
+    )
     assert [algorithm.seen_seed for algorithm in run.algorithms] == [3, 5]

@@ -12,7 +12,9 @@ PROBLEM = decentral.problem.quadratic(n=4, d=2)
 
 def run(algorithm, protocol=None, stop=None, **options):
     stop = stop or decentral.StopAtRounds(5)
-    return decentral.simulate(PROBLEM, "ring", algorithm, protocol, stop=stop, record={"count": 2}, **options)
+    return decentral.simulate(
+        PROBLEM, "ring", algorithm, protocol, stop=stop, record={"count": 2}, **options
+    )
 
 
 @pytest.mark.slow

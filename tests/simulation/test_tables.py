@@ -21,7 +21,11 @@ TABLES = {
     "topology": {"kind": "erdos_renyi", "n": 5, "probability": 0.8},
     "algorithm": {"kind": "gossip", "optimizer": {"learning_rate": 0.1}},
     "protocol": {"kind": "rendezvous"},
-    "cluster": {"compute": {"kind": "exponential"}, "links": {"latency_s": 0.1}, "speeds": [1.0, 2.0]},
+    "cluster": {
+        "compute": {"kind": "exponential"},
+        "links": {"latency_s": 0.1},
+        "speeds": [1.0, 2.0],
+    },
     "stop": {"kind": "gradients", "gradients": 30},
     "record": {"count": 3},
     "devices": {"count": 1},
@@ -50,40 +54,52 @@ def test_constructors_build_what_the_spec_builds(name):
     tables, spec = read_tables(name), load_spec(name)
     for own_name, table in zip(spec.algorithm_names(), algorithm_tables(tables), strict=True):
         arguments = {
-            key: value for key, value in table.items() if key not in ("name", "constants", "protocol")
+            key: value
+            for key, value in table.items()
+            if key not in ("name", "constants", "protocol")
         }
         assert construct("algorithm", arguments) == spec.algorithms[own_name]
         protocol = table.get("protocol", tables.get("protocol", {}))
         protocol = {"kind": protocol} if isinstance(protocol, str) else protocol
-        protocol = {"kind": "poisson"} | protocol  # Only experiments on asynchronous gossip omit the kind.
+        # Only experiments on asynchronous gossip omit the kind.
+        protocol = {"kind": "poisson"} | protocol
         assert construct("protocol", protocol) == spec.protocols()[own_name]
     for category in {"cluster", "stop", "record", "devices"} & tables.keys():
         table = tables[category]
-        # A cluster file has keys beyond the arguments of Cluster, so load_cluster is its constructor.
+        # A cluster file has keys beyond the arguments of Cluster, so load_cluster is
+        # its constructor.
         is_file = category == "cluster" and (
             isinstance(table, str) or table.keys() & {"file", "optical_units"}
         )
         if category == "cluster" and tables["topology"]["kind"] == "network":
-            continue  # The topology then places the workers, which tests/cluster/test_graphs.py checks.
+            # The topology then places the workers, which tests/cluster/test_graphs.py checks.
+            continue
         workers = tables["topology"].get("n")
         built = (
-            decentral.cluster.read_cluster(table).cluster(workers) if is_file else construct(category, table)
+            decentral.cluster.read_cluster(table).cluster(workers)
+            if is_file
+            else construct(category, table)
         )
         assert built == getattr(spec.experiment(), category)
 
 
 def test_nested_tables_become_objects():
     links = {"kind": "table", "latency_s": [[0.0, 1.0], [1.0, 0.0]]}
-    cluster = Cluster(compute={"kind": "exponential", "mean_s": 2.0}, links=links, faults={"loss": 0.1})
+    cluster = Cluster(
+        compute={"kind": "exponential", "mean_s": 2.0}, links=links, faults={"loss": 0.1}
+    )
     same = Cluster(
-        Exponential(2.0), decentral.cluster.TableLinks(((0.0, 1.0), (1.0, 0.0))), decentral.Faults(loss=0.1)
+        Exponential(2.0),
+        decentral.cluster.TableLinks(((0.0, 1.0), (1.0, 0.0))),
+        decentral.Faults(loss=0.1),
     )
     assert {cluster} == {same}
 
 
 @pytest.mark.parametrize("argument", TABLES)
 @pytest.mark.parametrize(
-    "value", [[0.5], object(), Cluster, "unknown", {"kind": "unknown"}, {"kind": []}, {"unknown": 1}]
+    "value",
+    [[0.5], object(), Cluster, "unknown", {"kind": "unknown"}, {"kind": []}, {"unknown": 1}],
 )
 def test_simulate_rejects_what_is_neither_object_nor_table(argument, value):
     objects = {
@@ -127,5 +143,8 @@ def test_every_algorithm_reads_its_optimizer_and_feedback(kind):
 
 @pytest.mark.slow
 def test_simulate_reads_tables_without_pydantic():
-    program = f"import sys; sys.modules['pydantic'] = None; import decentral; decentral.simulate(**{TABLES})"
+    program = (
+        "import sys; sys.modules['pydantic'] = None; import "
+        f"decentral; decentral.simulate(**{TABLES})"
+    )
     subprocess.run([sys.executable, "-c", program], check=True)

@@ -1,4 +1,6 @@
-"""An unrolled run equals the simulation, its gradients match finite differences, and it can be vectorized."""
+"""An unrolled run equals the simulation, its gradients match finite differences, and it
+can be vectorized.
+"""
 
 from __future__ import annotations
 
@@ -31,11 +33,15 @@ def noisy(n: int = N, noise: float = 0.1):
     return quadratic(n=n, d=3, heterogeneity=1.0, noise=noise, dtype="float64")
 
 
-def prepared(algorithm, protocol=None, record=None, problem=None, cluster=None, seeds=(0,), gradients=60):
+def prepared(
+    algorithm, protocol=None, record=None, problem=None, cluster=None, seeds=(0,), gradients=60
+):
     """A simulation that has not run yet."""
     protocol, problem = protocol or Poisson(), problem or noisy()
     kind = "path" if problem.workers_per_model > 1 else "ring"
-    environment = environment_of(protocol, named(kind, n=problem.n_workers), algorithm, problem, cluster)
+    environment = environment_of(
+        protocol, named(kind, n=problem.n_workers), algorithm, problem, cluster
+    )
     traces = [protocol.timeline(environment, StopAtGradients(gradients), seed) for seed in seeds]
     return Simulation(
         replay_setup(
@@ -53,9 +59,13 @@ CRASHES = Faults(crash_every_s=1.0, down_s=0.2, on_return="reset")
 CASES = {
     "clocks": lambda: prepared(decentral.A2CiD2(optimizer=SGD), seeds=(0, 1)),
     "mixing": lambda: prepared(decentral.DPSGD(optimizer=SGD), decentral.Rounds()),
-    "local steps": lambda: prepared(decentral.DiLoCo(optimizer=SGD, local_steps=3), decentral.Rounds()),
+    "local steps": lambda: prepared(
+        decentral.DiLoCo(optimizer=SGD, local_steps=3), decentral.Rounds()
+    ),
     "one copy": lambda: prepared(decentral.SGD(optimizer=SGD), decentral.AllReduce()),
-    "overlap": lambda: prepared(decentral.ACCO(optimizer=SGD), decentral.Overlapped(), cluster=SLOW_LINKS),
+    "overlap": lambda: prepared(
+        decentral.ACCO(optimizer=SGD), decentral.Overlapped(), cluster=SLOW_LINKS
+    ),
     "in flight": lambda: prepared(
         decentral.A2CiD2(optimizer=SGD), decentral.Rendezvous(), cluster=SLOW_LINKS, seeds=(0, 1)
     ),
@@ -65,7 +75,9 @@ CASES = {
         gradients=200,
         cluster=Cluster(compute=LogNormal(mean_s=0.1, sigma=0.3), faults=CRASHES),
     ),
-    "losses": lambda: prepared(decentral.A2CiD2(optimizer=SGD), record=Record(times_s=(2.0, 3.0, 8.0))),
+    "losses": lambda: prepared(
+        decentral.A2CiD2(optimizer=SGD), record=Record(times_s=(2.0, 3.0, 8.0))
+    ),
     "pipeline": lambda: prepared(
         decentral.PETRA(optimizer=SGD),
         decentral.Pipeline(),
@@ -109,34 +121,44 @@ def test_many_runs_at_once():
     np.testing.assert_allclose(jax.jit(jax.vmap(end))(factors), alone, rtol=1e-9)
 
 
-# -- a trace as a task -------------------------------------------------------------------------------------------------
+# -- a trace as a task -----------------------------------------------------------------------------
 
 
 def small_task(algorithm=None, problem=None, steps=5):
     learned = {"kind": "learned", "meta_parameters": "hand_made"}
     data = {"x": np.random.default_rng(0).normal(size=(4, 20, 3)), "y": np.ones((4, 20))}
     line = from_sample_loss(
-        lambda w, sample: (sample["x"] @ w - sample["y"]) ** 2, np.zeros(3, np.float32), data, batch_size=4
+        lambda w, sample: (sample["x"] @ w - sample["y"]) ** 2,
+        np.zeros(3, np.float32),
+        data,
+        batch_size=4,
     )
     algorithm = algorithm or decentral.Gossip(optimizer=learned)
-    return trace_task(problem or line, named("ring", n=4), algorithm, stop=StopAtGradients(40), steps=steps)
+    return trace_task(
+        problem or line, named("ring", n=4), algorithm, stop=StopAtGradients(40), steps=steps
+    )
 
 
 @pytest.mark.slow
 def test_a_trace_as_a_task():
-    """Episodes have the same events but different random draws, and they train with the given meta-parameters."""
+    """Episodes have the same events but different random draws, and they train with the
+    given meta-parameters.
+    """
     task, meta = small_task(), load_meta_parameters("hand_made")
     assert task.max_steps == 5
 
     @jax.jit
     def episode(meta, key):
-        return jax.lax.scan(lambda state, _: task.step(meta, state), task.start(meta, key), None, 5)[1]
+        return jax.lax.scan(
+            lambda state, _: task.step(meta, state), task.start(meta, key), None, 5
+        )[1]
 
     first, again, other = (np.asarray(episode(meta, jax.random.key(k))) for k in (0, 0, 1))
     still = np.asarray(episode(jax.tree.map(jnp.zeros_like, meta), jax.random.key(0)))
     np.testing.assert_array_equal(first, again)
     assert (first != other).any()
-    np.testing.assert_allclose(still, 1, rtol=1e-6)  # Models that stay at 0 have a squared error of y^2 = 1.
+    # Models that stay at 0 have a squared error of y^2 = 1.
+    np.testing.assert_allclose(still, 1, rtol=1e-6)
 
 
 @pytest.mark.slow

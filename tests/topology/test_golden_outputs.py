@@ -20,7 +20,10 @@ def fixed(kinds):
 def test_graphs(rates, golden_output):
     def constants(kind, n):
         graph = named(kind, n=n, rate=1.7, rates=rates)
-        return graph.summary() | {"edges": graph.edges, "resistances": graph.effective_resistances()}
+        return graph.summary() | {
+            "edges": graph.edges,
+            "resistances": graph.effective_resistances(),
+        }
 
     golden_output([outcome(constants, kind, n) for kind in fixed(TOPOLOGIES) for n in SIZES])
 
@@ -48,6 +51,11 @@ def test_schedules(golden_output):
             "edge_rates": outcome(schedule.edge_rates, 1.7),
         }
 
-    graphs = [named("grid", n=6), named("star", n=5), named("complete", n=8), named("complete", n=11)]
+    graphs = [
+        named("grid", n=6),
+        named("star", n=5),
+        named("complete", n=8),
+        named("complete", n=11),
+    ]
     kinds = ["metropolis", "laplacian", "matchings", "one_peer_exponential", "base_k"]
     golden_output([outcome(matrices, kind, graph) for kind in kinds for graph in graphs])

@@ -20,7 +20,8 @@ from decentral.topology import RATES, TOPOLOGIES, Topology, named, named_directe
 from decentral.topology.rates import MAX_OPTIMAL_N, optimal_shares
 from tests.helpers.errors import raises_invalid
 
-WITHIN = 0.01  # The tolerance on the least sqrt(chi_1 chi_2). "optimal" stops at half of this if it can.
+# The tolerance on the least sqrt(chi_1 chi_2). "optimal" stops at half of this if it can.
+WITHIN = 0.01
 
 
 def sqrt_product(topology: Topology) -> float:
@@ -34,7 +35,9 @@ def sqrt_product(topology: Topology) -> float:
 
 
 def gain(kind: str, **arguments) -> float:
-    """Return the factor by which optimal rates reduce sqrt(chi_1 chi_2), relative to uniform rates."""
+    """Return the factor by which optimal rates reduce sqrt(chi_1 chi_2), relative
+    to uniform rates.
+    """
     uniform, optimal = (named(kind, rates=rates, **arguments) for rates in ("uniform", "optimal"))
     return sqrt_product(uniform) / sqrt_product(optimal)
 
@@ -49,7 +52,7 @@ def graphs(draw: st.DrawFn) -> nx.Graph:
     return graph
 
 
-# -- the prototype's values --------------------------------------------------------------------------------------------
+# -- the prototype's values ------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -68,7 +71,9 @@ def test_gains_of_the_prototype(kind, arguments, prototype):
 
 @pytest.mark.slow
 def test_geometric_graphs_gain_as_much_as_the_prototypes():
-    """The prototype's graph is unknown, but its gain of 1.92 is within the range of three graphs of the same kind."""
+    """The prototype's graph is unknown, but its gain of 1.92 is within the range of three graphs
+    of the same kind.
+    """
     gains = [gain("random_geometric", n=32, seed=seed) for seed in (0, 1, 2)]
     assert min(gains) < 1.92 < max(gains)
 
@@ -79,14 +84,15 @@ def test_edge_transitive_graphs_have_uniform_rates(kind):
     np.testing.assert_array_equal(optimal.edge_rates, uniform.edge_rates)
 
 
-# -- independent checks of the optimum ---------------------------------------------------------------------------------
+# -- independent checks of the optimum -------------------------------------------------------------
 
 
 def semidefinite_optimum(topology: Topology) -> float:
     """The least sqrt(chi_1 chi_2) over rates of sum 1 at most, by an interior-point method.
 
-    lambda_2 >= a is M >= a I for the Laplacian M on the complement of the ones. R_e <= 1/c for all e: there is W >= c^2
-    M^{-1}, which is [[M, c I], [c I, W]] >= 0, with b_e W b_e <= c. Then chi_1 chi_2 = 1/(2 a c).
+    lambda_2 >= a is M >= a I for the Laplacian M on the complement of the ones. R_e <= 1/c for all
+    e: there is W >= c^2 M^{-1}, which is [[M, c I], [c I, W]] >= 0, with b_e W b_e <= c. Then chi_1
+    chi_2 = 1/(2 a c).
     """
     import cvxpy as cp
 
@@ -106,14 +112,19 @@ def semidefinite_optimum(topology: Topology) -> float:
     ]
     problem = cp.Problem(cp.Maximize(cp.geo_mean(cp.hstack([least, conductance]))), constraints)
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # The solver warns that it "may be inaccurate", but 1 % suffices.
+        # The solver warns that it "may be inaccurate", but 1 % suffices.
+        warnings.simplefilter("ignore")
         return 1 / (math.sqrt(2) * problem.solve(solver=cp.CLARABEL))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "arguments"),
-    [("barbell", {"n": 12}), ("random_geometric", {"n": 14, "seed": 1}), ("watts_strogatz", {"n": 30})],
+    [
+        ("barbell", {"n": 12}),
+        ("random_geometric", {"n": 14, "seed": 1}),
+        ("watts_strogatz", {"n": 30}),
+    ],
 )
 def test_optimal_is_that_of_a_semidefinite_program(kind, arguments):
     topology = named(kind, rates="optimal", **arguments).with_total_rate(1.0)
@@ -122,7 +133,9 @@ def test_optimal_is_that_of_a_semidefinite_program(kind, arguments):
 
 @pytest.mark.slow
 def test_the_bound_is_below_what_other_rates_reach():
-    """Random rates never beat the lower bound that is returned with the optimum, and that bound is within 1 %."""
+    """Random rates never beat the lower bound that is returned with the optimum, and that
+    bound is within 1 %.
+    """
     topology, rng = named("random_geometric", n=20, seed=5), np.random.default_rng(0)
     shares, excess = optimal_shares(topology.n, topology.edges.tobytes())
     assert 0 <= excess <= WITHIN
@@ -135,7 +148,7 @@ def test_the_bound_is_below_what_other_rates_reach():
         assert score(shares * np.exp(0.02 * rng.standard_normal(len(shares)))) >= least
 
 
-# -- properties --------------------------------------------------------------------------------------------------------
+# -- properties ------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -152,7 +165,9 @@ def test_optimal_is_never_worse(graph):
 def test_names_of_workers_do_not_matter(graph, random):
     names = list(graph)
     random.shuffle(names)
-    renamed = nx.relabel_nodes(graph, {node: f"node {name}" for node, name in zip(graph, names, strict=True)})
+    renamed = nx.relabel_nodes(
+        graph, {node: f"node {name}" for node, name in zip(graph, names, strict=True)}
+    )
     found = [Topology.from_graph(g, rates="optimal") for g in (graph, renamed)]
     assert sqrt_product(found[0]) == pytest.approx(sqrt_product(found[1]), rel=WITHIN)
 
@@ -165,7 +180,7 @@ def test_the_total_rate_is_kept(kind, rates):
     assert topology.total_rate == pytest.approx(24.0, rel=1e-14)
 
 
-# -- shares ------------------------------------------------------------------------------------------------------------
+# -- shares ----------------------------------------------------------------------------------------
 
 
 def test_degree_rates_are_those_of_workers_that_pick_a_neighbor():
@@ -179,10 +194,14 @@ def test_degree_rates_are_those_of_workers_that_pick_a_neighbor():
 def test_a_doubled_edge_counts_twice_but_not_for_optimal():
     graph = nx.path_graph(3)
     graph.edges[0, 1]["multiplicity"] = 2
-    uniform, degree, optimal = (Topology.from_graph(graph, rates=rates).edge_rates for rates in RATES)
+    uniform, degree, optimal = (
+        Topology.from_graph(graph, rates=rates).edge_rates for rates in RATES
+    )
     np.testing.assert_allclose(uniform, [1.0, 0.5])
     np.testing.assert_allclose(degree, [2 / 2 * (1 / 2 + 1 / 3), 1 / 2 * (1 / 3 + 1)])
-    np.testing.assert_allclose(optimal, Topology.from_graph(nx.path_graph(3), rates="optimal").edge_rates)
+    np.testing.assert_allclose(
+        optimal, Topology.from_graph(nx.path_graph(3), rates="optimal").edge_rates
+    )
 
 
 def test_default_is_uniform():

@@ -46,7 +46,7 @@ def make(kind: str) -> Schedule:
     return SCHEDULES[kind](graph)
 
 
-# -- every schedule ----------------------------------------------------------------------------------------------------
+# -- every schedule --------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -81,13 +81,17 @@ def test_undirected_rounds_have_pairs_and_clocks(kind):
 
 def test_one_graph_all_the_time():
     ring = named("ring", n=6)
-    np.testing.assert_array_equal(SCHEDULES["metropolis"](ring)[7].toarray(), ring.metropolis().toarray())
+    np.testing.assert_array_equal(
+        SCHEDULES["metropolis"](ring)[7].toarray(), ring.metropolis().toarray()
+    )
     weights = SCHEDULES["uniform_neighbors"](named("star", n=4))[0].toarray()
     assert weights[1, 1] == pytest.approx(3 / 4)
-    np.testing.assert_allclose(SCHEDULES["uniform_neighbors"](ring)[0].toarray()[0, [0, 1, 5]], 1 / 3)
+    np.testing.assert_allclose(
+        SCHEDULES["uniform_neighbors"](ring)[0].toarray()[0, [0, 1, 5]], 1 / 3
+    )
 
 
-# -- matchings ---------------------------------------------------------------------------------------------------------
+# -- matchings -------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("kind", sorted(TOPOLOGIES))
@@ -110,7 +114,9 @@ def test_a_ring_has_two_matchings_or_three():
 
 def test_edges_at_rest_are_in_no_matching():
     broken = named("ring", n=6).with_edge_rates(np.where(np.arange(6) == 1, 0.0, 1.0))
-    np.testing.assert_array_equal(SCHEDULES["matchings"](broken).union().edges, named("path", n=6).edges)
+    np.testing.assert_array_equal(
+        SCHEDULES["matchings"](broken).union().edges, named("path", n=6).edges
+    )
 
 
 def test_what_can_run_as_pairwise_exchanges():
@@ -121,7 +127,7 @@ def test_what_can_run_as_pairwise_exchanges():
     assert not make("metropolis").matchings_only
 
 
-# -- exact averages in finite time -------------------------------------------------------------------------------------
+# -- exact averages in finite time -----------------------------------------------------------------
 
 
 @pytest.mark.parametrize("directed", [False, True])
@@ -138,7 +144,8 @@ def test_one_peer_exponential_averages_exactly_at_powers_of_two(directed):
 def test_directed_one_peer_exponential_takes_any_number():
     schedule = SCHEDULES["one_peer_exponential"](named("ring", n=6), directed=True)
     assert schedule.period == 3
-    np.testing.assert_allclose(product(schedule).sum(axis=0), 1)  # doubly stochastic, though not exact
+    # doubly stochastic, though not exact
+    np.testing.assert_allclose(product(schedule).sum(axis=0), 1)
     assert np.ptp(product(schedule)) > 0.01
 
 
@@ -159,7 +166,7 @@ def test_base_k_takes_the_hypercube_and_its_relatives_where_they_exist():
     assert SCHEDULES["base_k"](9, k=8).period == 1  # One round on the complete graph suffices.
 
 
-# -- drawn graphs ------------------------------------------------------------------------------------------------------
+# -- drawn graphs ----------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -200,13 +207,15 @@ def test_rounds_of_your_own():
         SCHEDULES["one_peer_exponential"](3, directed=True).pairs(0)
 
 
-# -- directed topologies -----------------------------------------------------------------------------------------------
+# -- directed topologies ---------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("kind", DIRECTED)
 @pytest.mark.parametrize("n", [2, 5, 16])
 def test_directed_graphs_by_name(kind, n):
-    topology = named_directed(kind, n=n, **({"degree": min(3, n - 1)} if kind == "random_digraph" else {}))
+    topology = named_directed(
+        kind, n=n, **({"degree": min(3, n - 1)} if kind == "random_digraph" else {})
+    )
     assert nx.is_strongly_connected(nx.DiGraph(topology.arcs.tolist()))
     start, targets = neighbors(topology)
     assert (start.dtype, targets.dtype) == (np.int64, np.int32)
@@ -221,7 +230,9 @@ def test_directed_graphs_by_name(kind, n):
 
 
 def test_directed_graphs_have_the_arcs_of_their_definition():
-    np.testing.assert_array_equal(named_directed("directed_ring", n=3).arcs, [[0, 1], [1, 2], [2, 0]])
+    np.testing.assert_array_equal(
+        named_directed("directed_ring", n=3).arcs, [[0, 1], [1, 2], [2, 0]]
+    )
     assert neighbors(named_directed("directed_exponential", n=6))[1][:3].tolist() == [1, 2, 4]
     drawn = [named_directed("random_digraph", n=30, degree=4, seed=seed) for seed in (0, 1)]
     assert set(drawn[0].out_degrees) == {4}
@@ -256,7 +267,7 @@ def test_neighbors_of_an_undirected_topology_are_those_of_edges_in_use():
     assert neighbors(ring)[1].tolist() == [1, 2, 0]
 
 
-# -- invalid input -----------------------------------------------------------------------------------------------------
+# -- invalid input ---------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -266,13 +277,25 @@ def test_neighbors_of_an_undirected_topology_are_those_of_edges_in_use():
             lambda: in_turn(5, [(0, 1)], [(2, 3), (3, 4)]),
             raises_invalid("schedule", 2, 0, 1, 5),
         ),
-        (lambda: Schedule.of([[1, 0, 0], [0.5, 0.5, 0], [0, 0.5, 0.5]]), raises_invalid("schedule", 3)),
+        (
+            lambda: Schedule.of([[1, 0, 0], [0.5, 0.5, 0], [0, 0.5, 0.5]]),
+            raises_invalid("schedule", 3),
+        ),
         (lambda: in_turn(3), raises_invalid("schedule.rounds")),
-        (lambda: SCHEDULES["one_peer_exponential"](6), raises_invalid("topology.n", "base_k", got=6)),
-        (lambda: SCHEDULES["one_peer_exponential"](8, directed=1), raises_invalid("schedule.directed")),
+        (
+            lambda: SCHEDULES["one_peer_exponential"](6),
+            raises_invalid("topology.n", "base_k", got=6),
+        ),
+        (
+            lambda: SCHEDULES["one_peer_exponential"](8, directed=1),
+            raises_invalid("schedule.directed"),
+        ),
         (lambda: SCHEDULES["base_k"](6, k=6), raises_invalid("schedule.k", 1, 5)),
         (lambda: SCHEDULES["base_k"](1), raises_invalid("topology.n", 2, got=1)),
-        (lambda: SCHEDULES["matcha"](named("ring", n=4), budget=0), raises_invalid("schedule.budget", got=0)),
+        (
+            lambda: SCHEDULES["matcha"](named("ring", n=4), budget=0),
+            raises_invalid("schedule.budget", got=0),
+        ),
         (
             lambda: SCHEDULES["matcha"](named("ring", n=64), budget=0.1, rounds=1),
             raises_invalid("schedule", 64),
@@ -299,7 +322,10 @@ def test_neighbors_of_an_undirected_topology_are_those_of_edges_in_use():
             lambda: Schedule("mine", 2, (sp.csr_matrix([[np.nan, 1], [1, 0]]),)),
             raises_invalid("schedule.rounds[0]", "nan"),
         ),
-        (lambda: Schedule("mine", 2, (sp.csr_matrix((2, 2)),)), raises_invalid("schedule.rounds[0]")),
+        (
+            lambda: Schedule("mine", 2, (sp.csr_matrix((2, 2)),)),
+            raises_invalid("schedule.rounds[0]"),
+        ),
         (
             lambda: named_directed("directed_rign", n=4),
             raises_invalid("topology.kind", "'directed_ring'", got="directed_rign"),
@@ -333,7 +359,10 @@ def test_neighbors_of_an_undirected_topology_are_those_of_edges_in_use():
             lambda: DirectedTopology("mine", 3, np.array([[1, 2], [0, 1], [2, 0]])),
             raises_invalid("arcs", got=[[1, 2], [0, 1], [2, 0]]),
         ),
-        (lambda: DirectedTopology("mine", 2, np.array([[0.0, 1.0]])), raises_invalid("arcs", "float64")),
+        (
+            lambda: DirectedTopology("mine", 2, np.array([[0.0, 1.0]])),
+            raises_invalid("arcs", "float64"),
+        ),
     ],
 )
 def test_invalid_schedules_are_rejected_with_the_allowed_values(call, rejected):

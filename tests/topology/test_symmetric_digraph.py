@@ -13,11 +13,15 @@ STAR = nx.star_graph(3)
 def losses(graph, algorithm, protocol=None):
     problem = decentral.problem.quadratic(n=4, d=2)
     record = decentral.Record(count=2)
-    return decentral.simulate(problem, graph, algorithm, protocol, stop=10.0, record=record).metrics["loss"]
+    return decentral.simulate(
+        problem, graph, algorithm, protocol, stop=10.0, record=record
+    ).metrics["loss"]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("algorithm", [decentral.DPSGD(SGD), decentral.Gossip(SGD)], ids=["mix", "exchange"])
+@pytest.mark.parametrize(
+    "algorithm", [decentral.DPSGD(SGD), decentral.Gossip(SGD)], ids=["mix", "exchange"]
+)
 def test_undirected_methods_run_as_on_the_undirected_graph(algorithm):
     np.testing.assert_array_equal(losses(STAR.to_directed(), algorithm), losses(STAR, algorithm))
 

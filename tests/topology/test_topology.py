@@ -1,6 +1,8 @@
-"""Tests of topologies: published constants, mixing matrices, large graphs, user-defined graphs, and invalid input.
+"""Tests of topologies: published constants, mixing matrices, large graphs, user-defined graphs,
+and invalid input.
 
-"The table" holds chi_1 and chi_2 as the authors of A2CiD2 compute them, checked independently in float64.
+"The table" holds chi_1 and chi_2 as the authors of A2CiD2 compute them, checked
+independently in float64.
 """
 
 from __future__ import annotations
@@ -67,12 +69,14 @@ def topologies(draw: st.DrawFn) -> Topology:
 
 
 def unequal_rates(topology: Topology, seed: int = 0) -> Topology:
-    """Return a copy of a topology with each rate multiplied by a random factor between 0.5 and 1.5."""
+    """Return a copy of a topology with each rate multiplied by a random factor
+    between 0.5 and 1.5.
+    """
     factors = 0.5 + np.random.default_rng(seed).random(len(topology.edges))
     return topology.with_edge_rates(topology.edge_rates * factors)
 
 
-# -- constants of the papers ---------------------------------------------------------------------------------
+# -- constants of the papers -----------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("kind", "n", "chi_1", "chi_2"), TABLE)
@@ -96,7 +100,9 @@ def test_target_a8_chi_of_sixteen_workers_to_eight_digits():
 @pytest.mark.slow
 @pytest.mark.parametrize("n", [2, 3, 5, 16, 100, 1000])
 def test_closed_forms_of_ring_complete_star_and_path(n):
-    """At total rate 1, chi_2 is (n - 1)/2 for these graphs, and chi_1 follows from the textbook value of lambda_2."""
+    """At total rate 1, chi_2 is (n - 1)/2 for these graphs, and chi_1 follows from the textbook
+    value of lambda_2.
+    """
     half = (n - 1) / 2
     for kind, edges, second_eigenvalue in (
         ("ring", n if n > 2 else 1, 2 - 2 * math.cos(2 * math.pi / n) if n > 2 else 2),
@@ -147,7 +153,9 @@ def test_target_c2_chi_scale_as_one_over_the_rate(kind):
     one, two = named(kind, n=16), named(kind, n=16, rate=2.0)
     assert (one.total_rate, two.total_rate) == pytest.approx((8, 16), rel=1e-14)
     assert (two.chi_1, two.chi_2) == pytest.approx((one.chi_1 / 2, one.chi_2 / 2), rel=1e-12)
-    assert (two.chi_1_unit, two.chi_2_unit) == pytest.approx((one.chi_1_unit, one.chi_2_unit), rel=1e-12)
+    assert (two.chi_1_unit, two.chi_2_unit) == pytest.approx(
+        (one.chi_1_unit, one.chi_2_unit), rel=1e-12
+    )
 
 
 @pytest.mark.parametrize("kind", TOPOLOGIES)
@@ -175,7 +183,9 @@ def test_laplacian_chi_and_resistances_are_those_of_the_definition(topology):
     np.testing.assert_allclose(topology.effective_resistances(), resistances, rtol=1e-7)
     assert topology.chi_2 == pytest.approx(resistances.max() / 2, rel=1e-7)
     assert topology.chi_1 == pytest.approx(1 / np.linalg.eigvalsh(laplacian)[1], rel=1e-7)
-    assert topology.edge_rates @ topology.effective_resistances() == pytest.approx(topology.n - 1, rel=1e-9)
+    assert topology.edge_rates @ topology.effective_resistances() == pytest.approx(
+        topology.n - 1, rel=1e-9
+    )
 
 
 def test_effective_resistances_agree_with_networkx():
@@ -188,7 +198,7 @@ def test_effective_resistances_agree_with_networkx():
     np.testing.assert_allclose(topology.effective_resistances(), expected, rtol=1e-9)
 
 
-# -- mixing matrices -----------------------------------------------------------------------------------------
+# -- mixing matrices -------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -203,8 +213,13 @@ def test_mixing_matrices_are_symmetric_doubly_stochastic_and_follow_the_edges(to
 
 
 def test_mixing_weights_around_a_hub():
-    """Both rules give the edges of a hub of degree 3 the weight 1/4. Far from the hub, only the max-degree rule does."""
-    np.testing.assert_allclose(named("star", n=4).metropolis().toarray()[0], [0.25, 0.25, 0.25, 0.25])
+    """Both rules give the edges of a hub of degree 3 the weight 1/4.
+
+    Far from the hub, only the max-degree rule does.
+    """
+    np.testing.assert_allclose(
+        named("star", n=4).metropolis().toarray()[0], [0.25, 0.25, 0.25, 0.25]
+    )
     path = nx.path_graph(5)
     path.add_edge(1, 5)  # node 1 gets degree 3
     topology = Topology.from_graph(path)
@@ -214,7 +229,9 @@ def test_mixing_weights_around_a_hub():
 
 
 def test_spectral_gap_is_that_of_the_metropolis_matrix():
-    assert named("ring", n=16).spectral_gap == pytest.approx(2 / 3 * (1 - math.cos(math.pi / 8)), rel=1e-9)
+    assert named("ring", n=16).spectral_gap == pytest.approx(
+        2 / 3 * (1 - math.cos(math.pi / 8)), rel=1e-9
+    )
     assert named("complete", n=16).spectral_gap == 1
     # K_{8,8}: eigenvalues 1, 1/9 and 1 - 16/9; the largest in absolute value is the negative one
     assert Topology.from_graph(nx.complete_bipartite_graph(8, 8)).spectral_gap == pytest.approx(
@@ -222,12 +239,13 @@ def test_spectral_gap_is_that_of_the_metropolis_matrix():
     )
 
 
-# -- scale ---------------------------------------------------------------------------------------------------
+# -- scale -----------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "kind", ["ring", "path", "barbell", "grid", "hypercube", "random_regular", "random_geometric", "star"]
+    "kind",
+    ["ring", "path", "barbell", "grid", "hypercube", "random_regular", "random_geometric", "star"],
 )
 def test_sparse_methods_agree_with_dense_ones(kind, monkeypatch):
     n = 256
@@ -274,7 +292,9 @@ def test_estimated_chi_2_is_within_its_stated_error(kind, monkeypatch):
 
 @pytest.mark.slow
 def test_the_stated_error_covers_the_maximum_also_where_the_worst_edge_was_not_found():
-    """With one candidate among nearly equal edges, the maximum is missed, but the bound still holds."""
+    """With one candidate among nearly equal edges, the maximum is missed, but the
+    bound still holds.
+    """
     missed = []
     for seed in range(5):
         topology = named("random_regular", n=400, seed=seed)
@@ -282,7 +302,11 @@ def test_the_stated_error_covers_the_maximum_also_where_the_worst_edge_was_not_f
         estimate = spectra.estimated_resistances(
             topology.laplacian, topology.edges, topology.edge_rates, candidates=1
         )
-        assert estimate.largest * (1 - 1e-9) <= true <= estimate.largest * (1 + estimate.relative_error)
+        assert (
+            estimate.largest * (1 - 1e-9)
+            <= true
+            <= estimate.largest * (1 + estimate.relative_error)
+        )
         missed.append(true > estimate.largest * 1.001)
     assert any(missed)
 
@@ -295,7 +319,9 @@ def test_estimates_repeat(monkeypatch):
 
 
 @pytest.mark.parametrize("kind", ["ring", "complete", "hypercube", "torus", "star", "path"])
-def test_chi_2_of_edge_transitive_graphs_and_trees_is_exact_at_any_size_by_foster(kind, monkeypatch):
+def test_chi_2_of_edge_transitive_graphs_and_trees_is_exact_at_any_size_by_foster(
+    kind, monkeypatch
+):
     n = 256
     topology = named(kind, n=n)
     expected = spectra.exact_resistances(topology.laplacian, topology.edges)
@@ -317,7 +343,9 @@ def test_only_graphs_that_are_edge_transitive_are_taken_for_such():
     chord.add_edge(3, 40)
     rewired = nx.convert_node_labels_to_integers(nx.hypercube_graph(4), ordering="sorted")
     rewired = nx.double_edge_swap(rewired, seed=1)
-    detour = nx.convert_node_labels_to_integers(nx.grid_2d_graph(5, 5, periodic=True), ordering="sorted")
+    detour = nx.convert_node_labels_to_integers(
+        nx.grid_2d_graph(5, 5, periodic=True), ordering="sorted"
+    )
     detour.remove_edge(0, 1)
     detour.add_edge(0, 2)
     others = [
@@ -380,7 +408,7 @@ def test_a_hundred_thousand_workers_can_be_built(kind):
     assert named(kind, n=100_000).n == 100_000
 
 
-# -- the named graphs ----------------------------------------------------------------------------------------
+# -- the named graphs ------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("kind", TOPOLOGIES)
@@ -419,7 +447,9 @@ def test_named_graphs_have_the_edges_of_their_definition(kind, arguments, refere
     np.testing.assert_array_equal(named(kind, n=16, **arguments).edges, expected.edges)
 
 
-@pytest.mark.parametrize("kind", ["random_geometric", "erdos_renyi", "random_regular", "watts_strogatz"])
+@pytest.mark.parametrize(
+    "kind", ["random_geometric", "erdos_renyi", "random_regular", "watts_strogatz"]
+)
 def test_another_seed_gives_another_random_graph(kind):
     assert not nx.utils.graphs_equal(TOPOLOGIES[kind](40, seed=0), TOPOLOGIES[kind](40, seed=1))
 
@@ -440,11 +470,13 @@ def test_random_geometric_chains_its_components_on_request():
 
 
 def test_default_random_graphs_are_connected_with_high_probability():
-    assert all(nx.is_connected(random_geometric(300, connect=False, seed=seed)) for seed in range(10))
+    assert all(
+        nx.is_connected(random_geometric(300, connect=False, seed=seed)) for seed in range(10)
+    )
     assert all(nx.is_connected(erdos_renyi(300, seed=seed)) for seed in range(10))
 
 
-# -- user graphs ---------------------------------------------------------------------------------------------
+# -- user graphs -----------------------------------------------------------------------------------
 
 
 def test_workers_are_the_nodes_in_the_graphs_own_order_and_keep_their_names():
@@ -458,7 +490,10 @@ def test_integer_nodes_in_another_order_warn():
     with warns_with(UserWarning, "worker 1", "node 2"):
         topology = Topology.from_graph(graph := nx.Graph([(0, 2), (2, 1)]))
     assert topology.labels == (0, 2, 1)
-    assert Topology.from_graph(nx.compose(nx.empty_graph(3), graph)).edges.tolist() == [[0, 2], [1, 2]]
+    assert Topology.from_graph(nx.compose(nx.empty_graph(3), graph)).edges.tolist() == [
+        [0, 2],
+        [1, 2],
+    ]
 
 
 def to_networkx_and_back() -> list[Topology]:
@@ -529,12 +564,17 @@ def test_summary_survives_json():
         summary = topology.summary()
         assert json.loads(json.dumps(summary)) == summary
     assert set(summary) >= {"n", "edges", "chi_1", "chi_2", "spectral_gap"}
-    assert {"rate", "chi_2_exact", "chi_2_relative_error", "chi_1_unit", "chi_2_unit", "dadao_rate"} <= set(
-        summary
-    )
+    assert {
+        "rate",
+        "chi_2_exact",
+        "chi_2_relative_error",
+        "chi_1_unit",
+        "chi_2_unit",
+        "dadao_rate",
+    } <= set(summary)
 
 
-# -- invalid input -------------------------------------------------------------------------------------------
+# -- invalid input ---------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -559,7 +599,11 @@ def test_summary_survives_json():
         ("grid", {"rows": 5}, raises_invalid("topology.rows", 16, got=5)),
         ("random_regular", {"n": 15, "degree": 3}, raises_invalid("topology.degree", 15, got=3)),
         ("random_regular", {"degree": 16}, raises_invalid("topology.degree", 15, got=16)),
-        ("watts_strogatz", {"degree": 3}, raises_invalid("topology.degree", "watts_strogatz", got=3)),
+        (
+            "watts_strogatz",
+            {"degree": 3},
+            raises_invalid("topology.degree", "watts_strogatz", got=3),
+        ),
         (
             "watts_strogatz",
             {"rewiring_probability": 1.5},
@@ -618,7 +662,8 @@ def test_unusable_rates_are_rejected(rates, rejected):
 
 
 @pytest.mark.parametrize(
-    "edges", [[[1, 0], [1, 2]], [[1, 2], [0, 1]], [[0, 1], [0, 1], [1, 2]], [[0, 1], [1, 3]], [[0, 1, 2]]]
+    "edges",
+    [[[1, 0], [1, 2]], [[1, 2], [0, 1]], [[0, 1], [0, 1], [1, 2]], [[0, 1], [1, 3]], [[0, 1, 2]]],
 )
 def test_edges_out_of_order_or_range_are_rejected(edges):
     with raises_invalid("edges"):
@@ -644,6 +689,7 @@ def test_rates_too_uneven_for_float64_are_rejected_instead_of_giving_noise():
 @pytest.mark.slow
 def test_the_subpackage_never_imports_jax():
     program = (
-        "import sys, decentral.topology as t; t.named('ring', n=8).summary(); sys.exit('jax' in sys.modules)"
+        "import sys, decentral.topology as t; t.named('ring', n=8).summary(); "
+        "sys.exit('jax' in sys.modules)"
     )
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0

@@ -1,4 +1,6 @@
-"""The import of event logs: valid logs, invalid logs, and the round trip through an exported file."""
+"""The import of event logs: valid logs, invalid logs, and the round trip through
+an exported file.
+"""
 
 import numpy as np
 import pytest
@@ -69,7 +71,9 @@ def test_it_can_be_replayed(tmp_path):
 
 
 def test_first_in_first_out_and_by_id(tmp_path):
-    """Sends and receives between the same two workers are matched in order without ids, and by id otherwise."""
+    """Sends and receives between the same two workers are matched in order without ids, and
+    by id otherwise.
+    """
     trace = read(
         tmp_path,
         """
@@ -153,7 +157,8 @@ def test_npz(tmp_path):
         peer=[-1, 1, 0],
         id=[-1, 7, 7],
     )
-    assert events(import_trace(tmp_path / "log.npz")) == [  # Times are counted from the first event.
+    # Times are counted from the first event.
+    assert events(import_trace(tmp_path / "log.npz")) == [
         (0.0, "gradient", 0),
         (0.5, "send", 0, 0),
         (0.5, "receive", 1, 0),
@@ -170,12 +175,16 @@ time_s, op, worker, peer, duration_s
 
 @pytest.mark.parametrize("second", [0, 60, 10_000, 1_731_000_000])
 def test_the_clock_of_a_log_does_not_matter(second, tmp_path):
-    """Times count from the start of the first gradient, to the nanosecond. A stop may use this clock or that of the log."""
+    """Times count from the start of the first gradient, to the nanosecond.
+
+    A stop may use this clock or that of the log.
+    """
     text = CLOCK.format(second, second, second)
     trace = read(tmp_path, text)
     np.testing.assert_allclose(trace.time_s, [0.5, 0.625000002, 0.750000003], rtol=1e-15)
     protocol = decentral.Recorded(str(tmp_path / "log.csv"))
-    assert protocol.environment(PAIR, Requirements()).time_unit_s == pytest.approx(0.75)  # one gradient each
+    # one gradient each
+    assert protocol.environment(PAIR, Requirements()).time_unit_s == pytest.approx(0.75)
     for stop, end_s, counts in (
         (0.7, 0.7, [1, 1]),
         (second + 0.7, 0.7, [1, 1]),
@@ -231,7 +240,10 @@ HEAD = "time_s, op, worker, peer, id\n"
         (HEAD + "1,gradient,0,,\nnan,gradient,1,,", raises_invalid("time_s", 2, "nan")),
         (HEAD + "-1,gradient,0,,", raises_invalid("time_s", 0, 1)),
         (HEAD + "soon,gradient,0,,", raises_invalid("time_s", 1, got="soon")),
-        (HEAD + "1,gradient,0,,\n1,gradeint,1,,", raises_invalid("op", 2, "'gradient'", got="gradeint")),
+        (
+            HEAD + "1,gradient,0,,\n1,gradeint,1,,",
+            raises_invalid("op", 2, "'gradient'", got="gradeint"),
+        ),
         (HEAD + "1,average,0,,\n1,gradient,1,,", raises_invalid("op", 1, got="average")),
         (HEAD + "1,send,0,1,\n2,receive,1,0,\n3,receive,1,0,", raises_invalid("op", 1, 0, 3)),
         (HEAD + "1,send,0,1,a\n2,receive,1,0,b", raises_invalid("op", 1, 0, 2)),
@@ -255,9 +267,15 @@ HEAD = "time_s, op, worker, peer, id\n"
             "time_s,op,wroker\n1,gradient,0",
             raises_invalid("columns", "'worker'", got=["op", "time_s", "wroker"]),
         ),
-        ("t,op,worker\n1,gradient,0", raises_invalid("columns", "'time_s'", got=["op", "t", "worker"])),
+        (
+            "t,op,worker\n1,gradient,0",
+            raises_invalid("columns", "'time_s'", got=["op", "t", "worker"]),
+        ),
         ("", raises_invalid("columns", got=[])),
-        (HEAD.strip() + ",duration_s\n1,gradient,0,,,-2", raises_invalid("duration_s", 1, got=-2.0)),
+        (
+            HEAD.strip() + ",duration_s\n1,gradient,0,,,-2",
+            raises_invalid("duration_s", 1, got=-2.0),
+        ),
     ],
 )
 def test_invalid_logs_are_rejected(text, rejected, tmp_path):
@@ -286,7 +304,10 @@ def test_files_that_cannot_be_read(tmp_path):
 
 
 def test_one_sided_messages_are_rejected_if_the_algorithm_conserves_a_sum(tmp_path):
-    read(tmp_path, "time_s, op, worker, peer, id\n1, gradient, 0,,\n1, send, 0,, 7\n2, receive, 1,, 7")
+    read(
+        tmp_path,
+        "time_s, op, worker, peer, id\n1, gradient, 0,,\n1, send, 0,, 7\n2, receive, 1,, 7",
+    )
     recorded = decentral.Recorded(str(tmp_path / "log.csv"))
     recorded.environment(PAIR, Requirements(patterns=("push",)))
     with raises_invalid("protocol"):

@@ -17,7 +17,8 @@ from decentral.trace.trace import Trace
 from tests.helpers.errors import raises_invalid
 from tests.helpers.random_traces import ANSWERED, GROUPS, RING, N, matrix, traces
 
-# Random traces may have overlapping exchanges. Both executors then use the weight 1, which is all that matters here.
+# Random traces may have overlapping exchanges. Both executors then use the weight 1, which is all
+# that matters here.
 pytestmark = pytest.mark.filterwarnings("ignore:These events have overlapping exchanges")
 # every example compiles: shrinking one would take minutes
 NO_SHRINKING = (
@@ -25,7 +26,9 @@ NO_SHRINKING = (
     Phase.reuse,
     Phase.generate,
 )
-ALGORITHM = A2CiD2(optimizer={"kind": "sgd", "learning_rate": 0.1, "momentum": 0.9}, eta=0.3, alpha_tilde=0.9)
+ALGORITHM = A2CiD2(
+    optimizer={"kind": "sgd", "learning_rate": 0.1, "momentum": 0.9}, eta=0.3, alpha_tilde=0.9
+)
 
 
 def final(trace, executor, algorithm=ALGORITHM):
@@ -41,7 +44,9 @@ def final(trace, executor, algorithm=ALGORITHM):
 @given(st.lists(traces(), min_size=1, max_size=2, unique_by=lambda t: t.seed_runs[0].seed))
 def test_waves_are_events_one_by_one(copies):
     trace = merge(copies)
-    np.testing.assert_allclose(final(trace, "batched"), final(trace, "sequential"), rtol=1e-11, atol=1e-12)
+    np.testing.assert_allclose(
+        final(trace, "batched"), final(trace, "sequential"), rtol=1e-11, atol=1e-12
+    )
     for index, alone in enumerate(copies):
         assert trace.of_seed(index).hash == alone.hash
 
@@ -85,7 +90,9 @@ def state(trace, algorithm=GOSSIP, initial=START):
 
 @pytest.mark.slow
 def test_a_gradient_is_of_the_point_it_was_started_at():
-    """Worker 0 starts a gradient at x = 0, and an exchange with worker 3 moves it to 1.5 before that gradient is applied."""
+    """Worker 0 starts a gradient at x = 0, and an exchange with worker 3 moves it to 1.5 before
+    that gradient is applied.
+    """
     x, c = state(trace_of(("gradient_start", 0, 0), ("exchange", 0, 3), ("gradient_commit", 0, 0)))
     np.testing.assert_allclose(x[0], 1.5 - 0.5 * (0.0 - c[0]))
 
@@ -106,7 +113,10 @@ def test_paired_messages_conserve_the_sum_whatever_happens_in_between():
 
 @pytest.mark.slow
 def test_a_message_is_applied_to_the_current_state():
-    """Worker 0 sends 0. On arrival, worker 3 is at 2.5 and moves to the midpoint. The sum is not conserved."""
+    """Worker 0 sends 0.
+
+    On arrival, worker 3 is at 2.5 and moves to the midpoint. The sum is not conserved.
+    """
     x, _ = state(trace_of(("send", 0, 0), ("exchange", 2, 3), ("receive", 3, 0)))
     np.testing.assert_allclose(x[3], 1.25)
     np.testing.assert_allclose(x[0], 0.0)
@@ -135,7 +145,10 @@ def test_a_rejoining_worker_gets_a_neighbors_state_or_its_initial_state():
 
 @pytest.mark.slow
 def test_a_mean_and_a_mixing_matrix():
-    """Gossip moves halfway to the value that it receives. In table 2, worker 2 has a weight as a sender but receives nothing."""
+    """Gossip moves halfway to the value that it receives.
+
+    In table 2, worker 2 has a weight as a sender but receives nothing.
+    """
     x, _ = state(trace_of(("average", 0, 2)))
     np.testing.assert_allclose(x[:, 0], [0.75, 1.25, 2.0, 2.25])
     x, _ = state(trace_of(("mix", 0, 0)))
@@ -144,7 +157,8 @@ def test_a_mean_and_a_mixing_matrix():
 
 def test_group_ops_end_sections_and_seeds_share_them():
     copies = [
-        trace_of(("gradient", 0), ("mix", 0, 0), ("gradient", 1), ("mix", 0, 1), seed=s) for s in (0, 1)
+        trace_of(("gradient", 0), ("mix", 0, 0), ("gradient", 1), ("mix", 0, 1), seed=s)
+        for s in (0, 1)
     ]
     plan = make_plan(merge(copies), [4, 8])
     assert plan.group_event.shape == (5, 2), (
@@ -161,7 +175,9 @@ def test_counts_of_gradients_and_messages():
     )
     assert trace.gradients_of_events.tolist() == [4, 0, 0, 1]
     assert trace.gradients_of_workers.tolist() == [1, 2, 1, 1]
-    assert trace.messages_of_events.tolist() == [0, 1, 1, 0], "what is pulled, and sent when it is computed"
+    assert trace.messages_of_events.tolist() == [0, 1, 1, 0], (
+        "what is pulled, and sent when it is computed"
+    )
     trace = trace_of(("work", 1), ("step", 0, 0, 0), groups=table)
     assert trace.messages_of_events.tolist() == [0, 4], "an all-reduce among three"
     trace = trace_of(("submit", 1), ("submit", 2), ("step", 0, 0, 0), groups=table)
@@ -177,7 +193,11 @@ def test_save_and_load_keep_the_groups(tmp_path):
     again = Trace.load(tmp_path / "trace.npz")
     assert again.hash == trace.hash
     np.testing.assert_array_equal(again.groups.weight, trace.groups.weight)
-    assert again.of_seed(1).hash == trace.of_seed(1).hash == trace_of(("mix", 0, 0), ("average", 0, 2)).hash
+    assert (
+        again.of_seed(1).hash
+        == trace.of_seed(1).hash
+        == trace_of(("mix", 0, 0), ("average", 0, 2)).hash
+    )
 
 
 def test_durations_stay_with_their_events(tmp_path):
@@ -190,7 +210,9 @@ def test_durations_stay_with_their_events(tmp_path):
     both = merge(copies)
     np.testing.assert_array_equal(both.duration_s, [0.5, 1.5, 0.25, 1.25])
     both.save(tmp_path / "trace.npz")
-    np.testing.assert_array_equal(Trace.load(tmp_path / "trace.npz").of_seed(1).duration_s, [1.5, 1.25])
+    np.testing.assert_array_equal(
+        Trace.load(tmp_path / "trace.npz").of_seed(1).duration_s, [1.5, 1.25]
+    )
     np.testing.assert_array_equal(copies[1].cut(1).duration_s, [1.5])
     assert both.hash == merge([dataclasses.replace(copy, duration_s=None) for copy in copies]).hash
 

@@ -1,4 +1,6 @@
-"""Streamed traces give the same events, schedules, results and messages as stored ones, in bounded memory."""
+"""Streamed traces give the same events, schedules, results and messages as stored ones,
+in bounded memory.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,14 @@ import pytest
 import decentral
 from decentral import problem, topology
 from decentral.cluster import Cluster, Faults, Links, NodeLinks, durations, optical_units_from
-from decentral.cluster.compute import Constant, Exponential, LogNormal, Markov, Pareto, RecordedTimes
+from decentral.cluster.compute import (
+    Constant,
+    Exponential,
+    LogNormal,
+    Markov,
+    Pareto,
+    RecordedTimes,
+)
 from decentral.errors import Interrupted, InvalidInput, RunFailed, collected_warnings
 from decentral.executor.batched.schedule import Carry, make_plan
 from decentral.experiment.resume import resume
@@ -53,14 +62,18 @@ DOWN = Faults(loss=0.1, crash_every_s=12.0, down_s=1.5)
 CLUSTERS = {
     "instant": Cluster(Exponential(1.0)),
     "late": Cluster(LogNormal(1.0, 0.5), Links(latency_s=0.4), speeds=(1.0, 0.3)),
-    "heavy": Cluster(Pareto(1.0, 1.3), Links(latency_s=0.1, bandwidth_bytes_per_s=1e3, jitter="exponential")),
+    "heavy": Cluster(
+        Pareto(1.0, 1.3), Links(latency_s=0.1, bandwidth_bytes_per_s=1e3, jitter="exponential")
+    ),
     "half duplex": Cluster(Markov(0.5, 4.0, 0.1, 0.2), Links(nic_bytes_per_s=900.0, duplex="half")),
     "shared": Cluster(
         RecordedTimes(values=(1.0, 0.5, 2.0)),
         NodeLinks(node_size=2, inter_latency_s=0.2, nic_bytes_per_s=900.0),
     ),
     "keep": Cluster(Exponential(1.0), Links(latency_s=0.4), DOWN),
-    "reset": Cluster(Exponential(1.0), Links(latency_s=0.4), dataclasses.replace(DOWN, on_return="reset")),
+    "reset": Cluster(
+        Exponential(1.0), Links(latency_s=0.4), dataclasses.replace(DOWN, on_return="reset")
+    ),
     "copy": Cluster(
         Exponential(1.0),
         Links(latency_s=0.4),
@@ -86,7 +99,9 @@ def stream_of(sources, record=Record(count=3)):  # noqa: B008
 
 def clocks(protocol, cluster, graph=RING, message_bytes=100, service=None):
     environment = protocol.environment(graph, Requirements(), cluster, StepCosts(service=service))
-    return dataclasses.replace(environment, costs=StepCosts(message_bytes=message_bytes, service=service))
+    return dataclasses.replace(
+        environment, costs=StepCosts(message_bytes=message_bytes, service=service)
+    )
 
 
 def draw_few(monkeypatch):
@@ -122,9 +137,12 @@ def test_pieces_are_the_timeline(name, monkeypatch):
     assert environments
     stops = [StopAtTime(40 / 3), StopAtGradients(15), StopAtGradients(6)]
     cases = [(environments[0], stop) for stop in stops]
-    # The other clusters get one stop each. The offset gives the variants of a protocol different pairs.
+    # The other clusters get one stop each. The offset gives the variants of a protocol
+    # different pairs.
     offset = list(golden.PROTOCOLS).index(name)
-    cases += zip(environments[1:], itertools.islice(itertools.cycle(stops), offset, None), strict=False)
+    cases += zip(
+        environments[1:], itertools.islice(itertools.cycle(stops), offset, None), strict=False
+    )
     for (protocol, environment), stop in cases:
         if environment.gradients_per_s or isinstance(stop, StopAtTime):
             same_in_pieces(protocol, environment, stop, monkeypatch)
@@ -143,13 +161,17 @@ def same_in_pieces(protocol, environment, stop, monkeypatch):
             again = joined(parts)
             assert digest.hexdigest(parts[0], source.horizon_s) == again.hash == whole.hash
             for name in COLUMNS:
-                np.testing.assert_array_equal(getattr(again, name), getattr(whole, name), err_msg=name)
+                np.testing.assert_array_equal(
+                    getattr(again, name), getattr(whole, name), err_msg=name
+                )
             np.testing.assert_array_equal(again.groups.duration_s, whole.groups.duration_s)
-            # Edge clocks are cut by time, into pieces whose mean size is at least the number of workers and edges.
+            # Edge clocks are cut by time, into pieces whose mean size is at least the number of
+            # workers and edges.
             size = max(events, 4 * golden.N) if environment.exchanges_overlap else events
             assert max(map(len, parts)) <= 3 * size + golden.N or protocol == golden.LOG
     assert source.horizon_s == whole.horizon_s
-    assert sum(map(len, source.pieces(10**6))) == len(whole)  # The stream can be iterated repeatedly.
+    # The stream can be iterated repeatedly.
+    assert sum(map(len, source.pieces(10**6))) == len(whole)
 
 
 @pytest.mark.slow
@@ -163,7 +185,9 @@ def test_durations_follow_the_random_streams_for_any_piece_size(protocol, comput
     start, expected_ns = durations_ns(cluster, 8, 5, 200.0)
     done = trace.op == [op.name for op in trace.ops].index("gradient_commit")
     for worker in range(8):
-        took_ns = np.rint(1e9 * trace.duration_s[done & (trace.operands[:, 0] == worker)]).astype(int)
+        took_ns = np.rint(1e9 * trace.duration_s[done & (trace.operands[:, 0] == worker)]).astype(
+            int
+        )
         assert len(took_ns) > 3 * 16 * cluster.speed_of(8, 5)[worker] * 0.9
         np.testing.assert_array_equal(took_ns, expected_ns[start[worker] :][: len(took_ns)])
 
@@ -179,7 +203,9 @@ def test_requests_at_optical_units_are_drawn_in_pieces(protocol, few_drawn, wind
     source = protocol.stream(environment, StopAtGradients(400), 1)
     parts = list(source.pieces(30))
     for name in COLUMNS:
-        np.testing.assert_array_equal(getattr(joined(parts), name), getattr(whole, name), err_msg=name)
+        np.testing.assert_array_equal(
+            getattr(joined(parts), name), getattr(whole, name), err_msg=name
+        )
     assert whole.counts["serve"] > 400
     found = stream_of([source])
     assert found.hashes == whole.hashes
@@ -193,7 +219,8 @@ def test_messages_that_have_arrived_take_no_memory(monkeypatch):
     for time_s in (1e2, 7e2, 7e3):
         tracemalloc.start()
         messages = sum(
-            part.counts["send"] for part in Mailbox().stream(environment, StopAtTime(time_s), 0).pieces(1000)
+            part.counts["send"]
+            for part in Mailbox().stream(environment, StopAtTime(time_s), 0).pieces(1000)
         )
         peaks.append(tracemalloc.get_traced_memory()[1])
         tracemalloc.stop()
@@ -242,7 +269,10 @@ def test_warnings_about_a_stream_are_issued_once(windows):
 def test_a_stream_fails_as_its_timeline_does(stop):
     stands = Rendezvous(count="fixed", wait=True)
     environment = clocks(
-        stands, Cluster(faults=Faults(down=((1, 1.5, np.inf),))), topology.named("path", n=2), message_bytes=0
+        stands,
+        Cluster(faults=Faults(down=((1, 1.5, np.inf),))),
+        topology.named("path", n=2),
+        message_bytes=0,
     )
     with raises_with(RunFailed, "rendezvous", "2 s") as kept:
         stands.timeline(environment, stop, 0)
@@ -255,7 +285,9 @@ def test_a_stream_fails_as_its_timeline_does(stop):
 @pytest.mark.parametrize("protocol", [Rendezvous(), Mailbox()])
 def test_an_unreachable_gradient_count_is_rejected(protocol, monkeypatch):
     monkeypatch.setattr("decentral.protocol.horizon.PATIENCE", 2)
-    environment = clocks(protocol, Cluster(Constant(100.0), faults=Faults(crash_every_s=1.0, down_s=1.0)))
+    environment = clocks(
+        protocol, Cluster(Constant(100.0), faults=Faults(crash_every_s=1.0, down_s=1.0))
+    )
     output = []
     for draw in (protocol.timeline, protocol.stream):
         with raises_invalid("stop.gradients", 0, got=5) as caught:
@@ -310,7 +342,8 @@ def test_windows_are_planned_as_the_whole_is(name, cluster, windows):
         for name in ("elapsed", "count"):
             np.testing.assert_array_equal(getattr(own, name), getattr(plan, name)[here])
         np.testing.assert_array_equal(
-            own.last_write_s, plan.last_write_s[n_evaluations : n_evaluations + len(window.evaluations)]
+            own.last_write_s,
+            plan.last_write_s[n_evaluations : n_evaluations + len(window.evaluations)],
         )
         done, n_evaluations, waves = (
             done + len(window.trace),
@@ -326,7 +359,9 @@ def test_windows_are_planned_as_the_whole_is(name, cluster, windows):
 
 
 def numbers(trace, plan):
-    """Return the operands with the indices of group tables set to zero, because each window numbers its own tables."""
+    """Return the operands with the indices of group tables set to zero, because each window
+    numbers its own tables.
+    """
     tables = np.zeros((len(trace.ops), plan.operands.shape[1]), bool)
     for code, op in enumerate(trace.ops):
         tables[code, : len(op.operands)] = [operand.bank == "group" for operand in op.operands]
@@ -357,7 +392,9 @@ def simulated(trace: bool, **changes):
 @pytest.mark.slow
 def test_a_run_in_windows_is_the_run_bit_for_bit(windows):
     """Each seed stops after a number of gradients, and thus at its own time."""
-    kept, streamed = (simulated(trace, stop=StopAtGradients(400), seeds=3) for trace in (True, False))
+    kept, streamed = (
+        simulated(trace, stop=StopAtGradients(400), seeds=3) for trace in (True, False)
+    )
     assert streamed.trace is None
     assert streamed.info["trace_hash"] == list(kept.trace.hashes)
     assert kept.metrics.keys() == streamed.metrics.keys()
@@ -365,7 +402,9 @@ def test_a_run_in_windows_is_the_run_bit_for_bit(windows):
         np.testing.assert_array_equal(streamed.metrics[name], values, err_msg=name)
     for name in kept.info.keys() - {"waves", "timeline"}:
         assert streamed.info[name] == kept.info[name], name
-    for one, other in zip(jax.tree.leaves(streamed.final), jax.tree.leaves(kept.final), strict=True):
+    for one, other in zip(
+        jax.tree.leaves(streamed.final), jax.tree.leaves(kept.final), strict=True
+    ):
         np.testing.assert_array_equal(one, other)
 
 
@@ -385,7 +424,9 @@ def test_divergence_is_reported_as_for_a_stored_trace(windows):
     output = []
     for trace in (True, False):
         with pytest.raises(decentral.Diverged) as caught:
-            simulated(trace, algorithm=decentral.Gossip(optimizer={"kind": "sgd", "learning_rate": 1e60}))
+            simulated(
+                trace, algorithm=decentral.Gossip(optimizer={"kind": "sgd", "learning_rate": 1e60})
+            )
         output.append((str(caught.value), caught.value.event, caught.value.time_s))
     assert output[0] == output[1]
 
@@ -425,7 +466,9 @@ def test_an_interrupted_run_resumes_bit_for_bit(windows, tmp_path, monkeypatch):
     resume(tmp_path / "cut")
     metrics = [(tmp_path / name / "metrics.npz").read_bytes() for name in ("whole", "cut", "kept")]
     assert metrics[0] == metrics[1] == metrics[2]
-    manifests = [json.loads((tmp_path / name / "manifest.json").read_text()) for name in ("whole", "kept")]
+    manifests = [
+        json.loads((tmp_path / name / "manifest.json").read_text()) for name in ("whole", "kept")
+    ]
     assert manifests[0]["trace_hash"] == manifests[1]["trace_hash"]
     assert not list((tmp_path / "whole").glob("trace_*.npz"))
     assert "timeline" in kept["a2cid2"].info
@@ -438,7 +481,9 @@ def test_events_that_are_not_kept_need_no_memory(monkeypatch):
     environment = Poisson().environment(RING, Requirements())
 
     def check(time_s, *, kept):
-        check_memory(Poisson(), StopAtTime(time_s), Record(trace=kept), environment, may_stream=True)
+        check_memory(
+            Poisson(), StopAtTime(time_s), Record(trace=kept), environment, may_stream=True
+        )
 
     with raises_invalid("memory"):
         check(1e8, kept=True)
@@ -473,7 +518,7 @@ def test_memory_does_not_grow_with_the_events(protocol, events_per_s):
             )
             status = dict(line.split(":") for line in Path("/proc/self/status").read_text().splitlines())
             print(result.info["events"], status["VmHWM"].split()[0])
-    """
+    """  # noqa: E501
     done = subprocess.run(
         [sys.executable, "-c", textwrap.dedent(script)], capture_output=True, text=True, check=True
     )

@@ -1,4 +1,6 @@
-"""Logs of the PyTorch profiler. data/torch_profiler/README.md describes how the recorded ones were made."""
+"""Logs of the PyTorch profiler. data/torch_profiler/README.md describes how the
+recorded ones were made.
+"""
 
 import gzip
 import json
@@ -22,7 +24,10 @@ KERNELS = (
     [("gemm", 0, 4), (REDUCE, 2, 5), (REDUCE, 5, 10)],
     [("gemm", 0, 2), ("gemm", 3, 8), (REDUCE, 4, 5), (REDUCE, 8, 10)],
 )
-"""Each rank's kernels as (name, start, end) in a 10 s step. Rank 0 waits for two buckets, and one overlaps on rank 1."""
+"""Each rank's kernels as (name, start, end) in a 10 s step.
+
+Rank 0 waits for two buckets, and one overlaps on rank 1.
+"""
 
 
 def on_gpus(folder, *more, skew_s=0.0, change=("", "")):
@@ -37,7 +42,14 @@ def on_gpus(folder, *more, skew_s=0.0, change=("", "")):
                 rows.append(("cuda_runtime", "cudaLaunchKernel", step + 0.5, 0, args))
                 rows.append(("kernel", name, 2 + 10 * step + start_s, end_s - start_s, args))
         events = [
-            dict(ph="X", cat=cat, name=name, ts=1e6 * (at_s + rank * skew_s), dur=1e6 * for_s, args=args)
+            dict(
+                ph="X",
+                cat=cat,
+                name=name,
+                ts=1e6 * (at_s + rank * skew_s),
+                dur=1e6 * for_s,
+                args=args,
+            )
             for cat, name, at_s, for_s, args in rows
         ]
         log = {"distributedInfo": {"rank": rank, "world_size": 2}, "traceEvents": events}
@@ -50,7 +62,8 @@ def test_a_real_profile_shows_that_the_fast_rank_waits(name, averages):
     trace = import_trace(LOGS / name)
     assert trace.counts == {"gradient": 8, "average": averages}
     busy = utilization(trace)
-    others_s = busy.compute_s / 4 - [0.05, 0.1]  # This is the time per step outside the operator that sleeps.
+    # This is the time per step outside the operator that sleeps.
+    others_s = busy.compute_s / 4 - [0.05, 0.1]
     assert ((others_s > 0) & (others_s < 0.015)).all()
     np.testing.assert_allclose(busy.idle_share, [0.5, 0], atol=0.06)
 
@@ -91,11 +104,23 @@ def test_the_command_takes_a_folder(capsys):
             lambda at: on_gpus(at, ("ncclKernel_AllGather_RING_LL", 0, 1)),
             raises_invalid("rank 0", "FSDP", got="ncclKernel_AllGather_RING_LL"),
         ),
-        (lambda at: on_gpus(at, (REDUCE, 0, 1, {"Group size": 4})), raises_invalid("process groups")),
+        (
+            lambda at: on_gpus(at, (REDUCE, 0, 1, {"Group size": 4})),
+            raises_invalid("process groups"),
+        ),
         (lambda at: on_gpus(at, (REDUCE, 9, 19)), raises_invalid("rank 0")),
-        (lambda at: on_gpus(at, ("gemm", 0, np.nan)), raises_invalid("trace file", "'gemm'", "nan")),
-        (lambda at: on_gpus(at, change=("aten::mm", "autograd::engine")), raises_invalid("rank 0", "FSDP")),
-        (lambda at: on_gpus(at, change=("ProfilerStep", "other")), raises_invalid("rank 0", "ProfilerStep")),
+        (
+            lambda at: on_gpus(at, ("gemm", 0, np.nan)),
+            raises_invalid("trace file", "'gemm'", "nan"),
+        ),
+        (
+            lambda at: on_gpus(at, change=("aten::mm", "autograd::engine")),
+            raises_invalid("rank 0", "FSDP"),
+        ),
+        (
+            lambda at: on_gpus(at, change=("ProfilerStep", "other")),
+            raises_invalid("rank 0", "ProfilerStep"),
+        ),
     ],
 )
 def test_profiles_that_would_give_wrong_times_are_rejected(tmp_path, make, rejected):

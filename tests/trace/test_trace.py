@@ -22,7 +22,9 @@ def trace():
 
 def test_times_are_kept_untouched():
     times = np.cumsum(np.random.default_rng(0).exponential(size=100)) / 3
-    np.testing.assert_array_equal(Trace.from_arrays(times, [0] * 100, [[0]] * 100, n_workers=2).time_s, times)
+    np.testing.assert_array_equal(
+        Trace.from_arrays(times, [0] * 100, [[0]] * 100, n_workers=2).time_s, times
+    )
 
 
 def test_op_names_and_codes_are_equivalent(trace):
@@ -46,7 +48,11 @@ def test_saved_and_loaded(trace, tmp_path):
     trace.save(tmp_path / "trace.npz")
     again = Trace.load(tmp_path / "trace.npz")
     assert again.hash == trace.hash
-    assert (again.ops, again.seed_runs, again.horizon_s) == (trace.ops, trace.seed_runs, trace.horizon_s)
+    assert (again.ops, again.seed_runs, again.horizon_s) == (
+        trace.ops,
+        trace.seed_runs,
+        trace.horizon_s,
+    )
     with np.load(tmp_path / "trace.npz", allow_pickle=False) as file:
         assert set(file.files) == {"time_s", "op", "operands", "header"}
 
@@ -65,7 +71,9 @@ def test_any_change_changes_the_hash(trace):
 
 
 def test_a_seed_is_found_again_as_it_went_in(trace):
-    other = Trace.from_arrays([0.2, 0.5], [1, 0], [[2, 0], [0, -1]], n_workers=3, horizon_s=1.0, seed=9)
+    other = Trace.from_arrays(
+        [0.2, 0.5], [1, 0], [[2, 0], [0, -1]], n_workers=3, horizon_s=1.0, seed=9
+    )
     both = merge([trace, other])
     assert both.seed_runs == (SeedRun(4, 1.0), SeedRun(9, 1.0))
     assert both.total_workers == 6
@@ -108,6 +116,11 @@ def test_damaged_files_are_named(trace, tmp_path):
     ],
 )
 def test_impossible_traces_are_rejected(changes, rejected):
-    columns = {"time_s": [0.1, 0.2], "op": [0, 1], "operands": [[0, -1], [1, 2]], "n_workers": 3} | changes
+    columns = {
+        "time_s": [0.1, 0.2],
+        "op": [0, 1],
+        "operands": [[0, -1], [1, 2]],
+        "n_workers": 3,
+    } | changes
     with rejected:
         Trace.from_arrays(**columns)

@@ -1,1 +1,4 @@
-"""TOML tables and their validation, command-line overrides, parameter grids and plug-ins. This package does not import JAX."""
+"""TOML tables and their validation, command-line overrides, parameter grids and plug-ins.
+
+This package does not import JAX.
+"""

@@ -14,7 +14,10 @@ from decentral._internal.config.overrides import flat, parse_override
 from decentral.errors import Conflict, InvalidInput
 
 MOST_POINTS = 10_000
-"""The largest number of points in a sweep. It is limited because all points are built and checked before the first one runs."""
+"""The largest number of points in a sweep.
+
+It is limited because all points are built and checked before the first one runs.
+"""
 Point = dict[str, Any]
 """The settings of one run of a sweep, as a dictionary from dotted keys to values."""
 
@@ -27,10 +30,14 @@ def parse_axes(texts: Sequence[str]) -> dict[str, Any]:
         # Only the key is checked here, so a placeholder stands in for its values.
         key, _ = parse_override(f"{key}=0" if raw.strip() else text)
         if key in axes:
-            message = f"The argument {text!r} sets {key} a second time. List all its values in one argument, as {key}=V1,V2."
+            message = (
+                f"The argument {text!r} sets {key} a second time. List all its values in one "
+                f"argument, as {key}=V1,V2."
+            )
             raise Conflict(f"--set {key}", message, got=text)
         values = _parse_values(key, raw)
-        # A single value is unwrapped, unless it is a list, which would be mistaken for several values.
+        # A single value is unwrapped, unless it is a list, which would be mistaken
+        # for several values.
         axes[key] = values if len(values) > 1 or isinstance(values[0], list) else values[0]
     return axes
 
@@ -46,7 +53,9 @@ def _parse_values(key: str, text: str) -> list[Any]:
     return [parse_override(f"{key}={piece}")[1] for piece in text.split(",")]
 
 
-def points_of(axes: Mapping[str, Any], *, listed: Sequence[Mapping[str, Any]] | None = None) -> list[Point]:
+def points_of(
+    axes: Mapping[str, Any], *, listed: Sequence[Mapping[str, Any]] | None = None
+) -> list[Point]:
     """Return the grid of ``axes`` combined with each ``listed`` point.
 
     ``axes`` maps each dotted key to a list of values or a single value.
@@ -54,8 +63,12 @@ def points_of(axes: Mapping[str, Any], *, listed: Sequence[Mapping[str, Any]] | 
     plain_axes = {key: _plain(values) for key, values in axes.items()}
     if listed is None:
         listed = [{}]
-    elif not isinstance(listed, Sequence) or not all(isinstance(point, Mapping) for point in listed):
-        raise InvalidInput("points", listed, "a list of dictionaries that map dotted keys to values")
+    elif not isinstance(listed, Sequence) or not all(
+        isinstance(point, Mapping) for point in listed
+    ):
+        raise InvalidInput(
+            "points", listed, "a list of dictionaries that map dotted keys to values"
+        )
     listed_points = [dict(flat(point)) for point in listed]
     set_twice = {key for point in listed_points for key in point if key in plain_axes}
     if set_twice:
@@ -67,7 +80,10 @@ def points_of(axes: Mapping[str, Any], *, listed: Sequence[Mapping[str, Any]] | 
     }
     total = math.prod(map(len, values_by_key.values())) * len(listed_points)
     if not 0 < total <= MOST_POINTS:
-        message = f"The given values make {total:,} points, but a sweep must have from 1 to {MOST_POINTS:,}."
+        message = (
+            f"The given values make {total:,} points, but a sweep must have from 1 "
+            f"to {MOST_POINTS:,}."
+        )
         raise Conflict("--set", f"{message} Change the lists of values.", got=total)
     grid = points(values_by_key)
     return [point | grid_point for point in listed_points for grid_point in grid]

@@ -9,7 +9,9 @@ from typing import Any
 from decentral.errors import InvalidInput, check_choice, check_keys
 
 
-def made(name: str, recipe: Any, kinds: Mapping[str, Callable], base: Any, default: str | None = None) -> Any:
+def made(
+    name: str, recipe: Any, kinds: Mapping[str, Callable], base: Any, default: str | None = None
+) -> Any:
     """Build an object from a table or the name of a kind, or pass on an instance of ``base``.
 
     ``name`` is the table's dotted key in errors, and ``default`` the kind of a table that has none.
@@ -27,12 +29,15 @@ def split_table(
     table = {"kind": recipe} if isinstance(recipe, str) else recipe
     if isinstance(table, type):
         kind = table.__name__
-        raise InvalidInput(name, recipe, "an instance, not a class", f"Write {kind}() instead of {kind}.")
+        raise InvalidInput(
+            name, recipe, "an instance, not a class", f"Write {kind}() instead of {kind}."
+        )
     if not isinstance(table, Mapping):
         raise InvalidInput(
             name,
             recipe,
-            f"an object of the matching class, or a table (dict) whose key 'kind' is one of {', '.join(sorted(kinds))}",
+            "an object of the matching class, or a table (dict) whose key 'kind' is one "
+            f"of {', '.join(sorted(kinds))}",
         )
     arguments = {key: as_tuples(value) for key, value in table.items() if key != "kind"}
     return table.get("kind", default), arguments
@@ -60,6 +65,8 @@ def function_of(
         for name, parameter in inspect.signature(kinds[kind]).parameters.items()
         if parameter.kind != parameter.POSITIONAL_ONLY
     }
-    optional = [name for name, parameter in parameters.items() if parameter.default is not parameter.empty]
+    optional = [
+        name for name, parameter in parameters.items() if parameter.default is not parameter.empty
+    ]
     check_keys(category, arguments, parameters, optional, of=kind, also=also)
     return kinds[kind]

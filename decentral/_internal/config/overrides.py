@@ -1,4 +1,7 @@
-"""The reading of a spec into plain dictionaries, and the application of overrides. This module does not import JAX."""
+"""The reading of a spec into plain dictionaries, and the application of overrides.
+
+This module does not import JAX.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +19,14 @@ from decentral._internal import files
 from decentral.errors import Conflict, InvalidInput, shown, suggest
 
 SHORT = {"lr": "optimizer.learning_rate"}
-"""The abbreviations of frequently used algorithm keys, such as ``lr``, with the full dotted key of each."""
+"""The abbreviations of frequently used algorithm keys, such as ``lr``, with the full
+dotted key of each.
+"""
 DEEPEST = 50
-"""The deepest allowed nesting of tables and lists in a spec. It is limited because the functions that read them are recursive."""
+"""The deepest allowed nesting of tables and lists in a spec.
+
+It is limited because the functions that read them are recursive.
+"""
 _KEY_OF_SHORT_FORM = {"cluster": "file", "topology": "kind"}
 NETWORK_SUFFIXES = (".toml", ".graphml", ".gml", ".json", ".csv")
 INNER = ("cost_specs", "meta_trainings")
@@ -34,8 +42,8 @@ def read_tables(
 ) -> dict[str, Any]:
     """Read a spec from a file, a packaged name or a mapping, without validating it.
 
-    With ``smoke``, the ``[smoke]`` table is applied first. Overrides such as ``"topology.n=8"`` follow.
-    The result never contains the ``[smoke]`` table.
+    With ``smoke``, the ``[smoke]`` table is applied first. Overrides such as ``"topology.n=8"``
+    follow. The result never contains the ``[smoke]`` table.
     """
     if not isinstance(source, Mapping):
         path = find_spec(source, category)
@@ -50,8 +58,8 @@ def read_tables(
     if smoke_table is None and smoke:
         raise Conflict(
             "--smoke",
-            "The spec has no [smoke] table with the settings for a quick test. Add one, for example with the line "
-            "topology.n = 8, or run without --smoke.",
+            "The spec has no [smoke] table with the settings for a quick test. Add one, for "
+            "example with the line topology.n = 8, or run without --smoke.",
         )
     if not isinstance(smoke_table, Mapping | None):
         raise InvalidInput(
@@ -94,7 +102,9 @@ def table_of_name(value: object) -> object:
 
 
 def with_measured_cluster(cluster: Mapping[str, Any], changes: Collection[str]) -> dict[str, Any]:
-    """Let a cluster's calibration name the present settings as the measured ones, before the keys ``changes`` override them."""
+    """Let a cluster's calibration name the present settings as the measured ones, before the
+    keys ``changes`` override them.
+    """
     tables = dict(cluster)
     calibration = tables.get("calibration")
     is_measured_again = "calibration" in changes or "calibration.step_s" in changes
@@ -111,7 +121,9 @@ def _keep_measured_cluster(tables: dict[str, Any], overrides: Collection[str]) -
 
 
 def _find_network_files(tables: dict[str, Any], folder: Path) -> None:
-    """Point the spec to its cluster file, graph and CSV data in the spec's own ``folder``, if they are there."""
+    """Point the spec to its cluster file, graph and CSV data in the spec's own ``folder``,
+    if they are there.
+    """
     places = [
         (tables, "cluster"),
         (tables, "topology"),
@@ -130,7 +142,9 @@ def _find_network_files(tables: dict[str, Any], folder: Path) -> None:
             table[key] = str(folder / name)
 
 
-def changed(tables: Mapping[str, Any], values: Mapping[str, Any], origin: str = "--set") -> dict[str, Any]:
+def changed(
+    tables: Mapping[str, Any], values: Mapping[str, Any], origin: str = "--set"
+) -> dict[str, Any]:
     """Return a copy with new values for dotted keys. ``origin`` names the option in errors."""
     copied: dict[str, Any] = _copy(tables)
     _keep_measured_cluster(copied, values)
@@ -152,7 +166,9 @@ def overridden(tables: Mapping[str, Any], values: Mapping[str, Any]) -> dict[str
     return copied
 
 
-def check_not_tuned(tables: Mapping[str, Any], values: Mapping[str, Any], origin: str = "--set") -> None:
+def check_not_tuned(
+    tables: Mapping[str, Any], values: Mapping[str, Any], origin: str = "--set"
+) -> None:
     """Reject an override of a tuned hyperparameter, because tuning would replace it.
 
     ``values`` has the overrides by dotted key, and ``origin`` names their option in errors.
@@ -166,25 +182,33 @@ def check_not_tuned(tables: Mapping[str, Any], values: Mapping[str, Any], origin
         if not key.startswith("algorithm."):
             continue
         # A key addresses a setting of one algorithm (NAME.SETTING) or of all of them (SETTING).
-        algorithms, setting = addressed(key.removeprefix("algorithm."), names, f"{origin} {key}", value)
+        algorithms, setting = addressed(
+            key.removeprefix("algorithm."), names, f"{origin} {key}", value
+        )
         overridden_settings = set(_keys_within(setting, value))
         for tuned_key, tuned_values in flat(tuning_lists):
             tuned_algorithms, tuned_setting = addressed(
                 tuned_key, names, f"tune.algorithm.{tuned_key}", tuned_values
             )
-            # The override may be the tuned setting itself, a table that contains it, or a key inside it.
-            overlaps = tuned_setting in overridden_settings or setting.startswith(f"{tuned_setting}.")
+            # The override may be the tuned setting itself, a table that contains it, or
+            # a key inside it.
+            overlaps = tuned_setting in overridden_settings or setting.startswith(
+                f"{tuned_setting}."
+            )
             if overlaps and set(algorithms) & set(tuned_algorithms):
                 raise Conflict(
                     f"{origin} {key}",
-                    f"This value would be replaced by the best one of tune.algorithm.{tuned_key}. Remove that list from the "
-                    "spec's [tune] table, or change the list instead of this key.",
+                    f"This value would be replaced by the best one of tune.algorithm.{tuned_key}. "
+                    "Remove that list from the spec's [tune] table, or change the list "
+                    "instead of this key.",
                     got=value,
                 )
 
 
 def _keys_within(key: str, value: Any) -> Iterator[str]:
-    """Yield a dotted key and, if its value is a table, the dotted keys of all tables and values inside it."""
+    """Yield a dotted key and, if its value is a table, the dotted keys of all tables and
+    values inside it.
+    """
     yield key
     if isinstance(value, Mapping):
         for inner, item in value.items():
@@ -201,16 +225,19 @@ def parse_override(text: str) -> tuple[str, Any]:
     if key.split(".")[0] == "smoke":
         raise Conflict(
             "--set",
-            f"The override {text!r} cannot change the [smoke] table (the spec's settings for a quick test), because overrides "
-            "are applied after --smoke. Set the key without the prefix 'smoke.'.",
+            f"The override {text!r} cannot change the [smoke] table (the spec's settings for a "
+            "quick test), because overrides are applied after --smoke. Set the key without the "
+            "prefix 'smoke.'.",
             got=text,
         )
     try:
         parsed = tomllib.loads(f"value = {raw}")
         if list(parsed) == ["value"]:  # A line break could define further keys.
             return key, parsed["value"]
-    except (ValueError, RecursionError):  # An integer with thousands of digits raises ValueError too.
-        is_bare_word = re.fullmatch(r"[^\"'\[\]{}=\n]+", raw)  # no quotes, brackets, "=" or line breaks
+    except (ValueError, RecursionError):
+        # An integer with thousands of digits raises ValueError too.
+        # no quotes, brackets, "=" or line breaks
+        is_bare_word = re.fullmatch(r"[^\"'\[\]{}=\n]+", raw)
         if is_bare_word:
             return key, raw
     raise InvalidInput(
@@ -223,7 +250,9 @@ def find_spec(source: str | Path, category: str = "experiments") -> Path:
     if os.path.isfile(source):
         return Path(source)
     known = packaged(category)
-    name = str(source).removeprefix("experiments/").removeprefix(f"{category}/").removesuffix(".toml")
+    name = (
+        str(source).removeprefix("experiments/").removeprefix(f"{category}/").removesuffix(".toml")
+    )
     if name in known:
         return known[name]
     allowed = f"the path of an existing TOML file, or the name of one of the packaged {category}"
@@ -236,8 +265,13 @@ def packaged(folder: str) -> dict[str, Path]:
     inner = Path("experiments") / folder if folder in INNER else Path(folder)
     for root in (here / "_packaged" / inner, here.parent / inner):
         if root.is_dir():
-            names = {path: path.relative_to(root).with_suffix("") for path in sorted(root.rglob("*.toml"))}
-            return {name.as_posix(): path for path, name in names.items() if name.parts[0] not in INNER}
+            names = {
+                path: path.relative_to(root).with_suffix("")
+                for path in sorted(root.rglob("*.toml"))
+            }
+            return {
+                name.as_posix(): path for path, name in names.items() if name.parts[0] not in INNER
+            }
     return {}
 
 
@@ -259,7 +293,8 @@ def algorithm_tables(tables: Mapping[str, Any]) -> list[dict[str, Any]]:
 def _copy(value: Any, depth: int = 0) -> Any:
     if depth > DEEPEST:
         raise Conflict(
-            "SPEC", f"The spec nests tables or lists more than {DEEPEST} levels deep. Reduce the nesting."
+            "SPEC",
+            f"The spec nests tables or lists more than {DEEPEST} levels deep. Reduce the nesting.",
         )
     if isinstance(value, Mapping):
         return {key: _copy(item, depth + 1) for key, item in value.items()}
@@ -271,7 +306,8 @@ def _copy(value: Any, depth: int = 0) -> Any:
 def flat(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
     """Yield the pairs ``(dotted key, value)`` of nested tables.
 
-    A table with a ``kind`` stays whole, so that as an override it replaces the previous kind's settings.
+    A table with a ``kind`` stays whole, so that as an override it replaces the previous
+    kind's settings.
     """
     for key, value in table.items():
         if isinstance(value, Mapping) and not isinstance(value.get("kind"), str):
@@ -286,7 +322,8 @@ def _set(tables: dict[str, Any], key: str, value: Any, origin: str) -> None:
     ``origin`` names the assignment in errors, such as ``"--set topology.n"``.
     """
     category, _, rest = key.partition(".")
-    # A cluster, topology or model that is given as a name or a graph must become a table before a key in it can be set.
+    # A cluster, topology or model that is given as a name or a graph must become a table before a
+    # key in it can be set.
     short_form = tables.get(category)
     is_short = isinstance(short_form, str | os.PathLike) or hasattr(short_form, "nodes")
     if category in _KEY_OF_SHORT_FORM and rest and is_short:
@@ -313,7 +350,9 @@ def _set(tables: dict[str, Any], key: str, value: Any, origin: str) -> None:
 
 
 def named_algorithm(key: str, names: Sequence[str]) -> str | None:
-    """Return the ``NAME`` of a key ``NAME.SETTING``, or None if the key addresses all algorithms."""
+    """Return the ``NAME`` of a key ``NAME.SETTING``, or None if the key
+    addresses all algorithms.
+    """
     return max((name for name in names if key.startswith(f"{name}.")), key=len, default=None)
 
 
@@ -325,12 +364,14 @@ def addressed(key: str, names: Sequence[str], origin: str, value: Any) -> tuple[
     owner = named_algorithm(key, names)
     rest = key if owner is None else key.removeprefix(f"{owner}.")
     first = rest.partition(".")[0]
-    # Any other first part may be a nested table of the algorithms. That depends on their classes, so validation checks it.
+    # Any other first part may be a nested table of the algorithms. That depends on their classes,
+    # so validation checks it.
     if first in names:
         raise Conflict(
             origin,
-            f"{first!r} is the name of an algorithm, not a setting that can take the value {shown(value)}. Write algorithm.X to "
-            f"set X in all algorithms, or algorithm.NAME.X to set it in one. The names are: {', '.join(sorted(names))}.",
+            f"{first!r} is the name of an algorithm, not a setting that can take the value "
+            f"{shown(value)}. Write algorithm.X to set X in all algorithms, or algorithm.NAME.X to "
+            f"set it in one. The names are: {', '.join(sorted(names))}.",
             got=value,
         )
     owners = list(names) if owner is None else [owner]
@@ -338,11 +379,16 @@ def addressed(key: str, names: Sequence[str], origin: str, value: Any) -> tuple[
 
 
 def set_in(table: dict[str, Any], key: str, value: Any, origin: str) -> None:
-    """Set a dotted key in a nested table, in place, and create the intermediate tables that are missing."""
+    """Set a dotted key in a nested table, in place, and create the intermediate tables
+    that are missing.
+    """
     *parents, last = key.split(".")
     for part in parents:
         table = table.setdefault(part, {})
         if not isinstance(table, dict):
-            message = f"The key {key} cannot be set to {shown(value)}, because {part} holds a single value instead of a table."
+            message = (
+                f"The key {key} cannot be set to {shown(value)}, because {part} holds a single "
+                "value instead of a table."
+            )
             raise Conflict(origin, f"{message} Check the dotted key.", got=value)
     table[last] = value

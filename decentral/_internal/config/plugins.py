@@ -1,4 +1,6 @@
-"""The bookkeeping of plug-ins: user-defined classes and functions that specs can name, and the modules that define them."""
+"""The bookkeeping of plug-ins: user-defined classes and functions that specs can name, and the
+modules that define them.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,9 @@ NAMED = ("algorithm", "optimizer", "problem", "protocol", "topology")
 _registered: dict[tuple[str | None, str], Any] = {}
 """The registered classes and functions, by their category and their name in specs."""
 _code: dict[Any, str] = {}
-"""The source text of each registered class or function: that of its module, or only its own if it is in a script or notebook."""
+"""The source text of each registered class or function: that of its module, or only its own if
+it is in a script or notebook.
+"""
 _imported: dict[str, str] = {}
 """The folder from which each module was imported by :func:`import_module`, by module name."""
 
@@ -26,16 +30,21 @@ _imported: dict[str, str] = {}
 def remember(category: str, kind: str, plugin: Callable | type) -> None:
     """Record a plug-in and its source code."""
     _registered[category, kind] = plugin
-    try:  # Read the source now, because the file may change while this process still runs the old code.
+    try:
+        # Read the source now, because the file may change while this process still
+        # runs the old code.
         _code[plugin] = inspect.getsource(
             plugin if plugin.__module__ == "__main__" else sys.modules[plugin.__module__]
         )
-    except (OSError, TypeError, KeyError):  # It was typed at a prompt, or executed outside any module.
+    except (OSError, TypeError, KeyError):
+        # It was typed at a prompt, or executed outside any module.
         _code[plugin] = plugin.__qualname__
 
 
 def registered(category: str) -> list[str]:
-    """Return the names of the plug-ins that have been registered in a category, such as ``"algorithm"``."""
+    """Return the names of the plug-ins that have been registered in a category, such
+    as ``"algorithm"``.
+    """
     return [kind for its_category, kind in _registered if its_category == category]
 
 
@@ -59,7 +68,10 @@ def import_module(target: str, folder: str | None = None) -> None:
         allowed = "a module that can be imported, or the path of a .py file"
         raise InvalidInput("--import", target, allowed, described(error)) from error
     if is_file and Path(getattr(module, "__file__", None) or "").resolve() != path.resolve():
-        message = f"The file {target!r} cannot be imported, because another module is already named {name}. Rename the file."
+        message = (
+            f"The file {target!r} cannot be imported, because another module is already named "
+            f"{name}. Rename the file."
+        )
         raise Conflict("--import", message, got=target)
     _imported[name] = home_of(name) or folder
 
@@ -73,9 +85,12 @@ def make_importable(name: str, folder: str) -> None:
     if top in sys.modules or folder in sys.path:
         return
     installed = importlib.util.find_spec(top)
-    # A directory without __init__.py is found as a namespace package, but a module in the folder takes precedence over it.
+    # A directory without __init__.py is found as a namespace package, but a module in the folder
+    # takes precedence over it.
     local = importlib.machinery.PathFinder.find_spec(top, [folder])
-    if local is not None and (installed is None or (installed.origin is None and local.origin is not None)):
+    if local is not None and (
+        installed is None or (installed.origin is None and local.origin is not None)
+    ):
         sys.path.append(folder)
 
 
@@ -92,7 +107,11 @@ def home_of(name: str) -> str | None:
 def modules() -> list[tuple[str, str]]:
     """Return the arguments of :func:`import_module` that give a subprocess the same plug-ins."""
     homes = {plugin.__module__: home_of(plugin.__module__) for plugin in _registered.values()}
-    return [(name, folder) for name, folder in (homes | _imported).items() if folder and name != "__main__"]
+    return [
+        (name, folder)
+        for name, folder in (homes | _imported).items()
+        if folder and name != "__main__"
+    ]
 
 
 def named_in(tables: Mapping) -> list[Any]:
@@ -152,7 +171,8 @@ def require_imported(listed: Sequence[str]) -> None:
         flags = " ".join(f"--import {quoted(name)}" for name in missing)
         raise Conflict(
             "import",
-            f"The spec needs the modules {missing}, which have not been imported. Reading a spec never executes code. "
-            f"If you trust these modules, import them in Python or add to the command: {flags}",
+            f"The spec needs the modules {missing}, which have not been imported. Reading a spec "
+            "never executes code. If you trust these modules, import them in Python or add to the "
+            f"command: {flags}",
             got=missing,
         )

@@ -1,4 +1,6 @@
-"""The validation of TOML tables against the signature of the class or function whose arguments they hold."""
+"""The validation of TOML tables against the signature of the class or function whose
+arguments they hold.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,9 @@ PHRASES = {
     "greater than or equal to": "at least",
     "greater than": "above",
 }
-"""The replacements that convert the phrases of pydantic's error messages to the terms used for TOML files."""
+"""The replacements that convert the phrases of pydantic's error messages to the terms
+used for TOML files.
+"""
 
 
 def table_type(
@@ -58,9 +62,12 @@ def table_type(
         for key, annotation in (more or {}).items()
     ]
     if build is not None:
-        # For a dataclass, resolve the annotations of the class instead of __init__, so that each base uses its own module.
+        # For a dataclass, resolve the annotations of the class instead of __init__, so that each
+        # base uses its own module.
         is_plain_class = inspect.isclass(build) and not dataclasses.is_dataclass(build)
-        hints = typing.get_type_hints(build.__init__ if is_plain_class else build, include_extras=True)
+        hints = typing.get_type_hints(
+            build.__init__ if is_plain_class else build, include_extras=True
+        )
         for key, parameter in inspect.signature(build).parameters.items():
             annotation = types[key] if key in types else _readable(hints.get(key, Any), number)
             if annotation is not None:
@@ -76,7 +83,9 @@ def table_type(
 
 def _readable(hint: Any, number: Any) -> Any:
     """Reduce an annotation to what TOML can express: ``str | np.ndarray`` becomes ``str``."""
-    parts = typing.get_args(hint) if typing.get_origin(hint) in (typing.Union, UnionType) else (hint,)
+    parts = (
+        typing.get_args(hint) if typing.get_origin(hint) in (typing.Union, UnionType) else (hint,)
+    )
     # The constructor checks a choice, and its message proposes the closest one.
     parts = [str if typing.get_origin(part) is typing.Literal else part for part in parts]
     replacements = {int: Int32, float: number or float}
@@ -106,7 +115,9 @@ def build(
     ``given`` holds further arguments, which the table may not set.
     """
     kind = table_type(key, make, types={**(types or {}), **dict.fromkeys(given)}, number=number)
-    return read(key, table, kind, lambda checked: make(**arguments(checked), **given), problems, called)
+    return read(
+        key, table, kind, lambda checked: make(**arguments(checked), **given), problems, called
+    )
 
 
 def read(
@@ -119,8 +130,9 @@ def read(
 ) -> Any:
     """Validate a table against the schema ``kind``, and return ``make`` of the validated table.
 
-    Errors are appended to ``problems``, and the result is then None. In their messages, ``key`` names the
-    table, and ``called`` translates the arguments of ``make`` to the keys that the user wrote.
+    Errors are appended to ``problems``, and the result is then None. In their messages, ``key``
+    names the table, and ``called`` translates the arguments of ``make`` to the keys
+    that the user wrote.
     """
     if not isinstance(table, Mapping):
         problems.append(str(InvalidInput(key, table, "a table")))
@@ -133,7 +145,9 @@ def read(
         # Validate as JSON, because only then does pydantic's strict mode accept a list for a tuple.
         checked = kind.adapter.validate_json(json.dumps(dict(table), default=str), strict=True)  # type: ignore[attr-defined]
     except ValidationError as error:
-        is_required = {field.name: field.default is dataclasses.MISSING for field in dataclasses.fields(kind)}
+        is_required = {
+            field.name: field.default is dataclasses.MISSING for field in dataclasses.fields(kind)
+        }
         # The table's own key "kind", such as "ring", is mentioned in the messages.
         quoted_kind = repr(table["kind"]) if "kind" in table else ""
         problems += [_explain(item, key, is_required, quoted_kind) for item in error.errors()]
@@ -165,11 +179,13 @@ def _magnitude_errors(key: str, value: Any) -> Iterator[str]:
             yield str(error)
 
 
-def _explain(error: Mapping[str, Any], key: str, fields: Mapping[str, bool], quoted_kind: str) -> str:
+def _explain(
+    error: Mapping[str, Any], key: str, fields: Mapping[str, bool], quoted_kind: str
+) -> str:
     """Convert an error of pydantic to a message that starts with the dotted key.
 
-    ``key`` names the table, and ``fields`` has its valid keys. ``quoted_kind`` is the value of its key
-    ``kind`` in quotes, or empty if it has none.
+    ``key`` names the table, and ``fields`` has its valid keys. ``quoted_kind`` is the value of its
+    key ``kind`` in quotes, or empty if it has none.
     """
     # For a union type, pydantic's location also names each alternative. Keep only the list indices.
     indices = [str(part) for part in error["loc"][1:] if isinstance(part, int)]

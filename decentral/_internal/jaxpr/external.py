@@ -1,10 +1,13 @@
-"""Calls from traced JAX code to Python functions that JAX cannot trace, such as a PyTorch module or a data loader.
+"""Calls from traced JAX code to Python functions that JAX cannot trace, such as a PyTorch module
+or a data loader.
 
-An external call is a JAX primitive that is never compiled. A traced program is cut at these calls, so that Python can run them
-between its compiled parts. Unlike a host callback, this leaves the arrays on their device and the function on the main thread.
+An external call is a JAX primitive that is never compiled. A traced program is cut at these calls,
+so that Python can run them between its compiled parts. Unlike a host callback, this leaves the
+arrays on their device and the function on the main thread.
 
-*Part* ``k`` is the compiled code before call ``k``, and the last part follows all calls. A value that one part
-computes for a later one is *carried*: it leaves the program as an output, and enters it again as an input.
+*Part* ``k`` is the compiled code before call ``k``, and the last part follows all calls. A value
+that one part computes for a later one is *carried*: it leaves the program as an output, and enters
+it again as an input.
 """
 
 from __future__ import annotations
@@ -29,27 +32,35 @@ def external_call(function: Callable, result_shapes: PyTree, *arguments: PyTree)
     """Call a function that JAX cannot trace, on arguments that may be traced.
 
     The call works eagerly, under ``jax.eval_shape``, in the sequential executor, and under
-    :func:`~decentral.executor.sequential.runner.jit_between_calls`. The last two skip it if its result is not used.
+    :func:`~decentral.executor.sequential.runner.jit_between_calls`. The last two skip it if its
+    result is not used.
 
     Args:
-        function: A deterministic function of pytrees of JAX or NumPy arrays. It must neither modify its arguments nor keep them
-            or return views of them, because their memory is reused. It should compute on JAX's default device.
+        function: A deterministic function of pytrees of JAX or NumPy arrays. It must neither modify
+            its arguments nor keep them or return views of them, because their memory is reused. It
+            should compute on JAX's default device.
         result_shapes: A pytree like the result, whose leaves have a ``shape`` and a ``dtype``.
         *arguments: Pytrees of arrays.
 
     Raises:
-        InvalidInput: The call is compiled or differentiated, or the result has other shapes than ``result_shapes``.
+        InvalidInput: The call is compiled or differentiated, or the result has other shapes
+            than ``result_shapes``.
     """
     leaves, argument_structure = jax.tree.flatten(arguments)
     shapes, result_structure = jax.tree.flatten(result_shapes)
-    results = [ShapedArray(shape.shape, jax.dtypes.canonicalize_dtype(shape.dtype, True)) for shape in shapes]
+    results = [
+        ShapedArray(shape.shape, jax.dtypes.canonicalize_dtype(shape.dtype, True))
+        for shape in shapes
+    ]
     callee = Callee(function, argument_structure, results)
     return result_structure.unflatten(_external_call_p.bind(*leaves, callee=callee))
 
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
 class Callee:
-    """The function of an external call, with the structure of its arguments and the shapes of its flattened result."""
+    """The function of an external call, with the structure of its arguments and the shapes of
+    its flattened result.
+    """
 
     function: Callable
     argument_structure: PyTreeDef
@@ -63,8 +74,9 @@ class Callee:
         if shapes != expected:
             raise Conflict(
                 "problem",
-                f"The model or the data set returned arrays of the shapes {shapes} instead of {expected}. This algorithm "
-                "needs the same shapes in every step, so pad all batches to one length.",
+                f"The model or the data set returned arrays of the shapes {shapes} instead of "
+                f"{expected}. This algorithm needs the same shapes in every step, so pad all "
+                "batches to one length.",
             )
         # Each result must be a JAX array of its own, so an argument that is returned is copied.
         argument_ids = set(map(id, leaves))
@@ -82,8 +94,9 @@ class Callee:
 def _reject_transformation(*_arguments: Any, **_parameters: Any) -> Any:
     raise Conflict(
         "algorithm",
-        "The algorithm calls local.gradient or a stage inside lax.cond, lax.scan, vmap, grad or jit, but this model is "
-        "computed outside the algorithm's compiled code. Move the call to the top level of the algorithm's method.",
+        "The algorithm calls local.gradient or a stage inside lax.cond, lax.scan, vmap, grad or "
+        "jit, but this model is computed outside the algorithm's compiled code. Move the call to "
+        "the top level of the algorithm's method.",
     )
 
 
@@ -103,8 +116,10 @@ class Cut:
     Attributes:
         callee: The function to call.
         arguments: The outputs of the program that are the flattened arguments of the call.
-        carried: The outputs that are computed along with the arguments, and that later parts of the program need again.
-        inputs: The inputs of the program that receive the carried values, followed by the results of the call.
+        carried: The outputs that are computed along with the arguments, and that later parts of the
+            program need again.
+        inputs: The inputs of the program that receive the carried values, followed by the
+            results of the call.
     """
 
     callee: Callee
@@ -120,16 +135,20 @@ class Cut:
 def cut_at_calls(jaxpr: Jaxpr) -> tuple[Jaxpr, list[Cut]]:
     """Turn the arguments of external calls into outputs, and their results into inputs.
 
-    The arguments of a call depend only on the original inputs and on those of earlier cuts. Unused calls are dropped.
+    The arguments of a call depend only on the original inputs and on those of earlier cuts. Unused
+    calls are dropped.
     """
     if not any(equation.primitive is _external_call_p for equation in jaxpr.eqns):
         return jaxpr, []
     # Without compilation, the function makes its unused calls too, and needs their results.
     equations = (
-        jaxpr.eqns if is_jit_disabled() else needed_equations(jaxpr.eqns, jaxpr.outvars, keep_effects=True)
+        jaxpr.eqns
+        if is_jit_disabled()
+        else needed_equations(jaxpr.eqns, jaxpr.outvars, keep_effects=True)
     )
     calls = [equation for equation in equations if equation.primitive is _external_call_p]
-    # A value belongs to a part, and can be carried, only if it depends on one call and another needs it.
+    # A value belongs to a part, and can be carried, only if it depends on one call and
+    # another needs it.
     part_of = _parts(equations, calls)
     last_part = len(calls)
     # For each part, the new input variable that stands for each value that it carries.
@@ -148,8 +167,12 @@ def cut_at_calls(jaxpr: Jaxpr) -> tuple[Jaxpr, list[Cut]]:
     for equation in equations:
         if equation.primitive is not _external_call_p:
             # An equation whose outputs belong to no part counts as one of the last part.
-            part = min((part_of.get(output, last_part) for output in equation.outvars), default=last_part)
-            compiled_equations.append(equation.replace(invars=with_carried_inputs(part, equation.invars)))
+            part = min(
+                (part_of.get(output, last_part) for output in equation.outvars), default=last_part
+            )
+            compiled_equations.append(
+                equation.replace(invars=with_carried_inputs(part, equation.invars))
+            )
     inputs = list(jaxpr.invars)
     outputs = with_carried_inputs(last_part, jaxpr.outvars)
     call_arguments = [with_carried_inputs(part, call.invars) for part, call in enumerate(calls)]
@@ -167,10 +190,11 @@ def cut_at_calls(jaxpr: Jaxpr) -> tuple[Jaxpr, list[Cut]]:
 
 
 def _parts(equations: Sequence[JaxprEqn], calls: Sequence[JaxprEqn]) -> dict[Var, int]:
-    """Map each value that is computed from the result of one call for another to the index of the first call that needs it.
+    """Map each value that is computed from the result of one call for another to the index of the
+    first call that needs it.
 
-    Values that depend only on the program's inputs are left out. They are often as large as the model and cheap to compute, so
-    they are computed again instead of being kept during a call.
+    Values that depend only on the program's inputs are left out. They are often as large as the
+    model and cheap to compute, so they are computed again instead of being kept during a call.
     """
     depends_on_call = {result for call in calls for result in call.outvars}
     producers: dict[Var, JaxprEqn] = {}
@@ -195,7 +219,9 @@ def _parts(equations: Sequence[JaxprEqn], calls: Sequence[JaxprEqn]) -> dict[Var
 def needed_equations(
     equations: Sequence[JaxprEqn], outputs: Iterable[Var | Literal], *, keep_effects: bool
 ) -> list[JaxprEqn]:
-    """Return the equations on which the outputs depend, and optionally those that side effects need."""
+    """Return the equations on which the outputs depend, and optionally those that
+    side effects need.
+    """
     needed = set(_variables(outputs))
     kept = []
     for equation in reversed(equations):
@@ -206,9 +232,14 @@ def needed_equations(
 
 
 def rewired(
-    jaxpr: Jaxpr, inputs: Sequence[Var], equations: Sequence[JaxprEqn], outputs: Sequence[Var | Literal]
+    jaxpr: Jaxpr,
+    inputs: Sequence[Var],
+    equations: Sequence[JaxprEqn],
+    outputs: Sequence[Var | Literal],
 ) -> Jaxpr:
-    """Return a program with the constants of ``jaxpr`` and the given inputs, equations and outputs."""
+    """Return a program with the constants of ``jaxpr`` and the given inputs,
+    equations and outputs.
+    """
     debug_info = jaxpr.debug_info.with_unknown_names()
     return jaxpr.replace(invars=inputs, eqns=equations, outvars=outputs, debug_info=debug_info)
 

@@ -1,11 +1,13 @@
-"""The rewriting of a traced program, so that it computes on whole buffers where it treats all tensors alike.
+"""The rewriting of a traced program, so that it computes on whole buffers where it treats
+all tensors alike.
 
-An optimizer's step applies the same elementwise operations to every tensor. XLA would compile them once per
-tensor and concatenate the results. On whole buffers, they are one loop that can overwrite its input.
-Likewise, a sum over all tensors, such as a squared norm, becomes one reduction per buffer.
+An optimizer's step applies the same elementwise operations to every tensor. XLA would compile them
+once per tensor and concatenate the results. On whole buffers, they are one loop that can overwrite
+its input. Likewise, a sum over all tensors, such as a squared norm, becomes one
+reduction per buffer.
 
-A *buffer split* is the equation that cuts a flat buffer into its tensors, and a *join* concatenates tensors into a
-buffer. An *atom* is a variable or a literal of a jaxpr.
+A *buffer split* is the equation that cuts a flat buffer into its tensors, and a *join* concatenates
+tensors into a buffer. An *atom* is a variable or a literal of a jaxpr.
 """
 
 from __future__ import annotations
@@ -20,20 +22,47 @@ from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var, new_jaxpr_eqn, no_eff
 from decentral._internal.jaxpr.external import needed_equations, rewired
 from decentral._internal.jaxpr.packing import join_p, split_p
 
-_ARITHMETIC = {"add", "sub", "mul", "div", "neg", "abs", "sign", "max", "min", "clamp", "floor", "round"}
-_FUNCTIONS = {"square", "sqrt", "rsqrt", "pow", "integer_pow", "exp", "expm1", "log", "log1p", "tanh"}
+_ARITHMETIC = {
+    "add",
+    "sub",
+    "mul",
+    "div",
+    "neg",
+    "abs",
+    "sign",
+    "max",
+    "min",
+    "clamp",
+    "floor",
+    "round",
+}
+_FUNCTIONS = {
+    "square",
+    "sqrt",
+    "rsqrt",
+    "pow",
+    "integer_pow",
+    "exp",
+    "expm1",
+    "log",
+    "log1p",
+    "tanh",
+}
 _LOGIC = {"eq", "ne", "lt", "le", "gt", "ge", "and", "or", "not", "is_finite", "select_n"}
 _ELEMENTWISE = _ARITHMETIC | _FUNCTIONS | _LOGIC | {"convert_element_type", "stop_gradient"}
 _BROADCAST = "broadcast_in_dim"
 _SHAPE_PARAMETERS = {"shape", "axes", "sharding", "out_sharding"}
 _LONGEST_CHAIN = 100
-"""The number of consecutive operations that are fused, which keeps the recursion within Python's limit."""
+"""The number of consecutive operations that are fused, which keeps the recursion
+within Python's limit.
+"""
 
 Atom = Var | Literal
 
 
 def fuse_tensors(jaxpr: Jaxpr) -> Jaxpr:
-    """Return an equivalent program that splits and joins buffers only where it needs the single tensors.
+    """Return an equivalent program that splits and joins buffers only where it needs
+    the single tensors.
 
     In particular, a buffer whose tensors are all unchanged is returned itself.
     """
@@ -58,7 +87,9 @@ def fuse_tensors(jaxpr: Jaxpr) -> Jaxpr:
 
 
 class _Fused(NamedTuple):
-    """A variable that holds a whole buffer, and the concatenations that are needed to compute it."""
+    """A variable that holds a whole buffer, and the concatenations that are
+    needed to compute it.
+    """
 
     variable: Atom
     joins: frozenset[Var] = frozenset()
@@ -80,7 +111,8 @@ class _Fusion:
         _buffers: The buffer that holds each sequence of tensors.
         _scalars: The first variable that holds each scalar expression.
         _first_equal: For each scalar variable, the first one with the same expression.
-        _origins: For each variable, the split and the position of the tensor from which it is computed.
+        _origins: For each variable, the split and the position of the tensor from
+            which it is computed.
         _reshaped: The operand behind each result of a reshape.
         _reductions: The equation behind each variable that sums all entries of a tensor.
         _summands: The terms of each running sum of scalars.
@@ -98,7 +130,9 @@ class _Fusion:
         self._summands: dict[Var, list[Atom]] = {}
 
     def add(self, equation: JaxprEqn) -> None:
-        """Append an equation of the original program, and record what later fusion needs to know of it."""
+        """Append an equation of the original program, and record what later fusion
+        needs to know of it.
+        """
         self.equations.append(equation)
         if equation.primitive is split_p:
             self._buffers[tuple(equation.outvars)] = _Fused(equation.invars[0])
@@ -127,7 +161,9 @@ class _Fusion:
                 self._origins.setdefault(equation.outvars[0], self._origins[key])
 
     def _reduced_split(self, atom: Atom) -> JaxprEqn | None:
-        """Return the split behind a value that sums the entries of one tensor, or None for other values."""
+        """Return the split behind a value that sums the entries of one tensor, or None
+        for other values.
+        """
         if isinstance(atom, Var) and atom in self._reductions and atom in self._origins:
             return self._origins[atom].split
         return None
@@ -135,14 +171,16 @@ class _Fusion:
     def sum_of(self, addition: JaxprEqn) -> Atom:
         """Return the variable for the result of a scalar addition, which extends a running sum.
 
-        Once it has ``sum(a) + sum(b) + ...`` for all tensors of a buffer, one reduction replaces those terms.
+        Once it has ``sum(a) + sum(b) + ...`` for all tensors of a buffer, one reduction
+        replaces those terms.
         """
         running_sum, new_summand = addition.invars
         (total,) = addition.outvars
         earlier_summands = self._summands.get(running_sum) if isinstance(running_sum, Var) else None
         summands = [*(earlier_summands or [running_sum]), new_summand]
         self._summands[total] = summands
-        # If the new summand is the sum of one tensor, look for those of the other tensors of the same buffer.
+        # If the new summand is the sum of one tensor, look for those of the other tensors of
+        # the same buffer.
         split = self._reduced_split(new_summand)
         tensor_sums = [summand for summand in summands if self._reduced_split(summand) is split]
         if split is None or len(tensor_sums) != len(split.outvars):
@@ -152,7 +190,9 @@ class _Fusion:
         if buffer_sum is None:
             return total
         # Rebuild the running sum from the one reduction and the summands that it does not replace.
-        other_summands = [summand for summand in summands if self._reduced_split(summand) is not split]
+        other_summands = [
+            summand for summand in summands if self._reduced_split(summand) is not split
+        ]
         total = buffer_sum
         for summand in other_summands:
             total = self._append(addition.replace(invars=[total, summand]), shape=())
@@ -160,14 +200,18 @@ class _Fusion:
         return total
 
     def _fuse_reductions(self, reductions: Sequence[JaxprEqn]) -> Var | None:
-        """Return the sum of the reductions' results, if whole buffers give it without a concatenation."""
+        """Return the sum of the reductions' results, if whole buffers give it without
+        a concatenation.
+        """
         if len(set(map(_operation, reductions))) > 1:
             return None
         columns = zip(*(reduction.invars for reduction in reductions), strict=True)
         operands = [self.buffer_of(tensors) for tensors in columns]
         if any(operand.joins for operand in operands):
             return None
-        return self._append(reductions[0].replace(invars=[operand.variable for operand in operands]), ())
+        return self._append(
+            reductions[0].replace(invars=[operand.variable for operand in operands]), ()
+        )
 
     def _append(self, equation: JaxprEqn, shape: tuple[int, ...]) -> Var:
         """Append a copy of an equation whose inputs have become flat, and return its new output."""
@@ -185,18 +229,23 @@ class _Fusion:
             # Concatenating the results is cheaper than concatenating several operands.
             if fused is None or len(fused.joins) > 1:
                 variable = Var(ShapedArray(_flat_shape(tensors), _array_type(tensors[0]).dtype))
-                self.equations.append(new_jaxpr_eqn(list(tensors), [variable], join_p, {}, no_effects))
+                self.equations.append(
+                    new_jaxpr_eqn(list(tensors), [variable], join_p, {}, no_effects)
+                )
                 fused = _Fused(variable, frozenset([variable]))
             self._buffers[key] = fused
         return self._buffers[key]
 
     def _fuse(self, tensors: Sequence[Atom], depth: int) -> _Fused | None:
-        """Apply the operation that produces all the tensors to whole buffers, if there is such an operation.
+        """Apply the operation that produces all the tensors to whole buffers, if there is
+        such an operation.
 
-        For example, ``[a1 * b1, a2 * b2]`` becomes ``join(a1, a2) * join(b1, b2)``. ``depth`` counts the
-        levels of the recursion through :meth:`buffer_of`.
+        For example, ``[a1 * b1, a2 * b2]`` becomes ``join(a1, a2) * join(b1, b2)``. ``depth``
+        counts the levels of the recursion through :meth:`buffer_of`.
         """
-        producers = [self._producers[key] for key in self._identities(tensors) if key in self._producers]
+        producers = [
+            self._producers[key] for key in self._identities(tensors) if key in self._producers
+        ]
         # Every tensor must come from an elementwise equation, and all of these must do the same.
         if len(producers) < len(tensors) or len(set(map(_operation, producers))) > 1:
             return None
@@ -204,8 +253,13 @@ class _Fusion:
         operands = []
         # Each iteration handles one operand of the operation, with one atom per tensor.
         for atoms in zip(*(producer.invars for producer in producers), strict=True):
-            if has_nonscalar_tensor and not _shape(atoms[0]) and len(set(self._identities(atoms))) == 1:
-                operands.append(_Fused(atoms[0]))  # All tensors share this scalar, which is broadcast.
+            if (
+                has_nonscalar_tensor
+                and not _shape(atoms[0])
+                and len(set(self._identities(atoms))) == 1
+            ):
+                # All tensors share this scalar, which is broadcast.
+                operands.append(_Fused(atoms[0]))
             elif list(map(_shape, atoms)) == list(map(_shape, tensors)):
                 operands.append(self.buffer_of(atoms, depth + 1))
             else:
@@ -226,7 +280,8 @@ class _Fusion:
 
 
 def _inlined(jaxpr: Jaxpr, renamed: dict[Var, Atom]) -> Iterator[JaxprEqn]:
-    """Yield the equations with renamed inputs, and with functions such as ``jnp.where`` expanded in place.
+    """Yield the equations with renamed inputs, and with functions such as ``jnp.where``
+    expanded in place.
 
     The results of each expanded call are added to ``renamed``.
     """
@@ -239,9 +294,13 @@ def _inlined(jaxpr: Jaxpr, renamed: dict[Var, Atom]) -> Iterator[JaxprEqn]:
         body = equation.params["jaxpr"].jaxpr
         # Several calls share one body, so each needs variables of its own.
         renamed_in_body = dict(zip(body.invars, inputs, strict=True))
-        renamed_in_body |= {output: Var(output.aval) for inner in body.eqns for output in inner.outvars}
+        renamed_in_body |= {
+            output: Var(output.aval) for inner in body.eqns for output in inner.outvars
+        }
         yield from _inlined(body, renamed_in_body)
-        renamed.update(zip(equation.outvars, _substituted(body.outvars, renamed_in_body), strict=True))
+        renamed.update(
+            zip(equation.outvars, _substituted(body.outvars, renamed_in_body), strict=True)
+        )
 
 
 def _is_simple_call(equation: JaxprEqn) -> bool:

@@ -20,22 +20,28 @@ from decentral._internal.jaxpr.external import Cut, cut_at_calls, needed_equatio
 from decentral._internal.jaxpr.fusion import fuse_tensors
 
 QUICK_COMPILATION: dict[str, Any] = {"xla_backend_optimization_level": 0}
-"""The compiler options for programs on very small arrays, whose optimization would take longer than all their calls."""
+"""The compiler options for programs on very small arrays, whose optimization would take longer
+than all their calls.
+"""
 _TINY_SIZE = 64
 
 
 def shapes_like(tree: Any, sharding: jax.sharding.Sharding | None = None) -> Any:
     """Return a pytree with a ``jax.ShapeDtypeStruct`` in place of every array."""
-    return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=sharding), tree)
+    return jax.tree.map(
+        lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=sharding), tree
+    )
 
 
 class Call(NamedTuple):
-    """A compiled function that computes a subset of the output arrays of a traced JAX function (a :class:`Kernel`).
+    """A compiled function that computes a subset of the output arrays of a traced JAX function
+    (a :class:`Kernel`).
 
     Attributes:
         outputs: The indices of the outputs that are computed.
         inputs: The indices of the input arrays that these outputs depend on.
-        donated: The number of inputs, at the start of ``inputs``, whose memory is reused for the first outputs.
+        donated: The number of inputs, at the start of ``inputs``, whose memory is reused for
+            the first outputs.
         function: The function from those inputs to those outputs.
         executables: The compiled function for each device on which it has been used.
         temporary_bytes: The bytes of working memory that the compiled function needs, by device.
@@ -55,16 +61,17 @@ class Call(NamedTuple):
 class Kernel:
     """A traced function, with the inputs on which each output depends.
 
-    The sequential executor uses this record to compute and copy only the arrays that an event changes.
+    The sequential executor uses this record to compute and copy only the arrays that
+    an event changes.
 
-    An *input* is one array (pytree leaf) of the arguments, and an *output* is one array of the results. Both are numbered
-    consecutively. A set of inputs is stored as a bit mask.
+    An *input* is one array (pytree leaf) of the arguments, and an *output* is one array of the
+    results. Both are numbered consecutively. A set of inputs is stored as a bit mask.
 
     Args:
         function: A function of pytrees that returns a tuple of pytrees.
         *arguments: The shapes and dtypes of its arguments.
-        cut: Whether to remove the function's external calls. Their results and arguments then follow the function's own inputs
-            and outputs.
+        cut: Whether to remove the function's external calls. Their results and arguments then
+            follow the function's own inputs and outputs.
 
     Attributes:
         cuts: The external calls that were removed, in the order in which they must run.
@@ -79,13 +86,16 @@ class Kernel:
 
     def __init__(self, function: Callable, *arguments: Any, cut: bool = False) -> None:
         with unobserved():
-            closed_jaxpr, self.result_shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)
+            closed_jaxpr, self.result_shapes = jax.make_jaxpr(function, return_shape=True)(
+                *arguments
+            )
         self.argument_inputs = _ranges(arguments)
         self.result_outputs = _ranges(self.result_shapes)
         jaxpr = closed_jaxpr.jaxpr
         self.cuts: list[Cut] = []
         if cut:
-            # Fusion turns operations on the single tensors of a flat buffer into operations on all of it.
+            # Fusion turns operations on the single tensors of a flat buffer into
+            # operations on all of it.
             jaxpr, self.cuts = cut_at_calls(fuse_tensors(jaxpr))
         self._closed = ClosedJaxpr(jaxpr, closed_jaxpr.consts)
         self.input_shapes = shapes_like(self._closed.in_avals)
@@ -94,15 +104,21 @@ class Kernel:
         self._find_dependencies()
 
     def _find_dependencies(self) -> None:
-        """Record the inputs that the outputs and side effects need, and the outputs that are mere copies."""
+        """Record the inputs that the outputs and side effects need, and the outputs that
+        are mere copies.
+        """
         jaxpr = self._closed.jaxpr
-        # Each input depends on itself, and the results of an equation on all that its operands depend on.
+        # Each input depends on itself, and the results of an equation on all that its
+        # operands depend on.
         input_masks = {variable: 1 << k for k, variable in enumerate(jaxpr.invars)}
-        # Side effects such as jax.debug.print run in every call that computes results, which thus needs their inputs.
+        # Side effects such as jax.debug.print run in every call that computes results, which thus
+        # needs their inputs.
         self.effect_inputs = 0
         for equation in jaxpr.eqns:
             mask = union(
-                input_masks.get(operand, 0) for operand in equation.invars if not isinstance(operand, Literal)
+                input_masks.get(operand, 0)
+                for operand in equation.invars
+                if not isinstance(operand, Literal)
             )
             input_masks |= dict.fromkeys(equation.outvars, mask)
             if equation.effects:
@@ -115,15 +131,21 @@ class Kernel:
         input_index = {variable: k for k, variable in enumerate(jaxpr.invars)}
         first_output_by_key = {}
         self.dependencies = [input_masks.get(key, 0) for key in output_keys]
-        self.forwarded = {k: input_index[key] for k, key in enumerate(output_keys) if key in input_index}
-        self.first_equal = [first_output_by_key.setdefault(key, k) for k, key in enumerate(output_keys)]
+        self.forwarded = {
+            k: input_index[key] for k, key in enumerate(output_keys) if key in input_index
+        }
+        self.first_equal = [
+            first_output_by_key.setdefault(key, k) for k, key in enumerate(output_keys)
+        ]
 
     def inputs_of(self, outputs: Iterable[int]) -> int:
         """Return the inputs on which any of the outputs depends, as a bit mask."""
         return union(self.dependencies[output] for output in outputs)
 
     def reads(self, argument: int) -> bool:
-        """Return whether any output of the traced function depends on the argument with the given position."""
+        """Return whether any output of the traced function depends on the argument with
+        the given position.
+        """
         return bool(union(self.dependencies) & mask_of(self.argument_inputs[argument]))
 
     def forwards(self, result: int) -> bool:
@@ -132,21 +154,30 @@ class Kernel:
 
     def computed(self, outputs: Iterable[int]) -> tuple[int, ...]:
         """Return the outputs that need a computation, without unchanged inputs and duplicates."""
-        return tuple(sorted({self.first_equal[output] for output in outputs if output not in self.forwarded}))
+        return tuple(
+            sorted({self.first_equal[output] for output in outputs if output not in self.forwarded})
+        )
 
     def call(
-        self, outputs: tuple[int, ...], donors: Sequence[tuple[int, int]] = (), *, effects: bool = True
+        self,
+        outputs: tuple[int, ...],
+        donors: Sequence[tuple[int, int]] = (),
+        *,
+        effects: bool = True,
     ) -> Call:
         """Return the cached call that computes some outputs, which must come from :meth:`computed`.
 
-        ``donors`` has pairs ``(output, input)`` in which the output may overwrite the input. ``effects`` runs the side effects.
+        ``donors`` has pairs ``(output, input)`` in which the output may overwrite the input.
+        ``effects`` runs the side effects.
         """
         key = outputs, tuple(donors), effects
         if key not in self._calls:
             self._calls[key] = self._new_call(outputs, donors, effects)
         return self._calls[key]
 
-    def _new_call(self, outputs: tuple[int, ...], donors: Sequence[tuple[int, int]], effects: bool) -> Call:
+    def _new_call(
+        self, outputs: tuple[int, ...], donors: Sequence[tuple[int, int]], effects: bool
+    ) -> Call:
         """Build the function that computes ``outputs``, and the side effects if ``effects`` is set.
 
         ``donors`` has pairs ``(output, input)`` in which the output may overwrite the input.
@@ -159,7 +190,8 @@ class Kernel:
             is_donor_read = (input_mask >> donor) & 1
             if self.first_equal[output] in requested_outputs and is_donor_read:
                 donor_of.setdefault(self.first_equal[output], donor)
-        # JAX pairs donated arguments with results of the same shape in order, so both lists begin with the pairs.
+        # JAX pairs donated arguments with results of the same shape in order, so both lists
+        # begin with the pairs.
         donated = set(donor_of.values())
         outputs = (*donor_of, *(output for output in outputs if output not in donor_of))
         inputs = (*donor_of.values(), *(k for k in members(input_mask) if k not in donated))
@@ -187,17 +219,25 @@ class Kernel:
         )
 
     def executable(self, call: Call, device: jax.Device) -> jax.stages.Compiled:
-        """Compile ``call``, which computes some outputs of the traced function, for one device. The result is cached."""
+        """Compile ``call``, which computes some outputs of the traced function, for one device.
+
+        The result is cached.
+        """
         if device not in call.executables:
             sharding = make_single_device_sharding(device)
-            jitted = jax.jit(call.function, donate_argnums=range(call.donated), out_shardings=sharding)
+            jitted = jax.jit(
+                call.function, donate_argnums=range(call.donated), out_shardings=sharding
+            )
             shapes = shapes_like([self.input_shapes[k] for k in call.inputs], sharding)
-            # Floating-point results are always fully optimized, so that their rounding does not depend on their size.
+            # Floating-point results are always fully optimized, so that their rounding does not
+            # depend on their size.
             is_tiny = all(
                 shape.size <= _TINY_SIZE and not jnp.issubdtype(shape.dtype, jnp.inexact)
                 for shape in call.output_shapes
             )
-            call.executables[device] = jitted.lower(*shapes).compile(QUICK_COMPILATION if is_tiny else None)
+            call.executables[device] = jitted.lower(*shapes).compile(
+                QUICK_COMPILATION if is_tiny else None
+            )
             analysis = call.executables[device].memory_analysis()
             call.temporary_bytes[device] = 0 if analysis is None else analysis.temp_size_in_bytes
         return call.executables[device]

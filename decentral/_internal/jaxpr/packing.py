@@ -1,7 +1,7 @@
 """The storage of a pytree's tensors in a few flat buffers.
 
-JAX and DLPack take host time for every array that they are given, whatever its size. The sequential executor
-therefore passes buffers around, and only compiled code sees the tensors.
+JAX and DLPack take host time for every array that they are given, whatever its size. The sequential
+executor therefore passes buffers around, and only compiled code sees the tensors.
 """
 
 from __future__ import annotations
@@ -25,16 +25,25 @@ from decentral._internal.arrays import is_key
 from decentral._internal.pytrees import PyTree
 
 LARGEST_BUFFER_SIZE = 2**25
-"""The number of entries up to which tensors share a buffer. It bounds the temporary copies of a buffer."""
+"""The number of entries up to which tensors share a buffer.
+
+It bounds the temporary copies of a buffer.
+"""
 LARGEST_PACKED_SIZE_ON_CPU = 2**16
-"""The number of entries above which a CPU takes longer to copy a tensor than to pass it separately."""
+"""The number of entries above which a CPU takes longer to copy a tensor than to
+pass it separately.
+"""
 MOST_SEPARATE_SCALARS = 8
-"""The length up to which a list of scalars, such as the indices of an event, is passed item by item."""
+"""The length up to which a list of scalars, such as the indices of an event, is
+passed item by item.
+"""
 _ALIGNMENT = 64
 
 
 class Segment(NamedTuple):
-    """The entries ``start:stop`` of a buffer, which hold the pytree's leaf with the index ``leaf``."""
+    """The entries ``start:stop`` of a buffer, which hold the pytree's leaf with
+    the index ``leaf``.
+    """
 
     leaf: int
     shape: tuple[int, ...]
@@ -46,7 +55,8 @@ class Segment(NamedTuple):
 class Packing:
     """The assignment of a pytree's tensors to buffers.
 
-    A buffer has one dtype and no padding. It is flat, unless it holds a single tensor, whose shape it keeps.
+    A buffer has one dtype and no padding. It is flat, unless it holds a single tensor,
+    whose shape it keeps.
 
     Attributes:
         structure: The structure of the pytree.
@@ -62,12 +72,17 @@ class Packing:
     def of(cls, tree: PyTree, params: PyTree = None) -> Packing:
         """Return the packing of a pytree of arrays or shapes.
 
-        Parts that may change separately never share a buffer, so that workers can share the unchanged ones.
-        These parts are the subtrees that are shaped like the parameters, and the fields of tuples and
-        dataclasses outside them. Without ``params``, every tensor is a buffer of its own.
+        Parts that may change separately never share a buffer, so that workers can share the
+        unchanged ones. These parts are the subtrees that are shaped like the parameters, and the
+        fields of tuples and dataclasses outside them. Without ``params``, every tensor is a
+        buffer of its own.
         """
         leaves, structure = jax.tree.flatten(tree)
-        counts = [1] * len(leaves) if params is None else _part_lengths(structure, jax.tree.structure(params))
+        counts = (
+            [1] * len(leaves)
+            if params is None
+            else _part_lengths(structure, jax.tree.structure(params))
+        )
         segments = []
         first = 0
         for count in counts:
@@ -77,14 +92,17 @@ class Packing:
         return _first_equal(cls(structure, tuple(segments), tuple(dtypes)))
 
     def __hash__(self) -> int:
-        # A packing is a static argument of compiled functions, so its hash must not visit every tensor.
+        # A packing is a static argument of compiled functions, so its hash must not
+        # visit every tensor.
         return hash((self.structure.num_leaves, self.dtypes))
 
     @cached_property
     def buffer_shapes(self) -> list[jax.ShapeDtypeStruct]:
         """The shape and dtype of each buffer."""
         return [
-            jax.ShapeDtypeStruct(segments[0].shape if len(segments) == 1 else (segments[-1].stop,), dtype)
+            jax.ShapeDtypeStruct(
+                segments[0].shape if len(segments) == 1 else (segments[-1].stop,), dtype
+            )
             for segments, dtype in zip(self.segments, self.dtypes, strict=True)
         ]
 
@@ -94,9 +112,13 @@ class Packing:
         return jax.eval_shape(self.unpack, self.buffer_shapes)
 
     def buffers_of(self, leaves: slice) -> slice:
-        """Return the positions of the buffers that hold one field of a tuple, given those of its leaves."""
+        """Return the positions of the buffers that hold one field of a tuple, given
+        those of its leaves.
+        """
         first_leaves = [segments[0].leaf for segments in self.segments]
-        return slice(bisect_left(first_leaves, leaves.start), bisect_left(first_leaves, leaves.stop))
+        return slice(
+            bisect_left(first_leaves, leaves.start), bisect_left(first_leaves, leaves.stop)
+        )
 
     def pack(self, tree: PyTree) -> list[Any]:
         """Return the buffers that hold a pytree of NumPy arrays, JAX arrays, tracers or shapes."""
@@ -164,7 +186,9 @@ def split(buffer: Any, segments: tuple[Segment, ...]) -> list[Any]:
 
 @lru_cache(maxsize=256)
 def _first_equal(packing: Packing) -> Packing:
-    """Return one object for equal packings, which every compiled call can then compare by identity."""
+    """Return one object for equal packings, which every compiled call can then
+    compare by identity.
+    """
     return packing
 
 
@@ -202,13 +226,17 @@ def _fill_buffers(leaves: Sequence[Any], part: range) -> list[tuple[Segment, ...
         LARGEST_PACKED_SIZE_ON_CPU if jax.default_backend() == "cpu" else LARGEST_BUFFER_SIZE
     )
     # A few scalars, such as the indices of an event, are passed one by one.
-    is_few_scalars = len(part) <= MOST_SEPARATE_SCALARS and not any(leaves[index].shape for index in part)
-    # If most of the work is on large tensors, packing the others would only lengthen the compilation.
+    is_few_scalars = len(part) <= MOST_SEPARATE_SCALARS and not any(
+        leaves[index].shape for index in part
+    )
+    # If most of the work is on large tensors, packing the others would only lengthen
+    # the compilation.
     is_worth_packing = not is_few_scalars and sum(sizes.values()) <= largest_packed_size * len(part)
     buffers: list[list[Segment]] = []
     # For each dtype, the buffer to which tensors are currently added.
     open_buffer_by_dtype: dict[Any, list[Segment]] = {}
-    # Tensors of odd sizes come last, so that the others are aligned for vector instructions without padding.
+    # Tensors of odd sizes come last, so that the others are aligned for vector instructions
+    # without padding.
     for index in sorted(part, key=lambda index: -math.gcd(sizes[index], _ALIGNMENT)):
         leaf = leaves[index]
         size = sizes[index]
@@ -242,12 +270,14 @@ def _split_eagerly(buffer: jax.Array, *, shapes: Sequence[tuple[int, ...]]) -> l
     (device,) = buffer.devices()
     if device.platform != "cpu":
         return _compiled_split(buffer, shapes=shapes)
-    # NumPy saves the compilation of one loop per tensor. It makes a copy, because the buffer may be overwritten.
+    # NumPy saves the compilation of one loop per tensor. It makes a copy, because the buffer
+    # may be overwritten.
     pieces = np.split(np.array(buffer), np.cumsum([math.prod(shape) for shape in shapes[:-1]]))
     return jax.device_put(list(map(np.reshape, pieces, shapes)), device)
 
 
-# As primitives, these two steps can be recognized in a traced program, and removed where they cancel.
+# As primitives, these two steps can be recognized in a traced program, and removed
+# where they cancel.
 join_p = Primitive("join_tensors")
 join_p.def_impl(jax.jit(_join))
 join_p.def_abstract_eval(
@@ -258,5 +288,7 @@ mlir.register_lowering(join_p, mlir.lower_fun(_join, multiple_results=False))
 split_p = Primitive("split_buffer")
 split_p.multiple_results = True
 split_p.def_impl(_split_eagerly)
-split_p.def_abstract_eval(lambda buffer, *, shapes: [ShapedArray(shape, buffer.dtype) for shape in shapes])
+split_p.def_abstract_eval(
+    lambda buffer, *, shapes: [ShapedArray(shape, buffer.dtype) for shape in shapes]
+)
 mlir.register_lowering(split_p, mlir.lower_fun(_split, multiple_results=True))

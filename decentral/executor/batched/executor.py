@@ -1,4 +1,5 @@
-"""The batched executor of a simulation, which stacks the states of all workers and computes independent events together.
+"""The batched executor of a simulation, which stacks the states of all workers and computes
+independent events together.
 
 A wave's *widths* are the number of events of each op that it holds. A stored trace is one window.
 """
@@ -53,14 +54,18 @@ from decentral.trace.stream import Stream, Window
 from decentral.trace.trace import Trace
 
 CHUNK_EVENTS = 2**16
-"""The number of events in one call to the device, which bounds the compile time, the memory and the loss from a crash."""
+"""The number of events in one call to the device, which bounds the compile time, the memory and
+the loss from a crash.
+"""
 SHORTEST_CHUNK_EVENTS = 2**11
-"""The number of events for which a call has room in any case, because so much padding takes no time."""
+"""The number of events for which a call has room in any case, because so much
+padding takes no time.
+"""
 ACCELERATOR_WAVE_BYTES = 2**28
 """The bytes that a batch of independent events (a wave) should not exceed on a GPU.
 
-A small wave takes as long as the launch of its operations, which is some tens of microseconds. In that time, a memory with
-2 TB/s moves about this much. The value has not been measured.
+A small wave takes as long as the launch of its operations, which is some tens of microseconds. In
+that time, a memory with 2 TB/s moves about this much. The value has not been measured.
 """
 
 
@@ -68,12 +73,13 @@ class BatchedExecutor(Executor):
     """An executor that runs each wave of events with one gather, ``vmap`` and scatter.
 
     Attributes:
-        banks: The workers' states and the gradients and messages in flight, as one pytree per kind. The first axis of every leaf
-            indexes the workers, gradients or messages.
-        plan: The assignment of the events that are currently in memory to batches of independent events (waves).
+        banks: The workers' states and the gradients and messages in flight, as one pytree per kind.
+            The first axis of every leaf indexes the workers, gradients or messages.
+        plan: The assignment of the events that are currently in memory to batches of
+            independent events (waves).
         capacity: The largest number of waves that one call of the compiled program executes.
-        group_capacity: The largest number of sections that one such call executes. A section is a sequence of waves followed by
-            collective operations, such as an all-reduce.
+        group_capacity: The largest number of sections that one such call executes. A section is a
+            sequence of waves followed by collective operations, such as an all-reduce.
     """
 
     name = "batched"
@@ -93,17 +99,22 @@ class BatchedExecutor(Executor):
             layout.setup.record.evaluate,
         )
 
-    def plan_window(self, window: Window, trace: Trace, events: np.ndarray, is_first: bool) -> list[Piece]:
+    def plan_window(
+        self, window: Window, trace: Trace, events: np.ndarray, is_first: bool
+    ) -> list[Piece]:
         """Schedule a window's events into waves, and divide these into pieces for :meth:`advance`.
 
-        The first window also sets the widths, capacities and slots of the run. ``events`` locates all its evaluations.
+        The first window also sets the widths, capacities and slots of the run. ``events`` locates
+        all its evaluations.
         """
         if is_first:
             self._widths = self._fixed_widths(trace, events)
             self._carry = None
             if self._stream is not None:
                 # The carry passes the counters and the occupied slots from one window to the next.
-                self._carry = Carry.start(self._stream.sample, self._stream.slots, self._stream.group_entries)
+                self._carry = Carry.start(
+                    self._stream.sample, self._stream.slots, self._stream.group_entries
+                )
         self.plan = make_plan(
             trace,
             window.evaluations,
@@ -132,15 +143,20 @@ class BatchedExecutor(Executor):
     def _fixed_widths(self, trace: Trace, actual_evaluations: np.ndarray) -> tuple[int, ...] | None:
         """Return the widths that the waves must have, or None if the plan may choose them."""
         layout = self.layout
-        # A run that extends a finished one keeps that run's evaluation times. The widths affect the rounding,
-        # so they are chosen for the evaluations that an uninterrupted run would have.
+        # A run that extends a finished one keeps that run's evaluation times. The widths affect the
+        # rounding, so they are chosen for the evaluations that an uninterrupted run would have.
         horizons_s = np.array([seed_run.horizon_s for seed_run in layout.trace.seed_runs])
-        evaluation_points = layout.setup.record.uninterrupted_marks(horizons_s, layout.trace.one_horizon)
+        evaluation_points = layout.setup.record.uninterrupted_marks(
+            horizons_s, layout.trace.one_horizon
+        )
         choose = partial(
-            choose_widths, event_bytes=self._event_bytes(), reads_in_place=self.program.problem.reads_in_place
+            choose_widths,
+            event_bytes=self._event_bytes(),
+            reads_in_place=self.program.problem.reads_in_place,
         )
         if self._stream is not None:
-            # All windows need the same widths, which are estimated from the beginning of the stream.
+            # All windows need the same widths, which are estimated from the
+            # beginning of the stream.
             first_events = self._stream.sample
             return choose(
                 first_events,
@@ -156,7 +172,9 @@ class BatchedExecutor(Executor):
         return choose(trace, evaluations=uninterrupted_evaluations)
 
     def _adopt_earlier_sizes(self) -> None:
-        """Take an earlier run's capacities and numbers of slots, or leave room for later runs, to reuse compiled code."""
+        """Take an earlier run's capacities and numbers of slots, or leave room for later runs,
+        to reuse compiled code.
+        """
         if self._stream is not None:
             return
         earlier = self._earlier_shapes()
@@ -168,7 +186,10 @@ class BatchedExecutor(Executor):
         for bank, needed_slots in self.plan.slots.items():
             if needed_slots <= earlier_slots.get(bank, -1):
                 slots[bank] = earlier_slots[bank]
-            elif earlier is not None or 4 * workers * self.layout.element_bytes.get(bank, 0) < WAVE_BYTES:
+            elif (
+                earlier is not None
+                or 4 * workers * self.layout.element_bytes.get(bank, 0) < WAVE_BYTES
+            ):
                 slots[bank] = 2 * workers * (1 + needed_slots // (2 * workers))
         self.plan = dataclasses.replace(self.plan, slots=slots)
 
@@ -180,18 +201,23 @@ class BatchedExecutor(Executor):
         )
 
     def _earlier_shapes(self) -> BatchShapes | None:
-        """Return the shapes to reuse: empty ones if the earlier ops differ, or None for no reuse."""
+        """Return the shapes to reuse: empty ones if the earlier ops differ, or
+        None for no reuse.
+        """
         shapes = self.layout.setup.shapes
         trace = self.layout.trace
         # Code is reused only on request, and never by a run that generates its events part by part.
         if shapes is None or self._stream is not None:
             return None
-        in_waves = [bool(trace.counts[op.name]) and not (op.is_group or op.is_mark) for op in trace.ops]
+        in_waves = [
+            bool(trace.counts[op.name]) and not (op.is_group or op.is_mark) for op in trace.ops
+        ]
         return shapes if in_waves == list(map(bool, shapes.widths)) else BatchShapes()
 
     def _event_bytes(self) -> list[float]:
         """Return how much of a wave's budget of ``WAVE_BYTES`` one event of each op takes."""
-        # The budget suits a CPU's cache. An accelerator allows larger waves, so its events count for less.
+        # The budget suits a CPU's cache. An accelerator allows larger waves, so its
+        # events count for less.
         device_wave_bytes = WAVE_BYTES if jax.default_backend() == "cpu" else ACCELERATOR_WAVE_BYTES
         scale = WAVE_BYTES / device_wave_bytes
         return [scale * self._accessed_bytes(op) for op in self.layout.trace.ops]
@@ -243,7 +269,8 @@ class BatchedExecutor(Executor):
         for bank in self.slots:
             size = self.plan.slots[bank]
             banks[bank] = jax.tree.map(
-                lambda leaf, size=size: jnp.zeros((size, *leaf.shape), leaf.dtype), layout.elements[bank]
+                lambda leaf, size=size: jnp.zeros((size, *leaf.shape), leaf.dtype),
+                layout.elements[bank],
             )
         return banks
 
@@ -256,7 +283,9 @@ class BatchedExecutor(Executor):
         jax.block_until_ready(self.banks)
 
     def _launch(self, first_wave: int, end_wave: int, first_section: int, end_section: int) -> None:
-        """Start the compiled loop over a range of waves, and over the collectives that end the given sections."""
+        """Start the compiled loop over a range of waves, and over the collectives that end
+        the given sections.
+        """
         plan = self.plan
         dtype = self.layout.dtype
         # The inputs are padded to the capacities, so that every call has the same shapes.
@@ -269,7 +298,9 @@ class BatchedExecutor(Executor):
         n_sections = end_section - first_section
         # Entry k is the number of this call's waves that precede the collectives of its section k.
         section_ends = np.zeros(self.group_capacity, np.int32)
-        section_ends[:n_sections] = plan.section_waves[first_section + 1 : end_section + 1] - first_wave
+        section_ends[:n_sections] = (
+            plan.section_waves[first_section + 1 : end_section + 1] - first_wave
+        )
         self.banks = self._loops.run_sections(
             self.banks, waves, collectives, section_ends, n_sections, n_waves, self.context
         )
@@ -284,7 +315,9 @@ class BatchedExecutor(Executor):
         of_states, models = self._recorder(banks, elapsed, context, targets)
         if models is None:
             return of_states.traced()
-        return of_states.traced() | self.layout.evaluator.of_seeds(models, context.shards, is_traced=True)
+        return of_states.traced() | self.layout.evaluator.of_seeds(
+            models, context.shards, is_traced=True
+        )
 
     def measure(self, elapsed: np.ndarray, members: np.ndarray | None) -> dict[str, np.ndarray]:  # noqa: D102
         layout = self.layout
@@ -310,7 +343,9 @@ class BatchedExecutor(Executor):
     def metric_names(self, elapsed: np.ndarray) -> Iterable[str]:  # noqa: D102
         if self.program.model_state is not None:
             return super().metric_names(elapsed)
-        return jax.eval_shape(self.traced_metrics, self.banks, elapsed, self.context, self.layout.targets)
+        return jax.eval_shape(
+            self.traced_metrics, self.banks, elapsed, self.context, self.layout.targets
+        )
 
     def _held(self) -> Any:
         return held(
@@ -329,7 +364,9 @@ class BatchedExecutor(Executor):
 
         def of_worker(state, index):
             seed_index, worker = divmod(index, layout.holders.per_seed)
-            return layout.program.algorithm_of(layout.context, seed_index, worker).model_priority(state)
+            return layout.program.algorithm_of(layout.context, seed_index, worker).model_priority(
+                state
+            )
 
         return np.asarray(
             jax.vmap(of_worker)(self._held(), np.arange(layout.n_seeds * layout.holders.per_seed))
@@ -345,8 +382,11 @@ class BatchedExecutor(Executor):
         if models.stop - models.start < len(elapsed):
             states, elapsed = jax.tree.map(lambda leaf: leaf[models], (states, elapsed))
         final = fetched(states)
-        # The parameters are computed now, because the algorithm's code may be edited before they are read.
-        places = np.divmod(np.arange(models.start, models.stop, dtype=np.int32), self.layout.holders.per_seed)
+        # The parameters are computed now, because the algorithm's code may be edited
+        # before they are read.
+        places = np.divmod(
+            np.arange(models.start, models.stop, dtype=np.int32), self.layout.holders.per_seed
+        )
         params = fetched(_params_reader(self.program)(self.context, states, elapsed, *places))
         of_seeds = [
             jax.tree.map(itemgetter(slice(first, first + self.layout.holders.per_seed)), params)
@@ -355,10 +395,16 @@ class BatchedExecutor(Executor):
         return lambda: final, partial(FinalModels.of, of_seeds)
 
     def arrays(self) -> dict[str, np.ndarray]:  # noqa: D102
-        return {f"state_{number}": leaf for number, leaf in enumerate(jax.tree.leaves(fetched(self.banks)))}
+        return {
+            f"state_{number}": leaf
+            for number, leaf in enumerate(jax.tree.leaves(fetched(self.banks)))
+        }
 
     def load(self, arrays: Mapping[str, np.ndarray], *, grow: bool) -> None:
-        """Restore the banks from a checkpoint. With ``grow``, banks that are too short are padded with zeros."""
+        """Restore the banks from a checkpoint.
+
+        With ``grow``, banks that are too short are padded with zeros.
+        """
         leaves, structure = jax.tree.flatten(unwrap_keys(self.banks))
         restored_leaves = []
         for leaf_index, leaf in enumerate(leaves):
@@ -370,7 +416,8 @@ class BatchedExecutor(Executor):
                 raise other_states()
             restored_leaves.append(value)
         self.banks = wrap_keys(
-            jax.tree.unflatten(structure, [jnp.array(value) for value in restored_leaves]), self.banks
+            jax.tree.unflatten(structure, [jnp.array(value) for value in restored_leaves]),
+            self.banks,
         )
 
     @property
@@ -385,7 +432,9 @@ class BatchedExecutor(Executor):
 
 
 def _capacity(needed: int, events_each: int) -> int:
-    """Round up a number of waves or sections, so that runs of other lengths and seeds have the same shapes."""
+    """Round up a number of waves or sections, so that runs of other lengths and seeds have
+    the same shapes.
+    """
     rounded = max(2 ** (needed - 1).bit_length(), SHORTEST_CHUNK_EVENTS // events_each)
     return max(1, min(rounded, CHUNK_EVENTS // events_each))
 
@@ -397,7 +446,9 @@ def _params_reader(program: Program) -> Callable:
 
 def _magnitudes(states) -> np.ndarray:
     """Return the largest absolute value in each model's state, counting NaN as infinite."""
-    leaves = [leaf for leaf in jax.tree.leaves(fetched(states)) if jnp.issubdtype(leaf.dtype, jnp.inexact)]
+    leaves = [
+        leaf for leaf in jax.tree.leaves(fetched(states)) if jnp.issubdtype(leaf.dtype, jnp.inexact)
+    ]
     widened = (leaf.astype(np.float32) if leaf.itemsize < 4 else leaf for leaf in leaves)
     largest = [np.abs(leaf).max(tuple(range(1, leaf.ndim)), initial=0) for leaf in widened]
     return np.nan_to_num(np.max(largest, axis=0), nan=math.inf, posinf=math.inf)

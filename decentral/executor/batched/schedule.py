@@ -1,17 +1,21 @@
 """The scheduling of a trace's events into waves of independent events.
 
-Each event type (op) declares which operands it reads and which it writes. Within a wave, everything is read before anything is
-written. A reader therefore comes at least one wave after the last writer of its operand. A writer comes at least one wave after
-the last writer, and not before the last reader. Reads do not constrain each other. Within these bounds, an event goes into the
-first wave that has spare capacity for its op. Waves have a fixed width per op, so that all waves run the same array program.
+Each event type (op) declares which operands it reads and which it writes. Within a wave, everything
+is read before anything is written. A reader therefore comes at least one wave after the last writer
+of its operand. A writer comes at least one wave after the last writer, and not before the last
+reader. Reads do not constrain each other. Within these bounds, an event goes into the first wave
+that has spare capacity for its op. Waves have a fixed width per op, so that all waves run the
+same array program.
 
-An evaluation starts a new wave, so that all earlier events are complete and no later event has begun.
+An evaluation starts a new wave, so that all earlier events are complete and no later
+event has begun.
 
-A group op involves all workers of its seed and is not part of any wave. It ends a section. The waves of a section are executed
-first, and then its group ops, at most one per seed, are executed together. Without group ops, each segment is one section.
+A group op involves all workers of its seed and is not part of any wave. It ends a section. The
+waves of a section are executed first, and then its group ops, at most one per seed, are executed
+together. Without group ops, each segment is one section.
 
-All elements have one numbering: the permanent ones (workers, servers and stages), and then the slots of gradients and messages
-in transit.
+All elements have one numbering: the permanent ones (workers, servers and stages), and then the
+slots of gradients and messages in transit.
 
 This module uses NumPy and numba. It does not import JAX, and does not depend on any algorithm.
 
@@ -41,9 +45,14 @@ from decentral.trace.trace import Trace
 COMMON_WIDTH = 16
 """The number of events that a wave holds at least, if they are tiny."""
 WAVE_BYTES = 2**21
-"""The target limit on the bytes that one batch of events accesses. Batches that exceed the CPU cache are no faster."""
+"""The target limit on the bytes that one batch of events accesses.
+
+Batches that exceed the CPU cache are no faster.
+"""
 ROUND_BYTES = 2**25
-"""The same limit for a wave with one gradient of every worker, which reads the data in place instead of copying them."""
+"""The same limit for a wave with one gradient of every worker, which reads the data in place
+instead of copying them.
+"""
 
 
 @dataclass(frozen=True, eq=False)
@@ -58,28 +67,37 @@ class BatchPlan:
         event: The event indices, ordered by wave, int64 of shape ``(events,)``.
         wave_start: The offset of each wave, int64 of shape ``(waves + 1,)``. Wave r holds
             ``event[wave_start[r] : wave_start[r + 1]]``.
-        column: The position of each event among the events of the same op in its wave, int32 of shape ``(events,)``. See
-            also :func:`has_column_per_worker`.
-        elapsed: The time since each operand of each event was last written, in the time unit of ``Algorithm.flow``, float64 of
-            shape ``(events, arity)``. It is 0 for buffer slots.
-        count: The number of earlier events of the same op on the same operand, uint32 of shape ``(events, arity)``.
-        operands: The operands of the trace, with the IDs of gradients and messages replaced by the indices of their buffer
-            slots, int32 of shape ``(events, arity)``.
-        slots: The size of each array of buffer slots, which is the largest number of slots that are in use at once.
-        section_waves: The first wave of each section, int64 of shape ``(sections + 1,)``. Section s consists of the waves
-            ``section_waves[s] ... section_waves[s + 1] - 1``, followed by its group ops.
-        segment_sections: The first section of each segment, int64 of shape ``(evaluations + 2,)``. Segment b consists of the
-            sections ``segment_sections[b] ... segment_sections[b + 1] - 1`` and ends at evaluation b. The last segment follows
-            the last evaluation.
-        group_event: The group event that ends each section in each seed, or -1, int64 of shape ``(sections, seeds)``.
-        group_elapsed: The time since the last write to each worker (or to the server) of each group event, in trace order,
-            float64 of shape ``(group events, workers of a seed)``.
-        entry_count: For each gradient that a group op sums, the number of earlier such gradients of the same worker, uint32.
+        column: The position of each event among the events of the same op in its wave, int32 of
+            shape ``(events,)``. See also :func:`has_column_per_worker`.
+        elapsed: The time since each operand of each event was last written, in the time unit of
+            ``Algorithm.flow``, float64 of shape ``(events, arity)``. It is 0 for buffer slots.
+        count: The number of earlier events of the same op on the same operand, uint32 of
+            shape ``(events, arity)``.
+        operands: The operands of the trace, with the IDs of gradients and messages replaced by the
+            indices of their buffer slots, int32 of shape ``(events, arity)``.
+        slots: The size of each array of buffer slots, which is the largest number of slots that
+            are in use at once.
+        section_waves: The first wave of each section, int64 of shape ``(sections + 1,)``. Section s
+            consists of the waves ``section_waves[s] ... section_waves[s + 1] - 1``, followed
+            by its group ops.
+        segment_sections: The first section of each segment, int64 of shape ``(evaluations + 2,)``.
+            Segment b consists of the sections
+            ``segment_sections[b] ... segment_sections[b + 1] - 1`` and ends at evaluation b. The
+            last segment follows the last evaluation.
+        group_event: The group event that ends each section in each seed, or -1, int64 of
+            shape ``(sections, seeds)``.
+        group_elapsed: The time since the last write to each worker (or to the server) of each group
+            event, in trace order, float64 of shape ``(group events, workers of a seed)``.
+        entry_count: For each gradient that a group op sums, the number of earlier such gradients of
+            the same worker, uint32.
         evaluations: The number of events before each evaluation, int64 of shape ``(evaluations,)``.
-        last_write_s: The time of the last write to each permanent element before each evaluation, or 0 if there was none, float64
-            of shape ``(evaluations, permanent elements)``. The workers come first, then the servers, then the pipeline stages.
-        final_write_s: The time of the last write to each permanent element in the whole trace, float64.
-        group_entries: The number of entries in the largest table of each group op, over the whole run.
+        last_write_s: The time of the last write to each permanent element before each evaluation,
+            or 0 if there was none, float64 of shape ``(evaluations, permanent elements)``. The
+            workers come first, then the servers, then the pipeline stages.
+        final_write_s: The time of the last write to each permanent element in the
+            whole trace, float64.
+        group_entries: The number of entries in the largest table of each group op,
+            over the whole run.
         position: ``ExecutionContext.position`` for each event, or None.
     """
 
@@ -109,7 +127,9 @@ class BatchPlan:
         return len(self.wave_start) - 1
 
     def fill(self) -> float:
-        """Return the fraction of the positions in all batches that hold an event instead of padding."""
+        """Return the fraction of the positions in all batches that hold an event
+        instead of padding.
+        """
         return len(self.event) / max(1, self.n_waves * sum(self.widths))
 
     @property
@@ -138,9 +158,10 @@ class BatchPlan:
     ) -> dict[str, dict[str, np.ndarray]]:
         """Return the inputs of each group op in the sections ``first:last``.
 
-        The arrays have the leading axes ``(capacity, seeds)``. A third axis lists the models for ``elapsed``, and the terms
-        of the sums for ``sender``, ``receiver``, ``weight`` and ``entry_count``. Padding terms have the weight 0 and a receiver
-        out of range. Only reductions have ``entry_count`` and ``slot``, and only the other ops have ``receiver``.
+        The arrays have the leading axes ``(capacity, seeds)``. A third axis lists the models for
+        ``elapsed``, and the terms of the sums for ``sender``, ``receiver``, ``weight`` and
+        ``entry_count``. Padding terms have the weight 0 and a receiver out of range. Only
+        reductions have ``entry_count`` and ``slot``, and only the other ops have ``receiver``.
         """
         event = np.full((capacity, len(self.trace.seed_runs)), -1, np.int64)
         event[: last - first] = self.group_event[first:last]
@@ -149,7 +170,8 @@ class BatchPlan:
     def _group_inputs(self, name: str, event: np.ndarray, dtype: np.dtype) -> dict[str, np.ndarray]:
         """Return the arrays of :meth:`group_inputs` for the group op ``name``.
 
-        ``event`` has the group event that ends each section, or -1, with shape ``(sections, seeds)``.
+        ``event`` has the group event that ends each section, or -1, with
+        shape ``(sections, seeds)``.
         """
         trace = self.trace
         groups = trace.groups
@@ -174,7 +196,9 @@ class BatchPlan:
 
         inputs = {
             "active": active,
-            "elapsed": np.where(active[..., None], self.group_elapsed[group_number], 0.0).astype(dtype),
+            "elapsed": np.where(active[..., None], self.group_elapsed[group_number], 0.0).astype(
+                dtype
+            ),
             # A group event is counted at its first operand.
             "count": self.count[event, 0],
             "sender": padded(groups.sender[entry], 0, np.int32),
@@ -202,9 +226,11 @@ class BatchPlan:
     def waves(
         self, first: int, last: int, capacity: int, dtype: np.dtype
     ) -> dict[str, dict[str, np.ndarray]]:
-        """Return each op's :class:`_Columns` in the waves ``first:last``, as ``(capacity, width, arity)``.
+        """Return each op's :class:`_Columns` in the waves ``first:last``,
+        as ``(capacity, width, arity)``.
 
-        Padding has indices out of range, which a scatter drops. They are distinct within a wave, as the scatter assumes.
+        Padding has indices out of range, which a scatter drops. They are distinct within a wave, as
+        the scatter assumes.
         """
         inputs_by_op = {}
         padding_used = dict.fromkeys(self.bank_sizes, 0)
@@ -232,7 +258,14 @@ class BatchPlan:
                 # The positions are copied like the elapsed times, with one value for all operands.
                 positions = np.broadcast_to(self.position[:, None], self.elapsed.shape)
                 placed = wave_inputs._replace(elapsed=np.zeros(shape, dtype))
-                _fill(event_positions, event_inputs._replace(elapsed=positions), code, first, last, placed)
+                _fill(
+                    event_positions,
+                    event_inputs._replace(elapsed=positions),
+                    code,
+                    first,
+                    last,
+                    placed,
+                )
                 inputs_by_op[op.name]["position"] = placed.elapsed
         return inputs_by_op
 
@@ -256,7 +289,9 @@ class _Columns(NamedTuple):
 
 @kernel
 def _fill(places, of_events, code, first, last, of_waves):
-    """Copy the inputs of the op ``code`` from the order of the trace into the waves ``first:last``."""
+    """Copy the inputs of the op ``code`` from the order of the trace into the
+    waves ``first:last``.
+    """
     for wave in range(first, last):
         for k in range(places.wave_start[wave], places.wave_start[wave + 1]):
             event = places.event[k]
@@ -279,12 +314,17 @@ class Carry:
     """The counters that one window of a long trace passes to the next.
 
     Attributes:
-        slots: The number of storage positions that the whole run needs, for each kind of gradient or message.
+        slots: The number of storage positions that the whole run needs, for each kind of
+            gradient or message.
         book: The allocator that tracks which of these positions are in use.
-        last_write_s: The time in seconds at which each element was last updated, float64 of shape ``(elements,)``.
-        seen: The number of events of each type that have involved each element, uint32 of shape ``(event types, elements)``.
-        gradients: The number of gradients that each worker has contributed to all-reduces, uint32 of shape ``(total_workers,)``.
-        group_entries: For each type of all-reduce or mixing step, the largest number of terms that one such step sums in the run.
+        last_write_s: The time in seconds at which each element was last updated, float64 of
+            shape ``(elements,)``.
+        seen: The number of events of each type that have involved each element, uint32 of
+            shape ``(event types, elements)``.
+        gradients: The number of gradients that each worker has contributed to all-reduces, uint32
+            of shape ``(total_workers,)``.
+        group_entries: For each type of all-reduce or mixing step, the largest number of terms that
+            one such step sums in the run.
     """
 
     slots: dict[str, int]
@@ -314,8 +354,9 @@ def make_plan(
 ) -> BatchPlan:
     """Schedule the events of a trace into waves.
 
-    ``evaluations`` has the number of events before each evaluation. ``widths`` defaults to :func:`choose_widths`, and is
-    positive for each op that occurs. A ``carry`` from the previous window needs explicit widths, and is updated in place.
+    ``evaluations`` has the number of events before each evaluation. ``widths`` defaults to
+    :func:`choose_widths`, and is positive for each op that occurs. A ``carry`` from the previous
+    window needs explicit widths, and is updated in place.
     """
     evaluations = np.asarray(evaluations, np.int64)
     # In `operands`, the IDs of gradients and messages are replaced by the indices of their slots.
@@ -337,7 +378,9 @@ def make_plan(
     # Tabulate the group event that ends each section in each seed, with -1 for none.
     group_indices = np.flatnonzero(_is_group(trace))
     group_event = np.full((sections.first[-1], len(trace.seed_runs)), -1, np.int64)
-    group_event[sections.of_event[group_indices], trace.seed_of_event[group_indices]] = group_indices
+    group_event[sections.of_event[group_indices], trace.seed_of_event[group_indices]] = (
+        group_indices
+    )
     events_by_wave, wave_start = _by_wave(waves)
     n_permanent = clocks.last_write_s.shape[1]
     return BatchPlan(
@@ -363,16 +406,21 @@ def make_plan(
 
 
 class _Sections(NamedTuple):
-    """A division of a trace into sections, such that only events of the same section may be executed in one batch.
+    """A division of a trace into sections, such that only events of the same section may be
+    executed in one batch.
 
-    A new section begins after every all-reduce, mixing step and evaluation of the metrics, because these need all earlier events
-    to be complete. If several seeds are simulated together, they share the sections.
+    A new section begins after every all-reduce, mixing step and evaluation of the metrics, because
+    these need all earlier events to be complete. If several seeds are simulated together, they
+    share the sections.
 
     Attributes:
-        order: The indices in the trace of all events that go into batches, sorted by section and then by index, int64.
-        of_event: For each event of the trace, the index of its section, int64 of shape ``(events,)``.
-        first: The indices of the sections that directly follow an evaluation. The array has an additional 0 at its start and the
-            number of sections at its end, so it is int64 of shape ``(evaluations + 2,)``.
+        order: The indices in the trace of all events that go into batches, sorted by section and
+            then by index, int64.
+        of_event: For each event of the trace, the index of its section, int64 of
+            shape ``(events,)``.
+        first: The indices of the sections that directly follow an evaluation. The array has an
+            additional 0 at its start and the number of sections at its end, so it is int64 of
+            shape ``(evaluations + 2,)``.
     """
 
     order: np.ndarray
@@ -381,13 +429,18 @@ class _Sections(NamedTuple):
 
 
 def _sections(trace: Trace, evaluations: np.ndarray) -> _Sections:
-    """Assign each event to a section. Every evaluation, and every group op of its seed, starts a new one."""
+    """Assign each event to a section.
+
+    Every evaluation, and every group op of its seed, starts a new one.
+    """
     segment = np.searchsorted(evaluations, np.arange(len(trace)), side="right")
     is_group = _is_group(trace)
     is_in_wave = _in_waves(trace)[trace.op]
     if not is_group.any():
         return _Sections(
-            order=np.flatnonzero(is_in_wave), of_event=segment, first=np.arange(len(evaluations) + 2)
+            order=np.flatnonzero(is_in_wave),
+            of_event=segment,
+            first=np.arange(len(evaluations) + 2),
         )
     seed_of_event = trace.seed_of_event
     # Within its segment, an event's section is the number of its seed's group ops that precede it.
@@ -399,7 +452,8 @@ def _sections(trace: Trace, evaluations: np.ndarray) -> _Sections:
         segment_starts = np.searchsorted(segment[events], np.arange(len(evaluations) + 1))
         groups_before_segment = groups_before[segment_starts]
         section_in_segment[events] = groups_before[:-1] - groups_before_segment[segment[events]]
-    # A segment has one section per group op of the seed that has the most, and one more for the remaining events.
+    # A segment has one section per group op of the seed that has the most, and one more for the
+    # remaining events.
     most_groups = np.zeros(len(evaluations) + 1, np.int64)
     np.maximum.at(most_groups, segment, section_in_segment + is_group)
     first_section_of_segment = np.concatenate([[0], np.cumsum(most_groups + 1)])
@@ -439,7 +493,9 @@ def _entry_count(trace: Trace, gradients: np.ndarray) -> np.ndarray:
     worker = np.repeat(trace.seed_of_event[_is_group(trace)], size) * trace.n_workers + sender
     earlier = gradients[worker]
     contributed = np.bincount(worker, minlength=len(gradients))
-    rank_in_worker = np.arange(len(worker)) - np.repeat(np.cumsum(contributed) - contributed, contributed)
+    rank_in_worker = np.arange(len(worker)) - np.repeat(
+        np.cumsum(contributed) - contributed, contributed
+    )
     earlier[np.argsort(worker, kind="stable")] += rank_in_worker.astype(np.uint32)
     gradients += contributed.astype(np.uint32)
     return earlier
@@ -450,8 +506,9 @@ class BatchShapes(NamedTuple):
 
     Attributes:
         widths: The number of events of each type in one batch of independent events.
-        capacities: The limits ``(batches, sections)`` on the work in one call of the compiled function. A section consists of the
-            batches up to the next all-reduce, mixing step or evaluation of the metrics.
+        capacities: The limits ``(batches, sections)`` on the work in one call of the compiled
+            function. A section consists of the batches up to the next all-reduce, mixing step or
+            evaluation of the metrics.
         slots: The size of each array that holds gradients or messages in transit.
     """
 
@@ -467,10 +524,11 @@ def choose_widths(
     counts: dict[str, int] | None = None,
     reads_in_place: bool = False,
 ) -> tuple[int, ...]:
-    """Choose how many events of each op a wave holds, so that waves are nearly full and fit the cache.
+    """Choose how many events of each op a wave holds, so that waves are nearly full
+    and fit the cache.
 
-    ``event_bytes`` is one value or one per op. ``counts`` has the whole run's events if ``trace`` is only its beginning.
-    ``reads_in_place`` is the problem's property of that name.
+    ``event_bytes`` is one value or one per op. ``counts`` has the whole run's events if ``trace``
+    is only its beginning. ``reads_in_place`` is the problem's property of that name.
     """
     operands, slots = assign_slots(trace)
     accesses = _accesses(trace, operands, slots)
@@ -492,7 +550,9 @@ def _choose(
     event_bytes,
     reads_in_place: bool,
 ) -> tuple[int, ...]:
-    """Choose the number of events per wave, and divide it among the ops in proportion to their counts."""
+    """Choose the number of events per wave, and divide it among the ops in proportion
+    to their counts.
+    """
     in_waves = _in_waves(trace)
     counts = np.array([counts_by_op[op.name] for op in trace.ops], float) * in_waves
     if not counts.sum():
@@ -502,16 +562,21 @@ def _choose(
     arity = np.array([len(op.operands) for op in trace.ops], float)
     mean_event_bytes = float((op_share * event_bytes).sum())
     is_whole_round = independent_events == trace.total_workers and op_share.max() == 1
-    is_in_place = reads_in_place and is_whole_round and independent_events * mean_event_bytes <= ROUND_BYTES
+    is_in_place = (
+        reads_in_place and is_whole_round and independent_events * mean_event_bytes <= ROUND_BYTES
+    )
     wave_bytes = ROUND_BYTES if is_in_place else WAVE_BYTES
     events_in_cache = wave_bytes / mean_event_bytes if mean_event_bytes else np.inf
-    # Use at least two operands per wave. Exceeding the cache costs far less than a wave with a single operand.
+    # Use at least two operands per wave. Exceeding the cache costs far less than a wave with
+    # a single operand.
     mean_arity = float((op_share * arity).sum())
     events_per_wave = max(min(independent_events, events_in_cache), 2.0 / mean_arity, 1.0)
     ideal_widths = events_per_wave * op_share
-    # Tiny events cost less than the wave itself. Coarse widths then let other seeds and stops reuse the compiled code.
+    # Tiny events cost less than the wave itself. Coarse widths then let other seeds and stops reuse
+    # the compiled code.
     common_width = min(COMMON_WIDTH, trace.total_workers, events_in_cache / 64)
-    if 2 < events_per_wave < common_width:  # XLA compiles a loop of even narrower waves to one fast kernel.
+    if 2 < events_per_wave < common_width:
+        # XLA compiles a loop of even narrower waves to one fast kernel.
         ideal_widths = 2 ** np.rint(np.log2(np.maximum(common_width * op_share, 1)))
     widths = np.where(counts > 0, np.maximum(1, np.rint(ideal_widths)), 0).astype(int)
     # XLA would copy a whole bank if a wave accessed only one of its elements.
@@ -526,31 +591,42 @@ def _parallelism(trace: Trace, accesses: _Accesses, evaluations: np.ndarray) -> 
     sections = _sections(beginning, evaluations[evaluations <= stop])
     waves = _pack(accesses.until(stop), sections, (stop,) * len(trace.ops))
     filled = np.bincount(waves.of_event[waves.of_event >= 0], minlength=1)
-    # If all waves are about equally full, keep their width, because a slightly smaller one would split every wave in two.
-    # Otherwise, choose a width somewhat below the mean, so that waves are nearly full.
+    # If all waves are about equally full, keep their width, because a slightly smaller one would
+    # split every wave in two. Otherwise, choose a width somewhat below the mean, so that waves
+    # are nearly full.
     mean = filled.mean()
     return filled.max() if filled.max() <= 1.1 * mean else 0.75 * mean
 
 
 def _widen_single_accesses(trace: Trace, counts: np.ndarray, widths: np.ndarray) -> None:
-    """Raise the widths until no bank is accessed at one element only, for which XLA would copy it."""
+    """Raise the widths until no bank is accessed at one element only, for which
+    XLA would copy it.
+    """
     banks = {operand.bank for op in trace.ops for operand in op.operands}
     singletons = {name for name, size in persistent_banks(trace).items() if size == 1}
     for bank in banks - {"group", "server"} - singletons:
-        operands_of_ops = [[operand for operand in op.operands if operand.bank == bank] for op in trace.ops]
-        reads = np.array([sum(operand.reads for operand in operands) for operands in operands_of_ops])
-        writes = np.array([sum(operand.writes for operand in operands) for operands in operands_of_ops])
+        operands_of_ops = [
+            [operand for operand in op.operands if operand.bank == bank] for op in trace.ops
+        ]
+        reads = np.array(
+            [sum(operand.reads for operand in operands) for operands in operands_of_ops]
+        )
+        writes = np.array(
+            [sum(operand.writes for operand in operands) for operands in operands_of_ops]
+        )
         for uses in (reads, writes):
             if (widths * uses).sum() == 1:
                 widths[int(np.argmax(counts * (uses > 0)))] += 1
 
 
 class _Accesses(NamedTuple):
-    """The states that each event reads and writes, from which the scheduler derives the dependencies between events.
+    """The states that each event reads and writes, from which the scheduler derives the
+    dependencies between events.
 
     Attributes:
         op: The op index of each event, uint8 of shape ``(events,)``.
-        element: The element that each operand refers to, or -1 if it refers to no state, int32 of shape ``(events, arity)``.
+        element: The element that each operand refers to, or -1 if it refers to no state, int32 of
+            shape ``(events, arity)``.
         reads: Whether each op reads each of its operands, shape ``(ops, arity)``.
         writes: Whether each op writes each of its operands, shape ``(ops, arity)``.
         elements: The total number of elements.
@@ -568,11 +644,14 @@ class _Accesses(NamedTuple):
 
 
 def _accesses(trace: Trace, operands: np.ndarray, slots: dict[str, int]) -> _Accesses:
-    """Convert each operand from an index in its bank to an element, and tabulate what each op reads and writes."""
+    """Convert each operand from an index in its bank to an element, and tabulate what each op
+    reads and writes.
+    """
     sizes = persistent_banks(trace) | slots
     starts = np.cumsum([0, *sizes.values()])
-    # The base of a bank is its first element. It is -1 for operands without a state: tables of participants,
-    # optical processing units, and all operands of markers, which are events that compute nothing.
+    # The base of a bank is its first element. It is -1 for operands without a state: tables of
+    # participants, optical processing units, and all operands of markers, which are events that
+    # compute nothing.
     base_of = dict(zip(sizes, starts.tolist(), strict=False)) | {"group": -1, "unit": -1}
     shape = (len(trace.ops), operands.shape[1])
     base = np.full(shape, -1, np.int32)
@@ -589,14 +668,17 @@ def _accesses(trace: Trace, operands: np.ndarray, slots: dict[str, int]) -> _Acc
 
 
 class _Waves(NamedTuple):
-    """The wave (batch of independent events) to which each event is assigned, and its position in that wave.
+    """The wave (batch of independent events) to which each event is assigned, and its
+    position in that wave.
 
     Attributes:
-        of_event: The wave of each event, or -1 for events that are not batched (all-reduces, mixing steps and markers), int32 of
+        of_event: The wave of each event, or -1 for events that are not batched (all-reduces, mixing
+            steps and markers), int32 of shape ``(events,)``.
+        column: The position of each event among the events of the same type in its wave, int32 of
             shape ``(events,)``.
-        column: The position of each event among the events of the same type in its wave, int32 of shape ``(events,)``.
-        of_section: The first wave of each section, followed by the number of waves, int64 of shape ``(sections + 1,)``. A section
-            consists of the waves up to the next all-reduce, mixing step or evaluation.
+        of_section: The first wave of each section, followed by the number of waves, int64 of shape
+            ``(sections + 1,)``. A section consists of the waves up to the next all-reduce, mixing
+            step or evaluation.
     """
 
     of_event: np.ndarray
@@ -608,14 +690,25 @@ def _pack(accesses: _Accesses, sections: _Sections, widths: Sequence[int]) -> _W
     events = len(accesses.op)
     ops = len(widths)
     waves = _Waves(
-        np.full(events, -1, np.int32), np.zeros(events, np.int32), np.zeros(sections.first[-1] + 1, np.int64)
+        np.full(events, -1, np.int32),
+        np.zeros(events, np.int32),
+        np.zeros(sections.first[-1] + 1, np.int64),
     )
     last_read, last_written = np.full((2, accesses.elements), -1, np.int32)
     # Memory beyond the first unused wave is never touched.
     next_free = np.empty((ops, events + 2), np.int32)
     taken = np.empty((ops, events + 2), np.int32)
     next_free[:, 0] = taken[:, 0] = 0
-    _place(accesses, sections, np.asarray(widths, np.int32), last_read, last_written, next_free, taken, waves)
+    _place(
+        accesses,
+        sections,
+        np.asarray(widths, np.int32),
+        last_read,
+        last_written,
+        next_free,
+        taken,
+        waves,
+    )
     return waves._replace(of_section=np.maximum.accumulate(waves.of_section))
 
 
@@ -623,9 +716,10 @@ def _pack(accesses: _Accesses, sections: _Sections, widths: Sequence[int]) -> _W
 def _place(accesses, sections, widths, last_read, last_written, next_free, taken, waves):
     """Assign each event to the earliest wave that its dependencies and the widths allow.
 
-    ``last_read[element]`` and ``last_written[element]`` are the latest waves that read and write an element.
-    ``taken[op, wave]`` counts events, and ``next_free[op]`` is a union-find forest that leads to the next wave with space.
-    ``waves`` receives the result. An operand without a state has the element -1.
+    ``last_read[element]`` and ``last_written[element]`` are the latest waves that read and write an
+    element. ``taken[op, wave]`` counts events, and ``next_free[op]`` is a union-find forest that
+    leads to the next wave with space. ``waves`` receives the result. An operand without a state
+    has the element -1.
     """
     section = -1
     first_wave = 0
@@ -678,7 +772,8 @@ def _place(accesses, sections, widths, last_read, last_written, next_free, taken
 def _by_wave(waves: _Waves) -> tuple[np.ndarray, np.ndarray]:
     """Return the fields ``event`` and ``wave_start`` of a plan."""
     events = np.flatnonzero(waves.of_event >= 0)
-    # Building a CSR matrix with one entry per event sorts the events by wave, stably and in linear time.
+    # Building a CSR matrix with one entry per event sorts the events by wave, stably
+    # and in linear time.
     entries = np.ones(len(events), np.int8), (waves.of_event[events], events)
     matrix = sp.csr_array(entries, shape=(waves.of_section[-1], len(waves.of_event)))
     return matrix.indices.astype(np.int64), matrix.indptr.astype(np.int64)
@@ -693,11 +788,13 @@ class _EventClocks(NamedTuple):
     last_write_s: np.ndarray
 
 
-def _clocks(trace: Trace, accesses: _Accesses, evaluations: np.ndarray, carry: Carry) -> _EventClocks:
+def _clocks(
+    trace: Trace, accesses: _Accesses, evaluations: np.ndarray, carry: Carry
+) -> _EventClocks:
     """Compute the elapsed times and the counts of all events, and update ``carry``.
 
-    For each operand, these are the time since its last write and the number of its earlier uses by the same
-    op.
+    For each operand, these are the time since its last write and the number of its earlier
+    uses by the same op.
     """
     shape = accesses.element.shape
     n_seeds = len(trace.seed_runs)
@@ -718,7 +815,9 @@ def _clocks(trace: Trace, accesses: _Accesses, evaluations: np.ndarray, carry: C
         elapsed_s=np.zeros(shape),
         count=np.zeros(shape, np.uint32),
         # A window without group events gets one unused entry.
-        group_elapsed_s=np.zeros((max(1, len(group_events)), 1 if writes_only_servers else trace.n_workers)),
+        group_elapsed_s=np.zeros(
+            (max(1, len(group_events)), 1 if writes_only_servers else trace.n_workers)
+        ),
         last_write_s=np.zeros((len(evaluations), n_permanent)),
     )
     # This compiled loop over the events fills the arrays in place.
@@ -730,8 +829,9 @@ def _clocks(trace: Trace, accesses: _Accesses, evaluations: np.ndarray, carry: C
 def _tick(time_s, accesses, group_writes, evaluations, written_s, seen, clocks):
     """Fill ``clocks`` with each operand's time since its last write and its number of earlier uses.
 
-    ``written_s[element]`` (the last write) and ``seen[op, element]`` (the uses) are updated in place. ``group_writes`` has
-    ``(event, first element, number of elements)`` for what each group event writes.
+    ``written_s[element]`` (the last write) and ``seen[op, element]`` (the uses) are updated in
+    place. ``group_writes`` has ``(event, first element, number of elements)`` for what each
+    group event writes.
     """
     next_evaluation = 0
     next_group = 0

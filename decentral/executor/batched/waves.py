@@ -1,12 +1,14 @@
 """The computation of a wave of independent events.
 
-The core, :func:`wave_step`, is a pure function of the banks, a wave and the context, so it supports ``vmap`` and differentiation.
+The core, :func:`wave_step`, is a pure function of the banks, a wave and the context, so it supports
+``vmap`` and differentiation.
 
-An operand's place such as ``("exchange", 1)`` stands for the second operand of every exchange in a wave.
+An operand's place such as ``("exchange", 1)`` stands for the second operand of every
+exchange in a wave.
 
-A group op computes weighted sums over a seed. Its inputs, ``group``, have a leading seed axis: whether it takes place
-(``active``), the time since each state's last write (``elapsed``), the number of earlier such ops (``count``), and each term's
-``sender``, ``receiver`` and ``weight``.
+A group op computes weighted sums over a seed. Its inputs, ``group``, have a leading seed axis:
+whether it takes place (``active``), the time since each state's last write (``elapsed``), the
+number of earlier such ops (``count``), and each term's ``sender``, ``receiver`` and ``weight``.
 """
 
 from __future__ import annotations
@@ -30,16 +32,22 @@ from decentral.problem.model_state import accumulated_gradients, largest
 from decentral.trace.ops import AVERAGE, Op
 
 Banks = dict[str, Any]
-"""The state arrays (banks) by name. Each is a pytree whose leaves have one element per index of their first axis."""
+"""The state arrays (banks) by name.
+
+Each is a pytree whose leaves have one element per index of their first axis.
+"""
 OperandPlace = tuple[str, int]
 
 
 def wave_step(program: Program, banks: Banks, wave: dict, context: ExecutionContext) -> Banks:
-    """Gather the states of a wave from ``BatchPlan.waves``, compute its events, and scatter the results.
+    """Gather the states of a wave from ``BatchPlan.waves``, compute its events, and
+    scatter the results.
 
-    All ops share one gather and one scatter per leaf, because separate scatters would make XLA copy the whole bank.
+    All ops share one gather and one scatter per leaf, because separate scatters would make XLA
+    copy the whole bank.
     """
-    # inputs[place] has the states that the events read, and gathered[bank] has them before the split.
+    # inputs[place] has the states that the events read, and gathered[bank] has them
+    # before the split.
     inputs: dict[OperandPlace, Any] = {}
     gathered: dict[str, Any] = {}
     # One flow for all workers of the wave compiles and runs faster than one for each place.
@@ -49,7 +57,8 @@ def wave_step(program: Program, banks: Banks, wave: dict, context: ExecutionCont
         if not places:
             continue
         index = _joined(wave, places, "operands")
-        # Padding events have indices out of range. They read the last element, and their writes are dropped.
+        # Padding events have indices out of range. They read the last element, and their
+        # writes are dropped.
         states = gathered[bank] = take(elements, index)
         if bank == flowed_bank:
             elapsed = _joined(wave, places, "elapsed")
@@ -63,7 +72,14 @@ def wave_step(program: Program, banks: Banks, wave: dict, context: ExecutionCont
         # All operands have the same position, if there is one.
         at_event = context._replace(shards=shards, position=take(event.get("position"), 0))
         return program.apply(
-            op, shapes, at_event, states, event["operands"], event["elapsed"], event["count"], flowed_bank
+            op,
+            shapes,
+            at_event,
+            states,
+            event["operands"],
+            event["elapsed"],
+            event["count"],
+            flowed_bank,
         )
 
     results = {}
@@ -74,7 +90,9 @@ def wave_step(program: Program, banks: Banks, wave: dict, context: ExecutionCont
         if is_by_worker and program.problem.reads_in_place:
             results[op.name] = _map_over_shards(partial(apply, op), states, events, context.shards)
         else:
-            results[op.name] = jax.vmap(partial(apply, op), (0, 0, None))(states, events, context.shards)
+            results[op.name] = jax.vmap(partial(apply, op), (0, 0, None))(
+                states, events, context.shards
+            )
     new_banks = dict(banks)
     for bank, elements in banks.items():
         places = _places(program, bank, "writes")
@@ -84,17 +102,22 @@ def wave_step(program: Program, banks: Banks, wave: dict, context: ExecutionCont
         updates = jax.tree.map(
             lambda *parts: jnp.concatenate(parts), *(results[name][k] for name, k in places)
         )
-        # Passing the gathered values orders the write after the read, so that XLA can write in place.
+        # Passing the gathered values orders the write after the read, so that XLA
+        # can write in place.
         new_banks[bank] = put(elements, index, updates, gathered.get(bank))
     return new_banks
 
 
 def _flow(program: Program, context: ExecutionContext, state, worker, elapsed, position):
-    return program.actor(context._replace(position=position), state, worker, elapsed, count=None).flowed()
+    return program.actor(
+        context._replace(position=position), state, worker, elapsed, count=None
+    ).flowed()
 
 
 def _map_over_shards(apply: Callable, states, events, shards):
-    """Map ``apply`` over events that are ordered by worker, so that each reads its data without a copy."""
+    """Map ``apply`` over events that are ordered by worker, so that each reads its
+    data without a copy.
+    """
     n_shards = len(jax.tree.leaves(shards)[0])
 
     def by_shard(leaf):
@@ -103,7 +126,9 @@ def _map_over_shards(apply: Callable, states, events, shards):
     # Each event gets data with a single entry, which a problem uses for any worker.
     own_shards = jax.tree.map(lambda leaf: leaf[:, None], shards)
     # The outer map is over the seeds that have the same data.
-    outputs = jax.vmap(jax.vmap(apply), (0, 0, None))(*jax.tree.map(by_shard, (states, events)), own_shards)
+    outputs = jax.vmap(jax.vmap(apply), (0, 0, None))(
+        *jax.tree.map(by_shard, (states, events)), own_shards
+    )
     return jax.tree.map(lambda leaf: lax.collapse(leaf, 0, 2), outputs)
 
 
@@ -117,13 +142,16 @@ def _split(tree: Any, lengths: Sequence[int]) -> list:
 def put(elements, index, values, gathered):
     """Overwrite a bank at unique indices, dropping those out of range.
 
-    ``gathered`` is what was read from the bank before, if anything. It only lets XLA write in place.
+    ``gathered`` is what was read from the bank before, if anything. It only lets
+    XLA write in place.
     """
     for read in jax.tree.leaves(gathered):
         index = _after(index, read)
 
     def overwrite(leaf, value):
-        return leaf.at[index].set(value, mode="drop", unique_indices=True, wrap_negative_indices=False)
+        return leaf.at[index].set(
+            value, mode="drop", unique_indices=True, wrap_negative_indices=False
+        )
 
     return jax.tree.map(overwrite, elements, values)
 
@@ -132,12 +160,14 @@ def put(elements, index, values, gathered):
 def _after(index, gathered):
     """Return ``index`` with an artificial dependency on ``gathered``.
 
-    ``gathered`` holds values that were read from an array, and ``index`` is where the same array is about to be written. If the
-    write does not depend on the read, XLA copies the whole array, in case the write happens first. That copy would take most of
-    the time of a batch of events. The artificial dependency forces the read to come first.
+    ``gathered`` holds values that were read from an array, and ``index`` is where the same array is
+    about to be written. If the write does not depend on the read, XLA copies the whole array, in
+    case the write happens first. That copy would take most of the time of a batch of events. The
+    artificial dependency forces the read to come first.
 
-    The dependency is an added term that tests whether a gathered value is both NaN and infinite. The term is always 0, but XLA
-    cannot prove this. An optimization barrier would not work, because XLA removes it before deciding whether to copy.
+    The dependency is an added term that tests whether a gathered value is both NaN and infinite.
+    The term is always 0, but XLA cannot prove this. An optimization barrier would not work, because
+    XLA removes it before deciding whether to copy.
     """
     if not gathered.size:
         return index
@@ -162,18 +192,26 @@ def _joined(wave: dict, places: Sequence[OperandPlace], field: str) -> jax.Array
 
 def scan_waves(program: Program, banks: Banks, waves: dict, context: ExecutionContext) -> Banks:
     """Execute waves with ``lax.scan``, which supports ``vmap`` and differentiation."""
-    return lax.scan(lambda state, wave: (wave_step(program, state, wave, context), None), banks, waves)[0]
+    return lax.scan(
+        lambda state, wave: (wave_step(program, state, wave, context), None), banks, waves
+    )[0]
 
 
 def group_step(program: Program, banks: Banks, groups: dict, context: ExecutionContext) -> Banks:
-    """Execute the group ops whose inputs ``groups`` has by name. Seeds in which they are inactive do not change."""
+    """Execute the group ops whose inputs ``groups`` has by name.
+
+    Seeds in which they are inactive do not change.
+    """
     banks = dict(banks)
     for op in program.active_groups():
         group = groups[op.name]
         if op.is_reduction:  # An all-reduce of gradients updates the global model.
             bank = "server"
-            # An overlapped all-reduce frees (closes) a slot with the parameters that it loaded earlier.
-            stale_points = next((banks[operand.bank] for operand in op.operands if operand.closes), None)
+            # An overlapped all-reduce frees (closes) a slot with the parameters that
+            # it loaded earlier.
+            stale_points = next(
+                (banks[operand.bank] for operand in op.operands if operand.closes), None
+            )
             new_states = _step(program, banks[bank], group, context, stale_points)
         else:
             bank = "worker"
@@ -184,7 +222,9 @@ def group_step(program: Program, banks: Banks, groups: dict, context: ExecutionC
             mask = jnp.repeat(active, states_per_seed)
             return jnp.where(mask.reshape(-1, *(1,) * (old.ndim - 1)), new, old)
 
-        cast_to_bank_dtypes = partial(as_stored, element=element_of(banks[bank]), op=op.name, bank=bank)
+        cast_to_bank_dtypes = partial(
+            as_stored, element=element_of(banks[bank]), op=op.name, bank=bank
+        )
         new_states = jax.vmap(cast_to_bank_dtypes)(new_states)
         banks[bank] = jax.tree.map(where_active, banks[bank], new_states)
     return banks
@@ -193,11 +233,14 @@ def group_step(program: Program, banks: Banks, groups: dict, context: ExecutionC
 def _step(program: Program, states, group: dict, context: ExecutionContext, stale_points):
     """Update each seed's global model with the weighted mean of its workers' gradients.
 
-    If the bank ``stale_points`` is given, they are computed at the older parameters in its element ``group["slot"]``.
-    ``group["entry_count"]`` has, for each term, the number of gradients that its sender has computed before.
+    If the bank ``stale_points`` is given, they are computed at the older parameters in its element
+    ``group["slot"]``. ``group["entry_count"]`` has, for each term, the number of gradients that its
+    sender has computed before.
     """
 
-    def update_server(state, seed_index, elapsed, count, slot, sender, weight, entry_count, position):
+    def update_server(
+        state, seed_index, elapsed, count, slot, sender, weight, entry_count, position
+    ):
         def mean_gradient(point):
             def gradient_of(point, worker_in_seed, gradient_count):
                 worker = seed_index * program.n_workers + worker_in_seed
@@ -219,22 +262,29 @@ def _step(program: Program, states, group: dict, context: ExecutionContext, stal
 
         # The server uses the random key of its first worker. `elapsed[0]` is the server's entry.
         first_worker = seed_index * program.n_workers
-        server = program.actor(context._replace(position=position), state, first_worker, elapsed[0], count)
+        server = program.actor(
+            context._replace(position=position), state, first_worker, elapsed[0], count
+        )
         # step calls mean_gradient at the current parameters, and reduce at the stale ones.
         if stale_points is None:
             return step(mean_gradient, server)
         point = take(stale_points, slot)
-        # Padding has no gradients and changes nothing, but differentiating through it must not divide by 0.
+        # Padding has no gradients and changes nothing, but differentiating through it must
+        # not divide by 0.
         n_gradients = jnp.maximum(jnp.sum(weight > 0), 1)
         return reduce(mean_gradient, server, n_gradients, point)
 
     seed_indices = jnp.arange(group["active"].shape[0])
-    seed_inputs = (group[name] for name in ("elapsed", "count", "slot", "sender", "weight", "entry_count"))
+    seed_inputs = (
+        group[name] for name in ("elapsed", "count", "slot", "sender", "weight", "entry_count")
+    )
     return jax.vmap(update_server)(states, seed_indices, *seed_inputs, group.get("position"))
 
 
 def _communicate(op: Op, program: Program, states, group: dict, context: ExecutionContext):
-    """Let all workers send their messages, and apply the weighted sum that each of them receives."""
+    """Let all workers send their messages, and apply the weighted sum that each
+    of them receives.
+    """
     n_workers = program.n_workers
     n_seeds = group["active"].shape[0]
     all_workers = jnp.arange(n_workers * n_seeds)
@@ -243,8 +293,12 @@ def _communicate(op: Op, program: Program, states, group: dict, context: Executi
     # The group numbers the workers within their seed, and the states over all seeds.
     first_worker = n_workers * jnp.arange(n_seeds)[:, None]
     # Padding entries point past the last worker, so the scatter drops them.
-    receiver = jnp.where(group["receiver"] < n_workers, group["receiver"] + first_worker, n_workers * n_seeds)
-    is_receiver = jnp.zeros(n_workers * n_seeds, bool).at[receiver.reshape(-1)].set(True, mode="drop")
+    receiver = jnp.where(
+        group["receiver"] < n_workers, group["receiver"] + first_worker, n_workers * n_seeds
+    )
+    is_receiver = (
+        jnp.zeros(n_workers * n_seeds, bool).at[receiver.reshape(-1)].set(True, mode="drop")
+    )
     sender = group["sender"] + first_worker
     weight = group["weight"]
 
@@ -255,14 +309,18 @@ def _communicate(op: Op, program: Program, states, group: dict, context: Executi
         if op.pattern == AVERAGE.pattern:  # All workers receive the same sum.
             return jnp.repeat(terms.sum(1), n_workers, axis=0)
         terms_of_all_seeds = lax.collapse(terms, 0, 2)
-        return jax.ops.segment_sum(terms_of_all_seeds, receiver.reshape(-1), num_segments=n_workers * n_seeds)
+        return jax.ops.segment_sum(
+            terms_of_all_seeds, receiver.reshape(-1), num_segments=n_workers * n_seeds
+        )
 
     def map_workers(function, *columns):
         """Call ``function(actor, *values)`` for each worker, with its entry of each column."""
 
         def on_worker(state, worker, elapsed, count, *columns):
             position = group["position"][worker // n_workers] if "position" in group else None
-            actor = program.actor(context._replace(position=position), state, worker, elapsed, count)
+            actor = program.actor(
+                context._replace(position=position), state, worker, elapsed, count
+            )
             return function(actor, *columns)
 
         return jax.vmap(on_worker)(states, all_workers, elapsed, count, *columns)
@@ -306,11 +364,15 @@ class WaveLoops:
 
             def section(k, state):
                 first = jnp.where(k > 0, ends[k - 1], 0)
-                state = self._waves(state, waves, first, jnp.where(k < n_groups, ends[k], n_waves), context)
-                # This loop runs once, or not at all after the last waves. Unlike lax.cond, it updates the banks in place.
+                state = self._waves(
+                    state, waves, first, jnp.where(k < n_groups, ends[k], n_waves), context
+                )
+                # This loop runs once, or not at all after the last waves. Unlike lax.cond, it
+                # updates the banks in place.
                 return lax.fori_loop(k, jnp.minimum(k + 1, n_groups), group_ops, state)
 
-            # The last waves form one more section, so that the loop over waves is compiled only once.
+            # The last waves form one more section, so that the loop over waves is
+            # compiled only once.
             return lax.fori_loop(0, n_groups + 1, section, banks)
 
         return jax.jit(run, donate_argnums=0)

@@ -1,1 +1,3 @@
-"""The sequential executor, which runs one event at a time and stores each worker's state in separate arrays."""
+"""The sequential executor, which runs one event at a time and stores each worker's state in
+separate arrays.
+"""

@@ -1,9 +1,11 @@
 """The conversion between the sequential executor's store and the arrays of a checkpoint.
 
-A checkpoint holds tensors instead of packed buffers, so it does not depend on the devices that wrote it:
+A checkpoint holds tensors instead of packed buffers, so it does not depend on the
+devices that wrote it:
 
 * ``state_K`` is tensor number ``K``. A tensor that several states or devices share is stored once.
-* ``elements_BANK`` has one row per state or message: its index, followed by the numbers of its tensors.
+* ``elements_BANK`` has one row per state or message: its index, followed by the
+  numbers of its tensors.
 * ``owners_BANK`` has the device of each of these tensors, and ``devices`` is the number of devices.
 
 Each rank provides and loads only the tensors of its own device, so nothing is sent between ranks.
@@ -33,7 +35,10 @@ _EVERY_RANK = -1
 
 
 def checkpoint_arrays(layout: RunLayout, interpreter: EventInterpreter) -> LazyArrays:
-    """Return this rank's arrays of a checkpoint. They can be read until the next event is executed."""
+    """Return this rank's arrays of a checkpoint.
+
+    They can be read until the next event is executed.
+    """
     store = interpreter.store
     banks = {bank for bank, _ in store.elements}
     packings = {bank: _packing(layout, interpreter, bank) for bank in banks}
@@ -48,13 +53,16 @@ def checkpoint_arrays(layout: RunLayout, interpreter: EventInterpreter) -> LazyA
         owners = np.zeros_like(leaf_numbers)
         for buffer, segments in zip(element, packing.segments, strict=True):
             for position, segment in enumerate(segments):
-                # Copies of a buffer have the same original, so a shared tensor keeps its first number.
+                # Copies of a buffer have the same original, so a shared tensor keeps
+                # its first number.
                 identity = (buffer.original, segment.start, segment.shape)
                 number = tensor_numbers.setdefault(identity, len(tensor_numbers))
                 leaf_numbers[segment.leaf] = number
                 owners[segment.leaf] = _EVERY_RANK if buffer.owner is None else buffer.owner
                 if buffer.value is not None:  # The buffers of other ranks have no value here.
-                    loaders[f"state_{number}"] = partial(fetcher.tensor, buffer.value, segments, position)
+                    loaders[f"state_{number}"] = partial(
+                        fetcher.tensor, buffer.value, segments, position
+                    )
         tables[f"elements_{bank}"].append([index, *leaf_numbers])
         tables[f"owners_{bank}"].append(owners)
     arrays = {name: np.array(rows) for name, rows in tables.items()}
@@ -65,13 +73,21 @@ def checkpoint_arrays(layout: RunLayout, interpreter: EventInterpreter) -> LazyA
 def load_checkpoint(
     layout: RunLayout, interpreter: EventInterpreter, arrays: Mapping[str, np.ndarray]
 ) -> None:
-    """Replace the states and the messages in flight with those of a checkpoint from any number of devices."""
+    """Replace the states and the messages in flight with those of a checkpoint from any
+    number of devices.
+    """
     store = interpreter.store
-    tables = {name.removeprefix("elements_"): arrays[name] for name in arrays if name.startswith("elements_")}
-    # The checkpoint must have as many states of each kind as this run. other_states() builds the error.
+    tables = {
+        name.removeprefix("elements_"): arrays[name]
+        for name in arrays
+        if name.startswith("elements_")
+    }
+    # The checkpoint must have as many states of each kind as this run. other_states()
+    # builds the error.
     if any(len(tables.get(bank, ())) != count for bank, count in layout.state_banks.items()):
         raise other_states()
-    # Keep the initial states to which failed workers are reset. The checkpoint of a run without outages has none.
+    # Keep the initial states to which failed workers are reset. The checkpoint of a run without
+    # outages has none.
     for place in [(bank, index) for bank, index in store.elements if bank != START]:
         store.release(store.elements.pop(place))
     loader = _Loader(interpreter, arrays)
@@ -81,8 +97,12 @@ def load_checkpoint(
             raise other_states()
         # Earlier versions did not store the owners.
         owners = arrays.get(f"owners_{bank}", np.zeros_like(rows[:, 1:]))
-        for (index, *tensor_numbers), row_owners in zip(rows.tolist(), owners.tolist(), strict=True):
-            store.put((bank, index), loader.element((bank, index), packing, tensor_numbers, row_owners))
+        for (index, *tensor_numbers), row_owners in zip(
+            rows.tolist(), owners.tolist(), strict=True
+        ):
+            store.put(
+                (bank, index), loader.element((bank, index), packing, tensor_numbers, row_owners)
+            )
     interpreter.clock.load(arrays)
 
 
@@ -131,7 +151,9 @@ class _Loader:
     def element(
         self, place: Place, packing: Packing, numbers: Sequence[int], owners: Sequence[int]
     ) -> Element:
-        """Return the held buffers of a state or message, given the number and former device of each tensor."""
+        """Return the held buffers of a state or message, given the number and former
+        device of each tensor.
+        """
         element = []
         for segments, shape in zip(packing.segments, packing.buffer_shapes, strict=True):
             tensors = tuple(numbers[segment.leaf] for segment in segments)
@@ -161,7 +183,9 @@ class _Loader:
         shape: jax.ShapeDtypeStruct,
         owner: int | None,
     ) -> Buffer:
-        """Join the tensors with the given numbers in a buffer for the device ``owner``, or for every rank if None."""
+        """Join the tensors with the given numbers in a buffer for the device ``owner``, or for
+        every rank if None.
+        """
         store = self._store
         value = shape  # Ranks other than the owner's need only the shape.
         if owner is None or store.is_local(owner):
@@ -170,11 +194,13 @@ class _Loader:
         (buffer,) = store.adopt(value, owner)
         if owner is None:
             return buffer
-        # If another device has the same tensors already, the store must know that the values are equal.
+        # If another device has the same tensors already, the store must know that the
+        # values are equal.
         original = self._originals.setdefault(tensors, buffer)
         if original is not buffer:
             store.mark_mirrors([buffer], [original])
-        # Reading the value moves it to its device now, because the host may have less memory than the devices.
+        # Reading the value moves it to its device now, because the host may have less memory
+        # than the devices.
         if store.resident_bytes[owner] + buffer.nbytes <= store.capacity_bytes:
             store.values([buffer], owner)
         return buffer

@@ -15,18 +15,22 @@ from decentral.trace.trace import Trace
 class GroupEvent(NamedTuple):
     """The inputs of one all-reduce or mixing step for the sequential executor.
 
-    The event computes a weighted sum of gradients or messages. The lists ``sender``, ``receiver``, ``weight`` and ``steps`` have
-    one entry per term of that sum. Workers are numbered within their seed.
+    The event computes a weighted sum of gradients or messages. The lists ``sender``, ``receiver``,
+    ``weight`` and ``steps`` have one entry per term of that sum. Workers are numbered
+    within their seed.
 
     Attributes:
         seed_index: The index of the seed in which the event takes place.
-        elapsed: The time since the state of each worker, or of the server, was last written, in the algorithm's time unit.
+        elapsed: The time since the state of each worker, or of the server, was last written, in the
+            algorithm's time unit.
         count: The number of earlier events of this type in the seed.
-        slot: The storage position of the older parameters at which the gradients are computed, if the gradients are stale.
+        slot: The storage position of the older parameters at which the gradients are computed, if
+            the gradients are stale.
         sender: The worker that contributes each term.
         receiver: The worker that receives each term, or -1 for none.
         weight: The weight of each term.
-        steps: In a sum of gradients, the number of gradients that the sender of each term has computed before.
+        steps: In a sum of gradients, the number of gradients that the sender of each term has
+            computed before.
     """
 
     seed_index: int
@@ -56,10 +60,16 @@ class EventClock:
         self.book = SlotBook()
         sizes = persistent_banks(trace)
         self.written_s = {bank: np.zeros(size) for bank, size in sizes.items()}
-        self.seen = {bank: np.zeros((len(trace.ops), size), np.uint32) for bank, size in sizes.items()}
+        self.seen = {
+            bank: np.zeros((len(trace.ops), size), np.uint32) for bank, size in sizes.items()
+        }
         self.gradients = np.zeros(trace.total_workers, np.uint32)
         self._state_operands = [
-            [(position, operand) for position, operand in enumerate(op.operands) if operand.bank in sizes]
+            [
+                (position, operand)
+                for position, operand in enumerate(op.operands)
+                if operand.bank in sizes
+            ]
             for op in trace.ops
         ]
         self.follow(trace)
@@ -85,7 +95,9 @@ class EventClock:
         elapsed = [0.0] * len(self.trace.ops[op_index].operands)
         count = [0] * len(elapsed)
         for position, operand in self._state_operands[op_index]:
-            elapsed[position] = (time_s - self.written_s[operand.bank].item(indices[position])) / self.unit_s
+            elapsed[position] = (
+                time_s - self.written_s[operand.bank].item(indices[position])
+            ) / self.unit_s
             count[position] = self.seen[operand.bank].item(op_index, indices[position])
         for position, operand in self._state_operands[op_index]:
             self.seen[operand.bank][op_index, indices[position]] += 1
@@ -105,7 +117,8 @@ class EventClock:
         table = self.operands[event, len(op.operands) - 1]
         terms = slice(groups.start[table], groups.start[table + 1])
 
-        # A reduction sums gradients and writes the seed's server. The other ops write all of its workers.
+        # A reduction sums gradients and writes the seed's server. The other ops write
+        # all of its workers.
         bank = "server" if op.is_reduction else "worker"
         n_written = 1 if op.is_reduction else trace.n_workers
         written_s = self.written_s[bank][seed_index * n_written : (seed_index + 1) * n_written]
@@ -125,7 +138,9 @@ class EventClock:
         slot = int(self.operands[event, closed_position(op)])
         receiver = groups.receiver[terms].tolist()
         weight = groups.weight[terms].tolist()
-        return GroupEvent(seed_index, elapsed, count, slot, sender, receiver, weight, earlier_gradients)
+        return GroupEvent(
+            seed_index, elapsed, count, slot, sender, receiver, weight, earlier_gradients
+        )
 
     def _counters(self) -> dict[str, np.ndarray]:
         counters = {f"clock_written_{bank}": values for bank, values in self.written_s.items()}

@@ -18,9 +18,11 @@ _NO_READER = -1
 
 
 class Deliveries:
-    """Sends a message when it is created, so that its reader need not wait for the sender to catch up.
+    """Sends a message when it is created, so that its reader need not wait for the
+    sender to catch up.
 
-    This only saves time. A message that was not sent, such as one from a checkpoint, is fetched when it is read.
+    This only saves time. A message that was not sent, such as one from a checkpoint, is fetched
+    when it is read.
     """
 
     def __init__(self) -> None:
@@ -38,14 +40,17 @@ class Deliveries:
                 self._deliver(workspace, place, reader)
 
     def _deliver(self, workspace: Workspace, slot: Place, reader: int) -> None:
-        """Move those buffers of a slot that the event ``reader`` needs to the device that computes that event."""
+        """Move those buffers of a slot that the event ``reader`` needs to the device that
+        computes that event.
+        """
         store = workspace.store
         trace = workspace.clock.trace
         op = trace.ops[trace.op[reader]]
         # A server that answers a message opens a new slot for its reply.
         expects_reply = op.reads("server") and op.opens_slots
         if expects_reply:
-            # The sender keeps its message, because it needs it again when the server's reply arrives.
+            # The sender keeps its message, because it needs it again when the
+            # server's reply arrives.
             return
         operand_addresses = workspace.places(op, reader)
         device = workspace.placement.of_event(op, operand_addresses)
@@ -56,15 +61,17 @@ class Deliveries:
         buffer_indices = self._needed_buffers[cache_key]
         slot_buffers = store.elements[slot]
         needed_buffers = [slot_buffers[index] for index in buffer_indices]
-        for index, buffer in zip(buffer_indices, store.move_to(needed_buffers, device), strict=True):
+        for index, buffer in zip(
+            buffer_indices, store.move_to(needed_buffers, device), strict=True
+        ):
             slot_buffers[index] = buffer
 
 
 def _next_readers(workspace: Workspace) -> np.ndarray:
     """Return, for each event and each of its slots, the next event that reads the slot's value.
 
-    The shape is ``(events, operands)``. Operands that are states, and values that are not read again, have
-    ``_NO_READER``.
+    The shape is ``(events, operands)``. Operands that are states, and values that are not read
+    again, have ``_NO_READER``.
     """
     trace = workspace.clock.trace
     operands = workspace.clock.operands
@@ -74,12 +81,17 @@ def _next_readers(workspace: Workspace) -> np.ndarray:
         # Markers compute nothing, and collectives fetch their own inputs.
         if op.is_mark or op.is_group:
             return []
-        return [position for position, operand in enumerate(op.operands) if operand.bank not in state_banks]
+        return [
+            position
+            for position, operand in enumerate(op.operands)
+            if operand.bank not in state_banks
+        ]
 
     slot_positions_by_op = [slot_positions(op) for op in trace.ops]
     readers = np.full(operands.shape, _NO_READER)
     next_reader_of: dict[Place, int] = {}
-    # Going backward, an event that uses a slot without reading it leaves the earlier value with no reader.
+    # Going backward, an event that uses a slot without reading it leaves the earlier
+    # value with no reader.
     for event in reversed(range(len(trace))):
         op_index = trace.op[event]
         for position in slot_positions_by_op[op_index]:
@@ -92,7 +104,9 @@ def _next_readers(workspace: Workspace) -> np.ndarray:
 
 
 def _needed_buffers(workspace: Workspace, op: Op, position: int) -> list[int]:
-    """Return the buffers of an operand that an event needs on its device, and does not merely pass to a slot."""
+    """Return the buffers of an operand that an event needs on its device, and does not
+    merely pass to a slot.
+    """
     routine = workspace.event_routine(op)
     kernel = routine.kernel
     outputs = set(range(len(kernel.output_shapes)))

@@ -1,6 +1,8 @@
-"""The events that change two states, computed one side at a time so that only messages move between devices.
+"""The events that change two states, computed one side at a time so that only messages move
+between devices.
 
-A single device runs the same programs, which makes the results independent of the number of devices.
+A single device runs the same programs, which makes the results independent of the
+number of devices.
 """
 
 from __future__ import annotations
@@ -31,13 +33,19 @@ class _Value(NamedTuple):
 class TwoSidedEvent:
     """An exchange between two workers or two pipeline stages, or between a worker and a server.
 
-    ``places`` has the address ``(bank, index)`` of each operand of the event, and an ``operand`` is a position in this list.
-    The operands are (worker, worker), (worker, server) or (worker, stage, stage). If the messages of two workers arrive
-    later, two slots follow, in which the messages wait.
+    ``places`` has the address ``(bank, index)`` of each operand of the event, and an ``operand`` is
+    a position in this list. The operands are (worker, worker), (worker, server) or (worker, stage,
+    stage). If the messages of two workers arrive later, two slots follow, in which
+    the messages wait.
     """
 
     def __init__(
-        self, workspace: Workspace, op: Op, places: Sequence[Place], elapsed: list[float], count: list[int]
+        self,
+        workspace: Workspace,
+        op: Op,
+        places: Sequence[Place],
+        elapsed: list[float],
+        count: list[int],
     ) -> None:
         self._workspace = workspace
         self._op = op
@@ -53,16 +61,22 @@ class TwoSidedEvent:
         # Each of the two sides computes its message. `operands[side]` is the position of its state.
         if self._op.is_of_pipeline:
             operands = (1, 2)
-            messages = [self._run(_offer_stage, operands[side], _scalar(side, np.int32)) for side in (0, 1)]
+            messages = [
+                self._run(_offer_stage, operands[side], _scalar(side, np.int32)) for side in (0, 1)
+            ]
         else:
             operands = (0, 1)
             workers = [index % self._workspace.program.n_workers for _, index in self._places[:2]]
             partners = [_scalar(worker, np.int32) for worker in reversed(workers)]
-            messages = [self._run(instructions.offer_message, side, partners[side]) for side in operands]
+            messages = [
+                self._run(instructions.offer_message, side, partners[side]) for side in operands
+            ]
         if self._op.opens_slots:  # The messages arrive in later events.
             slots = self._places[2:]
             for side in (0, 1):
-                self._store_pair(slots[side], theirs=messages[1 - side], mine=messages[side], operand=side)
+                self._store_pair(
+                    slots[side], theirs=messages[1 - side], mine=messages[side], operand=side
+                )
             self._release(*messages)
             return
         # Both messages leave before either side waits for one.
@@ -84,7 +98,8 @@ class TwoSidedEvent:
         store = workspace.store
         place = self._places[operand]
         bank, index = place
-        # A server or a stage has no data or random key of its own, and uses those of the event's worker.
+        # A server or a stage has no data or random key of its own, and uses those of
+        # the event's worker.
         _, event_worker = self._places[0]
         worker = index if bank == "worker" else event_worker
 
@@ -92,14 +107,17 @@ class TwoSidedEvent:
             message, state = function(actor, *arguments)
             return message, as_stored(state, workspace.shapes[bank], self._op.name, bank)
 
-        # The routine takes (context, scalars, state, *values) and returns (message, state). The new state
-        # (result 1) overwrites the old one (argument 2), and the values are released without being reused.
+        # The routine takes (context, scalars, state, *values) and returns (message, state). The new
+        # state (result 1) overwrites the old one (argument 2), and the values are released
+        # without being reused.
         consumed = {2: 1} | dict.fromkeys(range(3, 3 + len(values)))
         shapes = [value.shapes for value in values]
         routine = workspace.actor_routine((function, bank), compute, bank, shapes, consumed)
         device = self._device(operand)
         arguments = [store.move_to(value.buffers, device) for value in values]
-        actor_scalars = workspace.actor_scalars(worker, self._elapsed[operand], self._count[operand])
+        actor_scalars = workspace.actor_scalars(
+            worker, self._elapsed[operand], self._count[operand]
+        )
         message, state = workspace.run(
             routine, [actor_scalars, store.elements[place], *arguments], worker, device
         )
@@ -123,7 +141,9 @@ class TwoSidedEvent:
         return self._workspace.placement.of_state(self._places[operand])
 
     def _copy(self, value: _Value, operand: int) -> _Value:
-        return _Value(self._workspace.store.copy_to(value.buffers, self._device(operand)), value.shapes)
+        return _Value(
+            self._workspace.store.copy_to(value.buffers, self._device(operand)), value.shapes
+        )
 
     def _release(self, *values: _Value) -> None:
         for value in values:

@@ -38,7 +38,8 @@ STEP_EVENTS = 32
 
 
 class SequentialExecutor(Executor):
-    """An executor that keeps every worker's state as separate arrays and executes one event at a time.
+    """An executor that keeps every worker's state as separate arrays and executes one
+    event at a time.
 
     Attributes:
         interpreter: The object that executes the events. Its ``store`` holds the states.
@@ -53,11 +54,14 @@ class SequentialExecutor(Executor):
         model = layout.program.problem.model
         if len(self.devices) > ranks.count() and model is not None and not model.is_traceable:
             warn(
-                f"The {len(self.devices)} devices take turns, because one process computes one PyTorch gradient at a time. "
-                f"To use them in parallel, start the script with torchrun --nproc-per-node {len(self.devices)}."
+                f"The {len(self.devices)} devices take turns, because one process computes one "
+                "PyTorch gradient at a time. To use them in parallel, start the script with "
+                f"torchrun --nproc-per-node {len(self.devices)}."
             )
 
-    def plan_window(self, window: Window, trace: Trace, events: np.ndarray, is_first: bool) -> list[Piece]:  # noqa: D102
+    def plan_window(  # noqa: D102
+        self, window: Window, trace: Trace, events: np.ndarray, is_first: bool
+    ) -> list[Piece]:
         self._trace = trace
         self._evaluations = window.evaluations
         self.slots = {
@@ -72,7 +76,8 @@ class SequentialExecutor(Executor):
     def allocate(self) -> None:  # noqa: D102
         plan = plan_memory(self.layout, self._trace, self.slots, self.devices)
         self.estimated_bytes = (
-            plan.peak_bytes + size_of(self.layout.context.shards) * len(self.devices) / ranks.count()
+            plan.peak_bytes
+            + size_of(self.layout.context.shards) * len(self.devices) / ranks.count()
         )
         store = guarded_store(self.layout, plan, self.devices)
         self.interpreter = start_interpreter(self.layout, self._trace, store)
@@ -98,13 +103,15 @@ class SequentialExecutor(Executor):
     def compile(self) -> None:
         """Do nothing, because this executor has no separate compilation phase.
 
-        For a large model, the code of the events was already compiled when the memory of the run was estimated.
+        For a large model, the code of the events was already compiled when the memory of the
+        run was estimated.
         """
 
     def advance(self, first: int, last: int, section: int, end: int) -> None:  # noqa: D102
         self.interpreter.advance(first, last)
         if last in self._stops:
-            # An evaluation would wait anyway, and the time of the queued events would then count as its own.
+            # An evaluation would wait anyway, and the time of the queued events would then
+            # count as its own.
             self.interpreter.runner.wait()
 
     def last_write_s(self, record: int | None) -> np.ndarray:  # noqa: D102
@@ -114,7 +121,9 @@ class SequentialExecutor(Executor):
         return Measurement(self._reader, elapsed, members).metrics()
 
     def states(self, select: Callable[[Any], Any] = whole_state, bank: str | None = None) -> Any:  # noqa: D102
-        views = (self._reader.part(select, index, bank) for index in range(self._reader.count(bank)))
+        views = (
+            self._reader.part(select, index, bank) for index in range(self._reader.count(bank))
+        )
         return stack(gather(self.interpreter.store, views))
 
     def priorities(self) -> np.ndarray:  # noqa: D102

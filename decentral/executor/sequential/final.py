@@ -1,4 +1,6 @@
-"""The final states and models that the result of a run with the sequential executor keeps in host memory."""
+"""The final states and models that the result of a run with the sequential executor
+keeps in host memory.
+"""
 
 from __future__ import annotations
 
@@ -22,11 +24,16 @@ from decentral.results.model import FinalModels
 from decentral.results.result import KEPT_STATE_BYTES
 
 REPLICATED_BYTES = 2**28
-"""The size up to which every rank gets all workers' final states or models. Above it, only rank 0 does."""
+"""The size up to which every rank gets all workers' final states or models.
+
+Above it, only rank 0 does.
+"""
 
 
 def final_states(reader: StateReader, models: range) -> Callable[[], PyTree] | None:
-    """Return a function that stacks the states of the given models, or None if this rank does not keep them."""
+    """Return a function that stacks the states of the given models, or None if this rank
+    does not keep them.
+    """
     layout = reader.layout
     total_bytes = len(models) * size_of(layout.state_shapes)
     if total_bytes > KEPT_STATE_BYTES and layout.setup.record.final != "checkpoint":
@@ -41,18 +48,23 @@ def final_models(
 ) -> FinalModels:
     """Return the average model of each seed, and the workers' own models if this rank keeps them.
 
-    ``models`` has the indices of the models of whole seeds, each of which has ``layout.holders.per_seed``. ``elapsed`` is the time
-    since each model's last update, and ``members`` is a mask of those that count in the average.
+    ``models`` has the indices of the models of whole seeds, each of which has
+    ``layout.holders.per_seed``. ``elapsed`` is the time since each model's last update, and
+    ``members`` is a mask of those that count in the average.
     """
     layout = reader.layout
     total_bytes = len(models) * size_of(layout.parameter_shapes)
     averages = []
-    # Models that are too large to copy to all ranks are averaged here, on their devices.
-    # The condition does not depend on the number of ranks, so the rounding of the average does not either.
+    # Models that are too large to copy to all ranks are averaged here, on their devices. The
+    # condition does not depend on the number of ranks, so the rounding of the average
+    # does not either.
     if total_bytes > REPLICATED_BYTES:
-        seed_indices = [index // layout.holders.per_seed for index in models[:: layout.holders.per_seed]]
+        seed_indices = [
+            index // layout.holders.per_seed for index in models[:: layout.holders.per_seed]
+        ]
         averages = gather(
-            reader.store, (_average(reader, seed_index, elapsed, members) for seed_index in seed_indices)
+            reader.store,
+            (_average(reader, seed_index, elapsed, members) for seed_index in seed_indices),
         )
         if layout.holders.per_seed == 1:  # A seed's only model equals its average.
             return FinalModels.of_workers([[average] for average in averages])
@@ -67,20 +79,28 @@ def final_models(
         worker_params[first : first + layout.holders.per_seed]
         for first in range(0, len(models), layout.holders.per_seed)
     ]
-    return replace(FinalModels.of_workers(by_seed), averages=[jax.tree.leaves(tree) for tree in averages])
+    return replace(
+        FinalModels.of_workers(by_seed), averages=[jax.tree.leaves(tree) for tree in averages]
+    )
 
 
-def _average(reader: StateReader, seed_index: int, elapsed: np.ndarray, members: np.ndarray | None) -> View:
+def _average(
+    reader: StateReader, seed_index: int, elapsed: np.ndarray, members: np.ndarray | None
+) -> View:
     moments = Moments(reader.runner, reader.layout.dtype)
     for index in reader.of_seed(seed_index, members):
         moments.add(reader.parameters(index, elapsed[index]))
     return moments.finish()
 
 
-def _gather_if_possible(store: Store, views: Iterable[View], total_bytes: int, name: str) -> list[PyTree]:
-    """Copy the views to NumPy arrays: on all ranks if that is cheap, and otherwise on rank 0 if they fit there.
+def _gather_if_possible(
+    store: Store, views: Iterable[View], total_bytes: int, name: str
+) -> list[PyTree]:
+    """Copy the views to NumPy arrays: on all ranks if that is cheap, and otherwise on rank 0
+    if they fit there.
 
-    Ranks without a copy get an empty list. If the views do not fit, a warning refers to them as ``name``.
+    Ranks without a copy get an empty list. If the views do not fit, a warning refers to
+    them as ``name``.
     """
     needs_no_copy = ranks.count() == 1 and store.devices[0].platform == "cpu"
     if needs_no_copy or total_bytes <= REPLICATED_BYTES:
@@ -92,8 +112,8 @@ def _gather_if_possible(store: Store, views: Iterable[View], total_bytes: int, n
     if ranks.is_first():
         message = (
             f"The workers' {name} take {total_bytes / 2**30:,.3g} GiB, which is too much for the "
-            f"{free_bytes / 2**30:,.3g} GiB of free host memory. The result omits them, but has the average model. "
-            "Use a machine with more memory to keep them."
+            f"{free_bytes / 2**30:,.3g} GiB of free host memory. The result omits them, but has "
+            "the average model. Use a machine with more memory to keep them."
         )
         warn(message)
     return []

@@ -1,4 +1,6 @@
-"""Copies of stored arrays in the host memory of one rank or of all ranks. All ranks must make the same calls.
+"""Copies of stored arrays in the host memory of one rank or of all ranks.
+
+All ranks must make the same calls.
 
 All copies of a buffer have the same ``original``, which thus identifies their value.
 """
@@ -22,10 +24,12 @@ MESSAGE_BYTES = 2**24
 
 
 def gather(store: Store, views: Iterable[View], *, to_all: bool = True) -> list[PyTree]:
-    """Convert views of equal shapes to pytrees of NumPy arrays, and release them once they are copied.
+    """Convert views of equal shapes to pytrees of NumPy arrays, and release them once
+    they are copied.
 
-    A value that several views share is copied once, and one on this rank's CPU not at all. Random keys become
-    their uint32 data. Unless ``to_all`` is set, only rank 0 gets the pytrees, and the others an empty list.
+    A value that several views share is copied once, and one on this rank's CPU not at all. Random
+    keys become their uint32 data. Unless ``to_all`` is set, only rank 0 gets the pytrees, and the
+    others an empty list.
     """
     receiver = _Receiver(store, to_all)
     originals_by_view = []
@@ -37,7 +41,8 @@ def gather(store: Store, views: Iterable[View], *, to_all: bool = True) -> list[
             receiver.request(buffer)
         store.release(view.buffers)
     receiver.flush()
-    ranks.barrier("the collection of arrays")  # A sender must not exit before its arrays have arrived.
+    # A sender must not exit before its arrays have arrived.
+    ranks.barrier("the collection of arrays")
     if packing is None or not (to_all or ranks.is_first()):
         return []
     return packing.unpack_each(
@@ -46,7 +51,9 @@ def gather(store: Store, views: Iterable[View], *, to_all: bool = True) -> list[
 
 
 def gather_numbers(store: Store, views: Sequence[View]) -> list[PyTree]:
-    """Do the same as :func:`gather` for views of a few numbers, with one exchange between the ranks."""
+    """Do the same as :func:`gather` for views of a few numbers, with one exchange
+    between the ranks.
+    """
     local_values = {
         index: [buffer.value for buffer in view.buffers]
         for index, view in enumerate(views)
@@ -99,15 +106,20 @@ class _Receiver:
         if owner is not None and ranks.count() > 1 and set(self._targets) != {owner}:
             self._send(buffers, owner)
         elif ranks.rank() in self._targets:
-            self.arrays.update(zip((buffer.original for buffer in buffers), _to_host(buffers), strict=True))
+            self.arrays.update(
+                zip((buffer.original for buffer in buffers), _to_host(buffers), strict=True)
+            )
         self._store.release(buffers)
         self._unsent = []
         self._unsent_bytes = 0
 
     def _send(self, buffers: Element, owner: int) -> None:
-        """Send buffers from the device ``owner`` as one array of bytes, which the target ranks unpack into ``arrays``."""
+        """Send buffers from the device ``owner`` as one array of bytes, which the target ranks
+        unpack into ``arrays``.
+        """
         store = self._store
-        # Ranks other than the owner's need only the shape. Each rank has one device, whose index is the rank.
+        # Ranks other than the owner's need only the shape. Each rank has one device, whose
+        # index is the rank.
         payload = jax.ShapeDtypeStruct((self._unsent_bytes,), np.uint8)
         if store.is_local(owner):
             payload = np.concatenate([array.ravel().view(np.uint8) for array in _to_host(buffers)])
@@ -116,9 +128,15 @@ class _Receiver:
         if ranks.rank() in self._targets:
             (received,) = _to_host(message_by_rank[ranks.rank()])
             end_offsets = np.cumsum([buffer.nbytes for buffer in buffers])
-            for buffer, buffer_bytes in zip(buffers, np.split(received, end_offsets[:-1]), strict=True):
+            for buffer, buffer_bytes in zip(
+                buffers, np.split(received, end_offsets[:-1]), strict=True
+            ):
                 # Random keys have been sent as their uint32 data.
-                raw_type = jax.eval_shape(unwrap_keys, buffer.shape) if is_key(buffer.shape) else buffer.shape
+                raw_type = (
+                    jax.eval_shape(unwrap_keys, buffer.shape)
+                    if is_key(buffer.shape)
+                    else buffer.shape
+                )
                 # The copy is aligned for its dtype.
                 self.arrays[buffer.original] = (
                     buffer_bytes.copy().view(raw_type.dtype).reshape(raw_type.shape)
@@ -127,4 +145,7 @@ class _Receiver:
 
 
 def _to_host(buffers: Element) -> list[np.ndarray]:
-    return [np.asarray(value) for value in jax.device_get(unwrap_keys([buffer.value for buffer in buffers]))]
+    return [
+        np.asarray(value)
+        for value in jax.device_get(unwrap_keys([buffer.value for buffer in buffers]))
+    ]

@@ -1,10 +1,11 @@
-"""The events of all workers of a seed: all-reduces of gradients, averages of messages, and mixing steps.
+"""The events of all workers of a seed: all-reduces of gradients, averages of messages,
+and mixing steps.
 
-The routines of this module take ``(context, scalars, state, *values)``, and ``consumed`` maps each argument that is given up to
-the result that overwrites it, or to None.
+The routines of this module take ``(context, scalars, state, *values)``, and ``consumed`` maps each
+argument that is given up to the result that overwrites it, or to None.
 
-The *scalars* are the indices of a seed and a worker, an elapsed time, and a counter that selects the random draws. A routine can
-pause at an *external call*, whose result its caller supplies.
+The *scalars* are the indices of a seed and a worker, an elapsed time, and a counter that selects
+the random draws. A routine can pause at an *external call*, whose result its caller supplies.
 """
 
 from __future__ import annotations
@@ -31,7 +32,9 @@ from decentral.trace.ops import AVERAGE, Op
 
 
 def reduce_gradients(workspace: Workspace, op: Op, group: GroupEvent) -> None:
-    """Update the global model with a weighted sum of gradients, which are computed and added one at a time."""
+    """Update the global model with a weighted sum of gradients, which are computed and
+    added one at a time.
+    """
     store = workspace.store
     server_place = ("server", group.seed_index)
     device = workspace.placement.of_state(server_place)
@@ -41,7 +44,9 @@ def reduce_gradients(workspace: Workspace, op: Op, group: GroupEvent) -> None:
     # A gradient does not need `start`, a stored point's second copy of the non-trainable state.
     point_shapes = without_start(workspace.shapes["gradient"])
     # This routine computes one worker's gradient. It reads no state, so it has no bank.
-    gradient_routine = workspace.actor_routine("member", _member_gradient, bank="", others=[point_shapes])
+    gradient_routine = workspace.actor_routine(
+        "member", _member_gradient, bank="", others=[point_shapes]
+    )
     (gradient_packing,) = gradient_routine.result_packings
     update_routine = _update_routine(workspace, op, gradient_packing)
 
@@ -62,19 +67,25 @@ def reduce_gradients(workspace: Workspace, op: Op, group: GroupEvent) -> None:
         scalars([n_gradients], np.int32),
         store.elements[stale_point_place] if has_stale_point else [],
     ]
-    (store.elements[server_place],) = workspace.runner.run(update_routine, arguments, device, supply_mean)
+    (store.elements[server_place],) = workspace.runner.run(
+        update_routine, arguments, device, supply_mean
+    )
     if has_stale_point:
         del store.elements[stale_point_place]  # The routine has released its buffers.
 
 
 def _update_routine(workspace: Workspace, op: Op, packing: Packing) -> Routine:
-    """Return the routine that updates the global model. It requests the mean gradient from its caller."""
+    """Return the routine that updates the global model.
+
+    It requests the mean gradient from its caller.
+    """
     shapes = workspace.shapes
     has_stale_point = op.closes_slots
 
     def request_mean(point):
         buffers = packing.pack(point)
-        # The gradient has the shapes of the point, so the buffers are also the template of the result.
+        # The gradient has the shapes of the point, so the buffers are also the
+        # template of the result.
         return packing.unpack(external_call(supplied_gradient, buffers, buffers))
 
     def update(server, n_gradients, stale_point):
@@ -86,7 +97,8 @@ def _update_routine(workspace: Workspace, op: Op, packing: Packing) -> Routine:
 
     integer_shape, _, _ = workspace.scalar_shapes()
     value_shapes = [integer_shape, shapes["gradient"] if has_stale_point else None]
-    # The new state (result 0) overwrites the old one (argument 2). The stale point (argument 4) is released.
+    # The new state (result 0) overwrites the old one (argument 2). The stale point
+    # (argument 4) is released.
     consumed = {2: 0, 4: None}
     return workspace.actor_routine(op.name, update, "server", value_shapes, consumed)
 
@@ -100,8 +112,8 @@ def _mean_gradient(
 ) -> Element:
     """Return the weighted sum of the senders' gradients at a point.
 
-    For a model, a point and a gradient both include the buffers of the non-trainable *model state*, such as BatchNorm
-    statistics. A sender that occurs several times *accumulates* gradients.
+    For a model, a point and a gradient both include the buffers of the non-trainable *model state*,
+    such as BatchNorm statistics. A sender that occurs several times *accumulates* gradients.
     """
     store = workspace.store
     (packing,) = gradient_routine.result_packings
@@ -110,18 +122,23 @@ def _mean_gradient(
         sender: workspace.placement.of_worker(first_worker + sender) for sender in group.sender
     }
     point_by_device = store.broadcast(point, sorted(device_by_sender.values()))
-    # A worker that accumulates gradients starts each forward pass from the model state that the previous one left.
+    # A worker that accumulates gradients starts each forward pass from the model state that the
+    # previous one left.
     accumulates = len(device_by_sender) < len(group.sender)
-    # These are the positions of the model state among the buffers. Without accumulation, the slice is empty,
-    # and the model state is averaged like the rest of the gradient.
+    # These are the positions of the model state among the buffers. Without accumulation, the slice
+    # is empty, and the model state is averaged like the rest of the gradient.
     state_slice = packing.buffers_of(state_leaves(packing.shapes)) if accumulates else slice(0, 0)
     latest_model_states: dict[int, Element] = {}
     gradient_sum = WeightedSum(workspace, packing)
-    for sender, weight, earlier_gradients in zip(group.sender, group.weight, group.steps, strict=True):
+    for sender, weight, earlier_gradients in zip(
+        group.sender, group.weight, group.steps, strict=True
+    ):
         device = device_by_sender[sender]
         sender_point = list(point_by_device[device])
         sender_point[state_slice] = latest_model_states.get(sender, sender_point[state_slice])
-        actor_scalars = workspace.actor_scalars(first_worker + sender, group.elapsed[0], earlier_gradients)
+        actor_scalars = workspace.actor_scalars(
+            first_worker + sender, group.elapsed[0], earlier_gradients
+        )
         arguments = [actor_scalars, [], sender_point]  # The routine reads no state.
         (gradient,) = workspace.run(gradient_routine, arguments, first_worker + sender, device)
         store.release(latest_model_states.get(sender, ()))
@@ -130,7 +147,8 @@ def _mean_gradient(
     store.release(itertools.chain(*point_by_device.values()))
     mean = gradient_sum.total()
     if mean[state_slice]:
-        # The sum includes intermediate model states. Replace them with the mean of each worker's last one.
+        # The sum includes intermediate model states. Replace them with the mean of each
+        # worker's last one.
         store.release(mean[state_slice])
         weight_by_sender = np.bincount(group.sender, group.weight)
         model_state_sum = WeightedSum(workspace, workspace.packing(packing.shapes.model_state))
@@ -174,7 +192,9 @@ def _advance_idle_workers(workspace: Workspace, op: Op, group: GroupEvent) -> No
 
 
 def _mix_by_port(workspace: Workspace, op: Op, group: GroupEvent) -> None:
-    """Execute a mixing step with messages per neighbor, and hold only the messages of one receiver at a time."""
+    """Execute a mixing step with messages per neighbor, and hold only the messages of one
+    receiver at a time.
+    """
     store = workspace.store
     first = group.seed_index * workspace.program.n_workers
     actor_scalars = workspace.group_scalars(group)
@@ -194,7 +214,9 @@ def _mix_by_port(workspace: Workspace, op: Op, group: GroupEvent) -> None:
 
     def run(routine: Routine, worker: int, *arguments: Element) -> Element:
         device = workspace.placement.of_worker(first + worker)
-        return workspace.run(routine, [actor_scalars[worker], *arguments], first + worker, device)[0]
+        return workspace.run(routine, [actor_scalars[worker], *arguments], first + worker, device)[
+            0
+        ]
 
     weights_of: dict[int, dict[int, float]] = defaultdict(dict)
     for sender, receiver, weight in zip(group.sender, group.receiver, group.weight, strict=True):
@@ -203,17 +225,24 @@ def _mix_by_port(workspace: Workspace, op: Op, group: GroupEvent) -> None:
     send_routine = workspace.actor_routine("send by port", send, "worker", [index_shape])
     # All messages come from the states before the step.
     states = {
-        sender: store.hold(store.elements["worker", first + sender]) for sender in dict.fromkeys(group.sender)
+        sender: store.hold(store.elements["worker", first + sender])
+        for sender in dict.fromkeys(group.sender)
     }
     for receiver, weights in weights_of.items():
         weights.pop(receiver, None)
         device = workspace.placement.of_worker(first + receiver)
         messages = [
-            store.move_to(run(send_routine, sender, states[sender], scalars([receiver], np.int32)), device)
+            store.move_to(
+                run(send_routine, sender, states[sender], scalars([receiver], np.int32)), device
+            )
             for sender in weights
         ]
         count = len(messages)
-        shapes = [[index_shape] * count, [weight_shape] * count, *send_routine.result_packings * count]
+        shapes = [
+            [index_shape] * count,
+            [weight_shape] * count,
+            *send_routine.result_packings * count,
+        ]
         routine = workspace.actor_routine(("merge by port", count), merge, "worker", shapes, {2: 0})
         terms = scalars(weights, np.int32), scalars(weights.values(), workspace.dtype)
         place = "worker", first + receiver
@@ -225,9 +254,9 @@ def _mix_by_port(workspace: Workspace, op: Op, group: GroupEvent) -> None:
 class _CommunicationStep:
     """One average or mixing step. Workers are numbered within their seed.
 
-    Each worker sends a message. Each receiver then merges a weighted sum of messages, and its own message, into its
-    state. A message is computed when it is first needed, and released on a device after its last pending use there.
-    A term of the sum that nobody receives has the receiver -1.
+    Each worker sends a message. Each receiver then merges a weighted sum of messages, and its own
+    message, into its state. A message is computed when it is first needed, and released on a device
+    after its last pending use there. A term of the sum that nobody receives has the receiver -1.
     """
 
     def __init__(self, workspace: Workspace, op: Op, group: GroupEvent) -> None:
@@ -235,23 +264,29 @@ class _CommunicationStep:
         self._store = workspace.store
         self._group = group
         n_workers = workspace.program.n_workers
-        self._places = [("worker", group.seed_index * n_workers + worker) for worker in range(n_workers)]
+        self._places = [
+            ("worker", group.seed_index * n_workers + worker) for worker in range(n_workers)
+        ]
         self._devices = [workspace.placement.of_state(place) for place in self._places]
         self._scalars = workspace.group_scalars(group)
         self._receivers = {receiver for receiver in group.receiver if receiver >= 0}
-        self._as_stored = partial(as_stored, element=workspace.shapes["worker"], op=op.name, bank="worker")
+        self._as_stored = partial(
+            as_stored, element=workspace.shapes["worker"], op=op.name, bank="worker"
+        )
 
         self._send = self._send_routine(op)
         self._message_packing, _ = self._send.result_packings
         self._merge = self._merge_routine(op)
 
-        # A receiver keeps only those buffers of its own message that the merge reads from its last argument.
+        # A receiver keeps only those buffers of its own message that the merge reads from
+        # its last argument.
         kernel = self._merge.kernel
         read_mask = kernel.inputs_of(self._merge.outputs)  # Bit k is set if input buffer k is read.
         own_message_inputs = kernel.argument_inputs[-1]
         self._is_read_by_merge = [(read_mask >> k) & 1 for k in own_message_inputs]
         self._own_messages: dict[int, Element] = {}
-        # By sender and then by device: the copy of the message, and the number of terms that still need it.
+        # By sender and then by device: the copy of the message, and the number of terms
+        # that still need it.
         self._messages: dict[int, dict[int, Element]] = {}
         self._pending_uses: dict[int, Counter[int]] = defaultdict(Counter)
 
@@ -265,7 +300,9 @@ class _CommunicationStep:
         return self._workspace.actor_routine(("send", op.name), send, "worker", consumed={2: 1})
 
     def _merge_routine(self, op: Op) -> Routine:
-        """Return the routine that updates a state from the received sum and the worker's own message."""
+        """Return the routine that updates a state from the received sum and the
+        worker's own message.
+        """
 
         def merge(actor, total, mine):
             return (self._as_stored(instructions.merge(actor, actor.state, total, mine)),)
@@ -307,11 +344,14 @@ class _CommunicationStep:
         """Give each receiver a sum of its own, which its device adds in the order of the trace."""
         group = self._group
         incoming = defaultdict(list)
-        for sender, receiver, weight in zip(group.sender, group.receiver, group.weight, strict=True):
+        for sender, receiver, weight in zip(
+            group.sender, group.receiver, group.weight, strict=True
+        ):
             if receiver >= 0:
                 incoming[receiver].append((sender, weight))
                 self._pending_uses[sender][self._devices[receiver]] += 1
-        # Messages for other devices leave first, because each device would otherwise wait for the previous one.
+        # Messages for other devices leave first, because each device would otherwise wait for
+        # the previous one.
         for sender, uses_by_device in self._pending_uses.items():
             if uses_by_device.keys() != {self._devices[sender]}:
                 self._send_message(sender)
@@ -327,10 +367,14 @@ class _CommunicationStep:
 
     def _run(self, routine: Routine, worker: int, state: Element) -> list[Element]:
         _, index = self._places[worker]
-        return self._workspace.run(routine, [self._scalars[worker], state], index, self._devices[worker])
+        return self._workspace.run(
+            routine, [self._scalars[worker], state], index, self._devices[worker]
+        )
 
     def _send_message(self, worker: int) -> None:
-        """Compute a worker's message, unless it exists, and copy it to the devices that will add it."""
+        """Compute a worker's message, unless it exists, and copy it to the devices
+        that will add it.
+        """
         if worker in self._messages:
             return
         store = self._store
@@ -357,9 +401,19 @@ class _CommunicationStep:
         self._send_message(sender)
         self._pending_uses[sender][device] -= 1
         copies = self._messages[sender]
-        return self._store.hold(copies[device]) if self._pending_uses[sender][device] else copies.pop(device)
+        return (
+            self._store.hold(copies[device])
+            if self._pending_uses[sender][device]
+            else copies.pop(device)
+        )
 
     def _merge_arguments(self, worker: int, total: Element) -> list[Element]:
         self._send_message(worker)
         state = self._store.elements[self._places[worker]]
-        return [self._workspace.context, self._scalars[worker], state, total, self._own_messages.pop(worker)]
+        return [
+            self._workspace.context,
+            self._scalars[worker],
+            state,
+            total,
+            self._own_messages.pop(worker),
+        ]

@@ -1,7 +1,7 @@
 """The initial states of the sequential executor's workers, servers and stages.
 
-In a *served* run, both workers and servers have states. Otherwise, only the bank ``layout.holders.kind`` has them, one for each of a
-seed's ``layout.holders.per_seed`` models.
+In a *served* run, both workers and servers have states. Otherwise, only the bank
+``layout.holders.kind`` has them, one for each of a seed's ``layout.holders.per_seed`` models.
 """
 
 from __future__ import annotations
@@ -31,11 +31,18 @@ from decentral.trace.trace import Trace
 
 
 def start_interpreter(layout: RunLayout, events: Trace, store: Store) -> EventInterpreter:
-    """Fill a store with the initial states, each on its device, and return an interpreter for them."""
-    # Without the data on the device, gradients are computed outside the compiled code of the events.
-    gradient = partial(_model_gradient, layout.setup.problems) if layout.context.shards is None else None
+    """Fill a store with the initial states, each on its device, and return an
+    interpreter for them.
+    """
+    # Without the data on the device, gradients are computed outside the compiled
+    # code of the events.
+    gradient = (
+        partial(_model_gradient, layout.setup.problems) if layout.context.shards is None else None
+    )
     clock = EventClock(events, layout.setup.unit_s)
-    interpreter = EventInterpreter(layout.program, layout.context, layout.elements, store, clock, gradient)
+    interpreter = EventInterpreter(
+        layout.program, layout.context, layout.elements, store, clock, gradient
+    )
     if layout.setup.states is None:
         for seed_index in range(layout.n_seeds):
             _initialize_seed(layout, interpreter, seed_index)
@@ -49,7 +56,10 @@ def start_interpreter(layout: RunLayout, events: Trace, store: Store) -> EventIn
 
 
 def _state_counts(layout: RunLayout) -> dict[str, int]:
-    """Return the number of the algorithm's states per seed, by bank. A whole pipeline is one state in ``"stage"``."""
+    """Return the number of the algorithm's states per seed, by bank.
+
+    A whole pipeline is one state in ``"stage"``.
+    """
     if layout.holders.is_served:
         return {bank: layout.state_banks[bank] // layout.n_seeds for bank in ("worker", "server")}
     return {layout.holders.kind: layout.holders.per_seed}
@@ -76,7 +86,8 @@ def _initialize_seed(layout: RunLayout, workspace: Workspace, seed_index: int) -
         is_server = layout.holders.is_served and bank == "server"
         argument_lists = []
         for index in range(n_states):
-            # A server starts from the first worker's parameters, and derives its key from that worker's.
+            # A server starts from the first worker's parameters, and derives its key
+            # from that worker's.
             source = 0 if is_server else index
             worker_over_all_seeds = seed_index * n_workers + source_workers[source]
             worker_and_index = scalars([worker_over_all_seeds, index], np.int32)
@@ -96,11 +107,14 @@ def _initialize_seed(layout: RunLayout, workspace: Workspace, seed_index: int) -
 def _initial_points(
     layout: RunLayout, workspace: Workspace, seed_index: int, workers: range
 ) -> list[Element]:
-    """Return the initial parameters of each worker on its device, or the common ones, which every rank has."""
+    """Return the initial parameters of each worker on its device, or the common ones,
+    which every rank has.
+    """
     store = workspace.store
 
     def adopt(worker: int, owner: int | None) -> Element:
-        point = layout.parameter_shapes  # A dry run and ranks other than the owner's need only shapes.
+        # A dry run and ranks other than the owner's need only shapes.
+        point = layout.parameter_shapes
         if not store.is_dry and (owner is None or store.is_local(owner)):
             (point,) = layout.start.points_of(seed_index, layout.roots[seed_index], [worker])
         return store.adopt(workspace.packed(point), owner)
@@ -143,11 +157,15 @@ def _put_state(layout: RunLayout, workspace: Workspace, place: Place, state: Ele
             )
 
         # The routine releases the state of the whole pipeline (argument 1).
-        routine = workspace.routine("split into stages", split, [layout.state_shapes], consumed={1: None})
+        routine = workspace.routine(
+            "split into stages", split, [layout.state_shapes], consumed={1: None}
+        )
         stage_states = workspace.runner.run(
             routine, [workspace.context, state], _device_of(layout, workspace, place)
         )
-        element_by_place = dict(zip(itertools.chain(*places_by_bank.values()), stage_states, strict=True))
+        element_by_place = dict(
+            zip(itertools.chain(*places_by_bank.values()), stage_states, strict=True)
+        )
     for destination, element in element_by_place.items():
         store.put(destination, store.move_to(element, workspace.placement.of_state(destination)))
 
@@ -157,7 +175,8 @@ def _put_given_states(layout: RunLayout, workspace: Workspace) -> None:
     counts = {bank: count * layout.n_seeds for bank, count in _state_counts(layout).items()}
     stacked_shapes = {
         bank: jax.tree.map(
-            lambda leaf, n=count: jax.ShapeDtypeStruct((n, *leaf.shape), leaf.dtype), layout.elements[bank]
+            lambda leaf, n=count: jax.ShapeDtypeStruct((n, *leaf.shape), leaf.dtype),
+            layout.elements[bank],
         )
         for bank, count in counts.items()
     }
@@ -165,7 +184,9 @@ def _put_given_states(layout: RunLayout, workspace: Workspace) -> None:
         user_states = checked_states(layout.setup.states, stacked_shapes)
     else:
         user_states = {
-            layout.holders.kind: checked_states(layout.setup.states, stacked_shapes[layout.holders.kind])
+            layout.holders.kind: checked_states(
+                layout.setup.states, stacked_shapes[layout.holders.kind]
+            )
         }
     for bank, count in counts.items():
         for index in range(count):
@@ -180,7 +201,9 @@ def _put_given_states(layout: RunLayout, workspace: Workspace) -> None:
 def stage_places(layout: RunLayout, model: int) -> dict[str, list[Place]]:
     """Return the places of the stages of one pipelined model, by bank."""
     counts = {bank: size // layout.holders.per_seed for bank, size in layout.trace.banks}
-    return {bank: [(bank, model * count + k) for k in range(count)] for bank, count in counts.items()}
+    return {
+        bank: [(bank, model * count + k) for k in range(count)] for bank, count in counts.items()
+    }
 
 
 def _model_gradient(

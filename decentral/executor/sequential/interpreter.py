@@ -1,7 +1,8 @@
-"""The execution of a trace one event at a time, with the instructions that the batched executor uses too.
+"""The execution of a trace one event at a time, with the instructions that the batched
+executor uses too.
 
-Every worker's state is a pytree of its own, so nothing is gathered, padded or stacked. Collectives and mixing add up one
-message at a time.
+Every worker's state is a pytree of its own, so nothing is gathered, padded or stacked. Collectives
+and mixing add up one message at a time.
 """
 
 from __future__ import annotations
@@ -28,7 +29,10 @@ LOOKAHEAD_EVENTS = 64
 
 
 class EventInterpreter(Workspace):
-    """A :class:`Workspace` that executes the events of its clock's trace. Every rank walks all events."""
+    """A :class:`Workspace` that executes the events of its clock's trace.
+
+    Every rank walks all events.
+    """
 
     def __init__(
         self,
@@ -69,7 +73,7 @@ class EventInterpreter(Workspace):
             if may_offload:
                 self._prefetch(event)
 
-    # -- events of one or two workers ----------------------------------------------------------------------------------
+    # -- events of one or two workers --------------------------------------------------------------
 
     def _single(self, op: Op, event: int) -> None:
         store = self.store
@@ -87,20 +91,29 @@ class EventInterpreter(Workspace):
     def _compute_on_one_device(
         self, op: Op, places: Sequence[Place], elapsed: list[float], count: list[int]
     ) -> None:
-        """Compute an event with one routine, and replace its operands in the store with the results.
+        """Compute an event with one routine, and replace its operands in the store
+        with the results.
 
-        ``elapsed`` and ``count`` have each operand's time since its last write and its number of earlier uses.
+        ``elapsed`` and ``count`` have each operand's time since its last write and its number
+        of earlier uses.
         """
         store = self.store
         indices = [index for _, index in places]
-        arguments = [scalars(indices, np.int32), scalars(elapsed, self.dtype), scalars(count, np.uint32)]
-        # The operands stay in the store during the call, where they can be evicted while a gradient is computed.
+        arguments = [
+            scalars(indices, np.int32),
+            scalars(elapsed, self.dtype),
+            scalars(count, np.uint32),
+        ]
+        # The operands stay in the store during the call, where they can be evicted while a
+        # gradient is computed.
         arguments += [
             store.elements[place] if operand.reads else []
             for operand, place in zip(op.operands, places, strict=True)
         ]
         worker = indices[0]  # The first operand is the worker whose data the event uses.
-        results = self.run(self.event_routine(op), arguments, worker, self.placement.of_event(op, places))
+        results = self.run(
+            self.event_routine(op), arguments, worker, self.placement.of_event(op, places)
+        )
         for operand, place in zip(op.operands, places, strict=True):
             if operand.reads and (operand.writes or operand.closes):
                 del store.elements[place]  # The routine has released its buffers.
@@ -112,7 +125,7 @@ class EventInterpreter(Workspace):
                 home = self.placement.of_place(place)
                 store.put(place, result if home is None else store.move_to(result, home))
 
-    # -- offloading ----------------------------------------------------------------------------------------------------
+    # -- offloading --------------------------------------------------------------------------------
 
     def _index_uses(self) -> None:
         """List, for every stored state and message, the events that read its arrays."""
@@ -126,12 +139,18 @@ class EventInterpreter(Workspace):
         if op.is_group and not op.is_reduction:
             first = int(self.clock.trace.seed_of_event[event]) * self.program.n_workers
             return [("worker", first + worker) for worker in range(self.program.n_workers)]
-        # An op that only takes a query point reads no array, because the point shares the buffers of the state.
+        # An op that only takes a query point reads no array, because the point shares the
+        # buffers of the state.
         pairs = zip(op.operands, self.places(op, event), strict=True)
-        return [place for operand, place in pairs if operand.reads and (operand.writes or operand.closes)]
+        return [
+            place
+            for operand, place in pairs
+            if operand.reads and (operand.writes or operand.closes)
+        ]
 
     def _prefetch(self, event: int) -> None:
-        """Start copying the states that the next event needs from host memory to that event's device.
+        """Start copying the states that the next event needs from host memory to
+        that event's device.
 
         The transfer then overlaps with the computation of the current event.
         """
@@ -148,7 +167,8 @@ class EventInterpreter(Workspace):
             ]
             if buffers:  # Only the first event that reads any array is prefetched.
                 device = self.placement.of_event(op, self.places(op, later_event))
-                # Prefetching is this rank's own decision, so it must not start a transfer between devices.
+                # Prefetching is this rank's own decision, so it must not start a transfer
+                # between devices.
                 buffers = [buffer for buffer in buffers if buffer.owner in (device, None)]
                 # Make room only by offloading what is not needed until after that event.
                 if store.reserve(device, size=0, needed=buffers, after=later_event):
@@ -160,7 +180,8 @@ class EventInterpreter(Workspace):
 class _Uses:
     """A lookup table of the events that read each stored state or message.
 
-    When a device's memory is full, the executor uses this table to decide which state or message to move to the host.
+    When a device's memory is full, the executor uses this table to decide which state or message to
+    move to the host.
     """
 
     def __init__(self) -> None:

@@ -1,9 +1,10 @@
 """The metrics of a run with the sequential executor.
 
-Every rank reduces the states of its own workers and evaluates a share of the samples. All ranks end up with the
-same numbers, so they agree on whether the run has diverged.
+Every rank reduces the states of its own workers and evaluates a share of the samples. All ranks end
+up with the same numbers, so they agree on whether the run has diverged.
 
-``recorded`` are the workers that are selected for individual evaluation. The receiver of a view must release it.
+``recorded`` are the workers that are selected for individual evaluation. The receiver of a view
+must release it.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ class Reduction(NamedTuple):
 
     Attributes:
         mean: The average parameters of the workers that are up.
-        distances: The metrics that are distances. They are empty except on the rank that holds ``mean``.
+        distances: The metrics that are distances. They are empty except on the rank
+            that holds ``mean``.
         reported: The algorithm's own numbers for each model.
     """
 
@@ -41,14 +43,18 @@ class Reduction(NamedTuple):
 
 
 def model_magnitudes(reader: StateReader) -> np.ndarray:
-    """Return the largest absolute value in each model's state, which is infinite if any value is not finite."""
+    """Return the largest absolute value in each model's state, which is infinite if any
+    value is not finite.
+    """
     return magnitudes(reader.store, [reader.places(model) for model in range(reader.count())])
 
 
 class Measurement:
     """One evaluation of the metrics, with the arguments of ``Executor.measure``."""
 
-    def __init__(self, reader: StateReader, elapsed: np.ndarray, members: np.ndarray | None) -> None:
+    def __init__(
+        self, reader: StateReader, elapsed: np.ndarray, members: np.ndarray | None
+    ) -> None:
         self._reader = reader
         self._layout = reader.layout
         self._store = reader.store
@@ -59,7 +65,8 @@ class Measurement:
         # A rank evaluates on one device, which is the only one that needs the samples.
         self._device = self._store.local_devices[0]
 
-    @np.errstate(all="ignore")  # Diverging states overflow, which the caller reports from the values.
+    # Diverging states overflow, which the caller reports from the values.
+    @np.errstate(all="ignore")
     def metrics(self) -> dict[str, np.ndarray]:
         """Return all metrics by name, with one value per seed."""
         layout = self._layout
@@ -117,7 +124,9 @@ class Measurement:
             return {}
         targets = self._targets
         optimum = (
-            _row(targets.optimum, seed_index) if has_several(self._layout.setup.problems) else targets.optimum
+            _row(targets.optimum, seed_index)
+            if has_several(self._layout.setup.problems)
+            else targets.optimum
         )
         return distance_metrics(stored, flowed, optimum, _row(targets.weighted_optimum, seed_index))
 
@@ -149,10 +158,15 @@ class Measurement:
         return with_worker_metrics(of_mean, of_workers)
 
     def _evaluate_mean(self, seed_index: int, mean: View, state: PyTree) -> dict[str, Any]:
-        """Evaluate the average model together with the other ranks. Only rank 0 gets all of its metrics."""
+        """Evaluate the average model together with the other ranks.
+
+        Only rank 0 gets all of its metrics.
+        """
         params = self._on_all_ranks(mean)
         device = self._store.devices[self._device]
-        metrics = self._layout.evaluator.of_model(seed_index, params, state, device, is_worker=False)
+        metrics = self._layout.evaluator.of_model(
+            seed_index, params, state, device, is_worker=False
+        )
         if ranks.is_first():
             metrics |= alignments(self._layout, seed_index, params, state)
         return _as_json(metrics)
@@ -161,12 +175,18 @@ class Measurement:
         reader = self._reader
         bank = self._layout.model_state_bank
         moments = Moments(reader.runner, self._layout.dtype)
-        for index in reader.of_seed(seed_index, self._layout.among_model_states(self._members), bank):
+        for index in reader.of_seed(
+            seed_index, self._layout.among_model_states(self._members), bank
+        ):
             moments.add(reader.part(model_state_of, index, bank))
         return moments.finish()
 
-    def _evaluate_own_workers(self, seed_index: int, mean_state: PyTree) -> list[tuple[int, dict[str, Any]]]:
-        """Evaluate the selected models that are on this rank, and return the index and the metrics of each."""
+    def _evaluate_own_workers(
+        self, seed_index: int, mean_state: PyTree
+    ) -> list[tuple[int, dict[str, Any]]]:
+        """Evaluate the selected models that are on this rank, and return the index and the
+        metrics of each.
+        """
         layout = self._layout
         reader = self._reader
         device = self._store.devices[self._device]
@@ -177,7 +197,9 @@ class Measurement:
                 continue
             # All ranks must make the same reads, even of models that they do not evaluate.
             params = reader.parameters(index, self._elapsed[index])
-            has_own_state = layout.program.model_state is not None and layout.holders.kind != "server"
+            has_own_state = (
+                layout.program.model_state is not None and layout.holders.kind != "server"
+            )
             own_state = reader.part(model_state_of, index) if has_own_state else None
             if self._store.is_local(params.device):
                 state = mean_state if own_state is None else self._tensors(own_state)
@@ -203,7 +225,10 @@ class Measurement:
 
 
 def _distances_on_all_ranks(distances: list[dict[str, float]]) -> dict[str, np.ndarray]:
-    """Stack the distances of all seeds. Those of a seed are empty except on the rank that has computed them."""
+    """Stack the distances of all seeds.
+
+    Those of a seed are empty except on the rank that has computed them.
+    """
     by_rank = ranks.all_gather(distances, "the distances between the models")
     return stacked_metrics([next(filter(None, answers)) for answers in zip(*by_rank, strict=True)])
 

@@ -13,11 +13,12 @@ _LOCAL_OPS = frozenset(op.name for op in (GRADIENT, GRADIENT_START, GRADIENT_COM
 
 
 def with_consecutive_local_steps(trace: Trace, evaluations: np.ndarray) -> tuple[Trace, np.ndarray]:
-    """Reorder the events so that each worker takes all local steps between two of its communications at once.
+    """Reorder the events so that each worker takes all local steps between two of its
+    communications at once.
 
-    Each worker's events keep their order and times, so no result changes. No event crosses one of the ``evaluations``, which are
-    given as numbers of preceding events. The returned trace is not sorted by time, and can only be executed. The array
-    has the former index of each event.
+    Each worker's events keep their order and times, so no result changes. No event crosses one of
+    the ``evaluations``, which are given as numbers of preceding events. The returned trace is not
+    sorted by time, and can only be executed. The array has the former index of each event.
     """
     order = np.argsort(_first_of_streaks(trace, evaluations), kind="stable")
     reordered = dataclasses.replace(
@@ -32,10 +33,12 @@ def with_consecutive_local_steps(trace: Trace, evaluations: np.ndarray) -> tuple
 
 
 def _first_of_streaks(trace: Trace, evaluations: np.ndarray) -> np.ndarray:
-    """Return for each local step the first event of its streak, and for other events their own index.
+    """Return for each local step the first event of its streak, and for other events
+    their own index.
 
-    A *streak* is a sequence of one worker's local steps. It ends at any other executed event that involves the worker,
-    and at an evaluation. ``evaluations`` has the number of events before each evaluation.
+    A *streak* is a sequence of one worker's local steps. It ends at any other executed event that
+    involves the worker, and at an evaluation. ``evaluations`` has the number of events before
+    each evaluation.
     """
     streak_starts = np.arange(len(trace))
     streak_start_by_worker: dict[int, int] = {}
@@ -60,7 +63,9 @@ def _first_of_streaks(trace: Trace, evaluations: np.ndarray) -> np.ndarray:
 
 
 def _with_unique_gradient_ids(trace: Trace) -> np.ndarray:
-    """Return the operands with a new ID for each gradient, because reused IDs would collide in another order."""
+    """Return the operands with a new ID for each gradient, because reused IDs would collide
+    in another order.
+    """
     operands = trace.operands.copy()
     new_ids: dict[tuple[int, int], int] = {}
     for event, op_index in enumerate(trace.op.tolist()):

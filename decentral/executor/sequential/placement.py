@@ -11,7 +11,9 @@ from decentral.trace.trace import Trace
 
 
 class Placement:
-    """Gives each device an equal range of consecutive workers, and keeps every other state with a worker."""
+    """Gives each device an equal range of consecutive workers, and keeps every other
+    state with a worker.
+    """
 
     def __init__(self, trace: Trace, n_devices: int, stage_kinds: Sequence[str] = ()) -> None:
         n_workers = trace.total_workers
@@ -34,11 +36,15 @@ class Placement:
         return self._devices[bank][index]
 
     def of_place(self, place: Place) -> int | None:
-        """Return the device of a state, or None for a gradient or message, which may be on any device."""
+        """Return the device of a state, or None for a gradient or message, which may
+        be on any device.
+        """
         return self.of_state(place) if place[0] in self._devices else None
 
     def of_event(self, op: Op, places: Sequence[Place]) -> int:
-        """Return the device that computes an event: that of the first state that it reads, or else its worker's."""
+        """Return the device that computes an event: that of the first state that it reads, or
+        else its worker's.
+        """
         if op.name == COPY.name:
             return self.of_state(places[1])
         for operand, place in zip(op.operands, places, strict=True):

@@ -1,12 +1,15 @@
-"""Execution of JAX functions on the arrays of the sequential executor's :class:`~decentral.executor.sequential.store.Store`.
+"""Execution of JAX functions on the arrays of the sequential
+executor's :class:`~decentral.executor.sequential.store.Store`.
 
-If a result is an unchanged input, it shares that input's buffer. All other results are computed by one jitted call, which may
-overwrite the inputs that the caller no longer needs. External calls (``external_call``) run before that call.
+If a result is an unchanged input, it shares that input's buffer. All other results are computed by
+one jitted call, which may overwrite the inputs that the caller no longer needs. External calls
+(``external_call``) run before that call.
 
-*Arguments* and *results* are pytrees, each held in an element. Inputs and outputs are the single buffers, numbered consecutively.
-A *mask* is a set of inputs, with bit k for input k. A *cut* is one of the kernel's external calls, whose results become further
-inputs. An output is *forwarded* if it is an unchanged input, and an input is *donated* if an output overwrites it. Nothing is
-computed for another process's device or in a dry run, where buffers have shapes but no values.
+*Arguments* and *results* are pytrees, each held in an element. Inputs and outputs are the single
+buffers, numbered consecutively. A *mask* is a set of inputs, with bit k for input k. A *cut* is one
+of the kernel's external calls, whose results become further inputs. An output is *forwarded* if it
+is an unchanged input, and an input is *donated* if an output overwrites it. Nothing is computed for
+another process's device or in a dry run, where buffers have shapes but no values.
 """
 
 from __future__ import annotations
@@ -38,7 +41,9 @@ For smaller arrays, allocating a new result is faster than copying the input whe
 MAX_QUEUED_CALLS = 64
 """The number of computations by which the host may be ahead of a device."""
 MAX_QUEUED_CPU_BYTES = 2**24
-"""The limit on the memory of the queued computations of a CPU, which allocates it as soon as they are queued."""
+"""The limit on the memory of the queued computations of a CPU, which allocates it as soon as
+they are queued.
+"""
 _supplied: ContextVar[Iterator] = ContextVar("supplied")
 """The gradients that the function which is running without compilation will request."""
 
@@ -51,7 +56,8 @@ class Plan(NamedTuple):
         forwarded: The inputs that are outputs too.
         unread: The consumed inputs that the call does not read.
         read: The consumed inputs that it reads without overwriting them.
-        sources: For each output, its position in the inputs followed by the known and the new outputs.
+        sources: For each output, its position in the inputs followed by the known and
+            the new outputs.
     """
 
     call: Call
@@ -64,14 +70,15 @@ class Plan(NamedTuple):
 class Routine:
     """A JAX function that can be called on stored buffers.
 
-    The function is traced once, and cut at its external calls. It sees pytrees of tensors, whereas the inputs and
-    outputs of the kernel are the buffers that hold them.
+    The function is traced once, and cut at its external calls. It sees pytrees of tensors, whereas
+    the inputs and outputs of the kernel are the buffers that hold them.
 
     Args:
         function: A function of pytrees that returns a tuple of pytrees.
         arguments: For each argument, its shapes and dtypes or its :class:`Packing`.
-        consumed: The arguments that the caller gives up, so that their memory can be reused. For example, ``{2: 0, 3: None}``
-            means that result 0 may overwrite argument 2, and that argument 3 is simply released.
+        consumed: The arguments that the caller gives up, so that their memory can be reused. For
+            example, ``{2: 0, 3: None}`` means that result 0 may overwrite argument 2, and that
+            argument 3 is simply released.
         params: The shapes of the model's parameters, which determine the packings.
 
     Attributes:
@@ -81,7 +88,8 @@ class Routine:
         results: The range of outputs of each result.
         computed: The outputs that are neither forwarded nor duplicates.
         donors: The pairs ``(output, input)`` in which the output may overwrite the input.
-        expired: For each external call, the intermediate values that are not needed after it, as indices of inputs.
+        expired: For each external call, the intermediate values that are not needed after it, as
+            indices of inputs.
     """
 
     result_shapes: Sequence[Any]
@@ -107,7 +115,9 @@ class Routine:
             return list(map(Packing.pack, self.result_packings, results))
 
         self.on_buffers = on_buffers
-        self.kernel = kernel = Kernel(on_buffers, *(packing.buffer_shapes for packing in packings), cut=True)
+        self.kernel = kernel = Kernel(
+            on_buffers, *(packing.buffer_shapes for packing in packings), cut=True
+        )
         self.results = kernel.result_outputs
         # The kernel's further outputs, which follow the results, only serve the external calls.
         self.outputs = range(self.results[-1].stop)
@@ -138,13 +148,16 @@ class Routine:
         return self._plans[known, effects]
 
     def _last_uses(self) -> tuple[dict[Cut, list[int]], list[int]]:
-        """Return the results of external calls that can be freed after each cut, and those needed until the end."""
+        """Return the results of external calls that can be freed after each cut, and those
+        needed until the end.
+        """
         kernel = self.kernel
         intermediates = [k for cut in kernel.cuts for k in cut.inputs]
         needed_mask = kernel.inputs_of(self.outputs) | kernel.effect_inputs
         final_intermediates = [k for k in intermediates if needed_mask >> k & 1]
         expired = {}
-        # Going backward, a value expires at the cut that reads or creates it if nothing later needs it.
+        # Going backward, a value expires at the cut that reads or creates it if
+        # nothing later needs it.
         for cut in reversed(kernel.cuts):
             expired_mask = (kernel.inputs_of(cut.arguments) | mask_of(cut.inputs)) & ~needed_mask
             expired[cut] = [k for k in intermediates if expired_mask >> k & 1]
@@ -152,33 +165,44 @@ class Routine:
         return expired, final_intermediates
 
     def _donors(self, consumed: Mapping[int, int | None]) -> tuple[tuple[int, int], ...]:
-        """Pair outputs with the consumed inputs that they may overwrite, which are large and not forwarded."""
+        """Pair outputs with the consumed inputs that they may overwrite, which are large
+        and not forwarded.
+        """
         kernel = self.kernel
         forwarded = {kernel.forwarded[k] for k in self.outputs if k in kernel.forwarded}
         return tuple(
             (output, donor)
             for argument, result in consumed.items()
             if result is not None
-            for output, donor in zip(self.results[result], kernel.argument_inputs[argument], strict=True)
-            if donor not in forwarded and size_in_bytes(kernel.input_shapes[donor]) >= SMALLEST_DONATED_BYTES
+            for output, donor in zip(
+                self.results[result], kernel.argument_inputs[argument], strict=True
+            )
+            if donor not in forwarded
+            and size_in_bytes(kernel.input_shapes[donor]) >= SMALLEST_DONATED_BYTES
         )
 
     def tree(self, result: int, buffers: Sequence[Any]) -> Any:
-        """Return the result with the given position as a pytree of tensors, given the values of its buffers."""
+        """Return the result with the given position as a pytree of tensors, given the
+        values of its buffers.
+        """
         return self.result_packings[result].unpack(buffers)
 
 
 def supplied_gradient(*arguments: Any) -> Any:
-    """Stand for the function of an external call whose result comes from the ``gradient_for`` of :meth:`Runner.run`.
+    """Stand for the function of an external call whose result comes from the ``gradient_for``
+    of :meth:`Runner.run`.
 
-    Runs with different data share their routines, so a routine cannot hold the function that computes a run's gradients.
-    This function is only called under ``jax.disable_jit()``.
+    Runs with different data share their routines, so a routine cannot hold the function that
+    computes a run's gradients. This function is only called under ``jax.disable_jit()``.
     """
     return next(_supplied.get())
 
 
 GradientFunction = Callable[[Routine, Cut, list[Buffer]], Element]
-"""A function ``(routine, cut, inputs)`` that computes a :func:`supplied_gradient`. The caller holds the result."""
+"""A function ``(routine, cut, inputs)`` that computes a :func:`supplied_gradient`.
+
+The caller holds the result.
+"""
 
 
 def jit_between_calls(function: Callable) -> Callable:
@@ -193,7 +217,8 @@ def jit_between_calls(function: Callable) -> Callable:
             routines[signature] = Routine(
                 lambda *values: (function(*values),), shapes_like(arguments), consumed={}
             )
-        # The runner executes external calls, but only on buffers, so the arguments go into a temporary store.
+        # The runner executes external calls, but only on buffers, so the arguments go into a
+        # temporary store.
         store = Store(jax.local_devices()[:1])
         routine = routines[signature]
         (result,) = Runner(store).run(routine, [store.adopt(arguments)], device=0)
@@ -203,9 +228,11 @@ def jit_between_calls(function: Callable) -> Callable:
 
 
 class Runner:
-    """The part of the sequential executor that calls compiled functions on the arrays in a :class:`Store`.
+    """The part of the sequential executor that calls compiled functions on the arrays in
+    a :class:`Store`.
 
-    It keeps the reference counts of their inputs and results up to date, so that memory is reused or freed as early as possible.
+    It keeps the reference counts of their inputs and results up to date, so that memory is reused
+    or freed as early as possible.
     """
 
     def __init__(self, store: Store) -> None:
@@ -239,13 +266,14 @@ class Runner:
                 gradients.append(store.values(inputs[-len(cut.callee.result_shapes) :], device))
             store.release(inputs[k] for k in routine.expired[cut])
         if is_eager:
-            # The Python code runs on real values for the sake of its prints and breakpoints. The results still come
-            # from the compiled code, so that debugging does not change them.
+            # The Python code runs on real values for the sake of its prints and breakpoints. The
+            # results still come from the compiled code, so that debugging does not change them.
             _supplied.set(iter(gradients))
             routine.on_buffers(*(store.values(argument, device) for argument in arguments))
         known = known or {}
         plan = routine.plan(tuple(known), effects=not is_eager)
-        # Inputs that are given up without being read or forwarded are freed before the results are allocated.
+        # Inputs that are given up without being read or forwarded are freed before the
+        # results are allocated.
         forwarded = store.hold([inputs[k] for k in plan.forwarded])
         store.release([inputs[k] for k in plan.unread])
         new_buffers = self._call(routine, plan.call, inputs, device)
@@ -276,7 +304,9 @@ class Runner:
     def call_external(
         self, cut: Cut, function: Callable[[list], list], arguments: Element, device: int
     ) -> Element:
-        """Compute the result of an external call with a function of flat lists of arrays, and release the arguments."""
+        """Compute the result of an external call with a function of flat lists of arrays, and
+        release the arguments.
+        """
         store = self.store
         result_bytes = [size_in_bytes(shape) for shape in cut.callee.result_shapes]
         # If the device is full, other arrays move to the host.
@@ -297,9 +327,11 @@ class Runner:
     def evaluate(
         self, routine: Routine, outputs: Sequence[int], inputs: list[Buffer], device: int
     ) -> Element:
-        """Compute only the given output arrays of a traced function (``routine``), and return their buffers.
+        """Compute only the given output arrays of a traced function (``routine``), and
+        return their buffers.
 
-        The inputs are neither overwritten nor released. The caller must release the returned buffers later.
+        The inputs are neither overwritten nor released. The caller must release the
+        returned buffers later.
         """
         if not outputs:
             return []
@@ -308,7 +340,9 @@ class Runner:
         call = kernel.call(kernel.computed(outputs), effects=not kernel.cuts)
         computed = dict(zip(call.outputs, self._call(routine, call, inputs, device), strict=True))
         held = self.store.hold(
-            inputs[kernel.forwarded[k]] if k in kernel.forwarded else computed[kernel.first_equal[k]]
+            inputs[kernel.forwarded[k]]
+            if k in kernel.forwarded
+            else computed[kernel.first_equal[k]]
             for k in outputs
         )
         self.store.release(computed.values())
@@ -317,10 +351,12 @@ class Runner:
     def run_each(
         self, routine: Routine, argument_lists: Sequence[Sequence[Element]], devices: Sequence[int]
     ) -> Iterator[list[Element]]:
-        """Call a routine with each list of arguments on the corresponding device, and yield the results.
+        """Call a routine with each list of arguments on the corresponding device, and
+        yield the results.
 
-        An output that is the same in all calls is computed once per device. In DiLoCo, for example, all workers then
-        share the global parameters and the outer momentum. The routine must not request gradients.
+        An output that is the same in all calls is computed once per device. In DiLoCo, for example,
+        all workers then share the global parameters and the outer momentum. The routine must not
+        request gradients.
         """
         input_lists = [list(itertools.chain(*arguments)) for arguments in argument_lists]
         common_outputs = _common_outputs(routine, input_lists)
@@ -329,7 +365,8 @@ class Runner:
             if device not in common_by_device:
                 common_by_device[device] = self.evaluate(routine, common_outputs, inputs, device)
                 if device != devices[0]:
-                    # Tell the store that these buffers have the same values as those on the first device.
+                    # Tell the store that these buffers have the same values as those on
+                    # the first device.
                     self.store.mark_mirrors(common_by_device[device], common_by_device[devices[0]])
             known = dict(zip(common_outputs, common_by_device[device], strict=True))
             yield self.run(routine, arguments, device, known=known)
@@ -338,8 +375,8 @@ class Runner:
     def _call(self, routine: Routine, call: Call, inputs: list[Buffer], device: int) -> Element:
         """Execute one compiled function on a device, and return new buffers with its outputs.
 
-        Buffers are reference-counted arrays. If an output reuses the memory of an input, that input's buffer is released here.
-        The caller must release the output buffers later.
+        Buffers are reference-counted arrays. If an output reuses the memory of an input, that
+        input's buffer is released here. The caller must release the output buffers later.
         """
         if not call.outputs and not call.has_effects:
             return []
@@ -352,12 +389,15 @@ class Runner:
         if store.may_offload:
             reused_bytes = sum(buffer.nbytes for buffer in donated if not buffer.is_shared)
             store.reserve(device, sum(output_bytes) - reused_bytes, arguments)
-        self.wait(device, sum(output_bytes) + call.temporary_bytes.get(store.devices[device], math.inf))
+        self.wait(
+            device, sum(output_bytes) + call.temporary_bytes.get(store.devices[device], math.inf)
+        )
         if donated:  # A buffer that something else still uses is copied first.
             donated = store.exclusive(donated, device)
         values = store.values(donated + read_only, device)
         if self.on_call is not None and store.is_local(device):
-            self.on_call(routine.kernel, call, device)  # A dry run measures the call's working memory here.
+            # A dry run measures the call's working memory here.
+            self.on_call(routine.kernel, call, device)
         if not store.computes_on(device):
             results = [None] * len(output_bytes)
         else:
@@ -372,18 +412,24 @@ class Runner:
         return store.new(results, call.output_shapes, output_bytes, device)
 
     def launched(self, device: int, result: Any) -> None:
-        """Remember one result of the latest computation on a device, so that :meth:`wait` can block on it."""
-        # The queue must not keep large arrays alive. Waiting for a later computation covers this one too.
+        """Remember one result of the latest computation on a device, so that :meth:`wait`
+        can block on it.
+        """
+        # The queue must not keep large arrays alive. Waiting for a later computation
+        # covers this one too.
         if self._is_cpu or size_in_bytes(result) < SMALLEST_DONATED_BYTES:
             self._pending[device].append(result)
 
     def wait(self, device: int | None = None, nbytes: float = math.inf) -> None:
-        """Block until a device has room for a computation that allocates ``nbytes``, or else until all have finished."""
+        """Block until a device has room for a computation that allocates ``nbytes``, or else
+        until all have finished.
+        """
         self._queued_bytes += nbytes
         limit = MAX_QUEUED_CALLS
         has_room = self._queued_bytes <= MAX_QUEUED_CPU_BYTES and len(self.store.devices) == 1
         if device is None or (self._is_cpu and not has_room):
-            # Emptying the queue lets Python and the compiled code each run for a while with warm caches.
+            # Emptying the queue lets Python and the compiled code each run for a while
+            # with warm caches.
             limit = 1
             self._queued_bytes = nbytes
         for queue in self._pending.values() if device is None else [self._pending[device]]:
@@ -394,13 +440,17 @@ class Runner:
 
 
 def _computing_on(device: jax.Device) -> contextlib.AbstractContextManager:
-    """Make a device JAX's default, unless it already is, because the setting makes JAX compile its functions again."""
+    """Make a device JAX's default, unless it already is, because the setting makes JAX compile
+    its functions again.
+    """
     default = jax.config.jax_default_device or jax.local_devices()[0]  # pyright: ignore[reportAttributeAccessIssue]
     return contextlib.nullcontext() if device == default else jax.default_device(device)
 
 
 def _common_outputs(routine: Routine, input_lists: Sequence[list[Buffer]]) -> list[int]:
-    """Return the outputs that several calls can share, because they depend only on inputs that all calls share."""
+    """Return the outputs that several calls can share, because they depend only on inputs that
+    all calls share.
+    """
     kernel = routine.kernel
     differing_mask = mask_of(
         k

@@ -1,4 +1,6 @@
-"""Statistics of the workers' states, which are reduced one worker at a time on that worker's device."""
+"""Statistics of the workers' states, which are reduced one worker at a time on that
+worker's device.
+"""
 
 from __future__ import annotations
 
@@ -23,10 +25,12 @@ _LARGE_BYTES = 2**18
 
 
 class Moments:
-    """The running mean of pytrees and their mean squared distance from it, by Welford's online method.
+    """The running mean of pytrees and their mean squared distance from it, by
+    Welford's online method.
 
-    The mean moves to the device of each new term. The terms thus stay where they are, and the order of the
-    operations does not depend on the number of devices. Integer arrays are taken from the first term.
+    The mean moves to the device of each new term. The terms thus stay where they are, and the order
+    of the operations does not depend on the number of devices. Integer arrays are taken
+    from the first term.
 
     Attributes:
         count: The number of terms.
@@ -48,7 +52,8 @@ class Moments:
         if self.count == 1:
             self.mean = term
             return
-        # A term that consists of the buffers of the mean, or of their copies, changes nothing but the count.
+        # A term that consists of the buffers of the mean, or of their copies, changes
+        # nothing but the count.
         pairs = zip(term.buffers, self.mean.buffers, strict=True)
         if all(new.original is mean.original for new, mean in pairs):
             self._store.release(term.buffers)
@@ -56,7 +61,12 @@ class Moments:
         self.move_to(term.device)
         shapes = tuple(term.packing.buffer_shapes)
         routine = _welford_routine(shapes, self._dtype, jax.config.read("jax_enable_x64"))
-        arguments = [self.mean.buffers, self._squares, term.buffers, scalars([self.count], self._dtype)]
+        arguments = [
+            self.mean.buffers,
+            self._squares,
+            term.buffers,
+            scalars([self.count], self._dtype),
+        ]
         mean, self._squares = self._runner.run(routine, arguments, term.device)
         self.mean = term._replace(buffers=mean)
 
@@ -85,8 +95,13 @@ class Moments:
 
 
 @lru_cache(maxsize=KEPT_PROGRAMS)
-def _welford_routine(shapes: tuple[jax.ShapeDtypeStruct, ...], dtype: np.dtype, has_x64: bool) -> Routine:
-    """Return the update of :class:`Moments`, which all algorithms share. ``has_x64`` is only a cache key."""
+def _welford_routine(
+    shapes: tuple[jax.ShapeDtypeStruct, ...], dtype: np.dtype, has_x64: bool
+) -> Routine:
+    """Return the update of :class:`Moments`, which all algorithms share.
+
+    ``has_x64`` is only a cache key.
+    """
 
     def update(means, squares, terms, count):
         new_means = list(means)
@@ -104,19 +119,26 @@ def _welford_routine(shapes: tuple[jax.ShapeDtypeStruct, ...], dtype: np.dtype, 
 
 
 def magnitudes(store: Store, models: Sequence[Sequence[Place]]) -> np.ndarray:
-    """Return the largest absolute value at each model's places, or infinity if any is not finite, on all ranks."""
+    """Return the largest absolute value at each model's places, or infinity if any is not
+    finite, on all ranks.
+    """
     largest = _local_magnitudes(store, [place for places in models for place in places])
     of_this_rank = [
-        max((largest.get(buffer, 0.0) for place in places for buffer in store.elements[place]), default=0.0)
+        max(
+            (largest.get(buffer, 0.0) for place in places for buffer in store.elements[place]),
+            default=0.0,
+        )
         for places in models
     ]
     return np.max(ranks.all_gather(of_this_rank, "the check for divergence"), axis=0)
 
 
 def _local_magnitudes(store: Store, places: Sequence[Place]) -> dict[Buffer, float]:
-    """Return the largest absolute value of each floating-point buffer that this process has of some states.
+    """Return the largest absolute value of each floating-point buffer that this process
+    has of some states.
 
-    NumPy scans the buffers on the host and the large ones on a CPU. The others take one call per state and device.
+    NumPy scans the buffers on the host and the large ones on a CPU. The others take one call per
+    state and device.
     """
     largest: dict[Buffer, float] = {}
     device_batches: list[Element] = []
@@ -124,13 +146,17 @@ def _local_magnitudes(store: Store, places: Sequence[Place]) -> dict[Buffer, flo
         by_device: dict[int, Element] = {}
         for buffer in filter(_has_local_floats, store.elements[place]):
             is_large = buffer.nbytes > _LARGE_BYTES
-            # Small arrays are scanned even if they are shared, so that all workers use the same program.
+            # Small arrays are scanned even if they are shared, so that all workers use
+            # the same program.
             if is_large and buffer in largest:
                 continue
-            if buffer.location == HOST or (is_large and store.devices[buffer.location].platform == "cpu"):
+            if buffer.location == HOST or (
+                is_large and store.devices[buffer.location].platform == "cpu"
+            ):
                 largest[buffer] = _host_magnitude(np.asarray(buffer.value))
             else:
-                largest[buffer] = math.nan  # This marks the buffer as seen until its value arrives below.
+                # This marks the buffer as seen until its value arrives below.
+                largest[buffer] = math.nan
                 by_device.setdefault(buffer.location, []).append(buffer)
         device_batches += by_device.values()
     results = [_device_magnitudes([buffer.value for buffer in batch]) for batch in device_batches]
@@ -146,7 +172,9 @@ def _has_local_floats(buffer: Buffer) -> bool:
 
 @jax.jit
 def _device_magnitudes(arrays: list[jax.Array]) -> jax.Array:
-    return jnp.stack([jnp.where(jnp.isnan(array), jnp.inf, jnp.abs(array)).max() for array in arrays])
+    return jnp.stack(
+        [jnp.where(jnp.isnan(array), jnp.inf, jnp.abs(array)).max() for array in arrays]
+    )
 
 
 def _host_magnitude(array: np.ndarray) -> float:

@@ -1,11 +1,12 @@
-"""The storage of the sequential executor, which shares arrays by copy-on-write and moves them between devices.
+"""The storage of the sequential executor, which shares arrays by copy-on-write and moves them
+between devices.
 
-The store lists the devices of all ranks, and every rank makes the same calls in the same order. A buffer on
-another rank's device has a shape but no value. Offloading to the host is each rank's own decision, and
-never changes which device owns a buffer.
+The store lists the devices of all ranks, and every rank makes the same calls in the same order. A
+buffer on another rank's device has a shape but no value. Offloading to the host is each rank's own
+decision, and never changes which device owns a buffer.
 
-A *mirror* is a copy of a buffer on another device, and all mirrors of a value have the same ``original``. A *held buffer* comes
-with a reference that its receiver must release.
+A *mirror* is a copy of a buffer on another device, and all mirrors of a value have the same
+``original``. A *held buffer* comes with a reference that its receiver must release.
 """
 
 from __future__ import annotations
@@ -24,13 +25,17 @@ from decentral._internal.pytrees import PyTree
 from decentral.executor.sequential.transfers import Transfers
 
 Place = tuple[str, int]
-"""The address of a state or message in the store: the name of its state array (bank) and its index in that array."""
+"""The address of a state or message in the store: the name of its state array (bank) and its
+index in that array.
+"""
 START = "start"
 """The bank of the initial states to which workers are reset."""
 HOST = -1
 """The location of an array that is in host memory instead of on a device."""
 SMALLEST_OFFLOADED_BYTES = 64
-"""The size below which arrays, such as counters and random keys, are never moved from their device to the host."""
+"""The size below which arrays, such as counters and random keys, are never moved from their
+device to the host.
+"""
 
 
 class Buffer:
@@ -39,15 +44,19 @@ class Buffer:
     The states and messages of several workers can share one buffer, which avoids copies.
 
     Attributes:
-        value: A JAX array, or a NumPy array on the host. It is None on other ranks than the owner's, in a dry
-            run, and after the last holder has released it.
+        value: A JAX array, or a NumPy array on the host. It is None on other ranks than the
+            owner's, in a dry run, and after the last holder has released it.
         shape: The shape and dtype, or None for an array whose memory is not tracked.
         owner: The index of the device to which it belongs, or None if every rank has the value.
         location: The index of the device whose memory it takes, or ``HOST``.
-        nbytes: The size in bytes, or 0 for an array whose memory is not tracked, such as a scalar argument of a function.
-        holders: The number of references to it. Its memory may be overwritten only by its sole holder.
-        is_borrowed: Whether code outside the store may hold the array too, so that it must never be overwritten.
-        copies: For an array that never changes during the run, its copies by device index. It is None for other arrays.
+        nbytes: The size in bytes, or 0 for an array whose memory is not tracked, such as a scalar
+            argument of a function.
+        holders: The number of references to it. Its memory may be overwritten only by
+            its sole holder.
+        is_borrowed: Whether code outside the store may hold the array too, so that it must
+            never be overwritten.
+        copies: For an array that never changes during the run, its copies by device index. It is
+            None for other arrays.
         mirror_of: The buffer on another device that first held this value, if there is one.
     """
 
@@ -84,12 +93,17 @@ class Buffer:
 
     @property
     def original(self) -> Buffer:
-        """The buffer that identifies this value on all devices. It may have been released already."""
+        """The buffer that identifies this value on all devices.
+
+        It may have been released already.
+        """
         return self.mirror_of or self
 
     @property
     def is_shared(self) -> bool:
-        """Whether other code may also refer to this array, so that it must be copied before it is overwritten."""
+        """Whether other code may also refer to this array, so that it must be copied before
+        it is overwritten.
+        """
         return self.holders > 1 or self.is_borrowed
 
 
@@ -104,13 +118,15 @@ class Store:
 
     Args:
         devices: The JAX devices of all ranks.
-        capacity_bytes: The memory that the elements may take on each device. Beyond it, elements move to the host.
-        is_dry: Whether to track only the sizes, without any values. This predicts the memory of a run.
+        capacity_bytes: The memory that the elements may take on each device. Beyond it, elements
+            move to the host.
+        is_dry: Whether to track only the sizes, without any values. This predicts the
+            memory of a run.
 
     Attributes:
         elements: The arrays of every element, by the name of its type and its index.
-        next_use: A function that returns when an element is needed next. If a device is full, the element whose next use is
-            furthest in the future moves to the host first.
+        next_use: A function that returns when an element is needed next. If a device is full, the
+            element whose next use is furthest in the future moves to the host first.
         on_peak: A function that is called with every new value of ``peak_bytes``.
         local_devices: The indices of this rank's devices.
         resident_bytes: This rank's bytes on each device, followed by those on the host.
@@ -121,7 +137,11 @@ class Store:
     """
 
     def __init__(
-        self, devices: Sequence[jax.Device], capacity_bytes: float = math.inf, *, is_dry: bool = False
+        self,
+        devices: Sequence[jax.Device],
+        capacity_bytes: float = math.inf,
+        *,
+        is_dry: bool = False,
     ) -> None:
         self.devices = list(devices)
         self.capacity_bytes = capacity_bytes
@@ -157,21 +177,26 @@ class Store:
         return list(map(Buffer, values, shapes, nbytes, itertools.repeat(device)))
 
     def adopt(self, tree: PyTree, owner: int | None = None) -> Element:
-        """Wrap the arrays of a pytree in buffers that are never overwritten, since the caller may still use them.
+        """Wrap the arrays of a pytree in buffers that are never overwritten, since the caller
+        may still use them.
 
-        Without an ``owner``, all ranks must pass the same values. With one, the other ranks need only shapes.
-        NumPy arrays stay in host memory until they are needed.
+        Without an ``owner``, all ranks must pass the same values. With one, the other ranks need
+        only shapes. NumPy arrays stay in host memory until they are needed.
         """
         device = self.local_devices[0] if owner is None else owner
         buffers = []
         for leaf in jax.tree.leaves(tree):
-            buffer = Buffer(None, jax.ShapeDtypeStruct(leaf.shape, leaf.dtype), size_in_bytes(leaf), owner)
+            buffer = Buffer(
+                None, jax.ShapeDtypeStruct(leaf.shape, leaf.dtype), size_in_bytes(leaf), owner
+            )
             buffer.is_borrowed = True
             if self.is_local(device):
                 is_on_host = self.is_dry or isinstance(leaf, np.ndarray | np.generic)
                 buffer.location = HOST if is_on_host else device
                 if not self.is_dry:
-                    buffer.value = leaf if is_on_host else jax.device_put(leaf, self.devices[device])
+                    buffer.value = (
+                        leaf if is_on_host else jax.device_put(leaf, self.devices[device])
+                    )
                 self._add(buffer.location, buffer.nbytes)
             buffers.append(buffer)
         return buffers
@@ -195,7 +220,9 @@ class Store:
         return held
 
     def release(self, buffers: Iterable[Buffer]) -> None:
-        """Decrement the reference count of each buffer, and free the buffers whose count reaches 0."""
+        """Decrement the reference count of each buffer, and free the buffers whose
+        count reaches 0.
+        """
         for buffer in buffers:
             buffer.holders -= 1
             if buffer.holders:
@@ -211,10 +238,12 @@ class Store:
         self.release(self.elements.pop(place, ()))
         self.elements[place] = element
 
-    # -- between devices -----------------------------------------------------------------------------------
+    # -- between devices ---------------------------------------------------------------------------
 
     def copy_to(self, buffers: Sequence[Buffer], device: int) -> Element:
-        """Return held buffers with the same values on a device, and start copying those that are not there yet."""
+        """Return held buffers with the same values on a device, and start copying those that
+        are not there yet.
+        """
         missing_by_owner: dict[int, Element] = {}
         requested_originals = set()
         for buffer in buffers:
@@ -225,13 +254,18 @@ class Store:
         transferred = []
         for source, missing in missing_by_owner.items():
             transferred += self._transfer(missing, source, device)
-        # Every value now has a buffer on the device. The references of the result replace those of the transfers.
-        buffers_on_device = self.hold(filter(None, (self._mirror(buffer, device) for buffer in buffers)))
+        # Every value now has a buffer on the device. The references of the result replace those
+        # of the transfers.
+        buffers_on_device = self.hold(
+            filter(None, (self._mirror(buffer, device) for buffer in buffers))
+        )
         self.release(transferred)
         return buffers_on_device
 
     def move_to(self, buffers: Element, device: int) -> Element:
-        """Exchange the caller's references to buffers for references to their values on a device."""
+        """Exchange the caller's references to buffers for references to their
+        values on a device.
+        """
         if self._belong_to(buffers, device):
             return buffers
         copies = self.copy_to(buffers, device)
@@ -239,7 +273,9 @@ class Store:
         return copies
 
     def broadcast(self, buffers: Element, devices: Iterable[int]) -> dict[int, Element]:
-        """Return held copies for several devices, which pass them on along a binary tree from the first one."""
+        """Return held copies for several devices, which pass them on along a binary tree
+        from the first one.
+        """
         copies: dict[int, Element] = {}
         order = list(dict.fromkeys(devices))
         for position, device in enumerate(order):
@@ -248,7 +284,9 @@ class Store:
         return copies
 
     def mark_mirrors(self, mirrors: Iterable[Buffer], buffers: Iterable[Buffer]) -> None:
-        """Record that new buffers have the same values as ``buffers``, which are on other devices."""
+        """Record that new buffers have the same values as ``buffers``, which are
+        on other devices.
+        """
         for mirror, buffer in zip(mirrors, buffers, strict=True):
             mirror.mirror_of = buffer.original
             self._mirrors[buffer.original, mirror.owner] = mirror
@@ -257,7 +295,9 @@ class Store:
         return len(self.devices) == 1 or all(buffer.owner in (device, None) for buffer in buffers)
 
     def _mirror(self, buffer: Buffer, device: int) -> Buffer | None:
-        """Return the buffer from which a device can read a value without a transfer, if there is one."""
+        """Return the buffer from which a device can read a value without a transfer,
+        if there is one.
+        """
         if buffer.owner in (device, None):
             return buffer
         original = buffer.original
@@ -278,14 +318,15 @@ class Store:
         if not self.is_dry:
             values = self._transfers.copy(values, shapes, source, target)
         for buffer in buffers:
-            # JAX does not report when a send to another rank has finished, so its source must never be overwritten.
+            # JAX does not report when a send to another rank has finished, so its source must
+            # never be overwritten.
             buffer.is_borrowed |= self._transfers.crosses_ranks(source, target)
             self.transferred_bytes += buffer.nbytes
         mirrors = self.new(values, shapes, [buffer.nbytes for buffer in buffers], target)
         self.mark_mirrors(mirrors, buffers)
         return mirrors
 
-    # -- for computations ----------------------------------------------------------------------------------
+    # -- for computations --------------------------------------------------------------------------
 
     def exclusive(self, buffers: Element, device: int) -> Element:
         """Exchange references to buffers for buffers on a device that the caller may overwrite.
@@ -324,7 +365,8 @@ class Store:
         if not self.is_local(device):
             return [None] * len(buffers)
         return [
-            buffer.value if buffer.location == device else self._fetched(buffer, device) for buffer in buffers
+            buffer.value if buffer.location == device else self._fetched(buffer, device)
+            for buffer in buffers
         ]
 
     def _fetched(self, buffer: Buffer, device: int) -> Any:
@@ -350,8 +392,11 @@ class Store:
         buffer.location = location
         self._add(location, buffer.nbytes)
 
-    def reserve(self, device: int, size: int, needed: Collection[Buffer], after: float = -math.inf) -> bool:
-        """Offload arrays until ``size`` bytes and the ``needed`` buffers fit, and return whether they do.
+    def reserve(
+        self, device: int, size: int, needed: Collection[Buffer], after: float = -math.inf
+    ) -> bool:
+        """Offload arrays until ``size`` bytes and the ``needed`` buffers fit, and return
+        whether they do.
 
         Elements that are used at or before the event ``after`` stay on the device.
         """
@@ -362,12 +407,21 @@ class Store:
         resident_limit_bytes = self.capacity_bytes - size - incoming_bytes
         if self.resident_bytes[device] <= resident_limit_bytes:
             return True
-        latest_first = sorted(((self.next_use(place), place) for place in self.elements), reverse=True)
-        # The first pass offloads only arrays with one holder, because a shared one is probably needed sooner.
+        latest_first = sorted(
+            ((self.next_use(place), place) for place in self.elements), reverse=True
+        )
+        # The first pass offloads only arrays with one holder, because a shared one is
+        # probably needed sooner.
         for max_holders in (1, math.inf):
-            candidates = (self.elements[place] for next_use, place in latest_first if next_use > after)
+            candidates = (
+                self.elements[place] for next_use, place in latest_first if next_use > after
+            )
             for buffer in itertools.chain.from_iterable(candidates):
-                if buffer.location != device or not 0 < buffer.holders <= max_holders or buffer in pinned:
+                if (
+                    buffer.location != device
+                    or not 0 < buffer.holders <= max_holders
+                    or buffer in pinned
+                ):
                     continue
                 if buffer.nbytes >= SMALLEST_OFFLOADED_BYTES and not is_key(buffer.value):
                     self._move(buffer, HOST)

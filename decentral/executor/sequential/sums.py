@@ -12,7 +12,8 @@ from decentral.problem.model_state import largest
 
 
 class WeightedSum:
-    """A sum that keeps one partial sum per device, so that its terms are neither gathered nor stored.
+    """A sum that keeps one partial sum per device, so that its terms are neither
+    gathered nor stored.
 
     Integers and random keys cannot be averaged, and are combined by their maximum.
     """
@@ -43,7 +44,9 @@ class WeightedSum:
         (self._partial_sums[device],) = workspace.runner.run(self._routine, arguments, device)
 
     def total(self) -> Element:
-        """Add the partial sums along a binary tree, and return the result, which is on the first of their devices."""
+        """Add the partial sums along a binary tree, and return the result, which is on the first
+        of their devices.
+        """
         devices = sorted(self._partial_sums)
         while len(devices) > 1:
             for target, source in zip(devices[::2], devices[1::2], strict=False):

@@ -1,7 +1,7 @@
 """Copies of arrays between devices, which may belong to different ranks.
 
-JAX matches a send with its receive by counting. All ranks must therefore request the same copies in the same
-order, including the ranks that are neither the source nor the target.
+JAX matches a send with its receive by counting. All ranks must therefore request the same copies in
+the same order, including the ranks that are neither the source nor the target.
 """
 
 from __future__ import annotations
@@ -20,17 +20,23 @@ from decentral._internal.arrays import is_key, size_in_bytes, unwrap_keys, wrap_
 RECEIPT_INTERVAL_BYTES = 2**25
 """The traffic from one rank to another after which the target confirms that it has caught up."""
 MAX_PENDING_RECEIPTS = 4
-"""The number of receipts by which a sender may be ahead. It keeps every array until the target fetches it."""
+"""The number of receipts by which a sender may be ahead.
+
+It keeps every array until the target fetches it.
+"""
 _ARRAY_OVERHEAD_BYTES = 2**14
-"""The size that is added for each array, so that the number of small unfinished sends is bounded too."""
+"""The size that is added for each array, so that the number of small unfinished
+sends is bounded too.
+"""
 _RECEIPT = jax.ShapeDtypeStruct((), np.int32)
 
 
 class Transfers:
     """Starts asynchronous copies between devices, and bounds the memory of unfinished sends.
 
-    After every ``RECEIPT_INTERVAL_BYTES`` between two ranks, the target sends a small *receipt* back. A source that has too
-    many receipts outstanding waits for the oldest, so it cannot run far ahead.
+    After every ``RECEIPT_INTERVAL_BYTES`` between two ranks, the target sends a small *receipt*
+    back. A source that has too many receipts outstanding waits for the oldest, so it
+    cannot run far ahead.
     """
 
     def __init__(self, devices: Sequence[Any]) -> None:
@@ -45,11 +51,13 @@ class Transfers:
         """Return whether two devices belong to different ranks."""
         return self._rank_of[source] != self._rank_of[target]
 
-    def copy(self, values: Sequence[Any], shapes: Sequence[Any], source: int, target: int) -> list[Any]:
+    def copy(
+        self, values: Sequence[Any], shapes: Sequence[Any], source: int, target: int
+    ) -> list[Any]:
         """Start copying arrays, and return the copies on the target's rank and Nones on the others.
 
-        Only the source's rank needs ``values``. It must never overwrite those that it sends to another rank,
-        because JAX does not report when a send has finished.
+        Only the source's rank needs ``values``. It must never overwrite those that it sends to
+        another rank, because JAX does not report when a send has finished.
         """
         if not self.crosses_ranks(source, target):
             return jax.device_put(list(values), self._shardings[target], may_alias=False)
@@ -57,7 +65,9 @@ class Transfers:
             self._receipts.popleft().block_until_ready()
         copies = self._send(values, shapes, source, target)
         link = (source, target)
-        self._unconfirmed_bytes[link] += sum(size_in_bytes(shape) + _ARRAY_OVERHEAD_BYTES for shape in shapes)
+        self._unconfirmed_bytes[link] += sum(
+            size_in_bytes(shape) + _ARRAY_OVERHEAD_BYTES for shape in shapes
+        )
         if self._unconfirmed_bytes[link] >= RECEIPT_INTERVAL_BYTES:
             self._unconfirmed_bytes[link] = 0
             (receipt,) = self._send([np.int32(0)], [_RECEIPT], target, source)
@@ -65,15 +75,19 @@ class Transfers:
                 self._receipts.append(receipt)
         return copies
 
-    def _send(self, values: Sequence[Any], shapes: Sequence[Any], source: int, target: int) -> list[Any]:
+    def _send(
+        self, values: Sequence[Any], shapes: Sequence[Any], source: int, target: int
+    ) -> list[Any]:
         """Copy arrays to another rank. JAX can send neither typed keys nor empty arrays.
 
-        Keys travel as raw data, and the target creates the empty arrays itself. Other ranks than the target's
-        get Nones.
+        Keys travel as raw data, and the target creates the empty arrays itself. Other ranks than
+        the target's get Nones.
         """
         nonempty = [k for k, shape in enumerate(shapes) if shape.size]
         if self._rank_of[source] == self._rank:
-            arrays = jax.device_put(unwrap_keys([values[k] for k in nonempty]), self._shardings[source])
+            arrays = jax.device_put(
+                unwrap_keys([values[k] for k in nonempty]), self._shardings[source]
+            )
         else:
             # The other ranks make the same call, with arrays that have no data.
             arrays = [self._placeholder(shapes[k], source) for k in nonempty]

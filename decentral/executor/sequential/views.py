@@ -34,7 +34,8 @@ class ModelView(NamedTuple):
     """What the metrics need from the state of one model.
 
     Attributes:
-        stored: The parameters after the last update. It has no buffers if they never differ from ``flowed``.
+        stored: The parameters after the last update. It has no buffers if they never differ
+            from ``flowed``.
         flowed: The parameters at the current time.
         reported: The algorithm's own metrics.
     """
@@ -47,8 +48,8 @@ class ModelView(NamedTuple):
 class StateReader:
     """Reads the states in an interpreter's store. All ranks must make the same calls.
 
-    States are counted over all seeds. ``bank`` is ``"worker"`` or ``"server"``, or None for the trained models,
-    whether workers, servers or pipelines hold them.
+    States are counted over all seeds. ``bank`` is ``"worker"`` or ``"server"``, or None for the
+    trained models, whether workers, servers or pipelines hold them.
     """
 
     def __init__(self, layout: RunLayout, interpreter: EventInterpreter) -> None:
@@ -60,10 +61,16 @@ class StateReader:
     def count(self, bank: str | None = None) -> int:
         """Return the number of states."""
         layout = self.layout
-        return layout.holders.per_seed * layout.n_seeds if bank is None else layout.state_banks[bank]
+        return (
+            layout.holders.per_seed * layout.n_seeds if bank is None else layout.state_banks[bank]
+        )
 
-    def of_seed(self, seed_index: int, members: np.ndarray | None, bank: str | None = None) -> list[int]:
-        """Return the indices of one seed's states that are in the mask ``members``, or all if it is None."""
+    def of_seed(
+        self, seed_index: int, members: np.ndarray | None, bank: str | None = None
+    ) -> list[int]:
+        """Return the indices of one seed's states that are in the mask ``members``, or
+        all if it is None.
+        """
         indices = np.arange(self.count(bank)).reshape(self.layout.n_seeds, -1)[seed_index]
         return (indices if members is None else indices[members[seed_index]]).tolist()
 
@@ -80,7 +87,9 @@ class StateReader:
 
     def part(self, select: Callable[[PyTree], PyTree], index: int, bank: str | None = None) -> View:
         """Return the part of a state that ``select`` picks. Each such function is traced once."""
-        return self._read(select, lambda algorithm, state, elapsed: (select(state),), index, bank, 0.0)[0]
+        return self._read(
+            select, lambda algorithm, state, elapsed: (select(state),), index, bank, 0.0
+        )[0]
 
     def priority(self, index: int) -> View:
         """Return a worker's ``model_priority``."""
@@ -103,9 +112,11 @@ class StateReader:
     def _read(
         self, key: Hashable, function: Callable, index: int, bank: str | None, elapsed: float
     ) -> list[View]:
-        """Compute the results of ``function(algorithm, state, elapsed)`` for the state ``index`` of a bank.
+        """Compute the results of ``function(algorithm, state, elapsed)`` for the state
+        ``index`` of a bank.
 
-        The traced function is cached under ``key``. A pipeline's state is first assembled from those of its stages.
+        The traced function is cached under ``key``. A pipeline's state is first assembled from
+        those of its stages.
         """
         layout = self.layout
         interpreter = self._interpreter
@@ -119,7 +130,9 @@ class StateReader:
             state = states[0]
             if is_pipeline:
                 # Only the arrays that the function reads leave the devices of the stages.
-                initial_model_state = jax.tree.map(lambda leaf: leaf[seed_index], context.model_state)
+                initial_model_state = jax.tree.map(
+                    lambda leaf: leaf[seed_index], context.model_state
+                )
                 state = pipeline_state(
                     program.problem.stages, initial_model_state, _stacked_by_bank(banks, states)
                 )
@@ -130,7 +143,11 @@ class StateReader:
         routine = interpreter.routine((key, bank or layout.holders.kind), compute, shapes)
         # The states are ordered by seed, and all seeds have the same number of them.
         indices = divmod(index, self.count(bank) // layout.n_seeds)
-        arguments = [interpreter.context, scalars(indices, np.int32), scalars([elapsed], layout.dtype)]
+        arguments = [
+            interpreter.context,
+            scalars(indices, np.int32),
+            scalars([elapsed], layout.dtype),
+        ]
         arguments += [self.store.elements[place] for place in places]
         device = interpreter.placement.of_state(places[0])
         with jax.disable_jit(False):  # Which results a view has is decided while it is traced.
@@ -141,7 +158,9 @@ class StateReader:
         ]
 
 
-def _model_view(algorithm: Algorithm, state: PyTree, elapsed: jax.Array) -> tuple[PyTree, PyTree, PyTree]:
+def _model_view(
+    algorithm: Algorithm, state: PyTree, elapsed: jax.Array
+) -> tuple[PyTree, PyTree, PyTree]:
     stored, flowed, metrics = model_view(algorithm, state, elapsed)
     is_constant = _is_same(stored, flowed) or _is_same(state, algorithm.flow(state, elapsed))
     return None if is_constant else stored, flowed, metrics
@@ -155,4 +174,7 @@ def _stacked_by_bank(banks: list[str], states: tuple[PyTree, ...]) -> dict[str, 
     groups: dict[str, list[PyTree]] = {}
     for bank, state in zip(banks, states, strict=True):
         groups.setdefault(bank, []).append(state)
-    return {bank: jax.tree.map(lambda *leaves: jnp.stack(leaves), *group) for bank, group in groups.items()}
+    return {
+        bank: jax.tree.map(lambda *leaves: jnp.stack(leaves), *group)
+        for bank, group in groups.items()
+    }

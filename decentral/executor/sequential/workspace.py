@@ -1,7 +1,7 @@
 """The states of a sequential run, and the routines that compute with them.
 
-A routine's ``consumed`` maps each argument that is given up to the result that overwrites it, or to None. The *context* has the
-run's hyperparameters, data and random keys.
+A routine's ``consumed`` maps each argument that is given up to the result that overwrites it, or to
+None. The *context* has the run's hyperparameters, data and random keys.
 """
 
 from __future__ import annotations
@@ -31,7 +31,9 @@ from decentral.problem.model_state import ModelTensors
 from decentral.trace.ops import Op
 
 HostGradient = Callable[[Any, int, Any, Any, Any], Any]
-"""A function ``(point, shard, stream, count, device)`` that computes a gradient outside the compiled code of an event."""
+"""A function ``(point, shard, stream, count, device)`` that computes a gradient outside the
+compiled code of an event.
+"""
 
 # The positions of the arguments of the external call in ``Workspace._external_gradient``.
 _POINT_ARGUMENT = 0
@@ -48,7 +50,8 @@ def _routines(program: Program, signature: Hashable) -> dict[Any, Routine]:
 class Workspace:
     """Turns JAX functions into routines, and runs them on the states in a :class:`Store`.
 
-    The caller fills the store before the first event. Without ``gradient``, gradients are compiled into their events.
+    The caller fills the store before the first event. Without ``gradient``, gradients are compiled
+    into their events.
 
     ``shapes`` has the shapes of one element of each bank.
     """
@@ -72,12 +75,14 @@ class Workspace:
         self.has_ports = context.neighbors is not None
         self.context = [Buffer(leaf, is_constant=True) for leaf in jax.tree.leaves(context)]
         self.context_packing = Packing.of(context)
-        self.parameter_shapes = shapes_like(jax.eval_shape(program.problem.initial, jax.random.key(0)))
+        self.parameter_shapes = shapes_like(
+            jax.eval_shape(program.problem.initial, jax.random.key(0))
+        )
         leaves, structure = jax.tree.flatten(shapes_like((context, dict(shapes))))
         signature = (structure, tuple(leaves), jax.config.read("jax_enable_x64"), is_jit_disabled())
-        # Runs with equal programs and shapes share their routines. No routine depends on which event types
-        # occur, so that field is left out. A run then also shares them with the earlier pass that has
-        # generated its events, if these depend on the states.
+        # Runs with equal programs and shapes share their routines. No routine depends on which
+        # event types occur, so that field is left out. A run then also shares them with the earlier
+        # pass that has generated its events, if these depend on the states.
         self._routines = _routines(dataclasses.replace(program, occurs=()), signature)
         stage_kinds = program.problem.stages.kinds if program.problem.workers_per_model > 1 else ()
         self.placement = Placement(clock.trace, len(store.devices), stage_kinds)
@@ -110,12 +115,20 @@ class Workspace:
                 return function(context._replace(gradient=gradient or context.gradient), *values)
 
             self._routines[key] = Routine(
-                with_context, [self.context_packing, *arguments], consumed or {}, self.parameter_shapes
+                with_context,
+                [self.context_packing, *arguments],
+                consumed or {},
+                self.parameter_shapes,
             )
         return self._routines[key]
 
     def _external_gradient(
-        self, point: ModelTensors, shards: PyTree, shard: jax.Array, stream: jax.Array, count: jax.Array
+        self,
+        point: ModelTensors,
+        shards: PyTree,
+        shard: jax.Array,
+        stream: jax.Array,
+        count: jax.Array,
     ) -> ModelTensors:
         """Stand for the gradient oracle of a model, which takes and returns whole buffers."""
         packed = point._replace(
@@ -123,10 +136,14 @@ class Workspace:
             model_state=Packed.of(point.model_state, self.parameter_shapes),
         )
         gradient = external_call(supplied_gradient, packed, packed, (shard, stream), count)
-        return gradient._replace(tensors=gradient.tensors.unpack(), model_state=gradient.model_state.unpack())
+        return gradient._replace(
+            tensors=gradient.tensors.unpack(), model_state=gradient.model_state.unpack()
+        )
 
     def scalar_shapes(self) -> tuple[Any, Any, Any]:
-        """Return the shapes and dtypes of an event's three scalar inputs: a worker index, an elapsed time and a counter."""
+        """Return the shapes and dtypes of an event's three scalar inputs: a worker index, an
+        elapsed time and a counter.
+        """
         index, elapsed, count = (
             jax.ShapeDtypeStruct((), dtype) for dtype in (np.int32, self.dtype, np.uint32)
         )
@@ -135,10 +152,14 @@ class Workspace:
     def places(self, op: Op, event: int) -> list[Place]:
         """Return the place of each operand of an event."""
         numbers = self.clock.operands[event].tolist()
-        return [(operand.bank, number) for operand, number in zip(op.operands, numbers, strict=False)]
+        return [
+            (operand.bank, number) for operand, number in zip(op.operands, numbers, strict=False)
+        ]
 
     def event_routine(self, op: Op) -> Routine:
-        """Return the routine ``(context, indices, elapsed, counts, *operands)`` that computes a whole event."""
+        """Return the routine ``(context, indices, elapsed, counts, *operands)`` that
+        computes a whole event.
+        """
         if op.name in self._routines:
             return self._routines[op.name]
         program = self.program
@@ -150,8 +171,8 @@ class Workspace:
         scalar_shapes = [[shape] * len(op.operands) for shape in self.scalar_shapes()]
         state_shapes = [shapes[operand.bank] if operand.reads else None for operand in op.operands]
         first_state_argument = 1 + len(scalar_shapes)  # The context is argument 0.
-        # There is one result per operand, which overwrites the operand if the event updates it. A gradient or
-        # message that the event uses up (closes) is released.
+        # There is one result per operand, which overwrites the operand if the event updates it. A
+        # gradient or message that the event uses up (closes) is released.
         consumed = {}
         for position, operand in enumerate(op.operands):
             if operand.reads and operand.writes:
@@ -168,9 +189,11 @@ class Workspace:
         others: Sequence[Any] = (),
         consumed: Mapping[int, int | None] | None = None,
     ) -> Routine:
-        """Return ``function(actor, *values)`` as a routine of ``(context, scalars, state, *values)``.
+        """Return ``function(actor, *values)`` as a routine
+        of ``(context, scalars, state, *values)``.
 
-        ``bank`` is that of the state, or empty if none is read. ``others`` has the shapes of ``values``.
+        ``bank`` is that of the state, or empty if none is read. ``others`` has the
+        shapes of ``values``.
         """
         if key in self._routines:
             return self._routines[key]
@@ -178,7 +201,9 @@ class Workspace:
 
         def compute(context, scalars, state, *values):
             seed_index, worker, elapsed, count = scalars
-            actor = self.program.actor(context, state, worker, elapsed, count, stage_kind, seed_index)
+            actor = self.program.actor(
+                context, state, worker, elapsed, count, stage_kind, seed_index
+            )
             return function(actor, *values)
 
         index, elapsed, count = self.scalar_shapes()
@@ -186,13 +211,16 @@ class Workspace:
         return self.routine(key, compute, arguments, consumed)
 
     def actor_scalars(self, worker: int, elapsed: float, count: int) -> Element:
-        """Return the argument ``scalars`` of an :meth:`actor_routine` for a worker, which is counted over all seeds."""
+        """Return the argument ``scalars`` of an :meth:`actor_routine` for a worker, which is
+        counted over all seeds.
+        """
         indices = scalars([worker // self.program.n_workers, worker], np.int32)
         return [*indices, *scalars([elapsed], self.dtype), *scalars([count], np.uint32)]
 
     def group_scalars(self, group: GroupEvent) -> list[Element]:
         """Return :meth:`actor_scalars` for each worker of a seed in an average or a mixing step."""
-        # Equal values share a buffer, so that results which are equal for all workers are computed only once.
+        # Equal values share a buffer, so that results which are equal for all workers are
+        # computed only once.
         (seed_index,) = scalars([group.seed_index], np.int32)
         (count,) = scalars([group.count], np.uint32)
         times = {value: scalars([value], self.dtype)[0] for value in set(group.elapsed.tolist())}
@@ -202,8 +230,12 @@ class Workspace:
             for worker, elapsed in enumerate(group.elapsed.tolist(), first)
         ]
 
-    def run(self, routine: Routine, arguments: Sequence[Element], worker: int, device: int) -> list[Element]:
-        """Run a routine on the arguments after the context, and compute the worker's gradients that it needs."""
+    def run(
+        self, routine: Routine, arguments: Sequence[Element], worker: int, device: int
+    ) -> list[Element]:
+        """Run a routine on the arguments after the context, and compute the worker's
+        gradients that it needs.
+        """
         gradient_for = partial(self._compute_gradient, worker, device)
         return self.runner.run(routine, [self.context, *arguments], device, gradient_for)
 
@@ -212,12 +244,14 @@ class Workspace:
     ) -> Element:
         """Compute the gradient that a routine requests in its external call ``cut``.
 
-        The call's arguments, such as the parameters (``point``), are first computed from the routine's
-        ``inputs``.
+        The call's arguments, such as the parameters (``point``), are first computed from the
+        routine's ``inputs``.
         """
         point = self.runner.evaluate(routine, cut.argument(_POINT_ARGUMENT), inputs, device)
         shard_and_key = self._shard_and_key(worker, device, routine, cut, inputs)
-        (step_count,) = self.runner.evaluate(routine, cut.argument(_STEP_COUNT_ARGUMENT), inputs, device)
+        (step_count,) = self.runner.evaluate(
+            routine, cut.argument(_STEP_COUNT_ARGUMENT), inputs, device
+        )
 
         def gradient_of_arrays(arrays: list) -> list:
             assert self._gradient is not None
@@ -229,16 +263,21 @@ class Workspace:
             gradient = self._gradient(point_tree, int(shard), key, step, self.store.devices[device])
             return jax.tree.leaves(gradient)
 
-        # The runner passes the arrays of these buffers to the function, and then releases the buffers.
+        # The runner passes the arrays of these buffers to the function, and then
+        # releases the buffers.
         buffers = [*point, step_count]
         return self.runner.call_external(cut, gradient_of_arrays, buffers, device)
 
     def _shard_and_key(
         self, worker: int, device: int, routine: Routine, cut: Cut, inputs: list[Buffer]
     ) -> list[np.ndarray]:
-        """Return a worker's data shard index and random key, which never change and are computed once."""
+        """Return a worker's data shard index and random key, which never change and
+        are computed once.
+        """
         if (cut, worker) not in self._shards_and_keys:
-            buffers = self.runner.evaluate(routine, cut.argument(_SHARD_AND_KEY_ARGUMENT), inputs, device)
+            buffers = self.runner.evaluate(
+                routine, cut.argument(_SHARD_AND_KEY_ARGUMENT), inputs, device
+            )
             values = [buffer.value for buffer in buffers]
             if self.store.computes_on(device):
                 # With a copy on the CPU, reading data does not wait for an accelerator.
@@ -249,7 +288,8 @@ class Workspace:
 
 
 def scalars(values: Iterable[Any], dtype: DTypeLike) -> Element:
-    """Wrap scalar values in buffers, so that they can be passed to a traced function like the stored arrays.
+    """Wrap scalar values in buffers, so that they can be passed to a traced function like
+    the stored arrays.
 
     They stay in host memory, and do not count toward the memory that the executor tracks.
     """

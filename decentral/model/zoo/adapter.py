@@ -21,7 +21,10 @@ from decentral.problem.checks import check_dtype
 
 
 class NetworkModel(JaxModel):
-    """A built-in network, trained on batches ``(inputs, targets)``. Each of its blocks is one stage."""
+    """A built-in network, trained on batches ``(inputs, targets)``.
+
+    Each of its blocks is one stage.
+    """
 
     def __init__(self, network: Network, dtype: np.dtype, compute_dtype: np.dtype | None) -> None:
         super().__init__(
@@ -57,7 +60,8 @@ class NetworkModel(JaxModel):
         def evaluate(params: PyTree, state: PyTree, batch: PyTree) -> dict[str, jax.Array]:
             inputs, targets = batch
             value = evaluated_output(stages, received, params, state, batch)
-            # Only statistics of inner layers, such as the load of experts, come from this second pass.
+            # Only statistics of inner layers, such as the load of experts, come from
+            # this second pass.
             output = dataclasses.replace(self.network.apply(params, state, inputs), value=value)
             return {"loss": self.network.prediction_loss(value, targets)} | self.network.scores(
                 output, targets
@@ -97,7 +101,9 @@ _models: weakref.WeakValueDictionary[Hashable, NetworkModel] = weakref.WeakValue
 def shared_model(
     network: Network, *, dtype: str = "float32", compute_dtype: str | None = None
 ) -> NetworkModel:
-    """Return one model per architecture, so that the problems of an experiment's seeds compile it only once."""
+    """Return one model per architecture, so that the problems of an experiment's seeds
+    compile it only once.
+    """
     arguments = (network, check_dtype(dtype), check_compute_dtype(compute_dtype))
     model = _models.get(arguments)
     if model is None:

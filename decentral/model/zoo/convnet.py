@@ -28,11 +28,13 @@ MOST_CLASSES = 2**20
 
 @dataclass(frozen=True)
 class ConvNet(Network):
-    """The network ``"cnn"`` of :func:`image_classifier`, as pure functions that a custom training loop can also use.
+    """The network ``"cnn"`` of :func:`image_classifier`, as pure functions that a custom training
+    loop can also use.
 
-    Each block consists of a 3 x 3 convolution, 2 x 2 max pooling, BatchNorm and ReLU. The pooling is omitted once a side of the
-    image has a single pixel. Dropout and a linear layer follow the last block, and form the last stage. The network maps images
-    ``(batch, height, width, colors)`` to logits ``(batch, classes)``.
+    Each block consists of a 3 x 3 convolution, 2 x 2 max pooling, BatchNorm and ReLU. The pooling
+    is omitted once a side of the image has a single pixel. Dropout and a linear layer follow the
+    last block, and form the last stage. The network maps images ``(batch, height, width, colors)``
+    to logits ``(batch, classes)``.
 
     Args:
         image_shape: The height, width and number of color channels of an image.
@@ -57,7 +59,10 @@ class ConvNet(Network):
     dropout: float = 0.1
 
     def __post_init__(self) -> None:
-        if not isinstance(self.channels, tuple | list) or not 1 <= len(self.channels) <= MOST_BLOCKS:
+        if (
+            not isinstance(self.channels, tuple | list)
+            or not 1 <= len(self.channels) <= MOST_BLOCKS
+        ):
             raise InvalidInput(
                 "problem.network.channels", self.channels, f"a list of 1 to {MOST_BLOCKS} integers"
             )
@@ -69,7 +74,9 @@ class ConvNet(Network):
         check_number("problem.network.dropout", self.dropout, high=1.0, below=True)
 
     def init(self, key: jax.Array) -> PyTree:
-        """Return random initial parameters of the model in float32, drawn with the JAX random key ``key``."""
+        """Return random initial parameters of the model in float32, drawn with the JAX
+        random key ``key``.
+        """
         height, width, in_channels = self.image_shape
         kernel_shapes = []
         for out_channels in self.channels:
@@ -80,7 +87,8 @@ class ConvNet(Network):
                 width //= 2
         head_shape = (height * width * in_channels, self.classes)
         *kernels, head_weight = normal_arrays(key, [*kernel_shapes, head_shape])
-        # He initialization has the variance 2 / fan-in. neutral gives BatchNorm the scale 1 and the bias 0.
+        # He initialization has the variance 2 / fan-in. neutral gives BatchNorm the scale
+        # 1 and the bias 0.
         blocks = [
             {"kernel": (2 / kernel[..., 0].size) ** 0.5 * kernel, **neutral(kernel.shape[-1])}
             for kernel in kernels
@@ -96,7 +104,10 @@ class ConvNet(Network):
         first, *others = map(initial_statistics, self.channels)
         return [
             Block("stem", _layer, state=first),
-            *(Block(f"layer_{number}", _layer, state=state) for number, state in enumerate(others, 2)),
+            *(
+                Block(f"layer_{number}", _layer, state=state)
+                for number, state in enumerate(others, 2)
+            ),
             Block("head", self._head),
         ]
 
@@ -109,8 +120,11 @@ class ConvNet(Network):
 def _layer(params: PyTree, state: PyTree, x: jax.Array, key: jax.Array | None) -> Output:
     # BatchNorm would cancel a bias of the convolution.
     convolved = at_least_float32(convolution({"weight": params["kernel"]}, x))
-    # The derivative of a maximum compares its inputs with the result. After BatchNorm, XLA may recompute these inputs with other
-    # rounding, so that none is equal and the gradient is NaN. Pooling first is also cheaper.
+    # The derivative of a maximum compares its inputs with the result. After BatchNorm, XLA may
+    # recompute these inputs with other rounding, so that none is equal and the gradient is NaN.
+    # Pooling first is also cheaper.
     pooled = halved(convolved) if min(convolved.shape[1:3]) > 1 else convolved
     normalized, state = batch_norm(params, state, pooled, training=key is not None)
-    return Output(jax.nn.relu(normalized).astype(x.dtype), state, intermediates={"layer": convolved})
+    return Output(
+        jax.nn.relu(normalized).astype(x.dtype), state, intermediates={"layer": convolved}
+    )

@@ -1,4 +1,7 @@
-"""Neural network layers in plain JAX. Parameters are dicts of arrays, and the first axis of an input is the batch axis."""
+"""Neural network layers in plain JAX.
+
+Parameters are dicts of arrays, and the first axis of an input is the batch axis.
+"""
 
 from __future__ import annotations
 
@@ -29,8 +32,9 @@ INITIALIZATIONS: dict[str, Callable[..., Any]] = {
 }
 """The weight initializers, by name.
 
-``"pytorch"`` is the default of PyTorch's ``Linear`` and ``Conv2d`` (``kaiming_uniform(a=sqrt(5))``). It draws weights and biases
-from U(-1/sqrt(fan_in), 1/sqrt(fan_in)), as stated in PyTorch's documentation of ``Linear``. The other names are those of
+``"pytorch"`` is the default of PyTorch's ``Linear`` and ``Conv2d``
+(``kaiming_uniform(a=sqrt(5))``). It draws weights and biases from U(-1/sqrt(fan_in),
+1/sqrt(fan_in)), as stated in PyTorch's documentation of ``Linear``. The other names are those of
 ``jax.nn.initializers``, and set the biases to 0.
 """
 EPSILON = 1e-5
@@ -38,12 +42,16 @@ EPSILON = 1e-5
 MOMENTUM = 0.1
 """The weight of a new batch in the running statistics of BatchNorm, as in PyTorch."""
 MOST_ONE_HOT_ROWS = 128
-"""The size of the largest embedding table that is read by a matrix product instead of by indexing."""
+"""The size of the largest embedding table that is read by a matrix product
+instead of by indexing.
+"""
 
 
 @dataclasses.dataclass(frozen=True)
 class Linear:
-    """How a network initializes and applies its linear layers. :func:`~decentral.problem.mlp` lists the choices.
+    """How a network initializes and applies its linear layers.
+
+    :func:`~decentral.problem.mlp` lists the choices.
 
     Attributes:
         initialization: The distribution of the weights.
@@ -64,8 +72,8 @@ class Linear:
         if self.is_mup and self.initialization != "pytorch":
             raise Conflict(
                 "problem.initialization",
-                f"parametrization = 'mup' defines its own initialization, but initialization is {self.initialization!r}. "
-                "Remove problem.initialization.",
+                "parametrization = 'mup' defines its own initialization, but initialization is "
+                f"{self.initialization!r}. Remove problem.initialization.",
                 got=self.initialization,
             )
 
@@ -76,16 +84,22 @@ class Linear:
 
     @property
     def has_independent_samples(self) -> bool:
-        """Whether the samples of a batch are rounded independently, instead of sharing one quantization scale."""
+        """Whether the samples of a batch are rounded independently, instead of sharing one
+        quantization scale.
+        """
         return self.precision != "fp8_tensor"
 
     def init(self, key: jax.Array, shape: tuple[int, ...]) -> dict[str, jax.Array]:
-        """Draw the weight and the bias of a layer. The last axis of ``shape`` is the output axis."""
+        """Draw the weight and the bias of a layer.
+
+        The last axis of ``shape`` is the output axis.
+        """
         weight_key, bias_key = jax.random.split(key)
         scale = math.prod(shape[:-1]) ** -0.5
         if self.is_mup:
             return {
-                "weight": jax.random.truncated_normal(weight_key, -2.0, 2.0, shape, jnp.float32) * scale,
+                "weight": jax.random.truncated_normal(weight_key, -2.0, 2.0, shape, jnp.float32)
+                * scale,
                 "bias": self.mup_bias * jax.random.normal(bias_key, shape[-1:], jnp.float32),
             }
         weight = INITIALIZATIONS[self.initialization]()(weight_key, shape, jnp.float32)
@@ -94,16 +108,22 @@ class Linear:
             bias = jax.random.uniform(bias_key, bias.shape, jnp.float32, -scale, scale)
         return {"weight": weight, "bias": bias}
 
-    def init_together(self, key: jax.Array, shapes: Sequence[tuple[int, ...]]) -> list[dict[str, jax.Array]]:
-        """Return what :meth:`init` draws for layer j from ``fold_in(key, j)``, for the initialization ``"pytorch"``.
+    def init_together(
+        self, key: jax.Array, shapes: Sequence[tuple[int, ...]]
+    ) -> list[dict[str, jax.Array]]:
+        """Return what :meth:`init` draws for layer j from ``fold_in(key, j)``, for the
+        initialization ``"pytorch"``.
 
-        All arrays come from one draw, because XLA needs about a second to compile each. A longer draw starts like a shorter one.
+        All arrays come from one draw, because XLA needs about a second to compile each. A longer
+        draw starts like a shorter one.
         """
         keys = jax.vmap(lambda index: jax.random.split(jax.random.fold_in(key, index)))(
             jnp.arange(len(shapes))
         )
         longest = max(map(math.prod, shapes))
-        uniforms = jax.vmap(lambda key: jax.random.uniform(key, (longest,), jnp.float32))(keys.ravel())
+        uniforms = jax.vmap(lambda key: jax.random.uniform(key, (longest,), jnp.float32))(
+            keys.ravel()
+        )
         layers = []
         for index, shape in enumerate(shapes):
             fan_in = math.prod(shape[:-1])
@@ -118,7 +138,10 @@ class Linear:
     def init_output(self, key: jax.Array, shape: tuple[int, ...]) -> dict[str, jax.Array]:
         """Draw the output layer, which starts at zero under µP."""
         if self.is_mup:
-            return {"weight": jnp.zeros(shape, jnp.float32), "bias": jnp.zeros(shape[-1], jnp.float32)}
+            return {
+                "weight": jnp.zeros(shape, jnp.float32),
+                "bias": jnp.zeros(shape[-1], jnp.float32),
+            }
         return self.init(key, shape)
 
     def apply(self, params: PyTree, x: jax.Array) -> jax.Array:
@@ -134,7 +157,8 @@ class Linear:
 def normal_arrays(key: jax.Array, shapes: Sequence[tuple[int, ...]]) -> list[jax.Array]:
     """Return one standard normal float32 array for each of the given shapes.
 
-    All arrays are slices of a single random vector, because XLA needs about a second to compile each separate draw.
+    All arrays are slices of a single random vector, because XLA needs about a second to compile
+    each separate draw.
     """
     sizes = [math.prod(shape) for shape in shapes]
     pieces = jax.lax.split(jax.random.normal(key, (sum(sizes),), jnp.float32), sizes)
@@ -142,9 +166,12 @@ def normal_arrays(key: jax.Array, shapes: Sequence[tuple[int, ...]]) -> list[jax
 
 
 def dropout(x: jax.Array, rate: float, key: jax.Array | None, site: int = 0) -> jax.Array:
-    """Apply dropout to ``x`` and scale the kept entries by ``1 / (1 - rate)``. If ``key`` is None, return ``x`` unchanged.
+    """Apply dropout to ``x`` and scale the kept entries by ``1 / (1 - rate)``.
 
-    ``site`` is the index of this dropout layer in its block. It lets different layers derive different masks from one key.
+    If ``key`` is None, return ``x`` unchanged.
+
+    ``site`` is the index of this dropout layer in its block. It lets different layers derive
+    different masks from one key.
     """
     if key is None or not rate:
         return x
@@ -157,7 +184,8 @@ def dense(
 ) -> jax.Array:
     """Apply a fully connected layer, ``x @ weight + bias``. The bias is optional.
 
-    ``multiply`` is the function that computes the matrix product, for example in emulated low precision.
+    ``multiply`` is the function that computes the matrix product, for example in
+    emulated low precision.
     """
     outputs = multiply(x, params["weight"])
     return outputs + params["bias"] if "bias" in params else outputs
@@ -166,10 +194,12 @@ def dense(
 def convolution(params: PyTree, x: jax.Array, stride: int = 1) -> jax.Array:
     """Apply a zero-padded convolution to images ``x`` of shape ``(batch, ..., input channels)``.
 
-    The kernel ``params["weight"]`` has the shape ``(k, ..., input channels, output channels)``, where the size ``k`` is odd.
+    The kernel ``params["weight"]`` has the shape ``(k, ..., input channels, output channels)``,
+    where the size ``k`` is odd.
 
-    The convolution is computed as a matrix product with shifted copies of the image (im2col). On CPU, this is several times
-    faster than XLA's own convolution when each worker has a different kernel.
+    The convolution is computed as a matrix product with shifted copies of the image (im2col). On
+    CPU, this is several times faster than XLA's own convolution when each worker has a
+    different kernel.
     """
     kernel = params["weight"]
     space = x.shape[1:-1]
@@ -179,13 +209,17 @@ def convolution(params: PyTree, x: jax.Array, stride: int = 1) -> jax.Array:
         padded[:, *(slice(s, s + side, stride) for s, side in zip(shift, space, strict=True))]
         for shift in itertools.product(*map(range, sides))
     ]
-    return dense(params | {"weight": kernel.reshape(-1, kernel.shape[-1])}, jnp.concatenate(around, axis=-1))
+    return dense(
+        params | {"weight": kernel.reshape(-1, kernel.shape[-1])}, jnp.concatenate(around, axis=-1)
+    )
 
 
 def halved(x: jax.Array) -> jax.Array:
-    """Halve the height and the width of images ``(batch, ..., channels)`` with max pooling of size 2.
+    """Halve the height and the width of images ``(batch, ..., channels)`` with max
+    pooling of size 2.
 
-    Every axis between the first and the last is pooled. If an axis has an odd length, its last entry is dropped.
+    Every axis between the first and the last is pooled. If an axis has an odd length, its last
+    entry is dropped.
     """
     for axis in range(1, x.ndim - 1):
         even = jax.lax.slice_in_dim(x, 0, x.shape[axis] // 2 * 2, axis=axis)
@@ -197,7 +231,8 @@ def embedding(table: jax.Array, indices: jax.Array) -> jax.Array:
     """Look up rows of an embedding table. An index that is too large gives NaN."""
     if len(table) > MOST_ONE_HOT_ROWS:
         return jnp.take(table, indices, axis=0, mode="fill")
-    # The derivative of indexing is a scatter operation, which on CPU is slower than a small matrix product.
+    # The derivative of indexing is a scatter operation, which on CPU is slower than a
+    # small matrix product.
     one_hot = jax.nn.one_hot(indices, len(table), dtype=table.dtype)
     return jnp.where(indices[..., None] < len(table), one_hot, jnp.nan) @ table
 
@@ -225,21 +260,30 @@ def initial_statistics(channels: int) -> dict[str, np.ndarray]:
     return {"mean": np.zeros(channels, np.float32), "variance": np.ones(channels, np.float32)}
 
 
-def batch_norm(params: PyTree, running: PyTree, x: jax.Array, *, training: bool) -> tuple[jax.Array, PyTree]:
-    """Apply batch normalization as PyTorch does, and return the result and the new running statistics.
+def batch_norm(
+    params: PyTree, running: PyTree, x: jax.Array, *, training: bool
+) -> tuple[jax.Array, PyTree]:
+    """Apply batch normalization as PyTorch does, and return the result and the new
+    running statistics.
 
-    Training normalizes each channel with the statistics of the batch. Evaluation uses ``running`` and leaves it unchanged.
+    Training normalizes each channel with the statistics of the batch. Evaluation uses ``running``
+    and leaves it unchanged.
     """
     upcast = at_least_float32(x)
     if not training:
-        return _rescaled(params, upcast - running["mean"], running["variance"]).astype(x.dtype), running
+        return _rescaled(params, upcast - running["mean"], running["variance"]).astype(
+            x.dtype
+        ), running
     axes = tuple(range(x.ndim - 1))
     mean = upcast.mean(axes)
     centered = upcast - mean
     variance = jnp.square(centered).mean(axes)
     values_per_channel = math.prod(x.shape[:-1])
     # As in PyTorch, only the running variance has Bessel's correction.
-    unbiased = {"mean": mean, "variance": variance * values_per_channel / max(values_per_channel - 1, 1)}
+    unbiased = {
+        "mean": mean,
+        "variance": variance * values_per_channel / max(values_per_channel - 1, 1),
+    }
     running = jax.tree.map(lambda old, new: old + MOMENTUM * (new - old), running, unbiased)
     return _rescaled(params, centered, variance).astype(x.dtype), running
 

@@ -28,7 +28,8 @@ ACTIVATIONS = {"relu": jax.nn.relu, "tanh": jnp.tanh, "gelu": jax.nn.gelu}
 
 @dataclasses.dataclass(frozen=True)
 class MLP(Network):
-    """A fully connected network with one block for each hidden layer, each residual block and the output layer.
+    """A fully connected network with one block for each hidden layer, each residual block and
+    the output layer.
 
     Attributes:
         inputs: The number of input features of the first layer.
@@ -36,9 +37,10 @@ class MLP(Network):
         outputs: The number of outputs.
         linear: The initialization, precision and parametrization of the layers.
         activation: The name of the nonlinearity.
-        residual_blocks: The number of blocks ``x + activation(x W + b)``, which are as wide as the last hidden layer.
-        reversible: Whether the residual blocks are reversible. There must then be a single hidden layer, which produces the two
-            streams and has no activation function.
+        residual_blocks: The number of blocks ``x + activation(x W + b)``, which are as wide as the
+            last hidden layer.
+        reversible: Whether the residual blocks are reversible. There must then be a single hidden
+            layer, which produces the two streams and has no activation function.
     """
 
     inputs: int
@@ -62,15 +64,21 @@ class MLP(Network):
             raise Conflict("problem.hidden", message, got=hidden)
         if check_integer("problem.blocks", self.residual_blocks, 0) and not hidden:
             message = (
-                f"The {self.residual_blocks} residual blocks take their width from the last hidden layer, but hidden is empty. "
-                "Add a layer width to hidden."
+                f"The {self.residual_blocks} residual blocks take their width from the last hidden "
+                "layer, but hidden is empty. Add a layer width to hidden."
             )
             raise Conflict("problem.hidden", message, got=hidden)
         if self.reversible and len(hidden) != 1:
-            message = f"A reversible network needs exactly one hidden layer, but hidden is {hidden}. Give a single width."
+            message = (
+                f"A reversible network needs exactly one hidden layer, but hidden is {hidden}. "
+                "Give a single width."
+            )
             raise Conflict("problem.hidden", message, got=hidden)
         if self.reversible and not self.residual_blocks:
-            message = "A reversible network needs residual blocks, but blocks is 0. Set it to at least 1, or remove reversible."
+            message = (
+                "A reversible network needs residual blocks, but blocks is 0. Set it to at least "
+                "1, or remove reversible."
+            )
             raise Conflict("problem.blocks", message, got=0)
 
     @property
@@ -85,7 +93,9 @@ class MLP(Network):
         blocks = [Block("stem", self._stem)] if self.hidden else []
         for inputs, outputs in itertools.pairwise(self.hidden):
             blocks.append(Block(f"layer_{inputs}_{outputs}", self._layer))
-        blocks += [residual("block", self._layer, reversible=self.reversible)] * self.residual_blocks
+        blocks += [
+            residual("block", self._layer, reversible=self.reversible)
+        ] * self.residual_blocks
         return [*blocks, Block("head", self._head)]
 
     def init(self, key: jax.Array) -> list[PyTree]:  # noqa: D102

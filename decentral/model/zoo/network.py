@@ -43,7 +43,8 @@ class Block:
     """The part of a network that forms one stage in a pipeline and under direct feedback alignment.
 
     Attributes:
-        name: The name in timelines. Blocks of one name compute the same function on the same shapes.
+        name: The name in timelines. Blocks of one name compute the same function on
+            the same shapes.
         forward: The forward pass.
         inverse: The function ``(params, state, y, key) -> x`` of a reversible block.
         state: The initial non-trainable state.
@@ -56,7 +57,9 @@ class Block:
 
 
 def residual(name: str, branch: Forward, *, reversible: bool, state: PyTree = None) -> Block:
-    """Return the block ``x -> x + F(x)`` of a branch ``F``, or its reversible form ``(x1, x2) -> (x2 + F(x1), x1)``."""
+    """Return the block ``x -> x + F(x)`` of a branch ``F``, or its reversible
+    form ``(x1, x2) -> (x2 + F(x1), x1)``.
+    """
 
     def forward(params: PyTree, state: PyTree, x: PyTree, key: jax.Array | None) -> Output:
         change = branch(params, state, x[0] if reversible else x, key)
@@ -80,7 +83,9 @@ def join_streams(x: PyTree) -> jax.Array:
 
 
 class Network(abc.ABC):
-    """A neural network as pure functions. Its parameters and its state are lists with one entry per block.
+    """A neural network as pure functions.
+
+    Its parameters and its state are lists with one entry per block.
 
     Subclasses are frozen dataclasses, so that equal architectures share compiled programs.
     """
@@ -100,7 +105,9 @@ class Network(abc.ABC):
 
     @property
     def is_mup(self) -> bool:
-        """Whether the network is initialized and scaled for the maximal update parametrization (µP)."""
+        """Whether the network is initialized and scaled for the maximal update
+        parametrization (µP).
+        """
         return False
 
     def initial_state(self) -> list[PyTree] | None:
@@ -120,10 +127,14 @@ class Network(abc.ABC):
         ]
 
     def params_of_blocks(self, params: list[PyTree]) -> list[PyTree]:
-        """Return the entries of ``params`` that each block reads, which overlap if weights are tied."""
+        """Return the entries of ``params`` that each block reads, which overlap if
+        weights are tied.
+        """
         return params
 
-    def apply(self, params: PyTree, state: PyTree, inputs: PyTree, key: jax.Array | None = None) -> Output:
+    def apply(
+        self, params: PyTree, state: PyTree, inputs: PyTree, key: jax.Array | None = None
+    ) -> Output:
         """Run a batch through all blocks.
 
         Args:
@@ -133,8 +144,9 @@ class Network(abc.ABC):
             key: A JAX random key for training mode, or None for evaluation mode.
 
         Returns:
-            An object with the outputs ``value``, the new ``state``, the total ``auxiliary_loss`` and a dict ``intermediates``.
-            If several blocks have an intermediate value of one name, these values are numbered from 1, as in ``"layer 2"``.
+            An object with the outputs ``value``, the new ``state``, the total ``auxiliary_loss``
+            and a dict ``intermediates``. If several blocks have an intermediate value of one name,
+            these values are numbered from 1, as in ``"layer 2"``.
         """
         params = self.params_of_blocks(params)
         outputs = []
@@ -151,16 +163,24 @@ class Network(abc.ABC):
         )
 
     def prediction_loss(self, predictions: jax.Array, targets: jax.Array) -> jax.Array:
-        """Return the mean loss of the last block's ``predictions`` for the ``targets``. The default is the cross-entropy."""
+        """Return the mean loss of the last block's ``predictions`` for the ``targets``.
+
+        The default is the cross-entropy.
+        """
         return cross_entropy(predictions, targets)
 
     def scores(self, output: Output, targets: jax.Array) -> dict[str, jax.Array]:
-        """Return the metrics of an ``output`` besides its loss. The default is the accuracy, if the ``targets`` are classes."""
+        """Return the metrics of an ``output`` besides its loss.
+
+        The default is the accuracy, if the ``targets`` are classes.
+        """
         if jnp.issubdtype(targets.dtype, jnp.integer):
             return {"accuracy": accuracy(output.value, targets)}
         return {}
 
-    def loss(self, params: PyTree, state: PyTree, batch: PyTree, key: jax.Array) -> tuple[jax.Array, PyTree]:
+    def loss(
+        self, params: PyTree, state: PyTree, batch: PyTree, key: jax.Array
+    ) -> tuple[jax.Array, PyTree]:
         """Return the training objective of a batch, including auxiliary losses, and the new state.
 
         Args:
@@ -174,7 +194,9 @@ class Network(abc.ABC):
         return self.prediction_loss(output.value, targets) + output.auxiliary_loss, output.state
 
     def evaluate(self, params: PyTree, state: PyTree, batch: PyTree) -> dict[str, jax.Array]:
-        """Return the mean metrics of a batch in evaluation mode. The entry ``"loss"`` excludes auxiliary losses.
+        """Return the mean metrics of a batch in evaluation mode.
+
+        The entry ``"loss"`` excludes auxiliary losses.
 
         Args:
             params: The parameters, as ``init`` returns them.
@@ -187,7 +209,10 @@ class Network(abc.ABC):
 
 
 def draw_blocks(key: jax.Array, initializers: Sequence[Initializer]) -> list[PyTree]:
-    """Draw block ``j`` with the key ``fold_in(key, j)``. An initializer that occurs several times is compiled once."""
+    """Draw block ``j`` with the key ``fold_in(key, j)``.
+
+    An initializer that occurs several times is compiled once.
+    """
     params = {}
     for initializer in dict.fromkeys(initializers):
         indices = [index for index, other in enumerate(initializers) if other == initializer]
@@ -207,7 +232,8 @@ def check_sizes(name: str, sizes: Sequence[int]) -> tuple[int, ...]:
 
 def _roles(kind: str, shapes: PyTree) -> PyTree:
     return jax.tree.map(
-        lambda leaf: Role("vector", 1, *leaf.shape) if leaf.ndim == 1 else Role(kind, *leaf.shape), shapes
+        lambda leaf: Role("vector", 1, *leaf.shape) if leaf.ndim == 1 else Role(kind, *leaf.shape),
+        shapes,
     )
 
 

@@ -19,7 +19,8 @@ class Preprocessed(Network):
         network: The network that classifies the standardized images.
         mean: The mean of each color.
         deviation: The standard deviation of each color.
-        crop: The black border, in pixels, that a training image gets before a random part of its own size is cut out.
+        crop: The black border, in pixels, that a training image gets before a random part of its
+            own size is cut out.
         flip: Whether half of the training images are mirrored horizontally.
     """
 
@@ -39,12 +40,16 @@ class Preprocessed(Network):
     def blocks(self) -> list[Block]:  # noqa: D102
         first, *others = self.network.blocks()
 
-        def forward(params: PyTree, state: PyTree, images: jax.Array, key: jax.Array | None) -> Output:
+        def forward(
+            params: PyTree, state: PyTree, images: jax.Array, key: jax.Array | None
+        ) -> Output:
             if key is not None and (self.crop or self.flip):
                 key, augmentation_key = jax.random.split(key)
                 images = self._augmented(images, augmentation_key)
             dtype = jax.tree.leaves(params)[0].dtype
-            mean, deviation = jnp.array([self.mean, self.deviation], jnp.promote_types(dtype, jnp.float32))
+            mean, deviation = jnp.array(
+                [self.mean, self.deviation], jnp.promote_types(dtype, jnp.float32)
+            )
             return first.forward(params, state, ((images - mean) / deviation).astype(dtype), key)
 
         return [dataclasses.replace(first, forward=forward), *others]

@@ -1,4 +1,6 @@
-"""Residual networks for small images, and their reversible form (RevNet) on which PETRA was published."""
+"""Residual networks for small images, and their reversible form (RevNet) on which
+PETRA was published.
+"""
 
 from __future__ import annotations
 
@@ -26,15 +28,18 @@ from decentral.model.zoo.network import (
 class ResNet(Network):
     """A 3 x 3 convolution, groups of basic blocks, global average pooling and a dense layer.
 
-    The plain network is torchvision's, with the small stem that is usual for CIFAR. The reversible one is that of
-    ``models_RevNet.py`` in https://github.com/stephane-rivaud/PETRA.
+    The plain network is torchvision's, with the small stem that is usual for CIFAR. The reversible
+    one is that of ``models_RevNet.py`` in https://github.com/stephane-rivaud/PETRA.
 
     Attributes:
         image_shape: The height, width and number of color channels of an image.
         classes: The number of classes.
-        widths: The number of channels in each group of blocks, per stream if the network is reversible.
-        blocks_per_group: The number of blocks in each group. The first block of a later group halves the image.
-        reversible: Whether the blocks that keep the image's size work on two streams, and can be inverted.
+        widths: The number of channels in each group of blocks, per stream if the
+            network is reversible.
+        blocks_per_group: The number of blocks in each group. The first block of a later group
+            halves the image.
+        reversible: Whether the blocks that keep the image's size work on two streams, and
+            can be inverted.
     """
 
     image_shape: tuple[int, int, int]
@@ -54,7 +59,9 @@ class ResNet(Network):
         return 2 if self.reversible else 1
 
     def blocks(self) -> list[Block]:  # noqa: D102
-        blocks = [Block("stem", self._stem, state=initial_statistics(self._streams * self.widths[0]))]
+        blocks = [
+            Block("stem", self._stem, state=initial_statistics(self._streams * self.widths[0]))
+        ]
         for group, width in enumerate(self.widths):
             statistics = initial_statistics(width)
             state = {"norm_1": statistics, "norm_2": statistics}
@@ -64,13 +71,17 @@ class ResNet(Network):
             members = [block] * self.blocks_per_group
             if group:
                 downsample = _downsample if self.reversible else _basic_block
-                members[0] = Block(f"down_{group}", downsample, state=state | {"shortcut": statistics})
+                members[0] = Block(
+                    f"down_{group}", downsample, state=state | {"shortcut": statistics}
+                )
             blocks += members
         return [*blocks, Block("head", _head)]
 
     def init(self, key: jax.Array) -> list[PyTree]:  # noqa: D102
         channels = self._streams * self.widths[0]
-        blocks = [{"conv": self._kernel(3, self.image_shape[-1], channels), "norm": neutral(channels)}]
+        blocks = [
+            {"conv": self._kernel(3, self.image_shape[-1], channels), "norm": neutral(channels)}
+        ]
         for group, width in enumerate(self.widths):
             members = [self._block(width, width)] * self.blocks_per_group
             if group:
@@ -95,7 +106,9 @@ class ResNet(Network):
             "norm_2": neutral(outputs),
         }
 
-    def _stem(self, params: PyTree, state: PyTree, images: jax.Array, key: jax.Array | None) -> Output:
+    def _stem(
+        self, params: PyTree, state: PyTree, images: jax.Array, key: jax.Array | None
+    ) -> Output:
         x, state = _layer(params["conv"], params["norm"], state, images, key)
         x = jax.nn.relu(x)
         return Output(split_streams(x) if self.reversible else x, state)
@@ -117,7 +130,9 @@ def _default_layer(shape: tuple[int, ...]) -> PyTree:
 
 
 def _drawn(key: jax.Array, tree: PyTree) -> PyTree:
-    """Replace each ``_Random`` by its array, with a single draw because each takes a second to compile."""
+    """Replace each ``_Random`` by its array, with a single draw because each takes a
+    second to compile.
+    """
     shapes = [leaf.shape for leaf in jax.tree.leaves(tree) if isinstance(leaf, _Random)]
     normals = iter(normal_arrays(key, shapes))
 
@@ -131,9 +146,15 @@ def _drawn(key: jax.Array, tree: PyTree) -> PyTree:
 
 
 def _layer(
-    kernel: PyTree, norm: PyTree, state: PyTree, x: jax.Array, key: jax.Array | None, stride: int = 1
+    kernel: PyTree,
+    norm: PyTree,
+    state: PyTree,
+    x: jax.Array,
+    key: jax.Array | None,
+    stride: int = 1,
 ) -> tuple[jax.Array, PyTree]:
-    # XLA's own convolution uses cuDNN on a GPU. It is also the faster one on a CPU, unless workers are batched.
+    # XLA's own convolution uses cuDNN on a GPU. It is also the faster one on a CPU, unless
+    # workers are batched.
     border = len(kernel["weight"]) // 2
     layout = ("NHWC", "HWIO", "NHWC")
     x = jax.lax.conv_general_dilated(
@@ -145,7 +166,9 @@ def _layer(
 def _two_layers(
     params: PyTree, state: PyTree, x: jax.Array, key: jax.Array | None
 ) -> tuple[jax.Array, jax.Array, PyTree]:
-    """Return the rectified output of a block's first layer, the output of its second, and the new state."""
+    """Return the rectified output of a block's first layer, the output of its second,
+    and the new state.
+    """
     stride = 2 if "shortcut" in params else 1
     hidden, first = _layer(params["conv_1"], params["norm_1"], state["norm_1"], x, key, stride)
     hidden = jax.nn.relu(hidden)
@@ -153,7 +176,9 @@ def _two_layers(
     return hidden, change, state | {"norm_1": first, "norm_2": second}
 
 
-def _shortcut(params: PyTree, state: PyTree, x: jax.Array, key: jax.Array | None) -> tuple[jax.Array, PyTree]:
+def _shortcut(
+    params: PyTree, state: PyTree, x: jax.Array, key: jax.Array | None
+) -> tuple[jax.Array, PyTree]:
     if "shortcut" not in params:
         return x, state
     weights = params["shortcut"]
@@ -173,7 +198,8 @@ def _branch(params: PyTree, state: PyTree, x: jax.Array, key: jax.Array | None) 
 
 
 def _downsample(params: PyTree, state: PyTree, streams: PyTree, key: jax.Array | None) -> Output:
-    """Map ``(x1, x2)`` to ``(S(x2) + G(h), h)`` with ``h = F(x1)``, where the shortcut ``S`` and the layer ``F`` have stride 2.
+    """Map ``(x1, x2)`` to ``(S(x2) + G(h), h)`` with ``h = F(x1)``, where the shortcut ``S`` and
+    the layer ``F`` have stride 2.
 
     In PETRA's code, an in-place ReLU makes the second stream the rectified ``h``.
     """

@@ -32,12 +32,16 @@ from decentral.model.zoo.network import (
 
 BYTE_VALUES = 256
 MOST_LAYERS = 256
-"""The maximum number of transformer blocks. The blocks are unrolled, so the time to trace them grows with their number."""
+"""The maximum number of transformer blocks.
+
+The blocks are unrolled, so the time to trace them grows with their number.
+"""
 
 
 @dataclasses.dataclass(frozen=True)
 class Experts:
-    """A mixture of experts that replaces the MLP of a transformer block, as described in :func:`~decentral.problem.moe`.
+    """A mixture of experts that replaces the MLP of a transformer block, as described
+    in :func:`~decentral.problem.moe`.
 
     Attributes:
         count: The number of experts.
@@ -54,7 +58,9 @@ class Experts:
     def __post_init__(self) -> None:
         check_integer("problem.expert_width", self.width)
         check_number("problem.balance", self.balance)
-        if check_integer("problem.top_k", self.top_k) > check_integer("problem.experts", self.count):
+        if check_integer("problem.top_k", self.top_k) > check_integer(
+            "problem.experts", self.count
+        ):
             allowed = f"an integer from 1 to the number of experts, which is {self.count}"
             raise InvalidInput("problem.top_k", self.top_k, allowed)
 
@@ -69,7 +75,9 @@ class Experts:
         }
 
     def apply(self, params: PyTree, linear: Linear, x: jax.Array) -> Output:
-        """Route the tokens ``(batch, length, width)`` to their experts, and sum the weighted outputs."""
+        """Route the tokens ``(batch, length, width)`` to their experts, and sum the
+        weighted outputs.
+        """
         probability = jax.nn.softmax(x @ params["router"])
         best = jax.lax.top_k(probability, self.top_k)[1]
         chosen = jax.nn.one_hot(best, self.count, dtype=x.dtype).sum(-2)
@@ -86,14 +94,17 @@ class Experts:
 
 @dataclasses.dataclass(frozen=True)
 class CausalTransformer(Network):
-    """The network of :func:`language_model`, :func:`transformer` and :func:`moe`, as pure functions for a custom training loop.
+    """The network of :func:`language_model`, :func:`transformer` and :func:`moe`, as pure functions
+    for a custom training loop.
 
-    It has GPT-2's architecture: learned position embeddings, layer normalization before each sublayer, and MLPs with
-    ``4 * width`` hidden units and the GELU activation. There are about ``12 * layers * width**2`` parameters besides the
-    embeddings. Normalization, softmax and the loss are computed in float32 even if the parameters are bfloat16.
+    It has GPT-2's architecture: learned position embeddings, layer normalization before each
+    sublayer, and MLPs with ``4 * width`` hidden units and the GELU activation. There are about
+    ``12 * layers * width**2`` parameters besides the embeddings. Normalization, softmax and the
+    loss are computed in float32 even if the parameters are bfloat16.
 
-    The network maps integer tokens ``(batch, length)`` to logits ``(batch, length, vocabulary_size)``. A token that is too large
-    for the vocabulary gives NaN. The embeddings, each transformer block and the output layer are one stage each.
+    The network maps integer tokens ``(batch, length)`` to logits
+    ``(batch, length, vocabulary_size)``. A token that is too large for the vocabulary gives NaN.
+    The embeddings, each transformer block and the output layer are one stage each.
 
     Args:
         vocabulary_size: The number of different tokens.
@@ -103,10 +114,12 @@ class CausalTransformer(Network):
         heads: The number of attention heads, which must divide ``width``.
         dropout: The dropout rate of the embeddings and of each sublayer's output.
         tie_embeddings: Whether the output layer uses the weights of the token embedding.
-        reversible: Whether the blocks are reversible. There are then two residual streams, each of size ``width``.
-        linear: The initialization, emulated precision and parametrization of the linear layers. None selects GPT-2's
-            initialization, in which the output layer has no bias.
-        experts: The mixture of experts that replaces each MLP, or None. It needs ``linear`` in the standard parametrization.
+        reversible: Whether the blocks are reversible. There are then two residual streams, each
+            of size ``width``.
+        linear: The initialization, emulated precision and parametrization of the linear layers.
+            None selects GPT-2's initialization, in which the output layer has no bias.
+        experts: The mixture of experts that replaces each MLP, or None. It needs ``linear`` in the
+            standard parametrization.
 
     Raises:
         InvalidInput: An argument is out of range or conflicts with another one.
@@ -143,13 +156,14 @@ class CausalTransformer(Network):
             )
         if self.tie_embeddings and self.is_mup:
             message = (
-                "With parametrization = 'mup', the output layer starts at zero, so it cannot share the weights of the "
-                "embedding. Set tie_embeddings to false."
+                "With parametrization = 'mup', the output layer starts at zero, so it cannot share "
+                "the weights of the embedding. Set tie_embeddings to false."
             )
             raise Conflict("problem.tie_embeddings", message, got=True)
         if self.experts is not None and (self.linear is None or self.is_mup):
             raise Conflict(
-                "linear", "Experts support neither GPT-2's initialization nor µP. Pass linear=Linear()."
+                "linear",
+                "Experts support neither GPT-2's initialization nor µP. Pass linear=Linear().",
             )
 
     @property
@@ -178,39 +192,62 @@ class CausalTransformer(Network):
         return [*params[:-1], params[-1] | {"tokens": params[0]["tokens"]}]
 
     def scores(self, output: Output, targets: jax.Array) -> dict[str, jax.Array]:
-        """Return the accuracy of an ``output`` for the ``targets``, and with experts their loads and the auxiliary loss."""
+        """Return the accuracy of an ``output`` for the ``targets``, and with experts their loads
+        and the auxiliary loss.
+        """
         scores = super().scores(output, targets)
         if self.experts is not None:
-            loads = [value for name, value in output.intermediates.items() if name.startswith("load_expert")]
+            loads = [
+                value
+                for name, value in output.intermediates.items()
+                if name.startswith("load_expert")
+            ]
             for expert, load in enumerate(jnp.concatenate(loads, axis=1).mean(0)):
                 scores[f"load_expert_{expert}"] = load
             scores["auxiliary_loss"] = jnp.asarray(output.auxiliary_loss)
         return scores
 
-    def _stem(self, params: PyTree, state: None, tokens: jax.Array, key: jax.Array | None) -> Output:
+    def _stem(
+        self, params: PyTree, state: None, tokens: jax.Array, key: jax.Array | None
+    ) -> Output:
         embedded = embedding(params["tokens"], tokens) + params["positions"][: tokens.shape[1]]
         x = dropout(embedded, self.dropout, key)
-        return Output(split_streams(x) if self.reversible else x, intermediates={"embedding": embedded})
+        return Output(
+            split_streams(x) if self.reversible else x, intermediates={"embedding": embedded}
+        )
 
     def _branch(self, params: PyTree, state: None, x: jax.Array, key: jax.Array | None) -> Output:
-        """Return the sum of the attention and the feed-forward layer, which together form one residual branch."""
+        """Return the sum of the attention and the feed-forward layer, which together form one
+        residual branch.
+        """
         linear = self._linear
-        # With two axes, the gradients of the weights are plain matrix products, which XLA computes faster.
+        # With two axes, the gradients of the weights are plain matrix products, which XLA
+        # computes faster.
         tokens = x.reshape(-1, self.width)
         # The layer "mix" computes the queries, keys and values together.
-        qkv = linear.apply(params["mix"], layer_norm(params["norm_1"], tokens)).reshape(*x.shape[:-1], -1)
+        qkv = linear.apply(params["mix"], layer_norm(params["norm_1"], tokens)).reshape(
+            *x.shape[:-1], -1
+        )
         # µP divides the scores by the head size instead of its square root.
         head_size_exponent = -1.0 if self.is_mup else -0.5
         scores = attention_scores(qkv, self.heads, head_size_exponent)
-        values = attended(at_least_float32(scores), qkv, self.heads).reshape(tokens.shape).astype(x.dtype)
+        values = (
+            attended(at_least_float32(scores), qkv, self.heads)
+            .reshape(tokens.shape)
+            .astype(x.dtype)
+        )
         attention = dropout(linear.apply(params["out"], values), self.dropout, key)
         normalized = layer_norm(params["norm_2"], tokens + attention)
         if self.experts is None:
             feed_forward = Output(_mlp(params["feed_forward"], linear, normalized))
         else:
-            feed_forward = self.experts.apply(params["feed_forward"], linear, normalized.reshape(x.shape))
+            feed_forward = self.experts.apply(
+                params["feed_forward"], linear, normalized.reshape(x.shape)
+            )
         # Another site gives this dropout a different mask than the attention's, from the same key.
-        feed_forward_output = dropout(feed_forward.value, self.dropout, key, site=1).reshape(x.shape)
+        feed_forward_output = dropout(feed_forward.value, self.dropout, key, site=1).reshape(
+            x.shape
+        )
         attention = attention.reshape(x.shape)
         return Output(
             attention + feed_forward_output,
@@ -234,15 +271,19 @@ class CausalTransformer(Network):
     def init(self, key: jax.Array) -> list[PyTree]:  # noqa: D102
         if self.linear is None:
             return self._init_like_gpt2(key)
-        return draw_blocks(key, [self._init_stem, *[self._init_block] * self.layers, self._init_head])
+        return draw_blocks(
+            key, [self._init_stem, *[self._init_block] * self.layers, self._init_head]
+        )
 
     def _init_stem(self, key: jax.Array) -> PyTree:
         token_key, position_key = jax.random.split(key)
         scale = 1.0 if self.is_mup else 0.02
         width = self._embedding_width
         return {
-            "tokens": scale * jax.random.normal(token_key, (self.vocabulary_size, width), jnp.float32),
-            "positions": scale * jax.random.normal(position_key, (self.sequence_length, width), jnp.float32),
+            "tokens": scale
+            * jax.random.normal(token_key, (self.vocabulary_size, width), jnp.float32),
+            "positions": scale
+            * jax.random.normal(position_key, (self.sequence_length, width), jnp.float32),
         }
 
     def _init_block(self, key: jax.Array) -> PyTree:
@@ -268,25 +309,37 @@ class CausalTransformer(Network):
     def _init_head(self, key: jax.Array) -> PyTree:
         params = {"norm": neutral(self._embedding_width)}
         if not self.tie_embeddings:
-            params["dense"] = self._linear.init_output(key, (self._embedding_width, self.vocabulary_size))
+            params["dense"] = self._linear.init_output(
+                key, (self._embedding_width, self.vocabulary_size)
+            )
         return params
 
     def _init_like_gpt2(self, key: jax.Array) -> list[PyTree]:
-        """Return each stage's parameters. The weights are drawn at once, and used in the order of ``shapes``."""
+        """Return each stage's parameters.
+
+        The weights are drawn at once, and used in the order of ``shapes``.
+        """
         width = self.width
         shapes = [
             (self.vocabulary_size, self._embedding_width),
             (self.sequence_length, self._embedding_width),
         ]
-        # A block has the joint query, key and value projection ("mix"), the attention's output and two MLP
-        # layers.
-        shapes += [(width, 3 * width), (width, width), (width, 4 * width), (4 * width, width)] * self.layers
+        # A block has the joint query, key and value projection ("mix"), the attention's output
+        # and two MLP layers.
+        shapes += [
+            (width, 3 * width),
+            (width, width),
+            (width, 4 * width),
+            (4 * width, width),
+        ] * self.layers
         if not self.tie_embeddings:
             shapes.append((self._embedding_width, self.vocabulary_size))
-        # This is GPT-2's 0.02 at a width of about 600. With that constant, narrow models stall at the unigram loss.
+        # This is GPT-2's 0.02 at a width of about 600. With that constant, narrow models stall at
+        # the unigram loss.
         standard_deviation = 0.5 * width**-0.5
         weights = (standard_deviation * array for array in normal_arrays(key, shapes))
-        # As in GPT-2, this keeps the variance that all 2 * layers sublayers add independent of the depth.
+        # As in GPT-2, this keeps the variance that all 2 * layers sublayers add
+        # independent of the depth.
         residual_scale = (2 * self.layers) ** -0.5
 
         def next_dense_layer(scale: float = 1.0) -> PyTree:

@@ -19,8 +19,9 @@ class Curve(NamedTuple):
 
     Attributes:
         axes: The values of each possible x axis, by name, with shape ``(points,)``.
-        metrics: A pair ``(means, half_widths)`` for each metric, by name. The half-widths are those of the confidence intervals.
-            Both arrays have shape ``(points,)`` and are NaN where a value is missing.
+        metrics: A pair ``(means, half_widths)`` for each metric, by name. The half-widths are those
+            of the confidence intervals. Both arrays have shape ``(points,)`` and are NaN where a
+            value is missing.
     """
 
     axes: Mapping[str, np.ndarray]
@@ -30,12 +31,15 @@ class Curve(NamedTuple):
 def curves_of(curves: Mapping[str, Curve], axes: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
     """Return the data of the charts, of which up to three are shown at first.
 
-    Each x axis has a ``title``, and optionally ``log``, or ``categories`` with the labels of the positions 0, 1, ...
+    Each x axis has a ``title``, and optionally ``log``, or ``categories`` with the labels of the
+    positions 0, 1, ...
     """
     line_styles = styles(curves)
     metric_names = dict.fromkeys(metric for curve in curves.values() for metric in curve.metrics)
     means = {
-        name: np.concatenate([curve.metrics[name][0] for curve in curves.values() if name in curve.metrics])
+        name: np.concatenate(
+            [curve.metrics[name][0] for curve in curves.values() if name in curve.metrics]
+        )
         for name in metric_names
     }
     series_by_curve = {
@@ -48,7 +52,9 @@ def curves_of(curves: Mapping[str, Curve], axes: Mapping[str, Mapping[str, Any]]
     )
     return {
         "axes": axes,
-        "metrics": {name: _metric(name, values[np.isfinite(values)]) for name, values in means.items()},
+        "metrics": {
+            name: _metric(name, values[np.isfinite(values)]) for name, values in means.items()
+        },
         "panels": [*panels][:3] or [*metric_names][:1],
         "lines": [_line(name, curve, line_styles[name]) for name, curve in curves.items()],
     }
@@ -69,7 +75,9 @@ def _line(name: str, curve: Curve, style: Mapping[str, Any]) -> dict[str, Any]:
 
 def _metric(name: str, values: np.ndarray) -> dict[str, Any]:
     log, least = log_axis(name, values)
-    title = METRICS[name][0] if name in METRICS else name.replace("time_s", "seconds").replace("_", " ")
+    title = (
+        METRICS[name][0] if name in METRICS else name.replace("time_s", "seconds").replace("_", " ")
+    )
     return {"title": title, "log": log, "floor": 0.99 * least, "percent": "accuracy" in name}
 
 

@@ -39,7 +39,8 @@ class _Report(NamedTuple):
         status: The status of the run or sweep, such as ``"finished"``.
         lead: A one-sentence description.
         notes: The warnings and notices that are shown at the top.
-        sections: The content of each section, by heading and in display order. Sections that are None are omitted.
+        sections: The content of each section, by heading and in display order. Sections that are
+            None are omitted.
         details: The collapsed sections at the end of the page.
         data: The data for the scripts, with the keys ``curves`` and ``timelines``.
     """
@@ -56,9 +57,9 @@ class _Report(NamedTuple):
 def report(directory: str | Path) -> Path:
     """Write ``report.html`` into the folder of a run or a sweep.
 
-    The report has the results with confidence intervals, interactive plots, a timeline of the events, and the provenance. It is a
-    single file that loads no other resources, so it can be shared and opened offline. For an unfinished run, it shows the results
-    recorded so far.
+    The report has the results with confidence intervals, interactive plots, a timeline of the
+    events, and the provenance. It is a single file that loads no other resources, so it can be
+    shared and opened offline. For an unfinished run, it shows the results recorded so far.
 
     Args:
         directory: The folder of a run or a sweep.
@@ -67,7 +68,8 @@ def report(directory: str | Path) -> Path:
         The path of the report. An existing report is replaced.
 
     Raises:
-        InvalidInput: The folder is not that of a run or a sweep, contains a damaged file, or is not writable.
+        InvalidInput: The folder is not that of a run or a sweep, contains a damaged file, or
+            is not writable.
 
     Example:
         >>> import tempfile
@@ -87,7 +89,9 @@ def report(directory: str | Path) -> Path:
     """
     swept = is_sweep(directory)
     path = Path(directory) if swept else folders.require_run(directory)
-    with files.blaming(path, "DIR", "an intact run folder or sweep folder", "It is damaged: {error}."):
+    with files.blaming(
+        path, "DIR", "an intact run folder or sweep folder", "It is damaged: {error}."
+    ):
         if swept:
             document = _sweep(path)
         elif folders.read_manifest(path).get("kind") == folders.META_TRAINING:
@@ -114,12 +118,19 @@ def _body(document: _Report) -> list[Content]:
     body: list[Content] = [
         element("h1", document.name, " ", element("span", document.status, class_=badge)),
         element("p", document.lead),
-        element("noscript", element("p", "The plots and the timeline need JavaScript, which is disabled.")),
+        element(
+            "noscript",
+            element("p", "The plots and the timeline need JavaScript, which is disabled."),
+        ),
     ]
     if document.notes:
         body.append(element("ul", [element("li", note) for note in document.notes], class_="notes"))
     sections = {**document.sections, "Details": document.details}
-    body += [[element("h2", title), content] for title, content in sections.items() if content is not None]
+    body += [
+        [element("h2", title), content]
+        for title, content in sections.items()
+        if content is not None
+    ]
     return body
 
 
@@ -130,9 +141,14 @@ def _text(text: str) -> Markup:
 def _plots(curves: Mapping[str, Any] | None) -> Content:
     """Return the element in which the scripts draw the charts, or None without curves."""
     caption = (
-        "Lines are means over seeds. With several seeds, bands show 95% confidence intervals (Student's t)."
+        "Lines are means over seeds. With several seeds, bands show 95% confidence "
+        "intervals (Student's t)."
     )
-    return [element("div", id="curves-plot"), element("p", caption, class_="small")] if curves else None
+    return (
+        [element("div", id="curves-plot"), element("p", caption, class_="small")]
+        if curves
+        else None
+    )
 
 
 def _provenance(entries: Mapping[str, Any]) -> Markup:
@@ -157,10 +173,13 @@ def _unfinished(path: Path, manifest: Mapping[str, Any]) -> list[str]:
 def _tables(comparison: Comparison, rows: Sequence[dict[str, Any]]) -> list[Content]:
     """Return the table of the main results, and a collapsed one with every column."""
     everything = comparison_table({str(place): row for place, row in enumerate(rows)}, "html")
-    return [table_markup(comparison.table(format="html")), folded("All columns", table_markup(everything))]
+    return [
+        table_markup(comparison.table(format="html")),
+        folded("All columns", table_markup(everything)),
+    ]
 
 
-# -- a run -------------------------------------------------------------------------------------------------------------
+# -- a run -----------------------------------------------------------------------------------------
 
 
 def _run(run: RunFolder) -> _Report:
@@ -168,16 +187,23 @@ def _run(run: RunFolder) -> _Report:
     topology = run.spec.get("topology", {})
     problem = run.spec.get("problem", {})
     name = topology.get("name")  # It may hold a whole graph.
-    graph = f"{name if isinstance(name, str) else topology.get('kind')}, {topology.get('n')} workers"
+    graph = (
+        f"{name if isinstance(name, str) else topology.get('kind')}, {topology.get('n')} workers"
+    )
     results = list(run.results.values())
     curves = _curves_of_run(results) if results else None
     timelines = _timelines(run)
     tables = _result_tables(results)
     no_timeline = (
-        "The events were not stored (record.trace = false), or the run ended before they were written."
+        "The events were not stored (record.trace = false), or the run ended before "
+        "they were written."
     )
     details = [folded(result.name, facts(how_it_ran(result))) for result in results]
-    details += [*_tuning(run.tuning), folded("Spec", _text(run.spec_text)), _provenance(run.manifest)]
+    details += [
+        *_tuning(run.tuning),
+        folded("Spec", _text(run.spec_text)),
+        _provenance(run.manifest),
+    ]
     return _Report(
         name=run.name,
         status=str(run.manifest.get("status")),
@@ -209,7 +235,9 @@ def _result_tables(results: list[Result]) -> list[Content]:
 
 def _warnings(run: RunFolder) -> list[str]:
     """Return a run's warnings. Those that a Python filter suppressed are only in its summary."""
-    in_summary = [text for entry in run.summary["algorithms"].values() for text in entry.get("warnings", ())]
+    in_summary = [
+        text for entry in run.summary["algorithms"].values() for text in entry.get("warnings", ())
+    ]
     return list(dict.fromkeys([*run.manifest.get("warnings", []), *in_summary]))
 
 
@@ -225,7 +253,11 @@ def _curves_of_run(results: Iterable[Result]) -> dict[str, Any]:
         values = {name: series[:, drawn] for name, series in result.metrics.items()}
         curves[result.name] = Curve(
             {axis: values[axis].mean(axis=0) for axis in AXES if axis in values},
-            {metric: mean_interval(series) for metric, series in values.items() if metric not in AXES},
+            {
+                metric: mean_interval(series)
+                for metric, series in values.items()
+                if metric not in AXES
+            },
         )
     recorded_axes = {axis for curve in curves.values() for axis in curve.axes}
     return curves_of(
@@ -246,7 +278,8 @@ def _timelines(run: RunFolder) -> list[dict[str, Any]]:
         if trace:
             traces.append((", ".join(names), trace))
     return [
-        timeline_view(trace, slices=SLICES // len(traces), cells=CELLS // len(traces)) | {"name": name}
+        timeline_view(trace, slices=SLICES // len(traces), cells=CELLS // len(traces))
+        | {"name": name}
         for name, trace in traces
     ]
 
@@ -257,7 +290,9 @@ def _tuning(tuning: Mapping[str, Any]) -> Iterable[Markup]:
     seeds = ", ".join(map(str, tuning.get("seeds", [])))
     for name, entry in tuning.get("algorithms", {}).items():
         score_heading = (
-            f"final {entry['metric']}" if target is None else f"seconds to {entry['metric']} {target:g}"
+            f"final {entry['metric']}"
+            if target is None
+            else f"seconds to {entry['metric']} {target:g}"
         )
         rows = {}
         for trial in entry["trials"]:
@@ -268,7 +303,7 @@ def _tuning(tuning: Mapping[str, Any]) -> Iterable[Markup]:
         yield folded(f"{name}: tuned on seeds {seeds}", table)
 
 
-# -- a sweep -----------------------------------------------------------------------------------------------------------
+# -- a sweep ---------------------------------------------------------------------------------------
 
 
 def _sweep(path: Path) -> _Report:
@@ -293,11 +328,14 @@ def _sweep(path: Path) -> _Report:
         for run in sweep.having("finished")
         for text in _warnings(RunFolder(run.folder))
     ]
-    notes = ["To compute the missing runs, repeat the same decentral sweep command."] if missing else []
+    notes = (
+        ["To compute the missing runs, repeat the same decentral sweep command."] if missing else []
+    )
     diverged = sweep.diverged()
     if diverged:
         notes.append(
-            f"{len(diverged)} of the finished runs diverged while staying finite. They are listed under Warnings."
+            f"{len(diverged)} of the finished runs diverged while staying finite. They are "
+            "listed under Warnings."
         )
     counts = Counter(run.status for run in sweep.runs)
     statuses = ", ".join(f"{count} {status}" for status, count in counts.items())
@@ -315,18 +353,26 @@ def _sweep(path: Path) -> _Report:
             if failed
             else None,
         },
-        details=[folded("Base spec of the sweep", facts(sweep.source)), _provenance(sweep.provenance)],
+        details=[
+            folded("Base spec of the sweep", facts(sweep.source)),
+            _provenance(sweep.provenance),
+        ],
         data={"curves": curves},
     )
 
 
 def _best_settings(sweep: Sweep, comparison: Comparison, rows: Sequence[dict[str, Any]]) -> Content:
-    results = {(row["run"], row["algorithm"]): result for result, row in zip(comparison, rows, strict=True)}
+    results = {
+        (row["run"], row["algorithm"]): result for result, row in zip(comparison, rows, strict=True)
+    }
     best_results = [results[best.run.id, best.algorithm] for best in sweep.best()]
     if not best_results:
         return None
     caveat = (
-        "These settings were selected on the same seeds that are reported, so their results are optimistically "
-        "biased. A [tune] table selects on separate seeds."
+        "These settings were selected on the same seeds that are reported, so their results are "
+        "optimistically biased. A [tune] table selects on separate seeds."
     )
-    return [table_markup(Comparison(best_results).table(format="html")), element("p", caveat, class_="small")]
+    return [
+        table_markup(Comparison(best_results).table(format="html")),
+        element("p", caveat, class_="small"),
+    ]

@@ -24,10 +24,13 @@ def link_loads_section(run: RunFolder) -> Content:
 
     file = run.path / "links.npz"
     if not file.is_file():
-        return element("p", "The load per link is not available. It is stored only with record.trace = true.")
+        return element(
+            "p", "The load per link is not available. It is stored only with record.trace = true."
+        )
     arrays = folders.read_arrays(file, "links")
     groups: dict[tuple, tuple[LinkLoad, list[str]]] = {}  # each distinct load, and its algorithms
-    # The keys are ALGORITHM/FIELD. All fields are arrays, except the final count of omitted messages.
+    # The keys are ALGORITHM/FIELD. All fields are arrays, except the final count of
+    # omitted messages.
     algorithm_names = dict.fromkeys(key.rpartition("/")[0] for key in arrays)
     for name in algorithm_names:
         *columns, omitted = (arrays[f"{name}/{field}"] for field in LinkLoad._fields)
@@ -37,8 +40,9 @@ def link_loads_section(run: RunFolder) -> Content:
         names.append(name)
     worker_names = run.manifest.get("labels") or list(map(str, range(run.spec["topology"]["n"])))
     caption = (
-        "Means over the run of the first seed. Each half of an edge shows the traffic that leaves the node at that end, and "
-        "the color of a node shows the utilization of its NIC. Unused links are dotted, and unlimited capacities are gray."
+        "Means over the run of the first seed. Each half of an edge shows the traffic that leaves "
+        "the node at that end, and the color of a node shows the utilization of its NIC. Unused "
+        "links are dotted, and unlimited capacities are gray."
     )
     figures = [_link_load(", ".join(names), load, worker_names) for load, names in groups.values()]
     has_traffic = any(load.bytes_per_s.any() for load, _ in groups.values())
@@ -54,15 +58,18 @@ def _link_load(title: str, load: LinkLoad, workers: Sequence[str]) -> Content:
     omitted = ""
     if load.omitted_messages:
         omitted = (
-            f"The load of {load.omitted_messages:,} messages is not available per link, because the trace does not "
-            "record the routes of collectives or the sizes of exchanges between pipelines and of imported messages."
+            f"The load of {load.omitted_messages:,} messages is not available per link, because "
+            "the trace does not record the routes of collectives or the sizes of exchanges "
+            "between pipelines and of imported messages."
         )
     if not load.bytes_per_s.any():
         return [element("h3", title), element("p", omitted or "No message was transmitted.")]
     text = _describe_busiest(load, node_names(load, workers))
     image = io.BytesIO()
     with matplotlib.rc_context(STYLE):
-        link_load_figure(load, workers).savefig(image, format="png", dpi=130, metadata={"Software": None})
+        link_load_figure(load, workers).savefig(
+            image, format="png", dpi=130, metadata={"Software": None}
+        )
     source = f"data:image/png;base64,{base64.b64encode(image.getvalue()).decode()}"
     return [
         element("h3", title),
@@ -72,7 +79,9 @@ def _link_load(title: str, load: LinkLoad, workers: Sequence[str]) -> Content:
 
 
 def _describe_busiest(load: LinkLoad, names: Sequence[str]) -> str:
-    """Name the link with the most traffic, and the link and the NIC with the highest utilization."""
+    """Name the link with the most traffic, and the link and the NIC with the
+    highest utilization.
+    """
     from matplotlib.ticker import EngFormatter
 
     link = int(load.bytes_per_s.argmax())
@@ -83,10 +92,13 @@ def _describe_busiest(load: LinkLoad, names: Sequence[str]) -> str:
     if np.isfinite(load.utilization).any():
         link = int(np.nanargmax(load.utilization))
         ends = f"from {names[load.source[link]]} to {names[load.target[link]]}"
-        text += f" The highest utilization of a link is {100 * load.utilization[link]:.3g}%, {ends}."
+        text += (
+            f" The highest utilization of a link is {100 * load.utilization[link]:.3g}%, {ends}."
+        )
     if np.isfinite(load.nic_utilization).any():
         node = int(np.nanargmax(load.nic_utilization))
         text += (
-            f" The highest utilization of a NIC is {100 * load.nic_utilization[node]:.3g}%, at {names[node]}."
+            f" The highest utilization of a NIC is {100 * load.nic_utilization[node]:.3g}%, "
+            f"at {names[node]}."
         )
     return text

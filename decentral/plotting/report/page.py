@@ -1,7 +1,8 @@
 """The assembly of a self-contained HTML page that is safe to open.
 
-The page's content security policy forbids loading any local or remote resource, and lists the hashes of this package's scripts
-as the only ones that may run. A malicious name in a spec is therefore harmless even if it were not escaped.
+The page's content security policy forbids loading any local or remote resource, and lists the
+hashes of this package's scripts as the only ones that may run. A malicious name in a spec is
+therefore harmless even if it were not escaped.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ SCRIPTS = ("page.js", "curves.js", "timeline.js")
 
 def table_markup(text: str) -> Markup:
     """Remove a table's inline styles, so that the report's style sheet applies."""
-    # Quotes in the cells are escaped, so this pattern matches only attributes. The security policy would block inline styles.
+    # Quotes in the cells are escaped, so this pattern matches only attributes. The security policy
+    # would block inline styles.
     return element("div", Markup(re.sub(' style="[^"]*"', "", text)), class_="wide", tabindex=0)
 
 
@@ -50,7 +52,8 @@ def json_floats(values: np.ndarray) -> list[float | None]:
 def page(title: str, body: Content, data: Mapping[str, Any]) -> str:
     """Return an HTML document with embedded styles, scripts and data.
 
-    The scripts draw ``data["curves"]`` into the element ``curves-plot``, and ``data["timelines"]`` into ``timeline-plot``.
+    The scripts draw ``data["curves"]`` into the element ``curves-plot``, and ``data["timelines"]``
+    into ``timeline-plot``.
     """
     assets = files("decentral.plotting.report")
     style = assets.joinpath("style.css").read_text("utf-8")
@@ -58,8 +61,8 @@ def page(title: str, body: Content, data: Mapping[str, Any]) -> str:
     # HTML entities are not decoded inside a script element, and a literal "<" could close it.
     data_json = json.dumps(data, allow_nan=False, separators=(",", ":")).replace("<", "\\u003c")
     policy = (
-        f"default-src 'none'; img-src data:; style-src '{_hash(style)}'; script-src '{_hash(script)}'; "
-        "base-uri 'none'; form-action 'none'"
+        f"default-src 'none'; img-src data:; style-src '{_hash(style)}'; script-src "
+        f"'{_hash(script)}'; base-uri 'none'; form-action 'none'"
     )
     head = element(
         "head",

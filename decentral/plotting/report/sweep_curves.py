@@ -1,7 +1,8 @@
 """The charts of a sweep's final metrics against its settings.
 
-A row of the sweep's table holds the settings and final metrics of one result, and becomes one point.
-``swept_keys`` lists, for each row, the settings that the sweep varied. Each of them can be the x axis.
+A row of the sweep's table holds the settings and final metrics of one result, and becomes one
+point. ``swept_keys`` lists, for each row, the settings that the sweep varied. Each of them
+can be the x axis.
 """
 
 from __future__ import annotations
@@ -15,7 +16,9 @@ from decentral.plotting.report.curves import Curve, curves_of
 from decentral.results.comparison import Comparison
 
 MOST_CATEGORIES = 12
-"""The largest number of distinct values for which a numeric setting is plotted on a categorical axis."""
+"""The largest number of distinct values for which a numeric setting is plotted on a
+categorical axis.
+"""
 
 
 class _Line(NamedTuple):
@@ -25,7 +28,9 @@ class _Line(NamedTuple):
     rows: list[Mapping[str, Any]]
 
 
-def curves_of_sweep(comparison: Comparison, rows: Sequence[dict[str, Any]]) -> dict[str, Any] | None:
+def curves_of_sweep(
+    comparison: Comparison, rows: Sequence[dict[str, Any]]
+) -> dict[str, Any] | None:
     """Return the chart data for the ``rows`` of a comparison's table, or None if no setting varies.
 
     Points that differ only in the setting on the x axis are connected.
@@ -59,13 +64,19 @@ def _axis(key: str, values: list[Any]) -> tuple[dict[str, Any], dict[Any, float]
         values = sorted(values)
     if is_numeric and len(values) > MOST_CATEGORIES:
         is_wide = 0 < 8 * values[0] < values[-1]
-        return {"title": key, "categories": None, "log": is_wide}, {value: value for value in values}
+        return {"title": key, "categories": None, "log": is_wide}, {
+            value: value for value in values
+        }
     axis = {"title": key, "categories": [str(value) for value in values], "log": False}
     return axis, {value: position for position, value in enumerate(values)}
 
 
-def _connected_lines(rows: Sequence[dict[str, Any]], swept_keys: list[list[str]]) -> dict[str, _Line]:
-    """Group the rows that differ in only one setting into a line, labeled with what they have in common."""
+def _connected_lines(
+    rows: Sequence[dict[str, Any]], swept_keys: list[list[str]]
+) -> dict[str, _Line]:
+    """Group the rows that differ in only one setting into a line, labeled with what
+    they have in common.
+    """
     lines: dict[str, _Line] = {}
     for row, keys in zip(rows, swept_keys, strict=True):
         for x_key in keys:

@@ -1,6 +1,7 @@
 """The conversion of a trace into the data of the report's zoomable timeline.
 
-The first events are stored individually, up to a size limit. The whole run is also stored as busy fractions per time bin.
+The first events are stored individually, up to a size limit. The whole run is also stored as busy
+fractions per time bin.
 
 The chart has one row per worker and one lane per kind of activity. A *bar* is one activity.
 """
@@ -18,12 +19,21 @@ from decentral.plotting.report.page import json_floats, packed
 from decentral.trace.trace import Trace
 
 MOST_ROWS = 128
-"""The largest number of workers in a timeline. A larger cluster is sampled evenly from the slowest to the fastest worker."""
+"""The largest number of workers in a timeline.
+
+A larger cluster is sampled evenly from the slowest to the fastest worker.
+"""
 MOST_BINS = 2048
 CELLS = 600_000
-"""The largest number of busy fractions (lanes x rows x time bins) in one report, over all its traces. They compress well."""
+"""The largest number of busy fractions (lanes x rows x time bins) in one report,
+over all its traces.
+
+They compress well.
+"""
 SLICES = 120_000
-"""The largest number of individually stored computations and messages in one report, over all its traces."""
+"""The largest number of individually stored computations and messages in one report,
+over all its traces.
+"""
 SPAN = 2**32 - 2
 """The number of ticks into which a run is divided. Times are stored as integer numbers of ticks."""
 
@@ -32,8 +42,8 @@ def timeline_view(trace: Trace, *, slices: int = SLICES, cells: int = CELLS) -> 
     """Return the data from which ``timeline.js`` draws the first seed of a trace.
 
     For a close zoom, the first ``slices`` bars (``"slices"``) and messages (``"lines"``) are stored
-    individually. For the whole run, about ``cells`` busy fractions (``"shares"``) are stored, one per lane,
-    row and time bin.
+    individually. For the whole run, about ``cells`` busy fractions (``"shares"``) are stored, one
+    per lane, row and time bin.
     """
     n_seeds = len(trace.seed_runs)
     trace = trace.of_seed(0)
@@ -41,7 +51,9 @@ def timeline_view(trace: Trace, *, slices: int = SLICES, cells: int = CELLS) -> 
     horizon_s = trace.horizon_s or 1.0
     # Join the bars of all lanes, column by column, and keep those that start first.
     bars = Intervals(*map(np.concatenate, zip(*(lane.bars for lane in chart.lanes), strict=True)))
-    lane_of_bar = np.repeat(np.arange(len(chart.lanes)), [lane.bars.worker.size for lane in chart.lanes])
+    lane_of_bar = np.repeat(
+        np.arange(len(chart.lanes)), [lane.bars.worker.size for lane in chart.lanes]
+    )
     by_start = np.argsort(bars.start_s, kind="stable")
     # The individual bars are complete up to the start of the first one that is left out.
     exact_until_s = float(bars.start_s[by_start[slices]]) if by_start.size > slices else horizon_s
@@ -84,7 +96,9 @@ def timeline_view(trace: Trace, *, slices: int = SLICES, cells: int = CELLS) -> 
     }
 
 
-def _busy_shares(trace: Trace, workers: np.ndarray, horizon_s: float) -> dict[str, list[float | None]]:
+def _busy_shares(
+    trace: Trace, workers: np.ndarray, horizon_s: float
+) -> dict[str, list[float | None]]:
     usage = utilization(trace)
     return {
         "compute": json_floats(usage.compute_s[workers] / horizon_s),
@@ -95,25 +109,32 @@ def _busy_shares(trace: Trace, workers: np.ndarray, horizon_s: float) -> dict[st
 def _packed_table(part: Intervals, horizon_s: float, *more: np.ndarray) -> str:
     """Encode intervals as consecutive uint32 columns, with times in ticks (see ``SPAN``).
 
-    The columns are the start (relative to the previous one), the length, the outcome, and each of ``more``.
+    The columns are the start (relative to the previous one), the length, the outcome, and
+    each of ``more``.
     """
     start, end = (
         np.rint(np.clip(times / horizon_s, 0, 1) * SPAN).astype(np.int64)
         for times in (part.start_s, part.end_s)
     )
     return packed(
-        np.concatenate([np.diff(start, prepend=0), end - start, part.outcome, *more]).astype(np.uint32)
+        np.concatenate([np.diff(start, prepend=0), end - start, part.outcome, *more]).astype(
+            np.uint32
+        )
     )
 
 
-def _shares(lanes: Sequence[Lane], rows: int, edges_s: np.ndarray, timed: bool) -> tuple[np.ndarray, float]:
+def _shares(
+    lanes: Sequence[Lane], rows: int, edges_s: np.ndarray, timed: bool
+) -> tuple[np.ndarray, float]:
     """Return the loads as uint8 of shape ``(lanes, rows, bins)``, and the load that 255 stands for.
 
-    A load is the busy fraction of a bin if activities are ``timed``, and otherwise the number of events in it.
+    A load is the busy fraction of a bin if activities are ``timed``, and otherwise the number
+    of events in it.
     """
     loads = np.zeros((len(lanes), rows, edges_s.size - 1))
     for lane_index, lane in enumerate(lanes):
-        # Sort by worker and then by start, so that each row's bars lie between two consecutive offsets.
+        # Sort by worker and then by start, so that each row's bars lie between two
+        # consecutive offsets.
         bars = lane.bars.where(np.lexsort((lane.bars.start_s, lane.bars.worker)))
         # Overlapping bars are trimmed, so that no time is counted twice.
         start_s = without_overlap(bars.worker, bars.start_s, bars.end_s, rows)
@@ -123,7 +144,9 @@ def _shares(lanes: Sequence[Lane], rows: int, edges_s: np.ndarray, timed: bool) 
                 continue
             in_row = slice(offsets[row], offsets[row + 1])
             if timed:
-                loads[lane_index, row] = _covered_fractions(start_s[in_row], bars.end_s[in_row], edges_s)
+                loads[lane_index, row] = _covered_fractions(
+                    start_s[in_row], bars.end_s[in_row], edges_s
+                )
             else:
                 loads[lane_index, row] = np.histogram(bars.end_s[in_row], edges_s)[0]
     peak = 1.0 if timed else max(1.0, float(loads.max()))

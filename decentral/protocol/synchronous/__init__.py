@@ -1,1 +1,3 @@
-"""Protocols in which all workers advance in rounds: gossip rounds, all-reduce and overlapped all-reduce."""
+"""Protocols in which all workers advance in rounds: gossip rounds, all-reduce and
+overlapped all-reduce.
+"""

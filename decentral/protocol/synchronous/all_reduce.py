@@ -1,4 +1,6 @@
-"""Synchronous data-parallel training: one global model, updated with the all-reduced mean of the workers' gradients."""
+"""Synchronous data-parallel training: one global model, updated with the all-reduced mean of the
+workers' gradients.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +49,8 @@ BATCHES = get_args(Batches)
 def shares(speeds: np.ndarray, total: int) -> np.ndarray:
     """Divide ``total`` gradients among the workers so that the last one finishes soonest.
 
-    Each gradient goes to the worker that would finish it first, or in a tie to the lower rank. A very slow worker gets none.
+    Each gradient goes to the worker that would finish it first, or in a tie to the lower rank. A
+    very slow worker gets none.
     """
     counts = np.zeros(len(speeds), np.int64)
     queue = [(1 / speed, worker) for worker, speed in enumerate(speeds.tolist())]
@@ -62,63 +65,76 @@ def shares(speeds: np.ndarray, total: int) -> np.ndarray:
 @checks_keywords
 @dataclass(frozen=True)
 class AllReduce(ClusterProtocol):
-    """Synchronous data-parallel SGD, in which each update uses the mean of all workers' gradients at the same parameters.
+    """Synchronous data-parallel SGD, in which each update uses the mean of all workers' gradients
+    at the same parameters.
 
-    There is a single global model. In each round, the workers compute gradients, an all-reduce averages them, and the optimizer
-    updates the model. The run's trace records the round as one ``step`` event, which lists the averaged gradients and their
-    compute times. The topology supplies only the number of workers.
+    There is a single global model. In each round, the workers compute gradients, an all-reduce
+    averages them, and the optimizer updates the model. The run's trace records the round as one
+    ``step`` event, which lists the averaged gradients and their compute times. The topology
+    supplies only the number of workers.
 
-    To model a sharded optimizer (ZeRO-1), set ``optimizer_s`` to the time for updating one shard. Nothing else changes, because
-    the reduce-scatter and the all-gather of ZeRO-1 together take as long as one all-reduce. On real devices, the optimizer is
-    sharded unless workers can crash or ``cluster.parallelism.sharding`` is ``"none"``.
+    To model a sharded optimizer (ZeRO-1), set ``optimizer_s`` to the time for updating one shard.
+    Nothing else changes, because the reduce-scatter and the all-gather of ZeRO-1 together take as
+    long as one all-reduce. On real devices, the optimizer is sharded unless workers can crash or
+    ``cluster.parallelism.sharding`` is ``"none"``.
 
     Three options reduce the time that workers spend waiting:
 
-    * ``overlap`` hides the all-reduce behind the backward pass, as PyTorch's DistributedDataParallel (DDP) does.
+    * ``overlap`` hides the all-reduce behind the backward pass, as PyTorch's
+      DistributedDataParallel (DDP) does.
     * ``accumulate`` enlarges the batch of each update.
     * ``batches="speed"`` lets fast workers contribute more gradients than slow ones.
 
-    These options are the usual baselines for the protocol :class:`~decentral.protocol.synchronous.overlapped.Overlapped`, which
-    avoids waiting by letting workers accumulate further gradients during the all-reduce.
+    These options are the usual baselines for the protocol
+    :class:`~decentral.protocol.synchronous.overlapped.Overlapped`, which avoids waiting by letting
+    workers accumulate further gradients during the all-reduce.
 
-    *Faults.* A worker that is down when a round begins does not take part in it. A worker that crashes before the all-reduce
-    starts is left out, and the others stop waiting for it. The update then takes the mean of the other workers' gradients. If all
-    workers are down, the next round begins when the first one recovers. A worker that has missed an update downloads
-    the parameters and the optimizer's state from another worker before the next round, and the others wait for it. Lost messages
-    are retransmitted (see :class:`~decentral.protocol.synchronous.collectives.Collective`), and an all-reduce across a partition
-    waits until the partition ends.
+    *Faults.* A worker that is down when a round begins does not take part in it. A worker that
+    crashes before the all-reduce starts is left out, and the others stop waiting for it. The update
+    then takes the mean of the other workers' gradients. If all workers are down, the next round
+    begins when the first one recovers. A worker that has missed an update downloads the parameters
+    and the optimizer's state from another worker before the next round, and the others wait for it.
+    Lost messages are retransmitted (see
+    :class:`~decentral.protocol.synchronous.collectives.Collective`), and an all-reduce across a
+    partition waits until the partition ends.
 
     Args:
-        first: The number of workers that a step waits for, or None for all (m-synchronous SGD, backup workers). The slower
-            workers are stopped, and their computation is discarded. The trace records it as a ``work`` event.
-        overlap: The fraction of the compute time during which the all-reduce can already run. Use about 2/3 if the backward pass
-            takes twice as long as the forward pass. A round takes ``C + max(0, A - overlap * C)``, where A is the duration of the
-            all-reduce and C is the compute time of the slowest worker that the round waits for. If this worker computes several
-            micro-batches, only its last one overlaps with the all-reduce. On real devices, the all-reduce
-            also slows the backward pass down, and its last bucket cannot overlap. The default is the share of the
-            backward pass on real devices, and 0 on other clusters.
-        batches: With ``"equal"``, all workers compute the same number of gradients. With ``"speed"``, the gradients are
-            divided according to the workers' speeds (see :func:`shares`), so that no worker waits long.
-        per_round: The total number of gradients per round with ``batches="speed"``. The default is the number of workers. A
-            larger number can be divided more evenly.
-        collective: The all-reduce algorithm, ``"ring"``, ``"ring_by_rank"`` or ``"tree"``. The first ring is ordered by site,
-            and the second by rank, as in gloo. The default, ``"auto"``, is NCCL's choice between a ring and a tree
-            on real devices, and ``"ring"`` on other clusters. It reduces within each site first if that is faster.
-        accumulate: The number of micro-batches that each worker computes per round. With ``batches="speed"``, use ``per_round``
-            instead.
-        no_sync: Whether the micro-batches of a round share a single all-reduce, as with DDP's ``no_sync()``. If false, all
-            workers wait for an all-reduce after each of the ``accumulate`` micro-batches, like the baseline in ACCO's released
-            code.
-        collective_s: Fixed duration of an all-reduce in seconds, or None to compute it from the links.
-        optimizer_s: The duration of the optimizer's step in seconds. The step follows the all-reduce and overlaps with nothing.
-            If the algorithm uses a learned optimizer, the time of that optimizer's step is added.
+        first: The number of workers that a step waits for, or None for all (m-synchronous SGD,
+            backup workers). The slower workers are stopped, and their computation is discarded. The
+            trace records it as a ``work`` event.
+        overlap: The fraction of the compute time during which the all-reduce can already run. Use
+            about 2/3 if the backward pass takes twice as long as the forward pass. A round takes
+            ``C + max(0, A - overlap * C)``, where A is the duration of the all-reduce and C is the
+            compute time of the slowest worker that the round waits for. If this worker computes
+            several micro-batches, only its last one overlaps with the all-reduce. On real devices,
+            the all-reduce also slows the backward pass down, and its last bucket cannot overlap.
+            The default is the share of the backward pass on real devices, and 0 on other clusters.
+        batches: With ``"equal"``, all workers compute the same number of gradients. With
+            ``"speed"``, the gradients are divided according to the workers' speeds (see
+            :func:`shares`), so that no worker waits long.
+        per_round: The total number of gradients per round with ``batches="speed"``. The default is
+            the number of workers. A larger number can be divided more evenly.
+        collective: The all-reduce algorithm, ``"ring"``, ``"ring_by_rank"`` or ``"tree"``. The
+            first ring is ordered by site, and the second by rank, as in gloo. The default,
+            ``"auto"``, is NCCL's choice between a ring and a tree on real devices, and ``"ring"``
+            on other clusters. It reduces within each site first if that is faster.
+        accumulate: The number of micro-batches that each worker computes per round. With
+            ``batches="speed"``, use ``per_round`` instead.
+        no_sync: Whether the micro-batches of a round share a single all-reduce, as with DDP's
+            ``no_sync()``. If false, all workers wait for an all-reduce after each of the
+            ``accumulate`` micro-batches, like the baseline in ACCO's released code.
+        collective_s: Fixed duration of an all-reduce in seconds, or None to compute
+            it from the links.
+        optimizer_s: The duration of the optimizer's step in seconds. The step follows the
+            all-reduce and overlaps with nothing. If the algorithm uses a learned optimizer, the
+            time of that optimizer's step is added.
 
     Raises:
         InvalidInput: An argument is out of range, or two arguments cannot be combined.
 
     Example:
-        One straggler takes 4 s per gradient and the other workers take 1 s. Waiting only for the first three workers gives
-        four times as many updates.
+        One straggler takes 4 s per gradient and the other workers take 1 s. Waiting only for the
+        first three workers gives four times as many updates.
 
         >>> import decentral
         >>> problem = decentral.problem.quadratic(n=4, d=3)
@@ -126,13 +142,16 @@ class AllReduce(ClusterProtocol):
         >>> cluster = decentral.Cluster(speeds=(1.0, 1.0, 1.0, 0.25))
         >>> sgd = decentral.SGD(optimizer={"kind": "sgd", "learning_rate": 0.05})
         >>> for protocol in (decentral.AllReduce(), decentral.AllReduce(first=3)):
-        ...     result = decentral.simulate(problem, workers, sgd, protocol, cluster=cluster, stop=20.0)
+        ...     result = decentral.simulate(
+        ...         problem, workers, sgd, protocol, cluster=cluster, stop=20.0
+        ...     )
         ...     print(result.trace.counts["step"])
         5
         20
 
     References:
-        Chen et al.: Revisiting distributed synchronous SGD (2016). Li et al.: PyTorch distributed (VLDB 2020).
+        Chen et al.: Revisiting distributed synchronous SGD (2016). Li et al.: PyTorch
+        distributed (VLDB 2020).
     """
 
     needs: ClassVar[Needs] = {
@@ -178,8 +197,9 @@ class AllReduce(ClusterProtocol):
         if self.first is not None and self.batches == "speed":
             raise Conflict(
                 "protocol.first",
-                f"first = {self.first} waits only for the fastest workers and stops the slow workers, so it cannot be combined "
-                "with batches = 'speed', which instead assigns fewer gradients to slow workers. Remove one of the two.",
+                f"first = {self.first} waits only for the fastest workers and stops the slow "
+                "workers, so it cannot be combined with batches = 'speed', which instead assigns "
+                "fewer gradients to slow workers. Remove one of the two.",
                 got=self.first,
             )
         if self.per_round is not None:
@@ -198,16 +218,18 @@ class AllReduce(ClusterProtocol):
         if self.accumulate > 1 and self.batches == "speed":
             raise Conflict(
                 "protocol.accumulate",
-                f"accumulate = {self.accumulate} gives all workers the same number of gradients, so it cannot be combined with "
-                "batches = 'speed'. Set the total number of gradients per round with protocol.per_round instead.",
+                f"accumulate = {self.accumulate} gives all workers the same number of gradients, "
+                "so it cannot be combined with batches = 'speed'. Set the total number of "
+                "gradients per round with protocol.per_round instead.",
                 got=self.accumulate,
             )
         check_flag("protocol.no_sync", self.no_sync)
         if not self.no_sync and (self.first is not None or self.batches == "speed"):
             raise Conflict(
                 "protocol.no_sync",
-                "With no_sync = false, all workers join an all-reduce after each micro-batch. This cannot be combined with "
-                "protocol.first or batches = 'speed'. Set no_sync = true, or remove the other setting.",
+                "With no_sync = false, all workers join an all-reduce after each micro-batch. This "
+                "cannot be combined with protocol.first or batches = 'speed'. Set no_sync = true, "
+                "or remove the other setting.",
                 got=False,
             )
 
@@ -218,16 +240,17 @@ class AllReduce(ClusterProtocol):
         cluster: Cluster | None = None,
         costs: StepCosts = StepCosts(),
     ) -> Environment:
-        """Return the run's ``Environment``: the given graph, requirements and cluster, plus the expected gradient rate.
+        """Return the run's ``Environment``: the given graph, requirements and cluster, plus the
+        expected gradient rate.
 
-        This method also checks that ``first``, the number of workers that a step waits for, does not exceed the number of
-        workers.
+        This method also checks that ``first``, the number of workers that a step waits for, does
+        not exceed the number of workers.
 
         Args:
             topology: The communication graph.
             requirements: The communication that the algorithm needs, such as gossip or all-reduce.
-            cluster: The compute times, links and faults, or None for the default cluster. There, a gradient takes one second,
-                messages are instant and nothing fails.
+            cluster: The compute times, links and faults, or None for the default cluster. There, a
+                gradient takes one second, messages are instant and nothing fails.
             costs: The message sizes and the additional durations of the algorithm's steps.
         """
         if self.first is not None:
@@ -235,10 +258,12 @@ class AllReduce(ClusterProtocol):
         return super().environment(topology, requirements, cluster, costs)
 
     def events_per_gradient(self, environment: Environment) -> float:
-        """Return the expected number of trace events per gradient, which is used to estimate memory.
+        """Return the expected number of trace events per gradient, which is used to
+        estimate memory.
 
-        Each round has one event for the update. If the protocol's setting ``first`` makes a round wait only for the fastest
-        workers, each slower worker adds one event for its discarded computation.
+        Each round has one event for the update. If the protocol's setting ``first`` makes a round
+        wait only for the fastest workers, each slower worker adds one event for its
+        discarded computation.
         """
         n = environment.topology.n
         stragglers = n - (self.first or n)
@@ -258,7 +283,9 @@ class AllReduce(ClusterProtocol):
         return min(overlap, costs.service.after / costs.service.share)
 
     def steps(self, environment: Environment, seed: int) -> np.ndarray:
-        """Return the number of gradients that each worker computes before an all-reduce, shape ``(n,)``."""
+        """Return the number of gradients that each worker computes before an
+        all-reduce, shape ``(n,)``.
+        """
         n = environment.topology.n
         if self.batches == "speed":
             return shares(environment.cluster_or_default.speed_of(n, seed), self.per_round or n)
@@ -267,10 +294,12 @@ class AllReduce(ClusterProtocol):
     def run(
         self, environment: Environment, seed: int, horizon_s: float, events: int
     ) -> Generator[Trace, None, None]:
-        """Simulate one run up to the time ``horizon_s``, and yield its trace of events in consecutive parts.
+        """Simulate one run up to the time ``horizon_s``, and yield its trace of events in
+        consecutive parts.
 
         Args:
-            environment: The run's topology, cluster and algorithm requirements, from the protocol's ``environment`` method.
+            environment: The run's topology, cluster and algorithm requirements, from the protocol's
+                ``environment`` method.
             seed: The seed of the run's random streams.
             horizon_s: The simulated time in seconds at which the run ends.
             events: The approximate number of events in each yielded part of the trace.
@@ -284,12 +313,18 @@ class AllReduce(ClusterProtocol):
 class _AllReduceRun(SynchronousRun):
     """One run of :class:`AllReduce`.
 
-    Before each all-reduce, worker i computes ``steps[i]`` gradients. The barrier ends when ``quorum`` workers have finished, or
-    all have finished or crashed. Those that *pass* it are the members of the all-reduce, and slower ones are stragglers.
+    Before each all-reduce, worker i computes ``steps[i]`` gradients. The barrier ends when
+    ``quorum`` workers have finished, or all have finished or crashed. Those that *pass* it are the
+    members of the all-reduce, and slower ones are stragglers.
     """
 
     def __init__(
-        self, protocol: AllReduce, environment: Environment, seed: int, horizon_s: float, events: int
+        self,
+        protocol: AllReduce,
+        environment: Environment,
+        seed: int,
+        horizon_s: float,
+        events: int,
     ) -> None:
         n = environment.topology.n
         self.costs = environment.costs
@@ -317,7 +352,8 @@ class _AllReduceRun(SynchronousRun):
     def rounds(self) -> Iterator[int]:
         """Simulate and log the updates of the global model, yielding the time whenever it advances.
 
-        The caller applies the crashes and recoveries up to each yielded time, and stops at the horizon.
+        The caller applies the crashes and recoveries up to each yielded time, and
+        stops at the horizon.
         """
         now_ns = 0
         is_current = np.ones(self.n, bool)  # workers that received the latest all-reduce
@@ -331,30 +367,38 @@ class _AllReduceRun(SynchronousRun):
                 workers = self._available_workers()
                 batch = self._compute(workers, now_ns)
                 collective_ns = self.collective.ns_among(batch.members)
-                # The all-reduce waits until no partition divides its members. Only its exposed part, which
-                # computation does not hide, delays the step.
+                # The all-reduce waits until no partition divides its members. Only its exposed
+                # part, which computation does not hide, delays the step.
                 start_ns = self.connected_ns(batch.members, batch.barrier_ns)
-                now_ns = start_ns + self._exposed_ns(collective_ns, self.overlap * batch.overlappable_ns)
+                now_ns = start_ns + self._exposed_ns(
+                    collective_ns, self.overlap * batch.overlappable_ns
+                )
                 communication_ns += collective_ns
                 if len(batch.members):
                     batches.append(batch)
                     if self.cluster.faults.outage:
-                        # Other workers also get the result if they are up to date and have not crashed.
+                        # Other workers also get the result if they are up to date and
+                        # have not crashed.
                         is_current = ~self.outdated & (self.outages.crash_ns > batch.barrier_ns)
                         is_current[batch.members] = True
             if batches:
                 now_ns += self.optimizer_ns
                 self._log_step(batches, now_ns, communication_ns + self.optimizer_ns)
-                self.outdated = ~is_current  # They must download the model before they compute again.
+                # They must download the model before they compute again.
+                self.outdated = ~is_current
 
     def _exposed_ns(self, collective_ns: int, window_ns: float) -> int:
-        """Return the time that an all-reduce adds to a step, if it can overlap with ``window_ns`` of computation."""
+        """Return the time that an all-reduce adds to a step, if it can overlap with
+        ``window_ns`` of computation.
+        """
         if self.costs.replicas is None:
             return collective_ns - round(min(collective_ns, window_ns))
         return round(reduced_behind(window_ns, collective_ns, self.costs.model_bytes, INTERFERENCE))
 
     def _wait_for_workers(self, now_ns: int) -> Generator[int, None, int]:
-        """Wait until returning workers have downloaded the state and some worker can compute, and return that time."""
+        """Wait until returning workers have downloaded the state and some worker can compute,
+        and return that time.
+        """
         while True:
             ends_ns = self.download_shared_state(now_ns)
             if ends_ns:
@@ -367,20 +411,25 @@ class _AllReduceRun(SynchronousRun):
                 yield now_ns
 
     def _available_workers(self) -> np.ndarray:
-        """Return the ranks of the workers that have the state and are assigned at least one gradient per round."""
+        """Return the ranks of the workers that have the state and are assigned at least one
+        gradient per round.
+        """
         workers = self.outages.up_workers
         workers = workers[~self.outdated[workers]]
         return workers if self.equal_steps else workers[self.steps[workers] > 0]
 
     def _compute(self, workers: np.ndarray, start_ns: int) -> _Batch:
-        """Simulate the gradients before one all-reduce, which omits crashed workers and stragglers."""
+        """Simulate the gradients before one all-reduce, which omits crashed
+        workers and stragglers.
+        """
         steps = self.steps[workers]
         # Both have the shape (steps, workers).
         durations_ns, ends_ns = self.compute_times.peek(workers, start_ns, self.most_steps, steps)
         if self.equal_steps and len(workers) <= self.quorum:
             slowest = ends_ns[-1].argmax()
             barrier_ns = int(ends_ns[-1, slowest])
-            if barrier_ns < self.outages.next_change_ns:  # the common case: no worker is interrupted
+            if barrier_ns < self.outages.next_change_ns:
+                # the common case: no worker is interrupted
                 self.compute_times.consume(workers, self.most_steps)
                 senders = workers.repeat(self.most_steps)
                 return _Batch(
@@ -395,10 +444,11 @@ class _AllReduceRun(SynchronousRun):
     def _compute_unevenly(
         self, workers: np.ndarray, start_ns: int, durations_ns: np.ndarray, ends_ns: np.ndarray
     ) -> _Batch:
-        """Return the batch of an all-reduce with crashes, stragglers or unequal numbers of gradients.
+        """Return the batch of an all-reduce with crashes, stragglers or unequal
+        numbers of gradients.
 
-        ``durations_ns`` and ``ends_ns`` have the shape ``(steps, workers)`` and ignore interruptions. The
-        stragglers' wasted work is logged.
+        ``durations_ns`` and ``ends_ns`` have the shape ``(steps, workers)`` and ignore
+        interruptions. The stragglers' wasted work is logged.
         """
         steps = self.steps[workers]
         crash_ns = self.outages.crash_ns[workers]
@@ -416,7 +466,8 @@ class _AllReduceRun(SynchronousRun):
             if self.costs.service is not None:  # Waiting for an OPU is not work.
                 worked_ns = np.minimum(worked_ns, durations_ns.sum(axis=0)[is_straggler])
             self.log.add_many(WORK, barrier_ns, workers[is_straggler], duration_ns=worked_ns)
-        # Every gradient that has started uses up its random compute time, even if it is interrupted.
+        # Every gradient that has started uses up its random compute time, even if
+        # it is interrupted.
         n_started = count_started(ends_ns, np.minimum(crash_ns, barrier_ns))
         self.compute_times.consume(workers, np.minimum(n_started, steps), barrier_ns)
 
@@ -427,7 +478,8 @@ class _AllReduceRun(SynchronousRun):
             slowest = np.where(passed, finish_ns, -1).argmax()
             overlappable_ns = int(durations_ns[last_step][slowest])
         n_contributed = np.where(passed, steps, 0)
-        is_contributed = np.arange(self.most_steps) < n_contributed[:, None]  # shape (workers, steps)
+        # shape (workers, steps)
+        is_contributed = np.arange(self.most_steps) < n_contributed[:, None]
         return _Batch(
             barrier_ns,
             members=workers[passed],
@@ -440,7 +492,9 @@ class _AllReduceRun(SynchronousRun):
         """Log an update with the mean of the gradients of all ``batches``."""
         if time_ns <= self.horizon_ns:
             senders = np.concatenate([batch.senders for batch in batches])
-            table = self.log.add_table(senders, np.concatenate([batch.durations_ns for batch in batches]))
+            table = self.log.add_table(
+                senders, np.concatenate([batch.durations_ns for batch in batches])
+            )
             self.log.add(self.step_op, time_ns, 0, 0, table, duration_ns=duration_ns)
 
 
@@ -452,7 +506,8 @@ class _Batch(NamedTuple):
         members: The contributing workers, in increasing order.
         senders: The worker of each gradient.
         durations_ns: The compute time of each gradient.
-        overlappable_ns: The compute time of the last gradient, part of which can hide the all-reduce.
+        overlappable_ns: The compute time of the last gradient, part of which can
+            hide the all-reduce.
     """
 
     barrier_ns: int
@@ -472,8 +527,8 @@ def _wait_for_quorum(
     finish_order = finish_ns.argsort(kind="stable")
     finishes_before_crash = finish_ns <= crash_ns
     finish_order = finish_order[finishes_before_crash[finish_order]]
-    # When a worker finishes, the earlier ones are still waiting unless they have crashed in the meantime.
-    # Entry k of these counts refers to the time at which worker finish_order[k] finishes.
+    # When a worker finishes, the earlier ones are still waiting unless they have crashed in the
+    # meantime. Entry k of these counts refers to the time at which worker finish_order[k] finishes.
     n_crashed = np.sort(crash_ns[finish_order]).searchsorted(finish_ns[finish_order])
     n_finished = np.arange(1, len(finish_order) + 1)
     n_waiting = n_finished - n_crashed

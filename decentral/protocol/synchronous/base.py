@@ -1,8 +1,9 @@
 """Building blocks of synchronous protocols, which loop over rounds and use NumPy over the workers.
 
-Times are integer nanoseconds. Within one instant, gradients finish first, then workers crash, then workers recover, and
-then the protocol acts. A gradient that ends at the instant of a crash therefore counts, and a worker that recovers at the
-instant when a round begins takes part in that round.
+Times are integer nanoseconds. Within one instant, gradients finish first, then workers crash, then
+workers recover, and then the protocol acts. A gradient that ends at the instant of a crash
+therefore counts, and a worker that recovers at the instant when a round begins takes
+part in that round.
 """
 
 from __future__ import annotations
@@ -28,13 +29,14 @@ from decentral.trace.trace import Trace
 
 
 class OpticalComputeTimes(ComputeTimeBuffer):
-    """Compute times of gradients that wait for an optical processing unit (OPU) between their two phases.
+    """Compute times of gradients that wait for an optical processing unit (OPU) between
+    their two phases.
 
-    The durations count only the worker's computation, whereas the end times include the wait. The requests of
-    started gradients are added to the run's log.
+    The durations count only the worker's computation, whereas the end times include the wait. The
+    requests of started gradients are added to the run's log.
 
-    A ``position`` is an index into ``workers``. The phases before and after the request take ``before_ns`` and
-    ``after_ns``.
+    A ``position`` is an index into ``workers``. The phases before and after the request take
+    ``before_ns`` and ``after_ns``.
     """
 
     def __init__(self, run: SynchronousRun, environment: Environment, horizon_s: float) -> None:
@@ -48,19 +50,25 @@ class OpticalComputeTimes(ComputeTimeBuffer):
         self._peeked_requests: list[tuple[int, int, int]] = []
 
     def peek(
-        self, workers: np.ndarray, start_ns: int | np.ndarray, count: int, limits: np.ndarray | None = None
+        self,
+        workers: np.ndarray,
+        start_ns: int | np.ndarray,
+        count: int,
+        limits: np.ndarray | None = None,
     ) -> tuple[np.ndarray, np.ndarray]:
-        """Return the durations and ends, shape ``(count, workers)``, of the workers' next gradients.
+        """Return the durations and ends, shape ``(count, workers)``, of the
+        workers' next gradients.
 
-        ``limits`` caps each worker's number of gradients. This is a dry run on copies of the OPUs' queues.
-        Workers share these queues, so their requests are simulated in order of time.
+        ``limits`` caps each worker's number of gradients. This is a dry run on copies of the OPUs'
+        queues. Workers share these queues, so their requests are simulated in order of time.
         """
         draws_ns, _ = super().peek(workers, start_ns, count)
         durations_ns = np.zeros_like(draws_ns)
         ends_ns = np.full_like(draws_ns, NEVER)
         distinct_queues = set().union(*self._queues.values())
         queue_copies = {queue: queue.copy() for queue in distinct_queues}
-        pending: list[tuple[int, int, int, int]] = []  # a heap of gradients, by the end of their first phase
+        # a heap of gradients, by the end of their first phase
+        pending: list[tuple[int, int, int, int]] = []
         self._peeked_requests = []  # consume submits these to the real queues.
 
         def begin(position: int, step: int, time_ns: int) -> None:
@@ -78,14 +86,17 @@ class OpticalComputeTimes(ComputeTimeBuffer):
             if self._sends_request(worker, step, time_ns):
                 self._peeked_requests.append((time_ns, position, step))
                 time_ns = max(
-                    queue_copies[queue].submit(time_ns, worker).answered_ns for queue in self._queues[worker]
+                    queue_copies[queue].submit(time_ns, worker).answered_ns
+                    for queue in self._queues[worker]
                 )
             ends_ns[step, position] = min(time_ns + after_ns, NEVER)
             begin(position, step + 1, ends_ns.item(step, position))
         return durations_ns, ends_ns
 
     def consume(self, workers: np.ndarray, counts: int | np.ndarray, stop_ns: int = NEVER) -> None:
-        """Submit the requests of the gradients that have started, see :meth:`ComputeTimeBuffer.consume`."""
+        """Submit the requests of the gradients that have started,
+        see :meth:`ComputeTimeBuffer.consume`.
+        """
         super().consume(workers, counts)
         self._started[workers] += counts
         counts = np.broadcast_to(counts, workers.shape)
@@ -96,19 +107,24 @@ class OpticalComputeTimes(ComputeTimeBuffer):
     def compute(
         self, workers: np.ndarray, clock_ns: np.ndarray, remaining: np.ndarray, until_ns: np.ndarray
     ) -> StartedGradients:
-        """Let each worker start at most ``remaining`` gradients before ``until_ns``, and return them.
+        """Let each worker start at most ``remaining`` gradients before ``until_ns``,
+        and return them.
 
-        All arguments have one entry per worker. ``clock_ns`` (when it is free) and ``remaining`` are updated
-        in place. Workers share the OPUs, so their requests are submitted in order of time.
+        All arguments have one entry per worker. ``clock_ns`` (when it is free) and ``remaining``
+        are updated in place. Workers share the OPUs, so their requests are submitted
+        in order of time.
         """
-        pending: list[tuple[int, int, int, int]] = []  # a heap of gradients, by the end of their first phase
+        # a heap of gradients, by the end of their first phase
+        pending: list[tuple[int, int, int, int]] = []
         rows = []  # (position, duration_ns, end_ns) of each gradient
 
         def begin(position: int) -> None:
             if remaining[position] > 0 and clock_ns[position] < until_ns[position]:
                 remaining[position] -= 1
                 before_ns, after_ns = self._service.phases_ns(self._draw_ns(workers.item(position)))
-                heapq.heappush(pending, (clock_ns.item(position) + before_ns, position, before_ns, after_ns))
+                heapq.heappush(
+                    pending, (clock_ns.item(position) + before_ns, position, before_ns, after_ns)
+                )
 
         for position in range(len(workers)):
             begin(position)
@@ -132,7 +148,9 @@ class OpticalComputeTimes(ComputeTimeBuffer):
         return durations_ns.item()
 
     def _recorded_ns(self, before_ns: int, after_ns: int) -> int:
-        """Return a gradient's duration in the trace, without its first phase if a start event delimits that."""
+        """Return a gradient's duration in the trace, without its first phase if a start
+        event delimits that.
+        """
         return after_ns if GRADIENT_START in self._run.log.ops else before_ns + after_ns
 
     def _sends_request(self, worker: int, step: int, time_ns: int) -> bool:
@@ -145,7 +163,13 @@ class OpticalComputeTimes(ComputeTimeBuffer):
         answered_ns = sent_ns
         for queue in self._queues[worker]:
             times = queue.submit(sent_ns, worker)
-            log(REQUEST, times.arrived_ns, worker, queue.number, duration_ns=times.arrived_ns - sent_ns)
+            log(
+                REQUEST,
+                times.arrived_ns,
+                worker,
+                queue.number,
+                duration_ns=times.arrived_ns - sent_ns,
+            )
             log(SERVE, times.served_ns, worker, queue.number, duration_ns=queue.serve_ns)
             answered_ns = max(answered_ns, times.answered_ns)
         return answered_ns
@@ -167,7 +191,12 @@ class SynchronousRun:
     """Base class of synchronous runs, whose traces come in pieces of about ``events`` events."""
 
     def __init__(
-        self, environment: Environment, seed: int, horizon_s: float, ops: tuple[Op, ...], events: int
+        self,
+        environment: Environment,
+        seed: int,
+        horizon_s: float,
+        ops: tuple[Op, ...],
+        events: int,
     ) -> None:
         self.n = environment.topology.n
         self.seed = seed
@@ -182,13 +211,16 @@ class SynchronousRun:
             self.compute_times = OpticalComputeTimes(self, environment, horizon_s)
             ops = (REQUEST, SERVE, *ops)
         self.downloads = StateDownloads(environment, seed)
-        self.outdated = np.zeros(self.n, bool)  # workers that have missed an update of the shared state
+        # workers that have missed an update of the shared state
+        self.outdated = np.zeros(self.n, bool)
         self.log = RoundLog(ops, self.n, events)
 
     def rounds(self) -> Iterator[int]:
-        """Add round after round to :attr:`log`, yielding the time in nanoseconds at least once per round.
+        """Add round after round to :attr:`log`, yielding the time in nanoseconds at
+        least once per round.
 
-        No later event may precede a yielded time. The caller advances :attr:`outages` to it, and stops after the horizon.
+        No later event may precede a yielded time. The caller advances :attr:`outages` to it, and
+        stops after the horizon.
         """
         raise NotImplementedError
 
@@ -199,16 +231,20 @@ class SynchronousRun:
         """Handle the recovery of a worker. By default there is nothing to restore."""
 
     def reachable(self, worker: int, candidates: np.ndarray, time_ns: int) -> np.ndarray:
-        """Return the ranks in ``candidates`` that no network partition separates from ``worker``."""
+        """Return the ranks in ``candidates`` that no network partition separates
+        from ``worker``.
+        """
         for cut in self.cuts(time_ns):
             candidates = candidates[(candidates < cut) == (worker < cut)]
         return candidates
 
     def download_shared_state(self, now_ns: int, *, copies: bool = False) -> dict[int, int]:
-        """Let outdated workers download the state, and return when each has it or has crashed again.
+        """Let outdated workers download the state, and return when each has it or
+        has crashed again.
 
         Workers that reach no source are left out. A worker is outdated if it has missed an update.
-        FETCH only marks the transfer. With ``copies``, a COPY event also overwrites the worker's own state.
+        FETCH only marks the transfer. With ``copies``, a COPY event also overwrites the
+        worker's own state.
         """
         sources = self._download_sources(now_ns)
         arrivals_ns = self.downloads.arrivals_ns(list(sources.values()), list(sources), now_ns)
@@ -226,7 +262,8 @@ class SynchronousRun:
     def _download_sources(self, now_ns: int) -> dict[int, int]:
         """Assign a reachable holder of the state to each outdated worker that is up, in turn."""
         holders = np.flatnonzero(self.outages.up & ~self.outdated)
-        if len(holders) == 0:  # A global model outlives its workers, like a checkpoint on their disks.
+        if len(holders) == 0:
+            # A global model outlives its workers, like a checkpoint on their disks.
             holders = np.flatnonzero(~self.outdated)
         sources: dict[int, int] = {}
         for worker in np.flatnonzero(self.outages.up & self.outdated).tolist():
@@ -241,7 +278,10 @@ class SynchronousRun:
         return min([self.outages.next_change_ns, *ends_ns])
 
     def pieces(self) -> Generator[Trace, None, None]:
-        """Yield the trace up to the time horizon in consecutive parts. At least one part is yielded."""
+        """Yield the trace up to the time horizon in consecutive parts.
+
+        At least one part is yielded.
+        """
         for now_ns in self.rounds():
             self.complete_ns = now_ns
             self.outages.advance(min(now_ns, self.horizon_ns), self.on_crash, self.on_recovery)
@@ -256,16 +296,23 @@ class SynchronousRun:
 
         A boundary k separates the workers with ranks below k from all others.
         """
-        return [cut for from_ns, until_ns, cut in self.partitions.intervals if from_ns <= time_ns < until_ns]
+        return [
+            cut
+            for from_ns, until_ns, cut in self.partitions.intervals
+            if from_ns <= time_ns < until_ns
+        ]
 
     def connected_ns(self, workers: np.ndarray, time_ns: int, waiting_from_ns: int = 0) -> int:
-        """Return the first time from ``time_ns`` on at which no partition divides the sorted ``workers``.
+        """Return the first time from ``time_ns`` on at which no partition divides the
+        sorted ``workers``.
 
-        If there is none, the run fails with a deadlock, which begins no earlier than ``waiting_from_ns``.
+        If there is none, the run fails with a deadlock, which begins no earlier
+        than ``waiting_from_ns``.
         """
         if not self.partitions.intervals or len(workers) == 0:
             return time_ns
-        # A partition separates the ranks below its cut from the others, so only the extreme ranks matter.
+        # A partition separates the ranks below its cut from the others, so only the
+        # extreme ranks matter.
         low = int(workers[0])
         high = int(workers[-1])
         healed_ns = self.partitions.healed_ns(time_ns, low, high)
@@ -277,9 +324,10 @@ class SynchronousRun:
                 if until_ns >= LONGEST_NS and low < cut <= high
             )
             raise RunFailed(
-                f"all-reduce: the run is deadlocked from {time_ns / 1e9:g} s on, because a partition that began at "
-                f"{from_ns / 1e9:g} s and never ends separates workers {cut} ... {self.n - 1} from the others. "
-                "Give the partition an end time in cluster.faults.partitions, or stop the run earlier.",
+                f"all-reduce: the run is deadlocked from {time_ns / 1e9:g} s on, because a "
+                f"partition that began at {from_ns / 1e9:g} s and never ends separates workers "
+                f"{cut} ... {self.n - 1} from the others. Give the partition an end time in "
+                "cluster.faults.partitions, or stop the run earlier.",
                 time_ns / 1e9,
             )
         return healed_ns

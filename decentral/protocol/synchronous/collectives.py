@@ -1,4 +1,6 @@
-"""The durations of synchronous communication: one step of simultaneous messages, and collectives made of such steps."""
+"""The durations of synchronous communication: one step of simultaneous messages, and collectives
+made of such steps.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,9 @@ COLLECTIVES = get_args(CollectiveKind)
 _FASTEST_TCP_BYTES_PER_S = 12.5e9
 """Networks that are faster than 100 Gb/s per node are assumed to use RDMA."""
 _CACHED_RANKS = 2**18
-"""The size limit of a :class:`Collective`'s cache of durations, as the number of entries times the number of workers."""
+"""The size limit of a :class:`Collective`'s cache of durations, as the number of entries times
+the number of workers.
+"""
 JITTER_NEEDS: Needs = {
     "cluster.links.jitter": (
         "the duration of an all-reduce is computed from mean transmission times, without jitter",
@@ -34,14 +38,18 @@ GLOBAL_MODEL_NEEDS: Needs = {
         lambda self, environment: False,
     ),
 }
-"""The ``needs`` entry that warns that ``on_return`` has no effect if the workers hold no models of their own."""
+"""The ``needs`` entry that warns that ``on_return`` has no effect if the workers hold no
+models of their own.
+"""
 FIXED_DURATION_NEEDS: Needs = {
     "collective": (
         "collective_s is set and fixes the duration of an all-reduce",
         lambda self, environment: self.collective_s is None,
     )
 }
-"""The ``needs`` entry that warns that ``collective`` has no effect if ``collective_s`` fixes the duration of an all-reduce."""
+"""The ``needs`` entry that warns that ``collective`` has no effect if ``collective_s`` fixes the
+duration of an all-reduce.
+"""
 
 
 def check_times(collective_s: float | None, optimizer_s: float) -> None:
@@ -58,14 +66,19 @@ def has_identical_links(links: LinkModel) -> bool:
 
 
 def _busy_ns(table: LinkTable, links: np.ndarray) -> np.ndarray:
-    """Return how long each resource of each link needs for one equally large message on all ``links``."""
-    resources = table.resources[links] - NO_RESOURCE  # Resource 0 now stands for every unlimited one.
+    """Return how long each resource of each link needs for one equally large message
+    on all ``links``.
+    """
+    # Resource 0 now stands for every unlimited one.
+    resources = table.resources[links] - NO_RESOURCE
     alone_ns = 1e9 / np.append(np.inf, table.capacity_bytes_per_s) * table.message_bytes[0]
     return (np.bincount(resources.ravel(), minlength=len(alone_ns)) * alone_ns)[resources]
 
 
 def simultaneous_transmissions_ns(table: LinkTable, links: np.ndarray) -> np.ndarray:
-    """Return how long each of several equally large messages that start at once takes to be transmitted."""
+    """Return how long each of several equally large messages that start at once takes
+    to be transmitted.
+    """
     if len(links) == 0:
         return np.zeros(0, np.int64)
     bound_ns = _busy_ns(table, links).max(axis=1)
@@ -75,22 +88,25 @@ def simultaneous_transmissions_ns(table: LinkTable, links: np.ndarray) -> np.nda
 
 
 def step_ns(table: LinkTable, links: np.ndarray, latency_ns: np.ndarray | None = None) -> float:
-    """Return when the last of several equal messages arrives, if they start at once on distinct ``links``.
+    """Return when the last of several equal messages arrives, if they start at once on
+    distinct ``links``.
 
     ``latency_ns`` replaces the table's latency of each message.
     """
     latency_ns = table.latency_ns[links] if latency_ns is None else latency_ns
     if len(links) == 0 or len(table.capacity_bytes_per_s) == 0:
         return float(latency_ns.max(initial=0))
-    # busy_ns is the time that a resource needs for all its messages. Both arrays have one row per message.
+    # busy_ns is the time that a resource needs for all its messages. Both arrays have one
+    # row per message.
     resources = table.resources[links]
     busy_ns = _busy_ns(table, links)
-    # A message gets at least an equal share of each resource, so it is sent by the time its busiest resource needs.
+    # A message gets at least an equal share of each resource, so it is sent by the time its
+    # busiest resource needs.
     bound_ns = busy_ns.max(axis=1)
     arrival_ns = bound_ns + latency_ns
     last_message = arrival_ns.argmax()
-    # The last message meets its bound if no message at its bottleneck is slowed more by another resource.
-    # Such a message would leave part of its share to the others.
+    # The last message meets its bound if no message at its bottleneck is slowed more by another
+    # resource. Such a message would leave part of its share to the others.
     bottleneck = resources[last_message, busy_ns[last_message].argmax()]
     uses_bottleneck = (resources == bottleneck).any(axis=1)
     if bound_ns[last_message] == 0 or bound_ns[uses_bottleneck].max() == bound_ns[last_message]:
@@ -100,29 +116,38 @@ def step_ns(table: LinkTable, links: np.ndarray, latency_ns: np.ndarray | None =
 
 
 def collective_order(links: LinkModel, members: np.ndarray, kind: str) -> np.ndarray:
-    """Return the ranks ``members`` in the order in which a collective of the given kind connects them."""
+    """Return the ranks ``members`` in the order in which a collective of the given
+    kind connects them.
+    """
     if kind == "ring_by_rank":
         return np.sort(members)
     return members[np.argsort(links.ring_position(members), kind="stable")]
 
 
-def all_reduce_ns(links: LinkModel, members: np.ndarray, message_bytes: float, seed: int, kind: str) -> float:
-    """Return the duration in nanoseconds of a collective among k workers, without losses and jitter.
+def all_reduce_ns(
+    links: LinkModel, members: np.ndarray, message_bytes: float, seed: int, kind: str
+) -> float:
+    """Return the duration in nanoseconds of a collective among k workers, without
+    losses and jitter.
 
-    A collective is a sequence of steps, each of which begins when all messages of the previous one have arrived. The members
-    are ordered by site, so that a ring enters and leaves each site (such as a machine) only once, and follows the lines.
+    A collective is a sequence of steps, each of which begins when all messages of the previous one
+    have arrived. The members are ordered by site, so that a ring enters and leaves each site (such
+    as a machine) only once, and follows the lines.
 
-    * ``ring`` is a reduce-scatter and an all-gather. In each of 2 (k - 1) steps, every member sends 1/k of the bytes to the
-      next one.
-    * ``ring_by_rank`` is the same ring in the order of the ranks, as in gloo. It may enter a site several times.
-    * ``tree`` reduces along a binomial tree and broadcasts back. In each of 2 ceil(log2 k) steps, the links of one level carry
-      all the bytes. Every step is charged the largest latency in the tree.
-    * ``gather`` is an all-gather of messages that cannot be summed in transit. In each of k - 1 steps, every member passes one
-      whole message to the next one.
+    * ``ring`` is a reduce-scatter and an all-gather. In each of 2 (k - 1) steps, every member sends
+      1/k of the bytes to the next one.
+    * ``ring_by_rank`` is the same ring in the order of the ranks, as in gloo. It may enter a
+      site several times.
+    * ``tree`` reduces along a binomial tree and broadcasts back. In each of 2 ceil(log2 k) steps,
+      the links of one level carry all the bytes. Every step is charged the largest
+      latency in the tree.
+    * ``gather`` is an all-gather of messages that cannot be summed in transit. In each of k - 1
+      steps, every member passes one whole message to the next one.
 
     References:
-        Thakur, Rabenseifner, Gropp: Optimization of collective communication operations in MPICH (2005). The step counts are
-        checked against the ring and binomial-tree algorithms of MPICH, https://github.com/pmodels/mpich (``src/mpi/coll``).
+        Thakur, Rabenseifner, Gropp: Optimization of collective communication operations in MPICH
+        (2005). The step counts are checked against the ring and binomial-tree algorithms of MPICH,
+        https://github.com/pmodels/mpich (``src/mpi/coll``).
     """
     k = len(members)
     if k < 2:
@@ -153,11 +178,13 @@ def _tree_ns(links: LinkModel, members: np.ndarray, message_bytes: float, seed: 
 
 
 class _SiteRings(NamedTuple):
-    """The rings of an all-reduce that reduces within each site, then between the sites, and then broadcasts within each.
+    """The rings of an all-reduce that reduces within each site, then between the sites, and then
+    broadcasts within each.
 
     Attributes:
         within: The members at each site that has several.
-        between: The rings that visit all sites and divide the data among them, with one member of each site.
+        between: The rings that visit all sites and divide the data among them, with one
+            member of each site.
     """
 
     within: list[np.ndarray]
@@ -170,16 +197,22 @@ class _SiteRings(NamedTuple):
         sites = np.split(members, np.flatnonzero(np.diff(links.site_of(members))) + 1)
         if not 1 < len(sites) < len(members):
             return None
-        return cls([site for site in sites if len(site) > 1], list(map(np.array, zip(*sites, strict=False))))
+        return cls(
+            [site for site in sites if len(site) > 1],
+            list(map(np.array, zip(*sites, strict=False))),
+        )
 
     def duration_ns(self, links: LinkModel, message_bytes: float, seed: int) -> float:
         """Return the duration of the three phases, which do not overlap."""
         within_ns = 0.0
         for size in set(map(len, self.within)):
             sites = [site for site in self.within if len(site) == size]
-            # If only some members send to other sites, the sums take one more step in each direction to reach them.
+            # If only some members send to other sites, the sums take one more step in each
+            # direction to reach them.
             steps = 2 * (size - 1) if size == len(self.between) else 2 * size
-            within_ns = max(within_ns, steps * _ring_step_ns(links, sites, message_bytes / size, seed))
+            within_ns = max(
+                within_ns, steps * _ring_step_ns(links, sites, message_bytes / size, seed)
+            )
         n_sites = len(self.between[0])
         size_bytes = message_bytes / n_sites / len(self.between)
         return within_ns + 2 * (n_sites - 1) * _ring_step_ns(links, self.between, size_bytes, seed)
@@ -187,7 +220,9 @@ class _SiteRings(NamedTuple):
     def routes(self) -> tuple[np.ndarray, ...]:
         """Return the source, the target and the relative traffic of each link."""
         traffic = [np.full(len(site), 1 - 1 / len(site)) for site in self.within]
-        traffic += [np.full(len(ring), (1 - 1 / len(ring)) / len(self.between)) for ring in self.between]
+        traffic += [
+            np.full(len(ring), (1 - 1 / len(ring)) / len(self.between)) for ring in self.between
+        ]
         return *_ring_links(self.within + self.between), np.concatenate(traffic)
 
     def communicator(self, links: LinkModel, n_members: int, seed: int) -> Communicator:
@@ -225,7 +260,10 @@ def _s_per_byte(links: LinkModel, table: LinkTable) -> np.ndarray:
 
 
 def communicator_of(links: LinkModel, members: np.ndarray, seed: int) -> Communicator:
-    """Return the communicator of some workers. Within a node, NCCL's own latency replaces that of the links."""
+    """Return the communicator of some workers.
+
+    Within a node, NCCL's own latency replaces that of the links.
+    """
     # Between the nodes of one data center, NCCL chooses only between its ring and its tree.
     rings = _SiteRings.of(links, members) if isinstance(links, TableLinks) else None
     if rings is not None:
@@ -251,21 +289,25 @@ def communicator_of(links: LinkModel, members: np.ndarray, seed: int) -> Communi
 
 
 def all_reduce_caveat(links: LinkModel, n_workers: int) -> str | None:
-    """Return a note for reports if an all-reduce may run over TCP and its bandwidth has not been measured."""
+    """Return a note for reports if an all-reduce may run over TCP and its bandwidth has
+    not been measured.
+    """
     workers = communicator_of(links.for_workers(n_workers), np.arange(n_workers), 0)
     may_use_tcp = round(workers.s_per_byte * _FASTEST_TCP_BYTES_PER_S, 6) >= 1
     if workers.nodes == 1 or not may_use_tcp or np.isfinite(links.bus_bytes_per_s):
         return None
     return (
-        "If this network uses TCP, the time of an all-reduce is uncertain (41% error on published Horovod runs). "
-        "Measure its bus bandwidth with nccl-tests, and set cluster.links.bus_bytes_per_s."
+        "If this network uses TCP, the time of an all-reduce is uncertain (41% error on published "
+        "Horovod runs). Measure its bus bandwidth with nccl-tests, and "
+        "set cluster.links.bus_bytes_per_s."
     )
 
 
 class CollectiveQueue:
     """The all-reduces whose results are applied ``delay_steps`` local steps after their sending.
 
-    Each round sends one message and applies one result at its end. The all-reduces run one after the other.
+    Each round sends one message and applies one result at its end. The all-reduces run one
+    after the other.
 
     Attributes:
         steps_before_sending: The steps of a round before its message, from 1 to ``round_steps``.
@@ -279,7 +321,9 @@ class CollectiveQueue:
         self.idle_from_ns = 0
 
     def push_and_pop_due(self, sent_ns: int) -> int | None:
-        """Queue this round's all-reduce, and return the earliest start of the one that is due, if any."""
+        """Queue this round's all-reduce, and return the earliest start of the one
+        that is due, if any.
+        """
         self._sent_ns.append(sent_ns)
         if len(self._sent_ns) <= self._rounds:
             return None
@@ -287,15 +331,17 @@ class CollectiveQueue:
 
 
 class Collective:
-    """A calculator for the durations of the all-reduces in one run, which depend on the workers that take part.
+    """A calculator for the durations of the all-reduces in one run, which depend on the
+    workers that take part.
 
-    Lost messages are retransmitted. To model this, the duration of an all-reduce is multiplied by the mean number of attempts per
-    message, 1 / (1 - p), where p is the mean loss probability. Random variations of the link delays (jitter) are ignored, and
-    their means are used.
+    Lost messages are retransmitted. To model this, the duration of an all-reduce is multiplied by
+    the mean number of attempts per message, 1 / (1 - p), where p is the mean loss probability.
+    Random variations of the link delays (jitter) are ignored, and their means are used.
 
-    On real devices, the kinds ``"auto"`` and ``"gather"`` follow NCCL (see :mod:`decentral.workload.step.network`).
-    On other clusters, ``"auto"`` is ``"ring"``. On both, it reduces within each site first if that is faster.
-    Other kinds are those of :func:`all_reduce_ns`.
+    On real devices, the kinds ``"auto"`` and ``"gather"`` follow NCCL (see
+    :mod:`decentral.workload.step.network`). On other clusters, ``"auto"`` is ``"ring"``. On both,
+    it reduces within each site first if that is faster. Other kinds are those
+    of :func:`all_reduce_ns`.
     """
 
     def __init__(
@@ -319,17 +365,24 @@ class Collective:
         self._cache: dict[int | bytes, int] = {}  # durations in nanoseconds, by set of workers
 
     def ns(self, members: np.ndarray) -> int:
-        """Return the duration in nanoseconds of an all-reduce among the workers in the boolean mask ``members``."""
+        """Return the duration in nanoseconds of an all-reduce among the workers in the boolean
+        mask ``members``.
+        """
         return self.ns_among(np.flatnonzero(members))
 
     def ns_among(self, workers: np.ndarray) -> int:
-        """Return the duration in nanoseconds of an all-reduce among ``workers``, which are ranks in increasing order."""
+        """Return the duration in nanoseconds of an all-reduce among ``workers``, which are ranks
+        in increasing order.
+        """
         if len(workers) == 0:
             return 0
         if self._fixed_ns is not None:
             return self._fixed_ns
-        # The number of workers is a sufficient key if it does not matter, or is clear, which ones they are.
-        key = len(workers) if self._identical_links or len(workers) == self._n else workers.tobytes()
+        # The number of workers is a sufficient key if it does not matter, or is clear,
+        # which ones they are.
+        key = (
+            len(workers) if self._identical_links or len(workers) == self._n else workers.tobytes()
+        )
         if key not in self._cache:
             if len(self._cache) * self._n > _CACHED_RANKS:
                 self._cache.clear()
@@ -337,7 +390,9 @@ class Collective:
         return self._cache[key]
 
     def routes(self) -> tuple[np.ndarray, ...]:
-        """Return the source, the target and the relative traffic of each link in an all-reduce of all workers."""
+        """Return the source, the target and the relative traffic of each link in an
+        all-reduce of all workers.
+        """
         workers = np.arange(self._n)
         rings = _SiteRings.of(self._links, workers) if self._kind == "auto" else None
         if rings is not None and self._beats_flat_ring(rings, workers):
@@ -346,13 +401,19 @@ class Collective:
         if self._n > 1 and self._kind == "tree":
             children = order[1:]
             parents = order[workers[1:] & workers[:-1]]
-            return np.append(children, parents), np.append(parents, children), np.ones(2 * len(children))
+            return (
+                np.append(children, parents),
+                np.append(parents, children),
+                np.ones(2 * len(children)),
+            )
         return order, np.roll(order, -1), np.ones(self._n)
 
     def _beats_flat_ring(self, rings: _SiteRings, members: np.ndarray) -> bool:
         if self._replicas is not None:
             sites = communicator_of(self._links, members, self._seed)
-            return sites.has_sites and bool(sites.all_reduce_s(self._bytes) < sites.ring_s(self._bytes, 2))
+            return sites.has_sites and bool(
+                sites.all_reduce_s(self._bytes) < sites.ring_s(self._bytes, 2)
+            )
         flat_ns = all_reduce_ns(self._links, members, self._bytes, self._seed, "ring")
         return rings.duration_ns(self._links, self._bytes, self._seed) < flat_ns
 

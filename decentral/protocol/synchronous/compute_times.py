@@ -11,7 +11,9 @@ from decentral.cluster.compute import check_surprise, duration_ns
 from decentral.protocol.synchronous.outages import NEVER
 
 BUFFERED_DRAWS = 2**17
-"""The number of compute times that are drawn in advance for all workers together, but at least 16 per worker."""
+"""The number of compute times that are drawn in advance for all workers together, but at
+least 16 per worker.
+"""
 
 
 class StartedGradients(NamedTuple):
@@ -35,17 +37,20 @@ class StartedGradients(NamedTuple):
 
 
 class ComputeTimeBuffer:
-    """A buffer of the workers' random compute times, which are drawn in advance from one random stream per worker.
+    """A buffer of the workers' random compute times, which are drawn in advance from one random
+    stream per worker.
 
-    The k-th gradient that a worker starts takes the k-th compute time of its stream, whether or not the gradient is completed.
-    The times are drawn in blocks, which has no effect on their values.
+    The k-th gradient that a worker starts takes the k-th compute time of its stream, whether or not
+    the gradient is completed. The times are drawn in blocks, which has no effect on their values.
 
-    The buffer has one row per worker, whose unused times are at its end. ``peek`` returns the next durations and
-    end times, both of shape ``(gradients, workers)``, and ``consume`` marks them as used.
+    The buffer has one row per worker, whose unused times are at its end. ``peek`` returns the next
+    durations and end times, both of shape ``(gradients, workers)``, and ``consume``
+    marks them as used.
 
     Attributes:
         block: The number of compute times that are buffered for each worker.
-        gradients_per_s: The expected number of gradients per second of all workers together, if they never wait.
+        gradients_per_s: The expected number of gradients per second of all workers together, if
+            they never wait.
     """
 
     def __init__(self, cluster: Cluster, n: int, seed: int, horizon_s: float) -> None:
@@ -55,20 +60,26 @@ class ComputeTimeBuffer:
         self._speeds = cluster.speed_of(n, seed)
         self.gradients_per_s = float(self._speeds.sum()) / self._model.mean_s
         gradients_of_fastest = horizon_s * float(self._speeds.max()) / self._model.mean_s
-        # Buffer as many times as the run is expected to need, plus a margin, unless that exceeds a worker's
-        # share of BUFFERED_DRAWS.
+        # Buffer as many times as the run is expected to need, plus a margin, unless that exceeds a
+        # worker's share of BUFFERED_DRAWS.
         self.block = int(min(gradients_of_fastest + 4, max(BUFFERED_DRAWS // n, 16)))
         self._buffer = np.empty((n, 0), np.int64)
         self._drawn = np.zeros(n, np.int64)  # draws of each worker that have entered the buffer
-        self._next = np.zeros(n, np.int64)  # index of each worker's next draw in the flattened buffer
+        # index of each worker's next draw in the flattened buffer
+        self._next = np.zeros(n, np.int64)
         self._available = 0  # a lower bound on the unused draws in any row of the buffer
 
     def peek(
-        self, workers: np.ndarray, start_ns: int | np.ndarray, count: int, limits: np.ndarray | None = None
+        self,
+        workers: np.ndarray,
+        start_ns: int | np.ndarray,
+        count: int,
+        limits: np.ndarray | None = None,
     ) -> tuple[np.ndarray, np.ndarray]:
         """Return the durations and ends, shape ``(count, workers)``, of the next gradients.
 
-        They run back to back from ``start_ns``. A worker's times beyond its entry of ``limits`` are meaningless.
+        They run back to back from ``start_ns``. A worker's times beyond its entry of ``limits``
+        are meaningless.
         """
         if count > self._available:
             self._refill(count)
@@ -76,18 +87,23 @@ class ComputeTimeBuffer:
             durations = self._buffer.take(self._next[workers])[None]
             return durations, durations + start_ns
         durations = self._buffer.take(self._next[workers] + np.arange(count)[:, None])
-        # A sum can overflow only after it has passed every horizon, and the running maximum keeps it there.
+        # A sum can overflow only after it has passed every horizon, and the running
+        # maximum keeps it there.
         return durations, np.maximum.accumulate(np.add.accumulate(durations) + start_ns)
 
     def consume(self, workers: np.ndarray, counts: int | np.ndarray, stop_ns: int = NEVER) -> None:
-        """Start ``counts`` gradients of the latest :meth:`peek`, which are interrupted at ``stop_ns``."""
+        """Start ``counts`` gradients of the latest :meth:`peek`, which are
+        interrupted at ``stop_ns``.
+        """
         self._next[workers] += counts
         self._available -= counts if isinstance(counts, int) else int(counts.max())
 
     def lend(self) -> tuple[np.ndarray, np.ndarray]:
-        """Refill the buffer and return it, shape ``(n, block)``, with the flat index of each worker's next compute time.
+        """Refill the buffer and return it, shape ``(n, block)``, with the flat index of each
+        worker's next compute time.
 
-        The caller advances these indices in place, and calls the method again when one reaches the end of its row.
+        The caller advances these indices in place, and calls the method again when one reaches
+        the end of its row.
         """
         self._refill(1)
         self._available = 0
@@ -96,7 +112,8 @@ class ComputeTimeBuffer:
     def compute(
         self, workers: np.ndarray, clock_ns: np.ndarray, remaining: np.ndarray, until_ns: np.ndarray
     ) -> StartedGradients:
-        """Let each worker start at most ``remaining`` gradients before ``until_ns``, in order of time.
+        """Let each worker start at most ``remaining`` gradients before ``until_ns``,
+        in order of time.
 
         All arguments have the same shape. ``clock_ns`` and ``remaining`` are updated in place.
         """
@@ -113,10 +130,14 @@ class ComputeTimeBuffer:
             n_started = np.minimum(count_started(ends_ns, until_ns[busy]), remaining[busy])
             self.consume(ranks, n_started)
             remaining[busy] -= n_started
-            clock_ns[busy] = ends_ns[n_started - 1, np.arange(len(busy))]  # the end of the last one started
-            is_started = np.arange(lookahead) < n_started[:, None]  # shape (busy workers, lookahead)
+            # the end of the last one started
+            clock_ns[busy] = ends_ns[n_started - 1, np.arange(len(busy))]
+            # shape (busy workers, lookahead)
+            is_started = np.arange(lookahead) < n_started[:, None]
             parts.append(
-                StartedGradients(busy.repeat(n_started), durations_ns.T[is_started], ends_ns.T[is_started])
+                StartedGradients(
+                    busy.repeat(n_started), durations_ns.T[is_started], ends_ns.T[is_started]
+                )
             )
         return StartedGradients.joined(parts)
 
@@ -129,7 +150,8 @@ class ComputeTimeBuffer:
         # This stops a run whose heavy-tailed times give far more gradients than expected.
         check_surprise(self._model, self._speeds, gradients_started, self._horizon_s)
         self.block = max(self.block, count)
-        # Rows that are more than half used are refilled too, which makes refills rare. Widening affects all.
+        # Rows that are more than half used are refilled too, which makes refills rare.
+        # Widening affects all.
         runs_low = n_unused < max(count, width // 2)
         is_widened = width < self.block
         rows = np.flatnonzero(runs_low | is_widened)
@@ -154,5 +176,7 @@ class ComputeTimeBuffer:
 
 
 def count_started(end_ns: np.ndarray, until_ns: np.ndarray) -> np.ndarray:
-    """Count the gradients, at least 1, that start before ``until_ns``, given ends ``(steps, workers)``."""
+    """Count the gradients, at least 1, that start before ``until_ns``, given
+    ends ``(steps, workers)``.
+    """
     return 1 + (end_ns[:-1] < until_ns).sum(axis=0)

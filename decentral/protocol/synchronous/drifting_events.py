@@ -1,15 +1,18 @@
-"""The compiled event loop of synchronous gossip without a barrier, which ``drifting_rounds`` drives.
+"""The compiled event loop of synchronous gossip without a barrier, which
+``drifting_rounds`` drives.
 
-A worker has a *seat* in each mixing step of its rounds, and there a *port* for each message that it sends or receives. It
-ends the step when none of its ports is awaited. The first of two neighbors to reach a step opens its ports if it can reach the
-other, and the second follows that decision. A fault closes ports only between these two times, so both directions of a link
-share their fate, which keeps the mean of the models.
+A worker has a *seat* in each mixing step of its rounds, and there a *port* for each message that it
+sends or receives. It ends the step when none of its ports is awaited. The first of two neighbors to
+reach a step opens its ports if it can reach the other, and the second follows that decision. A
+fault closes ports only between these two times, so both directions of a link share their fate,
+which keeps the mean of the models.
 
-The arrays of the state hold the rounds that are not logged yet, and a round's *offset* counts from the oldest of them. Events are
-*held* with their round until the caller logs them. ``state.status[0]`` is the record of all scalars. Unused message records form
-a linked *free list*.
+The arrays of the state hold the rounds that are not logged yet, and a round's *offset* counts from
+the oldest of them. Events are *held* with their round until the caller logs them.
+``state.status[0]`` is the record of all scalars. Unused message records form a linked *free list*.
 
-Kernels take the state as a plain tuple, whose type numba recognizes much faster than that of a named tuple.
+Kernels take the state as a plain tuple, whose type numba recognizes much faster than that
+of a named tuple.
 
 The phases ``COMPUTE``, ``CRASH``, ``RECOVERY`` and ``SYNC`` order the events of one instant.
 """
@@ -118,7 +121,8 @@ PORT = record_type(
     is_outgoing=bool,
     is_open=bool,
     is_awaited=bool,
-    has_arrived=bool,  # set at the sending port when the travel is over, even if the message is lost
+    # set at the sending port when the travel is over, even if the message is lost
+    has_arrived=bool,
     is_lost=bool,
     was_sent=bool,  # stays set at the sending port if a crash or a partition closes it
 )
@@ -144,12 +148,15 @@ MESSAGE = record_type(
 
 
 class State(NamedTuple):
-    """The progress of all workers. The round with the index ``status.first_round + offset`` is stored at ``offset``.
+    """The progress of all workers.
+
+    The round with the index ``status.first_round + offset`` is stored at ``offset``.
 
     Attributes:
         status: One record of scalars.
         workers: Shape ``(n,)``.
-        queue: A heap of events. Its owners are the n workers, then the next fault, and then the traveling messages.
+        queue: A heap of events. Its owners are the n workers, then the next fault, and then the
+            traveling messages.
         positions: The position of each owner in the queue.
         rounds: Shape ``(rounds,)``.
         held: The events that have happened but are not logged yet, shape ``(rounds, capacity)``.
@@ -170,7 +177,9 @@ class State(NamedTuple):
 
 
 def initial_state(port_counts: np.ndarray, mixings: int) -> State:
-    """Return the state before any worker has joined, given the number of ports to reserve for each."""
+    """Return the state before any worker has joined, given the number of ports to
+    reserve for each.
+    """
     n = len(port_counts)
     workers = np.zeros(n, _WORKER)
     workers["rank"] = np.arange(n)
@@ -197,19 +206,27 @@ def map_rounds(function: Callable[[np.ndarray], np.ndarray], state: State) -> St
 
 @kernel
 def advance(
-    arrays, network_arrays, links, messages, durations_ns, next_duration, crash_ns, fault_ns, fault_phase
+    arrays,
+    network_arrays,
+    links,
+    messages,
+    durations_ns,
+    next_duration,
+    crash_ns,
+    fault_ns,
+    fault_phase,
 ):
     """Process events until the caller has to act, and return a :class:`Request` with its argument.
 
-    The argument is a worker's rank, or the time for ``LOG`` and ``FAULT``. The requesting event stays in the queue.
-    At the horizon, the request is ``LOG`` with the time of the next event.
+    The argument is a worker's rank, or the time for ``LOG`` and ``FAULT``. The requesting event
+    stays in the queue. At the horizon, the request is ``LOG`` with the time of the next event.
     """
     state = State(*arrays)
     network = Network(*network_arrays)
     status = state.status[0]
     n = len(state.workers)
-    # Each entry of the queue has an owner: 0 to n - 1 are the workers, n is the next fault, and n + 1 + i is message i.
-    # The earliest entry is queue[1], and its key is its time.
+    # Each entry of the queue has an owner: 0 to n - 1 are the workers, n is the next fault, and n +
+    # 1 + i is message i. The earliest entry is queue[1], and its key is its time.
     heaps.put(state.queue, state.positions, n, fault_ns, fault_phase * _PHASE_STRIDE)
     while True:
         owner = state.queue[1].owner
@@ -244,17 +261,20 @@ def advance(
             request = _request(state, links, worker, durations_left)
             if request != Request.NOTHING:
                 return request.value, owner
-            # Unless an action removes or reschedules the worker's entry, its next action follows at once.
+            # Unless an action removes or reschedules the worker's entry, its next action
+            # follows at once.
             if worker.action == _BEGIN_ROUND:
                 _begin_round(worker, status.now_ns)
             elif worker.action == _SEND:
                 heaps.discard(state.queue, state.positions, owner)
                 _send(state, network, links, messages, worker)
-            elif worker.action == _END_ROUND:  # The gradient that overlapped with the mixing is applied.
+            elif worker.action == _END_ROUND:
+                # The gradient that overlapped with the mixing is applied.
                 _hold(state, worker, _GRADIENT_COMMIT, status.now_ns, worker.gradient_ns)
                 _end_round(state, worker)
             elif _compute_gradient(state, worker, durations_ns[owner, column], crash_ns[owner]):
-                next_duration[owner] += 1  # The gradient has started, which uses up its compute time.
+                # The gradient has started, which uses up its compute time.
+                next_duration[owner] += 1
 
 
 @subroutine
@@ -302,7 +322,7 @@ def _hold(state, worker, op, time_ns, duration_ns):
     event.duration_ns = duration_ns
 
 
-# -- one worker's round: an action that is set but not scheduled follows at once ------------------------------------------
+# -- one worker's round: an action that is set but not scheduled follows at once -------------------
 
 
 @subroutine
@@ -316,12 +336,15 @@ def _begin_round(worker, now_ns):
 
 @subroutine
 def _compute_gradient(state, worker, duration_ns, crash_ns):
-    """Plan the next gradient of a round that begins now, and return whether the worker has time to start it.
+    """Plan the next gradient of a round that begins now, and return whether the worker has
+    time to start it.
 
-    The event loop repeats this call, without advancing the time, until the worker's action is ``_SEND``.
+    The event loop repeats this call, without advancing the time, until the worker's
+    action is ``_SEND``.
     """
     status = state.status[0]
-    if status.overlap:  # The round's only gradient runs during the mixing step, so the worker sends at once.
+    if status.overlap:
+        # The round's only gradient runs during the mixing step, so the worker sends at once.
         worker.gradient = status.gradients_started
         status.gradients_started += 1
         worker.gradient_ns = duration_ns
@@ -329,7 +352,8 @@ def _compute_gradient(state, worker, duration_ns, crash_ns):
         _hold(state, worker, _GRADIENT_START, status.now_ns, 0)
         worker.action = _SEND
         return True
-    # A round is limited by either round_ns or local_steps. computed_ns is the end of the gradients planned so far.
+    # A round is limited by either round_ns or local_steps. computed_ns is the end of the
+    # gradients planned so far.
     deadline_ns = status.now_ns + status.round_ns
     stop_ns = min(crash_ns, deadline_ns, status.horizon_ns)
     if worker.computed_ns >= stop_ns:
@@ -360,7 +384,9 @@ def _send(state, network, links, messages, worker):
         peer_port = state.ports[offset, step, port.peer_port]
         peer_seat = state.seats[offset, step, port.peer]
         is_closed_by_peer = peer_seat.has_sent and not peer_port.is_open
-        if is_closed_by_peer or not _are_connected(worker, seat, state.workers[port.peer], peer_seat):
+        if is_closed_by_peer or not _are_connected(
+            worker, seat, state.workers[port.peer], peer_seat
+        ):
             continue
         port.is_open = True
         if port.is_outgoing:
@@ -375,12 +401,17 @@ def _send(state, network, links, messages, worker):
             if link.is_limited:
                 port.is_awaited = messages[message_index].is_transmitting = True
                 max_min.send(
-                    network, link.flow, link.sizes_bytes[ring_position], message_index, status.now_ns
+                    network,
+                    link.flow,
+                    link.sizes_bytes[ring_position],
+                    message_index,
+                    status.now_ns,
                 )
             else:
                 _travel(state, messages[message_index], message_index, link.latency_ns)
         else:
-            port.is_awaited = not peer_port.has_arrived  # A faster peer's message may be here already.
+            # A faster peer's message may be here already.
+            port.is_awaited = not peer_port.has_arrived
         if port.is_awaited:
             seat.n_awaited += 1
     if seat.n_awaited == 0:
@@ -448,15 +479,18 @@ def _end_round(state, worker):
             worker.round_index = status.first_round + later_offset
             break
     worker.action = _BEGIN_ROUND
-    _schedule(state, worker.rank, status.now_ns, SYNC)  # This phase follows the faults of this instant.
+    # This phase follows the faults of this instant.
+    _schedule(state, worker.rank, status.now_ns, SYNC)
 
 
-# -- messages: one whose port was closed can outlast its round, whose offset is then negative --------------------------------
+# -- messages: one whose port was closed can outlast its round, whose offset is then negative ------
 
 
 @subroutine
 def _new_message(status, messages, worker, port_number, link):
-    """Fill a record from the free list with a message that ``worker`` sends now, and return its index."""
+    """Fill a record from the free list with a message that ``worker`` sends now, and
+    return its index.
+    """
     index = status.first_free
     message = messages[index]
     status.first_free = message.next_free
@@ -483,7 +517,9 @@ def _end_transmission(state, links, message, index):
 @subroutine
 def _travel(state, message, index, latency_ns):
     if latency_ns:
-        _schedule(state, len(state.workers) + 1 + index, state.status[0].now_ns + latency_ns, COMPUTE)
+        _schedule(
+            state, len(state.workers) + 1 + index, state.status[0].now_ns + latency_ns, COMPUTE
+        )
     else:
         _arrive(state, message, index)
 
@@ -513,7 +549,8 @@ def move_transmissions(old_arrays, new_arrays, links, messages, now_ns):
     old_network = Network(*old_arrays)
     new_network = Network(*new_arrays)
     max_min.next_finish_ns(old_network)  # This brings the rates up to date.
-    # A flow is a linked list of the messages from one worker to another. Only its first is partly transmitted.
+    # A flow is a linked list of the messages from one worker to another. Only its first is
+    # partly transmitted.
     for flow in old_network.flows:
         index = flow.message
         while index != NONE:
@@ -525,7 +562,7 @@ def move_transmissions(old_arrays, new_arrays, links, messages, now_ns):
             index = old_network.messages[index].successor
 
 
-# -- membership -----------------------------------------------------------------------------------------------------------
+# -- membership ------------------------------------------------------------------------------------
 
 
 @kernel
@@ -541,7 +578,8 @@ def start_worker(arrays, rank):
 def enroll(arrays, ranks, offset, step, cohort, ports, port_counts, first_link):
     """Give workers their seats and ports in one mixing step of a cohort.
 
-    ``ports`` holds the initial ports of all workers, whose link indices are relative to ``first_link``.
+    ``ports`` holds the initial ports of all workers, whose link indices are relative
+    to ``first_link``.
     """
     state = State(*arrays)
     round_index = state.status[0].first_round + offset
@@ -564,7 +602,10 @@ def enroll(arrays, ranks, offset, step, cohort, ports, port_counts, first_link):
 
 @kernel
 def withdraw(arrays, rank, first_offset):
-    """Remove a crashed worker from the rounds that it has not ended. Steps still wait for the messages that it has sent."""
+    """Remove a crashed worker from the rounds that it has not ended.
+
+    Steps still wait for the messages that it has sent.
+    """
     state = State(*arrays)
     state.status[0].can_log |= first_offset == 0
     for offset in range(first_offset, len(state.rounds)):
@@ -579,7 +620,9 @@ def withdraw(arrays, rank, first_offset):
 
 @kernel
 def disconnect(arrays, ranks, first_offset, stop_offset):
-    """Cancel the messages that a fault has cut off from or to some workers, in a range of rounds."""
+    """Cancel the messages that a fault has cut off from or to some workers, in a
+    range of rounds.
+    """
     state = State(*arrays)
     for offset in range(first_offset, stop_offset):
         for step in range(state.steps.shape[1]):
@@ -589,7 +632,9 @@ def disconnect(arrays, ranks, first_offset, stop_offset):
 
 @subroutine
 def _close_ports(state, offset, step, worker):
-    """Close the ports between a worker and its unreachable neighbors, where just one of the two has reached the step."""
+    """Close the ports between a worker and its unreachable neighbors, where just one of the two
+    has reached the step.
+    """
     seat = state.seats[offset, step, worker.rank]
     for port_index in range(worker.first_port, worker.first_port + seat.n_ports):
         port = state.ports[offset, step, port_index]
@@ -604,7 +649,9 @@ def _close_ports(state, offset, step, worker):
 
 @kernel
 def merge_components(labels, sides, source, target):
-    """Turn ``labels`` from each worker's rank into the lowest rank that it is linked to within its side (union-find)."""
+    """Turn ``labels`` from each worker's rank into the lowest rank that it is linked to within
+    its side (union-find).
+    """
     for link in range(len(source)):
         if sides[source[link]] == sides[target[link]]:
             first = _root(labels, source[link])

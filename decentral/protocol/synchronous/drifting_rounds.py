@@ -1,18 +1,22 @@
 """Synchronous gossip without a barrier, simulated message by message.
 
-This is needed if messages of different rounds can compete for a NIC, or if crashes and partitions change who waits for whom.
+This is needed if messages of different rounds can compete for a NIC, or if crashes and partitions
+change who waits for whom.
 
-The workers that can reach each other do a round as one *cohort*, which is formed when the first of them begins that round.
-Cohorts that are cut off from each other advance at their own pace. The trace records round after round, so the events of a
-worker that runs ahead are held back until all earlier rounds are complete.
+The workers that can reach each other do a round as one *cohort*, which is formed when the first of
+them begins that round. Cohorts that are cut off from each other advance at their own pace. The
+trace records round after round, so the events of a worker that runs ahead are held back until all
+earlier rounds are complete.
 
-The compiled loop in ``drifting_events`` moves the workers and messages. This module does what that loop requests: it forms
-cohorts, applies faults, supplies random numbers and memory, and logs finished rounds.
+The compiled loop in ``drifting_events`` moves the workers and messages. This module does what that
+loop requests: it forms cohorts, applies faults, supplies random numbers and memory, and logs
+finished rounds.
 
-An *open round* is not logged completely yet. Its offset is its position among the open rounds and in the loop's arrays, so offset
-0 is the oldest, whose index in the trace is ``self.round_index``. A cohort's *number* counts only the rounds of its own workers,
-and selects its mixing steps. In each step, a worker has a seat and its ports (see ``drifting_events``). Seats are indexed by
-``[offset, step, worker]``.
+An *open round* is not logged completely yet. Its offset is its position among the open rounds and
+in the loop's arrays, so offset 0 is the oldest, whose index in the trace is ``self.round_index``. A
+cohort's *number* counts only the rounds of its own workers, and selects its mixing steps. In each
+step, a worker has a seat and its ports (see ``drifting_events``). Seats are indexed
+by ``[offset, step, worker]``.
 """
 
 from __future__ import annotations
@@ -42,7 +46,10 @@ from decentral.trace.ops import ABANDON, COPY, GRADIENT, GRADIENT_COMMIT, MIX, O
 
 @dataclass(frozen=True)
 class _Cohort:
-    """Workers that do a round together. ``number`` counts their rounds, and so selects their mixing steps."""
+    """Workers that do a round together.
+
+    ``number`` counts their rounds, and so selects their mixing steps.
+    """
 
     number: int
     steps: list[Wiring]
@@ -80,15 +87,20 @@ class DriftingRoundsRun(RoundsRun):
         # A heap of (time_ns, phase within the instant, serial number, action).
         self._faults: list[tuple[int, int, int, Callable[[], None]]] = []
         self._serial = itertools.count()
-        self._components: np.ndarray | None = None  # each worker's connected component, or None if outdated
+        # each worker's connected component, or None if outdated
+        self._components: np.ndarray | None = None
         self._next_cohort_number = np.zeros(self.n, np.int64)  # by worker
-        self._first_free_round = self._workers["free_from"]  # from which a worker can join another cohort
+        # from which a worker can join another cohort
+        self._first_free_round = self._workers["free_from"]
 
-        self._open_rounds: deque[list[_Cohort]] = deque()  # The first has the index ``self.round_index``.
+        # The first has the index ``self.round_index``.
+        self._open_rounds: deque[list[_Cohort]] = deque()
         self._logged_ns = 0  # No further event is logged before this time.
 
     def rounds(self) -> Iterator[int]:
-        """Log rounds until the horizon or the final round, yielding the time before which the log is complete."""
+        """Log rounds until the horizon or the final round, yielding the time before which the
+        log is complete.
+        """
         self._start_workers_and_faults()
         while (next_event_ns := self._advance()) <= self.horizon_ns:
             while self._log_oldest_round():
@@ -109,10 +121,13 @@ class DriftingRoundsRun(RoundsRun):
             self._schedule(until_ns, COMPUTE, self._apply_partitions)
 
     def _end_at_horizon(self, next_event_ns: int) -> None:
-        """Log the round that the horizon interrupts, and ask for a later horizon if the run must complete it."""
+        """Log the round that the horizon interrupts, and ask for a later horizon if the run
+        must complete it.
+        """
         self._log_oldest_round()
-        # A run includes the communication after its last gradient. If surplus gradients were logged instead
-        # (gradients_left < 0), the trace is cut before them, and so before that communication.
+        # A run includes the communication after its last gradient. If surplus gradients were logged
+        # instead (gradients_left < 0), the trace is cut before them, and so before
+        # that communication.
         ends_with_last_gradient = self.gradients_left == 0
         next_event_can_occur = next_event_ns < LONGEST_NS  # No horizon is later than this limit.
         if ends_with_last_gradient and next_event_can_occur:
@@ -123,10 +138,13 @@ class DriftingRoundsRun(RoundsRun):
         return int(self._status["now_ns"])
 
     def _advance(self) -> int:
-        """Simulate until the oldest round can be logged further and return that time, or the next time after the horizon."""
+        """Simulate until the oldest round can be logged further and return that time, or the
+        next time after the horizon.
+        """
         traffic = self._traffic
         while True:
-            fault_ns, fault_phase, _, _ = self._faults[0]  # The next change of membership is always queued.
+            # The next change of membership is always queued.
+            fault_ns, fault_phase, _, _ = self._faults[0]
             request, time_or_rank = events.advance(
                 tuple(self._state),
                 tuple(traffic.network),
@@ -158,7 +176,7 @@ class DriftingRoundsRun(RoundsRun):
         held = self._state.held
         self._state = self._state._replace(held=enlarged(held, 2 * held.shape[1], axis=1))
 
-    # -- cohorts ----------------------------------------------------------------------------------------------------------
+    # -- cohorts -----------------------------------------------------------------------------------
 
     def _form_cohort(self, rank: int) -> None:
         """Give a new round to all workers that are connected to one worker."""
@@ -172,7 +190,8 @@ class DriftingRoundsRun(RoundsRun):
         first_free_offset = int(self._first_free_round[members].max()) - self.round_index
         offset = self._offset_for_cohort(first_free_offset)
         self._open_rounds[offset].append(_Cohort(cohort_number, steps))
-        if steps[0].plan.links not in self._traffic.first_link:  # The network does not have these links yet.
+        if steps[0].plan.links not in self._traffic.first_link:
+            # The network does not have these links yet.
             cohorts = itertools.chain.from_iterable(self._open_rounds)
             self._traffic.use_links(
                 [step.plan.links for cohort in cohorts for step in cohort.steps], self._state
@@ -180,7 +199,9 @@ class DriftingRoundsRun(RoundsRun):
         self._enroll(members, offset, position=len(self._open_rounds[offset]) - 1)
 
     def _offset_for_cohort(self, first_offset: int) -> int:
-        """Return the newest round if it can take another cohort, which saves the executor a mixing step, or else a new one."""
+        """Return the newest round if it can take another cohort, which saves the executor a
+        mixing step, or else a new one.
+        """
         offset = len(self._open_rounds) - 1
         if offset >= max(first_offset, 0) and self._state.rounds["logged_steps"][offset] == 0:
             return offset
@@ -214,10 +235,12 @@ class DriftingRoundsRun(RoundsRun):
         if self._steps.links is None:  # Any two workers can form a random pair.
             return sides
         labels = np.arange(self.n)
-        events.merge_components(labels, sides, self._steps.links.table.source, self._steps.links.table.target)
+        events.merge_components(
+            labels, sides, self._steps.links.table.source, self._steps.links.table.target
+        )
         return labels
 
-    # -- faults -----------------------------------------------------------------------------------------------------------
+    # -- faults ------------------------------------------------------------------------------------
 
     def _schedule(self, time_ns: int, phase: int, action: Callable[[], None]) -> None:
         heapq.heappush(self._faults, (time_ns, phase, next(self._serial), action))
@@ -272,14 +295,18 @@ class DriftingRoundsRun(RoundsRun):
             return
         slowest_rank = min(self._neighbors(rank), key=self._current_round, default=rank)
         slowest = self._workers[slowest_rank]
-        if slowest.round_index == NONE:  # There is no cohort to join, so the event loop will request one.
+        if slowest.round_index == NONE:
+            # There is no cohort to join, so the event loop will request one.
             return
         first_unbegun_round = slowest.round_index + (1 if slowest.has_begun else 0)
         first_offset = max(first_unbegun_round, self._first_free_round[rank]) - self.round_index
-        # The neighbor's seat in step 0 of each round tells whether it takes part, and in which cohort.
+        # The neighbor's seat in step 0 of each round tells whether it takes part, and
+        # in which cohort.
         neighbor_seats = self._state.seats[first_offset:, 0, slowest.rank]
         for later in np.flatnonzero(neighbor_seats["is_member"]):
-            self._enroll(np.array([rank]), first_offset + later, int(neighbor_seats["cohort"][later]))
+            self._enroll(
+                np.array([rank]), first_offset + later, int(neighbor_seats["cohort"][later])
+            )
 
     def _neighbors(self, rank: int) -> list[int]:
         """Return the workers that one worker can reach and mixes with in some step."""
@@ -287,11 +314,13 @@ class DriftingRoundsRun(RoundsRun):
             candidates = np.delete(np.arange(self.n), rank)
         else:
             table = self._steps.links.table
-            candidates = np.union1d(table.source[table.target == rank], table.target[table.source == rank])
+            candidates = np.union1d(
+                table.source[table.target == rank], table.target[table.source == rank]
+            )
         reachable = self.reachable(rank, candidates, self._now_ns).tolist()
         return [other for other in reachable if self._workers["is_up"][other]]
 
-    # -- the trace --------------------------------------------------------------------------------------------------------
+    # -- the trace ---------------------------------------------------------------------------------
 
     def _current_round(self, rank: int) -> int:
         """Return the index of the round to which a worker's present state belongs."""
@@ -321,21 +350,24 @@ class DriftingRoundsRun(RoundsRun):
         counts[offset] += 1
 
     def _log_oldest_round(self) -> bool:
-        """Log what has happened so far in the oldest round, and return whether that round has ended.
+        """Log what has happened so far in the oldest round, and return whether that
+        round has ended.
 
-        ``_logged_ns`` is the earliest time at which further events may be logged, which keeps rounds in
-        order.
+        ``_logged_ns`` is the earliest time at which further events may be logged, which keeps
+        rounds in order.
         """
         state = self._state
         oldest = state.rounds[0]
-        commits = self._log_events_before_mixing()  # Overlapped gradients are applied after the mixing.
+        # Overlapped gradients are applied after the mixing.
+        commits = self._log_events_before_mixing()
         if not self._open_rounds:
             return False
         for step_index in range(oldest["logged_steps"], self._mixings_per_round):
             if state.steps["unfinished"][0, step_index]:  # Some workers have yet to end this step.
                 return False
             if step_index == 0 and not self.overlap:
-                # Local steps are logged from _logged_ns + 1 on, and the mixing must not precede them.
+                # Local steps are logged from _logged_ns + 1 on, and the mixing must
+                # not precede them.
                 self._logged_ns += 1
             self._logged_ns = max(self._now_ns, self._logged_ns)
             self._log_mixing(step_index)
@@ -352,14 +384,17 @@ class DriftingRoundsRun(RoundsRun):
         return True
 
     def _log_events_before_mixing(self) -> np.ndarray:
-        """Log the oldest round's held events, but keep and return the commits of overlapped gradients."""
+        """Log the oldest round's held events, but keep and return the commits of
+        overlapped gradients.
+        """
         oldest = self._state.rounds[0]
         held = self._state.held[0, : oldest["n_held"]]
         if self.overlap:
             is_commit = held["op"] == events.OPS.index(GRADIENT_COMMIT)
             self._log_events(held[~is_commit])
             commits = held[is_commit]
-            held[: len(commits)] = commits  # This view writes them to the front of the round's buffer.
+            # This view writes them to the front of the round's buffer.
+            held[: len(commits)] = commits
         else:
             self._log_events(held)
             commits = held[:0]  # empty
@@ -382,7 +417,8 @@ class DriftingRoundsRun(RoundsRun):
                 batch["worker"],
                 batch["second"] if len(op.operands) > 1 else None,
                 duration_ns=batch["duration_ns"],
-                # As in a vectorized round, gradients with a lag follow the previous mixing step by one nanosecond.
+                # As in a vectorized round, gradients with a lag follow the previous mixing step
+                # by one nanosecond.
                 earliest_ns=self._logged_ns + is_local_step,
             )
             if is_local_step:
@@ -395,14 +431,18 @@ class DriftingRoundsRun(RoundsRun):
         duration_ns = int(self._state.steps["longest_transit_ns"][0, step_index])
         is_delivered = ports["is_open"] & ports["has_arrived"] & ~ports["is_lost"]
         step_of_cohort = [cohort.steps[step_index] for cohort in self._open_rounds[0]]
-        # The cohorts in which some worker has sent. Those that use the same mixing matrix are handled together.
+        # The cohorts in which some worker has sent. Those that use the same mixing matrix are
+        # handled together.
         active_cohorts = np.flatnonzero(np.bincount(seats["cohort"][seats["has_sent"]]))
-        outcomes = []  # (plan, masks of the sent and the arrived messages, mask of the workers) of each distinct step
+        # (plan, masks of the sent and the arrived messages, mask of the workers) of
+        # each distinct step
+        outcomes = []
         distinct_steps = dict.fromkeys(step_of_cohort[position] for position in active_cohorts)
         for step in distinct_steps:
             cohort_uses_step = np.array([other is step for other in step_of_cohort])
             members = seats["has_sent"] & cohort_uses_step[seats["cohort"]]
-            # This mask has one entry per message of the step, and excludes those of other cohorts' workers.
+            # This mask has one entry per message of the step, and excludes those of other
+            # cohorts' workers.
             sent = ports["was_sent"][step.sending_ports] & members[step.plan.matrix.source]
             arrived = sent & is_delivered[step.sending_ports]
             if self._steps.paired:  # Each pair is an event of its own.
@@ -421,4 +461,5 @@ class DriftingRoundsRun(RoundsRun):
             tables = [plan.matrix.table(*masks) for plan, *masks in outcomes]
             joined_columns = map(np.concatenate, zip(*tables, strict=True))
             table_index = self.log.add_table(*joined_columns)
-        self.log.add(MIX, self._logged_ns, 0, table_index, duration_ns=duration_ns)  # Worker 0 is nominal.
+        # Worker 0 is nominal.
+        self.log.add(MIX, self._logged_ns, 0, table_index, duration_ns=duration_ns)

@@ -1,7 +1,9 @@
-"""The links and messages of synchronous gossip without a barrier, laid out as arrays for the compiled event loop.
+"""The links and messages of synchronous gossip without a barrier, laid out as arrays for the
+compiled event loop.
 
-The mixing steps either repeat the *cycle* of a schedule, or pair the workers at random, in which case the cycle is empty. A *link
-set* holds the links of a whole schedule, or those of one step of random pairs.
+The mixing steps either repeat the *cycle* of a schedule, or pair the workers at random, in which
+case the cycle is empty. A *link set* holds the links of a whole schedule, or those of one step
+of random pairs.
 """
 
 from __future__ import annotations
@@ -35,7 +37,9 @@ class Wiring:
 
 
 def _port_owners(plan: MixingStep) -> np.ndarray:
-    """Return the sender and the receiver of the first message, then those of the second, and so on."""
+    """Return the sender and the receiver of the first message, then those of the
+    second, and so on.
+    """
     return np.stack([plan.matrix.source, plan.matrix.target], axis=1).ravel()
 
 
@@ -83,10 +87,12 @@ class Traffic:
 
     def _wire(self, plan: MixingStep) -> Wiring:
         """Create the two ports of each message of a step, and connect them to each other."""
-        owners = _port_owners(plan)  # Entries 2k and 2k + 1 are the sender and the receiver of message k.
+        # Entries 2k and 2k + 1 are the sender and the receiver of message k.
+        owners = _port_owners(plan)
         n_used = np.bincount(owners, minlength=self._n)
-        # Each worker has a block of port_counts[worker] ports, and this step may use only the first ones. A
-        # port's index is thus its position when sorted by worker, plus the unused ports of all lower ranks.
+        # Each worker has a block of port_counts[worker] ports, and this step may use only the first
+        # ones. A port's index is thus its position when sorted by worker, plus the unused ports of
+        # all lower ranks.
         n_unused = self.port_counts - n_used
         gaps_before_worker = np.cumsum(n_unused) - n_unused
         sorted_position = np.empty(len(owners), np.int64)
@@ -97,7 +103,8 @@ class Traffic:
         ports = np.zeros(self.port_counts.sum(), events.PORT)
         ports["peer"][port_indices] = owners[opposite]
         ports["peer_port"][port_indices] = port_indices[opposite]
-        ports["link"][port_indices] = plan.rows.repeat(2)  # the index of the message's link in its link set
+        # the index of the message's link in its link set
+        ports["link"][port_indices] = plan.rows.repeat(2)
         ports["is_outgoing"][sending_ports] = True
         return Wiring(plan, ports, n_used, sending_ports)
 
@@ -107,7 +114,9 @@ class Traffic:
             self._draw(link_set, self.links[self._slice_of(link_set)])
 
     def _draw(self, link_set: MixingLinks, links: np.ndarray) -> None:
-        """Fill the ring buffers in the records ``links`` with the sizes and losses of their next messages."""
+        """Fill the ring buffers in the records ``links`` with the sizes and losses of
+        their next messages.
+        """
         if not link_set.is_random:
             links["sizes_bytes"] = link_set.table.message_bytes[:, None]
             links["n_drawn"] = np.iinfo(np.int64).max  # Constant values never run out.
@@ -125,13 +134,19 @@ class Traffic:
             links["n_drawn"][unfilled] += 1
 
     def make_room(self, state: events.State) -> events.State:
-        """Double the number of messages that can be in flight, and return the state with room for their arrivals."""
+        """Double the number of messages that can be in flight, and return the state with room
+        for their arrivals.
+        """
         before = len(self.messages)
         added = max(before, self._n)
         self.messages = enlarged(self.messages, before + added)
-        self.network = self.network._replace(messages=enlarged(self.network.messages, before + added))
+        self.network = self.network._replace(
+            messages=enlarged(self.network.messages, before + added)
+        )
         status = state.status[0]
-        self.messages["next_free"][before:] = np.append(before + np.arange(1, added), status.first_free)
+        self.messages["next_free"][before:] = np.append(
+            before + np.arange(1, added), status.first_free
+        )
         status.first_free = before
         status.n_free += added
         return state._replace(
@@ -140,8 +155,11 @@ class Traffic:
         )
 
     def use_links(self, link_sets: list[MixingLinks], state: events.State) -> None:
-        """Switch to the given sets of links and those that still transmit, and update the links' indices in ``state``."""
-        new_indices = np.zeros(len(self.links), np.int64)  # maps the old index of a link to its new one
+        """Switch to the given sets of links and those that still transmit, and update the links'
+        indices in ``state``.
+        """
+        # maps the old index of a link to its new one
+        new_indices = np.zeros(len(self.links), np.int64)
         records: dict[MixingLinks, np.ndarray] = {}
         first_link = {}
         n_links = 0
@@ -160,7 +178,9 @@ class Traffic:
             self.messages["link"] = new_indices[self.messages["link"]]
         self.first_link = first_link
         # Joining the records as raw bytes keeps their exact memory layout.
-        self.links = np.concatenate([part.view(np.uint8) for part in records.values()]).view(events.LINK)
+        self.links = np.concatenate([part.view(np.uint8) for part in records.values()]).view(
+            events.LINK
+        )
         self._rebuild_network(state.status[0].now_ns)
 
     def _sets_in_use(self, link_sets: list[MixingLinks]) -> list[MixingLinks]:
@@ -186,13 +206,21 @@ class Traffic:
         return links
 
     def _rebuild_network(self, now_ns: int) -> None:
-        """Move the transmissions to a network in which all links between the same two workers are one flow."""
-        keys = [link_set.table.source * self._n + link_set.table.target for link_set in self.first_link]
+        """Move the transmissions to a network in which all links between the same two
+        workers are one flow.
+        """
+        keys = [
+            link_set.table.source * self._n + link_set.table.target for link_set in self.first_link
+        ]
         pairs, self.links["flow"] = np.unique(np.concatenate(keys), return_inverse=True)
         source, target = np.divmod(pairs, self._n)
-        table = LinkTable.between(self._link_model, source, target, self._steps.message_bytes, self._seed)
+        table = LinkTable.between(
+            self._link_model, source, target, self._steps.message_bytes, self._seed
+        )
         network = network_of(table.resources, table.capacity_bytes_per_s)
         network = network._replace(messages=enlarged(network.messages, len(self.messages)))
         if self.messages["is_transmitting"].any():
-            events.move_transmissions(tuple(self.network), tuple(network), self.links, self.messages, now_ns)
+            events.move_transmissions(
+                tuple(self.network), tuple(network), self.links, self.messages, now_ns
+            )
         self.network = network

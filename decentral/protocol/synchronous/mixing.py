@@ -1,9 +1,10 @@
-"""Mixing steps of synchronous rounds: which messages are sent, how long they take and which of them arrive.
+"""Mixing steps of synchronous rounds: which messages are sent, how long they take and
+which of them arrive.
 
-Links are given by their indices in a link table, and ``step.rows`` holds the link of each message of a step. A
-*network cut* k is a network partition between the ranks below k and the others. If an algorithm may skip messages, the
-mask ``senders`` marks the workers that send a payload, and the others send empty messages. Otherwise it is
-None.
+Links are given by their indices in a link table, and ``step.rows`` holds the link of each message
+of a step. A *network cut* k is a network partition between the ranks below k and the others. If an
+algorithm may skip messages, the mask ``senders`` marks the workers that send a payload, and the
+others send empty messages. Otherwise it is None.
 """
 
 from __future__ import annotations
@@ -33,24 +34,30 @@ from decentral.trace.groups import LOST
 from decentral.trace.ops import EXCHANGE, HOP, MIX
 
 _MOST_COMPETING_PAIRS = 50_000
-"""The number of pairs of messages that share a NIC above which a warning about slow simulation is issued.
+"""The number of pairs of messages that share a NIC above which a warning about slow
+simulation is issued.
 
-If the messages start or end at different times, simulating one such mixing step takes more than about a second.
+If the messages start or end at different times, simulating one such mixing step takes more
+than about a second.
 """
 _MOST_COMPETITORS = 16
-"""The number of competitors per message up to which a graph counts as sparse, so that its size alone gives no warning."""
+"""The number of competitors per message up to which a graph counts as sparse, so that its size
+alone gives no warning.
+"""
 
 
 class Mixing(NamedTuple):
-    """The messages and weights of one mixing step, in which each worker takes a weighted average with its neighbors.
+    """The messages and weights of one mixing step, in which each worker takes a weighted average
+    with its neighbors.
 
     Attributes:
         target: The receiver of each message, shape ``(messages,)``.
         source: The sender of each message.
         weight: The weight of each message at its receiver.
-        own: The weight that each worker gives to its own value (the diagonal of the mixing matrix), shape ``(n,)``.
-        push_sum: Whether the weight of a lost message is added to the sender's own weight, as push-sum requires. Otherwise it is
-            added to the receiver's own weight.
+        own: The weight that each worker gives to its own value (the diagonal of the mixing
+            matrix), shape ``(n,)``.
+        push_sum: Whether the weight of a lost message is added to the sender's own weight, as
+            push-sum requires. Otherwise it is added to the receiver's own weight.
     """
 
     target: np.ndarray
@@ -61,9 +68,11 @@ class Mixing(NamedTuple):
 
     @classmethod
     def of(cls, schedule: Schedule, k: int, *, paired: bool = False) -> Mixing:
-        """Create the messages and weights of a mixing step from the k-th mixing matrix of a schedule.
+        """Create the messages and weights of a mixing step from the k-th mixing
+        matrix of a schedule.
 
-        With ``paired``, the messages are ordered so that the one from i to j is directly followed by the one from j to i.
+        With ``paired``, the messages are ordered so that the one from i to j is directly followed
+        by the one from j to i.
         """
         entries = schedule.rounds[k].tocoo()
         target = entries.row.astype(np.int64)
@@ -81,8 +90,12 @@ class Mixing(NamedTuple):
             push_sum,
         )
 
-    def table(self, sent: np.ndarray, arrived: np.ndarray, members: np.ndarray) -> tuple[np.ndarray, ...]:
-        """Return the entries ``(receiver, sender, weight)``, given masks of the messages and workers."""
+    def table(
+        self, sent: np.ndarray, arrived: np.ndarray, members: np.ndarray
+    ) -> tuple[np.ndarray, ...]:
+        """Return the entries ``(receiver, sender, weight)``, given masks of the
+        messages and workers.
+        """
         diagonal = self.own.copy()
         present = np.flatnonzero(members)
         keeps_lost_weight = self.source if self.push_sum else self.target
@@ -99,7 +112,9 @@ class Mixing(NamedTuple):
 def shuffled(seed: int, n: int, purpose: Purpose, number: int) -> np.ndarray:
     """Return the permutation of n ranks with the index ``number`` in the stream ``purpose``."""
     workers = np.arange(n)
-    drawn = uniform_runs(seed, int(purpose), workers, workers, np.full(n, number), np.ones(n, np.int64))
+    drawn = uniform_runs(
+        seed, int(purpose), workers, workers, np.full(n, number), np.ones(n, np.int64)
+    )
     return np.argsort(drawn, kind="stable")
 
 
@@ -113,17 +128,21 @@ def random_pairs(seed: int, n: int, number: int) -> np.ndarray:
 class MixingLinks:
     """The links of mixing steps, with their random jitter and losses.
 
-    Each link numbers its messages from ``first_message``, and the number selects a message's random draws.
+    Each link numbers its messages from ``first_message``, and the number selects a
+    message's random draws.
     """
 
-    def __init__(self, table: LinkTable, cluster: Cluster, seed: int, first_message: int = 0) -> None:
+    def __init__(
+        self, table: LinkTable, cluster: Cluster, seed: int, first_message: int = 0
+    ) -> None:
         self.table = table
         self._cluster = cluster
         self._seed = seed
         self._lossy = cluster.faults.mean_loss > 0
         self._jittery = cluster.links.jitter != "none"
         self.is_random = self._lossy or self._jittery
-        self._messages = np.full(len(table), first_message)  # the number of each link's next message
+        # the number of each link's next message
+        self._messages = np.full(len(table), first_message)
         self._in_burst = np.zeros(len(table), bool)  # whether each link is in a burst of losses
         # A cache of the latest step: the links that it used, and its duration.
         self._last_links = np.empty(0, np.int64)
@@ -132,9 +151,11 @@ class MixingLinks:
     def send(
         self, links: np.ndarray, members: np.ndarray, cuts: list[int]
     ) -> tuple[int, np.ndarray, np.ndarray]:
-        """Send one message on each link at once, and return the nanoseconds taken and masks of the sent and the arrived ones.
+        """Send one message on each link at once, and return the nanoseconds taken and masks of the
+        sent and the arrived ones.
 
-        Links outside the mask ``members`` or across ``cuts`` are skipped. A lost message takes as long as one that arrives.
+        Links outside the mask ``members`` or across ``cuts`` are skipped. A lost message takes as
+        long as one that arrives.
         """
         source = self.table.source[links]
         target = self.table.target[links]
@@ -148,17 +169,23 @@ class MixingLinks:
         return duration_ns, sent, arrived
 
     def draw_deliveries(self, links: np.ndarray) -> np.ndarray:
-        """Return whether the next message on each link arrives, and advance the links' random streams."""
+        """Return whether the next message on each link arrives, and advance the
+        links' random streams.
+        """
         lost = np.zeros(len(links), bool)
         if self._lossy:
             lost, self._in_burst[links] = self._cluster.faults.step_losses(
-                self._uniforms(Purpose.LOSS, links), self._messages[links] == 0, self._in_burst[links]
+                self._uniforms(Purpose.LOSS, links),
+                self._messages[links] == 0,
+                self._in_burst[links],
             )
         self._messages[links] += 1
         return ~lost
 
     def sizes_bytes(self, links: np.ndarray) -> np.ndarray:
-        """Return the size of the next message on each link of finite capacity, scaled by its jitter."""
+        """Return the size of the next message on each link of finite capacity,
+        scaled by its jitter.
+        """
         sizes_bytes = self.table.message_bytes[links]
         if self._jittery:
             mean_ns = self.table.transmission_ns[links]
@@ -167,21 +194,28 @@ class MixingLinks:
         return sizes_bytes
 
     def uncontended_ns(self, links: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Return how long the next message on each link takes to be transmitted and to arrive without competition."""
+        """Return how long the next message on each link takes to be transmitted and to arrive
+        without competition.
+        """
         transmission_ns = self.table.transmission_ns[links]
         latency_ns = self.table.latency_ns[links]
         if self._jittery:
-            transmission_ns *= self._cluster.links.jitter_factor(self._uniforms(Purpose.LINK_JITTER, links))
+            transmission_ns *= self._cluster.links.jitter_factor(
+                self._uniforms(Purpose.LINK_JITTER, links)
+            )
         transmission_ns = np.rint(np.minimum(transmission_ns, LONGEST_NS)).astype(np.int64)
         return transmission_ns, _later_ns(transmission_ns, latency_ns)
 
     def _uniforms(self, purpose: Purpose, links: np.ndarray) -> np.ndarray:
         """Return the random numbers of each link's next message, shape ``(2, links)``."""
-        # Each link has one random stream per purpose. Its message k uses the positions 4 k and 4 k + 1 of that stream.
+        # Each link has one random stream per purpose. Its message k uses the positions 4 k and 4
+        # k + 1 of that stream.
         source = self.table.source[links]
         target = self.table.target[links]
         first = 4 * self._messages[links]
-        draws = uniform_runs(self._seed, int(purpose), source, target, first, np.full(len(links), 2))
+        draws = uniform_runs(
+            self._seed, int(purpose), source, target, first, np.full(len(links), 2)
+        )
         return draws.reshape(-1, 2).T
 
     def _duration_ns(self, links: np.ndarray) -> int:
@@ -189,9 +223,12 @@ class MixingLinks:
         table = self.table
         if self._jittery:
             factors = self._cluster.links.jitter_factor(self._uniforms(Purpose.LINK_JITTER, links))
-            finish_ns = finish_times_ns(table, links, size_bytes=table.message_bytes[links] * factors)
+            finish_ns = finish_times_ns(
+                table, links, size_bytes=table.message_bytes[links] * factors
+            )
             return min(int((finish_ns + table.latency_ns[links]).max(initial=0)), LONGEST_NS)
-        # Consecutive steps use the same links until a worker crashes or recovers, or a partition changes.
+        # Consecutive steps use the same links until a worker crashes or recovers, or a
+        # partition changes.
         if not np.array_equal(links, self._last_links):
             self._last_links = links
             self._last_ns = round(min(step_ns(table, links), LONGEST_NS))
@@ -203,7 +240,8 @@ class MixingStep:
     """A mixing matrix, with the row in ``links.table`` that carries each of its messages.
 
     Attributes:
-        complete_table: The index in the event log of the weights that apply if every message arrives, once they are stored.
+        complete_table: The index in the event log of the weights that apply if every message
+            arrives, once they are stored.
         fault_free: The cached result of ``links.send`` without faults and randomness.
     """
 
@@ -216,7 +254,9 @@ class MixingStep:
     def ends_ns(
         self, ready_ns: np.ndarray, transmission_ns: np.ndarray, transit_ns: np.ndarray
     ) -> np.ndarray:
-        """Return when each worker has transmitted and received its messages, if it sends at ``ready_ns``."""
+        """Return when each worker has transmitted and received its messages, if it sends
+        at ``ready_ns``.
+        """
         sent_ns = ready_ns[self.matrix.source]
         ends_ns = ready_ns.copy()
         np.maximum.at(ends_ns, self.matrix.source, _later_ns(sent_ns, transmission_ns))
@@ -231,12 +271,18 @@ class MixingStep:
         ready_ns = np.zeros(len(self.matrix.own), np.int64)
         return not np.ptp(self.ends_ns(ready_ns, transmission_ns, transit_ns))
 
-    def add_table(self, log: RoundLog, sent: np.ndarray, arrived: np.ndarray, members: np.ndarray) -> int:
-        """Store the weights of this step in the log, given masks of its messages and workers, and return their index."""
+    def add_table(
+        self, log: RoundLog, sent: np.ndarray, arrived: np.ndarray, members: np.ndarray
+    ) -> int:
+        """Store the weights of this step in the log, given masks of its messages and workers,
+        and return their index.
+        """
         if not (members.all() and arrived.all()):
             return log.add_table(*self.matrix.table(sent, arrived, members))
         if self.complete_table is None:
-            self.complete_table = log.add_table(*self.matrix.table(sent, arrived, members), reusable=True)
+            self.complete_table = log.add_table(
+                *self.matrix.table(sent, arrived, members), reusable=True
+            )
         return self.complete_table
 
     def log_exchanges(
@@ -248,31 +294,45 @@ class MixingStep:
         duration_ns: int,
         recorded_ns: int,
     ) -> None:
-        """Log the pairwise exchanges in which both messages have arrived, given when each worker ended the step."""
+        """Log the pairwise exchanges in which both messages have arrived, given when each
+        worker ended the step.
+        """
         succeeded = arrived[::2] & arrived[1::2]
         first = self.matrix.source[::2][succeeded]
         second = self.matrix.target[::2][succeeded]
         end_ns = np.maximum(ends_ns[first], ends_ns[second])
-        log.add_many(EXCHANGE, end_ns, first, second, duration_ns=duration_ns, earliest_ns=recorded_ns)
-        if HOP in log.ops:  # The messages of a failed exchange change no state, but they count as traffic.
+        log.add_many(
+            EXCHANGE, end_ns, first, second, duration_ns=duration_ns, earliest_ns=recorded_ns
+        )
+        if HOP in log.ops:
+            # The messages of a failed exchange change no state, but they count as traffic.
             is_wasted = sent & ~succeeded.repeat(2)
             source = self.matrix.source[is_wasted]
             target = self.matrix.target[is_wasted]
             log.add_many(
-                HOP, ends_ns[source], source, target, duration_ns=duration_ns, earliest_ns=recorded_ns
+                HOP,
+                ends_ns[source],
+                source,
+                target,
+                duration_ns=duration_ns,
+                earliest_ns=recorded_ns,
             )
 
 
 class MixingSteps:
-    """The mixing steps of one run, which cycle through a schedule, or use new random pairs each time if it is None.
+    """The mixing steps of one run, which cycle through a schedule, or use new random pairs each
+    time if it is None.
 
     Attributes:
-        paired: Whether a step is logged as one ``exchange`` event per pair of workers, instead of one ``mix`` event for all.
+        paired: Whether a step is logged as one ``exchange`` event per pair of workers, instead of
+            one ``mix`` event for all.
         links: The links of all matrices of the schedule, or None for random pairs.
         cycle: The steps of the schedule. It is empty for random pairs.
     """
 
-    def __init__(self, environment: Environment, schedule: Schedule | None, paired: bool, seed: int) -> None:
+    def __init__(
+        self, environment: Environment, schedule: Schedule | None, paired: bool, seed: int
+    ) -> None:
         self.paired = paired
         self.links: MixingLinks | None = None
         self._cluster = cluster = environment.cluster_or_default
@@ -289,22 +349,29 @@ class MixingSteps:
         # Its key encodes (source, target) as one integer.
         keys = [matrix.source * n + matrix.target for matrix in matrices]
         link_keys = np.unique(np.concatenate(keys))
-        table = LinkTable.between(cluster.links, link_keys // n, link_keys % n, self.message_bytes, seed)
+        table = LinkTable.between(
+            cluster.links, link_keys // n, link_keys % n, self.message_bytes, seed
+        )
         self.links = MixingLinks(table, cluster, seed)
         for matrix, matrix_keys in zip(matrices, keys, strict=True):
             link_indices = np.searchsorted(link_keys, matrix_keys)
             self.cycle.append(MixingStep(matrix, self.links, link_indices))
 
     def __getitem__(self, number: int) -> MixingStep:
-        """Return the step with this number: one of the cycle, or new random pairs that average their values."""
+        """Return the step with this number: one of the cycle, or new random pairs that
+        average their values.
+        """
         if self.cycle:
             return self.cycle[number % len(self.cycle)]
         pairs = random_pairs(self._seed, self._n, number)
         source = pairs.ravel()
         target = pairs[:, ::-1].ravel()
-        diagonal = np.where(mask_of(source, self._n), 0.5, 1.0)  # A worker without a partner keeps its value.
+        # A worker without a partner keeps its value.
+        diagonal = np.where(mask_of(source, self._n), 0.5, 1.0)
         matrix = Mixing(target, source, np.full(len(source), 0.5), diagonal, push_sum=False)
-        table = LinkTable.between(self._cluster.links, source, target, self.message_bytes, self._seed)
+        table = LinkTable.between(
+            self._cluster.links, source, target, self.message_bytes, self._seed
+        )
         links = MixingLinks(table, self._cluster, self._seed, first_message=number)
         return MixingStep(matrix, links, np.arange(len(table)))
 
@@ -327,8 +394,12 @@ class MixingSteps:
             return all(step.keeps_lockstep for step in self.cycle)
         return has_identical_links(self._cluster.links) and self[0].keeps_lockstep
 
-    def with_barrier(self, run: SynchronousRun, number: int, members: np.ndarray, start_ns: int) -> int:
-        """Simulate and log a step that the workers ``members`` begin and end together, and return its end."""
+    def with_barrier(
+        self, run: SynchronousRun, number: int, members: np.ndarray, start_ns: int
+    ) -> int:
+        """Simulate and log a step that the workers ``members`` begin and end together,
+        and return its end.
+        """
         step = self[number]
         cuts = run.cuts(start_ns)
         is_member = mask_of(members, run.n)
@@ -343,17 +414,23 @@ class MixingSteps:
         return end_ns
 
     def without_barrier(self, run: SynchronousRun, number: int, ready_ns: np.ndarray) -> np.ndarray:
-        """Simulate and log a step of all workers whose messages cannot contend, and return when each worker ends it."""
+        """Simulate and log a step of all workers whose messages cannot contend, and return when
+        each worker ends it.
+        """
         step = self[number]
         transmission_ns, transit_ns = step.links.uncontended_ns(step.rows)
         ends_ns = step.ends_ns(ready_ns, transmission_ns, transit_ns)
         arrived = step.links.draw_deliveries(step.rows)
         sent = np.ones_like(arrived)
-        self._log(run.log, step, sent, arrived, run.outages.up, ends_ns, int(transit_ns.max(initial=0)))
+        self._log(
+            run.log, step, sent, arrived, run.outages.up, ends_ns, int(transit_ns.max(initial=0))
+        )
         return ends_ns
 
     def warn_if_expensive(self, cause: str, remedy: str) -> None:
-        """Warn if so many messages share NICs or lines that a step is slow to simulate when they do not all end together."""
+        """Warn if so many messages share NICs or lines that a step is slow to simulate when they
+        do not all end together.
+        """
         if not self.cycle:
             return
         step = max(self.cycle, key=lambda step: len(step.rows))
@@ -361,9 +438,10 @@ class MixingSteps:
         messages = np.bincount(shared[shared != NO_RESOURCE])
         if messages @ messages > max(_MOST_COMPETING_PAIRS, _MOST_COMPETITORS * len(step.rows)):
             warn(
-                f"rounds: each mixing step has {len(step.rows):,} messages that share NICs or lines, and {cause} every one "
-                "of them changes the rates of the others when it ends. One step can take seconds or minutes to simulate. "
-                f"For a faster run, {remedy} or use a sparser graph or schedule, such as mixing = 'matchings'."
+                f"rounds: each mixing step has {len(step.rows):,} messages that share NICs or "
+                f"lines, and {cause} every one of them changes the rates of the others when it "
+                "ends. One step can take seconds or minutes to simulate. For a faster run, "
+                f"{remedy} or use a sparser graph or schedule, such as mixing = 'matchings'."
             )
 
     def _log(
@@ -380,15 +458,18 @@ class MixingSteps:
         if self.paired:
             step.log_exchanges(log, sent, arrived, ends_ns, duration_ns, end_ns)
         else:
-            log.add(MIX, end_ns, 0, step.add_table(log, sent, arrived, members), duration_ns=duration_ns)
+            log.add(
+                MIX, end_ns, 0, step.add_table(log, sent, arrived, members), duration_ns=duration_ns
+            )
 
 
 def _check_no_bursts(cluster: Cluster) -> None:
     if cluster.faults.burst_start > 0:
         raise Conflict(
             "cluster.faults.burst_start",
-            "Bursts of losses cannot be combined with random pairs, because the pairs use new links in every round. "
-            "Set burst_start to 0, and use cluster.faults.loss for independent losses.",
+            "Bursts of losses cannot be combined with random pairs, because the pairs use new "
+            "links in every round. Set burst_start to 0, and use cluster.faults.loss for "
+            "independent losses.",
             got=cluster.faults.burst_start,
         )
 

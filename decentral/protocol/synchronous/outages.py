@@ -28,17 +28,25 @@ class Outages:
         self.up = np.ones(n, bool)
         self.up_workers = np.arange(n)
         self.crash_ns = np.full(n, NEVER)
-        self._changes: list[tuple[int, int, int, int]] = []  # a heap of (time, phase, worker, outage)
+        # a heap of (time, phase, worker, outage)
+        self._changes: list[tuple[int, int, int, int]] = []
         if faults.outage:
-            self._first, self._from_ns, self._until_ns = faults.outages(seed, n, horizon_s, at_end=True)
+            self._first, self._from_ns, self._until_ns = faults.outages(
+                seed, n, horizon_s, at_end=True
+            )
             for worker in np.flatnonzero(np.diff(self._first)).tolist():
                 self._schedule_crash(worker, int(self._first[worker]))
         self.next_change_ns = self._changes[0][0] if self._changes else NEVER
 
     def advance(
-        self, time_ns: int, on_crash: Callable[[int, int], None], on_recovery: Callable[[int, int], None]
+        self,
+        time_ns: int,
+        on_crash: Callable[[int, int], None],
+        on_recovery: Callable[[int, int], None],
     ) -> None:
-        """Apply the changes up to and including ``time_ns``, calling back with the worker and time."""
+        """Apply the changes up to and including ``time_ns``, calling back with the
+        worker and time.
+        """
         if time_ns < self.next_change_ns:
             return
         # The heap holds each worker's next crash or recovery, and its entries begin with the time.
@@ -47,7 +55,8 @@ class Outages:
             self.up[worker] = phase == RECOVERY
             if phase == CRASH:
                 heapq.heappush(
-                    self._changes, (int(self._until_ns[outage_index]), RECOVERY, worker, outage_index)
+                    self._changes,
+                    (int(self._until_ns[outage_index]), RECOVERY, worker, outage_index),
                 )
                 on_crash(worker, change_ns)
             else:

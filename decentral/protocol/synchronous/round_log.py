@@ -1,8 +1,9 @@
-"""The event log of synchronous protocols, which sorts events by time and cuts them into pieces of a trace.
+"""The event log of synchronous protocols, which sorts events by time and cuts them into
+pieces of a trace.
 
-Each event is a tuple of integers. Simultaneous events are sorted by their *phase* (compute, crash, recovery,
-sync), and except in the last phase then by worker. An event that is recorded later than it happened has the
-difference as its *lag*.
+Each event is a tuple of integers. Simultaneous events are sorted by their *phase* (compute, crash,
+recovery, sync), and except in the last phase then by worker. An event that is recorded later than
+it happened has the difference as its *lag*.
 """
 
 from __future__ import annotations
@@ -16,9 +17,11 @@ from decentral.trace.ops import Op
 from decentral.trace.trace import Trace
 
 COMPUTE, CRASH, RECOVERY, SYNC = range(4)
-"""The phases of one instant: gradients finish, workers crash, workers recover, and then the protocol acts.
+"""The phases of one instant: gradients finish, workers crash, workers recover, and then
+the protocol acts.
 
-Within the first three phases, events are ordered by worker. In ``SYNC`` they keep the order in which they were added.
+Within the first three phases, events are ordered by worker. In ``SYNC`` they keep the order in
+which they were added.
 """
 _TIME, _PRIORITY, _DURATION, _LAG, _OP, _OPERANDS = range(6)
 """Columns of the log. The operands take all columns from ``_OPERANDS`` on."""
@@ -27,7 +30,8 @@ _TIME, _PRIORITY, _DURATION, _LAG, _OP, _OPERANDS = range(6)
 class RoundLog:
     """A buffer that takes events in any order, and yields them sorted by time.
 
-    Only the last of ``ops`` may be a group event. ``piece_size`` counts events and the entries of their tables.
+    Only the last of ``ops`` may be a group event. ``piece_size`` counts events and the entries
+    of their tables.
     """
 
     def __init__(self, ops: tuple[Op, ...], n: int, piece_size: int) -> None:
@@ -39,8 +43,10 @@ class RoundLog:
         # The events so far, in arrays (from add_many) and lists (from add).
         self._chunks: list = [np.empty((0, _OPERANDS + len(self._operand_padding)), np.int64)]
         self._size = 0  # in the unit of piece_size
-        self._tables: dict[int, tuple[np.ndarray, ...]] = {}  # the columns of each table, by its index
-        self._single_use_sizes: dict[int, int] = {}  # the lengths of the tables that only one event uses
+        # the columns of each table, by its index
+        self._tables: dict[int, tuple[np.ndarray, ...]] = {}
+        # the lengths of the tables that only one event uses
+        self._single_use_sizes: dict[int, int] = {}
         self._next_table = 0
 
     @property
@@ -57,7 +63,10 @@ class RoundLog:
         phase: int = SYNC,
         earliest_ns: int = 0,
     ) -> None:
-        """Add an event. One before ``earliest_ns`` is recorded then, with the difference as its lag."""
+        """Add an event.
+
+        One before ``earliest_ns`` is recorded then, with the difference as its lag.
+        """
         priority = phase * self._n + (0 if phase == SYNC else operands[0])
         lag_ns = max(earliest_ns - time_ns, 0)
         event = (
@@ -88,8 +97,8 @@ class RoundLog:
     ) -> None:
         """Add an event for each worker, with an optional ``second`` operand, as in :meth:`add`.
 
-        Times of shape ``(steps, workers)`` add several events per worker. An event before ``earliest_ns``
-        is recorded at that time, with a lag.
+        Times of shape ``(steps, workers)`` add several events per worker. An event before
+        ``earliest_ns`` is recorded at that time, with a lag.
         """
         shape = time_ns.shape if isinstance(time_ns, np.ndarray) else workers.shape
         events = np.empty((*shape, _OPERANDS + len(self._operand_padding)), np.int64)
@@ -101,7 +110,8 @@ class RoundLog:
         events[..., _DURATION] = duration_ns
         events[..., _OP] = self._codes[op.name]
         events[..., _OPERANDS] = workers
-        events[..., _OPERANDS + 1 :] = -1 if second is None else second[:, None]  # -1 marks unused operands.
+        # -1 marks unused operands.
+        events[..., _OPERANDS + 1 :] = -1 if second is None else second[:, None]
         events = events.reshape(-1, events.shape[-1])
         self._chunks.append(events)
         self._size += len(events)
@@ -109,7 +119,8 @@ class RoundLog:
     def add_table(self, *columns: np.ndarray, reusable: bool = False) -> int:
         """Store a table and return its index. Unless ``reusable``, it is dropped after one event.
 
-        The columns are ``(worker, duration_ns)`` for a mean of gradients, and otherwise ``(receiver, sender, weight)``.
+        The columns are ``(worker, duration_ns)`` for a mean of gradients, and
+        otherwise ``(receiver, sender, weight)``.
         """
         number = self._next_table
         self._next_table += 1
@@ -120,7 +131,8 @@ class RoundLog:
         return number
 
     def pieces(self, before_ns: int, *, last: bool = False) -> Iterator[Trace]:
-        """Remove and yield full pieces of the events before ``before_ns``, and the rest too if ``last``.
+        """Remove and yield full pieces of the events before ``before_ns``, and the rest
+        too if ``last``.
 
         The caller must not add earlier events afterward.
         """
@@ -146,7 +158,9 @@ class RoundLog:
         return events.take(np.lexsort((events[:, _PRIORITY], events[:, _TIME])), axis=0)
 
     def _group_events(self, events: np.ndarray) -> tuple[np.ndarray, list[int]]:
-        """Return the positions of the group events in ``events``, and the indices of their tables."""
+        """Return the positions of the group events in ``events``, and the indices
+        of their tables.
+        """
         op = self.ops[-1]
         indices = np.flatnonzero((events[:, _OP] == len(self.ops) - 1) & op.is_group)
         return indices, events[indices, _OPERANDS + len(op.operands) - 1].tolist()
@@ -163,7 +177,9 @@ class RoundLog:
         operands = events[:, _OPERANDS:].astype(np.int32)
         group_events, table_numbers = self._group_events(events)
         # A piece numbers its tables from 0, in order of first use.
-        renumbered = {number: position for position, number in enumerate(dict.fromkeys(table_numbers))}
+        renumbered = {
+            number: position for position, number in enumerate(dict.fromkeys(table_numbers))
+        }
         table_operand = len(self.ops[-1].operands) - 1
         operands[group_events, table_operand] = [renumbered[number] for number in table_numbers]
         groups = self._groups([self._tables[number] for number in renumbered])
@@ -174,7 +190,14 @@ class RoundLog:
         codes = events[:, _OP].astype(np.uint8)
         lag_s = events[:, _LAG] / 1e9 if events[:, _LAG].any() else None
         return Trace(
-            time_s, codes, operands, self.ops, self._n, groups=groups, duration_s=duration_s, lag_s=lag_s
+            time_s,
+            codes,
+            operands,
+            self.ops,
+            self._n,
+            groups=groups,
+            duration_s=duration_s,
+            lag_s=lag_s,
         )
 
     def _groups(self, tables: list[tuple[np.ndarray, ...]]) -> Groups:

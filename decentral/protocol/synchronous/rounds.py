@@ -1,4 +1,6 @@
-"""Synchronous rounds: every worker computes some gradients, and then synchronizes with the others."""
+"""Synchronous rounds: every worker computes some gradients, and then synchronizes
+with the others.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,12 @@ from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.protocol.overlap import message_s
 from decentral.protocol.service import gradient_rate
-from decentral.protocol.synchronous.collectives import COLLECTIVES, JITTER_NEEDS, Collective, CollectiveKind
+from decentral.protocol.synchronous.collectives import (
+    COLLECTIVES,
+    JITTER_NEEDS,
+    Collective,
+    CollectiveKind,
+)
 from decentral.protocol.synchronous.drifting_rounds import DriftingRoundsRun
 from decentral.protocol.synchronous.mixing import MixingSteps
 from decentral.protocol.synchronous.rounds_run import RoundOptions, RoundsRun
@@ -52,90 +59,108 @@ def _averages(environment: Environment) -> bool:
 @checks_keywords
 @dataclass(frozen=True)
 class Rounds(ClusterProtocol):
-    """Synchronous rounds of local gradient steps and communication, as in DGD, D-PSGD, local SGD, DiLoCo and SGP.
+    """Synchronous rounds of local gradient steps and communication, as in DGD, D-PSGD, local
+    SGD, DiLoCo and SGP.
 
-    In each round, every worker computes some gradients and then communicates. The algorithm chooses one of these
-    communication patterns:
+    In each round, every worker computes some gradients and then communicates. The algorithm chooses
+    one of these communication patterns:
 
-    * ``mix``: each worker combines its neighbors' messages with the weights of the round's mixing matrix. The argument ``mixing``
-      selects the sequence of these matrices, which is called the *schedule*.
+    * ``mix``: each worker combines its neighbors' messages with the weights of the round's mixing
+      matrix. The argument ``mixing`` selects the sequence of these matrices, which is
+      called the *schedule*.
     * ``average``: an all-reduce computes the mean of all messages.
-    * ``exchange``: workers exchange messages in pairs, which the schedule determines. Each matrix of the schedule must link a
-      worker to at most one partner.
+    * ``exchange``: workers exchange messages in pairs, which the schedule determines. Each matrix
+      of the schedule must link a worker to at most one partner.
     * ``pairs``: workers exchange messages in random pairs.
 
-    Without faults, the iterates of each round do not depend on the timing, unless a schedule or the algorithm reads the
-    time. The mean over workers is conserved whenever the columns of the weights sum to 1. This holds for exchanges, for
-    averages of all workers, and for mixing with symmetric or push-sum weights.
+    Without faults, the iterates of each round do not depend on the timing, unless a schedule or the
+    algorithm reads the time. The mean over workers is conserved whenever the columns of the weights
+    sum to 1. This holds for exchanges, for averages of all workers, and for mixing with symmetric
+    or push-sum weights.
 
-    *Timing.* In a ``mix`` or an ``exchange``, a worker sends as soon as it has finished its gradients. It begins the next round
-    when its messages have been transmitted and those of its neighbors have arrived, as with ``isend`` and ``irecv``. Messages
-    share links and network interfaces (NICs) with max-min fairness, also across rounds (see
-    :class:`~decentral.cluster.LinkModel`). An ``average`` waits for all workers, and its duration is given by
-    :class:`~decentral.protocol.synchronous.collectives.Collective`.
+    *Timing.* In a ``mix`` or an ``exchange``, a worker sends as soon as it has finished its
+    gradients. It begins the next round when its messages have been transmitted and those of its
+    neighbors have arrived, as with ``isend`` and ``irecv``. Messages share links and network
+    interfaces (NICs) with max-min fairness, also across rounds (see
+    :class:`~decentral.cluster.LinkModel`). An ``average`` waits for all workers, and its duration
+    is given by :class:`~decentral.protocol.synchronous.collectives.Collective`.
 
-    *What a run reports.* The trace records each communication step once, when the last worker ends it. A faster worker may by
-    then have finished later rounds. These are recorded after that step (see ``Trace.lag_s``). The metrics at a given time
-    therefore describe the round of the slowest worker, and a round ends when a real job with that many rounds would end.
+    *What a run reports.* The trace records each communication step once, when the last worker ends
+    it. A faster worker may by then have finished later rounds. These are recorded after that step
+    (see ``Trace.lag_s``). The metrics at a given time therefore describe the round of the slowest
+    worker, and a round ends when a real job with that many rounds would end.
 
-    *Delayed averages.* An algorithm such as ``StreamingDiLoCo`` sends its message, takes ``Requirements.delay_steps`` further
-    local steps, and only then applies the average. The rounds then change as follows:
+    *Delayed averages.* An algorithm such as ``StreamingDiLoCo`` sends its message, takes
+    ``Requirements.delay_steps`` further local steps, and only then applies the average. The rounds
+    then change as follows:
 
-    * The all-reduce runs while the workers compute. It starts when the last worker has sent its message and the previous
-      all-reduce has ended.
-    * There is no barrier. A worker waits only if it needs an average that has not arrived, so fast workers run up to
-      ``delay_steps`` steps ahead.
+    * The all-reduce runs while the workers compute. It starts when the last worker has sent its
+      message and the previous all-reduce has ended.
+    * There is no barrier. A worker waits only if it needs an average that has not arrived, so fast
+      workers run up to ``delay_steps`` steps ahead.
     * The average includes the workers that have not crashed by the end of the round's local steps.
-    * Live runs (real processes) keep the barrier, so they are slower than the simulation if compute times are random.
+    * Live runs (real processes) keep the barrier, so they are slower than the simulation if compute
+      times are random.
 
-    *Several mixing steps.* An algorithm such as MSDA or ADOM+ mixes several times per round (``Requirements.mixings``). These
-    steps run one after the other among the same workers, and each uses the next matrix of the schedule.
+    *Several mixing steps.* An algorithm such as MSDA or ADOM+ mixes several times per round
+    (``Requirements.mixings``). These steps run one after the other among the same workers, and each
+    uses the next matrix of the schedule.
 
-    *Crashes.* The others stop waiting for a worker that crashes. It loses the gradient in progress but keeps its earlier ones.
-    Its messages count only with the neighbors that had also finished their gradients, or, if there is a barrier, only if that
-    was complete. In a ``mix``, the weight of a missing message goes to the receiver's own message, except that
-    under push-sum it stays with the sender so that no mass is lost. An ``average`` of k remaining workers has weights 1/k.
+    *Crashes.* The others stop waiting for a worker that crashes. It loses the gradient in progress
+    but keeps its earlier ones. Its messages count only with the neighbors that had also finished
+    their gradients, or, if there is a barrier, only if that was complete. In a ``mix``, the weight
+    of a missing message goes to the receiver's own message, except that under push-sum it stays
+    with the sender so that no mass is lost. An ``average`` of k remaining workers has weights 1/k.
     If all workers are down, the next round begins when the first one recovers.
 
-    *Recovery.* A worker that recovers keeps its state, resets it, or downloads that of its lowest-numbered reachable neighbor
-    (``Faults.on_return``), and then joins the next round. In local SGD and DiLoCo, a worker that has missed an ``average``
-    downloads the state of an up-to-date worker between two rounds, and the others wait for it. It takes no part in the rounds
+    *Recovery.* A worker that recovers keeps its state, resets it, or downloads that of its
+    lowest-numbered reachable neighbor (``Faults.on_return``), and then joins the next round. In
+    local SGD and DiLoCo, a worker that has missed an ``average`` downloads the state of an
+    up-to-date worker between two rounds, and the others wait for it. It takes no part in the rounds
     until it can reach one.
 
-    *Losses and partitions.* The effect of a message that is lost or blocked by a network partition depends on the pattern:
+    *Losses and partitions.* The effect of a message that is lost or blocked by a network partition
+    depends on the pattern:
 
     * In a ``mix``, it is treated like the missing message of a crashed worker.
     * In an ``exchange``, both workers of the pair cancel the exchange.
     * An ``average`` retransmits lost messages, and waits until the partition ends.
 
     Args:
-        mixing: The mixing schedule. The default is the algorithm's choice, usually ``"metropolis"``, and ``"push_sum"`` on a
-            directed topology. You can pass a key of ``SCHEDULES`` or a :class:`Schedule`. You can also pass ``"random_pairs"``,
-            which pairs the workers at random in each round (one stays alone if their number is odd). Finally, you can pass your
-            own matrix W on the topology's links, for the update x_i <- sum_j W_ij x_j. Give W as a NumPy array, a SciPy sparse
-            matrix, or the name of a ``.npy``, ``.npz`` or ``.csv`` file (see
-            :meth:`Schedule.of <decentral.topology.Schedule.of>`). The rows of W must sum to one. For push-sum, the columns must
-            sum to one instead.
-        local_steps: The number of gradients per worker and round. The default is the algorithm's choice.
-        round_s: Compute time per round in seconds, instead of ``local_steps``. Each worker computes as many gradients as fit
-            and discards the one in progress. A worker that finishes none still communicates.
-        participants: The number of workers that are sampled for each round of an ``average``, as in FedAvg with client sampling.
-            Only they compute, and all workers receive their mean. A round's communication takes as long as one all-reduce among
-            the participants, which stands for one upload and one download. Sampling cannot be combined with crashes.
-        overlap: Whether the messages of a ``mix`` are sent while the gradient is computed at the same parameters (Lian et
-            al., 2017). A round then takes the longer of the two times, and each gradient is applied after the mix.
+        mixing: The mixing schedule. The default is the algorithm's choice, usually
+            ``"metropolis"``, and ``"push_sum"`` on a directed topology. You can pass a key of
+            ``SCHEDULES`` or a :class:`Schedule`. You can also pass ``"random_pairs"``, which pairs
+            the workers at random in each round (one stays alone if their number is odd). Finally,
+            you can pass your own matrix W on the topology's links, for the update x_i <- sum_j W_ij
+            x_j. Give W as a NumPy array, a SciPy sparse matrix, or the name of a ``.npy``, ``.npz``
+            or ``.csv`` file (see :meth:`Schedule.of <decentral.topology.Schedule.of>`). The rows of
+            W must sum to one. For push-sum, the columns must sum to one instead.
+        local_steps: The number of gradients per worker and round. The default is the
+            algorithm's choice.
+        round_s: Compute time per round in seconds, instead of ``local_steps``. Each worker computes
+            as many gradients as fit and discards the one in progress. A worker that finishes none
+            still communicates.
+        participants: The number of workers that are sampled for each round of an ``average``, as in
+            FedAvg with client sampling. Only they compute, and all workers receive their mean. A
+            round's communication takes as long as one all-reduce among the participants, which
+            stands for one upload and one download. Sampling cannot be combined with crashes.
+        overlap: Whether the messages of a ``mix`` are sent while the gradient is computed at the
+            same parameters (Lian et al., 2017). A round then takes the longer of the two times, and
+            each gradient is applied after the mix.
         collective: The all-reduce algorithm of an ``average``, as in :class:`~decentral.AllReduce`.
-        barrier: Whether all workers begin and end each ``mix`` or ``exchange`` together, as with ``dist.barrier()``.
-        directed: Whether the schedule ``"one_peer_exponential"`` sends in one direction only. This argument and all following
-            ones are options of particular schedules. For each of them, None selects the schedule's default (see ``SCHEDULES``).
+        barrier: Whether all workers begin and end each ``mix`` or ``exchange`` together, as
+            with ``dist.barrier()``.
+        directed: Whether the schedule ``"one_peer_exponential"`` sends in one direction only. This
+            argument and all following ones are options of particular schedules. For each of them,
+            None selects the schedule's default (see ``SCHEDULES``).
         k: The largest number of peers per round in the schedule ``"base_k"``.
         budget: The expected fraction of the links that the schedule ``"matcha"`` uses per round.
         rounds: The number of rounds before a random schedule repeats.
         radius: The connection radius of the schedule ``"random_geometric"``.
 
     Raises:
-        InvalidInput: An argument is out of range, two arguments cannot be combined, or an argument does not apply to the chosen
-            schedule.
+        InvalidInput: An argument is out of range, two arguments cannot be combined, or an argument
+            does not apply to the chosen schedule.
 
     Example:
         Local SGD with 5 local steps of one second each averages the models 4 times in 20 seconds.
@@ -144,19 +169,24 @@ class Rounds(ClusterProtocol):
         >>> problem = decentral.problem.quadratic(n=4, d=3)
         >>> workers = decentral.topology.named("complete", n=4)
         >>> local_sgd = decentral.LocalSGD(optimizer={"kind": "sgd", "learning_rate": 0.05})
-        >>> result = decentral.simulate(problem, workers, local_sgd, decentral.Rounds(local_steps=5), stop=20.0)
+        >>> result = decentral.simulate(
+        ...     problem, workers, local_sgd, decentral.Rounds(local_steps=5), stop=20.0
+        ... )
         >>> result.trace.counts
         {'gradient': 80, 'average': 4}
 
     References:
-        Lian et al.: Can decentralized algorithms outperform centralized algorithms? (NeurIPS 2017); Stich: Local SGD
-        converges fast and communicates little (ICLR 2019); Assran et al.: Stochastic gradient push (ICML 2019).
+        Lian et al.: Can decentralized algorithms outperform centralized algorithms? (NeurIPS 2017);
+        Stich: Local SGD converges fast and communicates little (ICLR 2019); Assran et al.:
+        Stochastic gradient push (ICML 2019).
     """
 
     needs: ClassVar[Needs] = {
         "collective": (
             "this algorithm does not use an all-reduce",
-            lambda self, environment: _averages(environment) and not environment.requirements.gathered,
+            lambda self, environment: (
+                _averages(environment) and not environment.requirements.gathered
+            ),
         ),
         "barrier": (
             "this algorithm uses an all-reduce, which involves all workers anyway",
@@ -164,14 +194,17 @@ class Rounds(ClusterProtocol):
         ),
         "mixing": (
             "this algorithm does not use a mixing matrix",
-            lambda self, environment: environment.requirements.patterns[0] in ("mix", "push_sum", "exchange"),
+            lambda self, environment: (
+                environment.requirements.patterns[0] in ("mix", "push_sum", "exchange")
+            ),
         ),
         "cluster.links.jitter": (
             JITTER_NEEDS["cluster.links.jitter"][0],
             lambda self, environment: not _averages(environment),
         ),
         "cluster.faults.on_return": (
-            "with this algorithm, a worker always copies the common state from another worker after a crash",
+            "with this algorithm, a worker always copies the common state from another "
+            "worker after a crash",
             lambda self, environment: not environment.requirements.common_state,
         ),
     }
@@ -199,8 +232,9 @@ class Rounds(ClusterProtocol):
             if self.local_steps is not None or self.overlap:
                 raise Conflict(
                     "protocol.round_s",
-                    f"round_s = {self.round_s} fixes the compute time of a round, so it cannot be combined with local_steps or "
-                    "overlap, which fix its number of gradients. Remove one of the settings.",
+                    f"round_s = {self.round_s} fixes the compute time of a round, so it cannot be "
+                    "combined with local_steps or overlap, which fix its number of gradients. "
+                    "Remove one of the settings.",
                     got=self.round_s,
                 )
         check_flag("protocol.overlap", self.overlap)
@@ -216,9 +250,14 @@ class Rounds(ClusterProtocol):
             object.__setattr__(self, "mixing", os.fspath(self.mixing))
         if self.mixing is not None and not isinstance(self.mixing, str | Schedule):
             object.__setattr__(self, "mixing", Schedule.of(self.mixing))
-        if isinstance(self.mixing, str) and self.mixing not in kinds and self._user_schedule is None:
+        if (
+            isinstance(self.mixing, str)
+            and self.mixing not in kinds
+            and self._user_schedule is None
+        ):
             allowed = (
-                "the name of a known schedule of mixing matrices, or a .npy, .npz or .csv file with a matrix"
+                "the name of a known schedule of mixing matrices, or a .npy, .npz or .csv "
+                "file with a matrix"
             )
             raise InvalidInput("protocol.mixing", self.mixing, allowed, suggest(self.mixing, kinds))
 
@@ -229,18 +268,23 @@ class Rounds(ClusterProtocol):
         for name, value in self._schedule_arguments.items():
             if name not in allowed:
                 schedule = (
-                    f"The schedule {self.mixing!r}" if isinstance(self.mixing, str) else "The mixing schedule"
+                    f"The schedule {self.mixing!r}"
+                    if isinstance(self.mixing, str)
+                    else "The mixing schedule"
                 )
                 raise Conflict(
                     f"protocol.{name}",
-                    f"{schedule} does not take this setting, which applies only to certain sequences of mixing matrices. "
-                    "Remove it, or set protocol.mixing to a schedule that uses it.",
+                    f"{schedule} does not take this setting, which applies only to certain "
+                    "sequences of mixing matrices. Remove it, or set protocol.mixing to a "
+                    "schedule that uses it.",
                     got=value,
                 )
 
     @property
     def buffers_message(self) -> bool:
-        """Whether a worker keeps a copy of its message while it computes, which is the case with ``overlap``."""
+        """Whether a worker keeps a copy of its message while it computes, which is the case
+        with ``overlap``.
+        """
         return self.overlap
 
     @cached_property
@@ -261,25 +305,29 @@ class Rounds(ClusterProtocol):
         }
         return {name: value for name, value in options.items() if value is not None}
 
-    def schedule(self, topology: Topology | DirectedTopology, default: str = "metropolis") -> Schedule | None:
+    def schedule(
+        self, topology: Topology | DirectedTopology, default: str = "metropolis"
+    ) -> Schedule | None:
         """Return the sequence of mixing matrices that the rounds cycle through.
 
-        The protocol's setting ``mixing`` selects the sequence. If that setting is ``"random_pairs"``, there are no fixed
-        matrices, and the result is None.
+        The protocol's setting ``mixing`` selects the sequence. If that setting is
+        ``"random_pairs"``, there are no fixed matrices, and the result is None.
 
         Args:
             topology: The communication graph.
-            default: The name of the sequence to use if ``mixing`` is not set. Callers usually pass the algorithm's choice.
+            default: The name of the sequence to use if ``mixing`` is not set. Callers usually pass
+                the algorithm's choice.
 
         Raises:
-            InvalidInput: The mixing matrices cannot be built on this topology, or they never connect all workers.
+            InvalidInput: The mixing matrices cannot be built on this topology, or they never
+                connect all workers.
         """
         if self._user_schedule is not None:
             if self._user_schedule.n != topology.n:
                 raise Conflict(
                     "protocol.mixing",
-                    f"The mixing matrices are for {self._user_schedule.n} workers, but the topology has {topology.n}. "
-                    "Use the same number of workers in both.",
+                    f"The mixing matrices are for {self._user_schedule.n} workers, but the "
+                    f"topology has {topology.n}. Use the same number of workers in both.",
                 )
             if self._user_schedule.on_graph:
                 self._user_schedule.check_links(topology)
@@ -306,11 +354,17 @@ class Rounds(ClusterProtocol):
         if schedule is None or schedule.matchings_only:
             offered.append("exchange")
         pattern = requirements.choose("rounds", tuple(offered))
-        if requirements.fixed_weights and pattern == "mix" and schedule is not None and schedule.period > 1:
+        if (
+            requirements.fixed_weights
+            and pattern == "mix"
+            and schedule is not None
+            and schedule.period > 1
+        ):
             raise Conflict(
                 "protocol.mixing",
-                f"{requirements.algorithm_name} needs the same mixing matrix in every round, but the schedule "
-                f"{schedule.name!r} cycles through {schedule.period} matrices. Use mixing = {requirements.mixing!r}.",
+                f"{requirements.algorithm_name} needs the same mixing matrix in every round, but "
+                f"the schedule {schedule.name!r} cycles through {schedule.period} matrices. Use "
+                f"mixing = {requirements.mixing!r}.",
                 got=schedule.name,
             )
         if requirements.exact_rounds:
@@ -319,15 +373,18 @@ class Rounds(ClusterProtocol):
         if self.overlap and (pattern not in ("mix", "push_sum") or not has_single_steps):
             raise Conflict(
                 "protocol.overlap",
-                f"{requirements.algorithm_name} runs {self._steps(requirements)} local step(s) and {requirements.mixings} "
-                f"{pattern!r} step(s) per round here. Overlapping computation with communication needs exactly one "
-                "local step and one 'mix' step (weighted averaging with the neighbors) per round. Remove protocol.overlap.",
+                f"{requirements.algorithm_name} runs {self._steps(requirements)} local step(s) and "
+                f"{requirements.mixings} {pattern!r} step(s) per round here. Overlapping "
+                "computation with communication needs exactly one local step and one 'mix' step "
+                "(weighted averaging with the neighbors) per round. Remove protocol.overlap.",
                 got=self.overlap,
             )
         return pattern
 
     def _check_exact_rounds(self, requirements: Requirements) -> None:
-        """Reject the settings that change the local steps of a round, for an algorithm that prescribes them."""
+        """Reject the settings that change the local steps of a round, for an algorithm that
+        prescribes them.
+        """
         if self.overlap:
             name = "overlap"
         elif self.round_s is not None:
@@ -340,8 +397,8 @@ class Rounds(ClusterProtocol):
         steps = "one local step" if count == 1 else f"{count} local steps"
         raise Conflict(
             f"protocol.{name}",
-            f"{requirements.algorithm_name} needs exactly {steps} per round, followed by the communication, but "
-            f"protocol.{name} is {getattr(self, name)}. Remove this setting.",
+            f"{requirements.algorithm_name} needs exactly {steps} per round, followed by the "
+            f"communication, but protocol.{name} is {getattr(self, name)}. Remove this setting.",
             got=getattr(self, name),
         )
 
@@ -349,16 +406,22 @@ class Rounds(ClusterProtocol):
         return requirements.local_steps if self.local_steps is None else self.local_steps
 
     def round_gradients(self, environment: Environment) -> int | None:
-        """Return the number of local steps of all participants in a round, or None if rounds are timed."""
+        """Return the number of local steps of all participants in a round, or None if
+        rounds are timed.
+        """
         if self.round_s is not None:
             return None
         return (self.participants or environment.topology.n) * self._steps(environment.requirements)
 
     def step_gradients(self, environment: Environment) -> int:
-        """Return the number of gradients in one local step of all participants, or 0 if rounds are timed."""
+        """Return the number of gradients in one local step of all participants, or 0 if
+        rounds are timed.
+        """
         if self.round_s is not None:
             return 0
-        return (self.participants or environment.topology.n) * environment.requirements.gradients_per_batch
+        return (
+            self.participants or environment.topology.n
+        ) * environment.requirements.gradients_per_batch
 
     def _gradients_per_round(self, environment: Environment) -> float:
         if self.round_s is None:
@@ -372,22 +435,24 @@ class Rounds(ClusterProtocol):
         cluster: Cluster | None = None,
         costs: StepCosts = StepCosts(),
     ) -> Environment:
-        """Return the run's ``Environment``: the graph, requirements and cluster, plus expected gradient and exchange rates.
+        """Return the run's ``Environment``: the graph, requirements and cluster, plus expected
+        gradient and exchange rates.
 
-        The gradient rate assumes that workers never wait, and is thus an upper bound. The exchange rates are stored as the edge
-        rates of the environment's topology. They count exchanges per time unit, where a time unit is the mean compute time of one
-        gradient. If the rounds cycle through several mixing matrices, the rates are averaged over the cycle.
+        The gradient rate assumes that workers never wait, and is thus an upper bound. The exchange
+        rates are stored as the edge rates of the environment's topology. They count exchanges per
+        time unit, where a time unit is the mean compute time of one gradient. If the rounds cycle
+        through several mixing matrices, the rates are averaged over the cycle.
 
         Args:
             topology: The communication graph.
             requirements: The communication that the algorithm needs, such as gossip or all-reduce.
-            cluster: The compute times, links and faults, or None for the default cluster. There, a gradient takes one second,
-                messages are instant and nothing fails.
+            cluster: The compute times, links and faults, or None for the default cluster. There, a
+                gradient takes one second, messages are instant and nothing fails.
             costs: The message sizes and the additional durations of the algorithm's steps.
 
         Raises:
-            InvalidInput: The algorithm supports none of this protocol's communication patterns, or the mixing matrices never
-                connect all workers.
+            InvalidInput: The algorithm supports none of this protocol's communication patterns, or
+                the mixing matrices never connect all workers.
         """
         cluster = cluster or Cluster()
         if self.participants is not None:
@@ -418,17 +483,19 @@ class Rounds(ClusterProtocol):
         if cluster.faults.outage:
             raise Conflict(
                 "protocol.participants",
-                "Client sampling in synchronous rounds cannot be combined with the crashes in cluster.faults. "
-                "Remove one of the two, or use FedBuff with Federated(), which supports client dropout.",
+                "Client sampling in synchronous rounds cannot be combined with the crashes in "
+                "cluster.faults. Remove one of the two, or use FedBuff with Federated(), which "
+                "supports client dropout.",
                 got=self.participants,
             )
         all_reduces = requirements.patterns[0] == "average" and not requirements.gathered
         if not all_reduces or requirements.delay_steps or self.round_s:
             raise Conflict(
                 "protocol.participants",
-                f"{requirements.algorithm_name} does not support client sampling with these settings. Sampling needs a "
-                "fixed number of local steps (no round_s) and an undelayed all-reduce of whole models, as in local_sgd and "
-                "diloco. Remove protocol.participants, or use one of these algorithms.",
+                f"{requirements.algorithm_name} does not support client sampling with these "
+                "settings. Sampling needs a fixed number of local steps (no round_s) and an "
+                "undelayed all-reduce of whole models, as in local_sgd and diloco. Remove "
+                "protocol.participants, or use one of these algorithms.",
                 got=self.participants,
             )
 
@@ -437,9 +504,10 @@ class Rounds(ClusterProtocol):
             name = "round_s" if self.round_s else "local_steps"
             raise Conflict(
                 f"protocol.{name}",
-                f"{requirements.algorithm_name} applies its averages with a delay that assumes rounds of "
-                f"{requirements.local_steps} steps, but protocol.{name} is {getattr(self, name)}. "
-                "Remove this setting, and set algorithm.local_steps instead.",
+                f"{requirements.algorithm_name} applies its averages with a delay that assumes "
+                f"rounds of {requirements.local_steps} steps, but protocol.{name} is "
+                f"{getattr(self, name)}. Remove this setting, and set "
+                "algorithm.local_steps instead.",
                 got=getattr(self, name),
             )
 
@@ -454,7 +522,9 @@ class Rounds(ClusterProtocol):
         elif schedule.symmetric:
             pairs_per_cycle = sum(len(schedule.pairs(step)) for step in range(schedule.period))
             pairs_per_step = pairs_per_cycle / schedule.period
-            on_graph = self.mixing is None or (isinstance(self.mixing, str) and self.mixing in ON_GRAPH)
+            on_graph = self.mixing is None or (
+                isinstance(self.mixing, str) and self.mixing in ON_GRAPH
+            )
             if not on_graph:  # The schedule has its own edges, which replace those of the topology.
                 graph = schedule.union()
         else:
@@ -471,14 +541,17 @@ class Rounds(ClusterProtocol):
         return environment.requirements.mixings / self._gradients_per_round(environment)
 
     def background_s(self, environment: Environment) -> float:
-        """Return the seconds per gradient of delayed all-reduces, or of mixing steps with ``overlap``."""
+        """Return the seconds per gradient of delayed all-reduces, or of mixing steps
+        with ``overlap``.
+        """
         requirements = environment.requirements
         n = environment.topology.n
         size_bytes = environment.costs.message_bytes
         if requirements.delay_steps:
             kind = "gather" if requirements.gathered else self.collective
             collective = Collective(environment, kind, size_bytes, environment.seed)
-            # A round has one all-reduce, and workers compute during at most delay_steps gradients of it.
+            # A round has one all-reduce, and workers compute during at most delay_steps
+            # gradients of it.
             window_s = requirements.delay_steps / environment.gradients_per_s
             collective_s = collective.ns_among(np.arange(n)) / 1e9
             return min(collective_s, window_s) / requirements.local_steps
@@ -486,38 +559,49 @@ class Rounds(ClusterProtocol):
             return 0.0
         links = environment.cluster_or_default.links
         table = LinkTable.of_graph(links, environment.topology, size_bytes, environment.seed)
-        # A worker sends one message per exchange. Directed graphs have no exchanges, and count as one.
+        # A worker sends one message per exchange. Directed graphs have no exchanges,
+        # and count as one.
         messages_per_gradient = max(environment.exchanges_per_s / environment.gradients_per_s, 1.0)
         return message_s(table, n) * messages_per_gradient
 
     def events_per_gradient(self, environment: Environment) -> float:
-        """Return the expected number of trace events per gradient, which is used to estimate memory.
+        """Return the expected number of trace events per gradient, which is used to
+        estimate memory.
 
-        Each gradient adds one event to the trace, or two if it overlaps with communication (the setting ``overlap``). The
-        communication events of a round are divided among the round's gradients.
+        Each gradient adds one event to the trace, or two if it overlaps with communication (the
+        setting ``overlap``). The communication events of a round are divided among the
+        round's gradients.
         """
         requirements = environment.requirements
-        pattern = self._pattern(requirements, self.schedule(environment.topology, requirements.mixing))
-        per_round = environment.topology.n / 2 if pattern in ("exchange", "pairs") else requirements.mixings
+        pattern = self._pattern(
+            requirements, self.schedule(environment.topology, requirements.mixing)
+        )
+        per_round = (
+            environment.topology.n / 2 if pattern in ("exchange", "pairs") else requirements.mixings
+        )
         gradients = environment.topology.n * self._gradients_per_round(environment)
         return 1 + self.overlap + per_round / gradients
 
     @property
     def completes_rounds(self) -> bool:
-        """Whether a run that stops after a number of gradients includes the communication that follows the last gradient.
+        """Whether a run that stops after a number of gradients includes the communication that
+        follows the last gradient.
 
-        It is True unless the protocol's setting ``overlap`` is on. With ``overlap``, a round communicates first and applies its
-        gradients afterward, so no communication follows the last gradient.
+        It is True unless the protocol's setting ``overlap`` is on. With ``overlap``, a round
+        communicates first and applies its gradients afterward, so no communication follows
+        the last gradient.
         """
         return not self.overlap
 
     def run(
         self, environment: Environment, seed: int, horizon_s: float, events: int
     ) -> Generator[Trace, None, None]:
-        """Simulate one run up to the time ``horizon_s``, and yield its trace of events in consecutive parts.
+        """Simulate one run up to the time ``horizon_s``, and yield its trace of events in
+        consecutive parts.
 
         Args:
-            environment: The run's topology, cluster and algorithm requirements, from the protocol's ``environment`` method.
+            environment: The run's topology, cluster and algorithm requirements, from the protocol's
+                ``environment`` method.
             seed: The seed of the run's random streams.
             horizon_s: The simulated time in seconds at which the run ends.
             events: The approximate number of events in each yielded part of the trace.
@@ -528,7 +612,12 @@ class Rounds(ClusterProtocol):
         schedule = self.schedule(environment.topology, environment.requirements.mixing)
         pattern = self._pattern(environment.requirements, schedule)
         options = RoundOptions(
-            self.local_steps, self.round_s, self.participants, self.overlap, self.collective, barrier=True
+            self.local_steps,
+            self.round_s,
+            self.participants,
+            self.overlap,
+            self.collective,
+            barrier=True,
         )
         if pattern == "average":
             return RoundsRun(options, pattern, None, environment, seed, horizon_s, events).pieces()
@@ -537,15 +626,19 @@ class Rounds(ClusterProtocol):
         paired = pattern in ("exchange", "pairs")
         mixing = MixingSteps(environment, None if pattern == "pairs" else schedule, paired, seed)
         is_interrupted = bool(cluster.faults.outage or cluster.faults.partitions)
-        # Workers that stay in lockstep behave as with a barrier, which is the fastest case to simulate.
+        # Workers that stay in lockstep behave as with a barrier, which is the fastest
+        # case to simulate.
         has_one_time = _has_one_compute_time(cluster) and environment.costs.service is None
         computes_evenly = self.round_s is not None or has_one_time
-        has_barrier = self.barrier or (computes_evenly and not is_interrupted and mixing.keep_lockstep)
+        has_barrier = self.barrier or (
+            computes_evenly and not is_interrupted and mixing.keep_lockstep
+        )
         needs_event_queue = not has_barrier and (is_interrupted or mixing.can_contend)
         if needs_event_queue and environment.costs.service is not None:
             warn(
-                "With OPUs, rounds on shared NICs or with outages are simulated with a barrier, which can only "
-                "approximate workers that wait for their neighbors. Set protocol.barrier = true to accept this."
+                "With OPUs, rounds on shared NICs or with outages are simulated with a barrier, "
+                "which can only approximate workers that wait for their neighbors. Set "
+                "protocol.barrier = true to accept this."
             )
             has_barrier = True
             needs_event_queue = False
@@ -570,13 +663,15 @@ def _check_faults(requirements: Requirements, cluster: Cluster, pattern: str) ->
     if needs_all_messages and (faults.mean_loss or faults.outage or faults.partitions):
         raise Conflict(
             "cluster.faults",
-            f"{requirements.algorithm_name} needs every worker and every message in every round, but the cluster has "
-            "losses, crashes or partitions. Remove them, or use an algorithm that tolerates them, such as dpsgd, local_sgd "
-            "or diloco.",
+            f"{requirements.algorithm_name} needs every worker and every message in every round, "
+            "but the cluster has losses, crashes or partitions. Remove them, or use an algorithm "
+            "that tolerates them, such as dpsgd, local_sgd or diloco.",
             got=faults,
         )
     is_one_sided = pattern == "mix" and faults.mean_loss
-    requirements.check_sum(cluster, "rounds, if messages of a 'mix' are lost," if is_one_sided else "")
+    requirements.check_sum(
+        cluster, "rounds, if messages of a 'mix' are lost," if is_one_sided else ""
+    )
 
 
 def _check_weights(schedule: Schedule, requirements: Requirements, is_from_user: bool) -> None:
@@ -586,11 +681,17 @@ def _check_weights(schedule: Schedule, requirements: Requirements, is_from_user:
     transpose_advice = "Pass the transpose of the matrix."
 
     def conflict(needed: str, advice: str) -> Conflict:
-        actual = f"only the {'rows' if schedule.row_stochastic else 'columns'} of {schedule.name!r} do"
-        return Conflict("protocol.mixing", f"{algorithm} {needed}, but {actual}. {advice}", got=schedule.name)
+        actual = (
+            f"only the {'rows' if schedule.row_stochastic else 'columns'} of {schedule.name!r} do"
+        )
+        return Conflict(
+            "protocol.mixing", f"{algorithm} {needed}, but {actual}. {advice}", got=schedule.name
+        )
 
     if uses_push_sum and not schedule.column_stochastic:
-        raise conflict("uses push-sum and needs a mixing matrix whose columns sum to one", transpose_advice)
+        raise conflict(
+            "uses push-sum and needs a mixing matrix whose columns sum to one", transpose_advice
+        )
     if not uses_push_sum and not schedule.row_stochastic:
         advice = (
             transpose_advice
@@ -599,19 +700,24 @@ def _check_weights(schedule: Schedule, requirements: Requirements, is_from_user:
         )
         raise conflict(
             "needs a mixing matrix whose rows sum to one",
-            f"Row i holds the weights that worker i gives to the messages that it receives. {advice}",
+            "Row i holds the weights that worker i gives to the messages that it "
+            f"receives. {advice}",
         )
     advice = "Use mixing = 'metropolis', which has this property."
-    if (requirements.fixed_weights or requirements.mixing == "laplacian") and not schedule.symmetric:
+    if (
+        requirements.fixed_weights or requirements.mixing == "laplacian"
+    ) and not schedule.symmetric:
         raise Conflict(
             "protocol.mixing",
-            f"{algorithm} needs a symmetric mixing matrix, but {schedule.name!r} is not symmetric. {advice}",
+            f"{algorithm} needs a symmetric mixing matrix, but {schedule.name!r} is not "
+            f"symmetric. {advice}",
             got=schedule.name,
         )
     if (requirements.exact_rounds or requirements.conserved_sum) and not schedule.column_stochastic:
         raise conflict("needs a mixing matrix whose rows and columns both sum to one", advice)
     if not schedule.column_stochastic:
         warn(
-            f"protocol.mixing: The rows of {schedule.name!r} sum to one, but its columns do not. The workers therefore have "
-            "unequal weights, and the run converges to the minimum of a weighted mean of their objectives."
+            f"protocol.mixing: The rows of {schedule.name!r} sum to one, but its columns do not. "
+            "The workers therefore have unequal weights, and the run converges to the minimum of a "
+            "weighted mean of their objectives."
         )

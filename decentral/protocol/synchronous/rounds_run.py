@@ -1,4 +1,6 @@
-"""The simulation of :class:`~decentral.Rounds`: local steps, then a synchronization, round after round."""
+"""The simulation of :class:`~decentral.Rounds`: local steps, then a synchronization,
+round after round.
+"""
 
 from __future__ import annotations
 
@@ -73,14 +75,17 @@ def _ops(options: RoundOptions, environment: Environment, pattern: str) -> tuple
 class RoundsRun(SynchronousRun):
     """One run of ``Rounds``, vectorized over the workers. ``mixing`` is None for averages.
 
-    The members of a round are the workers that finish its local steps without a crash, and ``barrier_ns`` is when the
-    last worker has finished or crashed. A round has a common ``start_ns``, when the previous one has ended. Without a barrier
-    or with delayed averages, workers *run ahead*: each has its own, earlier ``began_ns``.
+    The members of a round are the workers that finish its local steps without a crash, and
+    ``barrier_ns`` is when the last worker has finished or crashed. A round has a common
+    ``start_ns``, when the previous one has ended. Without a barrier or with delayed averages,
+    workers *run ahead*: each has its own, earlier ``began_ns``.
 
-    Mixing without a barrier is valid here only if there are no crashes or partitions and messages cannot compete.
+    Mixing without a barrier is valid here only if there are no crashes or partitions and
+    messages cannot compete.
 
-    The trace is yielded in pieces of about ``events`` events. Generators yield the current time, up to
-    which their caller applies crashes and recoveries. ``NEVER`` stands for an unlimited time or count.
+    The trace is yielded in pieces of about ``events`` events. Generators yield the current time, up
+    to which their caller applies crashes and recoveries. ``NEVER`` stands for an
+    unlimited time or count.
     """
 
     def __init__(
@@ -110,21 +115,24 @@ class RoundsRun(SynchronousRun):
         self.round_ns = None if options.round_s is None else max(round(options.round_s * 1e9), 1)
         self.participants = options.participants or n
         if environment.costs.service is not None:
-            # The slices below affect the order of requests to optical processing units, so their length must
-            # not depend on the caller's piece size.
+            # The slices below affect the order of requests to optical processing units, so their
+            # length must not depend on the caller's piece size.
             events = PIECE_EVENTS
         # Long rounds are simulated in slices of time that are expected to fill one piece each.
         piece_ns = 1e9 * max(events, n) / self.compute_times.gradients_per_s
         self.slice_ns = 1 + int(min(piece_ns, NEVER / 2))
 
         self.round_index = 0  # rounds that have been completed
-        self.head_start_ns = np.zeros(n, np.int64)  # how long before the next round each worker has begun it
+        # how long before the next round each worker has begun it
+        self.head_start_ns = np.zeros(n, np.int64)
         self.gradients_left = environment.gradient_budget
         self.gradients_started = 0  # numbers the gradients of overlapped rounds
-        self.on_return = environment.on_return  # the state after an outage: "keep", "copy" or "reset"
+        # the state after an outage: "keep", "copy" or "reset"
+        self.on_return = environment.on_return
         # Whether a worker that misses an average must download it.
         self.shares_state = environment.shares_state
-        self.joined_ns = np.zeros(n, np.int64)  # when each worker joins after its latest crash, or NEVER
+        # when each worker joins after its latest crash, or NEVER
+        self.joined_ns = np.zeros(n, np.int64)
 
         if pattern == "average":
             kind = "gather" if requirements.gathered else options.collective
@@ -137,10 +145,14 @@ class RoundsRun(SynchronousRun):
             everyone = np.arange(n)
             # The weights of an average of all workers are stored once for all rounds.
             # The columns are (receiver, sender, weight).
-            self.mean_of_all = self.log.add_table(everyone, everyone, np.full(n, 1 / n), reusable=True)
+            self.mean_of_all = self.log.add_table(
+                everyone, everyone, np.full(n, 1 / n), reusable=True
+            )
 
     def rounds(self) -> Iterator[int]:
-        """Simulate the rounds of local steps and synchronization, see :meth:`SynchronousRun.rounds`."""
+        """Simulate the rounds of local steps and synchronization,
+        see :meth:`SynchronousRun.rounds`.
+        """
         now_ns = 0
         while True:
             yield now_ns
@@ -157,9 +169,12 @@ class RoundsRun(SynchronousRun):
             if self.overlap:
                 now_ns = self._compute_while_mixing(workers, now_ns, began_ns)
             else:
-                # A delayed average may be sent in the middle of the round. Otherwise this time is NEVER.
+                # A delayed average may be sent in the middle of the round. Otherwise
+                # this time is NEVER.
                 sent_ns = self._early_sending_ns(workers, began_ns)
-                barrier_ns, members, finish_ns = yield from self._take_local_steps(workers, now_ns, began_ns)
+                barrier_ns, members, finish_ns = yield from self._take_local_steps(
+                    workers, now_ns, began_ns
+                )
                 if len(members) == 0:
                     now_ns = barrier_ns
                 elif self.pattern == "average":
@@ -170,8 +185,9 @@ class RoundsRun(SynchronousRun):
                     mixing_ends_ns = self._mix(members, barrier_ns, finish_ns)
                     now_ns = self._end_mixing_round(mixing_ends_ns)
             self.round_index += 1
-            # A run that stops after a number of gradients includes the communication after the last one. If
-            # the round has exceeded that budget, the trace is cut before its communication anyway.
+            # A run that stops after a number of gradients includes the communication after the last
+            # one. If the round has exceeded that budget, the trace is cut before its
+            # communication anyway.
             if self.gradients_left == 0 and self.horizon_ns < now_ns < LONGEST_NS:
                 raise RoundIncomplete  # The caller tries again with a later horizon.
             if self.gradients_left <= 0:
@@ -187,10 +203,12 @@ class RoundsRun(SynchronousRun):
             return np.flatnonzero(self.joined_ns <= now_ns)
         return self.outages.up_workers
 
-    # -- computation ------------------------------------------------------------------------------------------------------
+    # -- computation -------------------------------------------------------------------------------
 
     def _early_sending_ns(self, workers: np.ndarray, began_ns: int | np.ndarray) -> int:
-        """Return when all workers have sent in the middle of a round, or ``NEVER`` if they do not."""
+        """Return when all workers have sent in the middle of a round, or
+        ``NEVER`` if they do not.
+        """
         if self.queue.steps_before_sending == self.local_steps:
             return NEVER
         _, ends = self.compute_times.peek(workers, began_ns, self.queue.steps_before_sending)
@@ -202,15 +220,19 @@ class RoundsRun(SynchronousRun):
     ) -> Generator[int, None, tuple[int, np.ndarray, np.ndarray]]:
         """Simulate and log a round's local steps, yielding the time now and then.
 
-        The result is the time of the barrier, the workers that have not crashed, and when each of them finished.
+        The result is the time of the barrier, the workers that have not crashed, and when each
+        of them finished.
         """
-        # Gradients that began early are still logged after start_ns, so that they follow the previous round's communication.
+        # Gradients that began early are still logged after start_ns, so that they follow the
+        # previous round's communication.
         earliest_ns = start_ns + 1 if self.runs_ahead else start_ns
         if self.round_ns is None and self.local_steps <= self.compute_times.block:
-            # All steps fit into the buffer of compute times. Both arrays have the shape (steps, workers).
+            # All steps fit into the buffer of compute times. Both arrays have the shape
+            # (steps, workers).
             durations_ns, ends_ns = self.compute_times.peek(workers, began_ns, self.local_steps)
             barrier_ns = max(int(ends_ns[-1].max()), earliest_ns)
-            if barrier_ns < self.outages.next_change_ns:  # the common case: no worker is interrupted
+            if barrier_ns < self.outages.next_change_ns:
+                # the common case: no worker is interrupted
                 self.compute_times.consume(workers, self.local_steps)
                 self.log.add_many(
                     GRADIENT,
@@ -229,8 +251,9 @@ class RoundsRun(SynchronousRun):
     ) -> Generator[int, None, tuple[int, np.ndarray, np.ndarray]]:
         """Simulate and log the local steps of a long, timed or interrupted round in slices of time.
 
-        Yielding after each slice lets the caller empty the log. No step is logged before ``earliest_ns``. The
-        result is the time of the barrier, the members, and when each of them finished.
+        Yielding after each slice lets the caller empty the log. No step is logged before
+        ``earliest_ns``. The result is the time of the barrier, the members, and when each
+        of them finished.
         """
         crash_ns = self.outages.crash_ns[workers]
         deadline_ns = NEVER if self.round_ns is None else began_ns + self.round_ns
@@ -240,8 +263,8 @@ class RoundsRun(SynchronousRun):
         now_ns = start_ns
         while True:
             until_ns = np.minimum(stop_ns, now_ns + self.slice_ns)
-            # This updates clock_ns and steps_left in place. For each started gradient, position is an index into
-            # workers.
+            # This updates clock_ns and steps_left in place. For each started gradient, position is
+            # an index into workers.
             position, durations_ns, ends_ns = self.compute_times.compute(
                 workers, clock_ns, steps_left, until_ns
             )
@@ -260,13 +283,18 @@ class RoundsRun(SynchronousRun):
                 break
             now_ns = max(int(clock_ns[busy].min()), start_ns)
             yield now_ns
-        # A worker with steps left is in a timed round, or it has crashed and will not pass the barrier.
+        # A worker with steps left is in a timed round, or it has crashed and will not
+        # pass the barrier.
         finish_ns = np.where(steps_left == 0, clock_ns, deadline_ns)
         barrier_ns, passed = barrier(np.maximum(finish_ns, earliest_ns), crash_ns)
         return barrier_ns, workers[passed], finish_ns[passed]
 
-    def _compute_while_mixing(self, workers: np.ndarray, start_ns: int, began_ns: int | np.ndarray) -> int:
-        """Simulate and log a round whose one gradient overlaps with the mixing, and return its end."""
+    def _compute_while_mixing(
+        self, workers: np.ndarray, start_ns: int, began_ns: int | np.ndarray
+    ) -> int:
+        """Simulate and log a round whose one gradient overlaps with the mixing,
+        and return its end.
+        """
         # Each gradient has a numbered buffer slot, which links its start event to its commit.
         slots = np.arange(self.gradients_started, self.gradients_started + len(workers))
         self.gradients_started += len(workers)
@@ -274,9 +302,11 @@ class RoundsRun(SynchronousRun):
         (durations_ns,), (ends_ns,) = self.compute_times.peek(workers, began_ns, 1)
         self.compute_times.consume(workers, 1)
         received_ns = self._mix(workers, start_ns, np.full(len(workers), began_ns))
-        mixed_ns = int(received_ns.max())  # The mix is logged when the last worker has received its messages.
+        # The mix is logged when the last worker has received its messages.
+        mixed_ns = int(received_ns.max())
 
-        # A gradient is applied after the mix or when it ends, whichever is later. A crash before that loses it.
+        # A gradient is applied after the mix or when it ends, whichever is later. A crash
+        # before that loses it.
         crash_ns = self.outages.crash_ns[workers]
         commits_after_mix = (ends_ns <= mixed_ns) & (mixed_ns < crash_ns)
         commits_at_own_end = (ends_ns > mixed_ns) & (ends_ns <= crash_ns)
@@ -299,13 +329,17 @@ class RoundsRun(SynchronousRun):
         )
         if self.cluster.faults.outage:
             is_lost = ~(commits_after_mix | commits_at_own_end)
-            self.log.add_many(ABANDON, crash_ns[is_lost], workers[is_lost], slots[is_lost], phase=CRASH)
+            self.log.add_many(
+                ABANDON, crash_ns[is_lost], workers[is_lost], slots[is_lost], phase=CRASH
+            )
         return self._end_mixing_round(applied_ns)
 
-    # -- synchronization --------------------------------------------------------------------------------------------------
+    # -- synchronization ---------------------------------------------------------------------------
 
     def _mix(self, members: np.ndarray, barrier_ns: int, ready_ns: np.ndarray) -> np.ndarray:
-        """Simulate and log the mixing steps of a round, and return when each of the ``members`` ends the last one."""
+        """Simulate and log the mixing steps of a round, and return when each of the ``members``
+        ends the last one.
+        """
         assert self.mixing is not None
         first = self.round_index * self.requirements.mixings
         for number in range(first, first + self.requirements.mixings):
@@ -316,7 +350,9 @@ class RoundsRun(SynchronousRun):
         return np.full(len(members), barrier_ns) if self.has_barrier else ready_ns
 
     def _end_mixing_round(self, ends_ns: np.ndarray) -> int:
-        """Return when the last worker ends a round, and let the others go ahead if there is no barrier."""
+        """Return when the last worker ends a round, and let the others go ahead if
+        there is no barrier.
+        """
         last_ns = int(ends_ns.max())
         if not self.has_barrier:
             self.head_start_ns = last_ns - ends_ns
@@ -325,7 +361,8 @@ class RoundsRun(SynchronousRun):
     def _average(self, members: np.ndarray, barrier_ns: int, sent_ns: int) -> int:
         """Log the average at the end of a round, and return when it is applied.
 
-        With delayed averages, ``sent_ns`` can precede ``barrier_ns``, and the result can be that of an earlier round.
+        With delayed averages, ``sent_ns`` can precede ``barrier_ns``, and the result can be that of
+        an earlier round.
         """
         # If only a sample of the workers computes, all workers still receive its average.
         receivers = members if self.participants == self.n else self.outages.up_workers
@@ -349,20 +386,28 @@ class RoundsRun(SynchronousRun):
         ready_ns = max(barrier_ns, self.queue.idle_from_ns)
         end_ns = min(ready_ns + self.optimizer_ns, NEVER)
         self.log.add(
-            self.sync_op, end_ns, 0, weight_table, duration_ns=min(collective_ns + self.optimizer_ns, NEVER)
+            self.sync_op,
+            end_ns,
+            0,
+            weight_table,
+            duration_ns=min(collective_ns + self.optimizer_ns, NEVER),
         )
         return end_ns
 
     def _let_run_ahead(self, members: np.ndarray, finish_ns: np.ndarray, end_ns: int) -> None:
-        """Let each worker continue once it has finished its steps and the delayed average has arrived."""
+        """Let each worker continue once it has finished its steps and the delayed
+        average has arrived.
+        """
         merged_ns = np.maximum(finish_ns, self.queue.idle_from_ns) + self.optimizer_ns
         self.head_start_ns[members] = np.maximum(end_ns - merged_ns, 0)
 
-    # -- recovery ---------------------------------------------------------------------------------------------------------
+    # -- recovery ----------------------------------------------------------------------------------
 
     def log_membership(self, op: Op, time_ns: int, *workers: int, duration_ns: int = 0) -> None:
         """Log an event of a worker's departure or return."""
-        self.log.add(op, time_ns, *workers, duration_ns=duration_ns, phase=CRASH if op == LEAVE else RECOVERY)
+        self.log.add(
+            op, time_ns, *workers, duration_ns=duration_ns, phase=CRASH if op == LEAVE else RECOVERY
+        )
 
     def on_crash(self, worker: int, time_ns: int) -> None:
         """Record that a worker leaves, unless it has not joined since its previous outage."""
@@ -371,7 +416,9 @@ class RoundsRun(SynchronousRun):
             self.joined_ns[worker] = NEVER
 
     def on_recovery(self, worker: int, time_ns: int) -> None:
-        """Let a recovered worker join with its own state, the initial state or a neighbor's state."""
+        """Let a recovered worker join with its own state, the initial state or a
+        neighbor's state.
+        """
         if self.shares_state:  # It joins between two rounds.
             return
         if self.on_return == "reset":
@@ -383,7 +430,9 @@ class RoundsRun(SynchronousRun):
             self.joined_ns[worker] = time_ns
 
     def _download_from_neighbor(self, worker: int, start_ns: int) -> int:
-        """Copy the state of the first neighbor that is up, if there is one, and return when that state arrives."""
+        """Copy the state of the first neighbor that is up, if there is one, and return when
+        that state arrives.
+        """
         sources = self.reachable(worker, self.downloads.neighbors_of(worker), start_ns)
         sources = sources[self.joined_ns[sources] <= start_ns]
         if len(sources) == 0:
@@ -392,18 +441,22 @@ class RoundsRun(SynchronousRun):
         (arrival_ns,) = self.downloads.arrivals_ns([source], [worker], start_ns)
         self.log_membership(COPY, start_ns, worker, source)
         if arrival_ns < self.outages.crash_ns[worker]:
-            self.log_membership(FETCH, arrival_ns, worker, source, duration_ns=arrival_ns - start_ns)
+            self.log_membership(
+                FETCH, arrival_ns, worker, source, duration_ns=arrival_ns - start_ns
+            )
         return arrival_ns
 
     def _admit_workers(self, now_ns: int) -> Generator[int, None, int]:
-        """Let returning workers download the shared state and join, and return when the next round can begin.
+        """Let returning workers download the shared state and join, and return when the next
+        round can begin.
 
         A worker is *outdated* if it has missed an average, and *current* otherwise.
         """
         while len(self.outages.up_workers):
             up_workers = self.outages.up_workers
             if self.outdated[up_workers].all():
-                # Every worker that has the state is down, so the state of the first worker that is up replaces it.
+                # Every worker that has the state is down, so the state of the first worker that
+                # is up replaces it.
                 self.outdated.fill(True)
                 self.outdated[up_workers[0]] = False
             download_ends_ns = self.download_shared_state(now_ns, copies=True)
@@ -414,7 +467,8 @@ class RoundsRun(SynchronousRun):
             yield now_ns
             # Current workers that have recovered during the downloads join without one.
             self._join_current_workers(now_ns, arrivals_ns={})
-            # Outdated workers that returned meanwhile wait for a round, so that downloads cannot starve training.
+            # Outdated workers that returned meanwhile wait for a round, so that downloads cannot
+            # starve training.
             has_joined_worker = self.joined_ns.min() < NEVER
             if has_joined_worker:
                 break
@@ -422,7 +476,9 @@ class RoundsRun(SynchronousRun):
 
     def _join_current_workers(self, now_ns: int, arrivals_ns: dict[int, int]) -> None:
         """Let the returned workers that are up to date join, now or when their download arrives."""
-        for worker in np.flatnonzero(self.outages.up & ~self.outdated & (self.joined_ns == NEVER)).tolist():
+        for worker in np.flatnonzero(
+            self.outages.up & ~self.outdated & (self.joined_ns == NEVER)
+        ).tolist():
             time_ns = arrivals_ns.get(worker, now_ns)
             self.joined_ns[worker] = time_ns
             self.log.add(JOIN, time_ns, worker)

@@ -26,13 +26,21 @@ from decentral.trace.stream import Stream
 from decentral.trace.trace import Trace
 
 RATES_WARNING = 0.2
-"""The relative difference between a realized and an assumed graph constant above which a warning is issued."""
+"""The relative difference between a realized and an assumed graph constant above which a
+warning is issued.
+"""
 ENOUGH_EXCHANGES = 100
-"""The number of exchanges per edge above which realized graph constants are reliable enough to compare with assumed ones."""
+"""The number of exchanges per edge above which realized graph constants are reliable enough to
+compare with assumed ones.
+"""
 MANY_CONTRIBUTIONS = 3
-"""The mean contributions of the other workers beyond log n, from which on a worker without any is reported."""
+"""The mean contributions of the other workers beyond log n, from which on a worker without
+any is reported.
+"""
 SCHEDULE_GAP = 0.2
-"""The relative difference between the steps and between the final learning rates of two workers above which it is reported."""
+"""The relative difference between the steps and between the final learning rates of two workers
+above which it is reported.
+"""
 FEWEST_TIME_UNITS = 10
 _DELIVERIES = (
     *(ops.EXCHANGE, ops.EXCHANGE_COMMIT, ops.RECEIVE, ops.AVERAGE, ops.GATHER, ops.MIX),
@@ -50,23 +58,34 @@ def no_gradients(setup: Setup) -> Iterator[str]:
     environment = setup.environments[0]
     only_gossips = environment is not None and not environment.gradients_per_s and len(events) > 0
     # A recorded log has the rate 0 also if its gradients were started and never finished.
-    has_started = any(events.counts[op.name] for op in events.ops if op.starts_open_ended_computation)
+    has_started = any(
+        events.counts[op.name] for op in events.ops if op.starts_open_ended_computation
+    )
     if not gradients_per_seed.all() and (has_started or not only_gossips):
         horizon_s = events.seed_runs[int(gradients_per_seed.argmin())].horizon_s
-        yield f"no worker computed a gradient in {horizon_s:.3g} s, so nothing is learned. Try a later stop."
+        yield (
+            f"no worker computed a gradient in {horizon_s:.3g} s, so nothing is learned. "
+            "Try a later stop."
+        )
 
 
 def unused_workers(setup: Setup) -> Iterator[str]:
-    """Find workers that contributed nothing, although the others contributed so often that this is no accident."""
+    """Find workers that contributed nothing, although the others contributed so often that
+    this is no accident.
+    """
     events = _events(setup)
     if events.has_stages:  # Only the last stages count gradients, and no pipeline can be left out.
         return
     environment = setup.environments[0]
-    contributions = events.gradients_of_workers / (environment.requirements.local_steps if environment else 1)
+    contributions = events.gradients_of_workers / (
+        environment.requirements.local_steps if environment else 1
+    )
     # Local steps count only once they have reached the server.
     if isinstance(events, Trace) and any(op.pattern == ops.SYNC.pattern for op in events.ops):
         contributions = np.bincount(_heard_uploaders(events), minlength=events.total_workers)
-    for seed_run, counts in zip(events.seed_runs, contributions.reshape(-1, events.n_workers), strict=True):
+    for seed_run, counts in zip(
+        events.seed_runs, contributions.reshape(-1, events.n_workers), strict=True
+    ):
         unused = np.flatnonzero(counts == 0)
         # With random clocks, one of n workers is left out by chance until the mean exceeds log n.
         if (
@@ -74,17 +93,22 @@ def unused_workers(setup: Setup) -> Iterator[str]:
             and counts[counts > 0].mean() >= np.log(len(counts)) + MANY_CONTRIBUTIONS
         ):
             yield (
-                f"no gradient of {len(unused)} of {len(counts)} workers was ever applied in seed {seed_run.seed or 0}, so the "
-                f"model has not seen their data. The workers in question: {listed_workers(seed_run.labels, unused)}. "
-                "Check their speeds, links and outages, or use a protocol that waits for them."
+                f"no gradient of {len(unused)} of {len(counts)} workers was ever applied in seed "
+                f"{seed_run.seed or 0}, so the model has not seen their data. The workers in "
+                f"question: {listed_workers(seed_run.labels, unused)}. Check their speeds, links "
+                "and outages, or use a protocol that waits for them."
             )
             return
 
 
 def _heard_uploaders(trace: Trace) -> np.ndarray:
-    """Return the worker of each upload to the global server, or to a regional one that has ever reached it."""
+    """Return the worker of each upload to the global server, or to a regional one that has
+    ever reached it.
+    """
     workers, servers = trace.operands[where(trace, lambda op: op.pattern == ops.SYNC.pattern), :2].T
-    relaying_workers, regional_servers = trace.operands[where(trace, lambda op: op == ops.RELAY), :2].T
+    relaying_workers, regional_servers = trace.operands[
+        where(trace, lambda op: op == ops.RELAY), :2
+    ].T
     is_global = ~np.isin(servers, regional_servers)
     heard_servers = regional_servers[np.isin(relaying_workers, workers[is_global])]
     return workers[is_global | np.isin(servers, heard_servers)]
@@ -116,8 +140,8 @@ def too_little_communication(setup: Setup) -> Iterator[str]:
     if silent_seeds:
         where = f" in {silent_seeds} of {len(setup.seeds)} seeds" if len(setup.seeds) > 1 else ""
         yield (
-            f"the run ended at {events.horizon_s:.6g} s before its first communication had completed{where}, so it shows only "
-            "local training. Use a later stop."
+            f"the run ended at {events.horizon_s:.6g} s before its first communication had "
+            f"completed{where}, so it shows only local training. Use a later stop."
         )
 
 
@@ -138,19 +162,26 @@ def other_graph_constants(setup: Setup) -> Iterator[str]:
     events = _events(setup)
     environment = setup.environments[0]
     # On a time-varying graph the step sizes assume the worst graph, not the average one.
-    if setup.constants != "assumed" or not has_graph_constants(environment) or environment.worst is not None:
+    if (
+        setup.constants != "assumed"
+        or not has_graph_constants(environment)
+        or environment.worst is not None
+    ):
         return
     if environment.exchanges_in_bursts and setup.given.step_sizes == "cluster":
         return  # These step sizes have a margin for the uneven use of edges.
-    # The realized constants are reliable only with ENOUGH_EXCHANGES per edge. This first test is cheap.
+    # The realized constants are reliable only with ENOUGH_EXCHANGES per edge. This
+    # first test is cheap.
     if events.realized_rates()["exchange"] * events.horizon_s < ENOUGH_EXCHANGES:
         return
     nothing_was_derived = hyperparameters([setup.given]) == hyperparameters(setup.algorithms[:1])
     if nothing_was_derived:
         return
     realized_graph = events.realized_topology(environment.time_unit_s, 0)
-    if realized_graph is None or realized_graph.total_rate * events.horizon_s < ENOUGH_EXCHANGES * len(
-        realized_graph.edges
+    if (
+        realized_graph is None
+        or realized_graph.total_rate * events.horizon_s
+        < ENOUGH_EXCHANGES * len(realized_graph.edges)
     ):
         return
     for constant in ("chi_1", "chi_2"):
@@ -167,7 +198,9 @@ def other_graph_constants(setup: Setup) -> Iterator[str]:
 
 
 def unfinished_schedule(setup: Setup) -> Iterator[str]:
-    """Find a schedule that ends long after the run, except one in updates whose number the user can foresee."""
+    """Find a schedule that ends long after the run, except one in updates whose number the
+    user can foresee.
+    """
     algorithm = setup.algorithms[0]
     reductions = _events(setup).counts.get(ops.REDUCE.name, 0) / len(setup.seeds)
     for schedule in schedules_of(algorithm):
@@ -183,13 +216,15 @@ def unfinished_schedule(setup: Setup) -> Iterator[str]:
             reached = reductions // algorithm.events_per_update
         if reached < 0.8 * length:
             yield (
-                f"the run ends after {reached:.3g} {schedule.unit}, but its learning-rate schedule ends after {length:g}. "
-                "To fit the schedule to the run, set its unit to 'budget'."
+                f"the run ends after {reached:.3g} {schedule.unit}, but its learning-rate schedule "
+                f"ends after {length:g}. To fit the schedule to the run, set its unit to 'budget'."
             )
 
 
 def unequal_schedules(setup: Setup) -> Iterator[str]:
-    """Find a schedule of each worker's own steps, on which fast and slow workers end at clearly different rates."""
+    """Find a schedule of each worker's own steps, on which fast and slow workers end at clearly
+    different rates.
+    """
     events = _events(setup)
     environment = setup.environments[0]
     has_local_steps = any(op.gradients and op.changes("worker") for op in events.ops)
@@ -213,14 +248,16 @@ def unequal_schedules(setup: Setup) -> Iterator[str]:
     weights = final * probed[-1] if setup.given.rescale == "none" else final
     if max(shorter / longer, weights.min() / weights.max()) < 1 - SCHEDULE_GAP:
         yield (
-            f"its learning-rate schedule counts each worker's own steps, so one worker ends at {shorter / longer:.0%} of the "
-            "rate of another. This weights their data unequally, even with rescale. Give the optimizer by name, with a "
-            "schedule whose unit is 'budget'."
+            "its learning-rate schedule counts each worker's own steps, so one worker ends at "
+            f"{shorter / longer:.0%} of the rate of another. This weights their data unequally, "
+            "even with rescale. Give the optimizer by name, with a schedule whose unit is 'budget'."
         )
 
 
 def too_few_time_units(setup: Setup) -> Iterator[str]:
-    """Find a run of DADAO whose time unit, which grows with the delays, leaves it hardly any steps."""
+    """Find a run of DADAO whose time unit, which grows with the delays, leaves it
+    hardly any steps.
+    """
     algorithm = setup.algorithms[0]
     environment = setup.environments[0]
     if not isinstance(algorithm, DADAO) or algorithm.time_unit is None or environment is None:
@@ -229,8 +266,9 @@ def too_few_time_units(setup: Setup) -> Iterator[str]:
     units = gradients / algorithm.time_unit
     if units < FEWEST_TIME_UNITS < algorithm.time_unit:
         yield (
-            f"its time_unit is {algorithm.time_unit:.3g} gradients, which slow links or workers need for stability, so the whole "
-            f"run amounts to {units:.2g} of its steps. Use a later stop."
+            f"its time_unit is {algorithm.time_unit:.3g} gradients, which slow links or workers "
+            f"need for stability, so the whole run amounts to {units:.2g} of its steps. "
+            "Use a later stop."
         )
 
 
@@ -240,21 +278,26 @@ def of_problem(setup: Setup) -> Iterator[Finding]:
 
 
 def missing_time_unit(setup: Setup) -> Iterator[str]:
-    """Find a flow that measures time in seconds, although a gradient takes far more or less than a second."""
+    """Find a flow that measures time in seconds, although a gradient takes far more or
+    less than a second.
+    """
     trace = setup.trace
     rate = trace.realized_rates()["gradient"]
     if trace.duration_s is None or not rate or 0.5 <= rate <= 2:
         return
     if flows(setup.problems[0], setup.algorithms[0]):
         yield (
-            "this trace stores no time unit, so the algorithm's flow measures time in seconds. The theory's unit is "
-            f"the mean time between two gradients, which is {1 / rate:.3g} s here. To set the unit, pass "
-            "environment=decentral.Environment(topology).with_time_unit(seconds)."
+            "this trace stores no time unit, so the algorithm's flow measures time in seconds. "
+            f"The theory's unit is the mean time between two gradients, which is {1 / rate:.3g} s "
+            "here. To set the unit, "
+            "pass environment=decentral.Environment(topology).with_time_unit(seconds)."
         )
 
 
 def missing_weights(setup: Setup) -> Iterator[str]:
-    """Find ``step_sizes="cluster"`` on recorded events, which do not store the weights that it needs."""
+    """Find ``step_sizes="cluster"`` on recorded events, which do not store the
+    weights that it needs.
+    """
     if isinstance(setup.protocol, Recorded):
         trace = setup.protocol.trace
     elif setup.protocol is None and not any(
@@ -264,20 +307,27 @@ def missing_weights(setup: Setup) -> Iterator[str]:
     else:
         return
     algorithm = setup.algorithms[0]
-    has_own_unit = trace.duration_s is not None and settings_of(algorithm).get("time_unit", 1.0) != 1.0
+    has_own_unit = (
+        trace.duration_s is not None and settings_of(algorithm).get("time_unit", 1.0) != 1.0
+    )
     if algorithm.step_sizes == "cluster" and (has_own_unit or _overlaps(trace)):
         yield (
-            "these events have overlapping exchanges or unequal speeds, but a trace does not store the weights that the step "
-            "sizes need for them. All weights are 1, so the results differ and may diverge. Use decentral.replay with "
-            "environment=result.environments, or simulate on the original cluster."
+            "these events have overlapping exchanges or unequal speeds, but a trace does not store "
+            "the weights that the step sizes need for them. All weights are 1, so the results "
+            "differ and may diverge. Use decentral.replay with environment=result.environments, or "
+            "simulate on the original cluster."
         )
 
 
 def _overlaps(trace: Trace) -> bool:
-    """Return whether some worker begins a pairwise exchange before its previous one has been applied or canceled."""
+    """Return whether some worker begins a pairwise exchange before its previous one has been
+    applied or canceled.
+    """
 
     def events(*wanted: ops.Op) -> np.ndarray:
-        return np.flatnonzero(np.isin(trace.op, [code for code, op in enumerate(trace.ops) if op in wanted]))
+        return np.flatnonzero(
+            np.isin(trace.op, [code for code, op in enumerate(trace.ops) if op in wanted])
+        )
 
     started = events(ops.EXCHANGE_START)
     # In a live run (real processes), each worker begins its side of an exchange with an offer.
@@ -297,7 +347,8 @@ def _overlaps(trace: Trace) -> bool:
     change = np.repeat([1, -1], [n_beginnings, len(ended)])
     by_worker_then_event = np.lexsort((event, worker))
     in_flight = _cumsum_per_worker(change[by_worker_then_event], worker[by_worker_then_event])
-    # In a live run, the next exchange of a rendezvous can overtake the cancellation of the previous one.
+    # In a live run, the next exchange of a rendezvous can overtake the cancellation of
+    # the previous one.
     is_live = len(offered) > 0
     return bool(in_flight.max() > (2 if is_live else 1))
 

@@ -9,8 +9,18 @@ from functools import cached_property
 import numpy as np
 
 from decentral.errors import DivergenceWarning
-from decentral.simulation.diagnostics.after_events import seeds_without_communication, unused_workers
-from decentral.simulation.diagnostics.divergence import HUGE, Growth, error_metrics, growth, remedy, worsening
+from decentral.simulation.diagnostics.after_events import (
+    seeds_without_communication,
+    unused_workers,
+)
+from decentral.simulation.diagnostics.divergence import (
+    HUGE,
+    Growth,
+    error_metrics,
+    growth,
+    remedy,
+    worsening,
+)
 from decentral.simulation.diagnostics.findings import Finding, findings_of
 from decentral.simulation.setup import Setup
 from decentral.simulation.simulation import Simulation
@@ -37,7 +47,9 @@ class Ending:
 
     @property
     def bad(self) -> np.ndarray:
-        """A boolean mask of shape ``(seeds,)`` of the seeds whose state has become NaN or infinite."""
+        """A boolean mask of shape ``(seeds,)`` of the seeds whose state has become
+        NaN or infinite.
+        """
         return self.run.bad[self.seeds]
 
     @property
@@ -47,14 +59,19 @@ class Ending:
 
     @cached_property
     def error_curves(self) -> dict[str, np.ndarray]:
-        """The error metrics from the start to the end, of shape ``(seeds, points)``. An unfinished run has none."""
+        """The error metrics from the start to the end, of shape ``(seeds, points)``.
+
+        An unfinished run has none.
+        """
         run = self.run
         if not run.done or run.has_diverged or not run.recorded:
             return {}
         points = [run.unrecorded.get("initial"), *run.recorded, run.unrecorded.get("final")]
         points = [metrics for metrics in points if metrics]
         names = [*error_metrics(points[0]), "consensus_distance"]
-        return {name: np.stack([point[name][self.seeds] for point in points], axis=1) for name in names}
+        return {
+            name: np.stack([point[name][self.seeds] for point in points], axis=1) for name in names
+        }
 
     @cached_property
     def growths(self) -> list[Growth | None]:
@@ -73,7 +90,8 @@ class Ending:
             seed_curves = {name: values[index] for name, values in curves.items()}
             growths.append(growth(seed_curves, progress, float(np.finfo(run.dtype).eps)))
         if not error_metrics(curves):
-            # The consensus distance misses a single model that diverges, and workers that diverge together.
+            # The consensus distance misses a single model that diverges, and workers that
+            # diverge together.
             largest_entries = run.executor.magnitudes().reshape(len(run.bad), -1).max(1)[self.seeds]
             for index in np.flatnonzero(largest_entries > HUGE):
                 growths[index] = growths[index] or Growth(
@@ -84,28 +102,39 @@ class Ending:
     def remedy(self, index: int) -> str:
         """Return advice against a divergence of the seed at a position."""
         return remedy(
-            self.setup.algorithms[index], self.setup.environments[index], self.run.layout.holders.kind
+            self.setup.algorithms[index],
+            self.setup.environments[index],
+            self.run.layout.holders.kind,
         )
 
 
 def divergence(ending: Ending) -> Iterator[DivergenceWarning]:
-    """Find seeds that became NaN or infinite while the run went on, or whose error grew by orders of magnitude."""
+    """Find seeds that became NaN or infinite while the run went on, or whose error grew by
+    orders of magnitude.
+    """
     seed_runs = ending.trace.seed_runs
-    grown = [(index, increase) for index, increase in enumerate(ending.growths) if increase is not None]
+    grown = [
+        (index, increase) for index, increase in enumerate(ending.growths) if increase is not None
+    ]
     if ending.run.tolerant and ending.bad.any():
         index = int(ending.bad.argmax())
         advice = ending.remedy(index)
         if not all(np.isfinite(values[index, 0]) for values in ending.error_curves.values()):
-            advice = "It was so at the first evaluation. Check the initial parameters, the loss function and the data."
+            advice = (
+                "It was so at the first evaluation. Check the initial parameters, the loss "
+                "function and the data."
+            )
         yield DivergenceWarning(
-            f"the run diverged to NaN or infinity in {ending.bad.sum()} of {len(seed_runs)} seeds. {advice}"
+            f"the run diverged to NaN or infinity in {ending.bad.sum()} of "
+            f"{len(seed_runs)} seeds. {advice}"
         )
     elif grown:
         index, increase = grown[0]
         initial = "" if np.isnan(increase.initial) else f" from {increase.initial:.2g}"
         yield DivergenceWarning(
-            f"the run diverged in {len(grown)} of {len(seed_runs)} seeds. In seed {seed_runs[index].seed or 0}, "
-            f"{increase.quantity} grew{initial} to {increase.final:.2g} within {seed_runs[index].horizon_s:.6g} s. "
+            f"the run diverged in {len(grown)} of {len(seed_runs)} seeds. In seed "
+            f"{seed_runs[index].seed or 0}, {increase.quantity} grew{initial} to "
+            f"{increase.final:.2g} within {seed_runs[index].horizon_s:.6g} s. "
             + ending.remedy(index)
         )
 
@@ -125,24 +154,37 @@ def worse_than_initially(ending: Ending) -> Iterator[str]:
         index, increase = next(iter(increases.items()))
         advice = ending.remedy(index)
         if any(unused_workers(ending.setup)):
-            advice = "The gradients of some workers were never applied, which another warning explains. Fix that first."
+            advice = (
+                "The gradients of some workers were never applied, which another warning "
+                "explains. Fix that first."
+            )
         yield (
-            f"the run ended worse than it began in {len(increases)} of {len(seeds)} seeds. In seed {seeds[index]}, "
-            f"{increase.quantity} rose from {increase.initial:.3g} to {increase.final:.3g}. {advice}"
+            f"the run ended worse than it began in {len(increases)} of {len(seeds)} seeds. In seed "
+            f"{seeds[index]}, {increase.quantity} rose from {increase.initial:.3g} to "
+            f"{increase.final:.3g}. {advice}"
         )
 
 
 def idle_server(ending: Ending) -> Iterator[str]:
-    """Find uploads that arrived, but that buffers or regional servers kept from the global model."""
+    """Find uploads that arrived, but that buffers or regional servers kept from
+    the global model.
+    """
     names = error_metrics(ending.error_curves)
-    if not ending.run.layout.holders.is_served or not names or seeds_without_communication(ending.trace):
+    if (
+        not ending.run.layout.holders.is_served
+        or not names
+        or seeds_without_communication(ending.trace)
+    ):
         return
     # An error that is constant but not zero shows that the global model was never updated.
     errors = ending.error_curves[names[0]]
     is_solved = np.abs(errors).max() <= np.finfo(ending.run.dtype).eps
     has_changed = np.ptp(errors, axis=1).any()
     if not is_solved and not has_changed and ending.trace.gradients_of_workers.any():
-        yield "the run ended before the global server's model had changed. Use a later stop, unless a step size is zero."
+        yield (
+            "the run ended before the global server's model had changed. Use a later stop, unless "
+            "a step size is zero."
+        )
 
 
 def of_problem(ending: Ending) -> Iterator[Finding]:

@@ -18,27 +18,33 @@ from decentral.topology import Topology
 
 
 def biased_rescaling(setup: Setup) -> Iterator[str]:
-    """Find a ``rescale`` that may leave a bias toward fast workers, and reject one that is certain to."""
+    """Find a ``rescale`` that may leave a bias toward fast workers, and reject one
+    that is certain to.
+    """
     environment = setup.environments[0]
     protocol = setup.protocol
     if setup.given.rescale == "none" or not environment.cluster_or_default.unequal:
         return
     reason = (
-        "rescale = 'realized_rate' corrects the number of steps, but a bias remains if fast workers also send more one-sided "
-        "messages"
+        "rescale = 'realized_rate' corrects the number of steps, but a bias remains if fast "
+        "workers also send more one-sided messages"
     )
     if isinstance(protocol, Mailbox) and not protocol.replies(environment.requirements):
-        raise Conflict("algorithm.rescale", f"{reason}. Set protocol.reply = true.", setup.given.rescale)
+        raise Conflict(
+            "algorithm.rescale", f"{reason}. Set protocol.reply = true.", setup.given.rescale
+        )
     if not environment.rates_are_known:
         yield f"{reason}. Check that they do not under {type(protocol).__name__}."
 
 
 def float64_on_gpu(setup: Setup) -> Iterator[str]:
-    """Find float64 on a GPU, which is easy to overlook because it is the default of a spec's convex problems."""
+    """Find float64 on a GPU, which is easy to overlook because it is the default of a spec's
+    convex problems.
+    """
     if setup.problems[0].dtype == np.float64 and jax.default_backend() == "gpu":
         yield (
-            "the run computes in float64, which is slow on most GPUs. Set the problem's dtype to 'float32', or keep float64 and "
-            "use the CPU with JAX_PLATFORMS=cpu."
+            "the run computes in float64, which is slow on most GPUs. Set the problem's dtype to "
+            "'float32', or keep float64 and use the CPU with JAX_PLATFORMS=cpu."
         )
 
 
@@ -51,14 +57,17 @@ def unknown_rates(setup: Setup) -> Iterator[str]:
         return
     if not isinstance(graph, Topology) or graph.n == 1:
         return
-    slower = dataclasses.replace(environment, topology=graph.with_total_rate(graph.total_rate / 100))
+    slower = dataclasses.replace(
+        environment, topology=graph.with_total_rate(graph.total_rate / 100)
+    )
     step_sizes = jax.tree.leaves(setup.given.resolve(problem, environment))
     slower_step_sizes = jax.tree.leaves(setup.given.resolve(problem, slower))
     if not all(map(np.array_equal, step_sizes, slower_step_sizes)):
         yield (
-            f"its default step sizes depend on how often each edge is used, which {type(setup.protocol).__name__} does not "
-            "declare, so the run may diverge. Set them explicitly (the learning rate, and for A2CiD2 also eta and "
-            "alpha_tilde), or declare the edge rates in the protocol's environment method."
+            "its default step sizes depend on how often each edge is used, which "
+            f"{type(setup.protocol).__name__} does not declare, so the run may diverge. Set them "
+            "explicitly (the learning rate, and for A2CiD2 also eta and alpha_tilde), or declare "
+            "the edge rates in the protocol's environment method."
         )
 
 
@@ -69,8 +78,9 @@ def coarse_compression(setup: Setup) -> Iterator[str]:
         return
     if is_coarse(algorithm.compressor):
         yield (
-            f"{algorithm.compressor!r} is applied to whole models, so its error grows with the parameters and does not vanish "
-            "at the optimum. Use the compressor 'int8', 'fp16' or 'bf16', or use CHOCO, which compresses differences."
+            f"{algorithm.compressor!r} is applied to whole models, so its error grows with the "
+            "parameters and does not vanish at the optimum. Use the compressor 'int8', 'fp16' or "
+            "'bf16', or use CHOCO, which compresses differences."
         )
 
 
@@ -78,8 +88,9 @@ def ignored_start(setup: Setup) -> Iterator[str]:
     """Find initial parameters that the user chose for a method that iterates on dual variables."""
     if setup.given.oracle == "dual" and _has_warm_start(setup):
         yield (
-            "this method iterates on dual variables, which start at zero, so it ignores the initial parameters. For a warm "
-            "start, use a method that computes gradients, such as DADAO or ADOM."
+            "this method iterates on dual variables, which start at zero, so it ignores the "
+            "initial parameters. For a warm start, use a method that computes gradients, such "
+            "as DADAO or ADOM."
         )
 
 

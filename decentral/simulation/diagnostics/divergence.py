@@ -1,4 +1,6 @@
-"""Divergence: an error for a state that became NaN or infinite, and a warning for one that grew but stayed finite."""
+"""Divergence: an error for a state that became NaN or infinite, and a warning for one that grew
+but stayed finite.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,9 @@ from decentral.results.result import Result
 GROWTH = 1e3
 """The factor by which an error must grow for its run to count as diverged."""
 HUGE = 1e7
-"""The error above which a run counts as diverged if its initial error is too close to zero to serve as a reference."""
+"""The error above which a run counts as diverged if its initial error is too close to zero to
+serve as a reference.
+"""
 _NEAR_ZERO = 1e-2
 """The smallest initial error that serves as a reference for detecting divergence.
 
@@ -35,14 +39,16 @@ class Diverged(RunFailed):
     """The error that ends a run in which a state became NaN or infinite.
 
     Attributes:
-        event: The number of events that had been executed when the divergence was detected. States are checked whenever metrics
-            are recorded, so the divergence itself may have happened earlier.
+        event: The number of events that had been executed when the divergence was detected. States
+            are checked whenever metrics are recorded, so the divergence itself may have
+            happened earlier.
         time_s: The simulated time of the detection, in seconds.
-        worker: The index of the worker whose state became NaN or infinite, or the first of several. If all
-            states are finite and only a metric is not, it is the worker with the largest state.
+        worker: The index of the worker whose state became NaN or infinite, or the first of several.
+            If all states are finite and only a metric is not, it is the worker with
+            the largest state.
         seed: The seed in which that worker diverged.
-        result: The result with the metrics that were recorded earlier. Pickling keeps its metrics and summary values, but not its
-            states or its problem.
+        result: The result with the metrics that were recorded earlier. Pickling keeps its metrics
+            and summary values, but not its states or its problem.
     """
 
     def __init__(
@@ -85,13 +91,18 @@ def remedy(algorithm: Algorithm, environment: Environment | None, holder: str) -
     # step_sizes="cluster" corrects only for the delays of exchanges that overlap.
     if algorithm.step_sizes == "paper" and environment.exchanges_overlap:
         return (
-            'The likely cause is step_sizes="paper", which assumes that gradients and messages take no time. Use '
-            f'step_sizes="cluster", which accounts for delays. Otherwise try {advice}.'
+            'The likely cause is step_sizes="paper", which assumes that gradients and messages '
+            'take no time. Use step_sizes="cluster", which accounts for delays. '
+            f"Otherwise try {advice}."
         )
-    if environment.cluster == Cluster():  # The default cluster has no link delays or faults to blame.
+    if environment.cluster == Cluster():
+        # The default cluster has no link delays or faults to blame.
         return f"The steps are probably too large. Try {advice}."
     causes = "delays" if environment.cluster.faults == Faults() else "delays and faults"
-    return f"The steps are probably too large for this problem, or for the {causes} of this cluster. Try {advice}."
+    return (
+        f"The steps are probably too large for this problem, or for the {causes} of this "
+        f"cluster. Try {advice}."
+    )
 
 
 def _smaller_steps(algorithm: Algorithm, environment: Environment | None) -> str:
@@ -99,11 +110,16 @@ def _smaller_steps(algorithm: Algorithm, environment: Environment | None) -> str
     optimizer = optimizers_of(algorithm).get("optimizer")
     if optimizer is not None and optimizer.kind == "learned":
         return (
-            "a smaller step (optimizer.step_multiplier; an epsilon of 0 also turns zero gradients into NaN)"
+            "a smaller step (optimizer.step_multiplier; an epsilon of 0 also turns zero "
+            "gradients into NaN)"
         )
     if optimizer is not None:
         return "a smaller step size (optimizer.learning_rate)"
-    if "time_unit" in settings_of(algorithm) and environment is not None and environment.exchanges_overlap:
+    if (
+        "time_unit" in settings_of(algorithm)
+        and environment is not None
+        and environment.exchanges_overlap
+    ):
         return "a larger algorithm.time_unit"
     return f"smaller step sizes (the arguments of {type(algorithm).__name__})"
 
@@ -116,14 +132,16 @@ class Growth(NamedTuple):
     final: float
 
 
-def growth(curves: Mapping[str, np.ndarray], progress: np.ndarray, rounding: float) -> Growth | None:
+def growth(
+    curves: Mapping[str, np.ndarray], progress: np.ndarray, rounding: float
+) -> Growth | None:
     """Return the first error metric of one seed that ended ``GROWTH`` times above its early values.
 
     ``progress`` is each point's share of the run's duration, and ``rounding`` the machine epsilon.
     """
     is_early = progress <= 0.25
-    # An error that starts at zero needs time to reach its normal level, so the first quarter of the run is a
-    # reference only if its second half has an evaluation.
+    # An error that starts at zero needs time to reach its normal level, so the first quarter of the
+    # run is a reference only if its second half has an evaluation.
     has_early_level = progress[is_early].max(initial=0.0) >= 0.125
     for name in error_metrics(curves) or ["consensus_distance"]:
         values = curves[name]
@@ -131,13 +149,15 @@ def growth(curves: Mapping[str, np.ndarray], progress: np.ndarray, rounding: flo
         final = values[-1]
         early_level = np.abs(values[is_early]).max(initial=0.0)
         if name == "consensus_distance":
-            # It legitimately rises by any factor between two synchronizations, or during a partition.
+            # It legitimately rises by any factor between two synchronizations, or
+            # during a partition.
             early_level = max(early_level, 1.0)
-        # The first test compares with the largest magnitude in the first quarter of the run. It does not depend on units, and
-        # is not triggered by an error that settles at a noise floor or drifts slowly.
+        # The first test compares with the largest magnitude in the first quarter of the run. It
+        # does not depend on units, and is not triggered by an error that settles at a noise floor
+        # or drifts slowly.
         kept_growing = has_early_level and early_level > rounding and final > GROWTH * early_level
-        # The second test compares with the initial value, or with HUGE if that value is nearly zero. It catches an error that
-        # exploded early, and works in a run with few evaluations.
+        # The second test compares with the initial value, or with HUGE if that value is nearly
+        # zero. It catches an error that exploded early, and works in a run with few evaluations.
         limit = GROWTH * max(initial, 1.0) if initial >= _NEAR_ZERO else HUGE
         if kept_growing or final > limit:
             return Growth(name, float(values[0]), float(final))
@@ -145,17 +165,21 @@ def growth(curves: Mapping[str, np.ndarray], progress: np.ndarray, rounding: flo
 
 
 def worsening(curves: Mapping[str, np.ndarray], optimum: PyTree) -> Growth | None:
-    """Return the main error metric of one seed if it ended clearly above its initial value, and otherwise None."""
+    """Return the main error metric of one seed if it ended clearly above its initial value,
+    and otherwise None.
+    """
     name = next((name for name in _TOLERATED_INCREASE if name in curves), None)
     if name is None:
         return None
     initial = float(curves[name][0])
     final = float(curves[name][-1])
-    # Any noise moves a run away from a start at the solution. That matters only if the error is large for this problem.
+    # Any noise moves a run away from a start at the solution. That matters only if the error is
+    # large for this problem.
     noise_floor = -math.inf
     if abs(initial) < _NEAR_ZERO:
         squared_norm = sum(float(np.square(leaf).sum()) for leaf in jax.tree.leaves(optimum))
-        noise_floor = min(1.0, _NEAR_ZERO * squared_norm) or 1.0  # The optimum may be zero or unknown.
+        # The optimum may be zero or unknown.
+        noise_floor = min(1.0, _NEAR_ZERO * squared_norm) or 1.0
     if final > max(initial + _TOLERATED_INCREASE[name] * abs(initial), noise_floor):
         return Growth(name, initial, final)
     return None

@@ -14,7 +14,9 @@ Finding = str | UserWarning
 """A message, or a warning of a particular class."""
 
 
-def findings_of(subject: Subject, checks: Iterable[Callable[[Subject], Iterable[Finding]]]) -> list[Finding]:
+def findings_of(
+    subject: Subject, checks: Iterable[Callable[[Subject], Iterable[Finding]]]
+) -> list[Finding]:
     """Run checks, and return their findings."""
     return [finding for check in checks for finding in check(subject)]
 
@@ -35,9 +37,13 @@ def issue(warnings: Iterable[UserWarning]) -> None:
 
 
 def diagnosed(
-    setup: Setup, checks: Iterable[Callable[[Setup], Iterable[Finding]]], noticed: Iterable[Finding] = ()
+    setup: Setup,
+    checks: Iterable[Callable[[Setup], Iterable[Finding]]],
+    noticed: Iterable[Finding] = (),
 ) -> Setup:
-    """Run checks, and issue and keep their findings after those that the run's components have ``noticed``."""
+    """Run checks, and issue and keep their findings after those that the run's components
+    have ``noticed``.
+    """
     warnings = named(setup.name, [*noticed, *findings_of(setup, checks)])
     issue(warnings)
     return dataclasses.replace(setup, event_warnings=tuple(map(str, warnings)))

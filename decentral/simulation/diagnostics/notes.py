@@ -22,8 +22,8 @@ def _missing_optimum(setup: Setup) -> Iterator[str]:
     problem = setup.problems[0]
     if getattr(problem, "convex", False) and problem.optimum is None:
         yield (
-            "no suboptimality, because no unique optimum was found. Separable classes or dependent features need l2 above 0, "
-            f"and the search is limited to {LARGEST:,} parameters"
+            "no suboptimality, because no unique optimum was found. Separable classes or dependent "
+            f"features need l2 above 0, and the search is limited to {LARGEST:,} parameters"
         )
 
 
@@ -42,7 +42,10 @@ def _limited_exchanges(setup: Setup) -> Iterator[str]:
         carried = min(carried, graph.total_rate / (graph.edge_rates @ environment.delayed.delays))
     if CLEAR_GAIN * carried > requested:
         return
-    note = f"the links carry about {carried:.2g} of the {requested:.2g} requested exchanges per gradient"
+    note = (
+        f"the links carry about {carried:.2g} of the {requested:.2g} requested "
+        "exchanges per gradient"
+    )
     if not environment.requirements.independent_clocks:
         other = Poisson() if is_paired else Rendezvous(requested)
         uniform = graph.with_edge_rates((graph.edge_rates > 0) * 1.0)
@@ -51,5 +54,7 @@ def _limited_exchanges(setup: Setup) -> Iterator[str]:
         )
         gain = environment.delayed.chi_1 / alternative.for_seed(environment.seed).delayed.chi_1
         if gain > CLEAR_GAIN:
-            note += f". The protocol {type(other).__name__} would mix about {gain:.1f} times as fast"
+            note += (
+                f". The protocol {type(other).__name__} would mix about {gain:.1f} times as fast"
+            )
     yield note

@@ -11,7 +11,9 @@ from decentral.errors import shown
 from decentral.protocol import Environment
 
 Components = Mapping[str, Any]
-"""The components of one algorithm's run, such as its cluster and its protocol, by their dotted keys in a spec."""
+"""The components of one algorithm's run, such as its cluster and its protocol, by their
+dotted keys in a spec.
+"""
 
 
 def unused_settings(runs: Iterable[tuple[Components, Environment]]) -> Iterator[str]:
@@ -37,8 +39,8 @@ def _cluster_warnings(cluster: Cluster | None, environment: Environment) -> list
     job = environment.cluster_or_default.workload
     if job is not None and job.failures is not None:
         messages.append(
-            "cluster.failures is not used: only decentral cost counts restarts from checkpoints. To simulate "
-            "outages, set cluster.faults."
+            "cluster.failures is not used: only decentral cost counts restarts from checkpoints. "
+            "To simulate outages, set cluster.faults."
         )
     return messages
 
@@ -46,8 +48,8 @@ def _cluster_warnings(cluster: Cluster | None, environment: Environment) -> list
 def _setting_warnings(components: Components, environment: Environment) -> dict[str, str | None]:
     """Return a warning or None for each setting, by the conditions in its component's ``needs``.
 
-    ``needs`` maps a setting to an explanation and a test of whether it has an effect. Settings that have
-    their default value get no warning.
+    ``needs`` maps a setting to an explanation and a test of whether it has an effect. Settings that
+    have their default value get no warning.
     """
     components_by_path = {}
     for path, component in components.items():

@@ -22,7 +22,9 @@ SLOWEST_SPEED = 0.01
 
 
 def measured_speed(measured: MeasuredStep | None, priced_model: Workload) -> float:
-    """Return the speed relative to the prediction that a measured step implies, or 1 without one."""
+    """Return the speed relative to the prediction that a measured step implies,
+    or 1 without one.
+    """
     if measured is None:
         return 1.0
     hardware = measured.hardware
@@ -31,7 +33,8 @@ def measured_speed(measured: MeasuredStep | None, priced_model: Workload) -> flo
     for key in ("step_s", "global_batch"):
         if key not in settings:
             raise Conflict(
-                f"cluster.calibration.{key}", "This key is missing. Give its value in the measured job."
+                f"cluster.calibration.{key}",
+                "This key is missing. Give its value in the measured job.",
             )
     step_s = settings.pop("step_s")
     layout = Layout(**{"precision": hardware.precision, "workers": 1} | settings)
@@ -45,10 +48,13 @@ def measured_speed(measured: MeasuredStep | None, priced_model: Workload) -> flo
 
 
 def calibrated_speed(model: Workload, layout: Layout, machine: Machine, step_s: float) -> float:
-    """Return the ``Machine.speed`` at which a step takes ``step_s`` seconds. The network keeps its speed.
+    """Return the ``Machine.speed`` at which a step takes ``step_s`` seconds.
+
+    The network keeps its speed.
 
     Raises:
-        InvalidInput: The step is shorter than the devices' peak and the network allow, or implausibly long.
+        InvalidInput: The step is shorter than the devices' peak and the network allow, or
+            implausibly long.
     """
 
     def estimated_s(speed: float) -> float:
@@ -60,9 +66,12 @@ def calibrated_speed(model: Workload, layout: Layout, machine: Machine, step_s: 
     longest_s = estimated_s(SLOWEST_SPEED)
     if not shortest_s <= step_s <= longest_s:
         allowed = (
-            f"from {shortest_s:.3g} to {longest_s:.3g} seconds for this layout on {layout.devices:g} devices"
+            f"from {shortest_s:.3g} to {longest_s:.3g} seconds for this layout on "
+            f"{layout.devices:g} devices"
         )
-        advice = "Check the model, the network, global_batch and the degrees of parallelism, such as dp."
+        advice = (
+            "Check the model, the network, global_batch and the degrees of parallelism, such as dp."
+        )
         raise InvalidInput("cluster.calibration.step_s", step_s, allowed, advice)
     return scipy.optimize.brentq(
         lambda speed: math.log(estimated_s(speed) / step_s), SLOWEST_SPEED, fastest_speed

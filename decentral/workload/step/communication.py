@@ -1,12 +1,12 @@
 """The communication among the devices of one worker, for each kind of parallelism.
 
-``dp``, ``tp``, ``pp``, ``cp`` and ``ep`` are the degrees of data, tensor, pipeline, context and expert
-parallelism. ``etp`` is the tensor parallelism within an expert, and ``virtual`` the number of interleaved
-pipeline stages per device.
+``dp``, ``tp``, ``pp``, ``cp`` and ``ep`` are the degrees of data, tensor, pipeline, context and
+expert parallelism. ``etp`` is the tensor parallelism within an expert, and ``virtual`` the number
+of interleaved pipeline stages per device.
 
-A device's parameters (``Held``) are ``dense`` layers, ``experts``, and ``ends`` (embedding and output).
-``ranks`` devices compute with the same dense parameters, and ``expert_ranks`` with the same experts.
-``per_node`` of the ``ranks`` devices share a node.
+A device's parameters (``Held``) are ``dense`` layers, ``experts``, and ``ends`` (embedding and
+output). ``ranks`` devices compute with the same dense parameters, and ``expert_ranks`` with the
+same experts. ``per_node`` of the ``ranks`` devices share a node.
 """
 
 from __future__ import annotations
@@ -30,7 +30,9 @@ _VALUE_BYTES = 2
 
 
 class Transfers(NamedTuple):
-    """The exposed seconds, the bytes that a device sends, and the share of them that leaves its node."""
+    """The exposed seconds, the bytes that a device sends, and the share of them that
+    leaves its node.
+    """
 
     exposed_s: Numeric
     sent_bytes: Numeric
@@ -38,7 +40,9 @@ class Transfers(NamedTuple):
 
 
 class ShardingTransfers(NamedTuple):
-    """FSDP's exposed seconds per layer, its bytes per device, and its seconds for embedding and output."""
+    """FSDP's exposed seconds per layer, its bytes per device, and its seconds for
+    embedding and output.
+    """
 
     layer_s: Numeric
     sent_bytes: Numeric
@@ -46,7 +50,9 @@ class ShardingTransfers(NamedTuple):
 
 
 class GradientReduction(NamedTuple):
-    """The exposed seconds per step, the duration of one all-reduce, and a device's bytes per step."""
+    """The exposed seconds per step, the duration of one all-reduce, and a
+    device's bytes per step.
+    """
 
     exposed_s: Numeric
     busy_s: Numeric
@@ -78,10 +84,14 @@ def context_parallel(
     spans_nodes = cp > per_node
     hop_s = np.maximum(
         network.send_s(block_bytes, 1.0, machine, crosses=False),
-        np.where(spans_nodes, network.send_s(block_bytes, machine.node_size / per_node, machine), 0.0),
+        np.where(
+            spans_nodes, network.send_s(block_bytes, machine.node_size / per_node, machine), 0.0
+        ),
     )
     ring_s = 3 * (cp - 1) * hop_s
-    exposed_s = overlapped(attention_s, ring_s, constants.interference) if layout.overlap else ring_s
+    exposed_s = (
+        overlapped(attention_s, ring_s, constants.interference) if layout.overlap else ring_s
+    )
     leaving = np.where(spans_nodes, 1 / per_node, 0.0)
     return Transfers(np.where(cp > 1, exposed_s, 0.0), 3 * (cp - 1) * block_bytes, leaving)
 
@@ -91,7 +101,8 @@ def expert_parallel(
 ) -> Transfers:
     """Estimate the transfers of one micro-batch to the experts, as a mean over all layers.
 
-    Each pass has one all-to-all in each direction, and an all-reduce if an expert's matrices are split.
+    Each pass has one all-to-all in each direction, and an all-reduce if an expert's
+    matrices are split.
     """
     moe = model.moe
     if moe is None:
@@ -100,23 +111,33 @@ def expert_parallel(
     etp = np.asarray(layout.etp, float)
     peers_per_node = np.clip(machine.node_size / etp, 1, ep)
     moe_layer_share = 1 - moe.dense_layers / np.asarray(model.layers, float)
-    # With tensor parallelism, the devices of a group divide their common tokens among them before sending.
+    # With tensor parallelism, the devices of a group divide their common tokens among
+    # them before sending.
     padded_tokens = tokens / layout.tp * np.maximum(np.asarray(moe.capacity_factor, float), 1.0)
     seconds = intra_node_bytes = inter_node_bytes = np.zeros(())
-    # Each pass dispatches the tokens to the experts and combines the results, which makes four all-to-alls.
-    # They send 2 bytes per value, but the first sends 1 if the matrix products use 8 bits or fewer.
+    # Each pass dispatches the tokens to the experts and combines the results, which makes four
+    # all-to-alls. They send 2 bytes per value, but the first sends 1 if the matrix products use
+    # 8 bits or fewer.
     dispatch_value_bytes = max(layout.payload_bytes or 2.0, 1.0)
     for value_bytes in (dispatch_value_bytes, 2.0, 2.0, 2.0):
         token_bytes = np.asarray(model.hidden, float) * value_bytes
-        # The other dispatchers send a token to a node only once, even if it visits several experts there.
+        # The other dispatchers send a token to a node only once, even if it visits
+        # several experts there.
         once_per_node = layout.dispatcher != "alltoall"
         exchange = all_to_all_bytes(
-            padded_tokens, token_bytes, moe.top_k, ep, peers_per_node, moe.node_limit, once=once_per_node
+            padded_tokens,
+            token_bytes,
+            moe.top_k,
+            ep,
+            peers_per_node,
+            moe.node_limit,
+            once=once_per_node,
         )
         seconds = seconds + network.all_to_all_s(*exchange, ep, peers_per_node, machine)
         intra_node_bytes = intra_node_bytes + exchange.inside
         inter_node_bytes = inter_node_bytes + exchange.outside
-    # The etp devices of an expert all-reduce the 16-bit activations of all their tokens, once in each pass.
+    # The etp devices of an expert all-reduce the 16-bit activations of all their tokens,
+    # once in each pass.
     gathered_bytes = 2.0 * padded_tokens * etp * moe.top_k * model.hidden
     seconds = seconds + 2 * network.all_reduce_s(
         gathered_bytes, etp, np.minimum(etp, machine.node_size), machine
@@ -142,10 +163,12 @@ def fully_sharded(
 ) -> ShardingTransfers:
     """Estimate the transfers of FSDP for one micro-batch, given the compute times of a layer.
 
-    A layer's parameters are gathered before each pass, and its gradients are reduce-scattered afterward.
+    A layer's parameters are gathered before each pass, and its gradients are
+    reduce-scattered afterward.
 
-    The device holds ``layers`` layers, and ``compute_s`` covers both passes of one. The result has the
-    exposed seconds per layer, the bytes that the device sends in all, and the seconds for the ends.
+    The device holds ``layers`` layers, and ``compute_s`` covers both passes of one. The result has
+    the exposed seconds per layer, the bytes that the device sends in all, and the
+    seconds for the ends.
     """
     if layout.sharding != "zero_3":
         return ShardingTransfers(np.zeros(()), np.zeros(()), np.zeros(()))
@@ -157,13 +180,15 @@ def fully_sharded(
     gather_s = dense_s + experts_s
     # Two gathers, and an equally expensive reduce-scatter for the weights that are not frozen.
     n_collectives = 2 + held.trainable_share
-    ends_s = n_collectives * network.gather_s(_VALUE_BYTES * held.ends, held.ranks, per_node, machine)
+    ends_s = n_collectives * network.gather_s(
+        _VALUE_BYTES * held.ends, held.ranks, per_node, machine
+    )
     sent_values = (held.dense + held.ends) * (held.ranks - 1) / held.ranks
     sent_values = sent_values + held.experts * (held.expert_ranks - 1) / held.expert_ranks
     exposed_s = n_collectives * gather_s
     if layout.overlap:
-        # The first gather overlaps with the forward pass, and the other collectives with the backward pass.
-        # constants.sharding says how much they slow down that computation.
+        # The first gather overlaps with the forward pass, and the other collectives with the
+        # backward pass. constants.sharding says how much they slow down that computation.
         exposed_forward_s = overlapped(forward_s, gather_s, constants.sharding)
         exposed_backward_s = overlapped(
             compute_s - forward_s, (n_collectives - 1) * gather_s, constants.sharding
@@ -182,7 +207,8 @@ def between_stages(
 ) -> Transfers:
     """Estimate one step's transfers of activations and their gradients between pipeline stages.
 
-    ``size_bytes`` is one dense message, and ``tied_bytes`` the gradient that the first and the last stage exchange.
+    ``size_bytes`` is one dense message, and ``tied_bytes`` the gradient that the first and the
+    last stage exchange.
     """
     pp = np.asarray(layout.pp, float)
     stage_devices = layout.devices / pp  # The devices of a stage are adjacent.
@@ -202,7 +228,9 @@ def between_stages(
     stage_bytes = np.where(
         cuts > 1, forward_bytes + backward_bytes, np.maximum(forward_bytes, backward_bytes)
     )
-    sending_s = (pp > 1) * layout.virtual * (layout.micro_batches - 1) * (hop_s(stage_bytes) - hop_s(0.0))
+    sending_s = (
+        (pp > 1) * layout.virtual * (layout.micro_batches - 1) * (hop_s(stage_bytes) - hop_s(0.0))
+    )
     if layout.overlap:
         sending_s = overlapped(compute_s, sending_s, constants.interference)
     # Micro-batches that are in flight together pay for one round trip through the stages.
@@ -212,17 +240,24 @@ def between_stages(
     exposed_s = np.maximum(sending_s + round_trip_s, round_trips * round_trip_s)
     tied_bytes = (pp > 1) * tied_bytes
     tied_s = (tied_bytes > 0) * network.send_s(tied_bytes, sharing, machine, crosses=spans_nodes)
-    sent_bytes = (cuts * layout.micro_batches * (forward_bytes + backward_bytes) + 2 * tied_bytes) / pp
+    sent_bytes = (
+        cuts * layout.micro_batches * (forward_bytes + backward_bytes) + 2 * tied_bytes
+    ) / pp
     return Transfers(exposed_s + tied_s, sent_bytes, leaving)
 
 
 def data_parallel(
-    held: Held, layout: Layout, machine: Machine, constants: Constants, per_node: Numeric, backward_s: Numeric
+    held: Held,
+    layout: Layout,
+    machine: Machine,
+    constants: Constants,
+    per_node: Numeric,
+    backward_s: Numeric,
 ) -> GradientReduction:
     """Estimate the all-reduce of gradients among the replicas of one worker.
 
-    ``backward_s`` is a stage's backward pass for one micro-batch. The result has the exposed seconds per
-    step, the duration of one all-reduce, and the bytes that a device sends per step.
+    ``backward_s`` is a stage's backward pass for one micro-batch. The result has the exposed
+    seconds per step, the duration of one all-reduce, and the bytes that a device sends per step.
     """
     if layout.sharding == "zero_3":
         # fully_sharded already counts the reduction of FSDP's gradients.
@@ -237,16 +272,19 @@ def data_parallel(
     all_reduce_s = dense_s + np.where(experts > 0, experts_s, 0.0)
     # A ring all-reduce sends these values twice, to reduce them and to gather them.
     sent_values = (
-        dense * (held.ranks - 1) / held.ranks + experts * (held.expert_ranks - 1) / held.expert_ranks
+        dense * (held.ranks - 1) / held.ranks
+        + experts * (held.expert_ranks - 1) / held.expert_ranks
     )
     sent_bytes = 2 * _VALUE_BYTES * sent_values
-    # ZeRO-2 keeps only a shard of the gradients, so each earlier micro-batch needs a reduce-scatter: half an all-reduce.
+    # ZeRO-2 keeps only a shard of the gradients, so each earlier micro-batch needs a
+    # reduce-scatter: half an all-reduce.
     n_reduce_scatters = 0
     if layout.sharding == "zero_2" and not layout.defer_reduction:
         n_reduce_scatters = layout.micro_batches - 1
     exposed_s = all_reduce_s * (1 + n_reduce_scatters / 2)
     if layout.overlap:
-        # The gradients of one virtual stage are reduced while pp micro-batches run backward through the other virtual stages.
+        # The gradients of one virtual stage are reduced while pp micro-batches run backward through
+        # the other virtual stages.
         virtual = np.asarray(layout.virtual, float)
         overlap_window_s = backward_s * np.where(virtual > 1, layout.pp * (1 - 1 / virtual), 1.0)
         exposed_all_reduce_s = reduced_behind(

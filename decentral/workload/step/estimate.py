@@ -32,7 +32,8 @@ COMPUTE = (*PASSES, "recompute", "routing", "optimizer", "averaging", "projectio
 class Estimate:
     """The time and memory of one synchronous step, as returned by :func:`estimate`.
 
-    If numeric settings of the model, the layout or the machine are arrays, the results are arrays too.
+    If numeric settings of the model, the layout or the machine are arrays, the
+    results are arrays too.
 
     Attributes:
         model: The model that is trained.
@@ -41,7 +42,8 @@ class Estimate:
         method: The training method.
         step: The step of the whole model with backpropagation and Adam.
         memory: The peak memory of the device that needs the most.
-        parts: The seconds of the method's step by cause, such as "optimizer". They add up to ``step_s``.
+        parts: The seconds of the method's step by cause, such as "optimizer". They add
+            up to ``step_s``.
     """
 
     model: Workload
@@ -62,42 +64,51 @@ class Estimate:
 
     @property
     def samples_per_s(self) -> Numeric:
-        """The throughput of all devices together, in sequences (or images, or samples) per second."""
+        """The throughput of all devices together, in sequences (or images, or
+        samples) per second.
+        """
         return np.asarray(self.layout.global_batch, float) / self.step_s
 
     @property
     def tokens_per_s(self) -> Numeric:
-        """The throughput of all devices together in tokens per second, or in samples per second if the model has no tokens."""
+        """The throughput of all devices together in tokens per second, or in samples per second
+        if the model has no tokens.
+        """
         if self.model.tokens_per_sample is None:
             return self.samples_per_s
         return self.samples_per_s * self.model.tokens_per_sample
 
     @property
     def mfu(self) -> Numeric:
-        """The model FLOPs utilization (MFU): the FLOP/s that the model requires, divided by the devices' 16-bit peak.
+        """The model FLOPs utilization (MFU): the FLOP/s that the model requires, divided by the
+        devices' 16-bit peak.
 
-        The FLOPs of masked attention scores, of the input embedding and of recomputed activations are not counted.
+        The FLOPs of masked attention scores, of the input embedding and of recomputed activations
+        are not counted.
         """
         return self.step.model_flops * self._share / (self.step_s * self.machine.peak_flops)
 
     @property
     def hfu(self) -> Numeric:
-        """The hardware FLOPs utilization (HFU): the FLOP/s that the devices execute, divided by their 16-bit peak.
+        """The hardware FLOPs utilization (HFU): the FLOP/s that the devices execute, divided by
+        their 16-bit peak.
 
-        Unlike ``mfu``, it also counts recomputed activations, attention scores that are computed and then masked, and the padding
-        of experts' inputs.
+        Unlike ``mfu``, it also counts recomputed activations, attention scores that are computed
+        and then masked, and the padding of experts' inputs.
         """
         return self.step.hardware_flops * self._share / (self.step_s * self.machine.peak_flops)
 
     def mfu_in(self, convention: str) -> Numeric:
-        """Return the model FLOPs utilization (MFU) with FLOPs counted by one of the formulas in the literature.
+        """Return the model FLOPs utilization (MFU) with FLOPs counted by one of the formulas
+        in the literature.
 
         Args:
-            convention: The name of the formula, which is a key of ``CONVENTIONS`` such as ``"6N"`` or ``"6N+causal"``.
+            convention: The name of the formula, which is a key of ``CONVENTIONS`` such as ``"6N"``
+                or ``"6N+causal"``.
 
         Returns:
-            The utilization as a fraction of the 16-bit peak FLOP/s. If the formula counts recomputed activations, this is a
-            hardware FLOPs utilization.
+            The utilization as a fraction of the 16-bit peak FLOP/s. If the formula counts
+            recomputed activations, this is a hardware FLOPs utilization.
         """
         flops = flops_per_token(
             self.model, convention, embedding=False, recomputed=self.layout.recompute == "full"
@@ -105,31 +116,43 @@ class Estimate:
         return utilization(self.tokens_per_s, flops, self.machine.devices, self.machine.peak_flops)
 
     def conventions(self) -> dict[str, Numeric]:
-        """Return the model FLOPs utilization under each published way of counting FLOPs that applies to the model.
+        """Return the model FLOPs utilization under each published way of counting FLOPs that
+        applies to the model.
 
         Returns:
-            A dictionary from the name of the convention, such as ``"6N"``, to the utilization. It is empty unless the model is a
-            transformer.
+            A dictionary from the name of the convention, such as ``"6N"``, to the utilization. It
+            is empty unless the model is a transformer.
         """
         known = applicable(self.model, recomputed=self.layout.recompute == "full")
         return {name: self.mfu_in(name) for name in known}
 
     @property
     def busy(self) -> Numeric:
-        """The fraction of the step time that a device spends computing rather than waiting, from 0 to 1."""
+        """The fraction of the step time that a device spends computing rather than
+        waiting, from 0 to 1.
+        """
         return sum(self.parts.get(name, 0.0) for name in COMPUTE) / self.step_s
 
     @property
     def backward_s(self) -> Numeric:
         """The seconds of the last backward pass that can hide an all-reduce with other workers."""
-        # Only the backward pass, which is two thirds of backpropagation, is shorter in feedback alignment.
-        return self.step.window_s * self.method.stage_flops_share * (3 * self.method.gradient_share - 1) / 2
+        # Only the backward pass, which is two thirds of backpropagation, is shorter in
+        # feedback alignment.
+        return (
+            self.step.window_s
+            * self.method.stage_flops_share
+            * (3 * self.method.gradient_share - 1)
+            / 2
+        )
 
     @property
     def replicas(self) -> Communicator:
-        """The replicas of a worker that all-reduce their gradients together with those of other workers."""
+        """The replicas of a worker that all-reduce their gradients together with those
+        of other workers.
+        """
         layout = self.layout
-        if layout.sharding == "zero_3":  # Each device all-reduces its own shard with the other workers.
+        if layout.sharding == "zero_3":
+            # Each device all-reduces its own shard with the other workers.
             return Communicator()
         per_node = np.maximum(self.machine.node_size / layout.tp, 1)
         replicas = network.communicator(self.step.held.ranks, per_node, self.machine)
@@ -142,9 +165,14 @@ class Estimate:
         all_reduce = self.method.all_reduce
         if all_reduce is None:
             return 0.0
-        window_s = self.backward_s if all_reduce.overlap is None else all_reduce.overlap * self.step_s
+        window_s = (
+            self.backward_s if all_reduce.overlap is None else all_reduce.overlap * self.step_s
+        )
         busy_s = all_reduce.workers.between_workers_s(all_reduce.size_bytes, self.replicas)
-        return reduced_behind(window_s, busy_s, all_reduce.size_bytes, INTERFERENCE) / all_reduce.gradients
+        return (
+            reduced_behind(window_s, busy_s, all_reduce.size_bytes, INTERFERENCE)
+            / all_reduce.gradients
+        )
 
     @property
     def _share(self) -> float:
@@ -160,19 +188,22 @@ def estimate(
 ) -> Estimate:
     """Estimate the time, the model FLOPs utilization (MFU) and the memory of one synchronous step.
 
-    If the layout has several workers, they all-reduce their gradients. The layout is not checked; see
-    ``decentral.workload.step.layout_rules.problems``.
+    If the layout has several workers, they all-reduce their gradients. The layout is not checked;
+    see ``decentral.workload.step.layout_rules.problems``.
 
     Args:
         model: The model that is trained, such as a :class:`Transformer`.
-        layout: The split of the model and the batch over the devices. Numeric attributes may be arrays.
+        layout: The split of the model and the batch over the devices. Numeric
+            attributes may be arrays.
         machine: The devices and their network, for example from :func:`of_device`.
         method: The training method.
         constants: The empirical constants of the performance model.
     """
     plain_step = step(model, layout, machine, constants)
     # The plain step is backpropagation with Adam. The method scales or replaces its parts.
-    parts = plain_step.parts | {name: plain_step.parts[name] * method.gradient_share for name in PASSES}
+    parts = plain_step.parts | {
+        name: plain_step.parts[name] * method.gradient_share for name in PASSES
+    }
     if method.optimizer is not None:
         parts["optimizer"] = optimizer_step_s(method.optimizer, plain_step, layout, machine)
     parts["optimizer"] = method.optimizer_steps * parts["optimizer"] / method.state_shards
@@ -189,18 +220,26 @@ def estimate(
         rows = vectors * layout.global_batch / layout.devices
         # The matrix is drawn again for each gradient, so it takes no memory.
         draws_s = inputs * outputs / GENERATED_PER_S
-        parts["projection"] = draws_s + product(rows, inputs, outputs, machine, constants).products_s
-    parts["between workers"] = _all_reduce_s(plain_step, layout, machine, method.message_bits, constants)
+        parts["projection"] = (
+            draws_s + product(rows, inputs, outputs, machine, constants).products_s
+        )
+    parts["between workers"] = _all_reduce_s(
+        plain_step, layout, machine, method.message_bits, constants
+    )
     parts = {name: seconds * method.stage_flops_share for name, seconds in parts.items()}
     peak_memory = memory(model, layout, machine, method, constants)
     return Estimate(model, layout, machine, method, plain_step, peak_memory, parts)
 
 
-def optimizer_step_s(cost: OptimizerCost, plain_step: Step, layout: Layout, machine: Machine) -> Numeric:
+def optimizer_step_s(
+    cost: OptimizerCost, plain_step: Step, layout: Layout, machine: Machine
+) -> Numeric:
     """Return the seconds in which a worker's devices apply an optimizer to the whole model."""
     held = plain_step.held.trainable
     parameters = held.whole if layout.sharding == "none" else held.shard
-    flops_per_s = machine.peak_flops * machine.efficiency if machine.efficiency else machine.ceiling_flops
+    flops_per_s = (
+        machine.peak_flops * machine.efficiency if machine.efficiency else machine.ceiling_flops
+    )
     return cost.seconds(parameters, flops_per_s, machine.memory_bytes_per_s * MEMORY_FRACTION)
 
 

@@ -1,8 +1,9 @@
 """The rules that a valid parallel layout satisfies, and warnings about settings without effect.
 
-A ``Rule`` is an error message and the condition that must hold to avoid it. ``dp``, ``tp``, ``pp``, ``cp``
-and ``ep`` are the degrees of data, tensor, pipeline, context and expert parallelism. ``etp`` is the tensor
-parallelism within an expert, and ``virtual`` the number of interleaved pipeline stages per device.
+A ``Rule`` is an error message and the condition that must hold to avoid it. ``dp``, ``tp``, ``pp``,
+``cp`` and ``ep`` are the degrees of data, tensor, pipeline, context and expert parallelism. ``etp``
+is the tensor parallelism within an expert, and ``virtual`` the number of interleaved pipeline
+stages per device.
 """
 
 from __future__ import annotations
@@ -16,7 +17,14 @@ import numpy as np
 
 from decentral._internal.units import Numeric
 from decentral.workload.models import Transformer, Workload
-from decentral.workload.step.layout import CUDA_GRAPHS, DISPATCHERS, PRECISIONS, RECOMPUTES, SHARDINGS, Layout
+from decentral.workload.step.layout import (
+    CUDA_GRAPHS,
+    DISPATCHERS,
+    PRECISIONS,
+    RECOMPUTES,
+    SHARDINGS,
+    Layout,
+)
 from decentral.workload.step.pipeline import SCHEDULES
 
 BATCH = {"global_batch", "dp", "micro_batch", "workers"}
@@ -28,7 +36,10 @@ def _divides(divisor: Numeric, number: Numeric) -> Numeric:
 
 
 class Rule(NamedTuple):
-    """An error message, and whether the layout avoids it. For many layouts, ``holds`` is an array."""
+    """An error message, and whether the layout avoids it.
+
+    For many layouts, ``holds`` is an array.
+    """
 
     message: str
     holds: Numeric
@@ -59,7 +70,9 @@ def rules(model: Workload | None, layout: Layout, devices: Numeric = None) -> It
 def _count_rules(layout: Layout) -> dict[str, Rule]:
     """Check that the counts of a layout are positive integers, by field name."""
     names = ("tp", "pp", "dp", "cp", "ep", "etp", "global_batch", "micro_batch", "virtual")
-    count_rules = {name: _count_rule(f"parallelism.{name}", getattr(layout, name)) for name in names}
+    count_rules = {
+        name: _count_rule(f"parallelism.{name}", getattr(layout, name)) for name in names
+    }
     if layout.workers is not None:
         count_rules["workers"] = _count_rule("algorithm.workers", layout.workers)
     return count_rules
@@ -86,9 +99,12 @@ def _unaffected_rules(
 def _degree_rules(layout: Layout, devices: Numeric) -> Iterator[Rule]:
     """Check that the degrees of parallelism suit the devices, the batch and the schedule."""
     if devices is not None:
-        degrees = " x ".join(f"{name} {_shown(getattr(layout, name))}" for name in ("tp", "pp", "cp", "dp"))
+        degrees = " x ".join(
+            f"{name} {_shown(getattr(layout, name))}" for name in ("tp", "pp", "cp", "dp")
+        )
         yield Rule(
-            f"parallelism: {degrees} = {_shown(layout.devices)} devices, but the layout must use {_shown(devices)}",
+            f"parallelism: {degrees} = {_shown(layout.devices)} devices, but the layout must "
+            f"use {_shown(devices)}",
             layout.devices == devices,
         )
     pass_batch = np.asarray(layout.dp, float) * layout.micro_batch
@@ -98,7 +114,8 @@ def _degree_rules(layout: Layout, devices: Numeric) -> Iterator[Rule]:
         _divides(pass_batch, layout.global_batch),
     )
     yield Rule(
-        f"algorithm.workers: the number of workers, {_shown(layout.n_workers)}, must divide dp = {_shown(layout.dp)}",
+        f"algorithm.workers: the number of workers, {_shown(layout.n_workers)}, must divide dp "
+        f"= {_shown(layout.dp)}",
         _divides(layout.n_workers, layout.dp),
     )
     yield Rule(
@@ -107,12 +124,13 @@ def _degree_rules(layout: Layout, devices: Numeric) -> Iterator[Rule]:
         | ((layout.schedule == "interleaved") & (np.asarray(layout.pp) > 1)),
     )
     yield Rule(
-        f"parallelism: an interleaved schedule needs the number of micro-batches ({_shown(layout.micro_batches)}) to be a "
-        f"multiple of pp = {_shown(layout.pp)}",
+        "parallelism: an interleaved schedule needs the number of micro-batches "
+        f"({_shown(layout.micro_batches)}) to be a multiple of pp = {_shown(layout.pp)}",
         (np.asarray(layout.virtual) == 1) | _divides(layout.pp, layout.micro_batches),
     )
     yield Rule(
-        f"parallelism: the schedule {layout.schedule} needs an even number of stages, but pp is {_shown(layout.pp)}",
+        f"parallelism: the schedule {layout.schedule} needs an even number of stages, but pp "
+        f"is {_shown(layout.pp)}",
         (layout.schedule != "dualpipe") | _divides(2, layout.pp),
     )
     yield Rule(
@@ -129,33 +147,40 @@ def _other_model_rules(model: Workload, layout: Layout) -> Iterator[Rule]:
     )
     is_data_parallel = np.asarray(layout.tp) * layout.cp * layout.ep * layout.virtual == 1
     yield Rule(
-        "parallelism: tp, cp, ep and virtual must be 1, because the model is not a transformer. Use dp instead",
+        "parallelism: tp, cp, ep and virtual must be 1, because the model is not a "
+        "transformer. Use dp instead",
         is_data_parallel,
     )
     yield Rule(
-        f"parallelism.recompute: {layout.recompute!r} is supported only for transformers. Use 'none' or 'full'",
+        f"parallelism.recompute: {layout.recompute!r} is supported only for transformers. Use "
+        "'none' or 'full'",
         layout.recompute not in ("attention", "selective"),
     )
     yield Rule(
-        f"parallelism.precision: {layout.precision!r} is supported only for transformers. Use 16 or 32 bits",
+        f"parallelism.precision: {layout.precision!r} is supported only for transformers. "
+        "Use 16 or 32 bits",
         layout.payload_bytes is None,
     )
 
 
 def _transformer_rules(model: Transformer, layout: Layout) -> Iterator[Rule]:
-    """Check that a transformer's dimensions are consistent, and that the layout splits them evenly."""
+    """Check that a transformer's dimensions are consistent, and that the layout
+    splits them evenly.
+    """
     layers = np.asarray(model.layers, float)
     pp = np.asarray(layout.pp, float)
     cp = np.asarray(layout.cp, float)
     sequence_shards = cp * (layout.tp if layout.sequence_parallel else 1)
     chunks = pp * layout.virtual
     yield Rule(
-        f"parallelism: pp {_shown(pp)} must not exceed the {_shown(layers)} layers plus the embedding and the output",
+        f"parallelism: pp {_shown(pp)} must not exceed the {_shown(layers)} layers plus the "
+        "embedding and the output",
         pp <= layers + 2,
     )
     yield Rule(
-        f"parallelism: with virtual stages, pp x virtual = {_shown(chunks)} must divide the {_shown(layers)} layers, or that "
-        "number plus 2 if the embedding and the output count as one layer each",
+        f"parallelism: with virtual stages, pp x virtual = {_shown(chunks)} must divide the "
+        f"{_shown(layers)} layers, or that number plus 2 if the embedding and the output count "
+        "as one layer each",
         (np.asarray(layout.virtual) == 1) | _divides(chunks, layers) | _divides(chunks, layers + 2),
     )
     yield Rule(
@@ -163,13 +188,14 @@ def _transformer_rules(model: Transformer, layout: Layout) -> Iterator[Rule]:
         _divides(layout.tp, model.heads),
     )
     yield Rule(
-        f"parallelism: tp {_shown(layout.tp)} must divide the {_shown(model.kv)} key-value heads (model.kv_heads)",
+        f"parallelism: tp {_shown(layout.tp)} must divide the {_shown(model.kv)} key-value "
+        "heads (model.kv_heads)",
         _divides(layout.tp, model.kv)
         | (np.asarray(model.kv) == model.heads),  # Otherwise the rule above reports it.
     )
     yield Rule(
-        f"parallelism: cp {_shown(cp)} splits a causal sequence into 2 x cp equal chunks to balance the load, which "
-        f"must divide the sequence of {_shown(model.sequence)}",
+        f"parallelism: cp {_shown(cp)} splits a causal sequence into 2 x cp equal chunks to "
+        f"balance the load, which must divide the sequence of {_shown(model.sequence)}",
         (not model.causal)
         | (cp == 1)
         | _divides(2 * cp, model.sequence)
@@ -180,8 +206,8 @@ def _transformer_rules(model: Transformer, layout: Layout) -> Iterator[Rule]:
         _divides(layout.tp, model.ffn),
     )
     yield Rule(
-        f"parallelism: cp (x tp, with sequence parallelism) = {_shown(sequence_shards)} must divide the sequence of "
-        f"{_shown(model.sequence)}",
+        f"parallelism: cp (x tp, with sequence parallelism) = {_shown(sequence_shards)} must "
+        f"divide the sequence of {_shown(model.sequence)}",
         _divides(sequence_shards, model.sequence),
     )
     yield Rule(
@@ -190,8 +216,8 @@ def _transformer_rules(model: Transformer, layout: Layout) -> Iterator[Rule]:
     )
     if model.learned_positions and model.positions is not None:
         yield Rule(
-            f"model.sequence: {_shown(model.sequence)} exceeds the {_shown(model.positions)} learned positions "
-            "(model.positions)",
+            f"model.sequence: {_shown(model.sequence)} exceeds the {_shown(model.positions)} "
+            "learned positions (model.positions)",
             np.asarray(model.sequence) <= model.positions,
         )
     if model.head_dim is None and model.latent is None:
@@ -202,12 +228,15 @@ def _transformer_rules(model: Transformer, layout: Layout) -> Iterator[Rule]:
 
 
 def _expert_rules(model: Transformer, layout: Layout) -> Iterator[Rule]:
-    """Check the split of a mixture of experts, or that a dense model leaves its settings at their defaults."""
+    """Check the split of a mixture of experts, or that a dense model leaves its settings
+    at their defaults.
+    """
     moe = model.moe
     if moe is None:
         for name in ("ep", "etp", "dispatcher", "exchange_overlap"):
             yield Rule(
-                f"parallelism.{name}: this setting applies only to a mixture of experts, but the model is dense. Remove it",
+                f"parallelism.{name}: this setting applies only to a mixture of experts, but the "
+                "model is dense. Remove it",
                 np.asarray(getattr(layout, name)) == getattr(Layout, name),
             )
         return
@@ -223,12 +252,13 @@ def _expert_rules(model: Transformer, layout: Layout) -> Iterator[Rule]:
         _divides(layout.etp, moe.ffn),
     )
     yield Rule(
-        f"parallelism: tp {_shown(layout.tp)} must divide model.moe.shared_ffn {_shown(moe.shared_ffn)}",
+        f"parallelism: tp {_shown(layout.tp)} must divide "
+        f"model.moe.shared_ffn {_shown(moe.shared_ffn)}",
         _divides(layout.tp, moe.shared_ffn),
     )
     yield Rule(
-        f"parallelism: ep x etp = {_shown(expert_devices)} must divide the {_shown(stage_devices)} devices in "
-        "one pipeline stage of a worker, which is tp x cp x dp / algorithm.workers. "
+        f"parallelism: ep x etp = {_shown(expert_devices)} must divide the {_shown(stage_devices)} "
+        "devices in one pipeline stage of a worker, which is tp x cp x dp / algorithm.workers. "
         "Without sharding, each replica is a worker by default",
         _divides(expert_devices, stage_devices),
     )
@@ -237,7 +267,8 @@ def _expert_rules(model: Transformer, layout: Layout) -> Iterator[Rule]:
         np.asarray(moe.top_k) <= np.asarray(moe.experts),
     )
     yield Rule(
-        f"model.moe: dense_layers {_shown(moe.dense_layers)} must not exceed the {_shown(layers)} layers",
+        f"model.moe: dense_layers {_shown(moe.dense_layers)} must not exceed the "
+        f"{_shown(layers)} layers",
         np.asarray(moe.dense_layers) <= layers,
     )
 
@@ -263,7 +294,9 @@ def problems(model: Workload | None, layout: Layout, devices: Numeric = None) ->
         for name, value, allowed in options
         if value not in allowed
     ]
-    return wrong + [message for message, holds in rules(model, layout, devices) if not np.all(holds)]
+    return wrong + [
+        message for message, holds in rules(model, layout, devices) if not np.all(holds)
+    ]
 
 
 def ineffective_settings(model: Workload, layout: Layout) -> list[str]:
@@ -277,7 +310,10 @@ def ineffective_settings(model: Workload, layout: Layout) -> list[str]:
             layout.recompute == "attention" and flash,
             'flash attention stores no scores; "selective" and "full" save memory',
         ),
-        "recompute_share": (layout.recompute in ("none", "attention"), f'recompute is "{layout.recompute}"'),
+        "recompute_share": (
+            layout.recompute in ("none", "attention"),
+            f'recompute is "{layout.recompute}"',
+        ),
         "async_tensor": (no_tp, "tp is 1"),
         "loss_parallel": (no_tp, "tp is 1"),
         "schedule": (

@@ -1,12 +1,13 @@
-"""The peak memory of one device: parameters, gradients, optimizer state, activations and the algorithm's own state.
+"""The peak memory of one device: parameters, gradients, optimizer state, activations and the
+algorithm's own state.
 
-``dp``, ``tp``, ``pp``, ``cp`` and ``ep`` are the degrees of data, tensor, pipeline, context and expert
-parallelism. ``etp`` is the tensor parallelism within an expert, and ``virtual`` the number of interleaved
-pipeline stages per device.
+``dp``, ``tp``, ``pp``, ``cp`` and ``ep`` are the degrees of data, tensor, pipeline, context and
+expert parallelism. ``etp`` is the tensor parallelism within an expert, and ``virtual`` the number
+of interleaved pipeline stages per device.
 
-A device's parameters (``Held``) are ``dense`` layers, ``experts``, and ``ends`` (embedding and output).
-``ranks`` devices compute with the same dense parameters, and ``expert_ranks`` with the same experts. A value
-takes 2 bytes unless stated otherwise.
+A device's parameters (``Held``) are ``dense`` layers, ``experts``, and ``ends`` (embedding and
+output). ``ranks`` devices compute with the same dense parameters, and ``expert_ranks`` with the
+same experts. A value takes 2 bytes unless stated otherwise.
 """
 
 from __future__ import annotations
@@ -27,14 +28,21 @@ from decentral.workload.step.model import CONSTANTS
 from decentral.workload.step.shards import held, largest_stage, most_stage_layers
 
 RUNTIME_BYTES = 2e9
-"""Memory outside PyTorch's allocator: the CUDA context (1.3 to 1.6 GB in BigScience's notes) and NCCL's buffers."""
+"""Memory outside PyTorch's allocator: the CUDA context (1.3 to 1.6 GB in BigScience's notes)
+and NCCL's buffers.
+"""
 LOGIT_BYTES = {True: 6, False: 14}
-"""Bytes per logit at the peak, by ``Layout.fused``. A fused loss keeps 16-bit logits and one float32 buffer; an eager loss
-keeps a float32 copy, the log-probabilities and their gradient beside the logits."""
-MARGINAL = (0.9, 1.2)
-"""The range of the ratio of estimated to available memory in which it is uncertain whether a model fits on a device.
+"""Bytes per logit at the peak, by ``Layout.fused``.
 
-The upper end applies to the estimate without fragmentation, because the allocator releases its cache before it fails.
+A fused loss keeps 16-bit logits and one float32 buffer; an eager loss keeps a float32 copy, the
+log-probabilities and their gradient beside the logits.
+"""
+MARGINAL = (0.9, 1.2)
+"""The range of the ratio of estimated to available memory in which it is uncertain whether a model
+fits on a device.
+
+The upper end applies to the estimate without fragmentation, because the allocator releases its
+cache before it fails.
 """
 
 
@@ -52,32 +60,43 @@ class Memory:
 
     @property
     def total_bytes(self) -> Numeric:
-        """The estimated peak memory of the device in bytes, which corresponds to the usage that ``nvidia-smi`` shows."""
+        """The estimated peak memory of the device in bytes, which corresponds to the usage that
+        ``nvidia-smi`` shows.
+        """
         return sum(self.parts.values())
 
     @property
     def reserved_bytes(self) -> Numeric:
-        """The estimated peak bytes that the memory allocator reserves, as ``torch.cuda.max_memory_reserved()`` would report."""
+        """The estimated peak bytes that the memory allocator reserves, as
+        ``torch.cuda.max_memory_reserved()`` would report.
+        """
         return self.total_bytes - self.parts["runtime"]
 
     @property
     def allocated_bytes(self) -> Numeric:
-        """The estimated peak bytes that tensors occupy on the device, as ``torch.cuda.max_memory_allocated()`` would report."""
+        """The estimated peak bytes that tensors occupy on the device, as
+        ``torch.cuda.max_memory_allocated()`` would report.
+        """
         return self.reserved_bytes - self.parts["fragmentation"]
 
     @property
     def fits(self) -> Numeric:
-        """Whether the estimated peak memory is at most the device's capacity. The layout search keeps only layouts that fit."""
+        """Whether the estimated peak memory is at most the device's capacity.
+
+        The layout search keeps only layouts that fit.
+        """
         return self.total_bytes <= self.available_bytes
 
     @property
     def too_large(self) -> Numeric:
-        """Whether the configuration clearly does not fit into the device's memory, even allowing for the estimate's error.
+        """Whether the configuration clearly does not fit into the device's memory, even allowing
+        for the estimate's error.
 
         This is true if either of the following holds:
 
         * The estimated peak memory, without fragmentation, is more than 1.2 times the capacity.
-        * The parameters, gradients, optimizer state, algorithm state and runtime alone exceed the capacity.
+        * The parameters, gradients, optimizer state, algorithm state and runtime alone
+          exceed the capacity.
         """
         certain_parts = ("parameters", "gradients", "optimizer", "algorithm", "runtime")
         state = sum(self.parts[name] for name in certain_parts)
@@ -86,18 +105,25 @@ class Memory:
 
     @property
     def verdict(self) -> str:
-        """A line of text that compares the needed memory with the device's capacity, such as "fits: 72.5 of 86 GB".
+        """A line of text that compares the needed memory with the device's capacity, such as
+        "fits: 72.5 of 86 GB".
 
-        It begins with "fits", "marginal" or "does not fit". It is available only for an estimate of a single configuration, not
-        for arrays of configurations.
+        It begins with "fits", "marginal" or "does not fit". It is available only for an estimate of
+        a single configuration, not for arrays of configurations.
         """
         used_gb = float(self.total_bytes) / 1e9
         available_gb = float(self.available_bytes) / 1e9
         if used_gb <= MARGINAL[0] * available_gb:
             return f"fits: {used_gb:.1f} of {available_gb:.0f} GB"
         if not self.too_large:
-            return f"marginal: {used_gb:.1f} of {available_gb:.0f} GB, within the error of the estimate"
-        return f"does not fit: {used_gb:.1f} GB, {used_gb - available_gb:.1f} more than the {available_gb:.0f} GB available"
+            return (
+                f"marginal: {used_gb:.1f} of {available_gb:.0f} GB, within the "
+                "error of the estimate"
+            )
+        return (
+            f"does not fit: {used_gb:.1f} GB, {used_gb - available_gb:.1f} more than the "
+            f"{available_gb:.0f} GB available"
+        )
 
 
 def memory(
@@ -109,24 +135,32 @@ def memory(
 ) -> Memory:
     """Estimate the peak memory during training, on the device that needs the most.
 
-    The activations of a transformer follow Korthikanti et al. (https://arxiv.org/abs/2205.05198), extended to gated feed-forward
-    networks, grouped-query attention, mixtures of experts and 8-bit matrix products. Each parameter takes 2 bytes, and each
-    gradient value takes ``layout.gradient_bytes`` bytes. In float32, both take 4 bytes and the activations double.
+    The activations of a transformer follow Korthikanti et al. (https://arxiv.org/abs/2205.05198),
+    extended to gated feed-forward networks, grouped-query attention, mixtures of experts and 8-bit
+    matrix products. Each parameter takes 2 bytes, and each gradient value takes
+    ``layout.gradient_bytes`` bytes. In float32, both take 4 bytes and the activations double.
 
     Args:
         model: The model that is trained, such as a :class:`Transformer`.
-        layout: The split of the model and the batch over the devices. Numeric attributes may be arrays.
+        layout: The split of the model and the batch over the devices. Numeric
+            attributes may be arrays.
         cluster: The machine, which provides the capacity of a device.
         method: The training method, which may keep further copies of the model.
         constants: The empirical constants, of which only ``fragmentation`` is used.
 
     Returns:
-        The bytes for each purpose (parameters, activations and so on), and the capacity of a device.
+        The bytes for each purpose (parameters, activations and so on), and the
+        capacity of a device.
 
     Example:
         >>> import decentral
         >>> from decentral import cost
-        >>> cluster = cost.of_device(decentral.cluster.device("H100-SXM5"), devices=8, node_size=8, node_bytes_per_s=400e9)
+        >>> cluster = cost.of_device(
+        ...     decentral.cluster.device("H100-SXM5"),
+        ...     devices=8,
+        ...     node_size=8,
+        ...     node_bytes_per_s=400e9,
+        ... )
         >>> layout = cost.Layout(dp=8, global_batch=8, sharding="zero_3")
         >>> used = cost.memory(cost.model_from("llama3_8b"), layout, cluster)
         >>> print(used.verdict)
@@ -134,12 +168,15 @@ def memory(
     """
     parameters = held(model, layout)
     zero_stage = SHARDINGS.index(layout.sharding)
-    # With DualPipe a device holds two stages, one for each direction. Both copies of a stage share its sharded state.
+    # With DualPipe a device holds two stages, one for each direction. Both copies of a stage share
+    # its sharded state.
     unsharded = parameters.whole * (2 if layout.schedule == "dualpipe" else 1)
-    # ZeRO shards the optimizer from stage 1 on, the gradients from stage 2, and the weights at stage 3.
+    # ZeRO shards the optimizer from stage 1 on, the gradients from stage 2, and the
+    # weights at stage 3.
     optimizer_values = parameters.shard if zero_stage >= 1 else unsharded
     weights = parameters.shard if zero_stage >= 3 else unsharded
-    # Averaging is elementwise, so a device needs the state and the messages only for the values that it updates.
+    # Averaging is elementwise, so a device needs the state and the messages only for the values
+    # that it updates.
     state_values = buffered_values = optimizer_values
     if method.state_shards > 1:  # Table 1 of ACCO.
         optimizer_values = parameters.shard / method.state_shards
@@ -178,10 +215,12 @@ def _capacity(cluster: Machine) -> Numeric:
 
 
 def _unsharded_bytes(model: Workload, layout: Layout) -> Numeric:
-    """Return the bytes of the temporary copies that ZeRO-2 or FSDP holds beside a device's shard."""
+    """Return the bytes of the temporary copies that ZeRO-2 or FSDP holds beside
+    a device's shard.
+    """
     parameters = held(model, layout)
-    # Parameters count as sharded only if several devices divide them. The conditions are factors of 0 or 1,
-    # because a layout's fields may be arrays.
+    # Parameters count as sharded only if several devices divide them. The conditions are factors of
+    # 0 or 1, because a layout's fields may be arrays.
     sharded_ends = parameters.ends * (parameters.ranks > 1)
     sharded_dense = parameters.dense * (parameters.ranks > 1)
     sharded_experts = parameters.experts * (parameters.expert_ranks > 1)
@@ -193,14 +232,16 @@ def _unsharded_bytes(model: Workload, layout: Layout) -> Numeric:
         # torchtitan.
         pipelined = np.asarray(layout.pp) > 1
         keeps_full_gradients = keeps_full_gradients | pipelined
-        # Otherwise FSDP holds two layers in 16 bits, and the gradient of one layer in 16 and in 32 bits.
-        # Dividing by the number of layers spreads these bytes over all parameters. The ends always stay
-        # gathered.
+        # Otherwise FSDP holds two layers in 16 bits, and the gradient of one layer in 16 and in 32
+        # bits. Dividing by the number of layers spreads these bytes over all parameters. The ends
+        # always stay gathered.
         resident_bytes = 2 * 2 + 2 + 4
-        bytes_per_parameter = np.where(pipelined, 2, resident_bytes / np.asarray(model.layers, float))
+        bytes_per_parameter = np.where(
+            pipelined, 2, resident_bytes / np.asarray(model.layers, float)
+        )
         gathered_bytes = 2 * sharded_ends + sharded_in_layers * bytes_per_parameter
-    # Full gradients take 4 bytes each. They replace the sharded ones, which the caller counts and which are
-    # allocated only as the full ones are freed, so only the difference is extra.
+    # Full gradients take 4 bytes each. They replace the sharded ones, which the caller counts and
+    # which are allocated only as the full ones are freed, so only the difference is extra.
     extra_gradient_bytes = np.maximum(
         4 * (sharded_in_layers + sharded_ends) - layout.gradient_bytes * parameters.shard, 0.0
     )
@@ -210,7 +251,8 @@ def _unsharded_bytes(model: Workload, layout: Layout) -> Numeric:
 def _saved_bytes(model: Transformer, layout: Layout) -> tuple[Numeric, Numeric, Numeric]:
     """Return an average layer's saved bytes per token with no, selective and full recomputation.
 
-    These are the activations that one device keeps for the backward pass. An *activation width* counts values per token.
+    These are the activations that one device keeps for the backward pass. An *activation width*
+    counts values per token.
     """
     tp, hidden, gated = (np.asarray(x, float) for x in (layout.tp, model.hidden, model.gated))
     residual_width = hidden / (tp if layout.sequence_parallel else 1.0)
@@ -225,29 +267,36 @@ def _saved_bytes(model: Transformer, layout: Layout) -> tuple[Numeric, Numeric, 
     dense_width = ffn_width
     if model.moe is not None:
         moe_layer_share = 1 - model.moe.dense_layers / np.asarray(model.layers, float)
-        copies_per_token = model.moe.top_k * np.maximum(np.asarray(model.moe.capacity_factor, float), 1.0)
+        copies_per_token = model.moe.top_k * np.maximum(
+            np.asarray(model.moe.capacity_factor, float), 1.0
+        )
         dense_width = (1 - moe_layer_share) * ffn_width + moe_layer_share * model.moe.shared_ffn
         ffn_width = dense_width + moe_layer_share * copies_per_token * model.moe.ffn
         # Devices that share an expert's matrices all hold its tokens.
         routed_width = moe_layer_share * copies_per_token * hidden * layout.etp
     # A gated network saves both branches and, unless the kernels are fused, the activated gate.
     gate_bytes = gated * (2 if layout.fused else 4)
-    # The activation function saves its input, and its output as an operand. Experts also save their inputs.
+    # The activation function saves its input, and its output as an operand. Experts also
+    # save their inputs.
     ffn_bytes = (2 + operand_bytes + gate_bytes) * ffn_width + operand_bytes * routed_width
     # Each of the two norms saves its input, and its output as the operand of a product.
     norm_bytes = (4 + 2 * operand_bytes) * residual_width
     attention_bytes = 2 * (query_width + key_width + value_width + output_width)
     layer_bytes = norm_bytes + (attention_bytes + ffn_bytes) / tp
-    if not model.flash:  # Models of that generation also have dropout, whose masks take one byte per value.
+    if not model.flash:
+        # Models of that generation also have dropout, whose masks take one byte per value.
         layer_bytes = layer_bytes + 2 * residual_width
         if layout.recompute != "attention":
             scores = model.heads * np.asarray(model.sequence, float)
             # A score is saved after the softmax and after dropout, along with its mask.
             layer_bytes = layer_bytes + 5 * scores / tp
-    # Selective recomputation follows torchtitan. It saves the layer's input, the output of attention, and
-    # that of every second product: the query, value, gate and down projections. The input and the down
-    # projection both have the residual width. The grouped products of routed experts are always recomputed.
-    selective_bytes = 4 * residual_width + 2 * (query_width + value_width + output_width + dense_width) / tp
+    # Selective recomputation follows torchtitan. It saves the layer's input, the output of
+    # attention, and that of every second product: the query, value, gate and down projections. The
+    # input and the down projection both have the residual width. The grouped products of routed
+    # experts are always recomputed.
+    selective_bytes = (
+        4 * residual_width + 2 * (query_width + value_width + output_width + dense_width) / tp
+    )
     # Full recomputation saves only the layer's input.
     input_bytes = 2 * residual_width
     return layer_bytes, selective_bytes, input_bytes
@@ -267,19 +316,26 @@ def _activation_bytes(model: Workload, layout: Layout, method: MethodCosts) -> N
     return micro_batch_bytes * stashed * method.stage_flops_share
 
 
-def _transformer_activation_bytes(model: Transformer, layout: Layout, method: MethodCosts) -> Numeric:
+def _transformer_activation_bytes(
+    model: Transformer, layout: Layout, method: MethodCosts
+) -> Numeric:
     """Return the peak activations per device of the pipeline stage that needs the most."""
     tokens = np.asarray(layout.micro_batch, float) * model.sequence / layout.cp
     # What one layer saves for a micro-batch with no, selective and full recomputation.
-    layer_bytes, selective_bytes, input_bytes = (tokens * size for size in _saved_bytes(model, layout))
-    bytes_per_logit = LOGIT_BYTES[layout.fused] if layout.logit_bytes is None else layout.logit_bytes
+    layer_bytes, selective_bytes, input_bytes = (
+        tokens * size for size in _saved_bytes(model, layout)
+    )
+    bytes_per_logit = (
+        LOGIT_BYTES[layout.fused] if layout.logit_bytes is None else layout.logit_bytes
+    )
     logit_shards = layout.tp if layout.loss_parallel else 1
     logit_bytes = bytes_per_logit * tokens * np.asarray(model.vocab, float) / logit_shards
     if method.is_reversible:
         # The activations are reconstructed one layer at a time, after the logits have been freed.
         # The estimate also allows for four tensors of the size of a layer's input.
         return np.maximum(layer_bytes, logit_bytes) + 4 * input_bytes
-    # Every layer keeps saved_bytes. The layer whose backward pass is running also needs restored_bytes.
+    # Every layer keeps saved_bytes. The layer whose backward pass is running also
+    # needs restored_bytes.
     if layout.offload_activations:
         saved_bytes = 0.0
         restored_bytes = layer_bytes
@@ -292,11 +348,12 @@ def _transformer_activation_bytes(model: Transformer, layout: Layout, method: Me
         saved_bytes = layer_bytes
         restored_bytes = 0.0
     stage_bytes = _layers_of_end_stage(model, layout) * saved_bytes
-    # The first stage has the most micro-batches in flight, and the last stage also holds the logits.
-    # The logits are freed before the first layer is recomputed.
+    # The first stage has the most micro-batches in flight, and the last stage also holds the
+    # logits. The logits are freed before the first layer is recomputed.
     in_flight_at_first, in_flight_at_last = _micro_batches_in_flight(layout, method)
     return np.maximum(
-        in_flight_at_first * stage_bytes + restored_bytes, in_flight_at_last * stage_bytes + logit_bytes
+        in_flight_at_first * stage_bytes + restored_bytes,
+        in_flight_at_last * stage_bytes + logit_bytes,
     )
 
 
@@ -304,21 +361,27 @@ def _layers_of_end_stage(model: Transformer, layout: Layout) -> Numeric:
     """Return the number of layers of the first or the last pipeline stage."""
     layers = np.asarray(model.layers, float)
     pp = np.asarray(layout.pp, float)
-    # Where the layers do not divide evenly, the embedding and the output each take the place of a layer.
+    # Where the layers do not divide evenly, the embedding and the output each take the
+    # place of a layer.
     is_replaced = (np.mod(layers, pp) != 0) & (np.mod(layers + 2, pp) == 0)
-    return np.where(is_replaced, np.maximum((layers + 2) / pp - 1, 1.0), most_stage_layers(model, layout))
+    return np.where(
+        is_replaced, np.maximum((layers + 2) / pp - 1, 1.0), most_stage_layers(model, layout)
+    )
 
 
 def _micro_batches_in_flight(layout: Layout, method: MethodCosts) -> tuple[Numeric, Numeric]:
     """Return how many micro-batches the first and the last stage store at once.
 
-    The unit is one micro-batch's activations in all layers of a stage, so the counts may be fractional.
+    The unit is one micro-batch's activations in all layers of a stage, so the counts
+    may be fractional.
     """
     pp = np.asarray(layout.pp, float)
     micro_batches = layout.micro_batches
     if method.stashed_batches:  # The worker is itself a stage of a pipeline of workers.
         # Its layout describes the whole model, of which it holds only the share stage_flops_share.
-        at_first_stage = at_last_stage = method.stashed_batches * micro_batches * method.stage_flops_share
+        at_first_stage = at_last_stage = (
+            method.stashed_batches * micro_batches * method.stage_flops_share
+        )
     elif layout.schedule == "gpipe":
         # A GPipe pipeline runs all forward passes before the first backward pass.
         at_first_stage = at_last_stage = np.where(pp > 1, micro_batches, 1.0)
@@ -327,8 +390,10 @@ def _micro_batches_in_flight(layout: Layout, method: MethodCosts) -> tuple[Numer
         at_first_stage = at_last_stage = np.minimum(micro_batches, pp + 1)
     else:
         virtual = np.asarray(layout.virtual, float)
-        # In 1F1B, a stage stores the micro-batches that it starts before its first backward pass: pp at the
-        # first stage and 1 at the last. Interleaving lengthens this warm-up.
-        at_first_stage = np.minimum(micro_batches, np.where(virtual > 1, pp + (pp - 1) / virtual, pp))
+        # In 1F1B, a stage stores the micro-batches that it starts before its first backward pass:
+        # pp at the first stage and 1 at the last. Interleaving lengthens this warm-up.
+        at_first_stage = np.minimum(
+            micro_batches, np.where(virtual > 1, pp + (pp - 1) / virtual, pp)
+        )
         at_last_stage = np.minimum(micro_batches, pp - (pp - 1) / virtual)
     return at_first_stage, at_last_stage

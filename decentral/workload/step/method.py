@@ -20,7 +20,8 @@ class GradientAllReduce:
         workers: The workers and the links between them.
         size_bytes: The size of a gradient.
         gradients: The number of gradients of a worker that share one all-reduce.
-        overlap: The share of a gradient's time that can hide it, or None for that of the last backward pass.
+        overlap: The share of a gradient's time that can hide it, or None for that of the
+            last backward pass.
     """
 
     workers: Communicator
@@ -35,23 +36,29 @@ class MethodCosts:
 
     Attributes:
         state_bytes: The algorithm's own state per trainable parameter, such as an outer momentum.
-        state_uses: The times per gradient that this state is needed, such as 1 / local steps. If it is below 1,
-            the search for a layout also tries to offload the state.
-        all_reduce: The all-reduce with other workers for which a gradient waits, or None. It affects only the search
-            for a layout.
-        buffer_bytes: The bytes per trainable parameter of messages that are in flight during a gradient.
-        moved_bytes: The bytes per trainable parameter and gradient that averaging and the own state read and write.
-        state_shards: The number of workers that divide the state and the optimizer among them (ZeRO-1).
-        optimizer_bytes: The optimizer's bytes per trainable parameter, including a float32 master copy.
-            That copy is not counted for training in float32.
+        state_uses: The times per gradient that this state is needed, such as 1 / local steps. If it
+            is below 1, the search for a layout also tries to offload the state.
+        all_reduce: The all-reduce with other workers for which a gradient waits, or None. It
+            affects only the search for a layout.
+        buffer_bytes: The bytes per trainable parameter of messages that are in flight
+            during a gradient.
+        moved_bytes: The bytes per trainable parameter and gradient that averaging and the own
+            state read and write.
+        state_shards: The number of workers that divide the state and the optimizer
+            among them (ZeRO-1).
+        optimizer_bytes: The optimizer's bytes per trainable parameter, including a float32 master
+            copy. That copy is not counted for training in float32.
         message_bits: The bits per value of the all-reduce between the workers of a layout.
         optimizer: The cost of a learned optimizer's step, or None for Adam.
         optimizer_steps: The steps of that learned optimizer per gradient.
-        gradient_share: The work of a gradient relative to backpropagation, such as 2/3 in feedback alignment.
+        gradient_share: The work of a gradient relative to backpropagation, such as 2/3 in
+            feedback alignment.
         projection: The random projection that the worker's own devices compute, or None.
-        stage_flops_share: The largest share of the model's FLOPs on a worker that is a pipeline stage.
+        stage_flops_share: The largest share of the model's FLOPs on a worker that is
+            a pipeline stage.
         stage_parameters_share: The largest share of the model's parameters on such a worker.
-        stashed_batches: The number of batches whose activations a stage stores, or 0 outside a pipeline.
+        stashed_batches: The number of batches whose activations a stage stores, or 0
+            outside a pipeline.
         is_reversible: Whether activations are reconstructed instead of stored, as in PETRA.
     """
 

@@ -1,7 +1,8 @@
 """The conventions by which the literature counts FLOPs for model FLOPs utilization (MFU).
 
-An MFU is ambiguous without its convention. The same run of DeepSeek-V3 has 43.7% if full attention is counted and 38.9% if only
-causal attention is. The MFU of an FP8 run halves if the FP8 peak is the denominator. Reports therefore name their convention.
+An MFU is ambiguous without its convention. The same run of DeepSeek-V3 has 43.7% if full attention
+is counted and 38.9% if only causal attention is. The MFU of an FP8 run halves if the FP8 peak is
+the denominator. Reports therefore name their convention.
 """
 
 from __future__ import annotations
@@ -21,8 +22,8 @@ class Convention(NamedTuple):
     Attributes:
         formula: The formula as text.
         attention: The attention FLOPs that the rule counts: "none", "causal", "window" or "full".
-        recompute: Whether the rule also counts a recomputed forward pass. If so, it gives the hardware FLOPs utilization (HFU)
-            instead of the model FLOPs utilization.
+        recompute: Whether the rule also counts a recomputed forward pass. If so, it gives the
+            hardware FLOPs utilization (HFU) instead of the model FLOPs utilization.
         users: The papers and frameworks that use this rule.
     """
 
@@ -44,18 +45,26 @@ CONVENTIONS = {
         "Megatron-Bridge, newer MaxText, DeepSeek-V3's 38.9 %",
     ),
     "torchtitan": Convention(
-        "6 P + 12 L a d s (the window instead of s in layers that have one)", "window", False, "torchtitan"
+        "6 P + 12 L a d s (the window instead of s in layers that have one)",
+        "window",
+        False,
+        "torchtitan",
     ),
     "M72": Convention(
-        "72 L h^2 (1 + s/(6h) + V/(12 L h))", "full", False, "Korthikanti et al. 2022, Megatron-Core"
+        "72 L h^2 (1 + s/(6h) + V/(12 L h))",
+        "full",
+        False,
+        "Korthikanti et al. 2022, Megatron-Core",
     ),
-    "M96": Convention("96 L h^2 (1 + s/(6h) + V/(16 L h))", "full", True, "Narayanan et al. 2021, BLOOM"),
+    "M96": Convention(
+        "96 L h^2 (1 + s/(6h) + V/(16 L h))", "full", True, "Narayanan et al. 2021, BLOOM"
+    ),
     "8N": Convention("8 P", "none", True, "BigScience's notes on V100"),
 }
 """The conventions for counting FLOPs, by name.
 
-In the formulas, P is the number of active parameters, L the number of layers, a the number of heads, d their dimension, s the
-sequence length, h the hidden width and V the vocabulary size.
+In the formulas, P is the number of active parameters, L the number of layers, a the number of
+heads, d their dimension, s the sequence length, h the hidden width and V the vocabulary size.
 """
 
 
@@ -69,12 +78,15 @@ def flops_per_token(
         convention: The name of the formula, which is a key of ``CONVENTIONS``. Examples are:
 
             - ``"6N"`` counts 6 FLOPs per parameter, and ``"6N+causal"`` adds causal attention.
-            - ``"8N"`` counts 8 FLOPs per parameter, which includes a second forward pass that recomputes activations.
-            - ``"M72"`` and ``"M96"`` are Megatron's formulas without and with that second pass. Both assume a feed-forward width
-              of 4 times the hidden width, and as many key-value heads as query heads.
-        embedding: Whether the parameter count includes the input embedding. A tied output matrix is always counted.
-        recomputed: Whether the run recomputes activations. With False, ``"8N"`` is replaced by ``"6N"`` and ``"M96"`` by
-            ``"M72"``. The other conventions are not affected.
+            - ``"8N"`` counts 8 FLOPs per parameter, which includes a second forward pass that
+              recomputes activations.
+            - ``"M72"`` and ``"M96"`` are Megatron's formulas without and with that second pass.
+              Both assume a feed-forward width of 4 times the hidden width, and as many key-value
+              heads as query heads.
+        embedding: Whether the parameter count includes the input embedding. A tied output matrix
+            is always counted.
+        recomputed: Whether the run recomputes activations. With False, ``"8N"`` is replaced by
+            ``"6N"`` and ``"M96"`` by ``"M72"``. The other conventions are not affected.
 
     Raises:
         InvalidInput: The convention is unknown, or the model is not a transformer.
@@ -85,8 +97,8 @@ def flops_per_token(
         convention = {"M96": "M72", "8N": "6N"}[convention]
     if not isinstance(model, Transformer):
         message = (
-            f"The convention {convention!r} counts the FLOPs of a transformer, but the model is not a transformer. "
-            "Use Estimate.mfu, which works for any model."
+            f"The convention {convention!r} counts the FLOPs of a transformer, but the model is "
+            "not a transformer. Use Estimate.mfu, which works for any model."
         )
         raise Conflict("convention", message, got=convention)
     h, s, layers, vocab = (
@@ -98,7 +110,9 @@ def flops_per_token(
         return 96 * layers * h**2 * (1 + s / (6 * h) + vocab / (16 * layers * h))
     parameters = model.active_parameters
     if not embedding:  # A tied embedding is also the output matrix, so it is still counted.
-        parameters = parameters - np.where(model.tied, model.position_parameters, model.embedding_parameters)
+        parameters = parameters - np.where(
+            model.tied, model.position_parameters, model.embedding_parameters
+        )
     linear_flops = (8 if convention == "8N" else 6) * parameters - model.frozen_flops
     if counted.attention == "none":
         return linear_flops
@@ -113,7 +127,9 @@ def applicable(model: Workload, *, recomputed: bool) -> list[str]:
     """Return the names of the conventions that apply to a model and to its recomputation."""
     if not isinstance(model, Transformer):
         return []
-    names = [name for name, convention in CONVENTIONS.items() if recomputed or not convention.recompute]
+    names = [
+        name for name, convention in CONVENTIONS.items() if recomputed or not convention.recompute
+    ]
     is_classic_gpt = (
         model.moe is None
         and model.latent is None
@@ -127,8 +143,11 @@ def applicable(model: Workload, *, recomputed: bool) -> list[str]:
     return [name for name in names if name not in ("M72", "M96")]
 
 
-def utilization(samples_per_s: Numeric, flops: Numeric, devices: Numeric, peak_flops: Numeric) -> Numeric:
-    """Return the model FLOPs utilization (MFU), or the hardware FLOPs utilization if ``flops`` includes recomputation.
+def utilization(
+    samples_per_s: Numeric, flops: Numeric, devices: Numeric, peak_flops: Numeric
+) -> Numeric:
+    """Return the model FLOPs utilization (MFU), or the hardware FLOPs utilization if ``flops``
+    includes recomputation.
 
     Args:
         samples_per_s: The throughput of all devices together, in samples or tokens per second.

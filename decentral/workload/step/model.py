@@ -1,11 +1,12 @@
 """The time of one training step of one worker, excluding communication with other workers.
 
-A worker consists of dp / workers replicas of tp * pp * cp devices each, which synchronize at every step.
-A run's protocol adds the communication between workers.
+A worker consists of dp / workers replicas of tp * pp * cp devices each, which synchronize at every
+step. A run's protocol adds the communication between workers.
 
-``dp``, ``tp``, ``pp``, ``cp`` and ``ep`` are the degrees of data, tensor, pipeline, context and expert parallelism. ``etp`` is
-the tensor parallelism within an expert, and ``virtual`` the number of interleaved pipeline stages per device. ``leaving`` is the
-share of a transfer's bytes that leaves a node.
+``dp``, ``tp``, ``pp``, ``cp`` and ``ep`` are the degrees of data, tensor, pipeline, context and
+expert parallelism. ``etp`` is the tensor parallelism within an expert, and ``virtual`` the number
+of interleaved pipeline stages per device. ``leaving`` is the share of a transfer's bytes
+that leaves a node.
 """
 
 from __future__ import annotations
@@ -37,10 +38,13 @@ from decentral.workload.step.shards import Held, held, largest_stage, most_stage
 UPDATE_BYTES = 30
 """The memory traffic of an Adam step, in bytes per parameter.
 
-Three float32 values are read and written (24 bytes), the gradient takes 2 bytes, and the 16-bit copy takes 2 + 2.
+Three float32 values are read and written (24 bytes), the gradient takes 2 bytes, and the 16-bit
+copy takes 2 + 2.
 """
 SELECTIVE_SHARE = 0.5
-"""The fraction of a layer's forward time that torchtitan's selective recomputation repeats: every second matrix product."""
+"""The fraction of a layer's forward time that torchtitan's selective recomputation repeats:
+every second matrix product.
+"""
 CONSTANTS = Constants()
 _ACHIEVED_RATES = ("ceiling_flops", "low_ceiling_flops", "memory_bytes_per_s")
 _Values = TypeVar("_Values", Machine, Constants)
@@ -48,23 +52,32 @@ _Values = TypeVar("_Values", Machine, Constants)
 
 @dataclass(frozen=True)
 class Step:
-    """The time, traffic and FLOPs of one training step on a worker's slowest device, as returned by :func:`step`.
+    """The time, traffic and FLOPs of one training step on a worker's slowest device, as returned
+    by :func:`step`.
 
-    If numeric settings of the model, the layout or the cluster were given as arrays, these values are arrays too.
+    If numeric settings of the model, the layout or the cluster were given as arrays, these
+    values are arrays too.
 
     Attributes:
-        parts: The breakdown of the step time in seconds by cause, such as "attention" or "optimizer". The values add up to
-            ``total_s``. One entry, "peak", is the ideal time of the computation if the device ran at its peak FLOP/s. Every other
-            entry is the extra time due to one cause.
+        parts: The breakdown of the step time in seconds by cause, such as "attention" or
+            "optimizer". The values add up to ``total_s``. One entry, "peak", is the ideal time of
+            the computation if the device ran at its peak FLOP/s. Every other entry is the extra
+            time due to one cause.
         forward_s: The seconds of one micro-batch's forward pass through one pipeline stage.
-        window_s: The seconds of computation with which an all-reduce between workers can overlap. This is the duration of the
-            last micro-batch's backward pass, minus the time that the worker needs to all-reduce gradients among its own devices.
-            It is 0 if the layout disables overlap.
-        sent_bytes: The bytes that one device sends per step, by kind of parallelism, for 16-bit values.
-        leaving: For each key of ``sent_bytes``, the fraction of those bytes that goes to other nodes.
-        held: The numbers of parameters on one device, separately for dense layers, experts and embeddings.
-        model_flops: The FLOPs per device and step that the model requires, with causal attention and without recomputation.
-        hardware_flops: The FLOPs that are executed, including recomputation, masked attention and the padding of experts.
+        window_s: The seconds of computation with which an all-reduce between workers can overlap.
+            This is the duration of the last micro-batch's backward pass, minus the time that the
+            worker needs to all-reduce gradients among its own devices. It is 0 if the layout
+            disables overlap.
+        sent_bytes: The bytes that one device sends per step, by kind of parallelism,
+            for 16-bit values.
+        leaving: For each key of ``sent_bytes``, the fraction of those bytes that
+            goes to other nodes.
+        held: The numbers of parameters on one device, separately for dense layers,
+            experts and embeddings.
+        model_flops: The FLOPs per device and step that the model requires, with causal attention
+            and without recomputation.
+        hardware_flops: The FLOPs that are executed, including recomputation, masked attention and
+            the padding of experts.
     """
 
     parts: dict[str, Numeric]
@@ -112,16 +125,24 @@ class _Layer:
         return self.forward.total_s + self.backward.total_s + self.recompute_s + self.tensor_s
 
 
-def step(model: Workload, layout: Layout, machine: Machine, constants: Constants = CONSTANTS) -> Step:
+def step(
+    model: Workload, layout: Layout, machine: Machine, constants: Constants = CONSTANTS
+) -> Step:
     """Estimate one step of one worker, without communication with other workers.
 
-    If the machine has an ``efficiency``, both passes and the optimizer together run at that share of the peak,
-    unless their kernel launches take longer. Otherwise their speed is predicted kernel by kernel.
+    If the machine has an ``efficiency``, both passes and the optimizer together run at that share
+    of the peak, unless their kernel launches take longer. Otherwise their speed is predicted
+    kernel by kernel.
 
     Example:
         >>> import decentral
         >>> from decentral import cost
-        >>> cluster = cost.of_device(decentral.cluster.device("H100-SXM5"), devices=8, node_size=8, node_bytes_per_s=400e9)
+        >>> cluster = cost.of_device(
+        ...     decentral.cluster.device("H100-SXM5"),
+        ...     devices=8,
+        ...     node_size=8,
+        ...     node_bytes_per_s=400e9,
+        ... )
         >>> layout = cost.Layout(dp=8, global_batch=8, sharding="zero_3")
         >>> result = cost.estimate(cost.model_from("llama3_8b"), layout, cluster).step
         >>> print(f"{result.total_s:.1f} s, of which {result.parts['peak']:.1f} s at peak FLOP/s")
@@ -136,15 +157,21 @@ def step(model: Workload, layout: Layout, machine: Machine, constants: Constants
     if machine.efficiency is None:
         return predicted
     # An empty Work serves only to list the names of the parts.
-    compute_part_names = [name for name in (*_compute_parts(Work()), "optimizer") if name in predicted.parts]
+    compute_part_names = [
+        name for name in (*_compute_parts(Work()), "optimizer") if name in predicted.parts
+    ]
     peak_s = predicted.model_flops / machine.peak_flops
-    # Computing must take peak_s / efficiency. The speedup is the predicted time divided by that target.
-    speedup = sum(predicted.parts[name] for name in compute_part_names) * machine.efficiency / peak_s
-    # Communication overlaps with computing, so it is predicted again for a device of the given speed.
+    # Computing must take peak_s / efficiency. The speedup is the predicted time
+    # divided by that target.
+    speedup = (
+        sum(predicted.parts[name] for name in compute_part_names) * machine.efficiency / peak_s
+    )
+    # Communication overlaps with computing, so it is predicted again for a device of
+    # the given speed.
     faster_machine = _scaled(machine, speedup, ("peak_flops", "low_peak_flops", *_ACHIEVED_RATES))
     rescaled = _predicted_step(model, layout, faster_machine, constants)
-    # The target replaces the predicted compute parts, with all time beyond peak_s booked under "ceiling". The
-    # other compute parts become zeros of the same shape.
+    # The target replaces the predicted compute parts, with all time beyond peak_s booked under
+    # "ceiling". The other compute parts become zeros of the same shape.
     fixed_parts = dict.fromkeys(compute_part_names, 0 * peak_s) | {
         "peak": peak_s,
         "ceiling": peak_s * (1 / machine.efficiency - 1),
@@ -161,23 +188,34 @@ def _scaled(values: _Values, factor: Numeric, names: Iterable[str]) -> _Values:
 
 def _in_float32(machine: Machine) -> Machine:
     """Return a machine on which 16-bit training takes as long as float32 does on the given one."""
-    bandwidths = ("memory_bytes_per_s", "scaleup_bytes_per_s", "node_bytes_per_s", "bus_bytes_per_s")
+    bandwidths = (
+        "memory_bytes_per_s",
+        "scaleup_bytes_per_s",
+        "node_bytes_per_s",
+        "bus_bytes_per_s",
+    )
     machine = _scaled(machine, 1 / 2, bandwidths)
-    return replace(machine, peak_flops=machine.low_peak_flops, ceiling_flops=machine.low_ceiling_flops)
+    return replace(
+        machine, peak_flops=machine.low_peak_flops, ceiling_flops=machine.low_ceiling_flops
+    )
 
 
-def _predicted_step(model: Workload, layout: Layout, machine: Machine, constants: Constants) -> Step:
+def _predicted_step(
+    model: Workload, layout: Layout, machine: Machine, constants: Constants
+) -> Step:
     """Predict a step from the speeds of its kernels and links."""
     if isinstance(model, Transformer):
         return _transformer_step(model, layout, machine, constants)
     return _data_parallel_step(model, layout, machine, constants)
 
 
-def _transformer_step(model: Transformer, layout: Layout, machine: Machine, constants: Constants) -> Step:
+def _transformer_step(
+    model: Transformer, layout: Layout, machine: Machine, constants: Constants
+) -> Step:
     """Predict a transformer's step, in which all pipeline stages wait for the slowest.
 
-    Devices fill the nodes in order. The tensor-parallel rank varies fastest, followed by the context-parallel
-    rank, the data-parallel rank and the stage.
+    Devices fill the nodes in order. The tensor-parallel rank varies fastest, followed by the
+    context-parallel rank, the data-parallel rank and the stage.
     """
     tp, pp, cp = (np.asarray(degree, float) for degree in (layout.tp, layout.pp, layout.cp))
     micro_batch = np.asarray(layout.micro_batch, float)
@@ -191,10 +229,19 @@ def _transformer_step(model: Transformer, layout: Layout, machine: Machine, cons
 
     # One micro-batch in one layer.
     layer = _layer(model, layout, machine, constants, tokens)
-    context_transfers = context_parallel(model, layout, machine, constants, tokens, layer.attention_s)
+    context_transfers = context_parallel(
+        model, layout, machine, constants, tokens, layer.attention_s
+    )
     expert_transfers = expert_parallel(model, layout, machine, constants, tokens)
     sharding = fully_sharded(
-        parameters, layout, machine, constants, stage_layers, layer.forward_s, layer.compute_s, peers_per_node
+        parameters,
+        layout,
+        machine,
+        constants,
+        stage_layers,
+        layer.forward_s,
+        layer.compute_s,
+        peers_per_node,
     )
     layer_s = (
         layer.compute_s
@@ -216,14 +263,18 @@ def _transformer_step(model: Transformer, layout: Layout, machine: Machine, cons
     sends = between_stages(
         layout, machine, constants, activation_bytes / tp, micro_batches * stage_s, tied_bytes
     )
-    reduction = data_parallel(parameters.trainable, layout, machine, constants, peers_per_node, backward_s)
+    reduction = data_parallel(
+        parameters.trainable, layout, machine, constants, peers_per_node, backward_s
+    )
     layer_runs = micro_batches * stage_layers
     # Only the last stage has the output layer, so its work is averaged over the pp stages.
     work = (layer.forward + layer.backward) * layer_runs + output_layer * (micro_batches / pp)
     parts = _compute_parts(work) | {
         "recompute": layer_runs * layer.recompute_s,
         "routing": layer_runs * layer.routing_s,
-        "bubble": _pipeline_idle_s(model, layout, layer, stage_s, output_layer.total_s + sharding.ends_s),
+        "bubble": _pipeline_idle_s(
+            model, layout, layer, stage_s, output_layer.total_s + sharding.ends_s
+        ),
         "tensor parallel": layer_runs * layer.tensor_s,
         "context parallel": layer_runs * context_transfers.exposed_s,
         "expert parallel": layer_runs * expert_transfers.exposed_s,
@@ -239,7 +290,12 @@ def _transformer_step(model: Transformer, layout: Layout, machine: Machine, cons
         window_s=_window_s(layout, backward_s, reduction.busy_s),
         sent_bytes={
             # A ring all-reduce sends 2 (tp - 1) / tp times its size.
-            "tensor parallel": layer_runs * layer.all_reduces * 2 * (tp - 1) / tp * activation_bytes,
+            "tensor parallel": layer_runs
+            * layer.all_reduces
+            * 2
+            * (tp - 1)
+            / tp
+            * activation_bytes,
             "context parallel": layer_runs * context_transfers.sent_bytes,
             "expert parallel": layer_runs * expert_transfers.sent_bytes,
             "sends": sends.sent_bytes,
@@ -256,7 +312,8 @@ def _transformer_step(model: Transformer, layout: Layout, machine: Machine, cons
         },
         held=parameters,
         model_flops=model_flops,
-        hardware_flops=model_flops + _extra_flops(model, layout) * micro_batches * tokens / (tp * pp),
+        hardware_flops=model_flops
+        + _extra_flops(model, layout) * micro_batches * tokens / (tp * pp),
     )
 
 
@@ -265,11 +322,14 @@ def _layer(
 ) -> _Layer:
     """Return the times of an average layer for a micro-batch of ``tokens`` tokens."""
     linears, imbalance_s = _linears(model, layout, machine, constants, tokens)
-    attention = kernels.attention(model, layout.micro_batch, layout.tp, layout.cp, machine, constants)
+    attention = kernels.attention(
+        model, layout.micro_batch, layout.tp, layout.cp, machine, constants
+    )
     elementwise = kernels.elementwise(model, tokens, layout, machine, constants)
     forward = linears.forward + attention.forward + elementwise.forward
     backward = linears.backward + attention.backward + elementwise.backward
-    # A mixture of experts waits for its busiest experts, and for the host to read their token counts.
+    # A mixture of experts waits for its busiest experts, and for the host to read
+    # their token counts.
     routing_s = imbalance_s + _launches_s(model, layout, constants)
 
     recomputed_share = _recomputed_share(layout)
@@ -286,10 +346,11 @@ def _layer(
     exposed_share = constants.async_tensor if layout.async_tensor else 1.0
     tensor_parallel_s = all_reduces * all_reduce_s * exposed_share
 
-    # The host launches kernels in advance, so the device waits only if a layer is faster than its launch.
+    # The host launches kernels in advance, so the device waits only if a layer is faster
+    # than its launch.
     device_s = forward.total_s + backward.total_s + recompute_s + tensor_parallel_s + routing_s
-    # In units of a forward pass, the host launches 1 forward, 2 backward, and the recomputed share. The wait
-    # is split between the two passes in the same ratio of 1 to 2.
+    # In units of a forward pass, the host launches 1 forward, 2 backward, and the recomputed share.
+    # The wait is split between the two passes in the same ratio of 1 to 2.
     host_s = (3 + recomputed_share) * kernels.host_s(layout, machine, constants)
     host_wait_s = np.maximum(host_s - device_s, 0.0)
     forward += Work(launch_s=host_wait_s / 3)
@@ -336,13 +397,17 @@ def _linear(
     if matrix.name.startswith("expert"):
         # Tokens are divided among the tensor-parallel ranks before they are sent to experts.
         tokens = tokens * np.asarray(layout.etp, float) / layout.tp
-        passes = kernels.linear(matrix, tokens, layout.etp, machine, constants, payload_bytes, layout.ep)
+        passes = kernels.linear(
+            matrix, tokens, layout.etp, machine, constants, payload_bytes, layout.ep
+        )
     else:
         passes = kernels.linear(matrix, tokens, layout.tp, machine, constants, payload_bytes)
     if layout.fused:
         return passes
     # Without fusion, the casts are separate kernels too.
-    return Passes(*(work + Work(quantize_s=(constants.eager - 1) * work.quantize_s) for work in passes))
+    return Passes(
+        *(work + Work(quantize_s=(constants.eager - 1) * work.quantize_s) for work in passes)
+    )
 
 
 def _all_reduces_per_pass(model: Transformer) -> Numeric:
@@ -363,12 +428,19 @@ def _pipeline_idle_s(
     forward_s = stage_layers * layer.forward_s
     weight_s = stage_layers * layer.backward.weight_s
     idle_s = bubble_s(
-        layout.schedule, layout.micro_batches, pp, forward_s, mean_s - forward_s, weight_s, layout.virtual
+        layout.schedule,
+        layout.micro_batches,
+        pp,
+        forward_s,
+        mean_s - forward_s,
+        weight_s,
+        layout.virtual,
     )
-    # If the layers divide evenly, the last stage also computes the output. Otherwise, the embedding and the
-    # output each take the place of a layer. With virtual stages, this imbalance is ignored.
+    # If the layers divide evenly, the last stage also computes the output. Otherwise, the embedding
+    # and the output each take the place of a layer. With virtual stages, this imbalance is ignored.
     is_unbalanced = (np.mod(model.layers, pp) == 0) & (np.asarray(layout.virtual) == 1)
-    # If neither divides evenly, some stages have one more layer, and the output goes to another one.
+    # If neither divides evenly, some stages have one more layer, and the output
+    # goes to another one.
     fullest_s = stage_s * most_stage_layers(model, layout) / stage_layers
     slowest_s = np.where(is_unbalanced, stage_s + output_s, np.maximum(mean_s, fullest_s))
     return idle_s + layout.micro_batches * (slowest_s - mean_s)
@@ -376,7 +448,9 @@ def _pipeline_idle_s(
 
 def _adam_s(parameters: Held, layout: Layout, machine: Machine) -> Numeric:
     """Return the seconds of an Adam step, which is limited by memory traffic."""
-    updated = parameters.trainable.whole if layout.sharding == "none" else parameters.trainable.shard
+    updated = (
+        parameters.trainable.whole if layout.sharding == "none" else parameters.trainable.shard
+    )
     return UPDATE_BYTES * updated / (machine.memory_bytes_per_s * MEMORY_FRACTION)
 
 
@@ -400,13 +474,19 @@ def _extra_flops(model: Transformer, layout: Layout) -> Numeric:
     """Return the FLOPs per token of recomputation, masked attention scores and padded experts."""
     masked = 0.0 if model.flash else model.core_flops(full=True) - model.core_flops(full=False)
     extra = 3 * masked
-    extra = extra + _recomputed_share(layout) * (model.linear_flops + model.core_flops(full=not model.flash))
+    extra = extra + _recomputed_share(layout) * (
+        model.linear_flops + model.core_flops(full=not model.flash)
+    )
     if layout.recompute == "attention" and not model.flash:
         extra = extra + model.core_flops(full=True)
     if model.moe is not None:
-        experts = sum(linear.flops for linear in model.sparse_linears() if linear.name.startswith("expert"))
+        experts = sum(
+            linear.flops for linear in model.sparse_linears() if linear.name.startswith("expert")
+        )
         padding = np.maximum(np.asarray(model.moe.capacity_factor, float), 1.0) - 1
-        extra = extra + 3 * padding * experts * (np.asarray(model.layers, float) - model.moe.dense_layers)
+        extra = extra + 3 * padding * experts * (
+            np.asarray(model.layers, float) - model.moe.dense_layers
+        )
     return extra
 
 
@@ -452,15 +532,23 @@ def _launches_s(model: Transformer, layout: Layout, constants: Constants) -> Num
         return np.zeros(())
     local_experts = np.asarray(moe.experts, float) / layout.ep
     is_quantized = layout.payload_bytes is not None
-    # About 50 kernels are delayed for routing, 50 for other work, and 6 for each expert on the device (18 with low-precision
-    # matrix products). Kernels that a CUDA graph captures are not delayed.
-    dropless_kernels = 50.0 * (layout.cuda_graph == "none") + 50 + local_experts * (18 if is_quantized else 6)
-    # If the experts have a fixed capacity, all shapes are known in advance. Only the casts to low precision are then delayed.
+    # About 50 kernels are delayed for routing, 50 for other work, and 6 for each expert on the
+    # device (18 with low-precision matrix products). Kernels that a CUDA graph captures
+    # are not delayed.
+    dropless_kernels = (
+        50.0 * (layout.cuda_graph == "none") + 50 + local_experts * (18 if is_quantized else 6)
+    )
+    # If the experts have a fixed capacity, all shapes are known in advance. Only the casts to low
+    # precision are then delayed.
     delayed_kernels = np.where(
-        np.asarray(moe.capacity_factor, float) > 0, local_experts * 18 * is_quantized, dropless_kernels
+        np.asarray(moe.capacity_factor, float) > 0,
+        local_experts * 18 * is_quantized,
+        dropless_kernels,
     )
     return (
-        constants.routed_launch_s * delayed_kernels * (1 - moe.dense_layers / np.asarray(model.layers, float))
+        constants.routed_launch_s
+        * delayed_kernels
+        * (1 - moe.dense_layers / np.asarray(model.layers, float))
     )
 
 
@@ -474,12 +562,17 @@ def _mean_cut_share(model: Workload, layout: Layout) -> float:
 def _data_parallel_step(
     model: ResNet | Measured, layout: Layout, machine: Machine, constants: Constants
 ) -> Step:
-    """Predict the step of a model other than a transformer, which has only data and pipeline parallelism."""
+    """Predict the step of a model other than a transformer, which has only data and
+    pipeline parallelism.
+    """
     micro_batch = np.asarray(layout.micro_batch, float)
     micro_batches = layout.micro_batches
     forward, backward = kernels.passes(model, micro_batch, machine, constants)
-    recomputed_share = np.asarray(layout.recompute_share if layout.recompute == "full" else 0.0, float)
-    # As in a transformer, the device waits if it is faster than the host. Each product has one elementwise kernel.
+    recomputed_share = np.asarray(
+        layout.recompute_share if layout.recompute == "full" else 0.0, float
+    )
+    # As in a transformer, the device waits if it is faster than the host. Each product has one
+    # elementwise kernel.
     n_kernels = 2 * sum(shape.calls for shape in model.products)
     host_s = 3 * kernels.host_s(layout, machine, constants, n_kernels)
     host_wait_s = np.maximum(host_s - forward.total_s - backward.total_s, 0.0)
@@ -520,7 +613,10 @@ def _data_parallel_step(
         "data parallel": reduction.exposed_s,
         "optimizer": _adam_s(parameters, layout, machine),
     }
-    sent_bytes = {"sharding": micro_batches * sharding.sent_bytes, "data parallel": reduction.sent_bytes}
+    sent_bytes = {
+        "sharding": micro_batches * sharding.sent_bytes,
+        "data parallel": reduction.sent_bytes,
+    }
     leaving = dict.fromkeys(sent_bytes, _leaving_share(parameters.ranks, peers_per_node))
     model_flops = micro_batches * micro_batch * model.gradient_flops / pp
     return Step(

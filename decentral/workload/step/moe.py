@@ -1,7 +1,8 @@
 """Load imbalance and all-to-all traffic in mixture-of-experts (MoE) layers.
 
-Routing is described by the share of all token assignments that each expert receives. Assignments are modeled as independent, so a
-token may choose an expert twice, whereas a real router chooses ``top_k`` distinct experts.
+Routing is described by the share of all token assignments that each expert receives. Assignments
+are modeled as independent, so a token may choose an expert twice, whereas a real router chooses
+``top_k`` distinct experts.
 """
 
 from __future__ import annotations
@@ -17,20 +18,25 @@ from decentral.workload.step.checks import check_numbers
 __all__ = ["all_to_all_bytes", "imbalance", "routing_shares", "uniform_imbalance"]
 
 TILE = 128
-"""The side length of a tile in a matrix product. The rows of each expert are padded to a multiple of it."""
+"""The side length of a tile in a matrix product.
+
+The rows of each expert are padded to a multiple of it.
+"""
 
 
-# -- loads -------------------------------------------------------------------------------------------------------------
+# -- loads -----------------------------------------------------------------------------------------
 
 
 def routing_shares(experts: int, top_k: int, skew: float = 0.0) -> np.ndarray:
-    """Return the expected share of the routed tokens that each expert receives, if expert popularity follows Zipf's law.
+    """Return the expected share of the routed tokens that each expert receives, if expert
+    popularity follows Zipf's law.
 
     Args:
         experts: The number of experts E.
-        top_k: The number of experts per token. An expert receives each token at most once, so no share exceeds 1 / top_k.
-        skew: The Zipf exponent s. The popularity of the i-th most popular expert is proportional to i^-s. A value of 0 gives
-            uniform routing.
+        top_k: The number of experts per token. An expert receives each token at most once, so no
+            share exceeds 1 / top_k.
+        skew: The Zipf exponent s. The popularity of the i-th most popular expert is proportional to
+            i^-s. A value of 0 gives uniform routing.
 
     Returns:
         A float64 array of shape (E,) that sums to 1.
@@ -54,9 +60,11 @@ def routing_shares(experts: int, top_k: int, skew: float = 0.0) -> np.ndarray:
 
 
 def imbalance(loads: ArrayLike, ranks: int) -> np.ndarray:
-    """Return the load imbalance of a mixture-of-experts layer: the busiest device's load divided by the mean load.
+    """Return the load imbalance of a mixture-of-experts layer: the busiest device's load divided
+    by the mean load.
 
-    The experts are assigned to the devices (ranks) in order, with the same number of experts on each device.
+    The experts are assigned to the devices (ranks) in order, with the same number of
+    experts on each device.
 
     Args:
         loads: The load of each of the E experts, such as its number of tokens, shape (..., E).
@@ -71,25 +79,29 @@ def imbalance(loads: ArrayLike, ranks: int) -> np.ndarray:
     loads = check_numbers("loads", loads, 0)
     check_integer("ranks", ranks, 1)
     if loads.shape[-1] % ranks:
-        raise InvalidInput("ranks", ranks, f"a divisor of the number of experts, which is {loads.shape[-1]}")
+        raise InvalidInput(
+            "ranks", ranks, f"a divisor of the number of experts, which is {loads.shape[-1]}"
+        )
     of_ranks = loads.reshape(*loads.shape[:-1], ranks, -1).sum(-1)
     return of_ranks.max(-1) / of_ranks.mean(-1)
 
 
 def uniform_imbalance(assignments: ArrayLike, ranks: ArrayLike) -> np.ndarray:
-    """Return the load of the busiest device divided by the mean load, if tokens are routed to experts uniformly at random.
+    """Return the load of the busiest device divided by the mean load, if tokens are routed to
+    experts uniformly at random.
 
-    The result is ``1 + excess``, where ``excess = sqrt(2 ln(ranks) ranks / assignments)``. This approximation holds to leading
-    order if there are many more assignments than devices.
+    The result is ``1 + excess``, where ``excess = sqrt(2 ln(ranks) ranks / assignments)``. This
+    approximation holds to leading order if there are many more assignments than devices.
 
-    The formula overestimates ``excess``. In our simulations of random routing, it was too high by a factor of 2.1 on 2 devices,
-    1.4 on 8 devices and 1.2 on 64 devices.
+    The formula overestimates ``excess``. In our simulations of random routing, it was too high by a
+    factor of 2.1 on 2 devices, 1.4 on 8 devices and 1.2 on 64 devices.
 
-    At the batch sizes used in training, ``excess`` is below 1%. If a real run has a larger imbalance, the cause is therefore not
-    randomness, but a router that prefers some experts.
+    At the batch sizes used in training, ``excess`` is below 1%. If a real run has a larger
+    imbalance, the cause is therefore not randomness, but a router that prefers some experts.
 
     Args:
-        assignments: The number of (token, expert) pairs, which is the tokens on all devices times the experts per token.
+        assignments: The number of (token, expert) pairs, which is the tokens on all devices times
+            the experts per token.
         ranks: The number of devices over which the experts are spread.
     """
     assignments = check_numbers("assignments", assignments, 0, above=True)
@@ -97,7 +109,7 @@ def uniform_imbalance(assignments: ArrayLike, ranks: ArrayLike) -> np.ndarray:
     return 1 + np.sqrt(2 * np.log(ranks) * ranks / assignments)
 
 
-# -- bytes -------------------------------------------------------------------------------------------------------------
+# -- bytes -----------------------------------------------------------------------------------------
 
 
 class Routed(NamedTuple):
@@ -117,15 +129,17 @@ def all_to_all_bytes(
     *,
     once: bool = False,
 ) -> Routed:
-    """Return the bytes that one device (rank) sends in an all-to-all of a mixture-of-experts layer, under uniform routing.
+    """Return the bytes that one device (rank) sends in an all-to-all of a mixture-of-experts layer,
+    under uniform routing.
 
-    The result applies both to sending tokens to their experts and to returning the outputs. There are two ways to send tokens:
+    The result applies both to sending tokens to their experts and to returning the outputs. There
+    are two ways to send tokens:
 
     * A plain all-to-all sends a separate copy of a token to each of its experts. This takes
       ``tokens * top_k * row * (1 - 1 / ranks)`` bytes.
-    * With ``once=True``, as in DeepEP and HybridEP, a token is sent once to each node that holds any of its experts. Within that
-      node, it is forwarded once to each rank that needs it. Out of N nodes, a token reaches ``N (1 - (1 - 1/N)^top_k)`` on
-      average.
+    * With ``once=True``, as in DeepEP and HybridEP, a token is sent once to each node that holds
+      any of its experts. Within that node, it is forwarded once to each rank that needs it. Out of
+      N nodes, a token reaches ``N (1 - (1 - 1/N)^top_k)`` on average.
 
     Args:
         tokens: The number of tokens on one rank.
@@ -133,7 +147,8 @@ def all_to_all_bytes(
         top_k: The number of experts per token.
         ranks: The number of expert-parallel ranks.
         node_size: The number of ranks per node. It is capped at ``ranks``.
-        node_limit: The largest number of nodes that a token's experts may span, or None. It has an effect only with ``once``.
+        node_limit: The largest number of nodes that a token's experts may span, or None. It has an
+            effect only with ``once``.
         once: Whether a token is sent only once to each node and to each rank.
 
     Returns:
@@ -145,7 +160,8 @@ def all_to_all_bytes(
     token_bytes = check_numbers("tokens", tokens, 0) * check_numbers("row", row, 0)
     if not once:
         return Routed(
-            token_bytes * top_k * (node_size - 1) / ranks, token_bytes * top_k * (1 - node_size / ranks)
+            token_bytes * top_k * (node_size - 1) / ranks,
+            token_bytes * top_k * (1 - node_size / ranks),
         )
     all_nodes = ranks / node_size
 
@@ -157,5 +173,6 @@ def all_to_all_bytes(
     if node_limit is not None:
         reached_nodes = np.minimum(reached_nodes, check_numbers("node_limit", node_limit, 1))
     return Routed(
-        token_bytes * reached(ranks) * (1 - 1 / node_size), token_bytes * reached_nodes * (1 - 1 / all_nodes)
+        token_bytes * reached(ranks) * (1 - 1 / node_size),
+        token_bytes * reached_nodes * (1 - 1 / all_nodes),
     )

@@ -1,11 +1,13 @@
 """The duration of collectives, from per-hop latencies and the bandwidth of the slowest link.
 
-A group has ``n`` ranks, with ``per_node`` of them on each node that it spans. All devices of a node communicate at the same time
-and share its NICs. A group with one rank on a node of eight devices therefore competes with seven other groups.
+A group has ``n`` ranks, with ``per_node`` of them on each node that it spans. All devices of a node
+communicate at the same time and share its NICs. A group with one rank on a node of eight devices
+therefore competes with seven other groups.
 
-An all-reduce uses the faster of a ring and a double binary tree, with the latencies of NCCL's Simple protocol (from NCCL's
-``tuning.cc``). The achieved bandwidth therefore grows with the payload. NCCL's low-latency protocols are not modeled, because
-measured all-reduces below 64 MiB are no faster than the Simple ring.
+An all-reduce uses the faster of a ring and a double binary tree, with the latencies of NCCL's
+Simple protocol (from NCCL's ``tuning.cc``). The achieved bandwidth therefore grows with the
+payload. NCCL's low-latency protocols are not modeled, because measured all-reduces below 64 MiB are
+no faster than the Simple ring.
 """
 
 from __future__ import annotations
@@ -18,7 +20,9 @@ from decentral.workload.step.machine import Machine
 
 
 def communicator(n: Numeric, per_node: Numeric, machine: Machine) -> Communicator:
-    """Return the communicator of ``n`` devices of a cluster, with ``per_node`` of them on each node."""
+    """Return the communicator of ``n`` devices of a cluster, with ``per_node`` of
+    them on each node.
+    """
     n = np.asarray(n, float)
     per_node = np.minimum(per_node, n)
     groups_per_nic = np.where(n > per_node, machine.node_size / per_node, 0.0)
@@ -39,7 +43,9 @@ def all_reduce_s(size: Numeric, n: Numeric, per_node: Numeric, machine: Machine)
 
 
 def gather_s(size: Numeric, n: Numeric, per_node: Numeric, machine: Machine) -> Numeric:
-    """Return the seconds of a ring all-gather or reduce-scatter of ``size`` bytes in total among ``n`` devices."""
+    """Return the seconds of a ring all-gather or reduce-scatter of ``size`` bytes in total
+    among ``n`` devices.
+    """
     return communicator(n, per_node, machine).ring_s(size, 1)
 
 
@@ -55,7 +61,9 @@ def all_to_all_s(
     return np.where(n > 1, BASE_S + np.where(n > per_node, outside_s, inside_s) + sent_s, 0.0)
 
 
-def send_s(size: Numeric, sharing: Numeric, machine: Machine, *, crosses: Numeric = True) -> Numeric:
+def send_s(
+    size: Numeric, sharing: Numeric, machine: Machine, *, crosses: Numeric = True
+) -> Numeric:
     """Return the seconds of a full-duplex transfer of ``size`` bytes between two devices.
 
     If it ``crosses`` between nodes, ``sharing`` devices use a node's NICs at the same time.

@@ -1,9 +1,9 @@
 """The search for the fastest parallel layout of one worker that fits into memory.
 
-``dp``, ``tp``, ``pp``, ``cp`` and ``ep`` are the degrees of data, tensor, pipeline, context and expert
-parallelism. ``virtual`` is the number of interleaved pipeline stages per device. A *grid* is a layout whose
-numeric fields are arrays, with one element per candidate. ``fixed`` holds the fields that the user has set,
-which are not searched.
+``dp``, ``tp``, ``pp``, ``cp`` and ``ep`` are the degrees of data, tensor, pipeline, context and
+expert parallelism. ``virtual`` is the number of interleaved pipeline stages per device. A *grid* is
+a layout whose numeric fields are arrays, with one element per candidate. ``fixed`` holds the fields
+that the user has set, which are not searched.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ def search(
 
     The search tries all combinations of the following:
 
-    * Tensor parallelism within a node, expert parallelism and the micro-batch size in powers of two, and
-      context parallelism for sequences of at least 16,384 tokens.
+    * Tensor parallelism within a node, expert parallelism and the micro-batch size in powers of
+      two, and context parallelism for sequences of at least 16,384 tokens.
     * Pipelines with equal or unequal stages, under the 1F1B, interleaved and zero-bubble schedules.
     * ZeRO-1, ZeRO-2 and FSDP. No sharding is never cheaper than ZeRO-1.
     * No, selective and full recomputation of activations.
@@ -54,8 +54,8 @@ def search(
 
     The time of a layout includes the part of ``method.all_reduce`` that it cannot hide.
 
-    If no layout fits, but the smallest exceeds the memory by less than the error of its estimate, that one is
-    returned.
+    If no layout fits, but the smallest exceeds the memory by less than the error of its estimate,
+    that one is returned.
 
     Args:
         model: The model that is trained. Its attributes must be scalars.
@@ -69,7 +69,8 @@ def search(
         InvalidInputs: No layout is valid with this batch and these fixed values.
     """
     fixed = fixed or {}
-    # Each group of candidates contributes its fastest layout that fits, and its smallest one as a fallback.
+    # Each group of candidates contributes its fastest layout that fits, and its smallest
+    # one as a fallback.
     fastest: list[tuple[float, Layout]] = []
     smallest: list[tuple[float, Layout]] = []
     for layouts in _candidates(model, machine, batch, method, fixed):
@@ -88,20 +89,25 @@ def search(
         remedy = "a pipeline such as gpipe"
         if method.stashed_batches:
             remedy = (
-                "more stages or a larger algorithm.accumulate" if batch > machine.devices else "more stages"
+                "more stages or a larger algorithm.accumulate"
+                if batch > machine.devices
+                else "more stages"
             )
         raise TooLarge(
             "cluster.model",
-            f"A model of {format_number(float(model.parameters))} parameters with a batch of {batch} and the algorithm's "
-            f"state does not fit into the memory of a worker with {machine.devices} x {machine.device.name}. "
-            f"The smallest layout needs {best.memory.total_bytes / 1e9:.0f} of "
-            f"{best.memory.available_bytes / 1e9:.0f} GB. Give each worker more devices, or use {remedy}.",
+            f"A model of {format_number(float(model.parameters))} parameters with a batch of "
+            f"{batch} and the algorithm's state does not fit into the memory of a worker with "
+            f"{machine.devices} x {machine.device.name}. The smallest layout needs "
+            f"{best.memory.total_bytes / 1e9:.0f} of {best.memory.available_bytes / 1e9:.0f} GB. "
+            f"Give each worker more devices, or use {remedy}.",
         )
     return best
 
 
 def _valid_grid(model: Workload, machine: Machine, batch: int, fixed: Mapping[str, Any]) -> Layout:
-    """Return the valid combinations of degrees as one layout of arrays, or say why there are none."""
+    """Return the valid combinations of degrees as one layout of arrays, or say
+    why there are none.
+    """
     base = Layout(workers=1, global_batch=batch, **{"schedule": "interleaved", **fixed})
     grid = replace(base, **_grid(model, machine, batch, fixed))
     grid = _take(grid, legal(model, grid, machine.devices))
@@ -126,7 +132,9 @@ def _candidates(
         recomputes.insert(1, "selective" if model.flash else "attention")
         # Sequence parallelism costs nothing, and changes nothing without tensor parallelism.
         splits_sequence_evenly = bool(np.all(model.sequence % (grid.tp * grid.cp) == 0))
-        grid = replace(grid, sequence_parallel=fixed.get("sequence_parallel", splits_sequence_evenly))
+        grid = replace(
+            grid, sequence_parallel=fixed.get("sequence_parallel", splits_sequence_evenly)
+        )
     # Pipelines without interleaving are also tried with the zero-bubble schedule.
     grids = [grid]
     is_plain_pipeline = (grid.pp > 1) & (grid.virtual == 1)
@@ -143,9 +151,15 @@ def _candidates(
         yield replace(layouts, sharding=sharding, recompute=recompute, offload_state=offload_state)
 
 
-def _grid(model: Workload, machine: Machine, batch: int, fixed: Mapping[str, Any]) -> dict[str, np.ndarray]:
-    """Return an array for each numeric field of a layout, with one element per way of using all devices."""
-    candidate_degrees: dict[str, list[int]] = {name: [1] for name in ("tp", "pp", "cp", "ep", "virtual")}
+def _grid(
+    model: Workload, machine: Machine, batch: int, fixed: Mapping[str, Any]
+) -> dict[str, np.ndarray]:
+    """Return an array for each numeric field of a layout, with one element per way of
+    using all devices.
+    """
+    candidate_degrees: dict[str, list[int]] = {
+        name: [1] for name in ("tp", "pp", "cp", "ep", "virtual")
+    }
     if isinstance(model, Transformer):
         layers = int(model.layers)
         candidate_degrees["tp"] = _powers_of_two(machine.node_size)
@@ -181,11 +195,15 @@ def _take(layouts: Layout, index: np.intp | np.ndarray) -> Layout:
 
 
 def _simplified(layout: Layout) -> Layout:
-    """Return a single layout with integer degrees, and without the options that have no effect on it."""
+    """Return a single layout with integer degrees, and without the options that have
+    no effect on it.
+    """
     degrees: dict[str, Any] = {name: int(getattr(layout, name)) for name in _DEGREES}
     return replace(
         layout,
         **degrees,
         sequence_parallel=layout.sequence_parallel and degrees["tp"] > 1,
-        schedule="1f1b" if layout.schedule == "interleaved" and layout.virtual == 1 else layout.schedule,
+        schedule="1f1b"
+        if layout.schedule == "interleaved" and layout.virtual == 1
+        else layout.schedule,
     )

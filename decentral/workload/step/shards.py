@@ -14,13 +14,16 @@ from decentral.workload.step.layout import Layout
 class Held(NamedTuple):
     """The parameter counts of the part of a model that one device computes with.
 
-    With data or context parallelism, several devices of a worker compute with the same parameters. ZeRO sharding can divide the
-    storage of these parameters among them. The counts here are those before that division.
+    With data or context parallelism, several devices of a worker compute with the same parameters.
+    ZeRO sharding can divide the storage of these parameters among them. The counts here are those
+    before that division.
 
     Attributes:
-        dense: The number of parameters in the device's layers, excluding the experts of a mixture of experts.
+        dense: The number of parameters in the device's layers, excluding the experts of a
+            mixture of experts.
         experts: The number of parameters in the device's experts.
-        ends: The number of parameters in the device's part of the embedding, plus those of the output matrix if it has both.
+        ends: The number of parameters in the device's part of the embedding, plus those of the
+            output matrix if it has both.
         ranks: The number of devices of the worker that compute with the same ``dense`` parameters.
         expert_ranks: The number of devices of the worker that compute with the same experts.
         trainable_share: The fraction of the parameters that is not frozen.
@@ -35,10 +38,16 @@ class Held(NamedTuple):
 
     @property
     def trainable(self) -> Held:
-        """The counts of the trainable parameters, which are assumed to be spread evenly over the model."""
+        """The counts of the trainable parameters, which are assumed to be spread
+        evenly over the model.
+        """
         share = self.trainable_share
         return Held(
-            share * self.dense, share * self.experts, share * self.ends, self.ranks, self.expert_ranks
+            share * self.dense,
+            share * self.experts,
+            share * self.ends,
+            self.ranks,
+            self.expert_ranks,
         )
 
     @property
@@ -53,14 +62,18 @@ class Held(NamedTuple):
 
 
 def most_stage_layers(model: Transformer, layout: Layout) -> Numeric:
-    """Return the layers of the fullest pipeline stage, or their mean if the embedding and the output even them out."""
+    """Return the layers of the fullest pipeline stage, or their mean if the embedding and the
+    output even them out.
+    """
     layers = np.asarray(model.layers, float)
     is_even_with_ends = np.mod(layers + 2, layout.pp) == 0
     return np.where(is_even_with_ends, layers / layout.pp, np.ceil(layers / layout.pp))
 
 
 def largest_stage(model: Workload, layout: Layout) -> StageWorkload:
-    """Return the largest share, parameters and output among the stages of a model that is not a transformer."""
+    """Return the largest share, parameters and output among the stages of a model that is
+    not a transformer.
+    """
     pp = int(np.max(layout.pp))  # The search does not vary it for such a model.
     return (
         StageWorkload(*np.max(model.stages(pp), axis=0))
@@ -72,9 +85,9 @@ def largest_stage(model: Workload, layout: Layout) -> StageWorkload:
 def held(model: Workload, layout: Layout) -> Held:
     """Count the parameters of one device of the first or last stage, before ZeRO sharding.
 
-    Tensor (``tp``), pipeline (``pp``) and expert parallelism (``ep``, ``etp``) split the parameters.
-    Data-parallel replicas and context parallelism (``cp``) copy them. The *ends* are the embedding and the
-    output matrix.
+    Tensor (``tp``), pipeline (``pp``) and expert parallelism (``ep``, ``etp``) split the
+    parameters. Data-parallel replicas and context parallelism (``cp``) copy them. The *ends* are
+    the embedding and the output matrix.
     """
     copies = layout.replicas * layout.cp
     trainable_share = model.trainable_parameters / model.parameters
@@ -91,7 +104,8 @@ def held(model: Workload, layout: Layout) -> Held:
     tp = np.asarray(layout.tp, float)
     pp = np.asarray(layout.pp, float)
     expert_devices = np.asarray(layout.ep, float) * layout.etp
-    # The output matrix counts only if it is on the embedding's stage and does not share its weights.
+    # The output matrix counts only if it is on the embedding's stage and does not
+    # share its weights.
     has_both_ends = (pp == 1) & ~np.asarray(model.tied, bool)
     output_parameters = np.where(has_both_ends, np.asarray(model.vocab, float) * model.hidden, 0.0)
     stage_share = most_stage_layers(model, layout) / model.layers
@@ -100,7 +114,8 @@ def held(model: Workload, layout: Layout) -> Held:
         experts=stage_share * model.expert_parameters / expert_devices,
         ends=(model.embedding_parameters + output_parameters) / tp,
         ranks=copies,
-        # A stage has copies * tp devices, and each set of expert_devices holds one copy of the experts.
+        # A stage has copies * tp devices, and each set of expert_devices holds one
+        # copy of the experts.
         expert_ranks=copies * tp / expert_devices,
         trainable_share=trainable_share,
     )

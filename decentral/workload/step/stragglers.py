@@ -1,4 +1,6 @@
-"""The expected compute time of a synchronous step, in which all workers wait for the slowest one."""
+"""The expected compute time of a synchronous step, in which all workers wait for
+the slowest one.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +15,9 @@ from decentral.cluster.compute import ComputeModel, Constant, IndependentTimes, 
 from decentral.errors import InvalidInput
 from decentral.workload.step.checks import check_numbers
 
-# The step and the half-width of the quadrature, in standard deviations of the integration variable. The
-# integrands are analytic and decay exponentially, so the trapezoidal rule is accurate to about 1e-12.
+# The step and the half-width of the quadrature, in standard deviations of the integration variable.
+# The integrands are analytic and decay exponentially, so the trapezoidal rule is
+# accurate to about 1e-12.
 _STEP = 0.05
 _REACH = 45.0
 
@@ -22,7 +25,8 @@ _REACH = 45.0
 def k_of_n(compute: IndependentTimes | Constant, k: ArrayLike, n: ArrayLike) -> np.ndarray:
     """Return the expected seconds until the fastest ``k`` of ``n`` independent workers finish.
 
-    The quantile function is integrated against the density of the k-th order statistic u of n uniform variables.
+    The quantile function is integrated against the density of the k-th order statistic u of n
+    uniform variables.
     """
     k, n = np.broadcast_arrays(check_numbers("k", k, 1), check_numbers("n", n, 1))
     if (k > n).any():
@@ -30,10 +34,13 @@ def k_of_n(compute: IndependentTimes | Constant, k: ArrayLike, n: ArrayLike) -> 
     n_slower = n - k
     if isinstance(compute, Constant):
         return np.full(n.shape, compute.mean_s)
-    if isinstance(compute, Pareto):  # Its tail matters beyond the probabilities that float64 can tell from 1.
+    if isinstance(compute, Pareto):
+        # Its tail matters beyond the probabilities that float64 can tell from 1.
         # The closed form is a ratio of gamma functions, with poch(x, m) = Gamma(x + m) / Gamma(x).
         power = 1 / compute.alpha
-        ratio = scipy.special.poch(n + 1 - power, power) / scipy.special.poch(n_slower + 1 - power, power)
+        ratio = scipy.special.poch(n + 1 - power, power) / scipy.special.poch(
+            n_slower + 1 - power, power
+        )
         return compute.mean_s * (1 - power) * ratio
     # The grid covers logit(u) around its mode, in units of about its standard deviation.
     z_scores = np.arange(-_REACH, _REACH + _STEP / 2, _STEP)
@@ -46,7 +53,9 @@ def k_of_n(compute: IndependentTimes | Constant, k: ArrayLike, n: ArrayLike) -> 
     log_u = -np.logaddexp(0, -logit)
     log_complement = -np.logaddexp(0, logit)
     # u follows Beta(k, n_slower + 1). The change of variable to logit(u) adds the factor u (1 - u).
-    log_density = k * log_u + (n_slower + 1) * log_complement - scipy.special.betaln(k, n_slower + 1)
+    log_density = (
+        k * log_u + (n_slower + 1) * log_complement - scipy.special.betaln(k, n_slower + 1)
+    )
     weight = np.exp(log_density) * logit_std * _STEP
     u = np.minimum(np.exp(log_u), np.nextafter(1, 0))  # The quantile at 1 may be infinite.
     return (compute.quantile(u) * weight).sum(-1)
@@ -74,7 +83,9 @@ class SlowestReplica(IndependentTimes):
 
     def with_mean(self, mean_s: float) -> ComputeModel:
         """Return the same distribution, scaled to another mean."""
-        return replace(self, replica=self.replica.with_mean(self.replica.mean_s * mean_s / self.mean_s))
+        return replace(
+            self, replica=self.replica.with_mean(self.replica.mean_s * mean_s / self.mean_s)
+        )
 
     def quantile(self, uniform: np.ndarray) -> np.ndarray:
         """Return the quantiles of the slowest replica's time at the probabilities ``uniform``."""

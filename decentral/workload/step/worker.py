@@ -1,4 +1,6 @@
-"""The gradient of a worker on real devices, and the throughput, energy and price that follow from its rate."""
+"""The gradient of a worker on real devices, and the throughput, energy and price that
+follow from its rate.
+"""
 
 from __future__ import annotations
 
@@ -31,15 +33,16 @@ class WorkerStep:
     """The layout, time and memory of one gradient, without communication between workers.
 
     Attributes:
-        estimate: The estimate of the fastest worker. In a pipeline, it is that of the largest stage.
+        estimate: The estimate of the fastest worker. In a pipeline, it is that of
+            the largest stage.
         steps_s: The seconds of a gradient on each worker's devices, shape ``(workers,)``.
         memory: The memory of the fullest device.
         batch: The sequences or samples in one gradient.
         peak_flops: The 16-bit peak FLOP/s of all devices together.
         layout_text: A description of the layout within a worker.
         warnings: The warnings about that layout.
-        between_sites_bytes: The bytes per gradient that the devices of a worker send to each other across nodes, if the
-            nodes are the cluster's sites, and otherwise 0.
+        between_sites_bytes: The bytes per gradient that the devices of a worker send to each other
+            across nodes, if the nodes are the cluster's sites, and otherwise 0.
         stages: The number of workers that form one pipeline, or 1.
         uses_opus: Whether the method uses the cluster's optical processing units.
     """
@@ -77,30 +80,46 @@ class WorkerStep:
 
     @property
     def flops(self) -> float:
-        """The FLOPs that the method requires for one gradient, without recomputation and projections."""
-        return float(self.batch * self.estimate.model.gradient_flops * self.estimate.method.gradient_share)
+        """The FLOPs that the method requires for one gradient, without recomputation
+        and projections.
+        """
+        return float(
+            self.batch * self.estimate.model.gradient_flops * self.estimate.method.gradient_share
+        )
 
     @property
     def sending_s(self) -> float:
-        """The seconds per gradient for which a worker's own traffic occupies the NIC of its busiest node."""
+        """The seconds per gradient for which a worker's own traffic occupies the NIC of
+        its busiest node.
+        """
         best = self.estimate
         # The mean stage sends less than a middle one, because the ends have one neighbor.
         pp = best.layout.pp
         stage_factor = {"sends": pp / (pp - 1) if pp > 2 else 1.0}
         sent = best.step.sent_bytes
-        of_device = sum(sent[name] * best.step.leaving[name] * stage_factor.get(name, 1.0) for name in sent)
+        of_device = sum(
+            sent[name] * best.step.leaving[name] * stage_factor.get(name, 1.0) for name in sent
+        )
         return float(of_device * best.machine.node_size / best.machine.node_bytes_per_s)
 
     def traffic_money(self, prices: Prices, gradients: float) -> float:
-        """Return the price of ``between_sites_bytes`` for a number of gradients, or 0 if traffic has no price."""
+        """Return the price of ``between_sites_bytes`` for a number of gradients, or 0 if
+        traffic has no price.
+        """
         return gradients * self.between_sites_bytes / 1e9 * max(prices.traffic_gb or [0.0])
 
-    def performance(self, cluster: Cluster, gradients_per_s: float, gradients_per_batch: int) -> Performance:
-        """Return the throughput, MFU, power and price if all workers together compute this many gradients per second."""
+    def performance(
+        self, cluster: Cluster, gradients_per_s: float, gradients_per_batch: int
+    ) -> Performance:
+        """Return the throughput, MFU, power and price if all workers together compute this many
+        gradients per second.
+        """
         return performance(self, cluster, gradients_per_s, gradients_per_batch)
 
 
-def worker_step(cluster: Cluster, job: Job, model: Workload, batch: float, method: MethodCosts) -> WorkerStep:
+def worker_step(
+    cluster: Cluster, job: Job, model: Workload, batch: float, method: MethodCosts
+) -> WorkerStep:
     """Choose a layout for each kind of worker in a cluster, and return the resulting step."""
     if job.measured_step and any(
         worker.efficiency for worker in (job.measured_step.hardware, *cluster.hardware)
@@ -116,7 +135,8 @@ def worker_step(cluster: Cluster, job: Job, model: Workload, batch: float, metho
     steps_s = {hardware: float(best.step_s) for hardware, best in estimates.items()}
     fastest = min(estimates.values(), key=lambda best: best.step_s)
     fullest = max(
-        (best.memory for best in estimates.values()), key=lambda used: used.total_bytes / used.available_bytes
+        (best.memory for best in estimates.values()),
+        key=lambda used: used.total_bytes / used.available_bytes,
     )
     # Warn about ineffective settings only if the user chose them.
     fixed_keys = tuple(f"parallelism.{name} " for name, _ in job.parallelism)
@@ -126,20 +146,25 @@ def worker_step(cluster: Cluster, job: Job, model: Workload, batch: float, metho
         if line.startswith(fixed_keys)
     ]
     if not fullest.fits:
-        messages.append(f"cluster.parallelism: the layout may run out of memory ({fullest.verdict}).")
+        messages.append(
+            f"cluster.parallelism: the layout may run out of memory ({fullest.verdict})."
+        )
     return WorkerStep(
         estimate=fastest,
         steps_s=np.array([steps_s[hardware] for hardware in cluster.hardware]),
         memory=fullest,
         batch=batch,
         peak_flops=sum(
-            # A speed above 1 stands for a device with a higher peak, so that it does not raise the MFU.
+            # A speed above 1 stands for a device with a higher peak, so that it does
+            # not raise the MFU.
             hardware.devices * estimates[hardware].machine.peak_flops * max(factor, 1)
             for hardware, factor in zip(cluster.hardware, itertools.cycle(cluster.speeds))
         ),
         layout_text="; ".join(dict.fromkeys(_layout_text(best) for best in estimates.values())),
         warnings=tuple(messages),
-        between_sites_bytes=0.0 if cluster.hardware[0].is_at_one_site else _between_nodes_bytes(fastest, job),
+        between_sites_bytes=0.0
+        if cluster.hardware[0].is_at_one_site
+        else _between_nodes_bytes(fastest, job),
     )
 
 
@@ -188,8 +213,8 @@ class Performance:
     Attributes:
         samples_per_s: The sequences or samples that all workers process per second.
         tokens_per_s: The tokens per second, or None if the model has no tokens.
-        mfu: The model FLOPs utilization: the required FLOP/s, with causal attention and without recomputation,
-            divided by the 16-bit peak of all devices.
+        mfu: The model FLOPs utilization: the required FLOP/s, with causal attention and without
+            recomputation, divided by the 16-bit peak of all devices.
         memory_bytes: The peak memory of the fullest device, including the algorithm's state.
         memory_capacity_bytes: The capacity of that device.
         waiting: The share of the time in which workers do not work on a gradient.
@@ -217,7 +242,9 @@ class Performance:
     layout: str
 
     def totals(self, seconds: float) -> dict[str, float | None]:
-        """Return the ``tokens`` (or samples), ``device_hours``, ``kwh``, ``money`` and ``kg_co2`` of a duration."""
+        """Return the ``tokens`` (or samples), ``device_hours``, ``kwh``, ``money`` and
+        ``kg_co2`` of a duration.
+        """
         hours = seconds / 3600
         return {
             "tokens": (self.tokens_per_s or self.samples_per_s) * seconds,
@@ -238,24 +265,27 @@ def performance(
     """
     prices = cluster.prices
     workers = len(cluster.hardware)
-    # The workers work for the share of the time that is the achieved gradient rate divided by their rate
-    # without waiting. total_speed is the sum of their relative speeds.
+    # The workers work for the share of the time that is the achieved gradient rate divided by their
+    # rate without waiting. total_speed is the sum of their relative speeds.
     total_speed = workers * cluster.gradient_rate(workers) * cluster.compute.mean_s
-    # In step_s, a pipeline stage computes only its share of a gradient. Outside a pipeline, that share is 1.
+    # In step_s, a pipeline stage computes only its share of a gradient. Outside a pipeline,
+    # that share is 1.
     ideal_gradients_per_step = step.estimate.method.stage_flops_share * total_speed
     working_share = min(gradients_per_s * step.step_s / ideal_gradients_per_step, 1.0)
     optical_units = cluster.optical_units if step.uses_opus else ()
     load_w = _load_w(cluster)
     watts = None
     if load_w is not None:
-        # Even a working device computes only for the share `busy` of its step. The power usage effectiveness
-        # (PUE) adds the overhead of the facility.
+        # Even a working device computes only for the share `busy` of its step. The power usage
+        # effectiveness (PUE) adds the overhead of the facility.
         devices_w = float(power_w(load_w, min(working_share * step.estimate.busy, 1.0)))
         watts = prices.pue * (devices_w + sum(unit.hardware.power_w for unit in optical_units))
     money_per_hour = prices.of_devices(3600.0)
     if optical_units and money_per_hour is not None:
         money_per_hour = (
-            None if prices.opu_hour is None else money_per_hour + prices.opu_hour * len(optical_units)
+            None
+            if prices.opu_hour is None
+            else money_per_hour + prices.opu_hour * len(optical_units)
         )
     batches_per_s = gradients_per_s / gradients_per_batch
     return Performance(

@@ -45,7 +45,9 @@ def profiled(kind, folder, rank):
 
 
 def start(*words, **options):
-    return subprocess.Popen([sys.executable, "-u", __file__, *sys.argv[1:], *map(str, words)], **options)
+    return subprocess.Popen(
+        [sys.executable, "-u", __file__, *sys.argv[1:], *map(str, words)], **options
+    )
 
 
 if __name__ == "__main__":
