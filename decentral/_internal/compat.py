@@ -165,8 +165,8 @@ def reuses_conversions() -> bool:
 
 
 class ArrayConversion(NamedTuple):
-    """JAX's table of conversions by type, its entry for NumPy arrays, and a factory of equal
-    entries with empty caches.
+    """JAX's table of conversions by type, its entry for NumPy arrays (or an equivalent), and a
+    factory of equal entries with empty caches.
     """
 
     handlers: dict[type, Callable]
@@ -190,10 +190,16 @@ def stale_conversion() -> ArrayConversion | None:
         def convert(array: np.ndarray) -> np.ndarray:
             return typed_array(np.asarray(array, jax.dtypes.canonicalize_dtype(array.dtype)))
 
+        renewed = functools.partial(weak_cache, convert)
+        lasting_converters = {has_x64: renewed() for has_x64 in (False, True)}
+
+        def stand_in(array: np.ndarray) -> np.ndarray:
+            return lasting_converters[jax.config.read("jax_enable_x64")](array)
+
+        # Newer versions of JAX keep the table in C++, where an entry can be set but not read.
+        original = handlers[np.ndarray] if isinstance(handlers, dict) else stand_in
         if reuses_conversions():
-            return ArrayConversion(
-                handlers, handlers[np.ndarray], functools.partial(weak_cache, convert)
-            )
+            return ArrayConversion(handlers, original, renewed)
     return None
 
 

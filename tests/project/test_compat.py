@@ -19,7 +19,6 @@ import jax
 import numpy as np
 import pytest
 
-import decentral.problem  # noqa: F401  # This import installs the repair of JAX's conversions.
 from decentral._internal import compat, compiling
 from decentral._internal.cache import public_call
 from decentral._internal.untrusted import import_numba
@@ -156,7 +155,11 @@ def test_jax_keeps_its_own_conversion_outside_our_calls():
     conversion = compat.stale_conversion()
     with pytest.raises(ZeroDivisionError), public_call(), public_call():
         raise ZeroDivisionError
-    assert conversion is None or conversion.handlers[np.ndarray] is conversion.original
+    if conversion and isinstance(conversion.handlers, dict):
+        assert conversion.handlers[np.ndarray] is conversion.original
+    for has_x64, dtype in ((False, np.float32), (True, np.float64)):
+        with jax.enable_x64(has_x64):
+            assert jax.jit(lambda x: x + np.ones(2))(1).dtype == dtype
 
 
 def test_missing_names_of_jax_are_done_without_or_blamed_on_its_version(monkeypatch):
