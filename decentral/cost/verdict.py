@@ -62,13 +62,20 @@ def deciding_defaults(
     has_default_batch = job.model is not None and not (job.batch or job.global_batch)
     periods = {result.name: _default_period(result) for result in ranked}
     rates = {result.name: tokens_per_s(result) for result in ranked}
-    highest_rates = rates | {
-        result.name: rates[result.name] * result.step_s / _shortest_step_s(result)
-        for result in ranked
-        if has_default_batch or periods[result.name]
-    }
-    # A leader that waits for its messages would fall behind with a smaller batch or period.
-    leader_waits = any(highest_rates[name] > tie_ratio() * rates[name] for name in leaders(rates))
+    highest_rates = dict(rates)
+    leader_waits = False
+    for result in ranked:
+        period = periods[result.name]
+        if not (has_default_batch or period):
+            continue
+        waiting_s = result.step_s - _shortest_step_s(result)
+        # A leader that waits for its messages would fall behind with a smaller batch or period.
+        if result.name in leaders(rates):
+            leader_waits |= result.step_s > tie_ratio() * (result.step_s - waiting_s)
+        if period and not has_default_batch:
+            # The longest period that is still ranked removes only a part of the wait.
+            waiting_s *= 1 - period / LONGEST_MIXING_STEPS
+        highest_rates[result.name] *= result.step_s / (result.step_s - waiting_s)
     is_settled = len(ranked) == 1 or (leaders(highest_rates) == leaders(rates) and not leader_waits)
     # With a larger batch, the links would carry more exchanges per update.
     batch_excludes = has_default_batch and any(result.misses_exchanges for result in unranked)

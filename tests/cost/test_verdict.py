@@ -90,6 +90,18 @@ def test_the_verdict_names_a_batch_and_a_period_only_if_they_are_defaults():
     assert list(chosen.verdict()) == verdict[:-1]
 
 
+@pytest.mark.parametrize(
+    ("name", "period_decides"), [("wan_five", False), ("home_broadband", True)]
+)
+def test_the_verdict_names_a_default_period_only_if_a_ranked_one_changes_it(name, period_decides):
+    cluster = {"file": name, "model": "350m", "batch": 8}
+    default = " ".join(report_of(cluster, {"kind": "diloco"}).verdict())
+    longest = " ".join(report_of(cluster, {"kind": "diloco", "local_steps": 100}).verdict())
+    assert default.startswith("All-reduce at")
+    assert longest.startswith("All-reduce at") != period_decides
+    assert ("default period" in default) == period_decides
+
+
 def test_workers_compute_nine_tenths_of_the_time_with_the_suggested_period_or_rate():
     waiting = {"kind": "rendezvous", "wait": True}
     report = report_of(WIDE, {"kind": "diloco"}, {"kind": "gossip", "protocol": waiting})
