@@ -20,9 +20,9 @@ from decentral.algorithm.base import (
     StepSizes,
     WithOptimizer,
     leafwise,
-    nearer,
     pytree,
     require_positive,
+    shrink_difference,
     static,
     with_defaults,
 )
@@ -192,8 +192,8 @@ class A2CiD2(WithOptimizer[A2CiD2State]):
             "algorithm.momentum_time_factor", self.momentum_time_factor, 0, math.inf, above=True
         )
         optimizer = as_optimizer(self.optimizer)
-        has_momentum = self.eta is not None and self.alpha_tilde is not None
-        if has_momentum and not optimizer.needs_learning_rate:
+        is_momentum_given = self.eta is not None and self.alpha_tilde is not None
+        if is_momentum_given and not optimizer.needs_learning_rate:
             return self._with_optimizer(optimizer, problem)
         is_alone = environment is not None and environment.topology.n == 1
         if is_alone and not optimizer.needs_learning_rate:
@@ -202,7 +202,7 @@ class A2CiD2(WithOptimizer[A2CiD2State]):
             return with_defaults(
                 self._with_optimizer(optimizer, problem), eta=0.0, alpha_tilde=self.alpha
             )
-        if is_coarse(self.compressor) and not has_momentum:
+        if is_coarse(self.compressor) and not is_momentum_given:
             raise Conflict(
                 "algorithm.compressor",
                 "A2CiD2 sends whole models, and its default momentum amplifies the error of "
@@ -237,7 +237,8 @@ class A2CiD2(WithOptimizer[A2CiD2State]):
         factor = self.momentum_time_factor
         if isinstance(constants, DelayedGossip):
             factor *= min(1 / constants.mean_weight, 2.0)
-            # Bursts of exchanges limit only that product, so they lower eta and keep alpha_tilde.
+            # Bursts of exchanges limit only that product, so they should lower only eta. This
+            # factor cancels their share of chi_2 in alpha_tilde.
             factor *= math.sqrt(chi_2 / constants.chi_2_without_bursts)
         return with_defaults(
             with_learning_rate,
@@ -249,7 +250,7 @@ class A2CiD2(WithOptimizer[A2CiD2State]):
         return A2CiD2State(params, params, self.optimizer.transformation().init(params))
 
     def flow(self, state: A2CiD2State, dt: jax.Array) -> A2CiD2State:
-        x, x_tilde = nearer(state.x, state.x_tilde, jnp.exp(-2.0 * self.eta * dt))
+        x, x_tilde = shrink_difference(state.x, state.x_tilde, jnp.exp(-2.0 * self.eta * dt))
         return state._replace(x=x, x_tilde=x_tilde)
 
     def update(self, state: A2CiD2State, gradient: PyTree, key: jax.Array) -> A2CiD2State:

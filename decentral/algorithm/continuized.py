@@ -12,7 +12,7 @@ import numpy as np
 from decentral._internal.config.kinds import as_tuples
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.accelerated import Accelerated
-from decentral.algorithm.base import Local, leafwise, nearer, pytree
+from decentral.algorithm.base import Local, leafwise, pytree, shrink_difference
 from decentral.errors import InvalidInput
 from decentral.protocol.base import Environment, Requirements
 
@@ -124,7 +124,7 @@ class Continuized(Accelerated[ContinuizedState]):
         return ContinuizedState(zero, zero, params)
 
     def flow(self, state: ContinuizedState, dt: jax.Array) -> ContinuizedState:
-        y, z = nearer(state.y, state.z, jnp.exp(-2 * self.eta * dt))
+        y, z = shrink_difference(state.y, state.z, jnp.exp(-2 * self.eta * dt))
         return state._replace(y=y, z=z)
 
     def query_point(self, state: ContinuizedState) -> PyTree:

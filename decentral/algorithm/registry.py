@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from decentral._internal.config.kinds import Kinds, build_from_table, function_of, split_table
-from decentral.algorithm.base import Algorithm, with_objects
+from decentral.algorithm.base import Algorithm, convert_arguments
 from decentral.errors import InvalidInput, check_choice
 
 ALGORITHMS = Kinds.of(
@@ -116,6 +116,5 @@ def as_algorithm(
     check_choice(f"{name}.kind", table.get("kind"), ALGORITHMS | NAMED_METHODS)
     kind, arguments = split_table(name, expand_method(table), ALGORITHMS)
     algorithm_class = function_of(name, ALGORITHMS, kind, arguments)
-    # with_objects builds the optimizers and the feedback from their tables. Algorithm.__post_init__
-    # does so too, but a user's class need not call it.
-    return algorithm_class(**with_objects(arguments))
+    # Algorithm.__post_init__ converts the arguments too, but a user's class need not call it.
+    return algorithm_class(**convert_arguments(arguments))

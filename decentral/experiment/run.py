@@ -370,7 +370,7 @@ def _restored(writer: RunWriter, simulation: Simulation) -> Simulation:
         return simulation
     final = writer.path / f"final_{simulation.name}.npz"
     if not Checkpoints.of_run(writer.path, writer.manifest).restore(simulation) and final.is_file():
-        difference = simulation.continue_after(read_checkpoint(final))
+        difference = simulation.try_to_continue(read_checkpoint(final))
         if not difference:
             simulation.wall_s |= writer.manifest.get("wall_s", {}).get(simulation.name, {})
     return simulation

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from decentral.algorithm.base import names_its_model
+from decentral.algorithm.base import has_model_priority
 from decentral.cluster.faults import Partitions
 from decentral.cluster.links import NodeLinks
 from decentral.cluster.sharing import NO_RESOURCE
@@ -74,7 +74,7 @@ def _check_settings(run: Setup) -> None:
     if algorithm.rescale == "realized_rate":
         message = f"rescale = {algorithm.rescale!r} {reason} Remove this setting."
         raise Conflict(f"algorithm.{name}.rescale", message, algorithm.rescale)
-    if names_its_model(algorithm):
+    if has_model_priority(algorithm):
         raise Conflict(
             f"algorithm.{name}",
             "A live run does not support model_priority. Simulate this algorithm instead.",

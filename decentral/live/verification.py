@@ -515,7 +515,7 @@ def _fast_replay(claim: _Claim) -> tuple[Simulation, int | None]:
         if claim.may_diverge and records is None and fast.bad.any():
             # The run ended here. If this step was an evaluation point, its non-finite metrics
             # were not stored.
-            was_evaluated = fast.pieces[fast.position - 1][-1] >= 0
+            was_evaluated = fast.pieces[fast.next_piece - 1][-1] >= 0
             records = len(fast.recorded) - was_evaluated
     return fast, records
 

@@ -86,7 +86,7 @@ class Poisson(NodeProtocol):
             connectivity constants ``chi_1`` and ``chi_2`` among the graphs. A schedule cannot be
             combined with links that take time.
         switch_s: The time in seconds for which each graph of the schedule is used. The default is
-            ``1 / chi_1``, where the connectivity constant ``chi_1`` is computed for edge rates that
+            ``1 / chi_1`` time units, where the constant ``chi_1`` is computed for edge rates that
             sum to 1. This follows DADAO's released code, which uses graph number
             ``floor(t chi_1)`` at time t.
         rounds: The number of graphs before a random schedule repeats.

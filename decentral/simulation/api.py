@@ -154,7 +154,7 @@ def simulate(
         True
     """
     if isinstance(resume_from, Result):
-        name = name or method_name(algorithm)
+        name = name or method_name(algorithm)  # as_algorithm does not keep the method's name.
         algorithm = with_added_schedules(as_algorithm(algorithm), resume_from)
     setup = setup_of(
         problem,
@@ -185,8 +185,8 @@ def run_setup(
 ) -> Result:
     """Generate the events of a run, execute them to the end, and return the result.
 
-    ``may_restart`` says that ``resume_from`` ran with this setup throughout, so that it can
-    be computed again.
+    With ``may_restart``, a run that cannot be continued starts again from time 0 instead of raising
+    an error. This is valid only if ``resume_from`` ran with this setup throughout.
     """
     if resume_from is None:
         simulation = Simulation(with_events([setup])[0])
@@ -196,7 +196,8 @@ def run_setup(
             raise InvalidInput("resume_from", resume_from, "a decentral.Result", advice)
         setup = extended(setup, resume_from.metrics["time_s"], resume_from.info)
         simulation = Simulation(with_events([setup])[0])
-        continue_from(simulation, resume_from.checkpoint(), None if may_restart else resume_from)
+        irreplaceable = None if may_restart else resume_from
+        continue_from(simulation, resume_from.checkpoint(), irreplaceable)
     run = partial(run_interruptibly, progress=progress, callback=callback)
     (result,) = run_all([simulation], run)
     return result

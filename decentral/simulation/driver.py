@@ -97,7 +97,7 @@ def run_to_end(
     outcome = RunOutcome(simulation)
     is_stopped = False
     # This also detects ranks that have restored different checkpoints.
-    ranks.barrier(f"step {simulation.position} of {simulation.name}")
+    ranks.barrier(f"step {simulation.next_piece} of {simulation.name}")
     # In a collective block, an error on one rank ends the job, since the others would wait for it
     # forever. Diverged is exempt below, because all ranks raise it together.
     with ranks.collective(), collected_warnings() as noticed:
@@ -195,11 +195,10 @@ def _divergence_error(run: Simulation) -> Diverged:
         if np.isfinite(magnitudes[largest_model])
         else "NaN or infinite"
     )
-    # The state diverged between the latest record and the next. run.events counts the
-    # events before each.
+    # The state diverged between the latest record and the next.
     n_evaluations = len(run.recorded)
     since_s = run.times_s[seed_index, n_evaluations - 1] if n_evaluations else 0.0
-    if n_evaluations == len(run.events):  # The divergence followed the last evaluation.
+    if n_evaluations == len(run.events_before):  # The divergence followed the last evaluation.
         time_s = float(seed_run.horizon_s)
     else:
         time_s = float(run.times_s[seed_index, n_evaluations])

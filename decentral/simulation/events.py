@@ -125,6 +125,7 @@ def _timing_key(setup: Setup) -> Hashable:
     key = (
         setup.protocol,
         setup.graph_key,
+        setup.stop,
         *(environment.timing_key for environment in setup.known_environments),
     )
     try:
@@ -138,8 +139,8 @@ def _generated(setup: Setup) -> tuple[Setup, list[UserWarning]]:
     """Return a setup with its own events, and the distinct warnings of its protocol."""
     with collected_warnings() as noticed:
         events = _events_of(setup)
+        # A recorded trace has no expected number of gradients.
         if not isinstance(setup.protocol, Recorded):
-            # Its number of gradients does not follow from any rate.
             _require_gradients(events, setup.known_environments)
     setup.record.schedule(events)  # This rejects evaluations beyond the end.
     by_template: dict[str, UserWarning] = {}

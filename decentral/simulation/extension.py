@@ -142,18 +142,19 @@ def with_added_schedules(algorithm: Algorithm, earlier: Result) -> Algorithm:
 def continue_from(
     simulation: Simulation,
     checkpoint: Mapping[str, np.ndarray] | None,
-    earlier: Result | None = None,
+    irreplaceable: Result | None = None,
 ) -> None:
     """Load a shorter run's final state, or else warn of a restart.
 
-    An ``earlier`` result may have had other hyperparameters, so an obstacle then
-    raises ``Conflict``.
+    ``irreplaceable`` is the shorter run's result if that run may have had other hyperparameters.
+    A restart would not reproduce it, so an obstacle then raises ``Conflict``.
     """
-    may_restart = earlier is None
-    if earlier is not None:
-        segment = {key: earlier.info.get(key) for key in ("hyper_parameters", "protocol")}
-        segment["until_s"] = float(earlier.metrics["time_s"][:, -1:].max(initial=0.0))
-        simulation.earlier_segments = [*earlier.info.get("earlier_segments", ()), segment]
+    may_restart = irreplaceable is None
+    if irreplaceable is not None:
+        info = irreplaceable.info
+        segment = {key: info.get(key) for key in ("hyper_parameters", "protocol")}
+        segment["until_s"] = float(irreplaceable.metrics["time_s"][:, -1:].max(initial=0.0))
+        simulation.earlier_segments = [*info.get("earlier_segments", ()), segment]
     if checkpoint is None:
         reason = "its final state was not kept, or it was interrupted between two evaluations"
     elif not simulation.trace.one_horizon:
@@ -161,7 +162,7 @@ def continue_from(
     elif simulation.record.states:
         reason = "the states at its evaluations are needed (record.states)"
     else:
-        difference = simulation.continue_after(checkpoint)
+        difference = simulation.try_to_continue(checkpoint)
         if not difference:
             # optax.inject_hyperparams stores them in a named tuple, whose name the structure shows.
             if not may_restart and "HyperparamsState" in str(

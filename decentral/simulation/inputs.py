@@ -77,8 +77,8 @@ class Method:
         tuned: The values that tuning chose, by dotted key.
         tuning_notes: What the result's table says about that tuning.
         is_auto_tuned: Whether the search was automatic.
-        warnings: The warnings about that choice, and those from building the objects.
-        topology: Its own graph as the user gave it, or None for that of all methods.
+        warnings: The warnings from tuning, and from building the algorithm and the protocol.
+        topology: The graph that the user gave for this method alone, or None to use the shared one.
     """
 
     name: str
@@ -274,15 +274,14 @@ def _stated_size(topology: Any) -> int | None:
 def check_seeds(seeds: int | Sequence[int]) -> Sequence[int]:
     """Return the seeds, given either their number or the seeds themselves."""
     if not isinstance(seeds, Sequence | np.ndarray):
-        # Too many for a list must reach the check of the memory.
+        # A range lets a huge number reach the memory check without being allocated.
         return range(check_integer("seeds", seeds))
     if not len(seeds):
         raise InvalidInput("seeds", seeds, "at least one seed")
     seed_list = [check_integer("seeds", seed, 0) for seed in seeds]
     if len(set(seed_list)) != len(seed_list):
-        raise InvalidInput(
-            "seeds", seed_list, "distinct seeds", "A repeated seed would only repeat the same run."
-        )
+        advice = "A repeated seed would only repeat the same run."
+        raise InvalidInput("seeds", seed_list, "distinct seeds", advice)
     return seed_list
 
 
@@ -391,7 +390,7 @@ def _checked_setup(
 ) -> Built[Setup]:
     """Return a method's setup and the warnings about it."""
     with collected_warnings() as noticed:
-        setup = _setup(inputs, seeds, may_stream, method)
+        setup = _derive_setup(inputs, seeds, may_stream, method)
         findings = findings_of(setup, before_events.CHECKS)
     return Built(setup, [*method.warnings, *noticed, *warnings_for_run(method.name, findings)])
 
@@ -448,7 +447,7 @@ def _environments(
     return with_common_ports(environments)
 
 
-def _setup(inputs: Inputs, seeds: list[_Seed], may_stream: bool, method: Method) -> Setup:
+def _derive_setup(inputs: Inputs, seeds: list[_Seed], may_stream: bool, method: Method) -> Setup:
     """Derive a method's rates and step sizes, and check its memory."""
     check_choice("constants", method.constants, CONSTANTS)
     algorithm = with_own_arrays(method.algorithm)
@@ -467,6 +466,7 @@ def _setup(inputs: Inputs, seeds: list[_Seed], may_stream: bool, method: Method)
     if starts_differ(problems, inputs.initial):
         algorithm = for_unequal_starts(algorithm)
     environments = _environments(seeds, algorithm, method.protocol, clusters)
+    # A schedule or a periodic full gradient counts all earlier events, which a stream forgets.
     counts_earlier_events = run_unit(algorithm) or environments[0].requirements.full_gradient_every
     setup = Setup(
         name=method.name,

@@ -9,7 +9,7 @@ import numpy as np
 
 from decentral._internal.pytrees import is_per_worker
 from decentral.algorithm import Algorithm
-from decentral.algorithm.base import names_its_model
+from decentral.algorithm.base import has_model_priority
 from decentral.algorithm.pipeline import StageAlgorithm
 from decentral.algorithm.server import QuorumAlgorithm
 from decentral.analysis.pipeline import broadcasts_errors
@@ -40,7 +40,7 @@ def checked_shapes(
     program: Program, trace: Trace, algorithm: Algorithm, holders: Holders
 ) -> Shapes:
     """Return the shapes of the states and messages of an algorithm that fits a trace."""
-    if holders.kind != "worker" and names_its_model(algorithm):
+    if holders.kind != "worker" and has_model_priority(algorithm):
         raise Conflict(
             "algorithm",
             "model_priority needs a model on each worker, but this run has a "

@@ -21,7 +21,7 @@ from jax import lax
 
 from decentral._internal.metrics import require_recorded
 from decentral._internal.pytrees import PyTree
-from decentral.algorithm.base import names_its_model
+from decentral.algorithm.base import has_model_priority
 from decentral.errors import Conflict
 from decentral.executor.batched.executor import BatchedExecutor
 from decentral.executor.batched.schedule import BatchPlan
@@ -130,7 +130,7 @@ class Unroll:
                 "with executor='batched'."
             )
             raise Conflict("simulation.executor", message, simulation.executor.name)
-        if names_its_model(simulation.algorithms[0]):
+        if has_model_priority(simulation.algorithms[0]):
             raise Conflict(
                 "algorithm",
                 "A run whose algorithm defines model_priority cannot be differentiated.",
@@ -140,7 +140,7 @@ class Unroll:
         self.algorithm = simulation.layout.context.algorithm
         self.program = simulation.layout.program
         plan = self._executor.plan
-        events_before_evaluation = simulation.events
+        events_before_evaluation = simulation.events_before
         # If several evaluations follow the same event, the last of them ends the chunk.
         is_last = np.diff(events_before_evaluation, append=-1) != 0
         # Evaluations of the initial state end no chunk.

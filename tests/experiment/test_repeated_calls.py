@@ -227,7 +227,7 @@ def test_a_comparison_that_grows_computes_only_what_is_new_and_equals_one_call(
         return decentral.run(spec, out=tmp_path / out, plot=False)
 
     def step(simulation, original=Simulation.step):
-        if simulation.position == 0:
+        if simulation.next_piece == 0:
             computed[simulation.name] = len(simulation.algorithms)
         original(simulation)
 

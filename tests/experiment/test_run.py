@@ -336,7 +336,7 @@ def stop_at(monkeypatch, step: int, error: BaseException, algorithm: str = "goss
     real, raised = Simulation.step, []
 
     def limited(self):
-        if self.name == algorithm and self.position == step and not raised:
+        if self.name == algorithm and self.next_piece == step and not raised:
             raised.append(True)
             jax.tree.map(lambda leaf: leaf.delete(), self.executor.banks)
             raise error
@@ -593,7 +593,7 @@ def test_ctrl_c_that_python_drops(tmp_path, monkeypatch):
             signal.raise_signal(signal.SIGINT)
 
     def step(self):
-        if self.position == 3:
+        if self.next_piece == 3:
             Collected()
         real(self)
         time.sleep(0.03)  # The interrupt is raised again after a short delay.

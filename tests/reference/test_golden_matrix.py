@@ -85,7 +85,9 @@ def test_results_equal_the_golden_values(cell, golden_output):
         )
         for seed, loss in enumerate(metrics["loss"]):
             if whole is not None:
-                loss = loss[[whole.members_after(events)[seed].all() for events in whole.events]]
+                loss = loss[
+                    [whole.members_after(events)[seed].all() for events in whole.events_before]
+                ]
             assert len(loss) > 1
             np.testing.assert_allclose(loss, loss[0], rtol=1e-12)
         assert (distance[:, -1] < 0.5 * distance[:, 0]).all()

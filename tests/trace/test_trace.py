@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 from decentral.trace.merging import merge
+from decentral.trace.ops import OPS
 from decentral.trace.trace import SeedRun, Trace
 from tests.helpers.errors import raises_invalid
 
@@ -42,6 +43,29 @@ def test_op_names_and_codes_are_equivalent(trace):
         "exchange": pytest.approx(4 / 3),
         "message": pytest.approx(4 / 3),
     }
+
+
+@pytest.mark.parametrize(
+    ("ops", "operands"),
+    [
+        (["send", "receive"], [[0, 0, -1, -1], [1, 0, -1, -1]]),
+        (
+            ["exchange_start", "exchange_commit", "exchange_commit"],
+            [[0, 1, 0, 1], [0, 0, -1, -1], [1, 1, -1, -1]],
+        ),
+    ],
+)
+def test_a_completed_round_includes_the_arrival_of_its_messages(ops, operands):
+    gradient = [0, -1, -1, -1]
+    trace = Trace.from_arrays(
+        np.arange(len(ops) + 2.0),
+        ["gradient", *ops, "gradient"],
+        [gradient, *operands, gradient],
+        ops=[OPS[name] for name in dict.fromkeys(["gradient", *ops])],
+        n_workers=2,
+    )
+    _, first_round = trace.up_to(1, completes_round=True)
+    assert len(first_round) == len(trace) - 1
 
 
 def test_saved_and_loaded(trace, tmp_path):

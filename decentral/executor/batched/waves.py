@@ -55,7 +55,10 @@ def wave_step(program: Program, banks: Banks, wave: dict, context: ExecutionCont
 def _gather(
     program: Program, banks: Banks, wave: dict, context: ExecutionContext, flowed_bank: str | None
 ) -> tuple[dict[OperandPlace, Any], Banks]:
-    """Return the states that the events read, once by operand and once by bank."""
+    """Return the states that the events read by operand, and the gathered rows by bank.
+
+    Only the former have flowed, if they are in ``flowed_bank``. The scatter needs the latter.
+    """
     inputs: dict[OperandPlace, Any] = {}
     gathered: Banks = {}
     for bank, elements in banks.items():
@@ -359,6 +362,7 @@ def _communicate(op: Op, program: Program, states, group: dict, context: Executi
     combine = partial(jax.tree.map, received_sums) if context.neighbors is None else inboxes
     is_sender = is_receiver
     if not program.keeps_message_state:
+        # A worker whose only term is its own sends nothing.
         is_sender &= jnp.zeros_like(is_receiver).at[sender].max(group["is_message"], mode="drop")
     return communicate(map_workers, combine, is_sender, is_receiver)
 
