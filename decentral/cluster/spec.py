@@ -43,6 +43,8 @@ class Site:
         traffic_gb: The price of 1e9 bytes that are sent to another site.
         speed: The relative speed of its workers.
         optical_units: The number of its optical processing units.
+        has_own_device: Whether the site names another device than the table ``[hardware]``.
+        replaced_keys: The keys of that table whose values do not apply to this site.
     """
 
     name: str = ""
@@ -53,6 +55,8 @@ class Site:
     traffic_gb: float | None = None
     speed: float | None = None
     optical_units: int | None = None
+    has_own_device: bool = False
+    replaced_keys: frozenset[str] = frozenset()
 
 
 class _UnusedKeys(NamedTuple):
@@ -656,7 +660,14 @@ class ClusterSpec:
         ]
         if not uses_device_speeds:
             cost_keys += _hardware_keys("device", "peak*", "efficiency")
+        replaced_keys = frozenset.intersection(*(site.replaced_keys for site in occupied_sites))
         return [
+            _UnusedKeys(
+                True,
+                [f"hardware.{key}{end}" for key in replaced_keys for end in ("", ".*")],
+                "every site has its own value or its own device. Set the key for a site instead, "
+                "in cluster.sites.NAME",
+            ),
             _UnusedKeys(
                 self.workers != workers, ["workers"], f"the topology has {workers} workers"
             ),
