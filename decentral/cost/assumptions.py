@@ -103,7 +103,17 @@ def _of_hardware(result: MethodPrice) -> Iterator[_Assumption]:
             if isinstance(links, NodeLinks) and links.port_bytes_per_s == hardware.port_bytes_per_s:
                 # These links took the rate within a node from the device.
                 without = _with_links(without, port_bytes_per_s=faster_kind.port_bytes_per_s)
-            yield _Assumption(f"cluster.hardware.{name}", description, without)
+            yield _Assumption(_hardware_key(cluster, hardware, name), description, without)
+
+
+def _hardware_key(cluster: ClusterSpec, hardware: Hardware, name: str) -> str:
+    """Return the dotted key that sets a value of one kind of hardware."""
+    sites = [site for site in cluster.sites if site.hardware == hardware and site.has_own_device]
+    # A site with its own device takes no property of a device from the table [hardware].
+    if not sites or name not in _DEVICE_RATES:
+        return f"cluster.hardware.{name}"
+    key = f"cluster.sites.{sites[0].name}.{name}"
+    return key if len(sites) == 1 else f"{key}, and of that key at the other sites with this device"
 
 
 def _of_links(cluster: ClusterSpec) -> Iterator[_Assumption]:

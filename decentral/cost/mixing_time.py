@@ -3,43 +3,73 @@
 from __future__ import annotations
 
 import math
+from typing import NamedTuple
 
 import numpy as np
 
-from decentral.algorithm import DADAO, A2CiD2, Algorithm, GASLoC, NoLoCo
+from decentral.algorithm import DADAO, A2CiD2, Algorithm, GASLoC, HALoS, NoLoCo
 from decentral.algorithm.accelerated import Accelerated
 from decentral.algorithm.base import settings_of
+from decentral.algorithm.sparsifiers import BlockTopK
 from decentral.cost.throughput import Rates
 from decentral.protocol import Environment, Protocol, Rounds
 from decentral.topology import Schedule, spectra
 
 
-def gradients_to_mix(
-    algorithm: Algorithm, protocol: Protocol, environment: Environment, rates: Rates
-) -> float | None:
-    """Return the mixing time in gradients per worker, or None if it is not known.
+class MixingTime(NamedTuple):
+    """A mixing time in gradients per worker, or a lower bound on one that is not known."""
 
-    The mixing time of a method that averages all workers at once is its period.
-    """
+    gradients: float
+    is_known: bool = True
+
+
+def mixing_time(
+    algorithm: Algorithm, protocol: Protocol, environment: Environment, rates: Rates
+) -> MixingTime:
+    """Return the mixing time of a method, which is its period if it averages all workers."""
+    gradients_per_exchange = rates.gradients / rates.exchanges if rates.exchanges else math.inf
     if environment.exchanges_overlap is not None and environment.topology.n > 1:
         graph = environment.delayed
         is_accelerated = isinstance(algorithm, A2CiD2 | DADAO)
         time_scale = math.sqrt(graph.chi_1 * graph.chi_2) if is_accelerated else graph.chi_1
-        return time_scale * environment.time_unit_s * rates.gradients
+        gradients = time_scale * environment.time_unit_s * rates.gradients
+        share = sent_share(algorithm)
+        return MixingTime(max(gradients, gradients_per_exchange / share), is_known=share == 1)
     if not rates.exchanges:
-        return None
-    gradients_per_exchange = rates.gradients / rates.exchanges
+        return MixingTime(math.inf, is_known=False)
+    if rates.global_exchanges is not None:
+        return _of_regions(algorithm, rates, rates.global_exchanges)
     if rates.graph in ("all", "server"):
         requirements = environment.requirements
         settings = settings_of(algorithm)
         # One average of Streaming DiLoCo or SPARTA covers only a part of the model.
         averaged_share = settings.get("fraction", 1) / settings.get("fragments", 1)
         averages = max(requirements.periods, default=1) / averaged_share
-        return averages * gradients_per_exchange + requirements.delay_steps
-    if not isinstance(protocol, Rounds):
-        return None
-    exchanges = _exchanges_to_mix(algorithm, protocol, environment)
-    return None if exchanges is None else exchanges * gradients_per_exchange
+        return MixingTime(averages * gradients_per_exchange + requirements.delay_steps)
+    if isinstance(protocol, Rounds):
+        exchanges = _exchanges_to_mix(algorithm, protocol, environment)
+        if exchanges is not None:
+            return MixingTime(exchanges * gradients_per_exchange)
+    # Gossip needs at least the time in which it can send every entry of the model once.
+    return MixingTime(gradients_per_exchange / sent_share(algorithm), is_known=False)
+
+
+def sent_share(algorithm: Algorithm) -> float:
+    """Return the share of a model's entries that an algorithm's compressor keeps in a message."""
+    compressor = settings_of(algorithm).get("compressor")
+    if isinstance(compressor, BlockTopK) and compressor.k is not None:
+        return min(compressor.k / compressor.side**2, 1.0)
+    return getattr(compressor, "fraction", None) or 1.0
+
+
+def _of_regions(algorithm: Algorithm, rates: Rates, global_exchanges: float) -> MixingTime:
+    """Return the time in which the slowest regional server approaches the global model."""
+    if not global_exchanges:  # No reply arrived in the simulated time.
+        return MixingTime(rates.gradients * rates.horizon_s, is_known=False)
+    kept_share = 1 - algorithm.merge if isinstance(algorithm, HALoS) else 0.0
+    if kept_share == 1:
+        return MixingTime(math.inf, is_known=False)
+    return MixingTime(_steps_to_mix(kept_share**2) * rates.gradients / global_exchanges)
 
 
 def _exchanges_to_mix(

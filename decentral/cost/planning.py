@@ -48,6 +48,7 @@ ACCO's paper reports the same loss curves.
 SMALLEST_GAIN = 1.02
 """The gain for which the search for a batch goes on, since throughputs err by about 2%."""
 GIVEN_SOURCE = "your measurement"
+_AT_SAME_BATCH = "the tokens of all-reduce at the same batch"
 _NEUTRAL_KEYS = {"name", "kind", "local_steps", "accumulate"}
 _SHOWN_COLUMNS = (
     "workers x GPUs",
@@ -369,7 +370,7 @@ class Plan:
             f"{self.report.title()} The target is the loss that all-reduce reaches on "
             f"{format_number(self.tokens)} tokens or samples at its best batch size, and the "
             "factor is the multiple of those that a method needs. It includes the effect of the "
-            "batch, which comes on top of the limits in the verdict."
+            "batch."
         )
         rows = {self.report.label(name): self._row(name) for name in self.report.results}
         findings = list(self._verdict())
@@ -428,11 +429,13 @@ class Plan:
             elif limit > tie_ratio():
                 faster[name] = limit
         if slower:
-            yield self.report.lead(safest, slower)
+            is_all_reduce = self.report.methods.table_of(safest)["kind"] == "all_reduce"
+            tokens = "the tokens" if is_all_reduce else _AT_SAME_BATCH
+            yield self.report.lead(safest, slower, tokens)
         label = self.report.label
         if faster:
             first, *others = faster
-            sentence = faster_unless(label(first), {label(safest): faster[first]})
+            sentence = faster_unless(label(first), {label(safest): faster[first]}, _AT_SAME_BATCH)
             limits = joined([f"{faster[name]:.3g} for {label(name)}" for name in others] or [""])
             yield f"{sentence[:-1]}, and that limit is {limits}." if others else sentence
         tied = [name for name in rivals if name not in slower | faster]

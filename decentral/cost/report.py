@@ -23,6 +23,7 @@ from decentral.cost.methods import (
     spec_tables,
     tokens_per_s,
 )
+from decentral.cost.mixing_time import sent_share
 from decentral.cost.pricing import LONGEST_MIXING_STEPS, Price
 from decentral.cost.site_groups import BEST_SITES, joined
 from decentral.cost.trust import EXPOSED, SIMILAR, evidence_of, tie_ratio, trusts_of
@@ -322,13 +323,13 @@ class CostReport:
             yield f"{self.label(fastest)} has no rival, for the reasons in the notes."
         yield from deciding_defaults(ranked, unranked)
 
-    def lead(self, name: str, limits: Mapping[str, float]) -> str:
+    def lead(self, name: str, limits: Mapping[str, float], tokens: str = "the tokens") -> str:
         """Say by how much a method leads, but not over rivals that the best sites beat too."""
         label = self.label(name)
         if name == BEST_SITES:
             leads = []
             for rival, limit in limits.items():
-                place = " at all sites" if self.label(rival) == "All-reduce" else ""
+                place = " on the whole cluster" if self.label(rival) == "All-reduce" else ""
                 leads.append(f"{limit:.3g} times as fast as {self.label(rival)}{place}")
             return f"{label} is {joined(leads)}."
         if BEST_SITES in limits:
@@ -336,7 +337,8 @@ class CostReport:
             limits = {BEST_SITES: limits[BEST_SITES]} | closer
         elif BEST_SITES in self.prices:
             return f"{label} is faster than {joined(list(map(self.label, limits)))}."
-        return faster_unless(label, {self.label(rival): limit for rival, limit in limits.items()})
+        labeled_limits = {self.label(rival): limit for rival, limit in limits.items()}
+        return faster_unless(label, labeled_limits, tokens)
 
     def competitors(self) -> list[str]:
         """List the methods that can train a neural network, and that mix within 100 updates."""
@@ -453,11 +455,17 @@ class CostReport:
                 f"The mixing time is above {LONGEST_MIXING_STEPS} updates, so the verdict leaves "
                 "this method out."
             )
+        share = sent_share(result.methods.spec.algorithms[result.name])
+        if share < 1 and result.steps_to_agree is not None:
+            yield (
+                f"A message carries only {100 * share:.2g}% of the entries. The mixing time does "
+                "not show this, because all workers still agree after each average."
+            )
         if outgrows_batch(result):
             yield (
                 f"One update has {format_number(batch_factor(result), '')} times the batch of "
-                "all-reduce, so the throughput does not rank this method. decentral plan counts "
-                "the tokens that such a batch needs."
+                "all-reduce, so the throughput alone cannot rank this method. The hours that "
+                "decentral plan estimates include the tokens that such a batch needs."
             )
         elif isinstance(result.protocol, Overlapped) and result.gradients_per_update > 3:
             yield (

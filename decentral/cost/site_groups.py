@@ -19,6 +19,8 @@ BEST_SITES = "best_sites"
 """The key of this baseline among the results."""
 _MOST_NAMED = 3
 """The most sites that the name of a row lists."""
+_MOST_LISTED = 16
+"""The most workers that a note lists."""
 _TYPICAL_PARAMETERS = 1e8
 """The size of a model with which groups are preselected if the cluster names no model."""
 
@@ -37,17 +39,23 @@ class SiteGroup(NamedTuple):
     uses_one_node: bool = False
 
     def _site_names(self, cluster: Cluster) -> list[str]:
-        """Return the names of the sites that train, or an empty list if sites have no names."""
+        """Return the names of the sites that train, or none if names cannot tell them apart."""
         names = getattr(cluster.links, "sites", ())
         sites = np.unique(_sites_of_workers(cluster)[list(self.workers)])
-        return [names[site] for site in sites] if names else []
+        return [names[site] for site in sites] if len(names) > 1 else []
+
+    def _n_sites(self, cluster: Cluster) -> int:
+        return len(set(_sites_of_workers(cluster)[list(self.workers)]))
 
     def place(self, cluster: Cluster) -> str:
         """Return a short phrase that says where the group trains, such as "at Oslo and Paris"."""
         names = self._site_names(cluster)
         if not names:
-            is_one_site = len(self.sites) == 1
-            return "at one site" if is_one_site else f"at {len(self.sites)} sites"
+            n_sites = self._n_sites(cluster)
+            if n_sites == 1:
+                return "at one site"
+            has_sites = cluster.links.n_sites > 1
+            return f"at {n_sites:,} sites" if has_sites else f"on {n_sites:,} workers"
         if len(names) > _MOST_NAMED:
             names = [*names[: _MOST_NAMED - 1], f"{len(names) - _MOST_NAMED + 1} more"]
         return f"at {joined(names)}"
@@ -57,8 +65,10 @@ class SiteGroup(NamedTuple):
         names = self._site_names(cluster)
         if names:
             return f"Only the devices at {joined(names)} train, and all others are idle."
-        if len(self.sites) == 1:
+        if self._n_sites(cluster) == 1:
             return "Only the fastest site or node trains, and all other devices are idle."
+        if len(self.workers) > _MOST_LISTED:
+            return f"Only {len(self.workers):,} of the {len(cluster.hardware):,} workers train."
         workers = joined([str(worker) for worker in self.workers])
         return f"Only the workers {workers} train, and all others are idle."
 
@@ -116,7 +126,9 @@ def site_groups(cluster: Cluster, seed: int) -> list[SiteGroup]:
     A group of several sites is left out if a larger group both computes and all-reduces more
     samples per second.
     """
-    groups = sorted(_joined_sites(cluster, seed), key=lambda group: -len(group.workers))
+    groups = _joined_sites(cluster, seed)
+    groups += _without_slow_sites(cluster, seed, groups)
+    groups.sort(key=lambda group: -len(group.workers))
     promising = []
     rivals = [_limits(cluster, seed)] if groups else []
     for group in groups:
@@ -131,12 +143,39 @@ def _limits(cluster: Cluster, seed: int) -> np.ndarray:
     """Return numbers proportional to the throughputs that the devices and the links each allow."""
     n = len(cluster.hardware)
     job = cluster.workload or Job()
-    flops_per_s = cluster.speed_of(n, seed) * [worker.flops_per_s for worker in cluster.hardware]
     parameters = float(job.model.trainable_parameters) if job.model else _TYPICAL_PARAMETERS
     message_bytes = parameters * (job.message_bits or job.value_bits) / 8
     schedule = fastest_schedule(cluster.links, np.arange(n), message_bytes, seed, "auto")
     batch = job.global_batch or n
-    return np.array([n * flops_per_s.min(), batch / max(schedule.duration_ns, 1)])
+    return np.array([n * _flops_per_s(cluster, seed).min(), batch / max(schedule.duration_ns, 1)])
+
+
+def _flops_per_s(cluster: Cluster, seed: int) -> np.ndarray:
+    speeds = cluster.speed_of(len(cluster.hardware), seed)
+    return speeds * [worker.flops_per_s for worker in cluster.hardware]
+
+
+def _without_slow_sites(cluster: Cluster, seed: int, groups: list[SiteGroup]) -> list[SiteGroup]:
+    """Return the whole cluster and its groups without the sites that slow their computing down.
+
+    All workers take the same batch, so k workers compute k times as fast as the slowest of them.
+    The sites that are left out still forward messages.
+    """
+    sites = _sites_of_workers(cluster)
+    slowest_at_site = np.full(sites.max() + 1, np.inf)
+    np.minimum.at(slowest_at_site, sites, _flops_per_s(cluster, seed))
+    has_routers = isinstance(cluster.links, TableLinks)
+    all_sites = range(cluster.links.n_sites) if has_routers else np.unique(sites).tolist()
+    smaller_groups = []
+    for group in [SiteGroup(tuple(range(len(sites))), tuple(all_sites)), *groups]:
+        workers = np.array(group.workers)
+        rates = slowest_at_site[sites[workers]]
+        ascending = np.sort(rates)
+        lowest_rate = ascending[np.argmax(ascending * np.arange(len(rates), 0, -1))]
+        kept = workers[rates >= lowest_rate]
+        if len(kept) < len(workers) and len(set(sites[kept])) > 1:
+            smaller_groups.append(group._replace(workers=tuple(kept.tolist())))
+    return smaller_groups
 
 
 def _sites_of_workers(cluster: Cluster) -> np.ndarray:

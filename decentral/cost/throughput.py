@@ -34,7 +34,7 @@ from decentral.protocol import Environment, Federated, NodeProtocol, Protocol, R
 from decentral.protocol.base import setting_of, traits_of
 from decentral.protocol.simulator import Simulator
 from decentral.protocol.synchronous.collectives import CollectiveSchedule, chosen_schedule
-from decentral.trace.ops import EXCHANGE, has_collectives
+from decentral.trace.ops import ADOPT, EXCHANGE, has_collectives
 from decentral.trace.trace import Trace
 
 WORKER_ROUNDS = 12_000
@@ -75,6 +75,8 @@ class Rates(NamedTuple):
         gradients: The rate of gradients that are applied to a model.
         exchanges: The rate of a worker's pairwise exchanges, pushes or synchronizations.
         fewest_exchanges: That rate for the worker that has the fewest.
+        global_exchanges: The fewest replies per second that a regional server gets from the global
+            server, or None if there are no regional servers.
         graph: The name of the graph on which workers communicate, or "all", "server" or "pipeline".
         sent_bytes: The rate of sent bytes, including the worker's share of what servers send.
         updates: The rate of updates of the global model, or 0 if every worker has its own model.
@@ -92,6 +94,7 @@ class Rates(NamedTuple):
     gradients: float
     exchanges: float
     fewest_exchanges: float
+    global_exchanges: float | None
     graph: str
     sent_bytes: float
     updates: float
@@ -194,6 +197,7 @@ def measure(
         exchanges=exchanges,
         fewest_exchanges=exchanges
         * _fewest_over_mean(trace, exchanges_of_events, is_poisson=is_poisson),
+        global_exchanges=_global_exchanges(protocol, simulation),
         graph=_graph_name(trace, environment),
         sent_bytes=sent_bytes,
         updates=n * float(weights @ is_update),
@@ -234,6 +238,10 @@ def _target_rounds(protocol: Protocol, environment: Environment, seed: int) -> f
             setting_of(protocol, "gossip_every") or environment.requirements.local_steps
         )
         rounds = FEWEST_ROUNDS * max(batches_per_meeting / stages, 1 if n == stages else 5)
+    if isinstance(protocol, Federated) and protocol.regions > 1:
+        # The trace must also cover many uploads of each regional server.
+        rounds_per_upload = (protocol.region_steps or 0) * protocol.regions / n
+        rounds = max(rounds, FEWEST_ROUNDS * rounds_per_upload)
     # The rounds before the first delayed average is due never wait, so they must be a small
     # part of the trace.
     rounds_in_flight = environment.requirements.delay_steps // _local_steps(protocol, environment)
@@ -535,6 +543,15 @@ def _fewest_over_mean(trace: Trace, exchanges_of_events: np.ndarray, *, is_poiss
     if not counts.any() or (is_poisson and chance_of_so_few > 0.01):
         return 1.0
     return float(counts.min() / counts.mean())
+
+
+def _global_exchanges(protocol: Protocol, simulation: _Simulation) -> float | None:
+    if not isinstance(protocol, Federated) or protocol.regions == 1:
+        return None
+    trace = simulation.trace
+    servers = trace.operands[where(trace, lambda op: op == ADOPT), 1]
+    replies = np.bincount(servers, minlength=protocol.regions + 1)[1:]  # 0 is the global server.
+    return float(replies.min()) / simulation.horizon_s
 
 
 def _graph_name(trace: Trace, environment: Environment) -> str:

@@ -7,7 +7,6 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from decentral._internal.units import format_number
 from decentral.algorithm.base import settings_of
-from decentral.cluster.job import SAMPLES_PER_DEVICE, TOKENS_PER_DEVICE
 from decentral.cost.methods import MethodPrice, on_devices, tokens_per_s
 from decentral.cost.pricing import LONGEST_MIXING_STEPS
 from decentral.cost.site_groups import joined
@@ -40,11 +39,11 @@ def leaders(rates: Mapping[str, float]) -> list[str]:
     return [name for name, rate in rates.items() if tie_ratio() * rate >= max(rates.values())]
 
 
-def faster_unless(label: str, limits: Mapping[str, float]) -> str:
+def faster_unless(label: str, limits: Mapping[str, float], tokens: str) -> str:
     """Say that a method is faster than its rivals, unless its tokens exceed a rival's limit."""
     rival, *others = limits
     verdict = (
-        f"{label} is faster than {rival} unless it needs over {limits[rival]:.3g} times the tokens"
+        f"{label} is faster than {rival} unless it needs over {limits[rival]:.3g} times {tokens}"
     )
     further = ", ".join(f"{limits[other]:.3g} times against {other}" for other in others)
     return f"{verdict} ({further})." if others else f"{verdict}."
@@ -78,25 +77,34 @@ def deciding_defaults(
         highest_rates[result.name] *= result.step_s / (result.step_s - waiting_s)
     is_settled = len(ranked) == 1 or (leaders(highest_rates) == leaders(rates) and not leader_waits)
     # With a larger batch, the links would carry more exchanges per update.
-    batch_excludes = has_default_batch and any(result.misses_exchanges for result in unranked)
-    if is_settled and not batch_excludes:
-        return
-    defaults = []
-    if has_default_batch:
-        step, _ = on_devices(ranked[0])
-        size = SAMPLES_PER_DEVICE
-        if step.sequence:
-            size = step.sequence * math.ceil(TOKENS_PER_DEVICE / step.sequence)
-        defaults.append(f"batch of {size:,.0f} {step.unit} per GPU")
-    defaults += [
-        f"period of {period} local steps in {result.label}"
-        for result in ranked
-        if (period := periods[result.name])
-    ]
-    yield (
-        f"This ranking depends on {joined([f'the default {default}' for default in defaults])}, so "
-        "decentral plan, which also counts the tokens that a method needs, may name another winner."
+    contenders = [*unranked, *(result for result in ranked if result.name in leaders(rates))]
+    batch_limits_mixing = has_default_batch and any(
+        result.misses_exchanges for result in contenders
     )
+    if is_settled and not batch_limits_mixing:
+        return
+    defaults = [f"the default batch of {_default_batch(ranked[0])}"] if has_default_batch else []
+    with_period = [result for result in ranked if periods[result.name]]
+    if with_period:
+        first, *others = with_period
+        further = ", ".join(f"{periods[other.name]} in {other.label}" for other in others)
+        period = f"the default period of {periods[first.name]} local steps in {first.label}"
+        defaults.append(f"{period} ({further})" if others else period)
+    yield (
+        f"This ranking depends on {joined(defaults)}, so decentral plan, which also counts the "
+        "tokens that a method needs, may name another winner."
+    )
+
+
+def _default_batch(result: MethodPrice) -> str:
+    """Describe the default batch, which is the same for all workers even if their GPUs differ."""
+    methods = result.methods
+    cluster, _ = methods.placed(methods.workers)
+    devices = {worker.devices for worker in cluster.hardware}
+    holder, holder_devices = ("GPU", 1) if len(devices) == 1 else ("worker", math.lcm(*devices))
+    step, _ = on_devices(result)
+    size = methods.cluster.job.gradient_batch(holder_devices, 1) * (step.sequence or 1)
+    return f"{size:,.0f} {step.unit} per {holder}"
 
 
 def _default_period(result: MethodPrice) -> int | None:
@@ -135,26 +143,35 @@ def busy_setting(result: MethodPrice) -> Iterator[str]:
     waits_for_exchanges = isinstance(protocol, Rendezvous) and protocol.waits_for_exchanges
     if result.requested_exchanges and result.misses_exchanges and not waits_for_exchanges:
         rate = result.requested_exchanges * longest_step_s / result.requested_step_s
-        yield f"At {_rounded(rate)} exchanges per step, {goal} and make all their exchanges."
+        yield (
+            f"At {_rounded(rate)} exchanges per step, {goal} and make all their exchanges, but "
+            "the mixing time may be longer."
+        )
         return
     slowest_s = _slowest_gradient_s(result)
     if not slowest_s < longest_step_s < result.fault_free_step_s:
         return
     # The wait per step falls in proportion to the number of messages.
     factor = (result.fault_free_step_s - slowest_s) / (longest_step_s - slowest_s)
-    has_period = "local_steps" in settings_of(result.methods.spec.algorithms[result.name])
+    settings = settings_of(result.methods.spec.algorithms[result.name])
+    has_period = "local_steps" in settings
     if waits_for_exchanges and result.exchanges:
         # This is only a bound, because rarer exchanges also wait longer for a partner.
         rate = _rounded(result.exchanges / factor)
         yield f"The rate would have to fall below {rate} exchanges per step before {goal}."
     elif has_period and type(protocol) is Rounds and not (protocol.overlap or protocol.round_s):
         local_steps = protocol.local_steps or result.environment.requirements.local_steps
-        period = math.ceil(factor * local_steps)
+        fragments = settings.get("fragments", 1)  # Their number must divide the period.
+        period = fragments * math.ceil(_two_digits(math.ceil(factor * local_steps)) / fragments)
         caveat = ""
         if period > LONGEST_MIXING_STEPS:
             caveat = f", but the verdict ranks no period above {LONGEST_MIXING_STEPS:g}"
-        yield f"With a period of about {_rounded(period)} local steps, {goal}{caveat}."
+        yield f"With a period of about {period:,} local steps, {goal}{caveat}."
+
+
+def _two_digits(value: float) -> float:
+    return float(f"{value:.2g}")
 
 
 def _rounded(value: float) -> str:
-    return format_number(float(f"{value:.2g}"), "")
+    return format_number(_two_digits(value), "")

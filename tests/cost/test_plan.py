@@ -73,16 +73,17 @@ def test_an_unknown_factor_gives_the_break_even_and_a_measured_one_a_verdict():
     cluster = CLUSTER | {"slow_workers": 1, "slow_factor": 2.0}
     plan = plan_of(cluster, "all_reduce", "gossip")
     break_even = plan.break_even("gossip")
-    assert break_even == pytest.approx(
-        plan.report.prices["all_reduce"].step_s / plan.report.prices["gossip"].step_s
-    )
-    assert plan.winner is None
+    # The rival is the all-reduce without the straggler.
+    hours = {name: forecast.plain_hours for name, forecast in plan.forecasts.items()}
+    assert break_even == pytest.approx(hours["best_sites"] / hours["gossip"])
+    assert plan.safest == "best_sites"
+    assert plan.winner == "best_sites"  # It beats the only other method with a known factor.
     assert (
-        f"Gossip is faster than All-reduce unless it needs over {break_even:.3g} times"
-        in " ".join(str(plan).split())
-    )
+        f"Gossip is faster than {plan.report.label('best_sites')} unless it needs over "
+        f"{break_even:.3g} times the tokens of all-reduce at the same batch"
+    ) in " ".join(str(plan).split())
     below, above = 0.8 * break_even, 1.2 * break_even
-    for factor, winner in ((below, "gossip"), (above, "all_reduce"), ((below, above), None)):
+    for factor, winner in ((below, "gossip"), (above, "best_sites"), ((below, above), None)):
         assert plan_of(cluster, "all_reduce", "gossip", factors={"gossip": factor}).winner == winner
 
 

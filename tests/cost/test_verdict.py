@@ -51,6 +51,15 @@ def test_workers_with_fast_nics_train_without_the_others():
     assert "Only the workers 0, 2 and 4 train" in " ".join(report.notes())
 
 
+def test_a_straggler_at_the_only_site_is_left_out():
+    network = nx.Graph()
+    network.add_node("Bern", workers=4)
+    cluster = {"file": network, "model": "350m", "hardware": NODE, "speeds": [1, 1, 1, 0.2]}
+    report = report_of(cluster | {"links": {"nic_bytes_per_s": 50e9}}, {"kind": "all_reduce"})
+    assert report.label("best_sites") == "All-reduce on 3 workers"
+    assert "Only the workers 0, 1 and 2 train" in " ".join(report.notes())
+
+
 @pytest.mark.parametrize("seed", range(4))
 def test_a_site_with_narrower_and_longer_links_never_lowers_the_best_throughput(seed):
     generator = np.random.default_rng(seed)
@@ -66,10 +75,27 @@ def test_a_site_with_narrower_and_longer_links_never_lowers_the_best_throughput(
 
 
 @pytest.mark.parametrize(
+    "weakness", [{"devices_per_worker": 1}, {"device": "V100-SXM2-32GB"}, {"speed": 0.2}], ids=str
+)
+def test_a_weak_site_on_equally_fast_links_only_forwards_messages(weakness):
+    network = nx.Graph()
+    nx.add_star(network, ["Hub", "Bern", "Graz", "Lyon"], km=50, bandwidth_bytes_per_s=50e9)
+    network.add_node("Hub", workers=0)
+    with_router = all_reduce_on(network)
+    network.add_node("Hub", workers=1, **weakness)
+    report = all_reduce_on(network)
+    assert report.label("best_sites") == "All-reduce at Bern, Graz and Lyon"
+    assert best_tokens_per_s(report) == pytest.approx(best_tokens_per_s(with_router))
+
+
+@pytest.mark.parametrize(
     "settings",
     [
         {"kind": "a2cid2", "protocol": {"kind": "rendezvous", "exchanges_per_gradient": 0.001}},
         {"kind": "diloco", "local_steps": 5000},
+        {"kind": "halos"},
+        {"kind": "choco", "compressor": {"kind": "top_k", "fraction": 1e-6}},
+        {"kind": "gossip", "compressor": {"kind": "block_top_k", "k": 1}},
         {"kind": "dpsgd", "protocol": {"kind": "rounds", "local_steps": 5000}},
         {"kind": "all_reduce", "protocol": {"kind": "all_reduce", "accumulate": 5000}},
     ],
@@ -80,6 +106,24 @@ def test_communicating_less_wins_no_verdict(settings):
     assert report.prices["rare"].performance.tokens_per_s == best_tokens_per_s(report)
     assert "rare" not in " ".join(report.verdict())
     assert any(re.match("rare: The mixing time|rare: One update", note) for note in report.notes())
+
+
+def test_regional_servers_mix_no_faster_than_they_reach_the_global_server():
+    halos = {"kind": "halos", "merge": 1.0}
+    cluster = WIDE | {"bandwidth_factor": 1000.0, "latency_factor": 0.001}
+    protocol = {"kind": "federated", "regions": 5, "region_steps": 4}
+    near = cost.price(halos, cluster, protocol)
+    far = cost.price(halos, cluster | {"latency_factor": 1000.0}, protocol)
+    assert near.steps_to_agree == pytest.approx(4 * 8, rel=0.05)  # A reply takes 8 local steps.
+    assert far.step_s == pytest.approx(near.step_s, rel=0.05)
+    assert far.steps_to_agree > 4 * near.steps_to_agree
+
+
+def test_the_verdict_names_the_batch_of_a_worker_if_the_workers_differ():
+    sites = {"Oregon": {"devices_per_worker": 16}}
+    report = report_of(WIDE | {"sites": sites}, {"kind": "diloco"})
+    batch = report.prices["diloco"].environment.worker_step.tokens
+    assert f"default batch of {batch:,.0f} tokens per worker" in " ".join(report.verdict())
 
 
 def test_the_verdict_names_a_batch_and_a_period_only_if_they_are_defaults():
