@@ -749,7 +749,7 @@ def _mixed_states(bench: _Bench, algorithm: Algorithm, columns: tuple) -> list[P
         )
 
     everyone = jnp.ones(STATES, bool)
-    states = communicate(map_workers, combine, sends=everyone, receives=everyone)
+    states = communicate(map_workers, combine, is_sender=everyone, is_receiver=everyone)
     return [_row(states, worker) for worker in range(STATES)]
 
 

@@ -164,8 +164,9 @@ def _without_slow_sites(cluster: Cluster, seed: int, groups: list[SiteGroup]) ->
     sites = _sites_of_workers(cluster)
     slowest_at_site = np.full(sites.max() + 1, np.inf)
     np.minimum.at(slowest_at_site, sites, _flops_per_s(cluster, seed))
-    has_routers = isinstance(cluster.links, TableLinks)
-    all_sites = range(cluster.links.n_sites) if has_routers else np.unique(sites).tolist()
+    all_sites = np.unique(sites).tolist()
+    if isinstance(cluster.links, TableLinks):  # Some of its sites may be routers.
+        all_sites = range(cluster.links.n_sites)
     smaller_groups = []
     for group in [SiteGroup(tuple(range(len(sites))), tuple(all_sites)), *groups]:
         workers = np.array(group.workers)
