@@ -661,6 +661,8 @@ class ClusterSpec:
         if not uses_device_speeds:
             cost_keys += _hardware_keys("device", "peak*", "efficiency")
         replaced_keys = frozenset.intersection(*(site.replaced_keys for site in occupied_sites))
+        if self.devices is not None:  # This key then still determines the number of workers.
+            replaced_keys -= {"devices_per_worker"}
         return [
             _UnusedKeys(
                 True,

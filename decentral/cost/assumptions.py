@@ -86,6 +86,9 @@ def _of_hardware(result: MethodPrice) -> Iterator[_Assumption]:
     )
     for hardware in hardware_kinds(cluster):
         device = hardware.device
+        own_sites = [
+            site.name for site in cluster.sites if site.hardware == hardware and site.has_own_device
+        ]
         faster_kinds = {}
         for name in sorted(_DEVICE_RATES.keys() & device.unchecked):
             description = f"{getattr(device, name) / 1e9:,.0f} GB/s for {_DEVICE_RATES[name]}"
@@ -97,23 +100,18 @@ def _of_hardware(result: MethodPrice) -> Iterator[_Assumption]:
                 "8 x 400 Gb/s between the nodes of a site",
                 dataclasses.replace(hardware, node_bytes_per_s=_UNLIMITED_BYTES_PER_S),
             )
-        for name, (description, faster_kind) in faster_kinds.items():
+        for name, (value, faster_kind) in faster_kinds.items():
             without = with_hardware(cluster, {hardware: faster_kind})
             links = cluster.base.links
             if isinstance(links, NodeLinks) and links.port_bytes_per_s == hardware.port_bytes_per_s:
                 # These links took the rate within a node from the device.
                 without = _with_links(without, port_bytes_per_s=faster_kind.port_bytes_per_s)
-            yield _Assumption(_hardware_key(cluster, hardware, name), description, without)
-
-
-def _hardware_key(cluster: ClusterSpec, hardware: Hardware, name: str) -> str:
-    """Return the dotted key that sets a value of one kind of hardware."""
-    sites = [site for site in cluster.sites if site.hardware == hardware and site.has_own_device]
-    # A site with its own device takes no property of a device from the table [hardware].
-    if not sites or name not in _DEVICE_RATES:
-        return f"cluster.hardware.{name}"
-    key = f"cluster.sites.{sites[0].name}.{name}"
-    return key if len(sites) == 1 else f"{key}, and of that key at the other sites with this device"
+            key, description = f"cluster.hardware.{name}", value
+            # A site with its own device takes no property of a device from the table [hardware].
+            if own_sites and name in _DEVICE_RATES:
+                key = f"cluster.sites.{own_sites[0]}.{name}"
+                description += ", as at every site with this device" if own_sites[1:] else ""
+            yield _Assumption(key, description, without)
 
 
 def _of_links(cluster: ClusterSpec) -> Iterator[_Assumption]:

@@ -34,7 +34,9 @@ def mixing_time(
         time_scale = math.sqrt(graph.chi_1 * graph.chi_2) if is_accelerated else graph.chi_1
         gradients = time_scale * environment.time_unit_s * rates.gradients
         share = sent_share(algorithm)
-        return MixingTime(max(gradients, gradients_per_exchange / share), is_known=share == 1)
+        if share == 1:
+            return MixingTime(gradients)
+        return MixingTime(max(gradients, gradients_per_exchange / share), is_known=False)
     if not rates.exchanges:
         return MixingTime(math.inf, is_known=False)
     if rates.global_exchanges is not None:

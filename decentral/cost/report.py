@@ -458,8 +458,8 @@ class CostReport:
         share = sent_share(result.methods.spec.algorithms[result.name])
         if share < 1 and result.steps_to_agree is not None:
             yield (
-                f"A message carries only {100 * share:.2g}% of the entries. The mixing time does "
-                "not show this, because all workers still agree after each average."
+                f"A message carries only one in {format_number(1 / share, '')} entries of the "
+                "update. The mixing time does not show this, but the method may need more tokens."
             )
         if outgrows_batch(result):
             yield (

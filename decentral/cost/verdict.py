@@ -84,12 +84,14 @@ def deciding_defaults(
     if is_settled and not batch_limits_mixing:
         return
     defaults = [f"the default batch of {_default_batch(ranked[0])}"] if has_default_batch else []
-    with_period = [result for result in ranked if periods[result.name]]
-    if with_period:
-        first, *others = with_period
-        further = ", ".join(f"{periods[other.name]} in {other.label}" for other in others)
-        period = f"the default period of {periods[first.name]} local steps in {first.label}"
-        defaults.append(f"{period} ({further})" if others else period)
+    labels_by_period: dict[int, list[str]] = {}
+    for result in ranked:
+        if period := periods[result.name]:
+            labels_by_period.setdefault(period, []).append(result.label)
+    defaults += [
+        f"the default period of {period} local steps in {joined(labels)}"
+        for period, labels in labels_by_period.items()
+    ]
     yield (
         f"This ranking depends on {joined(defaults)}, so decentral plan, which also counts the "
         "tokens that a method needs, may name another winner."

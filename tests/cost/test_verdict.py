@@ -92,6 +92,7 @@ def test_a_weak_site_on_equally_fast_links_only_forwards_messages(weakness):
     "settings",
     [
         {"kind": "a2cid2", "protocol": {"kind": "rendezvous", "exchanges_per_gradient": 0.001}},
+        {"kind": "adpsgd", "protocol": {"kind": "rendezvous", "exchanges_per_gradient": 1e-6}},
         {"kind": "diloco", "local_steps": 5000},
         {"kind": "halos"},
         {"kind": "choco", "compressor": {"kind": "top_k", "fraction": 1e-6}},
@@ -105,6 +106,7 @@ def test_communicating_less_wins_no_verdict(settings):
     report = report_of(WIDE, settings | {"name": "rare"})
     assert report.prices["rare"].performance.tokens_per_s == best_tokens_per_s(report)
     assert "rare" not in " ".join(report.verdict())
+    assert report.prices["rare"].steps_to_agree != np.inf  # JSON cannot hold it.
     assert any(re.match("rare: The mixing time|rare: One update", note) for note in report.notes())
 
 
@@ -261,3 +263,19 @@ def test_a_run_on_the_priced_graph_has_the_priced_throughput_between_two_sites(k
     assert result.performance.tokens_per_s == pytest.approx(
         price.performance.tokens_per_s, rel=0.07
     )
+
+
+def test_the_note_on_an_assumed_value_names_the_key_that_applies_to_a_site():
+    chip = {"device": "Chip", "peak_flops_per_s": 9e14, "memory_bytes": 3e10}
+    network = nx.Graph()
+    network.add_nodes_from(["Bern", "Graz"], devices_per_worker=8, **chip)
+    network.add_edge("Bern", "Graz", km=50, bandwidth_bytes_per_s=50e9)
+    cluster = {"file": network, "model": "7b"}
+    with pytest.warns(UserWarning, match="hardware.scaleup_bytes_per_s is not used: every site"):
+        ignored = report_of(
+            cluster | {"hardware": {"scaleup_bytes_per_s": 4e11}}, {"kind": "diloco"}
+        )
+    assert "cluster.sites.Bern.scaleup_bytes_per_s" in " ".join(ignored.notes())
+    sites = {name: {"scaleup_bytes_per_s": 4e11} for name in network}
+    given = report_of(cluster | {"sites": sites}, {"kind": "diloco"})
+    assert "scaleup_bytes_per_s" not in " ".join(given.notes())
