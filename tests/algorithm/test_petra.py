@@ -63,6 +63,9 @@ def every_tick(protocol, algorithm):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(
+    "petra-1", "petra-2", "delayed-1", "dsp-2", "stored_weights-1", "approximate_input-2"
+)
 @pytest.mark.parametrize(
     ("variant", "accumulate"),
     list(itertools.product(ENGINE_MODES, (1, 2))),

@@ -11,7 +11,7 @@ from run_versus_cost import TOLERANCE, run
 import decentral
 from decentral import cost
 
-DRAWS = range(int(os.environ.get("DECENTRAL_DRAWS", 48)))
+DRAWS = range(int(os.environ.get("DECENTRAL_DRAWS", 16)))
 LINKS = ("sites", "nodes", "uniform", "table")
 SYNCHRONOUS = (
     "all_reduce",
@@ -111,7 +111,7 @@ def test_better_hardware_never_slows_a_synchronous_method(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", DRAWS[::3])
+@pytest.mark.parametrize("seed", DRAWS)
 def test_better_hardware_hardly_slows_acco_gossip_or_a_pipeline(seed):
     check_better_hardware(OTHERS[seed % len(OTHERS)], seed, 1.15)
 

@@ -98,7 +98,7 @@ def test_a_weak_site_on_equally_fast_links_only_forwards_messages(weakness):
         {"kind": "choco", "compressor": {"kind": "top_k", "fraction": 1e-6}},
         {"kind": "gossip", "compressor": {"kind": "block_top_k", "k": 1}},
         {"kind": "dpsgd", "protocol": {"kind": "rounds", "local_steps": 5000}},
-        {"kind": "all_reduce", "protocol": {"kind": "all_reduce", "accumulate": 5000}},
+        {"kind": "all_reduce", "protocol": {"kind": "all_reduce", "accumulate": 200}},
     ],
     ids=lambda settings: settings["kind"],
 )

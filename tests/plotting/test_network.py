@@ -1,5 +1,8 @@
 """The picture of a network shows what the user has described, and what a run did on it."""
 
+import subprocess
+import sys
+
 import networkx as nx
 import numpy as np
 import pytest
@@ -101,11 +104,13 @@ def test_a_result_shows_its_traffic_and_errors():
 
 
 @pytest.mark.slow
-def test_the_demo_shows_what_acceleration_gains_and_costs(tmp_path, monkeypatch, capsys):
-    monkeypatch.chdir(tmp_path)
-    assert main(["run", "demo", "--out", "demo"]) == 0
-    assert "warning" not in capsys.readouterr().err
-    runs = decentral.load("demo")
+def test_the_demo_shows_what_acceleration_gains_and_costs(tmp_path, monkeypatch):
+    # The demo is long enough to gain from the compiler's optimizations.
+    monkeypatch.delenv("XLA_FLAGS", raising=False)
+    command = [sys.executable, "-m", "decentral", "run", "demo", "--out", "demo"]
+    finished = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
+    assert "warning" not in finished.stderr
+    runs = decentral.load(tmp_path / "demo")
     error = {run.name: run.metrics["suboptimality"][:, -1].mean() for run in runs.values()}
     sent = {run.name: run.metrics["bytes"][:, -1].mean() for run in runs.values()}
     assert error["gossip"] > 8 * max(error["a2cid2"], error["dadao"])
