@@ -124,10 +124,10 @@ def site_groups(cluster: Cluster, seed: int) -> list[SiteGroup]:
     """List the groups that could be faster than the whole cluster.
 
     A group of several sites is left out if a larger group both computes and all-reduces more
-    samples per second.
+    samples per second, and has as much memory per worker.
     """
     groups = _joined_sites(cluster, seed)
-    groups += _without_slow_sites(cluster, seed, groups)
+    groups += _without_weak_sites(cluster, seed, groups)
     groups.sort(key=lambda group: -len(group.workers))
     promising = []
     rivals = [_limits(cluster, seed)] if groups else []
@@ -140,14 +140,16 @@ def site_groups(cluster: Cluster, seed: int) -> list[SiteGroup]:
 
 
 def _limits(cluster: Cluster, seed: int) -> np.ndarray:
-    """Return numbers proportional to the throughputs that the devices and the links each allow."""
+    """Return the limits that the devices, the links and the memory set, in arbitrary units."""
     n = len(cluster.hardware)
     job = cluster.workload or Job()
     parameters = float(job.model.trainable_parameters) if job.model else _TYPICAL_PARAMETERS
     message_bytes = parameters * (job.message_bits or job.value_bits) / 8
     schedule = fastest_schedule(cluster.links, np.arange(n), message_bytes, seed, "auto")
     batch = job.global_batch or n
-    return np.array([n * _flops_per_s(cluster, seed).min(), batch / max(schedule.duration_ns, 1)])
+    computing_rate = n * _flops_per_s(cluster, seed).min()
+    reducing_rate = batch / max(schedule.duration_ns, 1)
+    return np.array([computing_rate, reducing_rate, _memory_bytes(cluster).min()])
 
 
 def _flops_per_s(cluster: Cluster, seed: int) -> np.ndarray:
@@ -155,27 +157,34 @@ def _flops_per_s(cluster: Cluster, seed: int) -> np.ndarray:
     return speeds * [worker.flops_per_s for worker in cluster.hardware]
 
 
-def _without_slow_sites(cluster: Cluster, seed: int, groups: list[SiteGroup]) -> list[SiteGroup]:
-    """Return the whole cluster and its groups without the sites that slow their computing down.
+def _memory_bytes(cluster: Cluster) -> np.ndarray:
+    return np.array([worker.devices * worker.device.memory_bytes for worker in cluster.hardware])
 
-    All workers take the same batch, so k workers compute k times as fast as the slowest of them.
+
+def _without_weak_sites(cluster: Cluster, seed: int, groups: list[SiteGroup]) -> list[SiteGroup]:
+    """Return the whole cluster and its groups without the sites that are slow or have less memory.
+
     The sites that are left out still forward messages.
     """
     sites = _sites_of_workers(cluster)
     slowest_at_site = np.full(sites.max() + 1, np.inf)
     np.minimum.at(slowest_at_site, sites, _flops_per_s(cluster, seed))
+    memory_of_workers = _memory_bytes(cluster)
     all_sites = np.unique(sites).tolist()
     if isinstance(cluster.links, TableLinks):  # Some of its sites may be routers.
         all_sites = range(cluster.links.n_sites)
     smaller_groups = []
     for group in [SiteGroup(tuple(range(len(sites))), tuple(all_sites)), *groups]:
         workers = np.array(group.workers)
+        # All workers take the same batch, so k workers compute k times as fast as the slowest one.
         rates = slowest_at_site[sites[workers]]
         ascending = np.sort(rates)
         lowest_rate = ascending[np.argmax(ascending * np.arange(len(rates), 0, -1))]
-        kept = workers[rates >= lowest_rate]
-        if len(kept) < len(workers) and len(set(sites[kept])) > 1:
-            smaller_groups.append(group._replace(workers=tuple(kept.tolist())))
+        memory = memory_of_workers[workers]
+        for is_kept in [rates >= lowest_rate, *(memory > size for size in np.unique(memory))]:
+            kept = workers[is_kept]
+            if len(kept) < len(workers) and len(set(sites[kept])) > 1:
+                smaller_groups.append(group._replace(workers=tuple(kept.tolist())))
     return smaller_groups
 
 

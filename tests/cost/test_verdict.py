@@ -75,7 +75,14 @@ def test_a_site_with_narrower_and_longer_links_never_lowers_the_best_throughput(
 
 
 @pytest.mark.parametrize(
-    "weakness", [{"devices_per_worker": 1}, {"device": "V100-SXM2-32GB"}, {"speed": 0.2}], ids=str
+    "weakness",
+    [
+        {"devices_per_worker": 1},
+        {"device": "V100-SXM2-32GB"},
+        {"speed": 0.2},
+        {"memory_bytes": 2.1e9},
+    ],
+    ids=str,
 )
 def test_a_weak_site_on_equally_fast_links_only_forwards_messages(weakness):
     network = nx.Graph()
