@@ -14,6 +14,7 @@ import numpy as np
 
 from decentral._internal.units import format_number
 from decentral.analysis.link_load import traffic_routes
+from decentral.analysis.names import proper_name
 from decentral.cluster import Cluster, OpticalUnitNode, TableLinks
 from decentral.cluster.network import as_cluster, description_of
 from decentral.errors import (
@@ -89,6 +90,8 @@ def network_figure(
     """
     is_many = isinstance(network, Mapping | Comparison) and "kind" not in network
     sources = dict(network.items()) if is_many else {"": network}  # type: ignore[union-attr]
+    if isinstance(network, Comparison):
+        sources = {proper_name(name): result for name, result in network.items()}
     if not sources:
         raise InvalidInput("network", network, "at least one graph")
     panels = []

@@ -91,6 +91,7 @@ def test_a_result_shows_its_traffic_and_errors():
         "gossip (learning_rate = 0.05)",
         "sgd",
     ]
+    assert network_figure(runs).axes[0].get_title("left") == "Gossip (learning_rate = 0.1)"
     for result in runs:  # Every message crosses two lines, and a few are still in flight.
         sent_bytes = result.metrics["bytes"][0, -1]
         assert drawn_graph(result).size("bytes_per_s") * 50 == pytest.approx(
