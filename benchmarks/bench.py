@@ -34,6 +34,7 @@ MEASUREMENTS = {
     "contention": "speed.events",
     "running": "speed.executors",
     "wide": "speed.whole_runs",
+    "narrow_matrix": "speed.whole_runs",
     "own_graph": "speed.whole_runs",
     "real_jobs": "speed.plain_loops",
     "on_a_cluster": "speed.plain_loops",

@@ -151,3 +151,36 @@ def _gossip_cost(n: int, on_edges: bool) -> tuple[float, int]:
         problem, graph, decentral.Gossip(0.02), cluster=cluster, stop=10.0, record={"count": 2}
     )
     return time.process_time() - start_s, peak_memory_bytes()
+
+
+def narrow_matrix(table: Table, quick: bool) -> None:
+    """Compare DADAO on a matrix with ten columns, as in the demo, and on the same flat vector."""
+    table.section("DADAO on a ring of 32 workers with 200 x 10 weights")
+    rng = np.random.default_rng(0)
+    data = rng.standard_normal((64, 200), np.float32), rng.standard_normal((64, 10), np.float32)
+
+    def loss(params, batch):
+        features, targets = batch
+        return ((features @ params.reshape(200, 10) - targets) ** 2).mean()
+
+    def cpu_s_between_evaluations(shape: tuple[int, ...]) -> float:
+        times_s = []
+        decentral.simulate(
+            Problem.from_loss(loss, np.zeros(shape, np.float32), data, n=32, batch_size=2),
+            "ring",
+            decentral.DADAO(L=1000.0, mu=1.0),
+            decentral.Poisson(exchanges_per_time_unit=4.0),
+            cluster=Cluster(links=Links(latency_s=0.05)),
+            stop=20.0 if quick else 60.0,
+            record=decentral.Record(count=10, evaluate=False),
+            callback=lambda _: times_s.append(time.process_time()),
+        )
+        return float(np.median(np.diff(times_s)))
+
+    timers = {
+        "matrix": partial(cpu_s_between_evaluations, (200, 10)),
+        "vector": partial(cpu_s_between_evaluations, (2000,)),
+    }
+    best_s = best_times(timers, 1 if quick else 3)
+    ratio = best_s["matrix"] / best_s["vector"]
+    table.add("time with a matrix over time with a flat vector", ratio, "x", at_most=2)
