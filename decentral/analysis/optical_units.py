@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from decentral._internal import ties
 from decentral.analysis.activity import served
 from decentral.cluster import Cluster
 from decentral.errors import Conflict
@@ -86,7 +87,7 @@ def usage_lines(units: Sequence[OpticalUnitUsage]) -> list[str]:
         groups[unit.hardware, unit.task, unit.workers].append(unit)
     lines = []
     for group in groups.values():
-        busiest = max(group, key=lambda unit: unit.utilization)
+        busiest = ties.largest(group, key=lambda unit: unit.utilization)
         if len(group) > 1:
             busiest = busiest._replace(name=f"the busiest of {len(group)} equal OPUs")
         lines.append(busiest.description)

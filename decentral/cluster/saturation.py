@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from decentral._internal import ties
 from decentral.cluster.links import LinkModel, TableLinks
 from decentral.cluster.transport import LinkTable, Transport
 
@@ -152,7 +153,7 @@ class SaturationMonitor:
         """Describe the most saturated resource, given the offered rates and the backlogs."""
         table = self._transport.table
         load = offered / table.capacity_bytes_per_s
-        worst = int(np.where(saturated, load, 0).argmax())
+        worst = ties.argmax(np.where(saturated, load, 0))
         links = self._transport.cluster.links
         name, remedy = describe_resource(table, links, self._n_workers, worst)
         others = int(saturated.sum()) - 1

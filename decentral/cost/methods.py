@@ -17,6 +17,7 @@ from typing import Any
 
 import networkx as nx
 
+from decentral._internal import ties
 from decentral._internal.cache import within_call
 from decentral._internal.config.overrides import (
     algorithm_names,
@@ -262,7 +263,7 @@ class Methods:
         if not fitting:
             raise Conflict("cluster.model", "No part of the cluster can train this model.")
         safe = [result for result in fitting if on_devices(result)[0].memory.surely_fits]
-        return max(safe or fitting, key=tokens_per_s)
+        return ties.largest(safe or fitting, key=tokens_per_s)
 
     def _price_of_group(self, whole: Cluster) -> MethodPrice:
         assert self.group is not None
@@ -361,7 +362,7 @@ class Methods:
             )
         fitting = [result for result in prices if on_devices(result)[0].memory.fits]
         safe = [result for result in fitting if on_devices(result)[0].memory.surely_fits]
-        return max(safe or fitting or prices[:1], key=tokens_per_s)
+        return ties.largest(safe or fitting or prices[:1], key=tokens_per_s)
 
     def prices(self) -> dict[str, MethodPrice | InvalidInput]:
         """Estimate every algorithm, and issue the cluster's warnings that apply to all.

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from decentral._internal import ties
 from decentral._internal.config.overrides import algorithm_tables
 from decentral._internal.progress import explained_wait
 from decentral._internal.units import format_number
@@ -197,7 +198,7 @@ class _Search:
             ]
             choices = [self.methods.with_cluster(workers=count) for count in counts]
         forecasts = [forecast for methods in choices for forecast in self._by_batch(name, methods)]
-        return min([start, *forecasts], key=_rank)
+        return ties.smallest([start, *forecasts], key=_rank)
 
     def _by_batch(self, name: str, methods: Methods) -> Iterator[Forecast]:
         """Yield forecasts from the default batch upward and downward, as long as they improve."""
@@ -323,7 +324,7 @@ class Plan:
             for name, forecast in self._known.items()
             if forecast.is_bounded
         }
-        return min(most_hours, key=most_hours.__getitem__, default=None)
+        return ties.smallest(most_hours, key=most_hours.__getitem__) if most_hours else None
 
     def break_even(self, name: str, rival: str | None = None) -> float | None:
         """Return the factor below which a method surely beats a rival, or None without one.

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Literal, NamedTuple, get_args
 
+from decentral._internal import ties
 from decentral._internal.units import format_number
 from decentral.algorithm.accelerated import Accelerated
 from decentral.analysis.names import proper_name
@@ -300,7 +301,7 @@ class CostReport:
         if not ranked:
             return
         rates = {result.name: tokens_per_s(result) for result in ranked}
-        fastest = max(rates, key=rates.__getitem__)
+        fastest = ties.largest(rates, key=rates.__getitem__)
         tied = leaders(rates)
         unranked = [
             result

@@ -10,6 +10,7 @@ from typing import NamedTuple
 import numpy as np
 from scipy.cluster.hierarchy import DisjointSet
 
+from decentral._internal import ties
 from decentral._internal.config.kinds import as_tuples
 from decentral.cluster import Cluster, Hardware, LinkModel, Links, TableLinks
 from decentral.cluster.job import Job
@@ -133,7 +134,7 @@ def site_groups(cluster: Cluster, seed: int) -> list[SiteGroup]:
     rivals = [_limits(cluster, seed)] if groups else []
     for group in groups:
         limits = _limits(group.cluster(cluster, seed), seed)
-        if not any(np.all(limits <= rival) for rival in rivals):
+        if not any(np.all(limits <= (1 + ties.TOLERANCE) * rival) for rival in rivals):
             promising.append(group)
             rivals.append(limits)
     return [*promising, *_single_sites(cluster, seed)]
@@ -179,7 +180,7 @@ def _without_weak_sites(cluster: Cluster, seed: int, groups: list[SiteGroup]) ->
         # All workers take the same batch, so k workers compute k times as fast as the slowest one.
         rates = slowest_at_site[sites[workers]]
         ascending = np.sort(rates)
-        lowest_rate = ascending[np.argmax(ascending * np.arange(len(rates), 0, -1))]
+        lowest_rate = ascending[ties.argmax(ascending * np.arange(len(rates), 0, -1))]
         memory = memory_of_workers[workers]
         for is_kept in [rates >= lowest_rate, *(memory > size for size in np.unique(memory))]:
             kept = workers[is_kept]
@@ -251,15 +252,11 @@ def _pairs_from_fast_to_slow(cluster: Cluster, seed: int) -> Iterator[list[tuple
     nic_rate_of_site = np.full(ends.max() + 1, np.inf)
     nic_rate_of_site[sites] = nic_rates
     bytes_per_s = np.minimum(bytes_per_s, nic_rate_of_site[ends].min(axis=1))
-    slowness = {
-        (source, target): (-rate, delay_s)
-        for (source, target), rate, delay_s in zip(
-            ends.tolist(), bytes_per_s.tolist(), latency_s.tolist(), strict=True
-        )
-    }
+    ranks = zip(ties.dense_ranks(-bytes_per_s), ties.dense_ranks(latency_s), strict=True)
+    slowness = dict(zip(map(tuple, ends.tolist()), ranks, strict=True))
 
     def slower_direction(pair: tuple[int, int]) -> tuple[float, float]:
-        missing = (0.0, np.inf)
+        missing = (np.inf, np.inf)
         return max(slowness[pair], slowness.get((pair[1], pair[0]), missing))
 
     for _, pairs in itertools.groupby(sorted(slowness, key=slower_direction), slower_direction):

@@ -170,7 +170,7 @@ def trust(regime: str) -> Trust:
         [np.full(len(errors), 1 / len(errors)) for errors in errors_by_source.values()]
     )
     # Weighted quantiles: each sorted ratio lies at the middle of its own weight.
-    order = np.argsort(log_ratios)
+    order = np.argsort(log_ratios, kind="stable")
     cumulative_weights = (np.cumsum(weights[order]) - weights[order] / 2) / n_sources
     # The interval is widened, because a new publication may have a larger error
     # than the known ones.

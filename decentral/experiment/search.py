@@ -11,6 +11,8 @@ from typing import NamedTuple
 import numpy as np
 import scipy  # Its subpackages load on first use.
 
+from decentral._internal import ties
+
 Index = tuple[int, ...]
 """A point of a grid, given by one index into the list of values of each hyperparameter."""
 
@@ -75,8 +77,7 @@ def next_batch(
         variance = np.maximum(1 - (covariance * weights).sum(0), 0)
         lower_bound = mean - exploration * np.sqrt(variance)
         lower_bound[visited_rows] = np.inf
-        # Rounding makes ties independent of the processor.
-        visited_rows.append(int(np.argmin(lower_bound.round(9))))
+        visited_rows.append(ties.argmin(lower_bound))
         chosen.append(tuple(grid[visited_rows[-1]].tolist()))
     return chosen
 
@@ -153,7 +154,7 @@ def _in_window(
     """Call :func:`next_batch` on the step sizes near the best one, relative to their shifts."""
     radius = WINDOW_OCTAVES * scan.steps_per_octave
     positions = [point[0] - scan.shift_at(point) for point in tried]
-    first = positions[np.argmin(losses)] - radius
+    first = positions[ties.argmin(losses)] - radius
     inside = [k for k, position in enumerate(positions) if 0 <= position - first <= 2 * radius]
     chosen = next_batch(
         [2 * radius + 1, *shape[1:]],

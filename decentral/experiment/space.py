@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
+from decentral._internal import ties
 from decentral._internal.config.grid import Point
 from decentral.algorithm.search_space import FEWEST_ROUNDS, Choices, SearchSpace, StepSize
 from decentral.errors import Conflict, collected_warnings
@@ -83,7 +84,7 @@ def space_of(experiment: Experiment, name: str) -> Space:
 
 def _closest(axis: Choices) -> int:
     """Return the position of the value that is closest to the start."""
-    return int(np.abs(np.array(axis.values, float) - axis.start).argmin())
+    return ties.argmin(np.abs(np.array(axis.values, float) - axis.start))
 
 
 def _step_sizes(axis: StepSize, steps_per_octave: int) -> list[float]:

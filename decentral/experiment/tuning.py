@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from decentral._internal import ranks
+from decentral._internal import ranks, ties
 from decentral._internal.config.grid import Point, on_edge, points
 from decentral._internal.config.overrides import changed, flat
 from decentral._internal.metrics import Direction, criterion_name
@@ -230,7 +230,7 @@ def _losses(trials: Sequence[Mapping[str, Any]], sign: int) -> list[float]:
 def _order(trial: Mapping[str, Any], sign: int) -> tuple:
     """Return a key that sorts trials from best to worst."""
     n_diverged, mean_final = missing_and_mean(trial["final"], sign)
-    return n_diverged, missing_and_mean(trial.get("time_to_target_s", ())), mean_final
+    return n_diverged, *missing_and_mean(trial.get("time_to_target_s", ())), mean_final
 
 
 def trial_setups(experiment: Experiment, done: Iterable[str] = ()) -> dict[str, Trials]:
@@ -476,7 +476,7 @@ def _doubts_about_grid(grid: Mapping[str, list], entry: Mapping[str, Any]) -> It
     chosen = entry["chosen"]
     if "earlier_trials" in entry:
         sign = 1 if entry["direction"] == "below" else -1
-        best = min(
+        best = ties.smallest(
             [*entry["trials"], *entry["earlier_trials"]], key=lambda trial: _order(trial, sign)
         )
         if best["values"] != chosen:
@@ -572,7 +572,7 @@ def tune_algorithm(
         experiment, name, first, {} if finished is None else finished, save, progress
     )
     sign = 1 if direction == "below" else -1
-    best = min(trials, key=lambda trial: _order(trial, sign))
+    best = ties.smallest(trials, key=lambda trial: _order(trial, sign))
     if all(value is None for value in best["final"]) and not experiment.survives_divergence:
         raise RunFailed(
             f"{name}: tuning failed because all {len(trials)} hyperparameter combinations that "

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from decentral._internal import ties
 from decentral.analysis.activity import (
     Activity,
     Intervals,
@@ -433,7 +434,7 @@ def _draw_links(axes: Axes, traffic: Traffic, names: Sequence[str], *, in_bytes:
     if not sent.size:
         _show_text(axes, f"no point-to-point messages\n{all_reduce_summary}".strip())
         return
-    busiest_first = np.argsort(-sent, kind="stable")
+    busiest_first = ties.argsort(-sent)
     # If there are too many links, show an evenly spaced sample of this ranking.
     sampled_ranks = np.linspace(0, sent.size - 1, min(sent.size, _MOST_LINKS)).round().astype(int)
     shown_links = busiest_first[sampled_ranks]

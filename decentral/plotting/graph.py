@@ -16,6 +16,7 @@ import networkx as nx
 import numpy as np
 from scipy.sparse.csgraph import shortest_path
 
+from decentral._internal import ties
 from decentral._internal.units import format_number
 from decentral.plotting.style import BLUE, GRAY, GREEN, INK, ORANGE, PURPLE, RED, SILVER, YELLOW
 
@@ -124,7 +125,7 @@ def _untwisted_start(graph: nx.Graph) -> dict:
     hops = nx.floyd_warshall_numpy(graph)
     to_left = hops[hops[0].argmax()]
     to_right = hops[to_left.argmax()]
-    to_top = hops[(np.minimum(to_left, to_right) + hops.mean(0)).argmax()]
+    to_top = hops[ties.argmax(np.minimum(to_left, to_right) + hops.mean(0))]
     jitter = np.random.default_rng(0).normal(scale=0.1, size=(len(graph), 2))
     return dict(zip(graph, np.c_[(to_left - to_right) / 2, to_top] + jitter, strict=True))
 
@@ -264,7 +265,7 @@ def _free_side(graph: nx.DiGraph, node: Hashable) -> complex:
     ]
     sides = -1j * np.exp(0.25j * np.pi * np.arange(8))
     angles = np.abs(np.angle(np.outer(edges, 1 / sides)))
-    return complex(sides[int(angles.min(0, initial=np.pi).argmax())])
+    return complex(sides[ties.argmax(angles.min(0, initial=np.pi))])
 
 
 def _write(

@@ -12,6 +12,7 @@ import jax
 import networkx as nx
 import numpy as np
 
+from decentral._internal import ties
 from decentral._internal.units import format_number
 from decentral.analysis.link_load import traffic_routes
 from decentral.analysis.names import proper_name
@@ -349,7 +350,7 @@ def _errors_at(result: object, time_s: float) -> tuple[float, dict[int, float]]:
             "times_s", "This needs the result of a run with record=decentral.Record(states=True)."
         )
     recorded_s = result.metrics["time_s"][0]
-    evaluation = np.abs(recorded_s - check_number("times_s", time_s)).argmin()
+    evaluation = ties.argmin(np.abs(recorded_s - check_number("times_s", time_s)))
     problem = result.problems[0]
     if problem.workers_per_model > 1:
         raise Conflict(

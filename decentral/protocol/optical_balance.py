@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
+from decentral._internal import ties
 from decentral.protocol.base import Environment
 from decentral.protocol.service import optical_loads
 
@@ -73,7 +74,7 @@ def optical_balance(environment: Environment, gpu_step_s: float) -> OpticalBalan
     # The cost is that of one request, whose longest phase (either transfer, or serving)
     # is bottleneck_s.
     requests = [(load, load.cost_for(client)) for load in loads for client in load.clients]
-    busiest, cost = max(
+    busiest, cost = ties.largest(
         requests, key=lambda pair: (len(pair[0].clients) * pair[1].bottleneck_s, pair[1].latency_s)
     )
     n_clients = len(busiest.clients)
@@ -111,7 +112,7 @@ def optical_balance(environment: Environment, gpu_step_s: float) -> OpticalBalan
     # to their number.
     vectors_per_unit = math.floor(busiest.task.batch * allowed_s / unqueued_s)
     return OpticalBalance(
-        bottleneck=max(busy_s, key=busy_s.__getitem__),
+        bottleneck=ties.largest(busy_s, key=busy_s.__getitem__),
         units=len(loads),
         frames_per_s=cost.frames / cost.serve_s,
         break_even_units=_units_for(

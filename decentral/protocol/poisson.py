@@ -12,6 +12,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from decentral._internal import ties
 from decentral.cluster import Cluster, Links, PoissonClocks, Purpose, poisson_ticks
 from decentral.cluster.edge_links import EdgeLinks
 from decentral.errors import (
@@ -464,7 +465,7 @@ def _warning_of_long_delays(environment: Environment, horizon_s: float) -> str |
     delays_s = np.where(topology.edge_rates > 0, delays, 0.0) * environment.time_unit_s
     if delays_s.max() <= horizon_s:
         return None
-    i, j = topology.edges[delays_s.argmax()]
+    i, j = topology.edges[ties.argmax(delays_s)]
     return (
         f"On {np.count_nonzero(delays_s > horizon_s)} of {len(delays_s)} edges, an exchange takes "
         f"longer than the whole run of {horizon_s:.3g} s, so they carry almost nothing. Between "

@@ -14,6 +14,7 @@ import numpy as np
 import scipy  # loads its parts when they are first used
 from numpy.typing import ArrayLike
 
+from decentral._internal import ties
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.transport import LinkTable
 from decentral.topology import DirectedTopology, Topology
@@ -51,7 +52,8 @@ def fastest_roots(
     for root in range(len(gradient_s)):
         path_s = scipy.sparse.csgraph.dijkstra(inward_s, indices=root)
         collection_s = _collection_seconds(batch_sizes, gradient_s, path_s)
-        best_roots = np.where(collection_s < best_s, root, best_roots)
+        is_faster = collection_s < (1 - ties.TOLERANCE) * best_s
+        best_roots = np.where(is_faster, root, best_roots)
         best_s = np.minimum(collection_s, best_s)
     return best_roots, best_s
 
@@ -66,7 +68,7 @@ def _collection_seconds(
     best k is next to their crossing.
     """
     arrival_s = np.maximum(path_s, gradient_s)
-    order = np.argsort(arrival_s)
+    order = np.argsort(arrival_s, kind="stable")
     arrival_s = arrival_s[order]
     gradients_per_s = np.cumsum(1 / gradient_s[order])
     crossing = np.searchsorted(arrival_s * gradients_per_s, batch_sizes)

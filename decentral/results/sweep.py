@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
-from decentral._internal import files
+from decentral._internal import files, ties
 from decentral._internal.config.grid import on_edge
 from decentral._internal.config.overrides import (
     addressed,
@@ -258,7 +258,7 @@ class Sweep:
                 contests.setdefault((algorithm, task), []).append((sign * mean, run))
         best = []
         for (algorithm, _), scored_runs in contests.items():
-            _, winner = min(scored_runs, key=lambda scored: scored[0])
+            _, winner = ties.smallest(scored_runs, key=lambda scored: scored[0])
             grid_edge_notes = _edges(winner, algorithm, [run for _, run in scored_runs])
             best.append(Best(winner, algorithm, metric, grid_edge_notes))
         return best

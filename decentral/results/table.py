@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from decentral._internal import ties
 from decentral._internal.metrics import (
     REPORTED,
     better_direction,
@@ -598,7 +599,7 @@ def _mark_best(
         value = sign * cell.seeds.mean()
         return value if np.isfinite(value) else np.inf
 
-    best_row, best_cell = min(column, key=ranking_score)
+    best_row, best_cell = ties.smallest(column, key=ranking_score)
     is_beaten_by_best = []
     for row, cell in column:
         if row is best_row:
@@ -632,6 +633,8 @@ def _is_worse(values: np.ndarray, best: np.ndarray) -> bool:
     is_missing = ~np.isfinite(values)
     if len(values) < 2 or not np.isfinite(best).all():
         return False
+    if np.allclose(values, best, rtol=ties.TOLERANCE, atol=0):
+        return False
     values = np.where(is_missing, np.inf, values)
     if is_missing.any() and (values > best).all():
         return True
@@ -651,8 +654,8 @@ def _traffic_notes(rows: Sequence[Row], names: Mapping[str, str]) -> Iterator[st
     }
     if not sent_bytes:
         return
-    least = min(sent_bytes, key=sent_bytes.__getitem__)
-    most = max(sent_bytes, key=sent_bytes.__getitem__)
+    least = ties.smallest(sent_bytes, key=sent_bytes.__getitem__)
+    most = ties.largest(sent_bytes, key=sent_bytes.__getitem__)
     if sent_bytes[most] > UNEQUAL_TRAFFIC * sent_bytes[least] > 0:
         yield (
             f"{most} sent {sent_bytes[most] / sent_bytes[least]:.3g} times as many bytes as "

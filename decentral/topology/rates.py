@@ -30,6 +30,7 @@ from typing import Literal, NamedTuple, get_args
 import numpy as np
 import scipy.sparse as sp
 
+from decentral._internal import ties
 from decentral.errors import Conflict, check_choice, warn
 from decentral.topology.spectra import is_edge_transitive, nearly_disconnected
 
@@ -92,7 +93,7 @@ def optimal_rates_within(
     total_limit = sp.csr_matrix(np.full((1, len(edges)), 1 / total_rate))
     budget = _Budget(sp.csr_matrix(sp.vstack([total_limit, limits])))
     shares, _ = optimal_shares(n, np.ascontiguousarray(edges, np.int64).tobytes(), budget)
-    best = max(feasible, shares, key=lambda rates: _score(n, edges, rates, budget))
+    best = ties.largest([feasible, shares], key=lambda rates: _score(n, edges, rates, budget))
     return best / budget.used(best)
 
 
@@ -186,7 +187,7 @@ def optimal_shares(n: int, edges: bytes, budget: _Budget = _TOTAL) -> tuple[np.n
         exponent = 8.0
         while True:
             score = _score(n, pairs, candidate_rates, budget)
-            if score > best_score * (1 + 1e-9):  # Rounding errors must not decide.
+            if score > best_score * (1 + ties.TOLERANCE):
                 best_rates = candidate_rates
                 best_score = score
             if score_upper_bound <= best_score * (1 + TOLERANCE) or exponent > 8192:

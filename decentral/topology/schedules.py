@@ -21,7 +21,7 @@ import numpy as np
 import scipy.sparse as sp
 from scipy.sparse.csgraph import connected_components
 
-from decentral._internal import files
+from decentral._internal import files, ties
 from decentral.errors import SEEDS, Conflict, InvalidInput, check_flag, check_integer, check_number
 from decentral.topology import graphs, spectra
 from decentral.topology.base import Topology
@@ -121,7 +121,7 @@ class Schedule:
                 )
                 raise Conflict("protocol.mixing", message, matrix.shape)
             deficits = [1 - np.asarray(matrix.sum(axis=axis)).ravel() for axis in (1, 0)]
-            deficit = min(deficits, key=lambda sums: np.abs(sums).max())
+            deficit = ties.smallest(deficits, key=lambda sums: np.abs(sums).max())
             # Rounding must not give push-sum a negative weight.
             keeps_signs = matrix.min() < 0 or (matrix.diagonal() + deficit).min() >= 0
             if 1e-9 < np.abs(deficit).max() < 1e-5 and keeps_signs:

@@ -18,6 +18,7 @@ import scipy.sparse.linalg as sla
 from scipy.linalg.lapack import dpotrf, dpotri
 from scipy.special import gammaincinv
 
+from decentral._internal import ties
 from decentral.errors import Conflict, InvalidInput
 
 # Measured on one core: all eigenvalues of a dense matrix take 0.25 s at n = 1,500 and 8 s at 5,000;
@@ -292,7 +293,7 @@ def estimated_resistances(
     quantile = 2 / projections * gammaincinv(projections / 2, (1 - ESTIMATE_CONFIDENCE) / n_edges)
     resistances = exact_terms + remainder
     upper_bounds = np.where(weights > 0, exact_terms + remainder / quantile, 0.0)
-    order = np.argsort(upper_bounds)[::-1]
+    order = ties.argsort(-upper_bounds)
     exact_edges = order[: min(candidates, np.count_nonzero(weights))]
     # Compute R_e = b_e . Lambda^+ b_e for the chosen edges.
     edge_vectors = _incidence(n, edges[exact_edges]).T.toarray()

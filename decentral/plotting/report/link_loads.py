@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from decentral._internal import ties
 from decentral.analysis.html import Content, element
 from decentral.plotting.style import STYLE
 from decentral.results import folder as folders
@@ -82,19 +83,19 @@ def _describe_busiest(load: LinkLoad, names: Sequence[str]) -> str:
     """Name the link with the most traffic, and the most utilized link and NIC."""
     from matplotlib.ticker import EngFormatter
 
-    link = int(load.bytes_per_s.argmax())
+    link = ties.argmax(load.bytes_per_s)
     text = (
         f"The busiest link, from {names[load.source[link]]} to {names[load.target[link]]}, carried "
         f"{EngFormatter('B/s', places=1)(load.bytes_per_s[link])}."
     )
     if np.isfinite(load.utilization).any():
-        link = int(np.nanargmax(load.utilization))
+        link = ties.argmax(load.utilization)
         ends = f"from {names[load.source[link]]} to {names[load.target[link]]}"
         text += (
             f" The highest utilization of a link is {100 * load.utilization[link]:.3g}%, {ends}."
         )
     if np.isfinite(load.nic_utilization).any():
-        node = int(np.nanargmax(load.nic_utilization))
+        node = ties.argmax(load.nic_utilization)
         text += (
             f" The highest utilization of a NIC is {100 * load.nic_utilization[node]:.3g}%, "
             f"at {names[node]}."

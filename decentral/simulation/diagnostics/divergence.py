@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
+from decentral._internal import ties
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm import DADAO, Algorithm
 from decentral.algorithm.base import optimizers_of, settings_of
@@ -74,8 +75,8 @@ def remedy(layout: RunLayout, seed_index: int) -> str:
         return advice
     factors = np.reshape(scales, (layout.n_seeds, -1))[seed_index]
     return (
-        f"Under rescale, the steps of the slowest worker ({factors.argmax()}) were multiplied by "
-        f"{factors.max():.3g}. {advice}"
+        f"Under rescale, the steps of the slowest worker ({ties.argmax(factors)}) were multiplied "
+        f"by {factors.max():.3g}. {advice}"
     )
 
 

@@ -20,6 +20,7 @@ import scipy.sparse.linalg as sla
 from scipy.sparse.csgraph import connected_components
 from scipy.special import xlogy
 
+from decentral._internal import ties
 from decentral.cluster.transport import LinkTable
 from decentral.protocol import Environment, Poisson, Protocol, Recorded
 from decentral.protocol.base import setting_of, traits_of
@@ -195,7 +196,7 @@ def _starved(graph: Topology, realized: sp.csr_matrix, expected: sp.csr_matrix) 
 def _below_expectation(had: np.ndarray, due: np.ndarray) -> np.ndarray:
     """Return the indices with far fewer exchanges than were due, worst first."""
     starved = np.flatnonzero((had < _STARVED_SHARE * due) & (due >= _FEWEST_EXPECTED))
-    return starved[np.argsort(had[starved] / due[starved], kind="stable")]
+    return starved[ties.argsort(had[starved] / due[starved])]
 
 
 def _smaller_side(laplacian: sp.csr_matrix) -> np.ndarray:
@@ -208,7 +209,8 @@ def _smaller_side(laplacian: sp.csr_matrix) -> np.ndarray:
     lifted = sla.LinearOperator((n, n), lambda x: laplacian @ x + shift * x.mean(), dtype=float)
     _, fiedler = sla.eigsh(lifted, 1, which="SA", v0=np.arange(n) - n / 2, tol=1e-3)
     side = fiedler[:, 0] > 0
-    return side if 2 * side.sum() <= n else ~side
+    # The eigenvector's sign is arbitrary, so of two equal sides we take that of worker 0.
+    return min(side == side[0], side != side[0], key=np.count_nonzero)
 
 
 def _listed(items: Sequence[str]) -> str:

@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 
+from decentral._internal import ties
 from decentral._internal.units import format_number
 from decentral.errors import Conflict, InvalidInputs
 from decentral.workload.models import Transformer, Workload
@@ -78,15 +79,15 @@ def search(
     smallest: list[tuple[float, Layout]] = []
     for layouts in _candidates(model, machine, batch, method, fixed):
         used = memory(model, layouts, machine, method)
-        smallest.append((used.total_bytes.min(), _take(layouts, used.total_bytes.argmin())))
+        smallest.append((used.total_bytes.min(), _take(layouts, ties.argmin(used.total_bytes))))
         if not used.fits.any():
             continue
         estimates = estimate(model, layouts, machine, method)
         for candidates, fits in ((safe, used.surely_fits), (marginal, used.fits)):
             if fits.any():
                 steps_s = np.where(fits, estimates.step_s + estimates.waiting_s, np.inf)
-                candidates.append((steps_s.min(), _take(layouts, steps_s.argmin())))
-    _, layout = min(safe or marginal or smallest, key=lambda candidate: candidate[0])
+                candidates.append((steps_s.min(), _take(layouts, ties.argmin(steps_s))))
+    _, layout = ties.smallest(safe or marginal or smallest, key=lambda candidate: candidate[0])
     if layout.dp * layout.cp == 1 and getattr(model, "moe", None) is None:
         # No two devices have the same parameters, so there is nothing to shard.
         layout = replace(layout, sharding="none")
@@ -100,7 +101,7 @@ def _too_large(smallest: Estimate, batch: int) -> TooLarge:
     """Return the error that names the largest part of the memory, and the remedies."""
     machine = smallest.machine
     used = smallest.memory
-    largest = max(used.parts, key=lambda part: float(used.parts[part]))
+    largest = ties.largest(used.parts, key=lambda part: float(used.parts[part]))
     remedy = "a pipeline such as gpipe"
     if smallest.method.stashed_batches:
         remedy = "more stages"

@@ -9,6 +9,7 @@ from functools import lru_cache
 
 import numpy as np
 
+from decentral._internal import ties
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.hardware import Hardware
 from decentral.cluster.job import Job
@@ -125,8 +126,8 @@ def worker_step(
         for hardware in dict.fromkeys(cluster.hardware)
     }
     steps_s = {hardware: float(best.step_s) for hardware, best in estimates.items()}
-    fastest = min(estimates.values(), key=lambda best: best.step_s)
-    fullest = max(
+    fastest = ties.smallest(estimates.values(), key=lambda best: best.step_s)
+    fullest = ties.largest(
         (best.memory for best in estimates.values()),
         key=lambda used: used.total_bytes / used.available_bytes,
     )
