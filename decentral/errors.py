@@ -12,6 +12,7 @@ import numbers
 import pickle
 import re
 import shlex
+import sys
 import traceback
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -76,7 +77,10 @@ _CONTROLS = re.compile(
 
 def quoted(argument: object) -> str:
     """Return a path or a name as one word of a command that the user may paste into a shell."""
-    return shlex.quote(str(argument))
+    word = str(argument)
+    if sys.platform == "win32":  # The command prompt does not understand single quotes.
+        return word if re.fullmatch(r"[\w.:/\\-]+", word) else f'"{word}"'
+    return shlex.quote(word)
 
 
 def printable(text: str, kept: str = "\n\t") -> str:

@@ -12,6 +12,7 @@ stands for the cause.
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import errno
 import json
@@ -66,6 +67,8 @@ def blaming(
     except Exception as error:  # A parser can raise any exception on untrusted bytes.
         if isinstance(error, KeyError):
             cause = f"The entry {error} is missing"
+        elif isinstance(error, UnicodeDecodeError):
+            cause = f"{error}. If this is a text file, save it with the encoding UTF-8"
         elif isinstance(error, OSError | ValueError):
             cause = str(error)
         else:
@@ -89,10 +92,22 @@ def reading(
             yield file
 
 
+def decode(content: bytes, errors: str = "strict") -> str:
+    """Return the text of a file, which is UTF-8 unless a byte order mark says otherwise.
+
+    Windows programs write such marks. For example, ``>`` in Windows PowerShell writes UTF-16.
+    """
+    if content.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
+        return content.decode("utf-32", errors)
+    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return content.decode("utf-16", errors)
+    return content.decode("utf-8-sig", errors)
+
+
 def read_text(path: str | os.PathLike, name: str, allowed: str, advice: str = FAILED) -> str:
-    """Return the contents of a UTF-8 text file, with its line endings unchanged."""
+    """Return the contents of a text file, with its line endings unchanged."""
     with reading(path, name, allowed, advice) as file:
-        return file.read().decode()
+        return decode(file.read())
 
 
 def read_toml(
@@ -100,13 +115,13 @@ def read_toml(
 ) -> dict[str, Any]:
     """Return the parsed contents of a TOML file as a dict."""
     with reading(path, name, allowed, advice) as file:
-        return _check_depth(tomllib.load(file))
+        return _check_depth(tomllib.loads(decode(file.read())))
 
 
 def read_json(path: str | os.PathLike, name: str, allowed: str, advice: str = FAILED) -> Any:
     """Return the parsed contents of a JSON file."""
     with reading(path, name, allowed, advice) as file:
-        return _check_depth(json.load(file))
+        return _check_depth(json.loads(decode(file.read())))
 
 
 def _check_depth(data: Any) -> Any:
@@ -239,7 +254,9 @@ def read_numbers(path: str | os.PathLike, name: str, allowed: str) -> np.ndarray
         with warnings.catch_warnings():
             # NumPy warns of an empty file, which the shape shows anyway.
             warnings.simplefilter("ignore")
-            values = np.genfromtxt(file, delimiter=",", ndmin=2)
+            values = np.genfromtxt(
+                decode(file.read(), "replace").splitlines(), delimiter=",", ndmin=2
+            )
         # genfromtxt reads text as NaN.
         has_header = len(values) > 0 and np.isnan(values[0]).all()
         return values[1:] if has_header else values

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import re
+from pathlib import Path
 
 from decentral.cli.arguments import Commands, add_command, add_imports
 from decentral.errors import check_choice
@@ -72,7 +73,7 @@ def list_names(options: argparse.Namespace) -> None:
 
         category = check_choice("what", options.what, ("experiments", "networks", *INNER))
         paths = packaged("topologies" if category == "networks" else category)
-        print(paths[check_choice("name", options.name, paths)].read_text(encoding="utf-8"), end="")
+        print(*_lines(paths[check_choice("name", options.name, paths)]), sep="\n")
         return
     categories = [options.what] if options.what else LISTED
     for category in categories:
@@ -88,14 +89,19 @@ def list_names(options: argparse.Namespace) -> None:
             )
 
 
+def _lines(path: Path) -> list[str]:
+    from decentral._internal.files import read_text
+
+    return read_text(path, "name", "a TOML file").splitlines() or [""]
+
+
 def _entries(category: str) -> dict[str, str]:
     """Return a one-line description of each name in a category."""
     if category in ("experiments", "cost_specs", "meta_trainings"):
         from decentral._internal.config.overrides import packaged
 
-        texts = {name: path.read_text() for name, path in packaged(category).items()}
         # The first line of a packaged spec is a comment that describes it.
-        return {name: text.partition("\n")[0].lstrip("# ") for name, text in texts.items()}
+        return {name: _lines(path)[0].lstrip("# ") for name, path in packaged(category).items()}
     if category == "networks":
         from decentral.cluster import cluster_names, read_cluster
 

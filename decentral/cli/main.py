@@ -11,6 +11,7 @@ import argparse
 import atexit
 import contextlib
 import gc
+import io
 import os
 import sys
 import warnings
@@ -87,6 +88,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
     If ``arguments`` is None, they are read from ``sys.argv`` and a handler for Ctrl-C is installed.
     """
+    _accept_all_characters(sys.stdout)
+    _accept_all_characters(sys.stderr)
     with (
         interruption.listening() if arguments is None else nullcontext(Event()) as ctrl_c_pressed,
         contextlib.redirect_stdout(_Escaping(sys.stdout)),  # type: ignore[type-var]
@@ -126,6 +129,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
             watchdog.end_job(message, status)
         print(f"decentral: {message}", file=sys.stderr)
         return status
+
+
+def _accept_all_characters(stream: TextIO) -> None:
+    """Write UTF-8 to files and pipes, and escape the characters that a terminal lacks.
+
+    Windows would use a legacy code page for a file, so a printed spec could not be read again.
+    """
+    if isinstance(stream, io.TextIOWrapper):
+        keeps_encoding = stream.isatty() or os.environ.get("PYTHONIOENCODING")
+        stream.reconfigure(encoding=None if keeps_encoding else "utf-8", errors="backslashreplace")
 
 
 class _Escaping:

@@ -21,7 +21,7 @@ def read_rows(file: str | os.PathLike, key: str) -> list[list[str]]:
 
 def read_numbered_rows(file: str | os.PathLike, key: str) -> dict[int, list[str]]:
     """Return the rows of :func:`read_rows` by their line in the file, which counts from 1."""
-    text = files.read_text(file, key, "a CSV file").removeprefix("\ufeff")
+    text = files.read_text(file, key, "a CSV file")
     lines = dict(enumerate(text.splitlines(), 1))
     comments = {number: line for number, line in lines.items() if line.lstrip().startswith("#")}
     lines = {

@@ -10,6 +10,7 @@ from __future__ import annotations
 import bz2
 import gzip
 import inspect
+import io
 import math
 import os
 from collections.abc import Callable, Sequence
@@ -285,7 +286,10 @@ def read_libsvm(path: str) -> Pair:
     load = scikit_datasets().load_svmlight_file
     with files.reading(path, "problem.path", "a file in LIBSVM's format") as file:
         decompress = {".gz": gzip.open, ".bz2": bz2.open}.get(Path(path).suffix)
-        features, labels = load(decompress(file) if decompress else file)
+        if decompress:
+            features, labels = load(decompress(file))
+        else:
+            features, labels = load(io.BytesIO(files.decode(file.read(), "replace").encode()))
         if not len(labels) or not np.isfinite(labels).all() or not np.isfinite(features.data).all():
             raise ValueError("It has no samples, or a label or a feature is NaN or infinite.")
         if 8 * math.prod(features.shape) > max(2**30, DENSE * os.path.getsize(path)):

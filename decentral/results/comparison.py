@@ -397,11 +397,11 @@ class Comparison:
         """
         text = self._tuned_spec
         if self.folder is not None and (self.folder / "tuned.toml").is_file():
-            text = folders.no_link(self.folder / "tuned.toml").read_text(encoding="utf-8")
+            text = files.read_text(folders.no_link(self.folder / "tuned.toml"), "DIR", "a spec")
         if text is None:
             raise Conflict("tune", "These results do not come from one tuned comparison.")
         try:
-            with open(path, "x", encoding="utf-8") as file:
+            with open(path, "x", encoding="utf-8", newline="") as file:
                 file.write(text)
         except OSError as error:
             advice = f"Writing failed: {error.strerror}."

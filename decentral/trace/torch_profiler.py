@@ -206,7 +206,7 @@ def _read(path: Path) -> _Profile | None:
                 raise ValueError(
                     f"The decompressed file would exceed the limit of {most_bytes:,} bytes."
                 )
-        log = json.loads(data.decode(errors="replace"), strict=False)
+        log = json.loads(files.decode(data, "replace"), strict=False)
         return _kineto(log) if "traceEvents" in log else None
 
 

@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from decentral._internal import files
 from decentral.errors import InvalidInput, check_flag, check_integer, suggest
 
 LONGEST_PRETRAINING_SEQUENCE = 8192
@@ -162,7 +163,7 @@ def read_config(path: str | Path) -> dict[str, Any]:
     try:
         file = Path(path).expanduser()
         with (file / "config.json" if file.is_dir() else file).open("rb") as stream:
-            config = json.loads(stream.read(LARGEST_FILE_BYTES))
+            config = json.loads(files.decode(stream.read(LARGEST_FILE_BYTES)))
     except OSError as error:
         advice = (
             f"Cannot read {error.filename}: {error.strerror}. Models are not downloaded, so "

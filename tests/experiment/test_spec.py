@@ -394,7 +394,7 @@ def test_files_are_utf_8_and_packaged_ones_are_found_by_name(tmp_path, monkeypat
     file = tmp_path / "quickstart"
     file.write_bytes(("# χ₁ of the ring\n" + tomli_w.dumps(tables())).encode())
     assert load_spec("quickstart") == load_spec(tables())  # The user's file takes precedence.
-    for content in (b"name = ", b"\xff\xfe"):
+    for content in (b"name = ", b"\xff\xff"):
         file.write_bytes(content)
         with raises_invalid("SPEC", got=str(file)):
             load_spec(file)
