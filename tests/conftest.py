@@ -81,13 +81,6 @@ def _wide_terminal() -> None:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
-        "--all-cases",
-        action="store_true",
-        help=(
-            "run every case of the tests that are marked with a sample, as is done before a release"
-        ),
-    )
-    parser.addoption(
         "--recorded-dir",
         type=Path,
         help=(
@@ -105,9 +98,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_pycollect_makeitem():
-    """Reject a sample that is empty or names an unknown case, because it would omit
-    tests unnoticed.
-    """
+    """Mark the cases outside a test's sample as xslow, and reject a sample with unknown cases."""
     cases = yield
     if isinstance(cases, list) and cases and (sample := cases[0].get_closest_marker("sample")):
         unknown = set(sample.args) - {case.callspec.id for case in cases}
@@ -117,22 +108,10 @@ def pytest_pycollect_makeitem():
                 f"cases: {sorted(unknown)}",
                 False,
             )
+        for case in cases:
+            if case.callspec.id not in sample.args:
+                case.add_marker(pytest.mark.xslow)
     return cases
-
-
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect the cases outside a test's sample, unless the command line names them."""
-    if config.getoption("--all-cases"):
-        return
-    named = {argument.partition("::")[2] for argument in config.args}
-    selected = []
-    deselected = []
-    for item in items:
-        sample = item.get_closest_marker("sample")
-        is_selected = sample is None or item.callspec.id in sample.args or item.name in named
-        (selected if is_selected else deselected).append(item)
-    config.hook.pytest_deselected(items=deselected)
-    items[:] = selected
 
 
 @pytest.hookimpl(wrapper=True)
@@ -143,6 +122,7 @@ def pytest_runtest_makereport(item: pytest.Item):
         report.skipped
         and "could not import" in str(report.longrepr)
         and not item.get_closest_marker("slow")
+        and not item.get_closest_marker("xslow")
     ):
         report.outcome = "failed"
         report.longrepr = "This test needs an optional package. Mark it as slow."
@@ -156,7 +136,7 @@ def pytest_make_collect_report(collector: pytest.Collector):
     optional packages.
     """
     report = yield
-    if collector.config.getoption("markexpr") != "not slow":
+    if collector.config.getoption("markexpr") != "not slow and not xslow":
         _forbid_skipping_in_ci(report)
     return report
 

@@ -9,6 +9,9 @@ permissions:
   contents: read
 
 jobs:
+  xslow:
+    uses: ./.github/workflows/xslow.yml
+
   build:
     runs-on: ubuntu-latest
     timeout-minutes: 60
@@ -32,7 +35,7 @@ jobs:
           path: build/docs
 
   package:
-    needs: build
+    needs: [build, xslow]
     runs-on: ubuntu-latest
     environment: pypi
     permissions:

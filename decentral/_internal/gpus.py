@@ -12,8 +12,8 @@ import subprocess
 from collections.abc import Sequence
 
 INSTALL_CUDA = (
-    "Run pip install 'decentral[cuda,torch]', which installs matching CUDA builds of "
-    "JAX and PyTorch."
+    "Run pip install 'jax[cuda12]' or pip install 'jax[cuda13]', whichever fits your GPU and its "
+    "driver. A PyTorch model also needs a build of PyTorch for the same version of CUDA."
 )
 PREALLOCATE = "XLA_PYTHON_CLIENT_PREALLOCATE"
 _MEMORY_FRACTIONS = ("XLA_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_MEM_FRACTION")

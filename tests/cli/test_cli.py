@@ -704,7 +704,7 @@ def test_doctor_reports_a_gpu_that_jax_does_not_use(decentral, monkeypatch, with
     monkeypatch.delenv("JAX_PLATFORMS", raising=False)
     output = decentral("doctor")
     assert output.status == 1
-    assert "decentral[cuda,torch]" in output.out
+    assert "jax[cuda12]" in output.out
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ from run_versus_cost import TOLERANCE, run
 import decentral
 from decentral import cost
 
-DRAWS = range(int(os.environ.get("DECENTRAL_DRAWS", 16)))
+DRAWS = range(int(os.environ.get("DECENTRAL_DRAWS", 48)))
 LINKS = ("sites", "nodes", "uniform", "table")
 SYNCHRONOUS = (
     "all_reduce",
@@ -86,7 +86,9 @@ def sample_s(method, cluster):
 
 
 def draws(quick):
-    return [seed if seed < quick else pytest.param(seed, marks=pytest.mark.slow) for seed in DRAWS]
+    slow = [pytest.param(seed, marks=pytest.mark.slow) for seed in DRAWS[quick:16]]
+    xslow = [pytest.param(seed, marks=pytest.mark.xslow) for seed in DRAWS[16:]]
+    return [*DRAWS[:quick], *slow, *xslow]
 
 
 def check_better_hardware(method, seed, tolerance):
@@ -110,8 +112,7 @@ def test_better_hardware_never_slows_a_synchronous_method(seed):
     check_better_hardware(SYNCHRONOUS[seed % len(SYNCHRONOUS)], seed, 1.03)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", DRAWS)
+@pytest.mark.parametrize("seed", draws(quick=0))
 def test_better_hardware_hardly_slows_acco_gossip_or_a_pipeline(seed):
     check_better_hardware(OTHERS[seed % len(OTHERS)], seed, 1.15)
 

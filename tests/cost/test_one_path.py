@@ -11,7 +11,7 @@ from decentral import cost
 from decentral.algorithm import ALGORITHMS
 from decentral.protocol.service import request_cost
 
-DRAWS = range(int(os.environ.get("DECENTRAL_DRAWS", 1)))  # Further draws also need --all-cases.
+DRAWS = range(int(os.environ.get("DECENTRAL_DRAWS", 1)))  # Further draws are xslow.
 MODEL = {"layers": 8, "hidden": 1024, "heads": 8, "ffn": 4096, "vocab": 8000, "sequence": 512}
 LAYOUT = {"tp": 1, "pp": 1, "micro_batch": 1, "sharding": "zero_1", "recompute": "none"}
 

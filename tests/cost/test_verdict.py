@@ -106,6 +106,10 @@ def test_a_weak_site_on_equally_fast_links_only_forwards_messages(weakness):
         {"kind": "gossip", "compressor": {"kind": "block_top_k", "k": 1}},
         {"kind": "dpsgd", "protocol": {"kind": "rounds", "local_steps": 5000}},
         {"kind": "all_reduce", "protocol": {"kind": "all_reduce", "accumulate": 200}},
+        pytest.param(
+            {"kind": "all_reduce", "protocol": {"kind": "all_reduce", "accumulate": 5000}},
+            marks=pytest.mark.xslow,
+        ),
     ],
     ids=lambda settings: settings["kind"],
 )

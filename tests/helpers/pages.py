@@ -8,7 +8,7 @@ import importlib.util
 import re
 import shlex
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from functools import cache
 from pathlib import Path
 
@@ -150,7 +150,15 @@ def check_spec(text: str) -> None:
 # -- running ---------------------------------------------------------------------------------------
 
 
-def run_page(page: str, *, python: bool = True) -> int:
+def demo_commands() -> list[str]:
+    """Return the commands that ``make demo`` runs."""
+    (recipe,) = re.findall(
+        r"^demo:.*\n((?:\t.*\n)+)", (ROOT / "Makefile").read_text(), re.MULTILINE
+    )
+    return [line.removeprefix("\t$(BIN)/") for line in recipe.splitlines()]
+
+
+def run_page(page: str, *, python: bool = True, omitted: Container[str] = ()) -> int:
     """Run a page's blocks from top to bottom in the current folder.
 
     The Python blocks share one namespace, and a spec with a ``name`` is written to a
@@ -159,6 +167,7 @@ def run_page(page: str, *, python: bool = True) -> int:
     Args:
         page: The path of the page, relative to the root of the repository.
         python: Whether to run the Python blocks in addition to the commands.
+        omitted: The commands that are not run.
 
     Returns:
         The number of blocks that ran.
@@ -179,7 +188,7 @@ def run_page(page: str, *, python: bool = True) -> int:
         elif block.language in ("sh", "") and block.commands and not block.is_synopsis:
             for line in block.commands:
                 words = shlex.split(line, comments=True)
-                if words[0] == "decentral":
+                if words[0] == "decentral" and line not in omitted:
                     status = main(words[1:])
                     assert status == 0, f"{block}: {line}: exit status {status}"
         else:

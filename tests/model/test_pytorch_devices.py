@@ -65,7 +65,7 @@ def test_a_module_on_a_gpu_is_not_trained_on_the_cpu():
 
     module = nn.Linear(3, 2)
     module.weight = OnGpu(module.weight.data)
-    with raises_invalid("module", "decentral[cuda,torch]", "module.cpu()"):
+    with raises_invalid("module", "jax[cuda12]", "module.cpu()"):
         Problem.from_torch(module, DATA, n=2)
 
 

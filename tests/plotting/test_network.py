@@ -1,8 +1,5 @@
 """The picture of a network shows what the user has described, and what a run did on it."""
 
-import subprocess
-import sys
-
 import networkx as nx
 import numpy as np
 import pytest
@@ -102,20 +99,6 @@ def test_a_result_shows_its_traffic_and_errors():
     assert color_bar.get_ylim()[1] == pytest.approx(max(errors))
     assert ["gradients", "200"] in map(str.split, str(runs[0]).splitlines())
     assert runs.report()._repr_html_().startswith('<iframe srcdoc="&lt;!doctype html')
-
-
-@pytest.mark.slow
-def test_the_demo_shows_what_acceleration_gains_and_costs(tmp_path, monkeypatch):
-    # The demo is long enough to gain from the compiler's optimizations.
-    monkeypatch.delenv("XLA_FLAGS", raising=False)
-    command = [sys.executable, "-m", "decentral", "run", "demo", "--out", "demo"]
-    finished = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
-    assert "warning" not in finished.stderr
-    runs = decentral.load(tmp_path / "demo")
-    error = {run.name: run.metrics["suboptimality"][:, -1].mean() for run in runs.values()}
-    sent = {run.name: run.metrics["bytes"][:, -1].mean() for run in runs.values()}
-    assert error["gossip"] > 8 * max(error["a2cid2"], error["dadao"])
-    assert sent["gossip"] == sent["a2cid2"] == sent["dadao"] > 5 * sent["all_reduce"]
 
 
 @pytest.mark.slow

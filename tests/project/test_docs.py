@@ -28,6 +28,7 @@ from tests.helpers.pages import (
     blocks,
     check_command,
     check_spec,
+    demo_commands,
     inline_commands,
     pages,
     run_page,
@@ -50,9 +51,7 @@ added by accident.
 """
 PAGES = pages()
 README = [block for block in blocks("README.md") if block.language == "python"]
-README_COMPARISON, *README_COSTS = (
-    block.text for block in blocks("README.md") if block.language == "text"
-)
+README_COMPARISON = next(block.text for block in blocks("README.md") if block.language == "text")
 
 
 @pytest.fixture
@@ -185,8 +184,10 @@ def test_page_runs(page, monkeypatch, capsys):
     """
     skip_if_it_imports_an_absent_framework("\n".join(block.text for block in blocks(page)))
     monkeypatch.setenv("COLUMNS", "80")
-    # test_readme_code_runs covers its Python.
-    assert run_page(page, python=page != "README.md") > 0
+    if page == "README.md":  # test_readme_code_runs and test_demo.py cover the rest.
+        assert run_page(page, python=False, omitted=demo_commands()) > 0
+    else:
+        assert run_page(page) > 0
     output = capsys.readouterr()
     if check := AFTER.get(page):
         check(output)
@@ -257,9 +258,6 @@ def getting_started_page(output):
 
 
 def readme_page(output):
-    """Check that the README shows the tables that its commands print."""
-    for table in README_COSTS:
-        assert set(table.splitlines()) <= set(output.out.splitlines())
     assert "warning" not in output.err
 
 

@@ -65,7 +65,7 @@ def test_build(tmp_path):
     assert (tmp_path / "_static" / "mathjax" / "tex-svg.js").stat().st_size > 1e6
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_broken_links_and_missing_docstrings_fail_the_build(tmp_path):
     """Each planted mistake causes a warning, and the build treats warnings as errors."""
     docs = tmp_path / "docs"

@@ -1,0 +1,34 @@
+"""``make demo`` gives the results that the README shows."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import decentral
+from tests.helpers.pages import blocks, demo_commands
+from tests.helpers.paths import ROOT
+
+
+@pytest.mark.slow
+def test_the_demo_gives_the_results_of_the_readme(tmp_path, monkeypatch):
+    # Users run the demo with the compiler's optimizations.
+    monkeypatch.delenv("XLA_FLAGS", raising=False)
+    (tmp_path / "env").symlink_to(Path(sys.prefix))
+    make = ["make", "-f", ROOT / "Makefile", "VENV=env", "--old-file=env/.installed-run"]
+    finished = subprocess.run([*make, "demo"], cwd=tmp_path, capture_output=True, text=True)
+    assert finished.returncode == 0, finished.stderr
+    assert "warning" not in finished.stderr
+
+    runs = decentral.load(tmp_path / "runs" / "demo-001")
+    error = {run.name: run.metrics["suboptimality"][:, -1].mean() for run in runs.values()}
+    sent = {run.name: run.metrics["bytes"][:, -1].mean() for run in runs.values()}
+    assert error["gossip"] > 8 * max(error["a2cid2"], error["dadao"])
+    assert sent["gossip"] == sent["a2cid2"] == sent["dadao"] > 5 * sent["all_reduce"]
+
+    readme = blocks("README.md")
+    assert set(demo_commands()) <= {line for block in readme for line in block.commands}
+    _, *cost_tables = (block.text for block in readme if block.language == "text")
+    for table in cost_tables:
+        assert set(table.splitlines()) <= set(finished.stdout.splitlines())
