@@ -88,8 +88,6 @@ def _program(setup: Setup, trace: Trace, per_seed: tuple[int, ...]) -> Program:
         seed_problems = tuple(setup.problems)
     state_banks = tuple(persistent_banks(trace))  # These hold the workers, servers and stages.
     requirements = setup.requirements
-    # In push-sum and with fixed weights, a worker's term for itself is a message too.
-    sends_to_itself = "push_sum" in requirements.patterns or requirements.fixed_weights
     return Program(
         problem,
         trace.ops,
@@ -102,7 +100,7 @@ def _program(setup: Setup, trace: Trace, per_seed: tuple[int, ...]) -> Program:
         requirements.periods,
         requirements.gradients_per_batch,
         requirements.full_gradient_every,
-        requirements.keeps_message_state or sends_to_itself,
+        requirements.keeps_message_state,
     )
 
 

@@ -33,7 +33,7 @@ import numpy as np
 import scipy.sparse as sp
 
 from decentral._internal.compiling import kernel
-from decentral.trace.ops import AVERAGE, Op, closed_position, group_position
+from decentral.trace.ops import Op, closed_position, group_position
 from decentral.trace.slots import (
     SlotBook,
     assign_slots,
@@ -216,12 +216,6 @@ class BatchPlan:
         else:
             # Terms without a receiver get an index out of range, like padding.
             receiver = groups.receiver[entry]
-            # A client that was not drawn has the weight 0 in an average. In a mixing step, a
-            # worker's term for itself is no message, but a lost one is.
-            is_message = receiver != groups.sender[entry]
-            if op.pattern == AVERAGE.pattern:
-                is_message = groups.weight[entry] != 0
-            inputs["is_message"] = padded(is_message, False, np.bool_)
             inputs["receiver"] = padded(
                 np.where(receiver < 0, trace.n_workers, receiver), trace.n_workers, np.int32
             )
