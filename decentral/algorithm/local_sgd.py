@@ -129,7 +129,9 @@ class LocalSGD(Averaging[LocalSGDState]):
     ) -> LocalSGDState:
         # Copying the mean, instead of adding a difference, leaves all workers with bitwise
         # identical models.
-        state = self._next_round(state._replace(x=message.x), message.accumulators)
+        return self._next_round(state._replace(x=message.x), message.accumulators)
+
+    def after_average(self, state: LocalSGDState) -> LocalSGDState:
         return state._replace(average=ForEvaluation(self.eval_params(state)))
 
     def global_params(self, state: LocalSGDState) -> PyTree:

@@ -24,10 +24,10 @@ from decentral._internal.jaxpr.kernel import Kernel
 from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict
 from decentral.executor.instructions import (
-    FULL_WEIGHT,
     INSTRUCTIONS,
     Actor,
     apply_live_gradient,
+    merge,
     step,
     summand,
 )
@@ -66,7 +66,7 @@ def _decode(worker: Actor, message, slot: None):
 
 
 def _combine(worker: Actor, theirs, mine):
-    return worker.algorithm.receive(worker.state, theirs, mine, FULL_WEIGHT), None, None
+    return merge(worker, worker.state, theirs, mine), None, None
 
 
 # The evaluate kernel computes a gradient in another thread, so the commit receives the gradient and

@@ -7,59 +7,80 @@ from __future__ import annotations
 
 import numpy as np
 
-from decentral.trace.ops import AVERAGE, JOIN, LEAVE
+from decentral.trace.ops import AVERAGE, COPY, JOIN, LEAVE, RESET, group_position
 from decentral.trace.trace import Trace
 
-_RETURNED = np.finfo(float).max
-"""The time of leaving that marks a worker that is up again, but waits for an average."""
+
+def omits_workers(part: Trace, *, has_global_model: bool) -> bool:
+    """Return whether a part of a trace may have workers that are not members."""
+    if LEAVE in part.ops:
+        return True
+    if not has_global_model:
+        return False
+    return bool((part.groups.receiver >= 0).sum() < len(part.groups) * part.n_workers)
 
 
 class Membership:
-    """The members of a run in one part of its trace, as ``leave`` and ``join`` events say.
+    """The members of a run in one part of its trace.
 
-    The members are the workers that are up. While all workers are down, they are
-    those that left last.
+    The members are the workers that are up. While all workers are down, they are those that left
+    last. If the method has a global model, the members are chosen in that way among the workers
+    that have received the last average, or have copied the state of such a worker.
 
-    ``earlier`` is the membership during the preceding part, if there is one. With
-    ``awaits_average``, a worker that has returned counts only from the next average on, because it
-    does not have the global model until then.
+    ``earlier`` is the membership during the preceding part, if there is one.
     """
 
     def __init__(
-        self, part: Trace, earlier: Membership | None = None, *, awaits_average: bool = False
+        self, part: Trace, earlier: Membership | None = None, *, has_global_model: bool = False
     ) -> None:
-        leaves = np.array([op == LEAVE for op in part.ops])[part.op]
-        joins = np.array([op == JOIN for op in part.ops])[part.op]
-        self._n_workers = part.n_workers
-        self._length = len(part)
-        self._events = np.flatnonzero(leaves | joins)
-        self._workers = part.operands[self._events, 0]
-        joined_s = _RETURNED if awaits_average else np.inf
-        self._left_s = np.where(leaves[self._events], part.time_s[self._events], joined_s)
-        is_average = np.array([op.pattern == AVERAGE.pattern for op in part.ops])[part.op]
-        self._averages = np.flatnonzero(is_average & awaits_average)
-        self._seed_of_average = part.seed_of_event[self._averages]
-        if earlier is None:
-            self._initial_left_s = np.full(part.total_workers, np.inf)
-        else:
-            self._initial_left_s = earlier._left_s_after(earlier._length)
+        changing_ops = [LEAVE, JOIN]
+        if has_global_model:
+            changing_ops += [COPY, RESET, *(op for op in part.ops if op.pattern == AVERAGE.pattern)]
+        self._part = part
+        self._changes = np.flatnonzero(np.array([op in changing_ops for op in part.ops])[part.op])
+        self._seed_of_change = part.seed_of_event[self._changes]
+        shape = len(part.seed_runs), part.n_workers
+        self._initial = np.full(shape, np.inf), np.zeros(shape, int)
+        if earlier is not None:
+            earlier._move_to(len(earlier._part))
+            self._initial = earlier._left_s, earlier._version
+        self._rewind()
 
     def after(self, events: int) -> np.ndarray:
         """Return a mask ``(seeds, workers)`` of the members after ``events`` events."""
-        left_s = self._left_s_after(events).reshape(-1, self._n_workers)
+        self._move_to(events)
+        is_current = self._version == self._version.max(axis=1, keepdims=True)
+        left_s = np.where(is_current, self._left_s, -np.inf)
         return left_s == left_s.max(axis=1, keepdims=True)
 
-    def _left_s_after(self, events: int) -> np.ndarray:
-        """Return the time at which each worker left, which is infinite for a worker that is up."""
-        changes = np.searchsorted(self._events, events)
-        workers, age = np.unique(self._workers[:changes][::-1], return_index=True)
-        left_s = self._initial_left_s.copy()
-        left_s[workers] = self._left_s[changes - 1 - age]
-        last_change = np.full(len(left_s), -1)
-        last_change[workers] = self._events[changes - 1 - age]
-        finished = self._averages < events
-        last_average = np.full(len(left_s) // self._n_workers, -1)
-        np.maximum.at(last_average, self._seed_of_average[finished], self._averages[finished])
-        has_averaged = np.repeat(last_average, self._n_workers) > last_change
-        left_s[has_averaged & (left_s == _RETURNED)] = np.inf
-        return left_s
+    def _rewind(self) -> None:
+        # The time of leaving is infinite for a worker that is up. The version numbers the averages,
+        # and is 0 for the initial model.
+        self._left_s, self._version = map(np.copy, self._initial)
+        self._n_applied = 0
+
+    def _move_to(self, events: int) -> None:
+        n_changes = int(np.searchsorted(self._changes, events))
+        if n_changes < self._n_applied:
+            self._rewind()
+        for change in range(self._n_applied, n_changes):
+            self._apply(self._changes[change], self._seed_of_change[change])
+        self._n_applied = n_changes
+
+    def _apply(self, event: int, seed_index: int) -> None:
+        part = self._part
+        op = part.ops[part.op[event]]
+        version = self._version[seed_index]
+        if op.is_group:
+            table = part.operands[event, group_position(op)]
+            start, end = part.groups.start[table : table + 2]
+            receivers = part.groups.receiver[start:end]
+            version[receivers[receivers >= 0]] = version.max() + 1
+            return
+        workers = part.operands[event] % part.n_workers
+        if op == COPY:
+            version[workers[0]] = version[workers[1]]
+        elif op == RESET:
+            version[workers[0]] = 0
+        else:
+            self._left_s[seed_index, workers[0]] = part.time_s[event] if op == LEAVE else np.inf

@@ -163,8 +163,7 @@ def _optimizer_shares(
     inner_cost, outer_cost = optimizer_costs(algorithm)
     inner_share = _share_of_gradient(inner_cost, problem, cluster, is_pipeline)
     outer_share = _share_of_gradient(outer_cost, problem, cluster, is_pipeline)
-    has_global_model = bool({"gradient", "batches"} & set(requirements.patterns))
-    if not has_global_model:
+    if not requirements.aggregates_gradients:
         return inner_share / algorithm.events_per_update, outer_share
     # A global model is updated only after the gradients have been communicated.
     per_synchronization = inner_share * algorithm.optimizer_steps
