@@ -19,6 +19,7 @@ _BETTER: dict[Direction, str] = {
     "above": r"(.+_)?(accuracy|psnr)|alignment_\d+",
 }
 _SUFFIX = r"(_workers|_worst|_stored)?"
+_NEEDS_DATA = "loss|suboptimality|(train|validation|test)_.+"
 DECIDING = ("suboptimality", "validation_loss", "loss", "validation_accuracy")
 """The default metrics for ranking runs, in order of preference.
 
@@ -30,6 +31,7 @@ REPORTED = ("suboptimality", "test_loss", *DECIDING[1:])
 
 _NAMES = {
     "time_s": "simulated time",
+    "last_average_s": "time of the last average",
     "batch_loss": "mini-batch loss",
     "batch_gradient_norm": "mini-batch gradient norm",
     "distance_to_optimum": "squared distance to the optimum",
@@ -59,16 +61,27 @@ def metric_name(metric: str, sampled_workers: int | None = None) -> str:
     """
     base, _, suffix = metric.rpartition("_")
     # Only the metrics that need data are limited to a sample.
-    count = sampled_workers if re.fullmatch("loss|(train|validation|test)_.+", base) else None
+    count = sampled_workers if re.fullmatch(_NEEDS_DATA, base) else None
     if base and suffix == "workers":
-        workers = f"{count} sampled workers" if count else "the workers"
-        return f"mean {metric_name(base)} of {workers}"
+        name = metric_name(base)
+        return f"mean {name} of {count} sampled workers" if count else f"workers' {name}"
     if base and suffix == "worst":
         worst = f"worst of {count} sampled workers" if count else "worst worker"
         return f"{metric_name(base)} of the {worst}"
     if base and suffix == "stored":
         return f"{metric_name(base)} as stored"
     return _NAMES.get(metric, re.sub("^train_", "training_", metric).replace("_", " "))
+
+
+def is_of_workers(metric: str) -> bool:
+    """Return whether a metric summarizes the workers' own values, as ``loss_worst`` does."""
+    return metric.endswith(("_workers", "_worst"))
+
+
+def is_of_model(metric: str) -> bool:
+    """Return whether a metric depends only on the average or global model."""
+    names = f"{_NEEDS_DATA}|squared_gradient_norm|(mean_)?distance_to_.+"
+    return re.fullmatch(names, metric) is not None and not is_of_workers(metric)
 
 
 def is_percentage(metric: str) -> bool:

@@ -10,7 +10,14 @@ import numpy as np
 from numpy.typing import ArrayLike
 from scipy.special import stdtrit
 
-from decentral._internal.metrics import DIRECTIONS, Direction
+from decentral._internal.metrics import (
+    DIRECTIONS,
+    Direction,
+    is_of_model,
+    is_of_workers,
+    require_direction,
+    require_recorded,
+)
 from decentral.errors import Conflict, InvalidInput, check_choice
 
 
@@ -194,7 +201,8 @@ def decay_rate(x: ArrayLike, y: ArrayLike, where: ArrayLike = True) -> np.ndarra
     return np.where(np.isfinite(rate), rate, np.nan)
 
 
-AXES = ("time_s", "samples", "tokens", "epochs", "updates", "gradients", "exchanges", "bytes")
+_WORK = ("samples", "tokens", "epochs", "updates", "gradients")
+AXES = ("time_s", *_WORK, "rounds", "exchanges", "bytes")
 """The quantities, such as time or bytes, in which the cost of reaching a target is reported."""
 
 
@@ -237,7 +245,8 @@ def time_to_target(
         direction: The condition for reaching it, which is ``"below"`` for y <= target or
             ``"above"`` for y >= target.
         rounds: The number of finished rounds at each evaluation, if the metric changes only when a
-            round ends. The crossing is then moved to the end of its round.
+            round ends. ``x`` must then be the cost up to the end of the last of these rounds. The
+            crossing is moved to the end of its round.
 
     Returns:
         One value of ``x`` per seed, shape ``(seeds,)``, or a scalar for a single curve. It is
@@ -290,10 +299,59 @@ def time_to_target(
     return x[crossing - 1] + (x[crossing] - x[crossing - 1]) * share
 
 
-def rounds_of_model(metrics: Mapping[str, np.ndarray], has_global_model: bool) -> np.ndarray | None:
-    """Return a run's counter of rounds if its evaluated model changes only when a round ends."""
-    has_one_model = has_global_model or not np.any(metrics.get("consensus_distance", 1))
-    return metrics.get("rounds") if has_one_model else None
+def cost_to_target(
+    metrics: Mapping[str, np.ndarray],
+    metric: str,
+    target: float,
+    axis: str = "time_s",
+    direction: Direction | None = None,
+) -> np.ndarray:
+    """Return the cost ``(seeds,)`` that :meth:`decentral.Result.time_to_target` describes."""
+    axis, unit = axis_metric(axis)
+    require_recorded("metric", metric, metrics)
+    require_recorded("axis", axis, metrics)
+    direction = require_direction(metric, direction)
+    metric = judged_metric(metrics, metric)
+    if is_final_only(metrics, metric):
+        message = (
+            f"The metric {metric} was recorded only at the end of the run, so the time to a target "
+            "is unknown. Run again with that record.target_metric, or with record.workers = 16."
+        )
+        raise Conflict("target_metric", message)
+    rounds = rounds_of_metric(metrics, metric)
+    costs = metrics[axis] if rounds is None else _at_last_average(metrics, axis)
+    reached = time_to_target(costs / unit, metrics[metric], target, direction, rounds=rounds)
+    return np.atleast_1d(np.ceil(reached.round(9)) if axis == "rounds" else reached)
+
+
+def judged_metric(metrics: Mapping[str, np.ndarray], metric: str) -> str:
+    """Replace a mean over the workers by the metric of the last average, if the run has one."""
+    of_average = metric.removesuffix("_workers")
+    return of_average if {"last_average_s", of_average} <= metrics.keys() else metric
+
+
+def is_final_only(metrics: Mapping[str, ArrayLike], metric: str) -> bool:
+    """Return whether a metric of the workers' own models lacks all evaluations but the last."""
+    earlier = np.asarray(metrics[metric])[..., :-1]
+    return is_of_workers(metric) and earlier.size > 0 and bool(np.isnan(earlier).all())
+
+
+def rounds_of_metric(metrics: Mapping[str, np.ndarray], metric: str) -> np.ndarray | None:
+    """Return a run's counter of rounds if the metric changes only when a round ends."""
+    return metrics["rounds"] if "last_average_s" in metrics and is_of_model(metric) else None
+
+
+def _at_last_average(metrics: Mapping[str, np.ndarray], axis: str) -> np.ndarray:
+    """Return the value that an axis had at the last average before each evaluation."""
+    if axis == "time_s":
+        return metrics["last_average_s"]
+    has_local_steps = (metrics["updates"] > metrics["rounds"]).any()
+    if axis not in _WORK or not has_local_steps:  # Such a counter grows only with an average.
+        return metrics[axis]
+    seeds = zip(metrics["last_average_s"], metrics["time_s"], metrics[axis], strict=True)
+    return np.array(
+        [np.interp(ends_s, [0, *times_s], [0, *counts]) for ends_s, times_s, counts in seeds]
+    )
 
 
 def missing_and_mean(

@@ -50,12 +50,15 @@ COLUMNS = (
     *("test_loss", "test_perplexity", "test_accuracy"),
     *("validation_loss", "validation_perplexity", "validation_accuracy"),
     *("loss", "suboptimality", "distance_to_optimum", "consensus_distance"),
+    *("suboptimality_workers", "loss_workers", "validation_loss_workers", "test_loss_workers"),
+    *("validation_accuracy_workers", "test_accuracy_workers"),
     *("validation_accuracy_worst", "gradients", "exchanges", "messages", "bytes", "samples"),
     *("tokens", "epochs", "updates", "rounds", "time_s"),
 )
 """The metrics that a comparison includes by default."""
 _COUNTS = ("gradients", "exchanges", "messages", "samples", "tokens", "updates", "rounds")
-_QUANTITIES = {"bytes": "bytes", "time_s": "seconds"} | dict.fromkeys(_COUNTS, "count")
+_QUANTITIES = {"bytes": "bytes", "time_s": "seconds", "last_average_s": "seconds"}
+_QUANTITIES |= dict.fromkeys(_COUNTS, "count")
 _OTHER_HEADINGS = {
     "bytes": "sent",
     "target_metric": "target metric",

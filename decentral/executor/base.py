@@ -180,6 +180,11 @@ class RunLayout:
         """The JAX random key of each seed, from which the keys of its workers are derived."""
         return [jax.random.key(seed_run.seed or 0) for seed_run in self.trace.seed_runs]
 
+    @property
+    def tracks_workers(self) -> bool:
+        """Whether every evaluation includes the workers' own models."""
+        return self.setup.record.tracks_workers(self.setup.problems[0])
+
     def among_models(self, members: np.ndarray | None) -> np.ndarray | None:
         """Return the mask ``members`` if workers hold the evaluated models, and otherwise None."""
         return members if self.holders.kind == "worker" else None
@@ -275,13 +280,16 @@ class Executor(abc.ABC):
         """
 
     @abc.abstractmethod
-    def measure(self, elapsed: np.ndarray, members: np.ndarray | None) -> dict[str, np.ndarray]:
+    def measure(
+        self, elapsed: np.ndarray, members: np.ndarray | None, *, is_last: bool = False
+    ) -> dict[str, np.ndarray]:
         """Return the metrics of the current states by name, with one value per seed.
 
         ``elapsed`` is the time since each model's last update. If the algorithm changes its state
         continuously between updates, each model is evaluated as it would be after that time.
         ``members`` is a mask ``(seeds, workers)`` of the workers that count, or None if no
-        worker can fail.
+        worker can fail. ``is_last`` marks the last evaluation of a run, which includes the workers'
+        own models even if the others do not.
         """
 
     def metric_names(self, elapsed: np.ndarray) -> Iterable[str]:

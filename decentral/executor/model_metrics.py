@@ -56,7 +56,7 @@ def alignments(
     recorded_workers = np.asarray(layout.targets.recorded)[seed_index]
     # Workers with private feedback matrices are averaged. Otherwise, the first
     # worker stands for all.
-    if feedback.units != "private" or not len(recorded_workers):
+    if feedback.units != "private" or not layout.tracks_workers or not len(recorded_workers):
         recorded_workers = [0]
     feedback_keys = layout.context.feedback_keys.reshape(layout.n_seeds, -1)[seed_index]
     batch = example_batch(layout.setup.problems[seed_index], AT_ONCE)

@@ -27,9 +27,9 @@ from decentral.experiment.resume import resume
 from decentral.experiment.run import run
 from decentral.experiment.spec import Spec
 from decentral.results import folder as folders
-from decentral.results.common_target import with_target
 from decentral.results.result import Result
 from decentral.results.sweep import status_of
+from decentral.results.target import with_target
 from decentral.results.writer import RunWriter, keeping_warnings, new_manifest
 from decentral.simulation.batch import group_by_kind, kind_of, outcomes, together
 from decentral.simulation.diagnostics.findings import issue

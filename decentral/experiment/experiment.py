@@ -182,7 +182,9 @@ def _check_metrics(experiment: Experiment, setup: Setup) -> None:
         empty_trace = Trace.from_arrays(
             [], [], np.zeros((0, 2), int), n_workers=experiment.n_workers
         )
-        plain_record = Record(evaluate=record.evaluate, gradient_norm=record.gradient_norm)
+        plain_record = Record(
+            evaluate=record.evaluate, gradient_norm=record.gradient_norm, workers=1
+        )
         return Simulation(
             replay_setup(
                 empty_trace, problem, algorithm, environment=environment, record=plain_record

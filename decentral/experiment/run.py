@@ -42,9 +42,9 @@ from decentral.experiment.tuning import trial_setups, tuned
 from decentral.results import folder as folders
 from decentral.results.arithmetic import warn_of_inexact_resumption
 from decentral.results.checkpoint import read_checkpoint
-from decentral.results.common_target import with_target
 from decentral.results.comparison import Comparison, load, titled
 from decentral.results.result import Callback, Place, Result, RunFolder
+from decentral.results.target import with_target
 from decentral.results.writer import RunWriter, keeping_warnings, mark_resumed, new_manifest
 from decentral.simulation.diagnostics.divergence import Diverged
 from decentral.simulation.driver import as_callbacks, run_all, run_interruptibly, run_to_end

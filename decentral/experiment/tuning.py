@@ -24,14 +24,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
-import numpy as np
 
 from decentral._internal import ranks, ties
 from decentral._internal.config.grid import Point, on_edge, points
 from decentral._internal.config.overrides import changed, flat
-from decentral._internal.metrics import Direction, criterion_name
-from decentral.algorithm.base import has_global_model
-from decentral.analysis.statistics import missing_and_mean, rounds_of_model, time_to_target
+from decentral._internal.metrics import Direction, criterion_name, is_of_workers
+from decentral.analysis.statistics import cost_to_target, judged_metric, missing_and_mean
 from decentral.errors import Conflict, GridEdgeWarning, InvalidInput, RunFailed, collected_warnings
 from decentral.executor.batched.executor import BatchedExecutor
 from decentral.executor.batched.schedule import BatchShapes
@@ -110,12 +108,13 @@ def _trial_record(experiment: Experiment) -> Record:
     # Evaluations at given counts of events would count the events of all trials together.
     record = dataclasses.replace(experiment.record, events=None)
     metric = _tune_of(experiment).metric or record.target_metric or ""
-    if not metric.endswith(("_workers", "_worst")):  # Only the average model decides.
-        record = dataclasses.replace(record, workers=0)
+    workers = record.evaluated_workers if is_of_workers(metric) else 0
     # The trials do not report a target, whose metric may be one of the test set.
-    record = dataclasses.replace(record, target=None, target_metric=None, target_direction=None)
+    record = dataclasses.replace(
+        record, target=None, target_metric=None, target_direction=None, workers=workers
+    )
     if _target(experiment) is not None:
-        return record
+        return dataclasses.replace(record, spacing=record.spacing or "log")
     # Only the last evaluation decides.
     return dataclasses.replace(
         record, count=1, spacing="linear", times_s=record.times_s and record.times_s[-1:]
@@ -536,12 +535,9 @@ def _measure(
     A missing value, as after divergence, is None, and so is a mean that would include it.
     """
     metrics = outcome.metrics()
-    per_seed = {"final": metrics[metric][:, -1]}
+    per_seed = {"final": metrics[judged_metric(metrics, metric)][:, -1]}
     if target is not None:
-        rounds = rounds_of_model(metrics, has_global_model(outcome.algorithms[0]))
-        per_seed["time_to_target_s"] = np.atleast_1d(
-            time_to_target(metrics["time_s"], metrics[metric], target, side, rounds=rounds)
-        )
+        per_seed["time_to_target_s"] = cost_to_target(metrics, metric, target, direction=side)
     entry = {
         key: [
             None if diverged or not math.isfinite(value) else value

@@ -56,9 +56,9 @@ from decentral.protocol import (
     StopAtGradients,
 )
 from decentral.results import folder as folders
-from decentral.results.common_target import with_target
 from decentral.results.record import Record
 from decentral.results.result import Result
+from decentral.results.target import with_target
 from decentral.simulation.diagnostics.after_events import no_gradients
 from decentral.simulation.diagnostics.findings import diagnosed
 from decentral.simulation.driver import run_to_end

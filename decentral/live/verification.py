@@ -45,9 +45,9 @@ from decentral.live.saved_arrays import saved_difference
 from decentral.live.start import at_start, states_of
 from decentral.protocol import AllReduce
 from decentral.results import folder as folders
-from decentral.results.common_target import with_target
 from decentral.results.result import Result, RunFolder
 from decentral.results.sweep import is_sweep
+from decentral.results.target import with_target
 from decentral.results.writer import summary_of
 from decentral.simulation.outcome import RunOutcome
 from decentral.simulation.setup import Setup

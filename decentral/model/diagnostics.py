@@ -49,11 +49,10 @@ def slow_evaluation(setup: Setup) -> Iterator[str]:
         if events.counts[op.name]
         for operand in op.operands
     )
-    worker_models = min(
-        record.evaluated_workers(problem), 1 if has_server_model else problem.n_workers
-    )
-    models = 1 + worker_models  # The average model is always evaluated.
-    evaluated_samples = len(setup.seeds) * record.number * models * problem.samples_per_evaluation
+    worker_models = min(record.evaluated_workers, 1 if has_server_model else problem.n_workers)
+    worker_evaluations = record.number if record.tracks_workers(problem) else 1
+    models = record.number + worker_evaluations * worker_models
+    evaluated_samples = len(setup.seeds) * models * problem.samples_per_evaluation
     trained_samples = float(events.gradients_of_workers.sum()) * problem.samples_per_gradient
     # Both costs are counted in forward passes of one sample.
     if not 0 < COST_RATIO * PASSES_PER_GRADIENT * trained_samples <= evaluated_samples:

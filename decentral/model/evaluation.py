@@ -128,7 +128,7 @@ class ModelEvaluator(Evaluator):
             of_mean["squared_gradient_norm"] = evaluator.squared_gradient_norm(
                 models.mean, models.mean_state, device
             )
-        if not len(jax.tree.leaves(models.workers)[0]):
+        if not models.has_workers:
             return of_mean
         splits = problem.evaluated_splits(of_workers=True, with_test=self.with_test)
         of_workers = evaluate(models.workers, models.worker_states, splits, is_stacked=True)

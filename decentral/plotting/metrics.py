@@ -17,7 +17,7 @@ from numpy.typing import ArrayLike
 from decentral._internal.host_memory import rare_collections
 from decentral._internal.metrics import FORMULAS, better_direction, metric_name, require_recorded
 from decentral.analysis.names import proper_name
-from decentral.analysis.statistics import TIME_UNITS, axis_metric, mean_interval
+from decentral.analysis.statistics import TIME_UNITS, axis_metric, is_final_only, mean_interval
 from decentral.errors import Conflict, InvalidInput, check_choice, suggest
 from decentral.plotting.canvas import add_legend, add_note, lower_end, panels_on
 from decentral.plotting.style import STYLE, paper_style, styles, with_marker
@@ -345,7 +345,12 @@ def _seeds_note(results: Results) -> str:
 
 def overview_panels(results: Results, x: str) -> list[tuple[str, list[str]]]:
     """Return the horizontal axis and the one or two metrics of each panel of an overview."""
-    recorded = {metric for metrics in results.values() for metric in metrics}
+    recorded = {
+        metric
+        for metrics in results.values()
+        for metric in metrics
+        if not is_final_only(metrics, metric)
+    }
 
     def first_recorded(*candidates: str) -> list[str]:
         """Return a list of the first recorded candidate, which is empty if there is none."""

@@ -139,7 +139,8 @@ class Problem(abc.ABC):
             in the objective.
         l1: The coefficient of the objective's term ``l1 ||x||_1``. Losses and the optimum include
             it, but gradients do not.
-        evaluated_workers: The number of workers whose own models a run evaluates by default.
+        tracks_workers: Whether the workers' own models are by default part of every evaluation,
+            instead of only the last one.
         notes: Facts about the problem that a run's table shows, such as the predicted column.
         has_default_dtype: Whether nobody chose ``dtype``. A value in a message then has 32 bits,
             even if the arithmetic is in float64.
@@ -175,7 +176,7 @@ class Problem(abc.ABC):
     model_state: str | None = None
     weights: Weighting = "workers"
     l1: float = 0.0
-    evaluated_workers: int = 16
+    tracks_workers: bool = True
     notes: tuple[str, ...] = ()
     has_default_dtype: bool = False
     event_checks: tuple[Callable, ...] = ()

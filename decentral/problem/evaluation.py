@@ -41,6 +41,15 @@ class Models(NamedTuple):
     mean_state: PyTree = None
     worker_states: PyTree = None
 
+    def without_workers(self) -> Models:
+        """Return only the average model."""
+        return self._replace(workers=None, worker_states=None)
+
+    @property
+    def has_workers(self) -> bool:
+        """Whether any worker's own model is to be evaluated."""
+        return any(leaf.size for leaf in jax.tree.leaves(self.workers))
+
 
 class Evaluator(abc.ABC):
     """The computation of losses and scores for the ``problems`` of a run's seeds.
@@ -96,9 +105,8 @@ class ObjectiveEvaluator(Evaluator):
     def of_model(self, seed, params, state, device, *, is_worker):  # noqa: D102
         problem = self.problems[seed]
         evaluate = self._of_worker if is_worker else self._of_mean
-        optimal_value = None if is_worker else problem.optimal_value
         held_out = problem.held_out(with_test=self.with_test)
-        return evaluate(problem.device_shards, held_out, params, optimal_value).as_dict()
+        return evaluate(problem.device_shards, held_out, params, problem.optimal_value).as_dict()
 
 
 def over_seeds(items: Sequence[PyTree], per_seed: bool, dtype: DTypeLike | None = None) -> PyTree:
@@ -160,10 +168,9 @@ def _seeds_program(problem: Any, per_problem: bool, has_norm: bool):
         # product for a linear model. The average model is evaluated separately, because 16 columns
         # fill whole SIMD vectors and 17 cost a third more.
         of_workers = {}
-        if len(jax.tree.leaves(models.workers)[0]):
-            of_workers = jax.vmap(partial(_objective_metrics, problem, False, shards, held_out))(
-                models.workers
-            )
+        if models.has_workers:
+            of_worker = partial(_objective_metrics, problem, False, shards, held_out)
+            of_workers = jax.vmap(of_worker, (0, None))(models.workers, optimal_value)
         of_mean = _objective_metrics(
             problem, has_norm, shards, held_out, models.mean, optimal_value
         )

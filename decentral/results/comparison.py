@@ -38,11 +38,11 @@ from decentral.errors import (
     warn,
 )
 from decentral.results import folder as folders
-from decentral.results.common_target import with_other_target, with_shared_targets
 from decentral.results.result import Result, RunFolder, details_html, plot_options, with_tokens
 from decentral.results.saving import save_results
 from decentral.results.sweep import Sweep, is_sweep
 from decentral.results.table import own_name, renamed, table
+from decentral.results.target import with_other_target
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -225,7 +225,7 @@ class Comparison:
                 show rounded values in readable units. ``"csv"`` and ``"json"`` hold unrounded
                 values. They also have columns such as ``loss_minus_best``, which give each
                 algorithm's mean seed-by-seed difference from the best algorithm.
-            target: Another target than that of the run, such as ``0.85`` for an accuracy of 85%.
+            target: A target, such as ``0.85`` for an accuracy of 85%. It replaces the run's.
                 The times to reach it are read from the recorded curves.
             target_metric: The metric of that target. The default is the run's target metric.
             hours: Whether to add a note with the wall time of the runs, in hours. CSV and
@@ -245,10 +245,9 @@ class Comparison:
         paths = dict.fromkeys(str(result.place.run.path) for result in self if result.place)
         where = self.folder or ", ".join(paths)
         with files.blaming(where, "summary", advice=folders.DAMAGED):
-            if target is None and target_metric is None:
-                results = with_shared_targets(list(self))
-            else:
-                results = with_other_target(list(self), target_metric, target)
+            results = list(self)
+            if target is not None or target_metric is not None:
+                results = [with_other_target(result, target_metric, target) for result in self]
             return table(results, columns, names, format, hours=hours)
 
     @checks_keywords

@@ -9,7 +9,13 @@ from typing import Literal, get_args
 import numpy as np
 
 from decentral._internal.config.kinds import as_tuples
-from decentral._internal.metrics import DIRECTIONS, Direction, require_direction, require_recorded
+from decentral._internal.metrics import (
+    DIRECTIONS,
+    Direction,
+    is_of_workers,
+    require_direction,
+    require_recorded,
+)
 from decentral.cluster.limits import MOST_EVENTS
 from decentral.errors import (
     Conflict,
@@ -26,6 +32,7 @@ from decentral.trace.trace import Trace
 Final = Literal["checkpoint", "model", "none"]
 Spacing = Literal["linear", "log"]
 SPACINGS = get_args(Spacing)
+DEFAULT_WORKERS = 16
 DEFAULT_COUNT = 100
 COSTLY_COUNT = 20
 """The default number of evaluations of a problem that ``has_costly_evaluation``."""
@@ -43,7 +50,8 @@ class Record:
             evaluation is at the end of the run. The default is 100, or 20 for a model whose
             evaluation takes more than a billion FLOPs.
         spacing: ``"linear"`` for evenly spaced times, or ``"log"`` for logarithmically spaced times
-            that start at a thousandth of the run's duration.
+            that start at a thousandth of the run's duration. The default is ``"log"`` if there is a
+            ``target``, which a method may reach early, and otherwise ``"linear"``.
         times_s: Increasing simulated times in seconds at which to record. They replace ``count``
             and ``spacing``.
         events: Increasing event counts at which to record, instead of times. For example,
@@ -58,8 +66,8 @@ class Record:
             processing units or ``executor="sequential"`` still hold all events in memory while
             they are computed.
         target: A value of ``target_metric``. The results report how long each algorithm takes to
-            reach it, and tuning minimizes that time. The default is the most demanding target that
-            all algorithms reach on all seeds, and tuning then optimizes the final value.
+            reach it, and tuning minimizes that time. Without a target, no such time is reported,
+            and tuning optimizes the final value.
         target_metric: The metric that is compared with ``target``. The default is
             ``"suboptimality"`` if the optimum is known, and otherwise the first of ``"test_loss"``,
             ``"validation_loss"`` and ``"loss"`` that is recorded.
@@ -71,9 +79,9 @@ class Record:
             takes the place of the gradient. It requires ``evaluate``.
         workers: The number of randomly chosen workers whose own models are evaluated in addition to
             the average model. This gives metrics such as ``loss_workers`` and ``loss_worst``. Each
-            of these models costs as much to evaluate as the average model. The default is
-            ``problem.evaluated_workers``, which is 0 for your own model and 16 for small
-            built-in problems.
+            of these models costs as much to evaluate as the average model. By default, 16 workers
+            are evaluated. For your own model, that default applies only to the last evaluation,
+            unless ``target_metric`` is a metric of the workers. The earlier values are then NaN.
         final: What to keep at the end of the run. ``"checkpoint"`` keeps the final models and the
             workers' complete states, which are needed to extend the run. ``"model"`` keeps only the
             final models. ``"none"`` writes neither models nor states to the run folder. The default
@@ -96,7 +104,7 @@ class Record:
     """
 
     count: int | None = None
-    spacing: Spacing = "linear"
+    spacing: Spacing | None = None
     times_s: tuple[float, ...] | None = None
     events: tuple[int, ...] | None = None
     evaluate: bool = True
@@ -116,7 +124,7 @@ class Record:
             check_integer("record.workers", self.workers, 0)
         if self.final is not None:
             check_choice("record.final", self.final, get_args(Final))
-        if self.spacing not in SPACINGS:
+        if self.spacing not in (None, *SPACINGS):
             raise InvalidInput(
                 "record.spacing",
                 self.spacing,
@@ -125,6 +133,12 @@ class Record:
             )
         if self.target_direction is not None:
             check_choice("record.target_direction", self.target_direction, DIRECTIONS)
+        if self.target is not None and not self.evaluate and self.target_metric is None:
+            message = (
+                "The target refers to a loss, but record.evaluate is false. Set it to true, or "
+                "name a distance as record.target_metric."
+            )
+            raise Conflict("record.target", message, self.target)
         if self.gradient_norm and not self.evaluate:
             message = (
                 "The gradient norm is computed together with the loss, but record.evaluate is "
@@ -157,16 +171,24 @@ class Record:
         is_costly = self.count is None and self.evaluate and problem.has_costly_evaluation
         return replace(self, count=COSTLY_COUNT) if is_costly else self
 
-    def evaluated_workers(self, problem: Problem) -> int:
-        """Return the maximum number of workers whose own models are evaluated.
+    @property
+    def is_logarithmic(self) -> bool:
+        """Whether the times of the evaluations are spaced logarithmically."""
+        return self.target is not None if self.spacing is None else self.spacing == "log"
 
-        The number is ``Record.workers`` if that option is set. The default
-        is ``problem.evaluated_workers``.
+    @property
+    def evaluated_workers(self) -> int:
+        """The maximum number of workers whose own models are evaluated."""
+        return DEFAULT_WORKERS if self.workers is None else self.workers
+
+    def tracks_workers(self, problem: Problem) -> bool:
+        """Return whether the workers' own models are part of every evaluation, not only the last.
 
         Args:
             problem: The problem of the run.
         """
-        return problem.evaluated_workers if self.workers is None else self.workers
+        is_requested = self.workers is not None or is_of_workers(self.target_metric or "")
+        return is_requested or problem.tracks_workers
 
     def check_target(self, recorded: Iterable[str]) -> None:
         """Check that the option ``target_metric`` can be used to measure the time to a target.
@@ -269,10 +291,10 @@ class Record:
                 )
                 raise Conflict("record.times_s", message, list(self.times_s))
             return Marks(np.broadcast_to(times_s, (len(horizons_s), len(times_s))), times_s, "time")
-        if self.spacing == "linear":
-            run_fractions = np.linspace(0.0, 1.0, self._intervals + 1)
-        else:
+        if self.is_logarithmic:
             run_fractions = np.concatenate([[0.0], np.geomspace(1e-3, 1.0, self._intervals)])
+        else:
+            run_fractions = np.linspace(0.0, 1.0, self._intervals + 1)
         # With a count of 1, geomspace returns only its start, but the last evaluation
         # must be at the end.
         run_fractions[-1] = 1.0

@@ -19,14 +19,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypedDict
 import numpy as np
 
 from decentral._internal import files, lazy_names
-from decentral._internal.metrics import Direction, require_direction, require_recorded
+from decentral._internal.metrics import Direction, require_recorded
 from decentral.analysis.html import element, facts, folded
 from decentral.analysis.statistics import (
-    axis_metric,
+    cost_to_target,
     final_metrics,
     mean_interval,
-    rounds_of_model,
-    time_to_target,
 )
 from decentral.analysis.tables import comparison_table, format_value
 from decentral.errors import InvalidInput, MissingExtra, NotHeld, checks_keywords, missing_attribute
@@ -244,11 +242,13 @@ class Result:
             - ``stopped``, which is present if the run was stopped or interrupted. The trace, and
               the entries that are derived from it, still describe the whole planned run.
             - ``timeline``, statistics of utilization and staleness.
-            - ``to_target``, the time and cost to reach the target value of a metric.
+            - ``to_target``, the time and cost to reach the target, if one was given.
+            - ``target_metric`` and ``target_direction``, if they were given.
             - ``trace_hash``, the hash of each seed's events.
             - ``tuned``, the hyperparameter values that tuning chose, and ``auto_tuned`` if the
               search was automatic.
-            - ``global_model``, if the metrics are those of the last average of all workers.
+            - ``global_model``, if the metrics are those of a model that the workers share, such as
+              their last average or a server's model.
             - ``sampled_workers``, the number of workers behind metrics such as ``loss_worst``, if
               they are only a random sample of all workers.
         wall_s: The wall time in seconds of each phase of the simulation. The keys are ``timeline``
@@ -661,7 +661,9 @@ class Result:
         """Return the time, or another cost, that each seed needs to reach a target value.
 
         The cost is interpolated between the last evaluation that misses the target and the first
-        one that reaches it.
+        one that reaches it. The global model of a synchronous method changes only when a round
+        ends, so that model reaches a target at the end of a round. A method with a global model is
+        judged by that model even for a metric of the workers, such as ``loss_workers``.
 
         Args:
             metric: A key of :attr:`metrics`.
@@ -693,16 +695,7 @@ class Result:
             >>> result.time_to_target("suboptimality", 1e-30, axis="bytes")
             array([inf, inf])
         """
-        axis, unit = axis_metric(axis)
-        require_recorded("metric", metric, self.metrics)
-        require_recorded("axis", axis, self.metrics)
-        side = require_direction(metric, direction)
-        rounds = rounds_of_model(self.metrics, "global_model" in self.info)
-        return np.atleast_1d(
-            time_to_target(
-                self.metrics[axis] / unit, self.metrics[metric], target, side, rounds=rounds
-            )
-        )
+        return cost_to_target(self.metrics, metric, target, axis, direction)
 
     def summary(self) -> dict[str, Any]:
         """Return a summary of the run as a dictionary that can be written as JSON.
@@ -850,7 +843,7 @@ def plot_options(results: Iterable[Result]) -> PlotOptions:
     sampled_workers = None
     for result in results:
         entry = result.info.get("to_target") or {}
-        if entry.get("is_given"):
+        if entry:
             targets[entry["metric"]] = entry["target"]
         sampled_workers = sampled_workers or result.info.get("sampled_workers")
     return PlotOptions(targets=targets, sampled_workers=sampled_workers)

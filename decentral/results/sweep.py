@@ -228,7 +228,7 @@ class Sweep:
 
         The runs are ranked by the first of these metrics that all of them have:
 
-        1. The time to reach the target, if the experiment sets ``record.target``.
+        1. The time to reach the target, if the experiment has one.
         2. The final suboptimality.
         3. The final validation loss.
         4. The final loss.
@@ -278,8 +278,7 @@ def _candidates(run: SweepRun) -> Iterator[_Candidate]:
         if entry.get("diverged_seeds"):  # It may have reached the target before it diverged.
             continue
         means = {metric: final["mean"] for metric, final in entry["final"].items()}
-        # Without record.target, each run chooses its own target, so the times are not comparable.
-        if entry.get("to_target") and "target" in run.tables.get("record", {}):
+        if entry.get("to_target"):
             means["time_s_to_target"] = entry["to_target"]["time_s"]["mean"]
         yield _Candidate(run, name, means)
 

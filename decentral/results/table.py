@@ -35,7 +35,13 @@ from decentral._internal.metrics import (
 )
 from decentral._internal.units import format_number
 from decentral.analysis.names import proper_name
-from decentral.analysis.statistics import AXES, final_metrics, paired
+from decentral.analysis.statistics import (
+    AXES,
+    final_metrics,
+    judged_metric,
+    paired,
+    rounds_of_metric,
+)
 from decentral.analysis.tables import (
     COLUMNS,
     Column,
@@ -46,7 +52,7 @@ from decentral.analysis.tables import (
     text_width,
     wrapped,
 )
-from decentral.errors import InvalidInput, printable, suggest
+from decentral.errors import Conflict, InvalidInput, printable, suggest
 from decentral.results.folder import SAVED
 from decentral.results.result import Result
 
@@ -54,7 +60,6 @@ MAX_COLUMNS = 6
 """The default number of columns of a printed table, including that of the names."""
 PREFERRED = (
     "time_s",
-    "time_s_to_target",
     "goodput",
     "validation_accuracy",
     "bytes",
@@ -89,8 +94,6 @@ DEVICE_DETAILS = {
     "kwh": Column("kWh"),
 }
 """The further columns of such a run."""
-LOST_SHARE = 0.1
-"""The share of its progress that a run must give up for the default target to count as lost."""
 UNEQUAL_TRAFFIC = 2.0
 """The ratio between the bytes that two gossip methods sent above which a note mentions it."""
 TUNED = "tuned_"
@@ -228,6 +231,12 @@ def _check_request(
     """Reject unknown columns, and new names for anything that the table does not have."""
     keys = set(column_keys.values())
     unknown = [column for column in columns if column not in column_keys]
+    if any(column.endswith("_to_target") for column in unknown) and "target" not in keys:
+        message = (
+            "These results have no target. Give one, as in table(target=0.1) or "
+            "decentral compare DIR --target 0.1."
+        )
+        raise Conflict("columns", message)
     if unknown:
         raise InvalidInput(
             "columns", ", ".join(unknown), "columns of this table", suggest(unknown[0], keys)
@@ -408,13 +417,23 @@ def _sweep_cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell]]:
 
 def _metric_cells(result: Result) -> Iterator[tuple[str, Cell]]:
     final = final_metrics(result.metrics)
+    sampled_workers = result.info.get("sampled_workers")
     for metric in dict.fromkeys([*COLUMNS, *final]):
-        if metric in final:
-            per_seed = result.metrics[metric][:, -1]
-            side = better_direction(metric) or ""
-            column = column_of(metric, sampled_workers=result.info.get("sampled_workers"))
-            cell = Cell(column, final[metric], per_seed, side, on_request=metric not in COLUMNS)
-            yield metric, cell
+        if metric not in final:
+            continue
+        judged = judged_metric(result.metrics, metric)
+        column = column_of(metric, sampled_workers=_sample_in_heading(result, metric))
+        per_seed = result.metrics[judged][:, -1]
+        side = better_direction(metric) or ""
+        cell = Cell(column, final[judged], per_seed, side, on_request=metric not in COLUMNS)
+        if sampled_workers and judged.endswith("_workers"):
+            cell = cell._replace(note=f"a sample of {sampled_workers} workers was evaluated")
+        yield metric, cell
+
+
+def _sample_in_heading(result: Result, metric: str) -> int | None:
+    """Return the number of sampled workers, unless global models share the metric's column."""
+    return None if metric.endswith("_workers") else result.info.get("sampled_workers")
 
 
 def _target_cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell]]:
@@ -429,15 +448,17 @@ def _target_cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell]]:
     level = target["target"]
     metric_direction = require_direction(metric, target.get("direction"))
     sign = 1 if metric_direction == "below" else -1
-    excess = sign * (result.metrics[metric] - level)
+    judged = judged_metric(result.metrics, metric)
+    excess = sign * (result.metrics[judged] - level)
     first_evaluation = min(int((result.metrics["time_s"][0] == 0).sum()), excess.shape[1] - 1)
     is_early = excess[:, first_evaluation] < 0
-    # The default target is some seed's best value, around which that seed may then fluctuate.
-    tolerance = 0.0 if target.get("is_given") else LOST_SHARE * np.abs(excess[:, 0])
-    is_lost = (excess <= 0).any(axis=1) & ~(excess[:, -1] <= tolerance)
+    rounds = rounds_of_metric(result.metrics, judged)
+    if rounds is not None:  # The time of a single round before that evaluation is known.
+        is_early &= (rounds[:, first_evaluation] != 1) | (excess[:, 0] < 0)
+    is_lost = (excess <= 0).any(axis=1) & ~(excess[:, -1] <= 0)
     notes = []
     if is_early.any():
-        notes.append("the target was passed before the first evaluation (raise record.count)")
+        notes.append("the target was passed before the first evaluation (see record.times_s)")
     if is_lost.any():
         notes.append(f"the target was lost again in {is_lost.sum()} of {len(is_lost)} seeds")
     note = "; ".join(notes)
@@ -469,7 +490,7 @@ def _target_heading(result: Result, metric: str, level: float) -> str:
     usual = "test_accuracy" if "test_accuracy" in result.metrics else "validation_accuracy"
     if metric == usual:
         return target_name(metric, level, "accuracy")
-    return target_name(metric, level, metric_name(metric, result.info.get("sampled_workers")))
+    return target_name(metric, level, metric_name(metric, _sample_in_heading(result, metric)))
 
 
 def _performance_cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell]]:
@@ -549,6 +570,7 @@ def _default_columns(rows: Sequence[Row]) -> list[str]:
     # rows differ in it.
     step_size_columns = ["steps"] if differs["steps"] else []
     target_metrics = {cell.value for cell in cells_by_column.get("target_metric", [])}
+    target_metrics = target_metrics or {row.result.info.get("target_metric", "") for row in rows}
     # The main metric is the target metric if there is only one, or else the first
     # useful default metric.
     main_candidates = [*target_metrics, *REPORTED] if len(target_metrics) == 1 else REPORTED
@@ -559,9 +581,14 @@ def _default_columns(rows: Sequence[Row]) -> list[str]:
         return on_test_set if useful(on_test_set) else name
 
     required = [reported(name) for name in main_candidates if useful(name)][:1]
-    # A target that the user gave is shown even if no method has reached it.
-    has_given_target = any(row.result.info.get("to_target", {}).get("is_given") for row in rows)
-    if has_given_target and useful("time_s_to_target"):
+    if not all("global_model" in row.result.info for row in rows):
+        # The mean model can be far better than the models that the workers have.
+        names = [name.removesuffix("_workers") for name in (*required, *REPORTED)]
+        judged = next((name for name in names if f"{name}_workers" in cells_by_column), None)
+        if judged is not None:
+            required = list(dict.fromkeys([*required, judged, f"{judged}_workers"]))
+    # A target is shown even if no method has reached it.
+    if useful("time_s_to_target"):
         required.append("time_s_to_target")
     if not any(name.startswith("test_") for name in required):
         required += [name for name in ("test_accuracy", "test_loss") if useful(name)][:1]

@@ -14,8 +14,8 @@ from decentral._internal import ranks
 from decentral._internal.progress import bar, log_progress
 from decentral.errors import Interrupted, InvalidInput, StopRun, collected_warnings
 from decentral.problem.model_state import TrainingState
-from decentral.results.common_target import with_target
 from decentral.results.result import Callback, Evaluation, Result, without_large_state
+from decentral.results.target import with_target
 from decentral.simulation.diagnostics.divergence import Diverged, remedy
 from decentral.simulation.diagnostics.findings import issue
 from decentral.simulation.outcome import RunOutcome
@@ -28,7 +28,7 @@ def run_all(
     run: Callable[[Simulation], Result],
     store: Callable[[Result], Result] | None = None,
 ) -> list[Result]:
-    """Finish simulations one after another with ``run``, and return results that share one target.
+    """Finish simulations one after another with ``run``, and return their results.
 
     ``store`` writes a result to a run folder, and returns what remains in memory.
     """
@@ -43,7 +43,6 @@ def run_all(
         if store is not None or record.final != "checkpoint":
             result = without_large_state(result)
         results.append(result)
-    # The times to the target come last, because the default target depends on all results.
     return with_target(results, results[0].session.setup.record)
 
 
@@ -131,6 +130,8 @@ def run_to_end(
                     f"{simulation.name}: {simulation.reached_s:.1f} of {total_s:.1f} s simulated"
                 )
             after_step()
+    if is_stopped:
+        simulation.stop_early()
     issue(outcome.warnings)
     return outcome.result()
 

@@ -84,7 +84,7 @@ class ExtendedRecord(Record):
         ends = np.array([previous_s, earlier[-1], horizon_s])
         evenly_spaced = np.linspace
         # Logarithmically spaced times have equal intervals between their logarithms.
-        if self.spacing == "log" and previous_s > 0:
+        if self.is_logarithmic and previous_s > 0:
             ends = np.log(ends)
             evenly_spaced = np.geomspace
         last_interval, remaining = np.diff(ends)

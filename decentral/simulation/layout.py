@@ -238,7 +238,7 @@ def _targets(setup: Setup, trace: Trace, holders: Holders) -> Targets:
     unequal_rates = (
         relative_rates(trace, holders.per_seed) if cluster is not None and cluster.unequal else None
     )
-    workers = setup.record.evaluated_workers(setup.problems[0])
+    workers = setup.record.evaluated_workers
     return targets_of(
         setup.problems, trace, has_several(setup.problems), holders.per_seed, workers, unequal_rates
     )

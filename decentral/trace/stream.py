@@ -110,6 +110,7 @@ class Stream:
         events: The number of events before each evaluation point, shape ``(evaluation points,)``.
         totals: The numbers of events, gradients and messages between evaluation points, as
             :func:`count_events` returns them.
+        last_collective_s: The result of :func:`last_collective_s` for the whole trace.
         slots: For each type of gradient or message, the number of storage positions that are needed
             to hold them in transit.
         group_entries: For each type of all-reduce or mixing step, the largest number of weighted
@@ -139,6 +140,7 @@ class Stream:
         self._length = 0
         self.totals: dict[str, np.ndarray] = {}
         self.events = np.zeros(len(points.values), np.int64)
+        self.last_collective_s = np.zeros((len(seed_runs), len(points.values) + 1))
         # The first sum broadcasts it to all workers.
         self.gradients_of_workers = np.zeros(1, np.int64)
         self.pair_counts = PairCounts()
@@ -198,6 +200,8 @@ class Stream:
         segment = np.searchsorted(events_before, np.arange(len(piece)), side="right")
         counts = count_events(piece, segment, len(events_before) + 1, self._samples)
         self.totals = {name: self.totals.get(name, 0) + values for name, values in counts.items()}
+        latest_s = last_collective_s(piece, segment, len(events_before) + 1)
+        self.last_collective_s = np.maximum(self.last_collective_s, latest_s)
         self.events += events_before
         self.gradients_of_workers = self.gradients_of_workers + piece.gradients_of_workers
         self.pair_counts.add(piece)
@@ -410,6 +414,14 @@ def count_events(
         "samples": summed(seed_index, n_seeds, applied_samples),
         "sent_samples": summed(seed_index, n_seeds, sent_samples),
     }
+
+
+def last_collective_s(trace: Trace, segment: np.ndarray, segments: int) -> np.ndarray:
+    """Return the time ``(seeds, segments)`` of the last group op up to each segment's end, or 0."""
+    events = np.flatnonzero(np.array([op.is_group for op in trace.ops])[trace.op])
+    times_s = np.zeros((len(trace.seed_runs), segments))
+    np.maximum.at(times_s, (trace.seed_of_event[events], segment[events]), trace.time_s[events])
+    return np.maximum.accumulate(times_s, axis=1)
 
 
 def group_entries(trace: Trace) -> dict[str, int]:

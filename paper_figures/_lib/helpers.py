@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from decentral.analysis.names import proper_name
-from decentral.analysis.statistics import mean_interval, time_to_target
+from decentral.analysis.statistics import cost_to_target, mean_interval
 from decentral.cluster import Cluster
 from decentral.plotting.canvas import curve
 from decentral.plotting.metrics import AXES
@@ -243,7 +243,8 @@ def to_target(run: Run, algorithm: str, axis: str, target: float = 1e-6) -> np.n
 
     The result has shape ``(seeds,)`` and is infinite for seeds that never reach the target.
     """
-    return np.asarray(time_to_target(run.metric(algorithm, axis), relative(run, algorithm), target))
+    metrics = {**run.metrics[algorithm], "distance_to_optimum": relative(run, algorithm)}
+    return cost_to_target(metrics, "distance_to_optimum", target, axis)
 
 
 def edge_of_tuning(run: Run, *algorithms: str) -> str:

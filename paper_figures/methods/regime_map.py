@@ -13,7 +13,7 @@ from numpy.typing import ArrayLike
 
 from decentral import load_cluster
 from decentral.analysis.names import proper_name
-from decentral.analysis.statistics import Paired, in_pairs, missing_and_mean, paired, time_to_target
+from decentral.analysis.statistics import Paired, cost_to_target, in_pairs, missing_and_mean, paired
 from decentral.cluster import read_cluster
 from decentral.cluster.transport import LinkTable
 from decentral.plotting.canvas import canvas
@@ -96,7 +96,7 @@ def times(run, name: str) -> np.ndarray:
     """Return the simulated seconds to the target loss, shape ``(seeds,)``, or inf for a seed
     that never reaches it.
     """
-    return time_to_target(run.metric(name, "time_s"), run.metric(name, "loss"), TARGET)
+    return cost_to_target(run.metrics[name], "loss", TARGET)
 
 
 def ranking(run, names) -> list[str]:

@@ -7,7 +7,7 @@ method reaches the target.
 
 import numpy as np
 
-from decentral.analysis.statistics import paired, time_to_target
+from decentral.analysis.statistics import cost_to_target, paired
 from decentral.plotting.canvas import canvas, curve
 from decentral.plotting.style import styles
 from paper_figures._lib.claims import Claims, near
@@ -67,9 +67,7 @@ def seconds_to_target(run, name: str) -> np.ndarray:
     """Return the simulated seconds until the error first reaches the target, shape ``(seeds,)``,
     or inf if it never does.
     """
-    return np.asarray(
-        time_to_target(run.metric(name, "time_s"), run.metric(name, ERROR), target(run))
-    )
+    return cost_to_target(run.metrics[name], ERROR, target(run))
 
 
 def draw(runs):

@@ -304,15 +304,21 @@ class BatchedExecutor(Executor):
         of_states, models = self._recorder(banks, elapsed, context, targets)
         if models is None:
             return of_states.traced()
+        if not self.layout.tracks_workers:
+            models = models.without_workers()
         return of_states.traced() | self.layout.evaluator.of_seeds(
             models, context.shards, is_traced=True
         )
 
-    def measure(self, elapsed: np.ndarray, members: np.ndarray | None) -> dict[str, np.ndarray]:  # noqa: D102
+    def measure(  # noqa: D102
+        self, elapsed: np.ndarray, members: np.ndarray | None, *, is_last: bool = False
+    ) -> dict[str, np.ndarray]:
         layout = self.layout
         targets = layout.targets.among(layout.among_models(members))
         targets = targets._replace(state_members=layout.among_model_states(members))
         of_states, models = self._recorder(self.banks, elapsed, self.context, targets)
+        if models is not None and not (is_last or layout.tracks_workers):
+            models = models.without_workers()
         # The losses are started before the host waits for the other metrics.
         losses = {} if models is None else layout.evaluator.of_seeds(models, self.context.shards)
         metrics = of_states.as_dict() | losses

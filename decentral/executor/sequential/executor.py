@@ -116,8 +116,10 @@ class SequentialExecutor(Executor):
     def last_write_s(self, record: int | None) -> np.ndarray:  # noqa: D102
         return self.interpreter.clock.last_write_s
 
-    def measure(self, elapsed: np.ndarray, members: np.ndarray | None) -> dict[str, np.ndarray]:  # noqa: D102
-        return Measurement(self._reader, elapsed, members).metrics()
+    def measure(  # noqa: D102
+        self, elapsed: np.ndarray, members: np.ndarray | None, *, is_last: bool = False
+    ) -> dict[str, np.ndarray]:
+        return Measurement(self._reader, elapsed, members, is_last=is_last).metrics()
 
     def states(self, select: Callable[[Any], Any] = whole_state, bank: str | None = None) -> Any:  # noqa: D102
         views = (

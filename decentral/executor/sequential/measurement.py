@@ -53,7 +53,12 @@ class Measurement:
     """One evaluation of the metrics, with the arguments of ``Executor.measure``."""
 
     def __init__(
-        self, reader: StateReader, elapsed: np.ndarray, members: np.ndarray | None
+        self,
+        reader: StateReader,
+        elapsed: np.ndarray,
+        members: np.ndarray | None,
+        *,
+        is_last: bool = False,
     ) -> None:
         self._reader = reader
         self._layout = reader.layout
@@ -62,6 +67,8 @@ class Measurement:
         self._members = members
         self._targets = self._layout.targets.among(self._layout.among_models(members))
         self._recorded = np.asarray(self._targets.recorded)
+        if not (is_last or self._layout.tracks_workers):
+            self._recorded = self._recorded[:, :0]
         # A rank evaluates on one device, which is the only one that needs the samples.
         self._device = self._store.local_devices[0]
 

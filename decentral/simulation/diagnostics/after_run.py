@@ -67,6 +67,8 @@ class Ending:
         points = [run.unrecorded.get("initial"), *run.recorded, run.unrecorded.get("final")]
         points = [metrics for metrics in points if metrics]
         names = [*error_metrics(points[0]), "consensus_distance"]
+        if "loss_workers" in names and not run.layout.tracks_workers:
+            names.remove("loss_workers")
         return {
             name: np.stack([point[name][self.seeds] for point in points], axis=1) for name in names
         }
