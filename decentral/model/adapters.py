@@ -68,9 +68,10 @@ def from_loss(
             evaluation mode. It returns the mean loss, or a dictionary of mean metrics that includes
             ``"loss"``. If it is omitted, the function ``loss`` is used, and no perplexity is
             reported. The perplexity follows from the metric ``"log_perplexity"``, or else
-            from ``"loss"``.
+            from ``"loss"``. Without ``state`` and ``frozen``, ``evaluate(params, batch)`` suffices.
         dtype: The type of the stored parameters, ``"float32"`` or ``"float64"``. The default is
-            that of ``params``, but at least float32.
+            that of ``params``, but at least float32. Messages count 32 bits per value unless you
+            set this argument.
         compute_dtype: The precision of the forward and backward passes. With ``"bfloat16"``, the
             parameters and the floating-point data are cast to bfloat16 before ``loss`` is called.
             The stored parameters, the optimizer and the non-trainable state still use ``dtype``. If

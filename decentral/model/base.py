@@ -50,6 +50,7 @@ class Model(abc.ABC):
         unused_parameters: For a PyTorch module, the names of the parameters that some backward pass
             has not reached.
         config: The contents of the model's Hugging Face ``config.json``, if it has one.
+        has_default_dtype: Whether the dtype follows from the parameters instead of an argument.
         declares_stages: Whether the user has listed the model's stages, which are then checked when
             a problem is created.
         roles: A pytree with each parameter tensor's role in the maximal update
@@ -57,6 +58,7 @@ class Model(abc.ABC):
     """
 
     dtype: np.dtype
+    has_default_dtype: bool = True
     is_traceable: ClassVar[bool] = False
     frozen_parameters: int = 0
     draws_initial_params: bool = False

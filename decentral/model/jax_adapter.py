@@ -78,8 +78,9 @@ class JaxModel(Model):
         self.evaluates_objective = evaluates_objective
         self._has_weighted_loss = False  # Tracing the loss shows whether it returns a WeightedMean.
         if state is None and frozen is None:
-            # Such a model may use the short signature loss(params, batch).
+            # Such a model may use the short signature (params, batch).
             loss = _with_state_and_key(loss)
+            evaluate = None if evaluate is None else _with_state(evaluate)
         _check_signature("loss", loss, ("params", "state", "batch", "key"), frozen)
         if evaluate is not None:
             _check_signature("evaluate", evaluate, ("params", "state", "batch"), frozen)
@@ -114,6 +115,7 @@ class JaxModel(Model):
         master_dtype = (
             jax.dtypes.canonicalize_dtype(widest_dtype) if widest_dtype.itemsize > 2 else np.float32
         )
+        self.has_default_dtype = dtype is None
         self.dtype = check_dtype(dtype or master_dtype)
         self.compute_dtype = check_compute_dtype(compute_dtype)
         self._params = None if self._draw else _cast(arrays_or_shapes, self.dtype)
@@ -565,21 +567,31 @@ def _program_digest(programs: Sequence[ClosedJaxpr], values: PyTree) -> str:
     return hashlib.sha256(text.encode()).hexdigest()
 
 
+def _takes_two_arguments(function: Callable) -> bool:
+    try:
+        parameters = inspect.signature(function).parameters.values()
+    except (TypeError, ValueError):
+        return False
+    kinds = [parameter.kind for parameter in parameters]
+    return kinds == [inspect.Parameter.POSITIONAL_OR_KEYWORD] * 2
+
+
 def _with_state_and_key(loss: Callable) -> Callable:
     """Give a ``loss(params, batch)`` the full signature, and return any other value unchanged."""
-    try:
-        parameters = inspect.signature(loss).parameters.values()
-    except (TypeError, ValueError):
-        return loss
-    if [parameter.kind for parameter in parameters] != [
-        inspect.Parameter.POSITIONAL_OR_KEYWORD
-    ] * 2:
-        return loss
 
     def stateless_loss(params, state, batch, key):
         return loss(params, batch), state
 
-    return stateless_loss
+    return stateless_loss if _takes_two_arguments(loss) else loss
+
+
+def _with_state(evaluate: Callable) -> Callable:
+    """Give an ``evaluate(params, batch)`` the argument ``state``, and change no other value."""
+
+    def stateless_evaluate(params, state, batch):
+        return evaluate(params, batch)
+
+    return stateless_evaluate if _takes_two_arguments(evaluate) else evaluate
 
 
 def _check_signature(name: str, function: Any, arguments: tuple[str, ...], frozen: PyTree) -> None:

@@ -86,6 +86,23 @@ def is_record(value: Any) -> bool:
     return isinstance(value, Mapping | tuple)
 
 
+def check_single_set(name: str, data: list, batch: PyTree) -> None:
+    """Reject a list whose entries are data sets, or have as many axes as a ``batch`` of samples."""
+
+    def is_column(node: Any) -> bool:
+        return isinstance(node, list) and not is_record(node)
+
+    def ranks(tree: PyTree) -> list[int]:
+        return [len(leading_shape(leaf) or ()) for leaf in jax.tree.leaves(tree, is_column)]
+
+    if data and (is_a(data[0], "Dataset") or ranks(data[0]) == ranks(batch)):
+        message = (
+            f"This is a list of {len(data)} data sets, but all workers share one {name} set. Join "
+            "the sets, for example with numpy.concatenate or torch.utils.data.ConcatDataset."
+        )
+        raise Conflict(name, message)
+
+
 def is_list_of_workers(data: Any) -> bool:
     """Return whether ``data`` is a list with one data set per worker."""
     # Arrays of one rank but unequal shapes are more likely to be workers whose features disagree,

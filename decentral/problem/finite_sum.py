@@ -35,7 +35,7 @@ from decentral.problem.base import (
     take,
 )
 from decentral.problem.checks import check_dtype
-from decentral.problem.conversion import as_columns
+from decentral.problem.conversion import as_columns, check_single_set
 from decentral.problem.optimum import LARGEST, Minimizer, Minimum
 from decentral.problem.roles import check_roles
 from decentral.problem.sampling import SAMPLINGS, Sampling, batch_indices
@@ -617,6 +617,8 @@ def data_fields(
     def held_out(name: str, samples: PyTree) -> PyTree:
         if samples is None:
             return None
+        if isinstance(samples, list):
+            check_single_set(name, samples, jax.tree.map(lambda leaf: leaf[0], shards["samples"]))
         return jax.tree.map(jnp.asarray, check_samples(name, as_columns(name, samples), dtype, 1))
 
     if batch_size is not None:

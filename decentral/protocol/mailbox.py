@@ -89,7 +89,7 @@ class Mailbox(NodeProtocol):
     sender. No message is sent across a partition.
 
     Args:
-        messages_per_gradient: The mean number of messages after each gradient, above 0. Fractions
+        messages_per_gradient: The mean number of messages after each gradient, or 0. Fractions
             accumulate, so 0.5 sends one message after every second gradient.
         peer: ``"random"`` draws an out-neighbor for each message. ``"cyclic"`` takes the
             out-neighbors in turn.
@@ -112,7 +112,7 @@ class Mailbox(NodeProtocol):
 
     def __post_init__(self) -> None:
         name = "protocol.messages_per_gradient"
-        check_number(name, self.messages_per_gradient, 0, math.inf, above=True)
+        check_number(name, self.messages_per_gradient, 0, math.inf)
         if self.peer not in PEERS:
             raise InvalidInput(
                 "protocol.peer",
@@ -172,11 +172,19 @@ class Mailbox(NodeProtocol):
                 self.messages_per_gradient / 2 * (1 + self.replies(requirements))
             )
             topology = topology.with_edge_rates(rates).with_total_rate(
-                exchanges_per_gradient * topology.n
+                (exchanges_per_gradient or 1.0) * topology.n
             )
         elif self.replies(requirements):
             _check_links_back(topology)
-        return Environment(topology, rate, 1 / rate, requirements, cluster, costs)
+        return Environment(
+            topology,
+            rate,
+            1 / rate,
+            requirements,
+            cluster,
+            costs,
+            trains_alone=not self.messages_per_gradient,
+        )
 
     def message_rate(self, environment: Environment) -> float:
         """Return the number of messages and replies that a worker sends per gradient."""

@@ -79,7 +79,7 @@ class Poisson(NodeProtocol):
             workers, the total rate of all edges is ``n / 2`` times this number. It is divided among
             the edges in proportion to the topology's edge rates. By default the algorithm chooses:
             gossip and A2CiD2 use 1, and DADAO uses the total rate that its theory
-            requires (``Environment.dadao_rate``).
+            requires (``Environment.dadao_rate``). With 0, every worker trains alone.
         schedule: The name of a sequence of graphs (a key of ``SCHEDULES``, such as
             ``"random_geometric"`` for DADAO's experiments), which makes the topology time-varying.
             The graphs are used in turn, each with uniform edge rates and the same total rate. Step
@@ -138,7 +138,7 @@ class Poisson(NodeProtocol):
         _check_rate("protocol.gradients_per_s", self.gradients_per_s, allow_zero=True)
         if self.exchanges_per_time_unit is not None:
             _check_rate(
-                "protocol.exchanges_per_time_unit", self.exchanges_per_time_unit, allow_zero=False
+                "protocol.exchanges_per_time_unit", self.exchanges_per_time_unit, allow_zero=True
             )
         if self.switch_s is not None:
             _check_rate("protocol.switch_s", self.switch_s, allow_zero=False)
@@ -174,7 +174,9 @@ class Poisson(NodeProtocol):
 
     def exchange_rate(self, requirements: Requirements) -> float:
         """Return ``exchanges_per_time_unit``, or else the rate that the algorithm requires."""
-        return self.exchanges_per_time_unit or requirements.exchanges_per_time_unit
+        if self.exchanges_per_time_unit is None:
+            return requirements.exchanges_per_time_unit
+        return self.exchanges_per_time_unit
 
     def environment(
         self,
@@ -209,7 +211,8 @@ class Poisson(NodeProtocol):
                 "Mailbox() or Rounds().",
                 got=topology.name,
             )
-        total_rate = self.exchange_rate(requirements) * topology.n / 2
+        rate = self.exchange_rate(requirements)
+        total_rate = (rate or requirements.exchanges_per_time_unit) * topology.n / 2
         gradients_per_s = float(self.gradients_per_s)
         unit_s = 1.0
         if cluster is not None:
@@ -225,7 +228,7 @@ class Poisson(NodeProtocol):
             graphs = [graph.with_total_rate(total_rate) for graph in schedule.topologies()]
             worst = max(graph.chi_1 for graph in graphs), max(graph.chi_2 for graph in graphs)
         topology = requested = topology.with_total_rate(total_rate)
-        if cluster is not None and cluster.links != Links() and costs.message_bytes:
+        if rate and cluster is not None and cluster.links != Links() and costs.message_bytes:
             topology = self._within_capacity(topology, costs.message_bytes, cluster, unit_s)
         return Environment(
             topology,
@@ -236,7 +239,8 @@ class Poisson(NodeProtocol):
             costs,
             worst,
             nominal_topology=None if topology is requested else requested,
-            exchanges_overlap=None if cluster is None else True,
+            exchanges_overlap=None if cluster is None or not rate else True,
+            trains_alone=not rate,
             schedule_seed=schedule_seed,
         )
 
@@ -395,7 +399,7 @@ class Poisson(NodeProtocol):
             horizon_s: The time in seconds after which the clocks no longer tick. By default
                 they tick forever.
         """
-        if self.schedule is not None:
+        if self.schedule is not None and not environment.trains_alone:
             return _TimeVaryingClocks(
                 partial(self._time_varying_ticks, environment, seed),
                 horizon_s,
@@ -403,6 +407,8 @@ class Poisson(NodeProtocol):
             )
         topology = environment.undirected
         rates = topology.edge_rates / environment.time_unit_s
+        if environment.trains_alone:
+            rates = np.zeros_like(rates)
         low, high = topology.edges.T
         return PoissonClocks(seed, Purpose.EXCHANGE_CLOCK, low, high, rates, horizon_s)
 
@@ -460,7 +466,7 @@ def _warning_of_long_delays(environment: Environment, horizon_s: float) -> str |
     """Return a warning if the exchanges of some edge take longer than the whole run, or None."""
     delays = environment.delayed.delays
     topology = environment.undirected
-    if delays is None:
+    if delays is None or environment.trains_alone:
         return None
     delays_s = np.where(topology.edge_rates > 0, delays, 0.0) * environment.time_unit_s
     if delays_s.max() <= horizon_s:

@@ -104,7 +104,8 @@ class RendezvousWorker(ExchangeWorker):
         protocol: Any = ctx.protocol
         super().__init__(ctx, protocol.messages, takes_turns=protocol.pairing == "released")
         rate = protocol.exchange_rate(ctx.environment.requirements)
-        self.counts = itertools.repeat(0) if ctx.n_workers == 1 else self._counts(rate)
+        self._is_alone = ctx.n_workers == 1 or rate == 0
+        self.counts = itertools.repeat(0) if self._is_alone else self._counts(rate)
 
     def _counts(self, rate: float) -> Iterator[int]:
         """Return how many exchanges to request after each gradient, ``rate`` on average."""
@@ -118,7 +119,7 @@ class RendezvousWorker(ExchangeWorker):
     def on_start(self) -> None:
         """Request the first exchange, and start computing unless gossip is blocking."""
         self.ctx.defer(self.announce)  # An outage may begin at this instant.
-        self._request(int(self.ctx.n_workers > 1))
+        self._request(0 if self._is_alone else 1)
 
     def on_gradient_done(self) -> None:
         """Request new exchanges, and start the next gradient unless gossip is blocking."""
@@ -248,8 +249,8 @@ class Rendezvous(NodeProtocol):
     dropped if it is lost or its receiver is down.
 
     Args:
-        exchanges_per_gradient: The mean number of exchanges per worker and gradient, above 0. None
-            takes the algorithm's rate.
+        exchanges_per_gradient: The mean number of exchanges per worker and gradient. With 0, every
+            worker trains alone. None takes the algorithm's rate.
         count: The distribution of the number of exchanges that a worker requests after each
             gradient, ``"poisson"`` or ``"fixed"``. With ``"fixed"``, fractions accumulate, so a
             mean of 0.5 gives one exchange after every second gradient.
@@ -294,7 +295,7 @@ class Rendezvous(NodeProtocol):
     def __post_init__(self) -> None:
         if self.exchanges_per_gradient is not None:
             name = "protocol.exchanges_per_gradient"
-            check_number(name, self.exchanges_per_gradient, 0, math.inf, above=True)
+            check_number(name, self.exchanges_per_gradient, 0, math.inf)
         for name, allowed in (("count", COUNTS), ("messages", MESSAGES), ("pairing", PAIRINGS)):
             value = getattr(self, name)
             if not isinstance(value, str) or value not in allowed:
@@ -367,7 +368,8 @@ class Rendezvous(NodeProtocol):
         )
         requirements.check_clocks("rendezvous")
         rate = gradient_rate(topology, costs.service, cluster)
-        topology = topology.with_total_rate(self.exchange_rate(requirements) * topology.n / 2)
+        exchanges = self.exchange_rate(requirements)
+        topology = topology.with_total_rate((exchanges or 1.0) * topology.n / 2)
         return Environment(
             topology,
             rate,
@@ -375,7 +377,8 @@ class Rendezvous(NodeProtocol):
             requirements,
             cluster,
             costs,
-            exchanges_overlap=False,
+            exchanges_overlap=False if exchanges else None,
+            trains_alone=not exchanges,
             exchanges_in_bursts=self.pairing != "released",
         )
 

@@ -43,9 +43,10 @@ def realized_environments(
 
 
 def has_graph_constants(environment: Environment | None) -> TypeGuard[Environment]:
-    """Return whether the graph is undirected, has edges, and is small enough to analyze."""
+    """Return whether the graph is undirected, is in use, and is small enough to analyze."""
     return (
         environment is not None
+        and not environment.trains_alone
         and isinstance(environment.topology, Topology)
         and 1 < environment.topology.n <= MOST_WORKERS_FOR_CHI
     )

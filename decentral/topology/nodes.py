@@ -154,6 +154,8 @@ def require_connected(
         if sizes[component_index] > 5:
             nodes.append("...")
         descriptions.append(f"{{{', '.join(nodes)}}} ({sizes[component_index]} of {n})")
+    if n_components == n:
+        advice += " To let every worker train alone, set the protocol's communication rate to 0."
     requirement = "strongly connected" if directed else "connected"
     message = (
         f"The graph must be {requirement}, but it has {n_components} components. The smallest are "

@@ -9,6 +9,7 @@ import numpy as np
 
 from decentral.cluster import Purpose
 from decentral.cluster.limits import LONGEST_NS
+from decentral.errors import warn
 from decentral.protocol.base import Environment
 from decentral.protocol.cluster_protocol import PIECE_EVENTS
 from decentral.protocol.horizon import RoundIncomplete
@@ -441,6 +442,10 @@ class RoundsRun(SynchronousRun):
             if self.outdated[up_workers].all():
                 # Every worker that has the state is down, so the state of the first worker that
                 # is up replaces it.
+                warn(
+                    "A returning worker found nobody to copy from, because all workers with the "
+                    "last average were down. Training continued from that worker's older model."
+                )
                 self.outdated.fill(True)
                 self.outdated[up_workers[0]] = False
             download_ends_ns = self.download_shared_state(now_ns, copies=True)

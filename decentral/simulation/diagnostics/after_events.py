@@ -91,6 +91,23 @@ def unused_workers(setup: Setup) -> Iterator[str]:
             return
 
 
+def nobody_to_copy(setup: Setup) -> Iterator[str]:
+    """Find workers that should have copied a neighbor's state after an outage, but did not."""
+    events = _events(setup)
+    environment = setup.known_environments[0]
+    # If all workers share a state, one that has missed no average needs no download.
+    if environment.on_return != "copy" or environment.shares_state or events.n_workers == 1:
+        return
+    returns = events.counts.get(ops.JOIN.name, 0)
+    downloads = events.counts.get(ops.FETCH.name, returns)
+    if ops.COPY in events.ops and downloads < returns:
+        yield (
+            f"in {returns - downloads} of {returns} returns from an outage, a worker found nobody "
+            "to copy from and kept its old state, because all its neighbors were down or cut off. "
+            "Use a graph with more edges, or set cluster.faults.on_return to 'keep' or 'reset'."
+        )
+
+
 def _heard_uploaders(trace: Trace) -> np.ndarray:
     """Return the worker of each upload that could reach the global server."""
     workers, servers = trace.operands[where(trace, lambda op: op.pattern == ops.SYNC.pattern), :2].T
@@ -118,6 +135,8 @@ def _unfinished_gradients(trace: Trace) -> int:
 
 def too_little_communication(setup: Setup) -> Iterator[str]:
     """Find workers that mixed much worse than assumed, or not at all."""
+    if setup.known_environments[0].trains_alone:
+        return
     events = _events(setup)
     # Poor mixing takes precedence, because the advice to stop later would not help.
     poor_mixing = mixing_warning(events, setup.known_environments, setup.known_protocol)
@@ -350,6 +369,7 @@ def _cumsum_per_worker(values: np.ndarray, sorted_workers: np.ndarray) -> np.nda
 CHECKS = (
     no_gradients,
     unused_workers,
+    nobody_to_copy,
     too_little_communication,
     unfinished_schedule,
     unequal_schedules,
