@@ -14,7 +14,6 @@ import numpy as np
 import scipy  # loads its parts when they are first used
 from numpy.typing import ArrayLike
 
-from decentral._internal import ties
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.transport import LinkTable
 from decentral.topology import DirectedTopology, Topology
@@ -52,7 +51,8 @@ def fastest_roots(
     for root in range(len(gradient_s)):
         path_s = scipy.sparse.csgraph.dijkstra(inward_s, indices=root)
         collection_s = _collection_seconds(batch_sizes, gradient_s, path_s)
-        is_faster = collection_s < (1 - ties.TOLERANCE) * best_s
+        # This margin covers rounding errors, but is small enough for _HOP_S to break ties.
+        is_faster = collection_s < (1 - 1e-14) * best_s
         best_roots = np.where(is_faster, root, best_roots)
         best_s = np.minimum(collection_s, best_s)
     return best_roots, best_s

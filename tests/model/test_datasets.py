@@ -260,7 +260,7 @@ def test_random_transforms_are_reproducible(module):
     ids=["lists", "ranges", "matrix", "masks", "dictionary of sets"],
 )
 def test_a_partition_selects_the_samples(partition):
-    assert_second_half(samples_of(problem_of((X, Y), partition=partition), 1))
+    assert_second_half(samples_of(problem_of((X, Y), partition=partition, batch_size=1), 1))
 
 
 def test_an_iid_partition_uses_every_sample_once():

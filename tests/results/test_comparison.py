@@ -181,9 +181,7 @@ def test_times_to_different_targets_are_not_judged_against_each_other(target, ju
     ):
         mean, half_width = map(float, mean_interval(times))
         reached = {"mean": mean, "half_width": half_width, "seeds": 4, "reached": 4}
-        output = {"metric": metric, "target": level, "is_given": True} | dict.fromkeys(
-            axes, reached
-        )
+        output = {"metric": metric, "target": level} | dict.fromkeys(axes, reached)
         summary["algorithms"][name]["to_target"] = output
         progress = np.tile([0.0, 0.1, 1.0], (4, 1))
         arrays[f"{name}/gradients"] = 9 * progress
