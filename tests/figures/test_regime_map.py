@@ -19,6 +19,9 @@ class Run:
     def __init__(self, times, edges=()):
         self.tuning = {"algorithms": {name: {"edge": name in edges} for name in times}}
         self.algorithms, self._times = list(times), times
+        self.metrics = {
+            name: {key: self.metric(name, key) for key in ("time_s", "loss")} for name in times
+        }
 
     def metric(self, name, what):
         """Return the times 0, 1, ..., 100 s, or a loss that crosses the target at the given

@@ -283,7 +283,7 @@ def test_losses_and_partitions():
 
 def test_bad_arguments():
     for arguments in (
-        {"messages_per_gradient": 0.0},
+        {"messages_per_gradient": -1.0},
         {"messages_per_gradient": np.inf},
         {"peer": "nearest"},
         {"reply": "yes"},

@@ -382,7 +382,6 @@ def test_waiting_for_workers_that_stay_down():
 
 def test_bad_arguments():
     for arguments in (
-        {"exchanges_per_gradient": 0.0},
         {"exchanges_per_gradient": -1.0},
         {"exchanges_per_gradient": np.nan},
         {"count": "poison"},

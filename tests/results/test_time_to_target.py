@@ -1,6 +1,7 @@
 """The model, the data and the target by which a comparison is judged, and how it is reported."""
 
 import dataclasses
+import json
 
 import jax.numpy as jnp
 import numpy as np
@@ -91,6 +92,13 @@ def test_the_global_model_has_the_statistics_of_its_average(executor):
     metrics = problem.evaluate_model(params, state, jnp.zeros(()).device)
     assert metrics["validation_loss"] == pytest.approx(result.metrics["validation_loss"][0, -1])
 
+    # Each batch is a whole shard. The shards have unequal means, so an outage after the average
+    # would change the mean of statistics that were copied before the average.
+    faults = decentral.Faults(down=((0, 25.0, 99.0),))
+    options["cluster"] = dataclasses.replace(SLOW_LINKS, faults=faults)
+    result = decentral.simulate(problem, "complete", method, **options)
+    assert result.model_state() == pytest.approx((1 - 0.9**20) * data.mean(), rel=1e-12)
+
 
 def test_a_worker_that_returns_without_the_average_is_not_part_of_the_global_model():
     faults = decentral.Faults(down=((0, 5.0, 15.0),), on_return="reset")
@@ -102,6 +110,86 @@ def test_a_worker_that_returns_without_the_average_is_not_part_of_the_global_mod
     )
     changes = np.abs(np.diff(result.metrics["suboptimality"][0])) > 1e-12
     assert changes.tolist() == (np.diff(result.metrics["rounds"][0]) > 0).tolist()
+
+
+ABSENCES = {
+    "keep": {"down": [(3, 1.5, 17.0)], "on_return": "keep"},
+    "reset": {"down": [(3, 1.5, 17.0)], "on_return": "reset"},
+    "partition": {"partitions": [(1.5, 99.0, 3)]},
+    "all others down": {
+        "down": [(3, 1.5, 17.0), (0, 21.0, 99.0), (1, 21.0, 99.0), (2, 21.0, 99.0)],
+        "on_return": "keep",
+    },
+}
+
+
+@pytest.mark.filterwarnings("ignore::decentral.RunWarning")
+@pytest.mark.parametrize("executor", ["batched", "sequential"])
+@pytest.mark.parametrize("faults", ABSENCES.values(), ids=ABSENCES)
+def test_the_global_model_is_that_of_the_group_that_averaged(faults, executor):
+    method = decentral.LocalSGD(0.2, local_steps=5)
+    options = {"cluster": {"faults": faults}, "stop": 22.0, "record": {"count": 2}}
+    result = decentral.simulate(PROBLEM, "complete", method, executor=executor, **options)
+    average = (1 - 0.8**20) * CENTERS[:3].mean(0)
+    np.testing.assert_allclose(result.model(), average, atol=1e-12)
+    distance = ((average - CENTERS.mean(0)) ** 2).sum()
+    assert result.metrics["distance_to_optimum"][0, -1] == pytest.approx(distance)
+
+
+def test_a_subclass_with_its_own_receive_has_a_global_model():
+    @decentral.pytree
+    class OwnAverage(decentral.LocalSGD):
+        def receive(self, state, message, mine, weight):
+            return state._replace(x=message.x)
+
+    result = decentral.simulate(PROBLEM, "complete", OwnAverage(0.1, local_steps=4), stop=10.0)
+    np.testing.assert_allclose(result.model(), (1 - 0.9**8) * CENTERS.mean(0), rtol=1e-12)
+
+
+@pytest.mark.parametrize(
+    "method",
+    [decentral.LocalSGD(0.1, local_steps=4), decentral.SGD(0.1), decentral.DPSGD(0.1)],
+    ids=lambda method: type(method).__name__,
+)
+def test_the_time_to_a_target_hardly_depends_on_the_stop(method):
+    # The suboptimality after k steps is 0.81^k, so the target takes 12 steps of one second.
+    target = 0.81**11.5
+    for factor in (2, 7, 31, 100):
+        result = decentral.simulate(
+            PROBLEM, "ring", method, stop=12.0 * factor, record={"target": target}
+        )
+        costs = result.info["to_target"]
+        assert costs["time_s"]["mean"] == pytest.approx(12, rel=0.1)
+        assert costs["gradients"]["mean"] == pytest.approx(4 * 12, rel=0.1)
+        assert costs["rounds"]["mean"] == 12 / getattr(method, "local_steps", 1)
+
+
+@pytest.mark.filterwarnings("ignore::decentral.errors.GridEdgeWarning")
+@pytest.mark.parametrize("keeps_trace", [True, False])
+def test_tables_and_tuning_credit_a_target_at_the_end_of_its_round(keeps_trace, tmp_path):
+    # The first round ends at 50 s, and the first evaluation is at 95 s.
+    record = decentral.Record(count=4, spacing="linear", target=0.5, trace=keeps_trace)
+    methods = [decentral.LocalSGD(0.1, local_steps=50)]
+    options = {"record": record, "tune": {"learning_rate": [0.05, 0.1]}, "out": tmp_path}
+    runs = decentral.compare(PROBLEM, "ring", methods, stop=380.0, **options)
+    assert runs[0].metrics["last_average_s"].tolist() == [[0, 50, 150, 250, 350]]
+    table = runs.table(["time_s_to_target", "rounds_to_target", "gradients_to_target"])
+    assert list(map(float, table.splitlines()[2].split()[-3:])) == [50, 1, 200]
+    (search,) = json.loads((tmp_path / "tuning.json").read_text())["algorithms"].values()
+    assert [trial["score"] for trial in search["trials"]] == [50, 50]
+
+
+def test_only_the_user_sets_a_target():
+    record = {"target_metric": "distance_to_optimum"}
+    runs = decentral.compare(PROBLEM, "ring", [decentral.SGD(0.1)], stop=24.0, record=record)
+    assert "to_target" not in runs[0].info
+    assert "time to" not in runs.table()
+    assert "workers'" not in runs.table()
+    assert "distance to the optimum 0.5" in runs.table("time_s_to_target", target=0.5)
+    with raises_invalid("columns", "no target"):
+        runs.table("time_s_to_target")
+    with raises_invalid("target", "needs a value"):
+        runs.table(target_metric="loss")
 
 
 @pytest.mark.parametrize("n", [1, 4])
