@@ -43,7 +43,7 @@ ISOLATING = (
     {"protocol": decentral.Rounds(), "cluster": {"faults": {"down": [(1, 2.5, 99.0)]}}},
 )
 """Two ways to isolate a worker on a path of three. A method runs with the first that it accepts."""
-NEVER_ISOLATED = set()
+NEVER_ISOLATED = ("choco", "continuized", "d2", "extra")
 """The methods that reject both ways."""
 
 

@@ -74,6 +74,8 @@ MORE_WAYS = {
         d.Rounds(),
     ),
     "mix": (d.DPSGD, d.Rounds()),
+    "isolated": (d.SGP, d.Rounds("matchings")),
+    "local_sgd": (d.LocalSGD, d.Rounds(local_steps=2)),
     "barrier": (d.DPSGD, d.Rounds(barrier=True)),
     "pairs": (d.NoLoCo, d.Rounds(local_steps=2)),
     "quantized": (functools.partial(d.DiLoCo, compressor="int8"), d.Rounds(local_steps=2)),
@@ -152,7 +154,15 @@ def test_the_replay_equals_the_processes(pool, way, optimizer, dtype, clock_erro
 
 @slow
 @pytest.mark.sample(
-    "rendezvous", "push_sum", "ringmaster", "quorum", "barrier", "pairs", "gather", "backup"
+    "rendezvous",
+    "push_sum",
+    "isolated",
+    "ringmaster",
+    "quorum",
+    "barrier",
+    "pairs",
+    "gather",
+    "backup",
 )
 @pytest.mark.filterwarnings("ignore:.*on_return")
 @pytest.mark.parametrize("way", WAYS | MORE_WAYS)

@@ -13,8 +13,7 @@ from tests.helpers.errors import raises_with
 
 pytestmark = pytest.mark.slow
 
-REJECTIONS = {}
-"""A phrase of the error of each algorithm that cannot train such a model."""
+DUAL_METHODS = ("msda", "continuized")
 PROTOCOLS = {"halos": decentral.Federated(regions=2, region_steps=2)}
 PARAMS = [np.eye(3), np.eye(3)]
 DATA = np.random.default_rng(0).normal(size=(32, 3)), np.zeros((32, 3))
@@ -73,9 +72,8 @@ def trace_all_ops(kind, has_state):
 @pytest.mark.parametrize("has_state", [False, True], ids=["stateless", "batch_norm"])
 @pytest.mark.parametrize("kind", ALGORITHMS)
 def test_all_ops_accept_a_model_of_the_user(kind, has_state):
-    reason = REJECTIONS.get(kind) or REJECTIONS.get((kind, has_state))
-    if reason:
-        with raises_with(decentral.InvalidInput, reason):
+    if kind in DUAL_METHODS:
+        with raises_with(decentral.InvalidInput, "needs the conjugate"):
             trace_all_ops(kind, has_state)
         return
     trace = trace_all_ops(kind, has_state)

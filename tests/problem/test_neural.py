@@ -533,7 +533,12 @@ def test_fewer_recorded_workers_leave_the_averaged_model_alone():
     none = decentral.simulate(
         problem, graph, algorithm, stop=5.0, record=Record(count=1, workers=0)
     ).metrics
-    assert set(every) - set(none) == {"loss_workers", "loss_worst"}
+    assert set(every) - set(none) == {
+        "loss_workers",
+        "loss_worst",
+        "suboptimality_workers",
+        "suboptimality_worst",
+    }
     np.testing.assert_allclose(none["loss"], every["loss"], rtol=1e-6)
 
 

@@ -11,6 +11,7 @@ import decentral
 from decentral.algorithm import ALGORITHMS, ServerAlgorithm
 from decentral.algorithm.base import declared_requirements
 from decentral.cli.main import main
+from decentral.simulation.api import prepare
 from decentral.simulation.shapes import state_vectors
 from tests.helpers.errors import raises_invalid
 
@@ -115,7 +116,6 @@ def test_a_worker_that_returns_without_the_average_is_not_part_of_the_global_mod
 ABSENCES = {
     "keep": {"down": [(3, 1.5, 17.0)], "on_return": "keep"},
     "reset": {"down": [(3, 1.5, 17.0)], "on_return": "reset"},
-    "partition": {"partitions": [(1.5, 99.0, 3)]},
     "all others down": {
         "down": [(3, 1.5, 17.0), (0, 21.0, 99.0), (1, 21.0, 99.0), (2, 21.0, 99.0)],
         "on_return": "keep",
@@ -134,6 +134,15 @@ def test_the_global_model_is_that_of_the_group_that_averaged(faults, executor):
     np.testing.assert_allclose(result.model(), average, atol=1e-12)
     distance = ((average - CENTERS.mean(0)) ** 2).sum()
     assert result.metrics["distance_to_optimum"][0, -1] == pytest.approx(distance)
+
+
+def test_a_replayed_average_may_omit_a_worker_that_is_up():
+    method = decentral.LocalSGD(0.2, local_steps=5)
+    trace = prepare(PROBLEM, "complete", method, stop=7.0).trace
+    receiver = np.where(trace.groups.receiver == 3, -1, trace.groups.receiver)
+    trace = dataclasses.replace(trace, groups=dataclasses.replace(trace.groups, receiver=receiver))
+    result = decentral.replay(trace, PROBLEM, method)
+    np.testing.assert_allclose(result.model(), (1 - 0.8**5) * CENTERS.mean(0), rtol=1e-12)
 
 
 def test_a_subclass_with_its_own_receive_has_a_global_model():

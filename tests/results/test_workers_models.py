@@ -32,7 +32,7 @@ def test_the_table_has_the_workers_of_the_last_evaluation(problem, executor):
     options = {"stop": 8.0, "record": {"count": 4}, "executor": executor}
     runs = decentral.compare(problem, "ring", METHODS, **options)
     assert np.isnan(runs["dpsgd"].metrics["loss_workers"][0, :-1]).all()
-    gossip, local = json.loads(runs.table(["loss_workers"], format="json")).values()
+    gossip, local = json.loads(runs.table(["loss_workers"], format="json"))
     assert gossip["loss_workers"]["mean"] == pytest.approx(workers_loss(runs["dpsgd"]))
     assert local["loss_workers"]["mean"] == pytest.approx(loss(runs["local"].model(), CENTERS))
     assert "workers' loss" in runs.table()
@@ -52,7 +52,7 @@ def test_a_target_on_the_workers_judges_a_global_model_by_that_model(problem):
 
 def test_the_last_evaluation_moves_when_a_run_is_stopped_and_continued(problem):
     def stop_halfway(evaluation):
-        if evaluation.index == 2:
+        if evaluation.metrics["time_s"][0] == 4:
             raise decentral.StopRun
 
     arguments = problem, "ring", METHODS["dpsgd"]
