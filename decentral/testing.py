@@ -22,7 +22,7 @@ from decentral._internal.arrays import unwrap_keys
 from decentral._internal.cache import within_call
 from decentral._internal.pytrees import PyTree, of_worker
 from decentral.algorithm import Algorithm
-from decentral.algorithm.base import has_global_model
+from decentral.algorithm.base import defines_global_params
 from decentral.algorithm.pipeline import StageAlgorithm
 from decentral.errors import Conflict, DecentralError, InvalidInput
 from decentral.executor.instructions import (
@@ -369,7 +369,7 @@ def _functions(bench: _Bench) -> dict[str, Callable]:
         "update": lambda algorithm, state, gradient, key: algorithm.update(state, gradient, key),
         "eval_params": lambda algorithm, state: algorithm.eval_params(state),
     }
-    if has_global_model(bench.algorithm):
+    if defines_global_params(bench.algorithm):
         functions["global_params"] = lambda algorithm, state: algorithm.global_params(state)
     if bench.has_server:
         functions["init_server"] = lambda algorithm, params, key: algorithm.init_server(params, key)

@@ -32,6 +32,7 @@ REPORTED = ("suboptimality", "test_loss", *DECIDING[1:])
 _NAMES = {
     "time_s": "simulated time",
     "last_average_s": "time of the last average",
+    "last_average_gradients": "gradients up to the last average",
     "batch_loss": "mini-batch loss",
     "batch_gradient_norm": "mini-batch gradient norm",
     "distance_to_optimum": "squared distance to the optimum",

@@ -315,7 +315,7 @@ def cost_to_target(
     if is_final_only(metrics, metric):
         message = (
             f"The metric {metric} was recorded only at the end of the run, so the time to a target "
-            "is unknown. Run again with that record.target_metric, or with record.workers = 16."
+            f"is unknown. Run again with record.target_metric = {metric!r}."
         )
         raise Conflict("target_metric", message)
     rounds = rounds_of_metric(metrics, metric)
@@ -324,7 +324,7 @@ def cost_to_target(
     return np.atleast_1d(np.ceil(reached.round(9)) if axis == "rounds" else reached)
 
 
-def judged_metric(metrics: Mapping[str, np.ndarray], metric: str) -> str:
+def judged_metric(metrics: Mapping[str, ArrayLike], metric: str) -> str:
     """Replace a mean over the workers by the metric of the last average, if the run has one."""
     of_average = metric.removesuffix("_workers")
     return of_average if {"last_average_s", of_average} <= metrics.keys() else metric
@@ -345,12 +345,11 @@ def _at_last_average(metrics: Mapping[str, np.ndarray], axis: str) -> np.ndarray
     """Return the value that an axis had at the last average before each evaluation."""
     if axis == "time_s":
         return metrics["last_average_s"]
-    has_local_steps = (metrics["updates"] > metrics["rounds"]).any()
-    if axis not in _WORK or not has_local_steps:  # Such a counter grows only with an average.
+    if axis not in _WORK:  # The rounds and their bytes are counted when an average ends.
         return metrics[axis]
-    seeds = zip(metrics["last_average_s"], metrics["time_s"], metrics[axis], strict=True)
+    seeds = zip(metrics["last_average_gradients"], metrics["gradients"], metrics[axis], strict=True)
     return np.array(
-        [np.interp(ends_s, [0, *times_s], [0, *counts]) for ends_s, times_s, counts in seeds]
+        [np.interp(averaged, [0, *gradients], [0, *work]) for averaged, gradients, work in seeds]
     )
 
 

@@ -510,7 +510,7 @@ def _rounds_in(trace: Trace, environment: Environment) -> float:
     collectives = sum(trace.counts[op.name] for op in trace.ops if op.is_group)
     if collectives:
         return collectives / environment.requirements.mixings
-    counts_gradients = trace.n_workers == 1 or environment.costs.stages
+    counts_gradients = trace.n_workers == 1 or environment.trains_alone or environment.costs.stages
     events = trace.gradients_of_events if counts_gradients else trace.messages_of_events / 2
     return float(events.sum()) / trace.n_workers
 

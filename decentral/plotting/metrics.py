@@ -17,7 +17,13 @@ from numpy.typing import ArrayLike
 from decentral._internal.host_memory import rare_collections
 from decentral._internal.metrics import FORMULAS, better_direction, metric_name, require_recorded
 from decentral.analysis.names import proper_name
-from decentral.analysis.statistics import TIME_UNITS, axis_metric, is_final_only, mean_interval
+from decentral.analysis.statistics import (
+    TIME_UNITS,
+    axis_metric,
+    is_final_only,
+    judged_metric,
+    mean_interval,
+)
 from decentral.errors import Conflict, InvalidInput, check_choice, suggest
 from decentral.plotting.canvas import add_legend, add_note, lower_end, panels_on
 from decentral.plotting.style import STYLE, paper_style, styles, with_marker
@@ -439,7 +445,8 @@ def _curve(results: Results, algorithm: str, metric: str, x: str, notes: list[st
     records = results[algorithm]
     x_metric, x_unit = axis_metric(x)
     x_values = np.atleast_2d(np.asarray(records[x_metric], np.float64))
-    x_values, values = np.broadcast_arrays(x_values, np.asarray(records[metric], np.float64))
+    values = np.asarray(records[judged_metric(records, metric)], np.float64)
+    x_values, values = np.broadcast_arrays(x_values, values)
     finite_records = np.flatnonzero((np.isfinite(x_values) & np.isfinite(values)).all(axis=0))
     # A mini-batch metric has no value before the first gradient, which needs no remark.
     n_expected_missing = (

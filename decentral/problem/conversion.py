@@ -86,7 +86,7 @@ def is_record(value: Any) -> bool:
     return isinstance(value, Mapping | tuple)
 
 
-def check_single_set(name: str, data: list, batch: PyTree) -> None:
+def check_single_set(name: str, data: list | tuple, batch: PyTree) -> None:
     """Reject a list whose entries are data sets, or have as many axes as a ``batch`` of samples."""
 
     def is_column(node: Any) -> bool:
@@ -95,7 +95,9 @@ def check_single_set(name: str, data: list, batch: PyTree) -> None:
     def ranks(tree: PyTree) -> list[int]:
         return [len(leading_shape(leaf) or ()) for leaf in jax.tree.leaves(tree, is_column)]
 
-    if data and (is_a(data[0], "Dataset") or ranks(data[0]) == ranks(batch)):
+    if not data or (isinstance(data, tuple) and len(data) == 1):  # The latter is a single column.
+        return
+    if is_a(data[0], "Dataset") or ranks(data[0]) == ranks(batch):
         message = (
             f"This is a list of {len(data)} data sets, but all workers share one {name} set. Join "
             "the sets, for example with numpy.concatenate or torch.utils.data.ConcatDataset."

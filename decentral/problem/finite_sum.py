@@ -617,7 +617,7 @@ def data_fields(
     def held_out(name: str, samples: PyTree) -> PyTree:
         if samples is None:
             return None
-        if isinstance(samples, list):
+        if isinstance(samples, list | tuple):
             check_single_set(name, samples, jax.tree.map(lambda leaf: leaf[0], shards["samples"]))
         return jax.tree.map(jnp.asarray, check_samples(name, as_columns(name, samples), dtype, 1))
 

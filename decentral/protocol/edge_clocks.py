@@ -48,7 +48,7 @@ class EdgeClocks(ExchangeCoordinator):
         """Yield the time and the two workers of every tick of an edge, in order of time."""
         environment = self.ctx.environment
         topology = environment.undirected
-        if topology.n == 1:
+        if topology.n == 1 or environment.trains_alone:
             return
         clocks = self.protocol.edge_clocks(environment, self.ctx.shared.seed)
         # Ticks are drawn in blocks. Every block reads every clock, so blocks grow with the graph.

@@ -89,8 +89,9 @@ class Mailbox(NodeProtocol):
     sender. No message is sent across a partition.
 
     Args:
-        messages_per_gradient: The mean number of messages after each gradient, or 0. Fractions
-            accumulate, so 0.5 sends one message after every second gradient.
+        messages_per_gradient: The mean number of messages after each gradient. Fractions
+            accumulate, so 0.5 sends one message after every second gradient. With 0, every worker
+            trains alone.
         peer: ``"random"`` draws an out-neighbor for each message. ``"cyclic"`` takes the
             out-neighbors in turn.
         reply: Whether the receiver replies. None leaves the choice to the algorithm.

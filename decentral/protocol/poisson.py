@@ -220,6 +220,8 @@ class Poisson(NodeProtocol):
             unit_s = 1 / gradient_rate(topology, costs.service, cluster)
             gradients_per_s /= unit_s
         if pattern == "dual_exchange":
+            # Such an algorithm computes gradients only in its exchanges.
+            _check_rate("protocol.exchanges_per_time_unit", rate, allow_zero=False)
             gradients_per_s = 0.0
         worst = None
         if self.schedule is not None:

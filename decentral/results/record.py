@@ -80,8 +80,9 @@ class Record:
         workers: The number of randomly chosen workers whose own models are evaluated in addition to
             the average model. This gives metrics such as ``loss_workers`` and ``loss_worst``. Each
             of these models costs as much to evaluate as the average model. By default, 16 workers
-            are evaluated. For your own model, that default applies only to the last evaluation,
-            unless ``target_metric`` is a metric of the workers. The earlier values are then NaN.
+            are evaluated. For your own model, they are by default evaluated only at the end, and
+            the earlier values are NaN. To include them in every evaluation, set this option, or
+            choose a metric of the workers as ``target_metric``.
         final: What to keep at the end of the run. ``"checkpoint"`` keeps the final models and the
             workers' complete states, which are needed to extend the run. ``"model"`` keeps only the
             final models. ``"none"`` writes neither models nor states to the run folder. The default

@@ -28,6 +28,7 @@ from decentral._internal import ties
 from decentral._internal.metrics import (
     REPORTED,
     better_direction,
+    is_of_workers,
     is_percentage,
     metric_name,
     require_direction,
@@ -181,7 +182,7 @@ def table(
         target = results[0].info.get("to_target")
         # A terminal is narrow, so the heading omits a metric that an earlier column names.
         is_named = target and target["metric"] in shown_keys and not is_percentage(target["metric"])
-        if format == "text" and target and is_named:
+        if format == "text" and target and is_named and not is_of_workers(target["metric"]):
             heading = rows[0].cells["time_s_to_target"].column.heading
             names.setdefault(heading, f"time to {target['target']:.3g}")
 
@@ -559,7 +560,7 @@ def _default_columns(rows: Sequence[Row]) -> list[str]:
 
         Seed counts must also differ.
         """
-        # The runs of a sweep may have different targets, and so different headings.
+        # A heading may name the number of sampled workers, which can differ between rows.
         headings = {cell.column.heading for cell in cells_by_column.get(name, [])}
         return len(headings) == 1 and any(values[name]) and (differs[name] or name != "seeds")
 
@@ -587,8 +588,8 @@ def _default_columns(rows: Sequence[Row]) -> list[str]:
         judged = next((name for name in names if f"{name}_workers" in cells_by_column), None)
         if judged is not None:
             required = list(dict.fromkeys([*required, judged, f"{judged}_workers"]))
-    # A target is shown even if no method has reached it.
-    if useful("time_s_to_target"):
+    # Each target gets a column, even if no method has reached it.
+    if "time_s_to_target" in cells_by_column:
         required.append("time_s_to_target")
     if not any(name.startswith("test_") for name in required):
         required += [name for name in ("test_accuracy", "test_loss") if useful(name)][:1]

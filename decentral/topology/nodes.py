@@ -155,7 +155,10 @@ def require_connected(
             nodes.append("...")
         descriptions.append(f"{{{', '.join(nodes)}}} ({sizes[component_index]} of {n})")
     if n_components == n:
-        advice += " To let every worker train alone, set the protocol's communication rate to 0."
+        advice += (
+            " To let every worker train alone, use any connected graph with the protocol "
+            "Poisson(exchanges_per_time_unit=0)."
+        )
     requirement = "strongly connected" if directed else "connected"
     message = (
         f"The graph must be {requirement}, but it has {n_components} components. The smallest are "

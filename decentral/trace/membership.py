@@ -11,11 +11,11 @@ from decentral.trace.ops import AVERAGE, COPY, JOIN, LEAVE, RESET, group_positio
 from decentral.trace.trace import Trace
 
 
-def omits_workers(part: Trace, *, has_global_model: bool) -> bool:
+def omits_workers(part: Trace, *, follows_averages: bool) -> bool:
     """Return whether a part of a trace may have workers that are not members."""
     if LEAVE in part.ops:
         return True
-    if not has_global_model:
+    if not follows_averages:
         return False
     return bool((part.groups.receiver >= 0).sum() < len(part.groups) * part.n_workers)
 
@@ -24,17 +24,17 @@ class Membership:
     """The members of a run in one part of its trace.
 
     The members are the workers that are up. While all workers are down, they are those that left
-    last. If the method has a global model, the members are chosen in that way among the workers
-    that have received the last average, or have copied the state of such a worker.
+    last. With ``follows_averages``, only the workers that hold the global model are considered.
+    They have received the last average, or have copied the state of a worker that did.
 
     ``earlier`` is the membership during the preceding part, if there is one.
     """
 
     def __init__(
-        self, part: Trace, earlier: Membership | None = None, *, has_global_model: bool = False
+        self, part: Trace, earlier: Membership | None = None, *, follows_averages: bool = False
     ) -> None:
         changing_ops = [LEAVE, JOIN]
-        if has_global_model:
+        if follows_averages:
             changing_ops += [COPY, RESET, *(op for op in part.ops if op.pattern == AVERAGE.pattern)]
         self._part = part
         self._changes = np.flatnonzero(np.array([op in changing_ops for op in part.ops])[part.op])

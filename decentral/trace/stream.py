@@ -110,7 +110,7 @@ class Stream:
         events: The number of events before each evaluation point, shape ``(evaluation points,)``.
         totals: The numbers of events, gradients and messages between evaluation points, as
             :func:`count_events` returns them.
-        last_collective_s: The result of :func:`last_collective_s` for the whole trace.
+        last_collectives: The last all-reduce or mixing step before each evaluation point.
         slots: For each type of gradient or message, the number of storage positions that are needed
             to hold them in transit.
         group_entries: For each type of all-reduce or mixing step, the largest number of weighted
@@ -140,7 +140,7 @@ class Stream:
         self._length = 0
         self.totals: dict[str, np.ndarray] = {}
         self.events = np.zeros(len(points.values), np.int64)
-        self.last_collective_s = np.zeros((len(seed_runs), len(points.values) + 1))
+        self.last_collectives = LastCollectives(len(seed_runs), len(points.values) + 1)
         # The first sum broadcasts it to all workers.
         self.gradients_of_workers = np.zeros(1, np.int64)
         self.pair_counts = PairCounts()
@@ -200,8 +200,7 @@ class Stream:
         segment = np.searchsorted(events_before, np.arange(len(piece)), side="right")
         counts = count_events(piece, segment, len(events_before) + 1, self._samples)
         self.totals = {name: self.totals.get(name, 0) + values for name, values in counts.items()}
-        latest_s = last_collective_s(piece, segment, len(events_before) + 1)
-        self.last_collective_s = np.maximum(self.last_collective_s, latest_s)
+        self.last_collectives.add(piece, segment)
         self.events += events_before
         self.gradients_of_workers = self.gradients_of_workers + piece.gradients_of_workers
         self.pair_counts.add(piece)
@@ -416,12 +415,34 @@ def count_events(
     }
 
 
-def last_collective_s(trace: Trace, segment: np.ndarray, segments: int) -> np.ndarray:
-    """Return the time ``(seeds, segments)`` of the last group op up to each segment's end, or 0."""
-    events = np.flatnonzero(np.array([op.is_group for op in trace.ops])[trace.op])
-    times_s = np.zeros((len(trace.seed_runs), segments))
-    np.maximum.at(times_s, (trace.seed_of_event[events], segment[events]), trace.time_s[events])
-    return np.maximum.accumulate(times_s, axis=1)
+class LastCollectives:
+    """The last group op of each seed before the end of each segment, as far as a trace was read.
+
+    Attributes:
+        time_s: The time of that event, or 0 if there is none, shape ``(seeds, segments)``.
+        gradients: The seed's gradients up to and including that event, of the same shape.
+    """
+
+    def __init__(self, seeds: int, segments: int) -> None:
+        self.time_s = np.zeros((seeds, segments))
+        self.gradients = np.zeros((seeds, segments))
+        self._earlier_gradients = np.zeros(seeds)
+
+    def add(self, piece: Trace, segment: np.ndarray) -> None:
+        """Read the next piece of the trace, given the segment of each event."""
+        is_group_op = np.array([op.is_group for op in piece.ops])
+        if not is_group_op.any():
+            return
+        seed_of_event = piece.seed_of_event
+        gradients_of_events = piece.gradients_of_events
+        for seed_index, earlier in enumerate(self._earlier_gradients):
+            events = np.flatnonzero(seed_of_event == seed_index)
+            totals = earlier + gradients_of_events[events].cumsum()
+            self._earlier_gradients[seed_index] = totals.max(initial=earlier)
+            is_group = is_group_op[piece.op[events]]
+            for latest, values in ((self.time_s, piece.time_s[events]), (self.gradients, totals)):
+                np.maximum.at(latest[seed_index], segment[events[is_group]], values[is_group])
+                latest[seed_index] = np.maximum.accumulate(latest[seed_index])
 
 
 def group_entries(trace: Trace) -> dict[str, int]:

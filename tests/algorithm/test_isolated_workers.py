@@ -96,6 +96,10 @@ def test_a_rate_of_zero_lets_every_worker_train_alone(method, protocol):
     assert not result.warnings
     assert "chi_1" not in result.info
 
+    faulty = {"faults": {"down": [(0, 1.5, 3.5)]}}
+    trace = prepare(PROBLEM, "ring", method(0.1), protocol, cluster=faulty, stop=10.0).trace
+    assert not trace.messages_of_events.any()
+
 
 @pytest.mark.parametrize("method", [decentral.Gossip, decentral.DPSGD, decentral.LocalSGD])
 def test_a_worker_that_finds_nobody_to_copy_from_is_reported(method):

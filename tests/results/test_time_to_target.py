@@ -163,13 +163,14 @@ def test_a_subclass_with_its_own_receive_has_a_global_model():
 def test_the_time_to_a_target_hardly_depends_on_the_stop(method):
     # The suboptimality after k steps is 0.81^k, so the target takes 12 steps of one second.
     target = 0.81**11.5
+    tolerance = 0.1 if isinstance(method, decentral.DPSGD) else 1e-12
     for factor in (2, 7, 31, 100):
         result = decentral.simulate(
             PROBLEM, "ring", method, stop=12.0 * factor, record={"target": target}
         )
         costs = result.info["to_target"]
-        assert costs["time_s"]["mean"] == pytest.approx(12, rel=0.1)
-        assert costs["gradients"]["mean"] == pytest.approx(4 * 12, rel=0.1)
+        assert costs["time_s"]["mean"] == pytest.approx(12, rel=tolerance)
+        assert costs["gradients"]["mean"] == pytest.approx(4 * 12, rel=tolerance)
         assert costs["rounds"]["mean"] == 12 / getattr(method, "local_steps", 1)
 
 

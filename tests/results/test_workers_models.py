@@ -48,6 +48,8 @@ def test_a_target_on_the_workers_judges_a_global_model_by_that_model(problem):
     assert runs["dpsgd"].time_to_target("loss", 10.0) < times_s["dpsgd"] < 5
     assert runs["local"].metrics["loss_workers"][0, 4] < 10
     assert times_s["local"] == 5
+    curve, *_ = runs.only("local").plot("loss_workers").axes[0].lines
+    np.testing.assert_array_equal(curve.get_ydata(), runs["local"].metrics["loss"][0])
 
 
 def test_the_last_evaluation_moves_when_a_run_is_stopped_and_continued(problem):

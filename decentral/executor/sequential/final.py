@@ -11,7 +11,7 @@ import numpy as np
 
 from decentral._internal import host_memory, ranks
 from decentral._internal.pytrees import PyTree
-from decentral.algorithm.base import has_global_model
+from decentral.algorithm.base import defines_global_params
 from decentral.errors import warn
 from decentral.executor.base import whole_state
 from decentral.executor.memory import size_of
@@ -55,7 +55,7 @@ def final_models(
     # Models that are too large to copy to all ranks are averaged here, on their devices. The
     # condition does not depend on the number of ranks, so the rounding of the average
     # does not either.
-    is_global = has_global_model(layout.setup.algorithms[0])
+    is_global = defines_global_params(layout.setup.algorithms[0])
     if total_bytes > REPLICATED_BYTES or is_global:
         seed_indices = [
             index // layout.holders.per_seed for index in models[:: layout.holders.per_seed]

@@ -16,7 +16,7 @@ from decentral._internal.metrics import criterion_name
 from decentral.analysis.html import Content, Markup, element, facts, folded
 from decentral.analysis.names import proper_name
 from decentral.analysis.optical_units import usage_lines
-from decentral.analysis.statistics import is_final_only, mean_interval
+from decentral.analysis.statistics import is_final_only, judged_metric, mean_interval
 from decentral.analysis.tables import comparison_table
 from decentral.errors import Conflict, InvalidInput, quoted
 from decentral.plotting.metrics import AXES
@@ -256,9 +256,10 @@ def _curves_of_run(results: Collection[Result]) -> dict[str, Any]:
         curves[result.name] = Curve(
             {axis: values[axis].mean(axis=0) for axis in AXES if axis in values},
             {
-                metric: mean_interval(series)
-                for metric, series in values.items()
-                if metric not in (*AXES, "last_average_s") and not is_final_only(values, metric)
+                metric: mean_interval(values[judged_metric(values, metric)])
+                for metric in values
+                if metric not in (*AXES, "last_average_s", "last_average_gradients")
+                and not is_final_only(values, metric)
             },
         )
     recorded_axes = {axis for curve in curves.values() for axis in curve.axes}

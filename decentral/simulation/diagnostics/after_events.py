@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from decentral.algorithm.base import declared_requirements, has_global_model, settings_of
+from decentral.algorithm.base import declared_requirements, defines_global_params, settings_of
 from decentral.algorithm.dadao import DADAO
 from decentral.analysis.events import where
 from decentral.executor.program import of_first_worker
@@ -143,7 +143,7 @@ def too_little_communication(setup: Setup) -> Iterator[str]:
     if poor_mixing:
         yield poor_mixing
         return
-    is_global = has_global_model(setup.algorithms[0])
+    is_global = defines_global_params(setup.algorithms[0])
     if events.n_workers == 1 and not is_global:
         return
     silent_seeds = seeds_without_communication(events)

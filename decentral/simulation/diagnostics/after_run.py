@@ -135,7 +135,9 @@ def divergence(ending: Ending) -> Iterator[DivergenceWarning]:
 
 def worse_than_initially(ending: Ending) -> Iterator[str]:
     """Find seeds whose error ended clearly above its initial value."""
-    if ending.diverged.any():
+    environment = ending.setup.environments[0]
+    # Workers that train alone may rightly move away from the common optimum.
+    if ending.diverged.any() or (environment and environment.trains_alone):
         return
     seeds = ending.setup.seeds
     increases = {}
