@@ -207,7 +207,7 @@ def _powers_of_two(most: float) -> list[int]:
     return [2**exponent for exponent in range(int(most).bit_length())]
 
 
-def _take(layouts: Layout, index: np.intp | np.ndarray) -> Layout:
+def _take(layouts: Layout, index: int | np.ndarray) -> Layout:
     return replace(layouts, **{name: getattr(layouts, name)[index] for name in _DEGREES})
 
 
