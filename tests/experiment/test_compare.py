@@ -72,9 +72,10 @@ def test_labels_protocols_and_tuned_values_survive_a_run_folder(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_method_that_fails_to_learn_does_not_set_the_target():
-    comparison = compare(PROBLEM, "ring", [Gossip(0.3), Gossip(1e-6)], stop=20.0)
-    alone = decentral.simulate(PROBLEM, "ring", Gossip(0.3), stop=20.0)
+def test_a_method_that_fails_to_learn_does_not_change_the_other_rows():
+    options = {"stop": 20.0, "record": {"target": 0.5}}
+    comparison = compare(PROBLEM, "ring", [Gossip(0.3), Gossip(1e-6)], **options)
+    alone = decentral.simulate(PROBLEM, "ring", Gossip(0.3), **options)
     assert comparison[0].info["to_target"] == alone.info["to_target"]
     assert comparison[1].info["to_target"]["time_s"]["reached"] == 0
 
@@ -144,6 +145,7 @@ def test_a_diverging_method_does_not_lose_the_others(tmp_path):
             methods,
             stop=40.0,
             seeds=2,
+            record={"target": 0.5},
             tune={"bad.lr": [1e20]},
             out=tmp_path / "run",
         )

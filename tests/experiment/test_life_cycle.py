@@ -133,6 +133,7 @@ def test_simulate_run_sweep_and_load_give_the_same_result(cluster, tmp_path, mon
     monkeypatch.chdir(tmp_path)
     (tmp_path / "cluster.toml").write_text(tomli_w.dumps(CLUSTERS["uniform"]))
     spec = tables() if CLUSTERS[cluster] is None else tables(cluster=CLUSTERS[cluster])
+    spec["record"]["target"] = 0.5
     expected = simulated(spec)
     assert {"to_target", "timeline", "hyper_parameters", "chi_1", "realized_chi_2"} <= set(
         expected.info

@@ -25,7 +25,6 @@ from matplotlib.figure import Figure
 
 import decentral
 from decentral.errors import (
-    DivergenceWarning,
     Interrupted,
     InvalidInput,
     InvalidInputs,
@@ -179,9 +178,6 @@ def test_metrics_and_manifest(three):
 def test_summary(three):
     summary = json.loads((three / "summary.json").read_text())
     with np.load(three / "metrics.npz") as metrics:
-        curves = {name: metrics[f"{name}/suboptimality"] for name in summary["algorithms"]}
-        gains = {name: (curve[:, 0] - curve[:, -1]).min() for name, curve in curves.items()}
-        learners = [name for name in gains if gains[name] >= max(gains.values()) / 2]
         for name, entry in summary["algorithms"].items():
             last, final = metrics[f"{name}/loss"][:, -1], entry["final"]["loss"]
             assert final["mean"] == pytest.approx(last.mean())
@@ -192,12 +188,7 @@ def test_summary(three):
             trace = Trace.load(three / f"trace_{entry['trace']}.npz")
             assert (entry["counts"], entry["events"]) == (trace.counts, len(trace))
             assert entry["realized_per_worker_and_s"] == trace.realized_rates()
-            target = entry["to_target"]
-            assert (target["time_s"]["reached"] == target["time_s"]["seeds"]) == (name in learners)
-            assert name not in learners or 0 < target["time_s"]["mean"] <= 16
-            reached = [curves[other].min(axis=1).max() for other in learners]
-            assert (target["metric"], target["target"]) == ("suboptimality", max(reached))
-            assert {"samples", "updates", "gradients", "exchanges", "bytes"} <= set(target)
+            assert "to_target" not in entry
     assert summary["algorithms"]["a2cid2"]["hyper_parameters"]["alpha"] == 0.5
     dadao = summary["algorithms"]["dadao"]
     assert dadao["chi_1"][0] * dadao["chi_2"][0] == pytest.approx(0.5)
@@ -222,33 +213,25 @@ def test_the_spec_is_resolved_and_runs_again_to_the_same_bytes(three, tmp_path):
 def test_targets(tmp_path):
     source = tables(
         problem={"kind": "breast_cancer", "seed": 0},
-        record={"count": 4, "target_metric": "validation_accuracy"},
+        record={"count": 4, "target_metric": "validation_accuracy", "target": 0.9},
     )
     for name, result in run(source, out=tmp_path / "accuracy").results.items():
         target = result.info["to_target"]  # reached from below
-        assert target["target"] > 0.9 > result.metrics["validation_accuracy"][:, 0].max(), name
+        assert target["target"] == 0.9 > result.metrics["validation_accuracy"][:, 0].max(), name
         assert target["time_s"]["reached"] == 2
-    # The step size exceeds 2 / L, so the loss only rises and every algorithm would reach its
-    # best value at 0 s.
-    wild = {"kind": "gossip", "optimizer": {"kind": "sgd", "learning_rate": 10.0}}
-    with pytest.warns(DivergenceWarning):
-        done = run(
-            tables(algorithm=[wild], seeds=1, stop={"kind": "time", "time_s": 5.0}),
-            out=tmp_path / "run",
-        )
-    assert done["gossip"].metrics["loss"][0].argmin() == 0
-    assert "to_target" not in done["gossip"].info
+        assert 0 < target["time_s"]["mean"] <= 16
+        assert {"samples", "updates", "gradients", "exchanges", "bytes"} <= set(target)
     # With Adam, gradients cannot be scaled by the workers' weights. A mean of all gradients needs
     # no such scaling, whatever the target.
     mean = tables(
         problem={"kind": "digits", "weights": "samples"},
         protocol={"kind": "all_reduce"},
         algorithm=[{"kind": "sgd", "optimizer": {"kind": "adam", "learning_rate": 0.01}}],
-        record={"count": 3, "target_metric": "loss"},
+        record={"count": 3, "target_metric": "loss", "target": 2.0},
         stop={"kind": "time", "time_s": 3.0},
         seeds=1,
     )
-    assert run(mean, out=tmp_path / "mean")["sgd"].info["to_target"]["target"] > 0
+    assert run(mean, out=tmp_path / "mean")["sgd"].info["to_target"]["target"] == 2
 
 
 @pytest.mark.slow

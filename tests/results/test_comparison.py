@@ -335,28 +335,15 @@ def test_a_comparison_is_a_container_of_named_results(tmp_path):
 
 
 @pytest.mark.slow
-def test_separate_runs_of_one_problem_share_the_target_of_a_joint_run():
-    problem, other = (decentral.problem.quadratic(n=4, d=3, seed=seed) for seed in (0, 1))
-    methods = {"slow": decentral.Gossip(0.02), "fast": decentral.Gossip(0.1)}
-    options = {"stop": 10.0, "record": decentral.Record(count=5)}
-    separate = {
-        name: decentral.simulate(problem, "ring", method, **options)
-        for name, method in methods.items()
+def test_separate_runs_keep_their_own_targets():
+    problem = decentral.problem.quadratic(n=4, d=3)
+    runs = {
+        name: decentral.simulate(
+            problem, "ring", decentral.Gossip(0.1), stop=10.0, record={"target": target}
+        )
+        for name, target in {"none": None, "easy": 0.75, "hard": 0.5}.items()
     }
-    unrelated = decentral.simulate(other, "ring", methods["slow"], **options)
-
-    def rows(comparison):
-        table = comparison.table(["target", "time_s_to_target"], format="csv")
-        return [
-            (row["target"], row["time_s_to_target"]) for row in csv.DictReader(io.StringIO(table))
-        ]
-
-    *shared, own = rows(decentral.Comparison(separate | {"unrelated": unrelated}))
-    assert shared == rows(decentral.compare(problem, "ring", methods, **options))
-    assert [own] == rows(decentral.Comparison([unrelated]))
-    given = decentral.simulate(
-        problem, "ring", methods["fast"], stop=10.0, record={"count": 5, "target": 0.75}
-    )
-    assert {target for target, _ in rows(decentral.Comparison(separate | {"given": given}))} == {
-        "0.75"
-    }
+    comparison = decentral.Comparison(runs)
+    rows = csv.DictReader(io.StringIO(comparison.table(["target"], format="csv")))
+    assert [row["target"] for row in rows] == ["", "0.75", "0.5"]
+    assert comparison.table().count("time to suboptimality") == 2

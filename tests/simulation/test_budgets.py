@@ -130,7 +130,8 @@ def test_tokens_and_epochs_are_axes(runs):
         4000,
         2.5,
     )
-    assert {"tokens", "epochs"} <= set(result.info["to_target"])
+    row, *_ = json.loads(runs.table(format="json", target=level))
+    assert {"tokens_to_target", "epochs_to_target"} <= set(row)
     seconds, hours = (
         result.time_to_target("validation_loss", level, axis=axis) for axis in ("seconds", "hours")
     )
@@ -156,7 +157,7 @@ def test_the_validation_loss_is_the_default_metric(runs, tmp_path):
     slow = runs["slow"]
     assert "loss" not in slow.metrics
     assert np.isnan(slow.metrics["batch_loss"][0, 0])
-    assert slow.info["to_target"]["metric"] == "validation_loss"
+    assert "time to validation loss" in runs.table("time_s_to_target", target=1.0)
     loaded = decentral.load(runs.save(tmp_path / "run"))
     first_panel = loaded.plot(against="hours").axes[0]
     np.testing.assert_array_equal(

@@ -136,7 +136,8 @@ def test_the_table_marks_early_and_lost_targets():
         "slow": decentral.Gossip(0.05),
         "hopeless": decentral.Gossip(0.003),
     }
-    results = decentral.compare(problem, "ring", methods, stop=120.0, record={"count": 4})
+    record = decentral.Record(count=4, spacing="linear", target=0.01)
+    results = decentral.compare(problem, "ring", methods, stop=120.0, record=record)
     fast, slow, hopeless = results.table(columns=["time_s_to_target"]).splitlines()[2:5]
     assert "< 30" in fast
     assert "<" not in slow

@@ -233,6 +233,7 @@ class Measurement:
 
     def _tensors(self, view: View) -> PyTree:
         """Return the tensors of one of this rank's views on the device that evaluates."""
+        self._store.reserve(self._device, size=0, needed=view.buffers)
         return view.packing.unpack(self._store.values(view.buffers, self._device))
 
 
