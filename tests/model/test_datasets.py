@@ -333,7 +333,9 @@ def test_pytorch_data():
         assert_second_half(samples_of(problem_of(data, partition=[y < 6, y[6:]]), 1))
     collated = problem_of(dataset, n=2, partition="contiguous", collate=utils.default_collate)
     assert_second_half(samples_of(collated, 1))
-    assert_second_half(samples_of(problem_of([dataset, utils.Subset(dataset, range(6, 12))]), 1))
+    assert_second_half(
+        samples_of(problem_of([dataset, utils.Subset(dataset, range(6, 12))], batch_size=6), 1)
+    )
     assert_reproducible(lambda: torch.rand(()).item(), torch.manual_seed)
     with raises_invalid("data", "loader.dataset"):
         problem_of(utils.DataLoader(dataset), n=2)

@@ -93,7 +93,7 @@ def test_local_sgd_averages_the_model_state_only_if_asked(executor, rule):
         [(result.model(k), result.model_state(k)) for k in range(N)],
         list(zip(params, states, strict=True)),
     )
-    assert result.info["message_bytes"] == 8 * (
+    assert result.info["message_bytes"] == 4 * (
         problem.n_parameters + (rule == "average") * 2 * models.WIDTH
     )
 
@@ -201,7 +201,7 @@ def test_frozen_parameters_are_neither_trained_nor_sent(executor):
     )
     gradient = jax.grad(lambda params: loss(params, None, models.data(), None, frozen)[0])(start)
     assert_close(result.model(), descend(start, gradient))
-    assert result.info["message_bytes"] == start.nbytes
+    assert result.info["message_bytes"] == 4 * start.size
     assert result.model_state() is None
     assert_close(
         result.metrics["loss"][0, -1], loss(result.model(), None, models.data(), None, frozen)[0]

@@ -28,7 +28,7 @@ def undefined(keys) -> set[str]:
     """Return the keys that have no row on the page, either themselves or as a documented
     variant of another key.
     """
-    plain = (re.sub(r"(_to_target)?(_workers|_worst|_minus_best)?$", "", key) for key in keys)
+    plain = (re.sub(r"(_to_target)?(_workers|_worst)?(_minus_best)?$", "", key) for key in keys)
     return {re.sub(r"^alignment_\d+$", "alignment_L", key) for key in plain} - DEFINED
 
 

@@ -33,7 +33,8 @@ def prepared(gradients=100, record=None, **options):
 
 @pytest.mark.slow
 def test_default_records_of_a_large_validation_set_are_reported_before_the_run():
-    with pytest.warns(RunWarning, match="202,000") as caught:
+    # The last of 101 evaluations of 2,000 samples also covers the workers' one model.
+    with pytest.warns(RunWarning, match="204,000") as caught:
         run = prepared()
     assert run.setup.event_warnings == (str(caught[0].message),)
 
