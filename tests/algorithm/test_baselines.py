@@ -208,7 +208,7 @@ def test_continuized_takes_each_edges_own_resistance(objective):
     assert (result.metrics["distance_to_optimum"][:, -1] < 1e-8).all()
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_run_folder_leaves_per_edge_step_sizes_unset(tmp_path):
     tables = {
         "name": "barbell",

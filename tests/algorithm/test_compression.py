@@ -132,7 +132,7 @@ def test_every_place_is_as_likely():
     assert ((hits - 800) ** 2 / 800).sum() < 45.1
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_top_k_on_a_gaussian_vector():
     """With d = 1000 and k = 100, the measured delta is 0.44."""
     delta = [
@@ -184,7 +184,7 @@ def test_the_contraction_of_a_tree_is_its_worst_leafs():
 
 
 @pytest.mark.slow
-@pytest.mark.sample("block_top_k-Gossip", "bf16-A2CiD2", "sketch-A2CiD2")
+@pytest.mark.sample("block_top_k-Gossip", "bf16-A2CiD2")
 @pytest.mark.parametrize(("kind", "cls"), list(zip(COMPRESSORS, itertools.cycle([Gossip, A2CiD2]))))
 def test_compressed_exchanges_conserve_the_sum(kind, cls):
     """Both workers apply the difference of the decoded messages, either
@@ -357,7 +357,7 @@ def test_bad_sketches_are_rejected(arguments, rejected):
         CHOCO(compressor={"kind": "sketch", **arguments})
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_choco_with_a_fixed_sketch_stops_at_its_null_space():
     """A fixed sketch leaves 1 - k/d of the consensus error.
 

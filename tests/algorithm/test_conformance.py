@@ -15,7 +15,7 @@ MOMENTUM = {"kind": "sgd", "learning_rate": 0.05, "momentum": 0.9}
 
 
 @pytest.mark.slow
-@pytest.mark.sample("dpsgd", "async_local_sgd")
+@pytest.mark.sample("async_local_sgd")
 @pytest.mark.parametrize("kind", ["adpsgd", "dpsgd", "async_local_sgd", "acco"])
 def test_built_in_algorithms_pass_the_checks(kind):
     check_algorithm(golden.ALGORITHMS[kind])

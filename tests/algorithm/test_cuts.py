@@ -55,7 +55,7 @@ def test_the_subspace_is_an_orthogonal_projection_of_the_last_axis():
     assert np.trace(matrix) == pytest.approx(3)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_one_sgd_worker_equals_1f1b_and_sends_as_much():
     four = network()
     one = four.with_data(four.pipelined(4).data)
@@ -70,8 +70,7 @@ def test_one_sgd_worker_equals_1f1b_and_sends_as_much():
     assert staged.metrics["bytes"][0, -1] == whole.metrics["bytes"][0, -1] == 16 * gradient_bytes
 
 
-@pytest.mark.slow
-@pytest.mark.sample("a2cid2", "acco")
+@pytest.mark.xslow
 @pytest.mark.parametrize(
     "kind", ["a2cid2", "acco", "diloco", "fedbuff", "gradient_tracking", "sgp"]
 )
@@ -87,7 +86,7 @@ def test_lossless_cuts_change_only_the_bytes(kind):
         assert added_bytes == cut.metrics["gradients"][0, -1] * 2 * 16 * 32 * 8
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_petra_stores_its_inputs_behind_a_lossy_cut_and_pays_for_them():
     problem = dc.problem.mlp(
         4, data="teacher", hidden=(8,), blocks=2, reversible=True, batch_size=16, dtype="float64"
@@ -104,7 +103,7 @@ def test_petra_stores_its_inputs_behind_a_lossy_cut_and_pays_for_them():
     assert price.performance.memory_bytes > cost.price("petra", cluster).performance.memory_bytes
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_pytorch_model_with_cuts_resumes_from_its_saved_run(tmp_path):
     torch = pytest.importorskip("torch")
     torch.manual_seed(0)

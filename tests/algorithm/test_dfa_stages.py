@@ -90,8 +90,7 @@ CASES = [
 ]
 
 
-@pytest.mark.slow
-@pytest.mark.sample("gaussian-1-False", "optical-3-True")
+@pytest.mark.xslow
 @pytest.mark.parametrize(("name", "micro_batches", "keep_weights"), CASES)
 def test_a_flush_is_one_step_of_one_worker(name, micro_batches, keep_weights):
     """Each flush equals one worker's step along the mean feedback gradient, with the same OPU
@@ -171,8 +170,7 @@ def by_hand(trace, task, algorithm, start, simulation):
     return params
 
 
-@pytest.mark.slow
-@pytest.mark.sample("False")
+@pytest.mark.xslow
 @pytest.mark.parametrize("keep_weights", [True, False])
 def test_without_a_flush_it_is_what_the_events_say(keep_weights):
     task = layered().pipelined()

@@ -204,7 +204,7 @@ def test_decoupled_diloco_with_a_quorum_of_all_is_blocking_streaming_diloco():
     )
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_the_radial_merge_of_a_fragment_treats_each_tensor_separately():
     """The first fragment consists of the first tensor and half of the second."""
     algorithm = DecoupledDiLoCo(SGD, 1.0, 0.0, local_steps=3, fragments=3)

@@ -213,7 +213,7 @@ def test_each_port_gets_the_message_that_its_neighbor_addressed_to_it(protocol, 
 
 
 @pytest.mark.slow
-@pytest.mark.sample("Rounds-type-batched", "Poisson-type-sequential")
+@pytest.mark.sample("Poisson-type-sequential")
 @pytest.mark.parametrize("executor", ["batched", "sequential"])
 @pytest.mark.parametrize(
     ("protocol", "plain"),
@@ -377,7 +377,7 @@ class Masked(Plain):
         return state
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_the_check_finds_a_mask_that_differs_between_workers():
     check_algorithm(Masked())
     with pytest.raises(AlgorithmCheckFailed, match="shared_key"):

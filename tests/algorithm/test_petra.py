@@ -63,9 +63,7 @@ def every_tick(protocol, algorithm):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(
-    "petra-1", "petra-2", "delayed-1", "dsp-2", "stored_weights-1", "approximate_input-2"
-)
+@pytest.mark.sample("petra-1")
 @pytest.mark.parametrize(
     ("variant", "accumulate"),
     list(itertools.product(ENGINE_MODES, (1, 2))),
@@ -119,7 +117,7 @@ def test_one_batch_at_a_time_is_the_authors_backpropagation(variant, accumulate)
     np.testing.assert_allclose(found, expected, rtol=0, atol=1e-12)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_with_frozen_weights_every_gradient_is_that_of_backpropagation():
     """The gradient of batch b leaves stage j at tick b + 2 (J - 1) - j.
 
@@ -199,7 +197,7 @@ def small(n, *, dtype="float64"):
     return reversible_mlp(n, stages=4, hidden=4, batch_size=8, dtype=dtype, seed=1)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_flush_is_one_step_of_the_mean_gradient():
     """All passes between two flushes use the same parameters, so each batch gives the exact
     gradient of the whole model.
@@ -233,7 +231,7 @@ def test_a_flush_is_one_step_of_the_mean_gradient():
         )
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_two_pipelines_that_gossip():
     """Corresponding stages gossip.
 
@@ -265,7 +263,7 @@ def test_two_pipelines_that_gossip():
     assert run.metrics["exchanges"][0, -1] > 0
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_each_pipeline_has_data_of_its_own():
     task, graph = small(8), topology.named("pipelines", n=8, stages=4)
     algorithm = PETRA(optimizer=SGD)
@@ -284,7 +282,7 @@ def test_each_pipeline_has_data_of_its_own():
     assert len(np.unique(weights[:, 0, 0, 0])) == 4
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_axes_of_a_pipeline():
     """Samples, updates, messages and bytes match a manual count for two pipelines with J = 4, k
     = 2 and five batches each.

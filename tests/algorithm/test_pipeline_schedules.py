@@ -115,7 +115,7 @@ GOSSIP = st.sampled_from([None, 1, 3])
 FLUSHED = [dc.GPipe, dc.OneFOneB]
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @settings(deadline=None, max_examples=25, derandomize=True)
 @given(
     cases(list(LEADS), gossip_every=GOSSIP)
@@ -150,7 +150,7 @@ def test_capacities_bytes_and_staleness(case):
         assert not delays(trace, k=case.accumulate).updates.any()
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @settings(deadline=None, max_examples=2, derandomize=True)
 @given(cases(FLUSHED, is_coupled=st.booleans()), st.sampled_from(["batched", "sequential"]))
 @example(Case(dc.GPipe, replicas=3, speeds=(1.0, 0.3, 2.0), is_coupled=True), "batched")

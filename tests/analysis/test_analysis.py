@@ -308,7 +308,7 @@ def test_axes_and_captions_follow_the_values(loss, scale, says):
         assert band.get_paths()[0].vertices[:, 1].min() > 0
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_drawing_leaves_pyplot_jax_and_settings_alone_and_gives_the_same_bytes(tmp_path):
     """The files are identical in another process and under other Matplotlib settings."""
     code = (

@@ -155,7 +155,7 @@ def test_large_and_dense_graphs_are_drawn_as_matrices(kind, n, cells):
         assert tuple(color) == matplotlib.colormaps["viridis"](1.0)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_the_report_draws_links_and_notes_missing_data(tmp_path):
     tables = {
         "name": "links",

@@ -326,7 +326,7 @@ def without_float64(monkeypatch):
     jax.config.update("jax_enable_x64", before)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.usefixtures("without_float64")
 def test_float64_is_enabled_for_a_spec_without_a_dtype(decentral):
     decentral("run", "tiny.toml", "--out", "single")
@@ -509,7 +509,7 @@ def test_perfetto_of_a_run(finished, decentral, tmp_path):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_gantt_charts_are_drawn_on_request_by_the_command_that_a_run_suggests(decentral):
     algorithms = (
         "[{kind='gossip'}, {kind='a2cid2'}, {kind='sgd', "
@@ -580,7 +580,7 @@ def test_compare_in_every_format(finished, decentral):
     assert all(key.isascii() for row in (*rows, *read) for key in row)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_compare_several_folders(finished, decentral):
     decentral("run", "tiny.toml", "--smoke", "--out", "a/run")
     decentral("run", "tiny.toml", "--smoke", "--out", "b/other")
@@ -674,7 +674,7 @@ def without_training(monkeypatch):
     monkeypatch.setattr(trial_training, "PROBLEMS", {})
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_doctor_of_a_sound_installation(decentral):
     output = decentral("doctor")
     assert output.status == 0

@@ -27,7 +27,7 @@ def answer(capsys):
     return data
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_one_line_gives_every_method_a_layout_that_fits():
     names = ["all_reduce", "a2cid2", "dadao", "acco", "petra", "diloco"]
     overrides = ["cluster.model=7b", "cluster.devices=64"]
@@ -70,7 +70,7 @@ def test_a_method_that_does_not_fit_says_so(capsys):
     assert re.search(r"DiLoCo +does not fit", capsys.readouterr().out)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_every_option_covers_every_method(answer, tmp_path, capsys):
     arguments = f"{SMALL} --algorithms all_reduce,diloco --set cluster.workers=2 --why --search"
     arguments += " --set cluster.model.vocab=524288"

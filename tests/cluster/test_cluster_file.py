@@ -291,7 +291,7 @@ VALUES = (
 
 
 @pytest.mark.slow
-@pytest.mark.sample("nodes", "sites", "table")
+@pytest.mark.sample("table")
 @pytest.mark.parametrize("name", FUZZED)
 def test_any_value_of_any_key_is_accepted_or_rejected_with_a_message(name):
     Path("down.csv").write_text("0,1,2\n")

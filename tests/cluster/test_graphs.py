@@ -284,6 +284,7 @@ def test_each_graph_of_a_comparison_has_its_own_cluster(cities):
 
 
 @pytest.mark.slow
+@pytest.mark.sample('topology = "ring"\\ncluster = "mine.toml"')
 @pytest.mark.parametrize(
     "lines", ['topology = "mine.graphml"', 'topology = "ring"\ncluster = "mine.toml"']
 )

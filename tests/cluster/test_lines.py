@@ -295,7 +295,7 @@ def test_the_reduction_within_a_site_takes_the_time_of_its_hardware():
     assert price.step_s > 2 * 3 / 4 * 2 * cost.model_from("1b").parameters / 1e9
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_the_needed_bandwidth_is_that_of_the_lines():
     overrides = ["cluster.model=1b", "cluster.workers=4", "cluster.hardware.devices_per_worker=8"]
     report = cost.compare_methods(

@@ -610,7 +610,7 @@ def test_persistent_speeds_are_log_normal_of_mean_1():
     np.testing.assert_array_equal(spread.speed_of(7, 2), speeds[:7])
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_the_expected_rate_is_the_one_realized():
     """With 64 workers, 2,000 s and four seeds, the rate is within 3 % (the standard
     error is 0.6 %).

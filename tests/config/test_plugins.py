@@ -91,7 +91,7 @@ def shell(folder: Path, *words: str) -> subprocess.CompletedProcess:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_own_names_in_two_processes(folder):
     """A sweep on two processes loads the plug-in.
 

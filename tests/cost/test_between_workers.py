@@ -32,6 +32,12 @@ def predicted(row):
     return case.predict()
 
 
+@pytest.mark.sample(
+    "low communication-28-0.015",
+    "gossip-17-0.27",
+    "data parallel over TCP-12-0.17",
+    "slow pipelines-13-0.12",
+)
 @pytest.mark.parametrize(
     ("regime", "rows", "documented"),
     [

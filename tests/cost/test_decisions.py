@@ -254,7 +254,7 @@ def test_an_interval_is_printed_only_for_what_was_measured(changes, has_interval
     assert ("not validated against any measurement" in text) != has_interval
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_the_validated_sizes_are_those_of_the_measurements():
     from validate_cost import cases
 
@@ -320,7 +320,7 @@ def test_float32_has_its_own_peak_and_doubles_messages_and_activations():
 # -- the inverse question --------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_the_needed_bandwidth_is_that_of_the_closed_form(capsys, tmp_path):
     figure = tmp_path / "bandwidth.svg"
     command = [
@@ -493,7 +493,7 @@ def test_an_own_opu_serves_tokens_at_its_frame_rate():
         cost.price({"kind": "sgd", "feedback": {"matrix": "optical"}}, cluster)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_the_crossover_lies_between_the_sizes_at_which_an_opu_loses_and_wins(capsys, tmp_path):
     arguments = ["cost", "opu_rack", "--crossover", "--json", "--plot", str(tmp_path / "sizes.png")]
     assert main([*arguments, "--set", "cluster.optical_units.devices_per_unit=1"]) == 0

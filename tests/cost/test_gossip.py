@@ -35,6 +35,7 @@ def test_the_verdict_is_against_one_site_and_omits_methods_that_hardly_communica
         assert wide.label(name) not in verdict
 
 
+@pytest.mark.xslow
 def test_the_best_site_has_all_its_workers_and_is_shown_only_if_it_wins():
     network = nx.Graph([("small", "large", {"bandwidth_bytes_per_s": 1e7})])
     network.nodes["large"]["workers"] = 4
@@ -227,6 +228,7 @@ def test_a_change_of_the_methods_leaves_the_baseline_alone():
     assert values["diloco"]["speedup"] > values[BEST_SITES]["speedup"] == 1
 
 
+@pytest.mark.xslow
 def test_uncertain_tokens_are_not_called_a_tie():
     plan = cost.plan({"cluster": WIDE | {"model": "1b"}}, algorithms=["all_reduce", "diloco"])
     assert plan.data()["notes"][0].startswith("DiLoCo is faster than All-reduce at")

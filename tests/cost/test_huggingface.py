@@ -118,7 +118,7 @@ def test_parameter_count_is_the_published_one(name):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.filterwarnings("ignore")
 def test_parameters_and_windows_are_those_of_transformers():
     torch, transformers = pytest.importorskip("torch"), pytest.importorskip("transformers")

@@ -111,7 +111,7 @@ def test_no_published_run_is_estimated_not_to_fit():
     assert [name for name, one in verdicts.items() if one.too_large] == []
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_memory_is_within_15_percent_of_sources_left_out():
     scores = validate_cost.leave_one_out(validate_cost.cases()[0], "memory")
     assert len(scores) >= 8

@@ -567,6 +567,7 @@ def test_dense_training_is_predicted_within_ten_percent(found):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("sparse", "memory")
 @pytest.mark.parametrize("regime", validate_cost.FITTED)
 def test_constants_in_use_are_those_the_fit_gives(found, regime):
     fitted = validate_cost.fit(found, regime=regime)
@@ -575,6 +576,7 @@ def test_constants_in_use_are_those_the_fit_gives(found, regime):
 
 
 @pytest.mark.slow
+@pytest.mark.sample("Narayanan et al. 2021")
 @pytest.mark.parametrize("source", ["Zhao et al. 2023", "Narayanan et al. 2021"])
 def test_stored_errors_are_of_sources_left_out(found, source):
     """Recompute the entries of two sources in errors.json, which `make validate-cost` writes."""

@@ -104,7 +104,7 @@ def test_the_price_is_within_five_percent_of_the_simulation(kind):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("sparse_loco", "decoupled_diloco")
+@pytest.mark.sample("sparse_loco")
 @pytest.mark.parametrize("kind", ["sparse_loco", "acco", "decoupled_diloco", "a2cid2"])
 def test_a_whole_run_has_the_priced_time_and_traffic(kind):
     cluster = decentral.load_cluster(

@@ -26,6 +26,7 @@ def best_tokens_per_s(report):
     return max(price.performance.tokens_per_s for price in report.prices.values())
 
 
+@pytest.mark.xslow
 def test_nearby_sites_train_without_a_distant_one():
     network = nx.Graph()
     nx.add_cycle(network, ["Bern", "Graz", "Lyon"], km=150, bandwidth_bytes_per_s=50e9)
@@ -95,6 +96,7 @@ def test_a_weak_site_on_equally_fast_links_only_forwards_messages(weakness):
     assert best_tokens_per_s(report) == pytest.approx(best_tokens_per_s(with_router))
 
 
+@pytest.mark.sample("a2cid2", "diloco", "halos", "choco", "gossip", "dpsgd", "all_reduce0")
 @pytest.mark.parametrize(
     "settings",
     [
@@ -159,6 +161,7 @@ def test_the_verdict_names_a_default_period_only_if_a_ranked_one_changes_it(name
     assert ("default period" in default) == period_decides
 
 
+@pytest.mark.xslow
 def test_workers_compute_nine_tenths_of_the_time_with_the_suggested_period_or_rate():
     waiting = {"kind": "rendezvous", "wait": True}
     report = report_of(WIDE, {"kind": "diloco"}, {"kind": "gossip", "protocol": waiting})

@@ -173,7 +173,7 @@ def test_servers_do_not_repeat_the_keys_of_workers():
     assert len(set(drawn)) == len(drawn) == N + 3 + trace.counts["answer"]
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_pipeline_stages_do_not_share_message_keys():
     drawn = []
 

@@ -350,7 +350,7 @@ def test_chunks_do_not_matter(small_chunks, monkeypatch):
     assert_metrics_close(runs[0][1].metrics, runs[1][1].metrics, 1e-12)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_restored_run_is_the_same_run(small_chunks):
     """A new simulation that resumes from a snapshot after any step gives bitwise identical
     metrics and states.

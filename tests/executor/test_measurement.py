@@ -81,7 +81,7 @@ def test_an_algorithms_metric_has_the_mean_and_the_worst_of_the_workers_that_are
     assert_close(result.metrics["norm_accuracy_worst"], -result.metrics["norm_worst"])
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_ranks_share_evaluations_results_and_errors():
     run_ranks(2, ["-W", "error", "-m", "tests.executor.test_measurement"])
 

@@ -39,7 +39,7 @@ def test_a_state_is_fetched_per_round_and_not_per_step(problem):
     assert 0 < copies_per_gradient < 0.5
 
 
-@pytest.mark.sample("algorithm1-protocol1-12.0")
+@pytest.mark.xslow
 @pytest.mark.parametrize(
     ("algorithm", "protocol", "stop_s"),
     [(DILOCO, decentral.Rounds(), 60.0), (decentral.Gossip(ADAM), decentral.Rendezvous(), 12.0)],

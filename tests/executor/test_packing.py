@@ -128,7 +128,7 @@ def test_the_events_of_a_run_do_not_grow_with_the_number_of_tensors(monkeypatch)
     assert program_sizes(SHAPES[:2]) == program_sizes(SHAPES)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_gossip_on_a_medium_model_is_sequential_and_equals_the_other_routes(monkeypatch):
     def run(method, **options):
         return decentral.simulate(

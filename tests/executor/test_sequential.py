@@ -66,9 +66,7 @@ def assert_same(one, other, tolerance=0.0):
 
 
 @pytest.mark.slow
-@pytest.mark.sample(
-    "a2cid2 | recorded", "choco | rounds", "gossip | edge clocks", "sgd | spanning tree"
-)
+@pytest.mark.sample("sgd | spanning tree")
 @pytest.mark.parametrize("cell", CELLS_WITH_MODEL_STATE)
 def test_both_executors_agree_on_a_model_with_state(cell):
     protocol, cluster = golden.WAYS[cell.partition(" | ")[2]]
@@ -82,7 +80,7 @@ def test_both_executors_agree_on_a_model_with_state(cell):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("algorithm0-protocol0-copy", "algorithm1-protocol1-reset")
+@pytest.mark.sample("algorithm1-protocol1-reset")
 @pytest.mark.parametrize(
     ("algorithm", "protocol", "on_return"),
     [
@@ -164,7 +162,7 @@ def test_diloco_stores_its_common_state_once():
     assert stored / (8 * 4 * width) == pytest.approx(3.5 * n + 2.5, abs=0.1)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_the_initial_parameters_and_earlier_results_are_never_overwritten():
     # Only large arrays are donated, and such a wide network needs a small learning rate.
     problem, algorithm = (
@@ -307,7 +305,7 @@ for algorithm, protocol in (
 """  # noqa: E501
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_workers_are_spread_over_several_devices():
     flags = os.environ.get("XLA_FLAGS", "") + " --xla_force_host_platform_device_count=3"
     subprocess.run(

@@ -88,7 +88,7 @@ def test_the_written_spec_repeats_the_result_without_a_search(tuned, tmp_path):
         tuned.save_spec(path)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_launcher_tries_the_same_points(tuned, tmp_path):
     options = ["--set", "algorithm=['adpsgd']", "--launcher", "spawn:1"]
     spec = tmp_path / "auto.toml"
@@ -139,7 +139,7 @@ class Averaged(decentral.Algorithm):
         return state
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_own_algorithms_and_lists_are_searched_for_a_target(tmp_path):
     problem = decentral.problem.quadratic(n=4, d=2)
     options = {"stop": 20.0, "record": decentral.Record(count=20, target=0.02)}

@@ -16,7 +16,7 @@ PROBLEM = decentral.problem.quadratic(n=4, d=2, heterogeneity=0.1)
 RATES = [0.001, 0.3, 5.0]
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_objects_and_a_spec_give_the_same_tuned_results(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     problem = {"kind": "quadratic", "d": 2, "heterogeneity": 0.1}
@@ -46,7 +46,7 @@ def test_objects_and_a_spec_give_the_same_tuned_results(tmp_path, monkeypatch):
     assert ours["gossip"].info["tuned"] == {"optimizer.learning_rate": 0.3}
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.filterwarnings("ignore::decentral.errors.GridEdgeWarning")
 def test_labels_protocols_and_tuned_values_survive_a_run_folder(tmp_path):
     methods = {

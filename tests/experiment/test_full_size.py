@@ -28,7 +28,7 @@ def data(tmp_path, monkeypatch):
         )
 
 
-@pytest.mark.sample("acco_openwebtext", "optical_dfa_mnist")
+@pytest.mark.xslow
 @pytest.mark.filterwarnings("ignore:.*(feedback.threshold|schedule ends after)")
 @pytest.mark.parametrize("name", [path.stem for path in sorted(FULL.glob("*.toml"))])
 def test_a_few_steps_change_every_model(name):
@@ -69,6 +69,7 @@ def torch_logits(params, images):
     return x.mean((2, 3)) @ head["weight"] + head["bias"]
 
 
+@pytest.mark.xslow
 @pytest.mark.filterwarnings("ignore:.*schedule ends after")
 def test_three_steps_of_the_a2cid2_recipe_equal_a_pytorch_loop():
     torch = pytest.importorskip("torch")

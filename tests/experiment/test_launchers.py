@@ -45,7 +45,7 @@ def test_in_this_process(tmp_path):
         check_answers(opened)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_in_processes_of_this_machine(tmp_path):
     """The processes are new, have one thread each, and share a compilation cache."""
     with launcher_from("spawn:2", tmp_path) as opened:
@@ -171,7 +171,7 @@ def test_a_launcher_that_accepts_no_more_tasks(tmp_path):
         sweep(TINY, {RATE: [0.1, 0.2]}, out=tmp_path / "there", launcher=Closed())
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_sweep_under_dask_loses_nothing_to_a_worker_that_is_killed(tmp_path):
     """Every run is present exactly once, and its files are identical to those of a sweep
     in this process.
@@ -225,7 +225,7 @@ def test_an_unreachable_scheduler_is_rejected(monkeypatch, tmp_path):
         pass
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_jobs_of_submitit(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     # By default, submitit waits 15 s for the result of each job that has died.

@@ -38,7 +38,7 @@ def test_batched_executor_cannot_keep_states_on_the_host(tmp_path):
         )
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.parametrize("name", ["language_model", "image_classifier"])
 def test_every_method_of_a_packaged_experiment_learns(name, tmp_path):
     runs = decentral.run(name, smoke=True, out=tmp_path / "run")

@@ -63,6 +63,7 @@ def interrupt_at(name):
     return callback
 
 
+@pytest.mark.xslow
 def test_an_interrupted_search_repeats_only_the_trials_in_progress(tmp_path, monkeypatch):
     tuning = importlib.import_module("decentral.experiment.tuning")
     run_to_end = tuning.run_to_end
@@ -160,6 +161,7 @@ def test_the_unit_of_a_schedule_is_an_input(tmp_path):
         call(tmp_path, algorithms=decaying("gradients"))
 
 
+@pytest.mark.xslow
 def test_a_measured_gradient_time_is_kept(tmp_path):
     problem = decentral.problem.image_classifier(2, network="mlp", batch_size=2)
     cluster = decentral.Cluster(compute={"kind": "measured"})
@@ -207,6 +209,7 @@ def test_a_trial_that_cannot_run_ranks_last_and_a_log_file_shows_progress(
     assert "tuning a2cid2" in capsys.readouterr().err
 
 
+@pytest.mark.xslow
 @pytest.mark.filterwarnings("ignore::decentral.errors.GridEdgeWarning")
 @pytest.mark.parametrize("has_spec", [False, True])
 def test_a_comparison_that_grows_computes_only_what_is_new_and_equals_one_call(

@@ -209,7 +209,7 @@ def test_the_spec_is_resolved_and_runs_again_to_the_same_bytes(three, tmp_path):
     assert tomllib.loads((again / "spec.toml").read_text()) == spec
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_targets(tmp_path):
     source = tables(
         problem={"kind": "breast_cancer", "seed": 0},
@@ -281,7 +281,7 @@ run(sys.argv[1], out=sys.argv[2], checkpoint_every_s=0)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_killed_and_resumed(whole, tmp_path):
     """The process gets SIGKILL while it writes a checkpoint of the second algorithm."""
     (tmp_path / "tiny.toml").write_text(tomli_w.dumps(tables()))
@@ -353,7 +353,7 @@ def test_killed_before_the_first_checkpoint(whole, tmp_path):
     assert (folder / "trace_gossip.npz").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_killed_twice(whole, tmp_path, monkeypatch):
     folder = cut_off(tmp_path / "run", step=2)
     with np.load(folder / "checkpoint" / "gossip.npz") as file:
@@ -410,7 +410,7 @@ DAMAGE = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_damaged_checkpoint_is_reported_and_the_advice_works(cut, tmp_path):
     folder = Path(shutil.copytree(cut, tmp_path / "run"))
     checkpoint = folder / "checkpoint" / "gossip.npz"
@@ -627,7 +627,7 @@ def test_a_full_disk(writes_that_fit, whole, tmp_path, monkeypatch):
     assert not list(folder.glob("trace_*"))  # The spec does not ask for the trace.
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_faults_of_the_machine_and_of_the_program(whole, tmp_path, monkeypatch):
     """A failed run keeps its traceback, a manifest with the error, and the results
     recorded so far.
@@ -846,7 +846,7 @@ def test_float64_where_the_environment_disables_it(tmp_path, monkeypatch):
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_resume_rejects_an_input_file_that_has_changed(tmp_path):
     data = tmp_path / "data.svm"
     original = "".join(f"{k % 2} 1:{k} 2:{k % 5}\n" for k in range(40))

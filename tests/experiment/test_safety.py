@@ -169,7 +169,7 @@ def test_the_manifest_of_another_program_does_not_make_a_folder_ours(finished, t
     assert listing(tmp_path) == {"manifest.json", *THEIRS}
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_sigterm_reaches_the_processes_of_a_sweep_in_time_for_a_checkpoint(tmp_path):
     spec = SPEC | {"executor": "sequential", "stop": {"kind": "time", "time_s": 1e5}}
     (tmp_path / "spec.toml").write_text(tomli_w.dumps(spec))
@@ -194,7 +194,7 @@ def test_sigterm_reaches_the_processes_of_a_sweep_in_time_for_a_checkpoint(tmp_p
     assert (folder / "checkpoint/gossip.npz").is_file()
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_disk_that_fills_at_any_file_gives_one_message_and_loses_nothing(
     finished, tmp_path, monkeypatch, capsys
 ):

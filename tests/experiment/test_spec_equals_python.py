@@ -22,7 +22,7 @@ SHARED = {
 }
 
 
-@pytest.mark.sample("quadratic", "digits", "csv", "mlp")
+@pytest.mark.sample("quadratic", "csv", "mlp")
 @pytest.mark.parametrize("kind", PROBLEMS)
 def test_the_trace_hash_is_the_same_for_every_built_in_problem(kind, tmp_path):
     rows = np.random.default_rng(0).integers(2, size=(30, 3))

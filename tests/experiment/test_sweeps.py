@@ -332,7 +332,7 @@ def test_not_a_sweep(tmp_path):
 # -- results ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_one_of_a_group_that_diverges_does_not_affect_the_others():
     """One of three learning rates on one trace diverges.
 
@@ -359,7 +359,7 @@ def test_one_of_a_group_that_diverges_does_not_affect_the_others():
         decentral.load(wild.runs[2].folder)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_sweep_interrupted_anywhere_ends_as_one_that_was_not(monkeypatch):
     """Two algorithms share a trace, in groups of four runs.
 
@@ -395,8 +395,7 @@ def test_a_sweep_interrupted_anywhere_ends_as_one_that_was_not(monkeypatch):
     assert "topology.kind" in runs.table().splitlines()[0]
 
 
-@pytest.mark.slow
-@pytest.mark.sample("slots", "all-reduce")
+@pytest.mark.xslow
 @pytest.mark.parametrize(
     "changes",
     [

@@ -161,7 +161,7 @@ def test_a_metric_that_is_not_recorded_leaves_nothing_behind(tmp_path):
 # -- trials ----------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_trial_is_the_run_of_that_seed_with_those_values(tmp_path):
     """Every trial on every tuning seed equals a separate run, with a new graph and new
     data for each seed.
@@ -191,7 +191,7 @@ def test_a_trial_is_the_run_of_that_seed_with_those_values(tmp_path):
     assert entry["chosen"] == best["values"]
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_structural_values_are_simulated_separately(tmp_path):
     """The number of local steps is part of the compiled program, and it also changes the events."""
     local = {
@@ -260,7 +260,7 @@ def test_more_is_better_where_it_is_accuracy(tmp_path):
 # -- files -----------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_tuned_run_is_that_of_what_was_chosen_also_when_it_was_interrupted(tmp_path, monkeypatch):
     """The final run uses the spec's own seeds, and no algorithm is tuned twice."""
     source = tables(
@@ -397,7 +397,7 @@ def test_a_search_starts_at_the_given_values_keeps_its_budget_and_finds_the_opti
     np.testing.assert_allclose(scores, [scale * (1 - rate) ** 8 for rate, _ in tried], atol=1e-12)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_trial_has_the_same_result_in_a_search_as_in_the_full_grid(tmp_path):
     """Asynchronous trials with other message rates need other numbers of slots, which a later
     batch has to provide.

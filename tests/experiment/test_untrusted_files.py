@@ -316,8 +316,7 @@ def folder_of(tmp_path, monkeypatch):
     return {"finished": make_run(tmp_path / "finished", seeds=2), "begun": tmp_path / "begun"}
 
 
-@pytest.mark.slow
-@pytest.mark.sample("begun-60")
+@pytest.mark.xslow
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")  # The test itself inserts NaN and infinity.
 @pytest.mark.parametrize(("which", "times"), [("finished", 200), ("begun", 60)])
 def test_damaged_folders_are_reported_in_one_message(which, times, folder_of, tmp_path, capsys):

@@ -465,7 +465,7 @@ def test_scripts_are_loadable_and_their_specs_valid():
             assert experiment.load_spec(smoke=True).as_dict() != experiment.load_spec().as_dict()
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_figures_from_nothing_and_again(root, capsys):
     """Check that missing experiments run in other processes, and that a failing script is
     reported and stops no other.
@@ -519,14 +519,7 @@ def test_figures_from_nothing_and_again(root, capsys):
     assert lines[-1] == "2 failed: tiny, tiny_figures/tiny/loss.py"
 
 
-@pytest.mark.slow
-@pytest.mark.sample(
-    "a2cid2/gossip",
-    "acco/heterogeneity",
-    "dadao/changing_graphs",
-    "optical/families",
-    "petra/throughput",
-)
+@pytest.mark.xslow
 @pytest.mark.parametrize(
     "script",
     [

@@ -282,7 +282,7 @@ def test_the_algorithms_of_the_docs_run_unchanged(pool):
     checked(pool, page["Elastic"](), d.Federated(overlap=True), None)
 
 
-@slow
+@pytest.mark.xslow
 def test_a_network_on_unequal_shards_and_the_parameters_that_it_ends_with(pool):
     digits = problem.mlp(
         n=N, hidden=(8,), partition="dirichlet", weights="samples", dtype="float32"
@@ -301,7 +301,7 @@ def test_one_worker(pool, way):
     checked(pool, algorithm, WAYS[way][1], None, noisy(n=1), topology.named("ring", n=1))
 
 
-@slow
+@pytest.mark.xslow
 def test_a_run_folder_is_verified_and_swapped_events_are_found(pool, tmp_path, capsys):
     result = d.run(SPEC, seeds=2, out=tmp_path, live=Processes(pool))["a2cid2"]
     assert main(["verify", str(tmp_path)]) == 0
@@ -359,8 +359,7 @@ def meanwhile(node, folder, deed):
     thread.join()
 
 
-@slow
-@pytest.mark.sample("rendezvous")
+@pytest.mark.xslow
 @pytest.mark.parametrize("way", ["rendezvous", "server", "all_reduce"])
 def test_a_killed_worker_is_replaced_and_the_replay_still_equal(pool, way, tmp_path):
     class Patient:
@@ -421,7 +420,7 @@ def fill_disk(process):
     process.rlimit(psutil.RLIMIT_FSIZE, (1, 1))
 
 
-@slow
+@pytest.mark.xslow
 @pytest.mark.parametrize(
     ("node", "deed", "text"),
     [
@@ -451,7 +450,7 @@ def test_a_clear_end_and_no_process_left(node, deed, text, tmp_path):
     assert workers() <= before
 
 
-@slow
+@pytest.mark.xslow
 def test_no_process_outlives_a_killed_coordinator(tmp_path, capsys):
     text = f"-m decentral live live --set topology.n=2 stop.time_s=300 --out {tmp_path}"
     with subprocess.Popen([sys.executable, *text.split()], stderr=subprocess.DEVNULL) as command:
@@ -465,7 +464,7 @@ def test_no_process_outlives_a_killed_coordinator(tmp_path, capsys):
     assert mentions(capsys.readouterr().err, "DIR", "live")
 
 
-@slow
+@pytest.mark.xslow
 @pytest.mark.filterwarnings("default")
 def test_dask_and_submitit_start_the_processes(tmp_path):
     import distributed

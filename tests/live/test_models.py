@@ -83,7 +83,6 @@ def from_equinox():
     "unequal_batches-algorithm0-None",
     "from_torch-algorithm1-None",
     "from_torch-algorithm3-protocol3",
-    "from_flax-algorithm5-protocol5",
 )
 @pytest.mark.parametrize(
     ("build", "algorithm", "protocol"),

@@ -110,8 +110,7 @@ def plant(path):
     return marker
 
 
-@slow
-@pytest.mark.sample("spawn")
+@pytest.mark.xslow
 @pytest.mark.parametrize("launcher", ["spawn", SUBMITIT])
 def test_verify_executes_nothing_from_the_run_folder(folder, tmp_path, launcher):
     marker, script = plant(folder), tmp_path / "command.py"
@@ -388,7 +387,7 @@ def test_every_saved_array_is_compared(tmp_path):
         assert message in saved_difference(d.load(tmp_path)[0], result)
 
 
-@slow
+@pytest.mark.xslow
 def test_exit_status_of_verify(folder, capsys):
     assert main(["verify", str(folder)]) == 0
     printed = capsys.readouterr().out

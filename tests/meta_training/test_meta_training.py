@@ -341,7 +341,7 @@ def finished(tmp_path_factory):
     return run_meta_training(spec(), out=tmp_path_factory.mktemp("meta") / "whole")
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_folder_holds_the_meta_parameters_and_where_they_come_from(finished):
     files = {path.name for path in finished.folder.iterdir()}
     assert files == {
@@ -378,7 +378,7 @@ def test_a_folder_holds_the_meta_parameters_and_where_they_come_from(finished):
         resume_meta_training(finished.folder)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_an_interrupted_and_resumed_run_writes_the_same_files(finished, tmp_path, monkeypatch):
     path, steps, step = tmp_path / "cut", [], MetaTraining.step
 
@@ -405,7 +405,7 @@ def test_an_interrupted_and_resumed_run_writes_the_same_files(finished, tmp_path
     assert resumed.meta_parameters == finished.meta_parameters
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_pairs_on_two_devices_are_those_on_one(finished):
     """A subprocess runs on two virtual devices, which changes only the order of
     the sum over pairs.
@@ -432,7 +432,7 @@ def test_pairs_on_two_devices_are_those_on_one(finished):
     np.testing.assert_allclose(found, finished.history["losses"], rtol=1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_fixed_trace_is_a_task(tmp_path):
     history = run_meta_training("mulo_stale", smoke=True, out=tmp_path / "run").history
     assert history["losses"].shape == (3, 1)

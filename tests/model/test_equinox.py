@@ -48,6 +48,7 @@ def first_gradient(problem):
     return problem.model.gradient(params, state, *problem.batch(0, 0), jax.devices("cpu")[0])
 
 
+@pytest.mark.xslow
 def test_it_learns_with_batch_norm_and_loads_from_a_folder(tmp_path):
     model, state = network()
     problem = Problem.from_equinox(

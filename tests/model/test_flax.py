@@ -90,7 +90,7 @@ class Replica:
         self.optimizer.update(self.module, nnx.from_flat_state(flat))
 
 
-@pytest.mark.sample("gossip-3")
+@pytest.mark.xslow
 @pytest.mark.parametrize(("method", "n"), [("all_reduce", 3), ("gossip", 3)])
 def test_a_run_equals_a_hand_written_loop(method, n):
     module = Net()

@@ -63,7 +63,7 @@ def equinox_sequential(rate):
 SEQUENTIALS = [nnx_sequential, linen_sequential, equinox_sequential]
 
 
-@pytest.mark.sample("linen_sequential", "equinox_sequential")
+@pytest.mark.xslow
 @pytest.mark.parametrize("make", SEQUENTIALS)
 def test_a_sequential_needs_no_list(make):
     assert_stages_equal_model(make(0.0), 3)
@@ -125,6 +125,7 @@ def test_a_linen_list(net, stages):
     )
 
 
+@pytest.mark.xslow
 def test_an_equinox_list():
     net = eqx.nn.MLP(6, 3, 8, 2, key=jax.random.key(0))
     middle = eqx.nn.Sequential([net.layers[1], eqx.nn.Lambda(jax.nn.relu)])
@@ -132,6 +133,7 @@ def test_an_equinox_list():
     assert_stages_equal_model(dc.Problem.from_equinox(net, DATA, stages=stages, **OPTIONS), 3)
 
 
+@pytest.mark.xslow
 def test_petra_trains_with_dropout_and_batch_norm():
     result = dc.simulate(
         nnx_sequential(0.1), "path", dc.PETRA(0.05), stop=600.0, record=dc.Record(count=2)

@@ -67,7 +67,7 @@ def test_network_is_causal_and_drops_only_in_training():
     assert without == pytest.approx(math.log(256), abs=0.5)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_problem_computes_the_gradient_of_the_public_network_also_in_bfloat16():
     problem, network, device = (
         tiny(dropout=0.1),

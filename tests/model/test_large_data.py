@@ -46,7 +46,7 @@ def test_the_copy_holds_the_samples_of_every_seed(monkeypatch):
         np.testing.assert_array_equal(inputs[: len(shard)], shard.read_all()[0])
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_copies_that_do_not_fit_are_read_from_the_host_with_the_same_result(monkeypatch):
     def run():
         problems = [softmax(seed) for seed in range(2)]

@@ -77,7 +77,7 @@ ALGORITHMS = {
 }
 
 
-@pytest.mark.sample("mulo", "demo")
+@pytest.mark.xslow
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_pytorch_and_jax_train_to_the_same_parameters(name):
     options = {"n": 2, "batch_size": 16}

@@ -238,7 +238,7 @@ def test_a_hugging_face_classifier_of_images():
     assert sum(operations.flops for operations in stages.operations) == problem.gradient_flops
 
 
-@pytest.mark.sample("method1")
+@pytest.mark.xslow
 @pytest.mark.parametrize("method", [dc.SGD(0.3, feedback="dfa"), dc.DFA(0.3)])
 def test_feedback_does_not_depend_on_the_order_of_the_axes(method):
     class Tagger(nn.Module):
@@ -282,6 +282,7 @@ def train(problem, method, optimizer=0.05):
     return dc.simulate(problem, "complete", algorithm, stop=stop, record=dc.Record(count=2))
 
 
+@pytest.mark.xslow
 def test_a_flushed_pipeline_equals_a_pytorch_loop():
     net = reversible(0.0)
     problem = problem_of(net, n=2)
@@ -299,6 +300,7 @@ def test_a_flushed_pipeline_equals_a_pytorch_loop():
     assert_close(result.load_into(reversible(0.0)).state_dict(), net.state_dict(), 1e-6)
 
 
+@pytest.mark.xslow
 def test_a_pipeline_without_flushes_needs_untied_embeddings():
     model = decoder("gpt2")
     with pytest.raises(dc.InvalidInput, match="untie"):

@@ -83,6 +83,7 @@ def test_a_run_equals_a_hand_written_loop(method, n):
     torch.testing.assert_close(module.state_dict(), replicas[0].module.state_dict())
 
 
+@pytest.mark.xslow
 def test_a_saved_result_loads_into_a_model_in_a_new_process(tmp_path):
     problem = Problem.from_torch(network(), loops.DATA, n=2, validation=loops.DATA)
     ring = topology.named("complete", n=2)

@@ -165,7 +165,7 @@ print(max(seen) - seen[0])
 """  # noqa: E501
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.skipif(sys.platform != "linux", reason="RssAnon is read from /proc.")
 def test_a_file_of_4_gib_adds_less_than_200_mb(tmp_path):
     done = subprocess.run(

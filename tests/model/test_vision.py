@@ -121,7 +121,7 @@ def test_downsampling_averages_squares_of_both_sets():
     assert halved.mean() == pytest.approx(binary[0][:, :, :4].mean())
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_tuning_on_held_out_images_never_reads_the_test_set(tmp_path):
     """The test labels are wrong, so that no learning at all would win on them."""
     labels = np.arange(200) % 2

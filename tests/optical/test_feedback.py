@@ -275,7 +275,7 @@ def trained(feedback, task=None, *, gradients=40, seeds=1, algorithm=SGD, **opti
     )
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_unsupported_problems_and_algorithms_are_rejected():
     for task in (
         problem.mlp(2, hidden=(), batch_size=4),
@@ -324,7 +324,7 @@ def final(result):
     return jax.tree.map(lambda leaf: np.asarray(leaf)[:], result.states[-1].algorithm)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_private_opus_differ_and_shared_ones_do_not():
     """Two workers with the same full batch have the same first gradient of the first layer only
     if they share an OPU.
@@ -345,7 +345,7 @@ def test_backprop_as_feedback_is_the_run_without():
     )
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_alignment_is_recorded_for_random_and_optical_feedback():
     light = Feedback(matrix="optical", error="ternary", threshold=0.2)
     result = trained(light, gradients=200)
@@ -363,7 +363,7 @@ def test_alignment_is_recorded_for_random_and_optical_feedback():
 # The following targets and tolerances come from the reference study, which used five seeds.
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_digits_are_learned_and_the_shallow_control_is_far_below():
     """A 64-32-32-10 tanh network is trained for 40 epochs of 39 batches (claims T11 and T13).
 
@@ -387,7 +387,7 @@ def test_digits_are_learned_and_the_shallow_control_is_far_below():
         assert runs["dfa"].metrics[f"alignment_{layer}"][:, -1].mean() > 0.3
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_parity_needs_the_first_layer_and_intensity_does_not_teach_it():
     """DFA learns the parity of 3 of 20 bits, but the shallow control and the feedback |B e|^2 do
     not (claim T11).

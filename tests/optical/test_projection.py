@@ -42,7 +42,7 @@ def test_the_generator_is_threefry_and_the_transform_is_scipys_matrix():
 
 
 @pytest.mark.slow
-@pytest.mark.sample("gaussian", "fastfood")
+@pytest.mark.sample("gaussian")
 @DIGITAL
 def test_one_linear_map_however_it_is_used(kind):
     """A(ax + by) = aAx + bAy and <Ax, y> = <x, A'y>, also under ``vmap``, with a stored matrix, and
@@ -80,7 +80,7 @@ def test_one_linear_map_however_it_is_used(kind):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("fastfood", "optical")
+@pytest.mark.sample("fastfood")
 @pytest.mark.parametrize("kind", PROJECTIONS)
 def test_no_setting_of_jax_changes_a_matrix(kind):
     """The matrix depends neither on the precision, even for seeds beyond 32 bits, nor on JAX's
@@ -147,7 +147,7 @@ def test_rows_of_structured_matrices():
     assert abs(squares.var() / 128 - 1) < 5 * np.sqrt((2 + 12 / 64) / len(squares))
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_dense_matrix_is_drawn_in_tiles(monkeypatch):
     """Tiles reproduce the whole matrix, a region equals its later rows, and a 256 MB matrix
     needs less than 32 MB.

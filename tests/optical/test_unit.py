@@ -112,7 +112,7 @@ print(next(line.split()[1] for line in open("/proc/self/status") if line.startsw
 """
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.skipif(
     not Path("/proc/self/status").exists(), reason="the peak memory is read from /proc"
 )
@@ -219,6 +219,7 @@ def test_the_anchor_s_identity_and_its_bias():
 
 
 @pytest.mark.slow
+@pytest.mark.sample("50-100.0-0.33", "250-100.0-0.134")
 @pytest.mark.parametrize(
     ("on", "photons", "recorded"), [(50, 1000.0, 0.132), (50, 100.0, 0.330), (250, 100.0, 0.134)]
 )
@@ -239,7 +240,7 @@ def test_the_anchor_s_error_with_a_camera_of_eight_bits(on, photons, recorded):
     assert 0.6 * recorded < np.mean(errors) < 1.1 * recorded
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_an_opu_projects_real_vectors():
     """The projection is linear to 12 bits and unbiased within 5 standard errors.
 

@@ -360,8 +360,7 @@ def test_averaged_accumulators_need_whole_models_at_one_time(algorithm):
         algorithm(ADAM, accumulators="average")
 
 
-@pytest.mark.slow
-@pytest.mark.sample("overlap", "decoupled")
+@pytest.mark.xslow
 @pytest.mark.parametrize(
     ("kind", "protocol"),
     [

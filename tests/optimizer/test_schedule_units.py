@@ -90,8 +90,7 @@ def test_acco_completes_a_schedule_of_the_budget_and_warns_of_one_in_updates():
     )
 
 
-@pytest.mark.slow
-@pytest.mark.sample("DiLoCo", "GPipe")
+@pytest.mark.xslow
 @pytest.mark.parametrize("name", ["DiLoCo", "LocalSGD", "GPipe"])
 def test_on_unequal_workers_a_schedule_in_gradients_follows_the_index_of_the_step(name, tmp_path):
     def method(unit, gradients_per_update):
@@ -119,7 +118,7 @@ def test_on_unequal_workers_a_schedule_in_gradients_follows_the_index_of_the_ste
     jax.tree.map(partial(np.testing.assert_allclose, rtol=1e-10), actual.model(), expected.model())
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_both_halves_of_an_update_of_acco_have_one_rate():
     """Every gradient is 1, so the estimate of the next parameters is exact if both halves
     have the same rate.
@@ -208,7 +207,7 @@ def test_a_method_without_an_optimizer_stops_learning_once_its_schedule_is_zero(
         method(0.05, schedule={"kind": "cosine", "steps": 10})
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_pipeline_counts_each_batch_once():
     problem = dc.problem.mlp(3, hidden=(4, 4), batch_size=16, dtype="float64")
     optimizer = sgd(kind="step", unit="samples", milestones=[160], decay=0.0)

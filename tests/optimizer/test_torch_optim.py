@@ -136,6 +136,7 @@ def test_other_classes_are_rejected(net, cls):
         dc.SGD(cls(net.parameters()))
 
 
+@pytest.mark.xslow
 def test_groups_reach_equal_stages(net):
     chosen = {name: name in ("3.weight", "2.bias") for name in net.state_dict()}
     optimizer = optim.Adam([net[3].weight, net[2].bias], lr=0.1)

@@ -64,7 +64,7 @@ def test_what_cannot_be_drawn_is_explained(arguments, remedy):
         network_figure(**arguments)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_comparison_can_grow_although_that_renames_its_rows(tmp_path):
     problem = decentral.problem.quadratic(n=3, d=2)
     for rates in ([0.1], [0.1, 0.05]):
@@ -101,7 +101,7 @@ def test_a_result_shows_its_traffic_and_errors():
     assert runs.report()._repr_html_().startswith('<iframe srcdoc="&lt;!doctype html')
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_run_fits_a_terminal_and_can_be_plotted_from_its_folder(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("COLUMNS", "80")

@@ -27,7 +27,7 @@ def test_least_squares_is_unscaled(tmp_path):
     np.testing.assert_allclose(problem.optimum, np.linalg.lstsq(FEATURES, targets)[0], rtol=1e-12)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.filterwarnings("ignore::decentral.RunWarning")
 def test_logistic_regression_in_a_spec(tmp_path):
     spec = {

@@ -250,7 +250,7 @@ SETTINGS = {
 
 
 @pytest.mark.slow
-@pytest.mark.sample("adam", "sgd")
+@pytest.mark.sample("sgd")
 @pytest.mark.parametrize("kind", SETTINGS)
 def test_activation_changes_are_independent_of_the_width_only_in_mup(kind):
     """This checks claim U6 on three fixed seeds.
@@ -270,7 +270,7 @@ def test_activation_changes_are_independent_of_the_width_only_in_mup(kind):
             assert slopes["logits"] > 0.4, slopes
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_activation_changes_of_transformer_blocks_are_independent_of_the_width():
     """Attention scores are excluded, because they grow from order 1 / sqrt(d) to order 1 as
     queries and keys align.

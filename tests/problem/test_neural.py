@@ -276,8 +276,7 @@ def test_stages_compute_the_objective_and_the_state_of_the_whole_network(kind, o
     jax.tree.map(functools.partial(np.testing.assert_allclose, rtol=1e-5, atol=1e-7), *results)
 
 
-@pytest.mark.slow
-@pytest.mark.sample("petra")
+@pytest.mark.xslow
 @pytest.mark.parametrize("method", ["petra", "dfa", "mulo"])
 def test_the_language_model_trains_by_stages_and_with_mup(method):
     adam = {"kind": "adam", "learning_rate": 0.01}
@@ -603,7 +602,7 @@ def test_the_mlp_reads_digits():
     assert metrics["validation_accuracy"] > 0.93
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_network_learns_a_language_up_to_its_entropy_and_not_beyond():
     language = LANGUAGE | {
         "sequences": 1024,

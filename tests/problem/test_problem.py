@@ -365,7 +365,7 @@ def log_loss(x, sample):
     return jnp.log(sample[1] ** 2 + (sample[0] @ x) ** 2)  # NaN for a sample of zeros at x = 0
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @settings(max_examples=25, deadline=None, derandomize=True)
 @given(st.lists(st.integers(1, 6), min_size=3, max_size=3), st.integers(0, 2**31))
 def test_padding_changes_nothing(counts, seed):

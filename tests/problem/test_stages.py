@@ -96,8 +96,7 @@ def assert_close(actual, expected):
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=2e-6), actual, expected)
 
 
-@pytest.mark.slow
-@pytest.mark.sample("sequential-2-PETRA")
+@pytest.mark.xslow
 @pytest.mark.parametrize(
     ("executor", "n", "method"),
     [("batched", 4, PETRA), ("sequential", 2, PETRA), ("sequential", 4, DFA)],
@@ -118,7 +117,7 @@ def test_one_batch_at_a_time_equals_a_single_worker(executor, n, method):
         assert_close(actual.metrics[metric][0, -1], expected.metrics[metric][0, -1])
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_flush_weights_its_batches_by_their_labels():
     task = token_problem(2, list(zip(TOKENS, LABELS, strict=True)))  # Python reads these samples.
     result = simulate(task, "path", decentral.GPipe(0.3, accumulate=8), stop=34.0, record=LAST)
@@ -138,7 +137,7 @@ def test_a_flush_weights_its_batches_by_their_labels():
     )
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_pipelines_average_their_running_statistics():
     task = token_problem(8)
 
@@ -150,7 +149,7 @@ def test_pipelines_average_their_running_statistics():
     assert gap(Pipeline()) < 1e-6
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_each_seed_reads_its_own_data():
     tasks = [mlp_problem(), mlp_problem(data=PAIRS[::-1])]
     options = {"stop": 30.0, "record": LAST, "seeds": 2}
@@ -200,7 +199,7 @@ def test_pipelines_use_the_data_of_all_their_workers():
     np.testing.assert_array_equal(task.data[1].read(rows)[0], PAIRS[0][16 + rows])
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_masks_frozen_stages_and_auxiliary_losses():
     def first(weight, x):
         return StageOutput((x @ weight, x > 0), jnp.sum(weight**2))
@@ -283,8 +282,7 @@ def test_invalid_stages():
         simulate(mlp_problem(None), "path", SGD(0.1, feedback="dfa"), stop=9.0)
 
 
-@pytest.mark.slow
-@pytest.mark.sample("compute1")
+@pytest.mark.xslow
 @pytest.mark.parametrize("compute", [DeviceTime("A100-SXM4-40GB", efficiency=1e-6), MeasuredTime()])
 def test_each_stage_takes_the_time_of_its_own_workload(compute):
     task = mlp_problem(params=[weights(3, 4), weights(4, 12), weights(12, 3)])
@@ -302,7 +300,7 @@ def test_each_stage_takes_the_time_of_its_own_workload(compute):
     assert second / first == pytest.approx(4, rel=0.01)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_pipeline_queues_for_an_optical_unit():
     algorithm = DFA(0.1, feedback={"matrix": "optical"})
     result = simulate(

@@ -32,7 +32,7 @@ def is_private(name: str) -> bool:
     return re.fullmatch(r"_[a-zA-Z]\w*", name) is not None and name not in PUBLIC_DESPITE_UNDERSCORE
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_no_other_module_uses_a_private_name_of_another_package():
     paths = [path for path in (ROOT / "decentral").rglob("*.py") if path.name != "compat.py"]
     nodes = [(path, node) for path in paths for node in ast.walk(ast.parse(path.read_text()))]

@@ -89,8 +89,7 @@ def classifier(model: str) -> decentral.Problem:
     return model_compatibility.MODELS[model]()
 
 
-@pytest.mark.slow
-@pytest.mark.sample("Flax-PETRA", "Equinox-\\xb5LO")
+@pytest.mark.xslow
 @pytest.mark.parametrize(
     ("model", "method"),
     [("Flax", "PETRA"), ("Flax", "µLO"), ("Equinox", "optical DFA"), ("Equinox", "µLO")],
@@ -104,8 +103,7 @@ def test_the_loss_falls_as_the_table_of_models_says(model, method):
     assert remaining == pytest.approx(float(listed[method]), abs=0.03)
 
 
-@pytest.mark.slow
-@pytest.mark.sample("A2CiD2", "PETRA", "optical DFA")
+@pytest.mark.xslow
 @pytest.mark.parametrize("method", ["A2CiD2", "DiLoCo", "ACCO", "PETRA", "µLO", "optical DFA"])
 def test_pytorch_and_jax_train_the_same_parameters(method):
     """These methods cover gossip, rounds and what a model provides: gradients, stages, µP

@@ -288,7 +288,7 @@ def test_quantized_messages_are_all_reduced_and_sparse_ones_gathered(
 
 
 @pytest.mark.slow
-@pytest.mark.sample("links0-ring", "links1-tree")
+@pytest.mark.sample("links0-ring")
 @pytest.mark.parametrize("collective", ["ring", "tree"])
 @pytest.mark.parametrize(
     "links", [Links(0.1, 1e12), NodeLinks(4, inter_latency_s=0.01, nic_bytes_per_s=1e4)]

@@ -511,8 +511,7 @@ def test_settings_that_need_ideal_clocks_are_rejected_on_a_cluster():
 SITES = TableLinks(((0, 0.05, 2.0), (0.3, 0, 1.0), (3.0, 0.5, 0)))
 
 
-@slow
-@pytest.mark.sample("ring-cluster3-10", "ring-cluster6-10")
+@pytest.mark.xslow
 @pytest.mark.parametrize(
     ("kind", "cluster", "condition_number"),
     [
@@ -555,8 +554,7 @@ def test_dadao_converges_at_the_rate_of_its_own_time_unit(kind, cluster, conditi
     )
 
 
-@slow
-@pytest.mark.sample("protocol0")
+@pytest.mark.xslow
 @pytest.mark.parametrize("protocol", [d.Poisson(), d.Rendezvous()])
 @pytest.mark.filterwarnings(
     "ignore:a2cid2. chi_2"

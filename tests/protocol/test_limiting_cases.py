@@ -285,8 +285,7 @@ def test_a_cluster_that_never_computes_is_rejected():
         Cluster(Exponential(1e300))
 
 
-@pytest.mark.slow
-@pytest.mark.sample("mix", "rennala")
+@pytest.mark.xslow
 @pytest.mark.parametrize(
     ("protocol", "algorithm"),
     [

@@ -311,7 +311,7 @@ def test_the_environments_rates():
 # -- properties ------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.filterwarnings("ignore:.*is saturated")
 @settings(max_examples=150, deadline=None)
 @given(data=st.data())

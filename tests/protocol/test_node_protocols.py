@@ -224,7 +224,7 @@ def test_a_stream_has_the_events_of_the_timeline():
     )
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_the_memory_of_a_stream_does_not_grow_with_its_length():
     cluster = d.Cluster(LogNormal(1.0, 0.3), d.Links(latency_s=0.1), d.Faults(loss=0.2))
     environment = Pull().environment(PAIR, Requirements(patterns=("push",)), cluster)

@@ -439,7 +439,7 @@ def test_units_have_a_row_in_charts():
     assert [row.get_text() for row in rows] == ["0", "1", "2", "OPU 0"]
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_run_reports_opu_usage_and_executors_agree(layered, tmp_path):
     rack = rack_of(4, {"device": GEN_2, "count": 2, "latency_s": 1e-5})
     algorithm = ADPSGD(optimizer={"learning_rate": 0.1}, feedback=Optical())

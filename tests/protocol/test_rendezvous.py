@@ -440,7 +440,7 @@ def exchanges(trace, messages, horizon_s):
     return streams
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.filterwarnings("ignore:rendezvous")
 @settings(max_examples=150, deadline=None)
 @given(data=st.data())

@@ -27,7 +27,7 @@ NEEDS_PYTORCH = pytest.mark.skipif(
 )
 
 
-@pytest.mark.sample("basic", "pytorch")
+@pytest.mark.sample("basic")
 @pytest.mark.parametrize(
     ("n_ranks", "names"),
     [

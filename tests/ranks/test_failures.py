@@ -14,6 +14,7 @@ pytestmark = pytest.mark.slow
 JOB = ["-m", "tests.ranks.failing_job"]
 
 
+@pytest.mark.xslow
 def test_a_killed_run_resumes_on_other_numbers_of_ranks(tmp_path):
     folder = tmp_path / "run"
     survivor, victim = run_ranks(2, [*JOB, "die", folder], check=False)

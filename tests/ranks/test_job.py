@@ -28,6 +28,7 @@ print(decentral.ranks.rank(), jax.process_count())
 """  # noqa: E501
 
 
+@pytest.mark.xslow
 def test_a_script_runs_on_two_ranks(tmp_path):
     (tmp_path / "spec.toml").write_text(job_script.SPEC)
     first, second = run_ranks(2, [job_script.__file__], cwd=tmp_path)

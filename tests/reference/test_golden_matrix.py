@@ -47,7 +47,7 @@ def test_every_algorithm_is_here():
     assert {cell.partition(" | ")[2] for cell in RESULTS} == golden.WAYS.keys()
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.filterwarnings("ignore")
 def test_step_sizes_of_theory_are_those_of_before():
     assert not golden.changed(json.loads(golden.CONSTANTS.read_text()), golden.constants())

@@ -75,7 +75,7 @@ def test_dadao_is_as_fast_as_its_theorem_guarantees():
     assert (min(ratios), max(ratios)) == pytest.approx((1.470, 1.996), abs=1e-3)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_conservative_constant_costs_dadao_the_square_root_of_its_error():
     factors = {"right": {}, "mu": {"mu_factor": 0.25}, "L": {"L_factor": 4.0}}
     methods = {name: DADAO(warm_start=False, **factor) for name, factor in factors.items()}
@@ -294,8 +294,7 @@ def test_c9_the_released_order_is_slower_and_drifts():
     assert medians["sde"][1] < 1e-30
 
 
-@pytest.mark.slow
-@pytest.mark.sample("8-0.014-20.0")
+@pytest.mark.xslow
 @pytest.mark.parametrize(("n", "gain", "horizon_s"), [(8, 0.014, 20.0), (16, 0.039, 40.0)])
 def test_the_step_sizes_of_a2cid2_are_nearly_optimal(n, gain, horizon_s):
     """The best ones raise the exact consensus rate by only a few percent.

@@ -324,6 +324,7 @@ def test_tables_and_plots_name_the_sample_the_traffic_and_the_target(race):
     assert any(list(line.get_ydata()) == [0.05, 0.05] for line in lines)
 
 
+@pytest.mark.xslow
 def test_a_folder_accepts_another_order_and_names_what_differs(race):
     methods, compared = race
     backward = dict(reversed(methods.items()))

@@ -252,7 +252,7 @@ def check_warm_start(case: Case, result: decentral.Result) -> None:
         )
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @settings(FIXED, max_examples=DRAWS)
 @given(cases())
 @example(Case("DADAO"))
@@ -386,7 +386,7 @@ def drawn_variants(name: str) -> list[Case]:
 
 
 @pytest.mark.slow
-@pytest.mark.sample("DiLoCo", "Gossip", "EXTRA", "participants", "AsyncLocalSGD", "OneFOneB")
+@pytest.mark.sample("EXTRA", "participants", "AsyncLocalSGD")
 @pytest.mark.parametrize("name", SYNCHRONOUS)
 def test_synchronous_iterates_do_not_depend_on_speeds_or_links(name):
     problem = regression(4)
@@ -400,7 +400,7 @@ def test_synchronous_iterates_do_not_depend_on_speeds_or_links(name):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("directed SGP", "Push-Pull", "LocalSGD")
+@pytest.mark.sample("LocalSGD")
 @pytest.mark.parametrize(
     "name",
     [
@@ -419,7 +419,7 @@ def test_coupled_weight_decay_equals_its_term_in_the_loss(name):
         np.testing.assert_allclose(in_optimizer, in_loss, rtol=1e-7, atol=1e-10, err_msg=str(case))
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_push_pull_tracks_the_decay_of_a_pytorch_optimizer_and_warns_of_decoupled_decay():
     torch = pytest.importorskip("torch")
     module = torch.nn.Linear(1, 1)
@@ -455,7 +455,7 @@ def test_push_pull_tracks_the_decay_of_a_pytorch_optimizer_and_warns_of_decouple
         assert any("biased" in text for text in messages)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @settings(FIXED, max_examples=max(1, DRAWS // 10))
 @given(
     algorithm=st.sampled_from(["Gossip", "A2CiD2", "ADPSGD"]),

@@ -29,7 +29,7 @@ print(float(jax.jit(lambda x: 2 * x + 1)(3.0)), "/jax/compilation_cache/cache_hi
 """
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_programs_are_read_back_and_damaged_ones_compiled_again(tmp_path):
     usual = {name: value for name, value in os.environ.items() if not name.startswith("JAX_")}
 
@@ -77,7 +77,7 @@ print(events.count("compile_requests_use_cache"), events.count("cache_hits"), se
 """
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_the_cache_can_be_enabled_after_jax_was_used(tmp_path):
     environment = {
         name: value for name, value in os.environ.items() if not name.startswith(("JAX_", "TF_CPP"))
@@ -107,7 +107,7 @@ print(result.trace.hash, result.metrics["loss"][0, -1])
 """  # noqa: E501
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_run_is_the_same_with_numba_switched_off():
     """``NUMBA_DISABLE_JIT=1`` lets a debugger step into the scheduler."""
 
@@ -135,7 +135,7 @@ def test_a_cached_kernel_follows_a_change_in_another_module(tmp_path):
         )
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.skipif(sys.platform != "linux", reason="The memory mappings are read from /proc.")
 def test_programs_are_unloaded_before_they_exhaust_the_memory_mappings(monkeypatch):
     traced_shapes = []
@@ -210,6 +210,7 @@ assert settings() == before
 
 
 @pytest.mark.slow
+@pytest.mark.sample("0")
 @pytest.mark.parametrize("switch", ["1", "0"])
 def test_a_run_uses_the_cache_unless_it_is_off_and_leaves_all_settings_as_they_were(
     switch, tmp_path

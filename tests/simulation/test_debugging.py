@@ -30,8 +30,7 @@ def stop_at_2_s(evaluation):
         raise StopRun
 
 
-@pytest.mark.slow
-@pytest.mark.sample("SGD-True")
+@pytest.mark.xslow
 @pytest.mark.parametrize(
     ("base", "is_model"),
     [

@@ -127,7 +127,7 @@ def contents(result: decentral.Result) -> dict:
     return copy.deepcopy(dict(result.metrics) | dict(result.checkpoint()) | described | arrays)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.filterwarnings("ignore:.*ended worse")
 @pytest.mark.parametrize("kind", ["convex", "batched", "sequential"])
 @pytest.mark.parametrize("seed", range(SEQUENCES))
@@ -156,7 +156,7 @@ def test_the_optimum_and_the_evaluation_follow_an_edit_without_a_run():
         assert metrics["loss"] == pytest.approx(loss_at_zero)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_pipeline_notices_that_its_equal_stages_now_differ():
     shifts = [1.0] * 4
     stages = [lambda weight, inputs, k=k: inputs + shifts[k] * weight for k in range(4)]

@@ -268,6 +268,7 @@ def test_evaluation_passes_through_the_forward_compressor_without_dropout(framew
     )
 
 
+@pytest.mark.xslow
 def test_a_network_that_was_trained_in_a_subspace_is_reported_with_its_accuracy():
     problem = decentral.problem.mlp(2, hidden=(64,), batch_size=32)
     method = decentral.Gossip({"kind": "adam", "learning_rate": 0.01}, cuts=CUTS)

@@ -81,7 +81,7 @@ def test_convex_gradients_and_their_mean_avoid_tf32(kind):
     assert all("HIGHEST" in product for product in products)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_run_on_a_gpu_warns_of_slow_or_inexact_arithmetic(monkeypatch, tmp_path):
     spec = {
         "name": "tiny",
@@ -103,7 +103,7 @@ def test_a_run_on_a_gpu_warns_of_slow_or_inexact_arithmetic(monkeypatch, tmp_pat
         decentral.resume(runs.folder, stop=8.0)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_the_script_measures_and_writes_its_page(tmp_path):
     command = [
         sys.executable,

@@ -91,6 +91,7 @@ SPEC = {
 }
 
 
+@pytest.mark.xslow
 @pytest.mark.filterwarnings("ignore::decentral.errors.GridEdgeWarning")
 def test_tuning_and_the_tuned_run_share_one_measurement(tmp_path):
     tune = {"seeds": 1, "algorithm": {"optimizer": {"learning_rate": [0.001, 0.01]}}}

@@ -35,7 +35,7 @@ def tuned(algorithm, tune, protocol=None, problem=NOISY, **options):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_the_tuned_values_improve_the_run():
     """The gradient matches finite differences in float64, and a run with the best values
     reproduces the best objective.
@@ -55,7 +55,7 @@ def test_the_tuned_values_improve_the_run():
     )
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_where_a_run_diverges():
     """A divergence during tuning returns the best values so far.
 
@@ -68,7 +68,7 @@ def test_where_a_run_diverges():
         tuned(Gossip(optimizer=SGD | {"learning_rate": 1e200}), RATE)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_square_root_at_0_has_no_finite_gradient():
     """One gradient entry is initially 0, and Adam takes the square root of its square."""
     data = {"y": np.random.default_rng(0).normal(size=(N, 5))}

@@ -133,7 +133,7 @@ def test_downloads_from_one_worker_share_its_nic(protocol, pattern, limit, arriv
     assert times_of(trace, "join") == pytest.approx([arrival_s] * 2)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_federated_worker_downloads_the_model_without_the_incomplete_quorum():
     cluster = dc.Cluster(links=dc.Links(latency_s=0.1), faults=dc.Faults(down=[(1, 3.5, 6.0)]))
     algorithm = dc.DecoupledDiLoCo(SGD, local_steps=2)

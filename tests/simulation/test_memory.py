@@ -32,8 +32,7 @@ def run(bytes_per_s, *, trace=True):
     )
 
 
-@pytest.mark.slow
-@pytest.mark.sample("streamed")
+@pytest.mark.xslow
 @pytest.mark.parametrize("kind", ["kept", "streamed", "replayed"])
 def test_a_saturated_link_raises_before_messages_are_allocated(kind, monkeypatch):
     slow = MODEL_BYTES / 10  # A worker sends one message per second, and each takes ten seconds.

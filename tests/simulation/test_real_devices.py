@@ -100,8 +100,7 @@ def test_a_learned_optimizer_costs_time_and_memory():
     assert learned.memory.total_bytes > adam.memory.total_bytes
 
 
-@pytest.mark.slow
-@pytest.mark.sample("2")
+@pytest.mark.xslow
 @pytest.mark.parametrize("streams", [1, 2])
 def test_a_pipeline_runs_at_the_rate_of_its_price(streams):
     proxy = reversible_mlp(4, data="digits", stages=4, hidden=4, batch_size=4)

@@ -367,7 +367,7 @@ def test_the_command_line_the_summary_and_the_report_have_each_warning_once(tmp_
     assert [page.count(text) for text in printed] == [1, 1, 1]
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_tuning_is_silent_and_gives_a_diverged_trial_no_score(tmp_path):
     tables = spec(tune={"algorithm": {"optimizer": {"learning_rate": [1e-4, 0.1, 4.0]}}})
     decentral.run(tables, out=tmp_path / "run")

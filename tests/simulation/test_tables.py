@@ -141,7 +141,7 @@ def test_every_algorithm_reads_its_optimizer_and_feedback(kind):
         assert caught.value.name.endswith(f"{name}.kind")
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_simulate_reads_tables_without_pydantic():
     program = (
         "import sys; sys.modules['pydantic'] = None; import "

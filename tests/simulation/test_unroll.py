@@ -89,7 +89,7 @@ CASES = {
 
 
 @pytest.mark.slow
-@pytest.mark.sample("local steps", "in flight", "pipeline")
+@pytest.mark.sample("local steps", "in flight")
 @pytest.mark.parametrize("case", CASES)
 def test_an_unrolled_run_is_the_run(case):
     """At every evaluation point, the values equal those of the in-place executor up to rounding."""

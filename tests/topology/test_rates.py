@@ -98,6 +98,7 @@ def semidefinite_optimum(topology: Topology) -> float:
 
 
 @pytest.mark.slow
+@pytest.mark.sample("barbell-arguments0", "random_geometric-arguments1")
 @pytest.mark.parametrize(
     ("kind", "arguments"),
     [

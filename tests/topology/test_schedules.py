@@ -169,7 +169,7 @@ def test_base_k_takes_the_hypercube_and_its_relatives_where_they_exist():
 # -- drawn graphs ----------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_matcha_uses_the_budgeted_part_of_the_links():
     torus = named("torus", n=16)
     schedule = SCHEDULES["matcha"](torus, budget=0.3, rounds=2000, seed=1)

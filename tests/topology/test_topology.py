@@ -380,6 +380,12 @@ def test_ten_thousand_workers_on_a_ring_match_the_closed_form():
 
 
 @pytest.mark.slow
+@pytest.mark.sample(
+    "path-10000-20262210.488522865",
+    "hypercube-8192-6.5",
+    "torus-10000-1013.5452355643814",
+    "grid-10000-4012.6488885224107",
+)
 @pytest.mark.parametrize(
     ("kind", "n", "chi_1"),
     [

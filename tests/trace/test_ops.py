@@ -38,7 +38,7 @@ def final(trace, executor, algorithm=ALGORITHM):
     return np.concatenate([np.asarray(leaf).ravel() for leaf in jax.tree.leaves(result.states[-1])])
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.filterwarnings("ignore:.*no worker computed a gradient")
 @settings(max_examples=10, deadline=None, phases=NO_SHRINKING)
 @given(st.lists(traces(), min_size=1, max_size=2, unique_by=lambda t: t.seed_runs[0].seed))
@@ -51,7 +51,7 @@ def test_waves_are_events_one_by_one(copies):
         assert trace.of_seed(index).hash == alone.hash
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.filterwarnings("ignore:.*no worker computed a gradient")
 @settings(max_examples=8, deadline=None, phases=NO_SHRINKING)
 @given(traces((*ANSWERED, "gradient", "gradient_start", "gradient_commit")))

@@ -211,7 +211,7 @@ def test_requests_at_optical_units_are_drawn_in_pieces(protocol, few_drawn, wind
     assert found.hashes == whole.hashes
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_messages_that_have_arrived_take_no_memory(monkeypatch):
     """A stream ten times as long needs the memory of a short one."""
     draw_few(monkeypatch)
@@ -431,7 +431,7 @@ def test_divergence_is_reported_as_for_a_stored_trace(windows):
     assert output[0] == output[1]
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_an_interrupted_run_resumes_bit_for_bit(windows, tmp_path, monkeypatch):
     spec = {
         "name": "cut",
@@ -492,8 +492,7 @@ def test_events_that_are_not_kept_need_no_memory(monkeypatch):
         check(1e9, kept=False)
 
 
-@pytest.mark.slow
-@pytest.mark.sample("poisson")
+@pytest.mark.xslow
 @pytest.mark.parametrize(
     ("protocol", "events_per_s"),
     [("Poisson()", 96.0), ("Rendezvous()", 224.0)],
