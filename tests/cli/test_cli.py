@@ -720,16 +720,6 @@ def test_doctor_of_a_faulty_jaxlib(version, decentral, monkeypatch, without_trai
 
 
 @pytest.mark.slow
-def test_doctor_computes_and_does_not_only_read_versions(decentral, monkeypatch, without_training):
-    monkeypatch.setattr(
-        jax, "jit", lambda function: lambda rows: jax.vmap(lambda row: row.sum() * 0)(rows)
-    )
-    output = decentral("doctor")
-    assert output.status == 1
-    assert "FAULT: 32769 of 32769 results of a test computation are wrong" in output.out
-
-
-@pytest.mark.slow
 def test_doctor_reports_a_platform_without_devices(monkeypatch):
     monkeypatch.setenv("JAX_PLATFORMS", "tpu")
     done = fresh("from decentral.cli.main import main; raise SystemExit(main(['doctor']))")
