@@ -15,6 +15,7 @@ from tests.helpers.paths import ROOT
 def test_the_demo_gives_the_results_of_the_readme(tmp_path, monkeypatch):
     # Users run the demo with the compiler's optimizations.
     monkeypatch.delenv("XLA_FLAGS", raising=False)
+    monkeypatch.setenv("COLUMNS", "80")
     (tmp_path / "env").symlink_to(Path(sys.prefix))
     make = ["make", "-f", ROOT / "Makefile", "VENV=env", "--old-file=env/.installed-run"]
     finished = subprocess.run([*make, "demo"], cwd=tmp_path, capture_output=True, text=True)
