@@ -97,7 +97,9 @@ def check_single_set(name: str, data: list | tuple, batch: PyTree) -> None:
 
     if not data or (isinstance(data, tuple) and len(data) == 1):  # The latter is a single column.
         return
-    if is_a(data[0], "Dataset") or ranks(data[0]) == ranks(batch):
+    # In a tuple, an object of that name may be a column, such as an array of h5py.
+    has_datasets = isinstance(data, list) and is_a(data[0], "Dataset")
+    if has_datasets or ranks(data[0]) == ranks(batch):
         message = (
             f"This is a list of {len(data)} data sets, but all workers share one {name} set. Join "
             "the sets, for example with numpy.concatenate or torch.utils.data.ConcatDataset."
