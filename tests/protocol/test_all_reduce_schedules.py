@@ -153,6 +153,42 @@ def test_auto_is_the_fastest_schedule_in_one_data_center(seed):
             assert auto_s <= min(ring_s, tree_s)
 
 
+def test_a_ring_queues_at_its_narrowest_link_even_if_another_one_is_longer():
+    latency_s = np.array([1.5, 0, 0, 0, 0, 0])
+    piece_s = np.array([0.01, 0.01, 0.01, 1.0, 0.01, 0.01])
+    graph = nx.Graph(
+        (k, (k + 1) % 6, {"latency_s": latency_s[k], RATE: 1e6 / piece_s[k]}) for k in range(6)
+    )
+    arrived_s = sent_s = np.zeros(6)
+    for _ in range(10):
+        sent_s = np.maximum(sent_s, arrived_s) + piece_s
+        arrived_s = np.roll(sent_s + latency_s, 1)
+    assert all_reduce_s(graph, 6e6, "ring_by_rank") == pytest.approx(arrived_s.max())
+
+
+def test_a_ring_of_sites_waits_for_its_largest_site():
+    links = NodeLinks(placement=(0, 0, 1, 1, 1, 1), intra_latency_s=0.01, inter_latency_s=1.0)
+    # The large site takes 2 * 3 steps for its ring, and 2 more to reach the members that send.
+    assert all_reduce_s(Cluster(links=links), 8, "auto", "complete", 6) == pytest.approx(2.08)
+
+
+@pytest.mark.parametrize("racks", [0, 2])
+@pytest.mark.parametrize("machines", [1, 4, 24])
+@pytest.mark.parametrize("sites", [nx.path_graph(2), nx.path_graph(4), nx.star_graph(3)])
+def test_drawing_the_switches_of_sites_does_not_slow_down_auto(sites, machines, racks):
+    plain = nx.Graph()
+    plain.add_edges_from(sites.edges, latency_s=0.02, **{RATE: 1.25e6})
+    drawn = plain.copy()
+    plain.add_nodes_from(sites, workers=machines)
+    local = {"latency_s": 1e-5, RATE: 12.5e6}
+    for machine in range(machines):
+        for site in sites:
+            switches = [site, f"rack {machine % racks} at {site}"] if racks else [site]
+            drawn.add_nodes_from(switches, workers=0)
+            nx.add_path(drawn, [*switches, f"machine {machine} at {site}"], **local)
+    assert all_reduce_s(drawn, 1e6) == pytest.approx(all_reduce_s(plain, 1e6), rel=0.02)
+
+
 @pytest.mark.parametrize("k", [2, 5, 16])
 def test_identical_links_give_the_textbook_times(k):
     cluster = Cluster(links=Links(0.02, 1e8))

@@ -93,13 +93,13 @@ PROTOCOLS = {
     "mix, push-sum": (Rounds(), "push_sum", None),
     "matchings": (Rounds("matchings"), "exchange", None),
     "random pairs": (Rounds("random_pairs"), "pairs", None),
-    "average, ring": (Rounds(), "average", "ring"),
+    "average, ring": (Rounds(collective="ring"), "average", "ring"),
     "average, tree": (Rounds(collective="tree"), "average", "tree"),
     "average, gather": (Rounds(), "average", "gather"),
-    "average, participants": (Rounds(participants=4), "average", "ring"),
-    "all-reduce, ring": (AllReduce(overlap=0.7), "gradient", "ring"),
+    "average, participants": (Rounds(participants=4, collective="ring"), "average", "ring"),
+    "all-reduce, ring": (AllReduce(overlap=0.7, collective="ring"), "gradient", "ring"),
     "all-reduce, tree": (AllReduce(first=5, collective="tree"), "gradient", "tree"),
-    "overlapped, ring": (Overlapped(), "batches", "ring"),
+    "overlapped, ring": (Overlapped(collective="ring"), "batches", "ring"),
     "overlapped, tree": (Overlapped(collective="tree"), "batches", "tree"),
 }
 
