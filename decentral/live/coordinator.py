@@ -139,6 +139,10 @@ class Coordinator(Process):
         self._watchdog.tick(time.monotonic())
         self._broadcast("start", peers=self._known(), late=False)
 
+    def on_time_request(self, sender: int, asked_ns: int) -> None:
+        """Send the time to a process that has just started its clock."""
+        self.send_to(sender, "time_reply", asked_ns=asked_ns, time_ns=self.clock.now_ns())
+
     def _launch(self, node: int) -> None:
         self._attempts[node] = self._attempts.get(node, -1) + 1
         self._futures[node] = self.caller.launch(node, self._attempts[node])

@@ -6,6 +6,8 @@ to its handlers.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from decentral.live.context import LiveContext, decode_plain
@@ -13,6 +15,7 @@ from decentral.live.coordinator import Coordinator
 from decentral.live.job import Tensors
 from decentral.live.process import Process
 from decentral.live.worker import Holder, Worker
+from decentral.protocol.context import COORDINATOR
 from decentral.trace.ops import RESET
 
 
@@ -24,6 +27,8 @@ class Host(Process):
         self.ctx = LiveContext(self)
         shared = self.shared
         self.ctx._attach(shared.protocol.nodes(shared.environment, shared.seed)[self.number])
+        # The calls to or from the matchmaker whose emulated latency has not elapsed.
+        self._calls_in_flight: list[Callable[[], None]] = []
 
     def settle(self) -> None:
         """Run the calls that the node has deferred."""
@@ -31,7 +36,29 @@ class Host(Process):
 
     def on_call(self, sender: int, method: str, arguments: list, called_ns: int) -> None:
         """Call the node's method that another process has requested with ``ctx.notify``."""
-        self.ctx.run_call(method, decode_plain(arguments), called_ns)
+        values = decode_plain(arguments)
+        if not self.shared.environment.has_matchmaker:
+            self.ctx.run_call(method, values, called_ns)
+            return
+        inbound_ns, outbound_ns = self.shared.coordinator_latencies_ns
+        latency_ns = outbound_ns[self.number] if sender == COORDINATOR else inbound_ns[sender]
+        if method == "begin_exchange":  # An exchange starts when both workers know of it.
+            partner, _ = values
+            latency_ns = max(latency_ns, outbound_ns[partner])
+        call = partial(getattr(self.ctx.node, method), *values)
+        self._calls_in_flight.append(call)
+        self.at(called_ns + latency_ns, self._deliver, call)
+
+    def _deliver(self, call: Callable[[], None]) -> None:
+        if call in self._calls_in_flight:
+            self._calls_in_flight.remove(call)
+            call()
+
+    def _tell_of_loss(self, worker: int) -> None:
+        # A call that arrived after this news could start an exchange with the dead process.
+        for call in list(self._calls_in_flight):
+            self._deliver(call)
+        self.ctx.node.on_process_lost(worker)
 
     def on_arrival(self, sender: int, tensors: Tensors, **fields: Any) -> None:
         """Give the node a message whose emulated delay has elapsed."""
@@ -44,7 +71,7 @@ class Host(Process):
     def gone(self, worker: int) -> None:
         """Tell the node that a worker's process has died."""
         super().gone(worker)
-        self.ctx.node.on_process_lost(worker)
+        self._tell_of_loss(worker)
 
 
 class CoordinatorHost(Host, Coordinator):
@@ -85,7 +112,7 @@ class WorkerHost(Host, Worker):
         """Tell the local node, if it has started, that the process of ``worker`` has died."""
         Worker.gone(self, worker)
         if self._has_started:
-            self.ctx.node.on_process_lost(worker)
+            self._tell_of_loss(worker)
 
     def come_back(self, how: str) -> None:
         """Restore the model after an outage, as the simulator does, and bring the worker up."""

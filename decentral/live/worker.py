@@ -179,6 +179,19 @@ class Holder(Process):
         self.cause_ns = self.clock.now_ns()
         self.begin(late)
         self._handle_early()
+        self.send_to(COORDINATOR, "time_request", asked_ns=time.monotonic_ns())
+
+    def on_time_reply(self, _: int, asked_ns: int, time_ns: int) -> None:
+        """Advance the clock by the time that the order to start has spent on the real network.
+
+        A late clock would add that time to the emulated delay of every message. See Cristian,
+        "Probabilistic clock synchronization" (1989).
+        """
+        measured_ns = (time.monotonic_ns() - asked_ns) // 2
+        _, described_ns = self.shared.coordinator_latencies_ns
+        # On a busy machine, the measurement is too long.
+        latency_ns = min(measured_ns, described_ns[self.shared.places[self.number]])
+        self.clock.advance_to(time_ns + latency_ns)
 
     def on_joined(self, _: int, peers: list) -> None:
         """Register the processes that have joined, and handle their earlier messages."""

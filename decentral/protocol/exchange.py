@@ -100,7 +100,10 @@ class ExchangeWorker(Node):
             ctx.execute(EXCHANGE_COMMIT, ctx.rank, self._open_slots.pop(number), took_ns=took_ns)
         # The coordinator applies an atomic exchange, and cancels a paired one that
         # has lost a message.
-        ctx.notify(COORDINATOR, "report", ctx.rank, number, message.lost, took_ns)
+        self._report(number, message.lost, took_ns)
+
+    def _report(self, number: int, lost: bool, took_ns: int) -> None:
+        self.ctx.notify(COORDINATOR, "report", self.ctx.rank, number, lost, took_ns)
 
     def cancel_exchange(self, number: int) -> None:
         """Cancel an exchange that this worker has started but not applied."""
@@ -113,7 +116,7 @@ class ExchangeWorker(Node):
         for number in orphaned:
             del self.awaited[number]
             self.cancel_exchange(number)
-            self.ctx.notify(COORDINATOR, "report", self.ctx.rank, number, True, 0)
+            self._report(number, lost=True, took_ns=0)
 
 
 class ExchangeCoordinator(Node):

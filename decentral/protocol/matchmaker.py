@@ -2,7 +2,10 @@
 
 A worker is available if it is up, has requested an exchange and is not in one.
 
-Exchanges have ascending serial numbers. The *history* of two neighbors holds the numbers of their
+The matchmaker is a process at the site of worker 0. It outlives that worker's outages, learns of
+every outage at once, and is not cut off by partitions.
+
+Pairings have ascending serial numbers. The *history* of two neighbors holds the numbers of their
 last ``_LEAD`` exchanges, the latest first, padded with negative numbers. When a worker considers a
 partner, ``since`` is the oldest number in their history, and another neighbor is *neglected* if the
 worker has not met it since then. Under fair pairing, a worker may decline the partner, either to
@@ -12,13 +15,15 @@ worker has not met it since then. Under fair pairing, a worker may decline the p
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Callable
 from functools import cache
-from typing import Any
+from typing import Any, TypeVar
 
 from decentral.cluster import Links
 from decentral.protocol.context import Context
 from decentral.protocol.exchange import ExchangeCoordinator
 
+T = TypeVar("T")
 _LEAD = 3
 """The exchanges that an edge may make under fair pairing while an adjacent edge waits."""
 _NEVER = (-1,) * _LEAD
@@ -39,6 +44,14 @@ class Matchmaker(ExchangeCoordinator):
         self.pending = [0] * n
         self.is_busy = [False] * n
         self.waiting: dict[int, int] = {}
+        # In a live run, the receiving process delays each message.
+        self._inbound_ns, self._outbound_ns = (
+            ([0] * n, [0] * n) if ctx.is_live else ctx.shared.coordinator_latencies_ns
+        )
+        # A live report has already traveled, so waiting for the partner's would add that latency.
+        # If the two take turns, however, the first report precedes the reply.
+        self._frees_on_report = ctx.is_live and protocol.pairing != "released"
+        self._pairings = 0
         self._queued: set[int] = set()  # workers for which a call of _match is scheduled
         # The history of each worker with each neighbor.
         self._history: list[dict[int, tuple[int, ...]]] = [{} for _ in range(n)]
@@ -69,8 +82,18 @@ class Matchmaker(ExchangeCoordinator):
             self.ctx.call_at(from_ns, self._match_all)
             self.ctx.call_at(until_ns, self._match_all)
 
+    def _after(self, delay_ns: int, function: Callable[[T], None], argument: T) -> None:
+        if delay_ns:
+            self.ctx.call_at(self.ctx.now_ns + delay_ns, function, argument)
+        else:
+            function(argument)
+
     def request(self, worker: int, exchanges: int) -> None:
-        """Add to the exchanges that a worker has requested."""
+        """Add to the exchanges that a worker has requested, once the request has arrived."""
+        self._after(self._inbound_ns[worker], self._add_request, (worker, exchanges))
+
+    def _add_request(self, request: tuple[int, int]) -> None:
+        worker, exchanges = request
         self.pending[worker] += exchanges
         if self._may_reserve and worker in self.waiting:
             self._enqueue(worker)
@@ -80,15 +103,26 @@ class Matchmaker(ExchangeCoordinator):
         """Record whether a worker is up, and update its availability for pairing."""
         super().set_up(worker, is_up)
         self.waiting.pop(worker, None)
-        self._make_available(worker)
+        self._after(self._inbound_ns[worker], self._make_available, worker)
+
+    def report(self, worker: int, number: int, lost: bool, took_ns: int) -> None:
+        """Record that a worker has finished its side of an exchange."""
+        super().report(worker, number, lost, took_ns)
+        if self._frees_on_report:
+            self._free(worker)
 
     def release(self, worker: int) -> None:
-        """Free a worker whose exchange has ended, and try to pair its waiting neighbors."""
-        self.is_busy[worker] = False
-        if self.pending[worker]:
-            self._make_available(worker)
-        elif self.protocol.waits_for_exchanges:
+        """Free a worker whose exchange has ended, once the worker's report has arrived."""
+        # A worker sees the end of its exchanges without a message, so it resumes at once.
+        if not self.pending[worker] and self.protocol.waits_for_exchanges and not self.ctx.is_live:
             self.ctx.notify(worker, "resume")
+        if not self._frees_on_report:
+            self._after(self._inbound_ns[worker], self._free, worker)
+
+    def _free(self, worker: int) -> None:
+        """Try to pair a worker that is no longer busy, and the neighbors that wait for it."""
+        self.is_busy[worker] = False
+        self._make_available(worker)
         if self._may_wait:
             partner, start_ns = self._latest_exchange[worker]
             self._took_ns[worker][partner] = self.ctx.now_ns - start_ns
@@ -157,13 +191,13 @@ class Matchmaker(ExchangeCoordinator):
             partner = other
             best_priority = priority
         if partner is not None:
-            self._begin_exchange(worker, partner)
+            self._announce(*sorted((worker, partner)))
 
-    def _begin_exchange(self, worker: int, partner: int) -> None:
-        """Add an exchange to the history of two workers, mark them as busy, and start it."""
+    def _announce(self, worker: int, partner: int) -> None:
+        """Add an exchange to the history of two workers, mark them as busy, and tell them."""
         old_history = self._history[worker].get(partner, _NEVER)
-        # self.exchanges is the serial number that this exchange gets. It displaces the oldest one.
-        history = (self.exchanges, *old_history[:-1])
+        history = (self._pairings, *old_history[:-1])
+        self._pairings += 1
         self._history[worker][partner] = self._history[partner][worker] = history
         now_ns = self.ctx.now_ns
         self._latest_exchange[worker] = (partner, now_ns)
@@ -172,10 +206,19 @@ class Matchmaker(ExchangeCoordinator):
         self.pending[worker] -= 1
         self.pending[partner] -= 1
         self.is_busy[worker] = self.is_busy[partner] = True
-        if worker < partner:
-            self.pair(worker, partner)
-        else:
-            self.pair(partner, worker)
+        until_both_know_ns = max(self._outbound_ns[worker], self._outbound_ns[partner])
+        self._after(until_both_know_ns, self._begin_exchange, (worker, partner))
+
+    def _begin_exchange(self, ends: tuple[int, int]) -> None:
+        """Start an announced exchange, or restore its requests if a fault has come in between."""
+        low, high = ends
+        is_separated = self._partitions and self._are_separated(low, high)
+        if self.is_up[low] and self.is_up[high] and not is_separated:
+            self.pair(low, high)
+            return
+        for worker in ends:
+            self.pending[worker] += 1
+            self._after(self._inbound_ns[worker], self._free, worker)
 
     def _waits_for_neglected(self, worker: int, partner: int, since: int) -> bool:
         """Return whether ``worker`` declines ``partner`` to wait for a busy, neglected neighbor.

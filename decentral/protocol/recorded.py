@@ -119,9 +119,10 @@ class Recorded:
         gradients = int(trace.gradients_of_events.sum())
         rate = gradients / (trace.n_workers * trace.horizon_s) if trace.horizon_s else 0.0
         unit_s = trace.seed_runs[0].unit_s or (1 / rate if rate else 1.0)
-        return Environment(
-            trace.realized_topology(unit_s) or topology, rate, unit_s, requirements, costs=costs
-        )
+        # The weights of a method that only pushes come from the given graph, which may be directed.
+        if not {SEND, SEND_TO} & set(used_ops) or "exchange" in requirements.patterns:
+            topology = trace.realized_topology(unit_s) or topology
+        return Environment(topology, rate, unit_s, requirements, costs=costs)
 
     def timeline(self, environment: Environment, stop: Stop, seed: int) -> Trace:
         """Return the replayed events as a trace, up to the stopping condition.

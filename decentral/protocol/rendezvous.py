@@ -106,6 +106,7 @@ class RendezvousWorker(ExchangeWorker):
         rate = protocol.exchange_rate(ctx.environment.requirements)
         self._is_alone = ctx.n_workers == 1 or rate == 0
         self.counts = itertools.repeat(0) if self._is_alone else self._counts(rate)
+        self._unfinished_exchanges = 0
 
     def _counts(self, rate: float) -> Iterator[int]:
         """Return how many exchanges to request after each gradient, ``rate`` on average."""
@@ -127,9 +128,20 @@ class RendezvousWorker(ExchangeWorker):
 
     def _request(self, exchanges: int) -> None:
         if exchanges:
+            self._unfinished_exchanges += exchanges
             self.ctx.notify(COORDINATOR, "request", self.ctx.rank, exchanges)
         if not (exchanges and self.protocol.wait):
             self.ctx.compute()
+
+    def _report(self, number: int, lost: bool, took_ns: int) -> None:
+        super()._report(number, lost, took_ns)
+        self._unfinished_exchanges -= 1
+        # A simulated worker also waits until its own message has arrived. A real worker would need
+        # a round trip to learn that, so it goes on at once.
+        if self.ctx.is_live:
+            self.cancel_exchange(number)  # This has no effect on an exchange that was applied.
+            if self.protocol.waits_for_exchanges and not self._unfinished_exchanges:
+                self.resume()
 
     def resume(self) -> None:
         """Start the next gradient after the exchanges have finished (``wait=True``)."""
@@ -193,6 +205,12 @@ class Rendezvous(NodeProtocol):
     exchanged for the longest time, and then the one of lowest rank. The topology's edge rates do
     not influence the pairing. An exchange occupies both workers until both messages have arrived.
 
+    *The matchmaker.* A process at the site of worker 0 assigns the partners. Each message to or
+    from this matchmaker takes the one-way latency of the route, but no bandwidth. An exchange
+    starts when both workers know their partner, and they become available again when the matchmaker
+    has heard of its end. If all links have a latency of 50 ms, a worker thus needs about 150 ms per
+    exchange. :class:`~decentral.Poisson` needs no matchmaker.
+
     *Fair pairing.* If exchanges take time, the same pairs can form again and again: two partners
     become available together, find their other neighbors busy, and are paired once more.
     ``pairing="fair"``, which is not part of A2CiD2, prevents this. Suppose that worker A has
@@ -212,15 +230,16 @@ class Rendezvous(NodeProtocol):
     * A gradient overlaps with the exchanges that were requested before it. The worker waits for
       both before it requests further exchanges and starts the next gradient.
     * The worker of higher rank sends first, and its partner replies when that message has arrived.
-      With one exchange per gradient, a step therefore takes ``max(compute, 2 * transfer)``.
+      With one exchange per gradient, a step therefore takes
+      ``max(compute, pairing + 2 * transfer)``.
     * At a rate of 1 or more, a worker requests at least one exchange per gradient, and deducts any
       surplus from later counts. At a lower rate, one exchange overlaps with several gradients, and
       ``count`` is the distribution of their number.
     * Pairing is greedy, without the rules of fair pairing.
 
-    Two details differ. The released code picks a random neighbor if several are available, and its
-    messages to and from the coordinator take time. Its arithmetic corresponds to
-    ``messages="stale"`` with ``A2CiD2(order="released")``.
+    Unlike this protocol, the released code picks a random neighbor if several are available. Its
+    arithmetic corresponds to ``messages="stale"`` with
+    ``A2CiD2(order="released", step_sizes="paper")``.
 
     A worker reaches the requested rate, ``exchanges_per_gradient``, only if its neighbors request
     enough exchanges and the links are fast enough. On a star, for example, the leaves have to wait
@@ -246,7 +265,9 @@ class Rendezvous(NodeProtocol):
     starts with a worker that is down or across a partition. A ``paired`` or ``atomic`` exchange
     updates both workers or neither. Once begun, it is finished even if a worker crashes. If either
     message is lost, both workers cancel the exchange and do not repeat it. A ``stale`` message is
-    dropped if it is lost or its receiver is down.
+    dropped if it is lost or its receiver is down. If a fault separates two workers while the
+    matchmaker's answer is on its way, their exchanges stay pending. The matchmaker itself never
+    fails, and no partition cuts it off.
 
     Args:
         exchanges_per_gradient: The mean number of exchanges per worker and gradient. With 0, every
@@ -379,6 +400,7 @@ class Rendezvous(NodeProtocol):
             costs,
             exchanges_overlap=False if exchanges else None,
             trains_alone=not exchanges,
+            has_matchmaker=bool(exchanges),
             exchanges_in_bursts=self.pairing != "released",
         )
 

@@ -391,12 +391,11 @@ def count_events(
         updates = summed(seed_index, n_seeds, is_update)
     op_and_seed = trace.op.astype(np.int64) * n_seeds + seed_index
     op_counts = summed(op_and_seed, len(trace.ops) * n_seeds).reshape(-1, n_seeds, segments)
-    is_exchange = np.array([op.pattern == EXCHANGE.pattern for op in trace.ops])
     totals = {
         "ops": op_counts,
         "gradients": summed(seed_index, n_seeds, trace.gradients_of_events),
         "updates": updates,
-        "exchanges": op_counts[is_exchange].sum(0),
+        "exchanges": np.tensordot([op.exchanges for op in trace.ops], op_counts, 1),
         "messages": summed(seed_index, n_seeds, trace.messages_of_events),
     }
     if samples is None:

@@ -36,7 +36,7 @@ from decentral.errors import (
 )
 from decentral.topology.base import Topology
 from decentral.trace.groups import GROUP_COLUMNS, LOST, NO_GROUPS, Groups
-from decentral.trace.ops import EXCHANGE, MIX, Op, op_of, read_op
+from decentral.trace.ops import DROP, EXCHANGE, MIX, RECEIVE, SEND, SEND_TO, Op, op_of, read_op
 
 FORMAT_VERSION = 2
 MOST_IDLE = 2**22
@@ -639,12 +639,13 @@ class Trace:
 
         Returns:
             A dictionary with the keys ``"gradient"`` (applied gradients), ``"exchange"`` (each
-            exchange counts for both of its workers) and ``"message"``.
+            exchange counts for both of its workers) and ``"message"``. A message that one worker
+            pushes to another counts as half an exchange, so a stale exchange counts as one.
         """
         worker_seconds = (
             sum(seed_run.horizon_s for seed_run in self.seed_runs) * self.n_workers or np.inf
         )
-        exchanges = sum(self.counts[op.name] for op in self.ops if op.pattern == EXCHANGE.pattern)
+        exchanges = sum(self.counts[op.name] * op.exchanges for op in self.ops)
         return {
             "gradient": float(self.gradients_of_events.sum() / worker_seconds),
             "exchange": float(2 * exchanges / worker_seconds),
@@ -708,8 +709,8 @@ class Trace:
 
         * An exchange that both workers completed counts as 1.
         * An exchange that one worker completed and the other canceled counts as 1/2.
-        * In a mixing step (a round of synchronous gossip), each message between the two
-          workers counts as 1/2.
+        * Any other message that one worker applies from the other counts as 1/2. Examples are the
+          messages of a stale exchange and of a mixing step (a round of synchronous gossip).
 
         Args:
             unit_s: The time unit of the rates, in seconds. With 1, the rates are
@@ -873,6 +874,8 @@ class PairCounts:
         # For each exchange message in flight: a key that encodes its seed, bank and slot, and its
         # pair of workers.
         self._open = np.zeros((2, 0), np.int64)
+        # The same for each pushed message, of which only the sender is known until it arrives.
+        self._pushed = np.zeros((2, 0), np.int64)
 
     def add(self, piece: Trace) -> None:
         """Count the exchanges and mixing steps of the next piece of the trace."""
@@ -888,11 +891,31 @@ class PairCounts:
         # An exchange has two messages, so each lost one takes back half an exchange.
         lost_pairs = self._lost_messages(piece, exchange_pairs)
         pairs_and_counts.append((lost_pairs, np.full(len(lost_pairs), -0.5)))
+        if any(op.pattern == SEND.pattern for op in piece.ops):
+            received_pairs = self._received_pushes(piece)
+            pairs_and_counts.append((received_pairs, np.full(len(received_pairs), 0.5)))
 
         # Sum the old and the new counts of each distinct pair.
         pairs, times = (np.concatenate(column) for column in zip(*pairs_and_counts, strict=True))
         self.pairs, pair_index = np.unique(pairs, return_inverse=True)
         self.times = np.bincount(pair_index, times, len(self.pairs))
+
+    def _received_pushes(self, piece: Trace) -> np.ndarray:
+        """Track the pushed messages, and return the pair of each one that is applied."""
+
+        def keys_and_workers(*ops: Op) -> np.ndarray:
+            events = np.array([op in ops for op in piece.ops])[piece.op]
+            workers, messages = piece.operands[events, :2].T
+            keys = (piece.seed_of_event[events].astype(np.int64) << 32) + messages
+            return np.stack([keys, workers])
+
+        pushed = np.concatenate([self._pushed, keys_and_workers(SEND, SEND_TO)], axis=1)
+        received = keys_and_workers(RECEIVE)
+        self._pushed = pushed[:, ~np.isin(pushed[0], keys_and_workers(RECEIVE, DROP)[0])]
+        _, push, receipt = np.intersect1d(pushed[0], received[0], return_indices=True)
+        ends = np.stack([pushed[1, push], received[1, receipt]], axis=1)
+        # Push-sum returns an undelivered message to its sender.
+        return _pair_codes(ends[ends[:, 0] != ends[:, 1]])
 
     def _lost_messages(self, piece: Trace, exchange_pairs: Mapping[int, np.ndarray]) -> np.ndarray:
         """Track the messages in flight, and return the pair of each one that is discarded.

@@ -120,6 +120,15 @@ def checked(
     return result
 
 
+@slow
+def test_the_latency_to_the_matchmaker_is_emulated(pool):
+    cluster = d.Cluster(Gamma(0.01, 4.0), d.Links(latency_s=0.1))
+    pair = topology.named("path", n=2)
+    result = checked(pool, d.Gossip(0.02), d.Rendezvous(), cluster, noisy(n=2), pair, stop=3.0)
+    # A request, an answer and the exchange take 0.3 s. A busy machine only lowers the count.
+    assert 0 < result.trace.counts["match"] <= 10
+
+
 # -- bitwise equality ------------------------------------------------------------------------------
 
 CELLS = list(itertools.product(WAYS, [MOMENTUM, ADAM], ["float32", "float64"], [0.0, 0.01]))

@@ -3,6 +3,7 @@ on every cluster.
 """
 
 import dataclasses
+import functools
 
 import networkx as nx
 import numpy as np
@@ -11,20 +12,25 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import decentral
-from decentral.cluster import Cluster, Faults, Links, NodeLinks
+from decentral.cluster import Cluster, Faults, Links, NodeLinks, TableLinks
 from decentral.cluster.compute import Constant, LogNormal, RecordedTimes
 from decentral.errors import RunFailed
 from decentral.protocol.base import Requirements
 from decentral.protocol.rendezvous import Rendezvous, poisson_counts
 from decentral.protocol.stop import StopAtGradients, StopAtTime
 from decentral.topology import Topology, named, named_directed
+from tests.helpers import timelines
 from tests.helpers.errors import raises_invalid, raises_with, warns_with
-from tests.helpers.timelines import check, clusters, disjoint, graphs, rows, same_as_start, timeline
-
-QUARTER = Links(latency_s=0.25)
+from tests.helpers.timelines import check, clusters, disjoint, graphs, rows, same_as_start
 
 
-# -- helpers, for test_mailbox too -----------------------------------------------------------------
+def slow_messages(seconds):
+    """Return links that delay a model of one byte, but not the messages of the matchmaker."""
+    return Links(host_s_per_byte=seconds)
+
+
+QUARTER = slow_messages(0.25)
+timeline = functools.partial(timelines.timeline, message_bytes=1)
 
 
 # -- schedules computed by hand --------------------------------------------------------------------
@@ -63,7 +69,7 @@ def test_a_released_step_takes_the_longer_of_its_gradient_and_its_exchanges(
     messages, rate, transfer_s
 ):
     protocol = Rendezvous(rate, "fixed", messages, pairing="released")
-    trace = timeline(protocol, named("ring", n=4), Cluster(links=Links(latency_s=transfer_s)), 40)
+    trace = timeline(protocol, named("ring", n=4), Cluster(links=slow_messages(transfer_s)), 40)
     ends_s = [row[0] for row in rows(trace, "gradient_commit") if row[2] == 0]
     assert (ends_s[8] - ends_s[2]) / 6 == max(1.0, rate * 2 * transfer_s)
 
@@ -183,7 +189,7 @@ def test_both_workers_are_busy_until_the_slower_message_arrives(messages, expect
     @dataclasses.dataclass(frozen=True)
     class Uneven(Links):
         def base(self, sources, targets):
-            return np.where(sources == 0, 0.25, 0.5), np.full(len(sources), np.inf)
+            return np.zeros(len(sources)), np.where(sources == 0, 4.0, 2.0)
 
     protocol = Rendezvous(exchanges_per_gradient=9.0, count="fixed", messages=messages)
     trace = timeline(protocol, named("path", n=2), Cluster(links=Uneven()), 2)
@@ -195,13 +201,13 @@ def test_both_workers_are_busy_until_the_slower_message_arrives(messages, expect
 
 def test_fractions_accumulate():
     protocol = Rendezvous(exchanges_per_gradient=0.3, count="fixed")
-    trace = timeline(protocol, named("path", n=2), Cluster(links=Links(latency_s=0.01)), 20.5)
+    trace = timeline(protocol, named("path", n=2), Cluster(links=slow_messages(0.01)), 20.5)
     assert [row[0] for row in rows(trace, "exchange_start")] == [0, 4, 7, 10, 14, 17, 20]
 
 
 @pytest.mark.parametrize(("duplex", "ends"), [("full", [1.25, 1.25]), ("half", [2.25, 2.25])])
 def test_both_messages_of_an_exchange_share_half_duplex_nics(duplex, ends):
-    links = Links(latency_s=0.25, nic_bytes_per_s=100.0, duplex=duplex)
+    links = Links(host_s_per_byte=0.0025, nic_bytes_per_s=100.0, duplex=duplex)
     trace = timeline(
         Rendezvous(count="fixed"), named("path", n=2), Cluster(links=links), 2.3, message_bytes=100
     )
@@ -210,7 +216,7 @@ def test_both_messages_of_an_exchange_share_half_duplex_nics(duplex, ends):
 
 def test_workers_of_a_node_share_its_nic():
     # Nodes {0, 1} and {2, 3}; 0-2 and 1-3 both cross, and each message would take 1 s alone.
-    links = NodeLinks(node_size=2, inter_latency_s=0.25, nic_bytes_per_s=100.0)
+    links = NodeLinks(node_size=2, host_s_per_byte=0.0025, nic_bytes_per_s=100.0)
     graph = nx.compose(nx.empty_graph(4), nx.Graph([(0, 2), (1, 3), (0, 3)]))
     trace = timeline(
         Rendezvous(count="fixed"),
@@ -225,6 +231,124 @@ def test_workers_of_a_node_share_its_nic():
         (2.25, 1),
         (2.25, 3),
     ]
+
+
+# -- the matchmaker --------------------------------------------------------------------------------
+
+
+def starts_s(links, stop_s, faults=None, **settings):
+    """Return when the exchanges of two workers start."""
+    cluster = Cluster(links=links, faults=faults or Faults())
+    trace = timeline(Rendezvous(count="fixed", **settings), named("path", n=2), cluster, stop_s)
+    check(trace, stop_s)
+    return [row[0] for row in rows(trace, "exchange_start")]
+
+
+@pytest.mark.parametrize(("handshake", "exchange_s"), [(False, 0.25), (True, 0.375)])
+def test_each_pairing_takes_a_round_trip_to_worker_0(handshake, exchange_s):
+    links = TableLinks(((0.0, 0.125), (0.25, 0.0)), handshake=handshake)
+    starts = starts_s(links, 3.0, exchanges_per_gradient=9.0)
+    assert starts[:2] == [0.375, 1.375]
+    assert np.diff(starts[1:]).tolist() == [0.375 + exchange_s] * 2
+
+
+@pytest.mark.parametrize(
+    ("settings", "step_s"), [({"wait": True}, 1 + 3 * 0.5), ({"pairing": "released"}, 4 * 0.5)]
+)
+def test_a_waiting_worker_resumes_without_asking_the_matchmaker(settings, step_s):
+    assert set(np.diff(starts_s(Links(0.5), 12.0, **settings))) == {step_s}
+
+
+@pytest.mark.parametrize("settings", [{}, {"wait": True}, {"pairing": "released"}])
+@pytest.mark.parametrize("from_s", [0.0625, 0.1875, 0.25], ids=["request", "answer", "start"])
+def test_a_fault_during_a_pairing_postpones_the_exchange(settings, from_s):
+    for faults, expected_s in (
+        (Faults(down=((0, from_s, 0.5),), on_return="keep"), 0.625),
+        (Faults(down=((1, from_s, 0.5),), on_return="keep"), 0.75),  # It must report its return.
+        (Faults(partitions=((from_s, 0.5, 1),)), 0.625),
+    ):
+        starts = starts_s(Links(0.125), 8.0, faults, **settings)
+        assert starts[0] == expected_s
+        assert starts[-1] > 6
+
+
+@pytest.mark.parametrize(
+    "faults", [Faults(down=((0, 0.15, np.inf),)), Faults(partitions=((0.15, 99.0, 1),))]
+)
+def test_the_others_are_still_paired_without_worker_0(faults):
+    cluster = Cluster(links=Links(0.1), faults=faults)
+    trace = timeline(Rendezvous(count="fixed"), named("ring", n=3), cluster, 9.9)
+    assert [row[2:4] for row in rows(trace, "exchange_start")] == [(1, 2)] * 10
+
+
+@pytest.mark.parametrize("pairing", ["fair", "greedy", "released"])
+def test_frequent_faults_neither_stop_the_pairing_nor_pair_absent_workers(pairing):
+    partitions = tuple((k + 0.0, k + 0.7, 1 + k % 4) for k in range(0, 100, 3))
+    faults = Faults(loss=0.1, crash_every_s=4.0, down_s=0.3, partitions=partitions)
+    cluster = Cluster(LogNormal(), Links(0.1, latency_sigma=0.5), faults=faults)
+    trace = timeline(Rendezvous(2.0, pairing=pairing), named("ring", n=5), cluster, 100)
+    check(trace, 100.0)
+    absent = set()
+    last_exchange_s = np.zeros(5)
+    for time_s, name, *operands in rows(trace, "leave", "join", "exchange_start"):
+        if name != "exchange_start":
+            absent ^= {operands[0]}
+            continue
+        low, high = operands[:2]
+        assert not absent & {low, high}
+        assert not any(
+            begin <= time_s < end and low < cut <= high for begin, end, cut in partitions
+        )
+        last_exchange_s[[low, high]] = time_s
+    assert last_exchange_s.min() > 85
+
+
+@pytest.mark.parametrize("is_routed", [False, True])
+def test_the_step_sizes_assume_the_rate_that_the_matchmaker_allows(is_routed):
+    network = nx.cycle_graph(8)
+    nx.set_edge_attributes(network, 0.1, "latency_s")
+    links = decentral.load_cluster(network).links if is_routed else Links(0.1)
+    protocol = Rendezvous(20.0)
+    environment = protocol.environment(named("ring", n=8), Requirements(), Cluster(links=links))
+    realized = protocol.timeline(environment, StopAtTime(100.0), 0).realized_rates()["exchange"]
+    assert environment.delayed.expected_topology.rate == pytest.approx(realized, rel=0.2)
+
+
+@pytest.mark.parametrize("pairing", ["fair", "released"])
+def test_stale_exchanges_have_the_realized_rates_of_paired_ones(pairing):
+    cluster = Cluster(LogNormal(), Links(0.05))
+    paired, stale = (
+        timeline(Rendezvous(messages=messages, pairing=pairing), named("ring", n=5), cluster, 100)
+        for messages in ("paired", "stale")
+    )
+    assert stale.realized_rates() == pytest.approx(paired.realized_rates(), abs=0.011)
+    np.testing.assert_allclose(
+        stale.realized_topology().edge_rates, paired.realized_topology().edge_rates, atol=0.011
+    )
+
+
+@pytest.mark.slow
+def test_realized_constants_count_the_delivered_stale_messages_of_each_seed():
+    stored, streamed = (
+        decentral.simulate(
+            decentral.problem.quadratic(n=4, d=2),
+            "ring",
+            decentral.A2CiD2(0.05),
+            Rendezvous(pairing="released", messages="stale"),
+            cluster=Cluster(LogNormal(), Links(0.05), faults=Faults(loss=0.2)),
+            stop=100.0,
+            seeds=2,
+            constants="realized",
+            record=decentral.Record(trace=keeps_trace),
+        )
+        for keeps_trace in (True, False)
+    )
+    assert stored.info["realized_chi_1"] == pytest.approx(streamed.info["realized_chi_1"])
+    for index in range(2):
+        counts = stored.trace.of_seed(index).counts
+        graph = stored.trace.realized_topology(100.0, index)
+        assert graph.total_rate == pytest.approx(counts["receive"] / 2)
+        assert stored.metrics["exchanges"][index, -1] == counts["send"] / 2
 
 
 # -- rates -----------------------------------------------------------------------------------------
@@ -277,7 +401,7 @@ def test_the_hub_of_a_star_costs_what_it_must(kind, at_once):
     The rate is 1/T in a star, and n/2/T if all can exchange at once.
     """
     protocol = Rendezvous(100.0, "fixed", "atomic", pairing="greedy")
-    cluster = Cluster(links=Links(latency_s=0.06, nic_bytes_per_s=1e4))
+    cluster = Cluster(links=Links(host_s_per_byte=0.06 / 400, nic_bytes_per_s=1e4))
     trace = timeline(protocol, named(kind, n=10), cluster, 20, message_bytes=400)
     # One exchange is pending at the start. After 1 s, there are always more pending exchanges
     # than can be made.
@@ -330,7 +454,7 @@ def test_a_crash_loses_the_gradient_but_the_exchange_is_finished_at_both_ends():
 @pytest.mark.slow
 @pytest.mark.parametrize("messages", ["paired", "atomic"])
 def test_the_mean_is_conserved_under_crashes_and_losses(messages):
-    cluster = Cluster(links=QUARTER, faults=Faults(loss=0.2, crash_every_s=2.0, down_s=0.5))
+    cluster = Cluster(links=Links(0.25), faults=Faults(loss=0.2, crash_every_s=2.0, down_s=0.5))
     start = np.cos(np.arange(12.0)).reshape(6, 2)
     gossip = decentral.Gossip({"kind": "sgd", "learning_rate": 0.0})
     objective, protocol = decentral.problem.quadratic(n=6, d=2), Rendezvous(3.0, messages=messages)
@@ -344,7 +468,7 @@ def test_the_mean_is_conserved_under_crashes_and_losses(messages):
 
 def test_no_exchange_crosses_a_partition():
     faults = Faults(partitions=((2.0, 5.0, 1),))
-    cluster = Cluster(faults=faults, links=Links(latency_s=0.125))
+    cluster = Cluster(faults=faults, links=slow_messages(0.125))
     trace = timeline(Rendezvous(count="fixed"), named("path", n=2), cluster, 6.5)
     starts = [row[0] for row in rows(trace, "exchange_start")]
     # The exchanges requested at 2, 3, 4 and 5 s happen as soon as the workers are connected again.

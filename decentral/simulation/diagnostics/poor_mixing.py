@@ -56,9 +56,11 @@ def mixing_warning(
     if isinstance(protocol, Recorded):
         # Its rates are derived from the events, so nothing was assumed.
         return None
-    if trace.has_stages or not any(
+    # The events of stale exchanges are those of pushed messages.
+    mixes_in_pairs = environments[0].has_matchmaker or any(
         op.pattern in (EXCHANGE.pattern, MIX.pattern) for op in trace.ops
-    ):
+    )
+    if trace.has_stages or not mixes_in_pairs:
         return None
     gradients_per_worker = trace.gradients_of_workers.reshape(len(environments), -1).mean(1)
     for index, (seed_run, environment) in enumerate(
