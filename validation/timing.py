@@ -121,14 +121,11 @@ def protocol_of(scenario: Scenario) -> Protocol:
 
 
 def cluster_of(scenario: Scenario) -> decentral.Cluster:
-    """Return a scenario's cluster, with gloo's handshake unless the receivers are ready
-    before the senders.
-    """
+    """Return a scenario's cluster, with gloo's handshake if the program's imitation has it."""
     receives_early = scenario.program == "server" or scenario.options.get("receive_early", False)
+    handshake = not receives_early and scenario.program != "acid"
     compute = decentral.cluster.RecordedTimes(values=scenario.compute_s)
-    return decentral.Cluster(
-        compute=compute, links=scenario.links | {"handshake": not receives_early}
-    )
+    return decentral.Cluster(compute=compute, links=scenario.links | {"handshake": handshake})
 
 
 def step_ends_s(trace: decentral.Trace, program: str) -> np.ndarray:
@@ -252,7 +249,7 @@ Nothing here tests NCCL, GPUs or fast networks.
 | `ddp`, `ddp_buckets`, `post_local_sgd` | PyTorch's DDP and `PostLocalSGDOptimizer` | `handshake`, `collective="ring_by_rank"` |
 | `ring`, `one_peer` | loops of sends and receives | `handshake`, unless the receives are posted early |
 | `server` | a loop of sends and receives | the defaults |
-| `acid` | A2CiD2's released code, with gloo in place of NCCL | `handshake`, `pairing="released"` |
+| `acid` | A2CiD2's released code, with gloo in place of NCCL | `pairing="released"` |
 
 Rates and latencies come from iperf3 and ping, and no constant is fitted. These settings were added to explain the errors of
 earlier predictions of the same scenarios, however, so the table is not a held-out test. In this section, an error is

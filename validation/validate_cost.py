@@ -17,6 +17,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
+import delayed_links
 import numpy as np
 import plans
 import scipy  # SciPy loads its subpackages on first use.
@@ -735,6 +736,7 @@ def write(folder: Path, rows_file: Path | None = None) -> str:
     known_errors.cache_clear()
     trust.cache_clear()
     text = report() + plans.section() + timing.write_section(folder / "docs")
+    text += delayed_links.write_section(folder / "docs")
     (folder / "docs" / "validation.md").write_text(text, "utf-8")
     return text
 

@@ -5,10 +5,12 @@ measured step times.
 import json
 import re
 
+import delayed_links
+import numpy as np
 import pytest
 import timing
 
-from decentral import AllReduce, Cluster, Federated, Links, Server, StopAtGradients
+from decentral import AllReduce, Cluster, Federated, Links, Rendezvous, Server, StopAtGradients
 from decentral.cluster import LinkTable, LogNormal, NodeLinks, TableLinks
 from decentral.topology import named
 from tests.helpers.timelines import timeline
@@ -92,3 +94,30 @@ def test_simulated_step_times_match_real_programs():
     errors = [abs(score.error) for score in scores if not score.in_lockstep]
     assert sum(error <= 0.1 for error in errors) >= 25
     assert sum(errors) / len(errors) <= 0.07
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "scenario", delayed_links.read_scenarios(delayed_links.GOSSIP), ids=lambda row: row["name"]
+)
+def test_rendezvous_matches_real_programs_on_delayed_links(scenario):
+    released = [run for run in scenario["released_code"] if not run["mode"]]
+    live = [
+        run for run in scenario["live"] if (run["variant"], run["mode"]) == ("rendezvous", "real")
+    ]
+    real = delayed_links.measured(released or live)
+    protocol = Rendezvous(scenario["rate"], pairing="released" if released else "fair")
+    arguments = protocol, named("ring", n=8), delayed_links.cluster_of(scenario), scenario["stop_s"]
+    counts = [timeline(*arguments, seed).counts for seed in range(8)]
+    gradients = np.mean([count["gradient_commit"] for count in counts])
+    exchanges = np.mean([count["exchange_start"] for count in counts])
+    assert gradients == pytest.approx(real.gradients.sum(), rel=0.05)
+    assert exchanges == pytest.approx(real.exchanges, rel=0.1)
+
+
+def test_the_ring_matches_open_mpi_and_auto_is_never_slower():
+    for scenario in delayed_links.read_scenarios(delayed_links.ALL_REDUCE):
+        measured_s, predicted_s = delayed_links.all_reduce_s(scenario, "ring")
+        assert predicted_s == pytest.approx(measured_s, rel=0.1)
+        measured_s, predicted_s = delayed_links.all_reduce_s(scenario, "default")
+        assert predicted_s < measured_s
