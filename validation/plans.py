@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from decentral import cost
 from decentral.analysis import comparison_table
 from decentral.cost.planning import Forecast
+from decentral.cost.trust import tie_ratio
 from decentral.workload.config import COUNTS, amount
 
 FACTOR_SOURCES = ("DiLoCo's scaling laws", "the same", "ACCO")
@@ -23,6 +24,12 @@ FACTOR_SOURCES = ("DiLoCo's scaling laws", "the same", "ACCO")
 
 ACCO's paper supplied the factor 1.
 """
+
+
+def _beats(first: Forecast, second: Forecast) -> bool:
+    """Return whether a method is faster than another over the whole ranges of known factors."""
+    is_known = first.factor is not None and second.factor is not None
+    return is_known and all(tie_ratio() * first.hours[:, 1] < second.hours[:, 0])
 
 
 class Outcome(NamedTuple):
@@ -36,9 +43,9 @@ class Outcome(NamedTuple):
     def verdict(self) -> str:
         """Whether the plan's order is "correct", "wrong" or "undecided"."""
         faster, slower = self.forecasts
-        if slower.beats(faster):
+        if _beats(slower, faster):
             return "wrong"
-        return "correct" if faster.beats(slower) else "undecided"
+        return "correct" if _beats(faster, slower) else "undecided"
 
 
 def cluster_of(case: dict[str, Any]) -> dict[str, Any]:
@@ -98,7 +105,7 @@ def outcomes() -> list[Outcome]:
         for faster, slower, _ in case["pairs"]:
             with warnings.catch_warnings(action="ignore"):  # One table of links serves all cases.
                 plans = [cost.plan(spec_of(entry, cluster_of(case))) for entry in (faster, slower)]
-            first, second = (next(iter(plan.forecasts.values())) for plan in plans)
+            first, second = (next(iter(plan.on_all_sites.values())) for plan in plans)
             results.append(Outcome(case["name"], (faster, slower), (first, second)))
     return results
 

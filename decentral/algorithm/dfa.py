@@ -33,8 +33,8 @@ class DFA(StageAlgorithm):
     Here vjp is the vector-Jacobian product, and :math:`G_j` is what stage j passes to its optimizer
     as the gradient.
 
-    The stages can update in any order. They also skip the gradients with respect to their inputs,
-    which are a third of the work of backpropagation.
+    The stages can update in any order. They also skip the gradients with respect to their inputs.
+    That saves a third of the work if a stage is one matrix, and nothing in a transformer.
 
     If new batches keep entering the pipeline while the stages update, the updates are stale. To get
     the same result as DFA on a single worker, flush (empty) the pipeline before every update. For

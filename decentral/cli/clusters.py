@@ -8,7 +8,7 @@ import json
 import math
 import os
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from decentral.cli.arguments import (
     Commands,
@@ -18,9 +18,6 @@ from decentral.cli.arguments import (
     save_requested_figure,
 )
 from decentral.errors import Conflict, InvalidInput, quoted, suggest
-
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
 
 
 def add_commands(commands: Commands) -> None:
@@ -69,14 +66,6 @@ def _add_cost(commands: Commands) -> None:
     )
     _add_training_arguments(parser)
     parser.add_argument(
-        "--crossover",
-        action="store_true",
-        help=(
-            "instead of the table, find the size of a model from which optical feedback "
-            "beats backpropagation"
-        ),
-    )
-    parser.add_argument(
         "--search",
         action="store_true",
         help="list the best layout for each number of workers",
@@ -108,10 +97,7 @@ def _add_cost(commands: Commands) -> None:
     parser.add_argument(
         "--plot",
         metavar="FILE",
-        help=(
-            "draw the breakdown of the time, or the curves of --utilization or "
-            "--crossover (PNG, PDF, SVG)"
-        ),
+        help="draw the breakdown of the time, or the curves of --utilization (PNG, PDF, SVG)",
     )
 
 
@@ -317,9 +303,6 @@ def estimate_cost(options: argparse.Namespace) -> None:
     from decentral.cost.bandwidth import needed_bandwidth
     from decentral.cost.report import compare_methods
 
-    if options.crossover:
-        _print_crossover(options)
-        return
     report = compare_methods(
         options.spec, algorithms=options.algorithms, overrides=_overrides(options)
     )
@@ -359,35 +342,8 @@ def estimate_cost(options: argparse.Namespace) -> None:
         else:
             parts_s = {report.label(method): parts for method, parts in report.parts_s().items()}
             figure = breakdown_figure(name, parts_s)
-        _save_plot(options, figure)
-
-
-def _print_crossover(options: argparse.Namespace) -> None:
-    from decentral.analysis.tables import comparison_table
-    from decentral.cost.crossover import crossover
-    from decentral.cost.report import formatted
-
-    for option in ("algorithms", "why", "search", "against", "most", "sensitivity", "utilization"):
-        if getattr(options, option):
-            raise Conflict(
-                f"--{option}", "This option concerns one model. Use it without --crossover."
-            )
-    section = crossover(options.spec, _overrides(options))
-    if options.json:
-        print(json.dumps({**section.values, "notes": section.notes}, indent=2))
-    elif options.format == "csv":
-        print(comparison_table(section.rows, "csv", first=section.first), end="")
-    else:
-        print(formatted([section], (), options.format), end="")
-    if options.plot:
-        from decentral.plotting.cost import crossover_figure
-
-        _save_plot(options, crossover_figure(section.values["points"]))
-
-
-def _save_plot(options: argparse.Namespace, figure: Figure) -> None:
-    path = save_requested_figure("--plot", options.plot, figure)
-    print(path, file=sys.stderr if options.json or options.format != "text" else sys.stdout)
+        path = save_requested_figure("--plot", options.plot, figure)
+        print(path, file=sys.stderr if options.json or options.format != "text" else sys.stdout)
 
 
 def plan(options: argparse.Namespace) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
+from collections.abc import Sequence
 from typing import Any
 
 from decentral.cluster.hardware import Hardware
@@ -13,6 +14,8 @@ TOKENS_PER_DEVICE = 16384
 """The default number of tokens that one device contributes to a gradient."""
 SAMPLES_PER_DEVICE = 32
 """The default samples per device in a gradient of a model without tokens."""
+BATCH_ROUNDING = 0.05
+"""The largest share by which a global batch is rounded, so that all gradients have one size."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -101,23 +104,29 @@ class Job:
         """The bits of a parameter or an activation, which are 32 in float32 and else 16."""
         return 32 if dict(self.parallelism).get("precision") in ("fp32", "tf32") else 16
 
-    def gradient_batch(self, devices: int, gradients_per_update: int) -> int:
-        """Return the sequences or samples in one gradient of a worker.
+    def gradient_batch(self, hardware: Sequence[Hardware], gradients_per_update: int) -> int:
+        """Return the sequences or samples in one gradient, which all workers have in common.
+
+        By default, the batch is proportional to the mean number of devices of a worker. For
+        example, sites of 8 and 24 GPUs have the batch of two sites of 16.
 
         Args:
-            devices: The worker's number of devices.
+            hardware: The devices of each worker.
             gradients_per_update: The number of gradients among which ``global_batch`` is divided.
 
         Raises:
-            InvalidInput: ``global_batch`` cannot be divided evenly.
+            InvalidInput: Dividing ``global_batch`` evenly would change it by more than 5%.
         """
         if self.global_batch is not None:
-            if self.global_batch % gradients_per_update:
+            batch = round(self.global_batch / gradients_per_update)
+            if abs(batch * gradients_per_update / self.global_batch - 1) > BATCH_ROUNDING:
                 allowed = (
                     f"a multiple of {gradients_per_update}, the gradients of all workers per update"
                 )
                 raise InvalidInput("cluster.global_batch", self.global_batch, allowed)
-            return self.global_batch // gradients_per_update
+            return batch
         sequence = self.model and self.model.tokens_per_sample
         per_device = math.ceil(TOKENS_PER_DEVICE / sequence) if sequence else SAMPLES_PER_DEVICE
-        return self.batch or devices * per_device
+        return self.batch or per_device * sum(worker.devices for worker in hardware) // len(
+            hardware
+        )

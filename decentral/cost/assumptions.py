@@ -7,6 +7,9 @@ import math
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
+import numpy as np
+
+from decentral._internal.units import format_number
 from decentral.cluster import ClusterSpec, Hardware, NodeLinks
 from decentral.cluster.hardware import PCIE_BYTES_PER_S
 from decentral.cluster.spec import Site
@@ -21,14 +24,8 @@ _DEVICE_RATES = {
     "memory_bytes_per_s": "the memory bandwidth",
 }
 _PARTS = {
-    "launches": (
-        "The assumed time to launch kernels",
-        "To replace it by a measurement, set cluster.calibration.",
-    ),
-    "offloading": (
-        f"The assumed rate of {PCIE_BYTES_PER_S / 1e9:.0f} GB/s to host memory (PCIe 4.0)",
-        "More memory per worker avoids these copies.",
-    ),
+    "launches": "Launching kernels takes a typical time (see cluster.calibration).",
+    "offloading": f"Copies to host memory reach {PCIE_BYTES_PER_S / 1e9:.0f} GB/s (PCIe 4.0).",
 }
 
 
@@ -41,21 +38,18 @@ class _Assumption(NamedTuple):
 
 
 def assumption_notes(result: MethodPrice) -> Iterator[str]:
-    """Yield a note for each assumed value that accounts for over a fifth of a method's step."""
+    """Yield a sentence for each assumed value that accounts for over a fifth of a method's step."""
     step, _ = on_devices(result)
-    for part, (description, remedy) in _PARTS.items():
+    for part, description in _PARTS.items():
         if step.estimate.parts.get(part, 0.0) > DECISIVE_SHARE * result.step_s:
-            yield f"{description} accounts for over a fifth of the step. {remedy}"
+            yield description
     assumptions = list(_of_hardware(result))
     computing_s = sum(step.estimate.parts.get(part, 0.0) for part in COMPUTE)
     if computing_s < (1 - DECISIVE_SHARE) * result.step_s:
         assumptions += _of_links(result.methods.cluster)
     for assumption in assumptions:
         if result.on(assumption.without).step_s < (1 - DECISIVE_SHARE) * result.step_s:
-            yield (
-                f"Over a fifth of the step is due to the assumed value of {assumption.key} "
-                f"({assumption.description}). Set this key if you know the real value."
-            )
+            yield f"The value of {assumption.key} is {assumption.description}."
 
 
 def hardware_kinds(cluster: ClusterSpec) -> list[Hardware]:
@@ -124,7 +118,12 @@ def _of_links(cluster: ClusterSpec) -> Iterator[_Assumption]:
             without = _with_links(
                 cluster, **{name: 0.0 if name.endswith("latency_s") else math.inf}
             )
-            yield _Assumption(f"cluster.{key}", source.removeprefix("assumed: "), without)
+            value = np.min(getattr(cluster.base.links, name))
+            if name.endswith("latency_s"):
+                description = format_number(value, "seconds")
+            else:
+                description = f"{format_number(value, 'bytes')}/s"
+            yield _Assumption(f"cluster.{key}", description, without)
 
 
 def _with_links(cluster: ClusterSpec, **changes: float) -> ClusterSpec:

@@ -32,12 +32,14 @@ from decentral.algorithm.base import settings_of
 from decentral.analysis.names import proper_name
 from decentral.cluster import Cluster, ClusterSpec, Faults, Links
 from decentral.cluster.graph_files import is_graph
+from decentral.cluster.job import Job
 from decentral.cluster.network import description_of, is_network, with_embedded_graphs
 from decentral.cost.pricing import Price, price
-from decentral.cost.site_groups import BEST_SITES, SiteGroup, site_groups, with_divisible_batch
+from decentral.cost.site_groups import SiteGroup
 from decentral.errors import Conflict, InvalidInput, check_integer, warn
 from decentral.experiment.spec import Spec, precision, validate
-from decentral.protocol import AllReduce
+from decentral.protocol import AllReduce, Protocol
+from decentral.protocol.synchronous.balancing import balanced
 from decentral.simulation.tables import as_topology
 from decentral.workload.of_problem import workload_of
 from decentral.workload.step.search import TooLarge
@@ -90,6 +92,19 @@ class MethodPrice(Price):
         methods = dataclasses.replace(self.methods, cluster=cluster)
         return methods.price_with(self.name, self.workers)
 
+    def balanced(self) -> MethodPrice | None:
+        """Price the same batch with more work for faster sites, unless the protocol was given."""
+        if "protocol" in self.methods.tables | self.methods.table_of(self.name):
+            return None
+        protocol = balanced(self.protocol, self.environment)
+        if protocol is None:
+            return None
+        step, _ = on_devices(self)
+        methods = dataclasses.replace(self.methods, balancing=(protocol, step.global_batch))
+        with contextlib.suppress(InvalidInput):  # The batch may be too small to divide.
+            return methods.price_with(self.name, self.workers)
+        return None
+
 
 @dataclass(frozen=True, eq=False)
 class Methods:
@@ -99,13 +114,15 @@ class Methods:
         tables: The spec as plain data.
         spec: The validated spec, whose problem, topology and stop may be None.
         cluster: The cluster before it is divided into workers.
-        group: The sites of the baseline ``BEST_SITES``, or None to search for the best ones.
+        group: The sites that train, or None for all of them.
+        balancing: The protocol of a balanced row and the batch that it divides, or None.
     """
 
     tables: dict[str, Any]
     spec: Spec
     cluster: ClusterSpec
     group: SiteGroup | None = None
+    balancing: tuple[Protocol, int] | None = None
 
     @classmethod
     def read(
@@ -172,14 +189,6 @@ class Methods:
         return self.cluster.workers
 
     @property
-    def devices(self) -> int:
-        """The number of devices that train, which are only those of ``group`` if it is set."""
-        cluster, _ = self.placed(self.workers)
-        if self.group is not None:
-            cluster = self.group.cluster(cluster, self.spec.seed)
-        return sum(worker.devices for worker in cluster.hardware)
-
-    @property
     def keys_between_workers(self) -> list[str]:
         """The given settings of messages that the layout within a worker does not model."""
         links = self.cluster.base.links
@@ -217,9 +226,18 @@ class Methods:
         """Price the algorithm ``name`` with a given number of workers."""
         spec = self.spec
         topology = self.tables.get("topology", {})
-        if name == BEST_SITES:
-            return self._best_group()
-        cluster, graph = self.placed(workers)
+        cluster, graph = self.placed(self.workers if self.group else workers)
+        if self.group is not None:
+            cluster = self.group.cluster(cluster, spec.seed)
+            graph = graph | {"n": workers} if isinstance(graph, dict) and workers > 1 else None
+        protocol = spec.protocol_of(name, workers, cluster)
+        label = proper_name(name)
+        if self.balancing is not None:
+            protocol, global_batch = self.balancing
+            label += ", balanced"
+            job = cluster.workload or Job()
+            job = dataclasses.replace(job, batch=None, global_batch=global_batch)
+            cluster = dataclasses.replace(cluster, workload=job)
         # The problem of a pipeline determines its stages, even if another model is priced.
         algorithm: Any = spec.algorithms[name]
         is_pipeline = isinstance(algorithm, StageAlgorithm)
@@ -236,83 +254,19 @@ class Methods:
             result = price(
                 algorithm,
                 cluster,
-                spec.protocol_of(name, workers, cluster),
+                protocol,
                 graph,
                 workers=workers,
                 problem=spec.problem_of(spec.seed, workers) if needs_problem else None,
                 stages=topology.get("stages"),
                 seed=spec.seed,
             )
-        return MethodPrice(**vars(result), name=name, label=proper_name(name), methods=self)
-
-    def with_each_group(self) -> list[Methods]:
-        """Return a copy for each group of sites that the baseline may use."""
-        if self.group is not None:
-            return [self]
-        groups = site_groups(self.placed(self.workers)[0], self.spec.seed)
-        return [dataclasses.replace(self, group=group) for group in groups]
-
-    def _best_group(self) -> MethodPrice:
-        """Price all-reduce at the fastest group of sites whose memory holds the model."""
-        whole, _ = self.placed(self.workers)
-        prices = []
-        for methods in self.with_each_group():
-            with contextlib.suppress(InvalidInput):
-                prices.append(methods._price_of_group(whole))
-        fitting = [result for result in prices if on_devices(result)[0].memory.fits]
-        if not fitting:
-            raise Conflict("cluster.model", "No part of the cluster can train this model.")
-        safe = [result for result in fitting if on_devices(result)[0].memory.surely_fits]
-        return ties.largest(safe or fitting, key=tokens_per_s)
-
-    def _price_of_group(self, whole: Cluster) -> MethodPrice:
-        assert self.group is not None
-        spec = self.spec
-        cluster = with_divisible_batch(self.group.cluster(whole, spec.seed))
-        needs_problem = self.cluster.job.model is None
-        with within_call(), precision(needs_problem and spec.dtype == "float64"):
-            problem = spec.problem_of(spec.seed, len(cluster.hardware)) if needs_problem else None
-            result = price("all_reduce", cluster, problem=problem, seed=spec.seed)
-        result = dataclasses.replace(result, notes=(self.group.note(whole), *result.notes))
-        label = f"All-reduce {self.group.place(whole)}"
-        return MethodPrice(**vars(result), name=BEST_SITES, label=label, methods=self)
-
-    def with_baseline(self) -> tuple[Methods, dict[str, MethodPrice | InvalidInput]]:
-        """Return the methods and their prices, with the baseline ``BEST_SITES`` if it is needed.
-
-        It is needed if all-reduce is faster at some group of sites than at all sites.
-        """
-        prices = self.prices()
-        with contextlib.suppress(InvalidInput):
-            methods = self._with_best_sites()
-            baseline = methods._best_group()
-            whole = prices.get("all_reduce") or self._only_all_reduce().best_price("all_reduce")
-            if not isinstance(whole, Price) or tokens_per_s(baseline) > tokens_per_s(whole):
-                return methods, prices | {BEST_SITES: baseline}
-        return self, prices
-
-    def _with_best_sites(self) -> Methods:
-        baseline = {"name": BEST_SITES, "kind": "all_reduce"}
-        return self.with_values({"algorithm": [*algorithm_tables(self.tables), baseline]})
-
-    def with_overrides(self, overrides: Sequence[str]) -> Methods:
-        """Apply overrides, of which those of all algorithms leave the baseline unchanged."""
-        if BEST_SITES not in self.spec.algorithm_names():
-            return self.read(self.tables, overrides)
-        *own, _ = algorithm_tables(self.tables)
-        return self.read(self.tables | {"algorithm": own}, overrides)._with_best_sites()
-
-    def _only_all_reduce(self) -> Methods:
-        """Return plain all-reduce on the same cluster."""
-        tables = {
-            key: table for key, table in self.tables.items() if key not in ("protocol", "tune")
-        }
-        return self.read(tables | {"algorithm": [{"kind": "all_reduce"}]})
+        return MethodPrice(**vars(result), name=name, label=label, methods=self)
 
     def worker_counts(self, name: str) -> list[int]:
         """List the numbers of workers that an algorithm can have, the preferred one first."""
-        if name == BEST_SITES:
-            return [1]
+        if self.group is not None:
+            return [self.group.n_workers]
         if self.workers is not None:
             return [self.workers]
         counts = self.cluster.worker_counts()

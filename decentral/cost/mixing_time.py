@@ -3,16 +3,28 @@
 from __future__ import annotations
 
 import math
+from numbers import Real
 from typing import NamedTuple
 
 import numpy as np
 
-from decentral.algorithm import DADAO, A2CiD2, Algorithm, GASLoC, HALoS, NoLoCo
+from decentral.algorithm import (
+    ADPSGD,
+    CHOCO,
+    DADAO,
+    A2CiD2,
+    Algorithm,
+    GASLoC,
+    Gossip,
+    HALoS,
+    NoLoCo,
+)
 from decentral.algorithm.accelerated import Accelerated
 from decentral.algorithm.base import settings_of
 from decentral.algorithm.sparsifiers import BlockTopK
 from decentral.cost.throughput import Rates
 from decentral.protocol import Environment, Protocol, Rounds
+from decentral.protocol.delays import DelayedGossip
 from decentral.topology import Schedule, spectra
 
 
@@ -29,13 +41,11 @@ def mixing_time(
     """Return the mixing time of a method, which is its period if it averages all workers."""
     gradients_per_exchange = rates.gradients / rates.exchanges if rates.exchanges else math.inf
     if environment.exchanges_overlap is not None and environment.topology.n > 1:
-        graph = environment.delayed
-        is_accelerated = isinstance(algorithm, A2CiD2 | DADAO)
-        time_scale = math.sqrt(graph.chi_1 * graph.chi_2) if is_accelerated else graph.chi_1
+        time_scale, is_known = _asynchronous_time_scale(algorithm, environment.delayed)
         gradients = time_scale * environment.time_unit_s * rates.gradients
         share = sent_share(algorithm)
         if share == 1:
-            return MixingTime(gradients)
+            return MixingTime(gradients, is_known)
         return MixingTime(max(gradients, gradients_per_exchange / share), is_known=False)
     if not rates.exchanges:
         return MixingTime(math.inf, is_known=False)
@@ -54,6 +64,39 @@ def mixing_time(
             return MixingTime(exchanges * gradients_per_exchange)
     # Gossip needs at least the time in which it can send every entry of the model once.
     return MixingTime(gradients_per_exchange / sent_share(algorithm), is_known=False)
+
+
+def _averaging_step(algorithm: Algorithm) -> float | None:
+    """Return how far an exchange moves a model toward its partner's, if it does nothing else."""
+    receive = type(algorithm).receive
+    if isinstance(algorithm, A2CiD2) and receive is A2CiD2.receive:
+        has_momentum = algorithm.eta != 0 and algorithm.alpha_tilde != algorithm.alpha
+        return None if has_momentum else algorithm.alpha
+    if isinstance(algorithm, Gossip | ADPSGD) and receive is Gossip.receive:
+        return algorithm.alpha
+    return None
+
+
+def _asynchronous_time_scale(algorithm: Algorithm, graph: DelayedGossip) -> tuple[float, bool]:
+    """Return the mixing time in time units, and whether it is known or only a lower bound."""
+    alpha = _averaging_step(algorithm)
+    if alpha is None:
+        kind = type(algorithm)
+        has_default_momentum = kind in (A2CiD2, DADAO) and all(
+            value == getattr(kind, name, None)
+            for name, value in settings_of(algorithm).items()
+            if name == "step_sizes" or (isinstance(value, Real) and not isinstance(value, bool))
+        )
+        return math.sqrt(graph.chi_1 * graph.chi_2), has_default_momentum
+    if alpha == 0.5:
+        return graph.chi_1, True
+    if not 0 < alpha < 1:
+        return math.inf, False
+    # The slowest disagreement decays in proportion to alpha, but a large step creates disagreement
+    # between neighbors. On a complete graph, the factor on chi_1 is 1 / (4 alpha (1 - alpha)).
+    chi_2 = graph.chi_2_without_bursts
+    overshoot = (graph.chi_1 + chi_2 * alpha / (1 - alpha)) / (graph.chi_1 + chi_2)
+    return graph.chi_1 * overshoot / (2 * alpha), True
 
 
 def sent_share(algorithm: Algorithm) -> float:
@@ -81,10 +124,13 @@ def _exchanges_to_mix(
     requirements = environment.requirements
     # Compression, relays and Chebyshev polynomials mix at another rate than their matrices.
     is_compressed = settings_of(algorithm).get("compressor") is not None
-    if is_compressed or requirements.per_neighbor or isinstance(algorithm, Accelerated):
+    if is_compressed or requirements.per_neighbor or isinstance(algorithm, Accelerated | CHOCO):
         return None
     n = environment.topology.n
     (pattern,) = requirements.patterns
+    meets_halfway = isinstance(algorithm, NoLoCo) or _averaging_step(algorithm) == 0.5
+    if pattern in ("exchange", "pairs") and not meets_halfway:
+        return None
     schedule = None if pattern == "pairs" else protocol.schedule_of(environment)
     if schedule is None:
         pairs = n // 2
@@ -135,7 +181,7 @@ def _contraction(
             for eigenvalue in schedule.gossip_spectrum
         ]
         return float(np.abs(roots).max()) ** 2
-    if schedule.n > spectra.DENSE_EIGENVALUES_MAX_N:
+    if schedule.n > spectra.DENSE_EIGENVALUES_MAX_N or isinstance(algorithm, GASLoC | NoLoCo):
         return None
     product = np.eye(schedule.n)
     for matrix in schedule.rounds:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -13,6 +15,7 @@ from decentral._internal import ties
 from decentral._internal.config.overrides import algorithm_tables
 from decentral._internal.progress import explained_wait
 from decentral._internal.units import format_number
+from decentral.algorithm.base import settings_of
 from decentral.cost import tokens as evidence
 from decentral.cost.methods import (
     MethodPrice,
@@ -25,19 +28,21 @@ from decentral.cost.methods import (
 from decentral.cost.pricing import Price
 from decentral.cost.report import (
     FORMATS,
-    MIXING_TIME,
     CostFormat,
     CostReport,
     Section,
     as_csv,
     formatted,
     row_of,
+    two_digits,
 )
-from decentral.cost.site_groups import BEST_SITES, joined
+from decentral.cost.site_groups import Capacity, SiteGroup, joined, site_groups
 from decentral.cost.tokens import TokenFactor
-from decentral.cost.trust import SIMILAR, tie_ratio
-from decentral.cost.verdict import faster_unless
-from decentral.errors import Conflict, check_choice, check_number, checks_keywords
+from decentral.cost.trust import tie_ratio
+from decentral.errors import Conflict, InvalidInput, check_choice, check_number, checks_keywords
+from decentral.protocol import AllReduce, Overlapped
+from decentral.workload.models import Workload
+from decentral.workload.step.search import TooLarge
 
 DEFAULT_METHODS = ("all_reduce", "acco", "diloco", "muloco", "gossip", "a2cid2")
 """The methods that are compared if neither the user nor the spec names any."""
@@ -49,16 +54,13 @@ ACCO's paper reports the same loss curves.
 SMALLEST_GAIN = 1.02
 """The gain for which the search for a batch goes on, since throughputs err by about 2%."""
 GIVEN_SOURCE = "your measurement"
-_AT_SAME_BATCH = "the tokens of all-reduce at the same batch"
 _NEUTRAL_KEYS = {"name", "kind", "local_steps", "accumulate"}
-_SHOWN_COLUMNS = (
-    "workers x GPUs",
-    "graph",
-    "tokens/s",
-    "samples/s",
-    "batch",
-    MIXING_TIME,
-)
+_ROUGH_ERROR = 1.1
+"""The factor by which the preselection may misjudge two groups against each other."""
+_MOST_GROUPS = 3
+"""The most groups of sites that are simulated for one method, besides the whole cluster."""
+_HIDDEN_SHARES: dict[type, float] = {AllReduce: 0.5, Overlapped: 1.0}
+"""The share of an all-reduce that the preselection hides behind the computation."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -66,7 +68,7 @@ class Forecast:
     """The time that one method needs to reach the loss of a plan.
 
     Attributes:
-        price: The throughput, at the chosen batch and number of workers.
+        price: The throughput, at the chosen batch, sites and number of workers.
         factor: The method's tokens over those of all-reduce, or None if it is not known.
         batch_factors: The further factor on the tokens that the batch causes, shape ``(2, 2)``.
             Each row is one law of the critical batch size, with the low and the high
@@ -84,11 +86,6 @@ class Forecast:
         """The time with both factors, shape ``(2, 2)``. An unknown factor counts as 1."""
         ends = [1.0, 1.0] if self.factor is None else [self.factor.low, self.factor.high]
         return self.plain_hours * self.batch_factors * ends
-
-    def beats(self, other: Forecast) -> bool:
-        """Return whether this method is faster over the whole ranges of two known factors."""
-        is_known = self.factor is not None and other.factor is not None
-        return is_known and bool(np.all(tie_ratio() * self.hours[:, 1] < other.hours[:, 0]))
 
     @property
     def is_bounded(self) -> bool:
@@ -110,7 +107,9 @@ def plan(
     The loss is the one that all-reduce with AdamW reaches on ``cluster.tokens`` tokens at its best
     batch size. The default is 20 tokens per parameter. Unless the spec fixes them, each method gets
     the batch, and DiLoCo and MuLoCo the number of replicas, with the shortest time at the
-    pessimistic end of the range. No model is trained.
+    pessimistic end of the range. On unequal sites, a synchronous method may give faster sites more
+    of the work. A method whose hours can be estimated may also leave sites out.
+    No model is trained.
 
     Args:
         source: The name, path or contents of a spec, a graph or its file, or the name or
@@ -123,7 +122,7 @@ def plan(
             those of all-reduce at the same batch, as a number or a range ``(low, high)``.
 
     Returns:
-        The forecasts and the winner. Print them to get the table.
+        The forecasts, sorted by their hours. Print them to get the table.
 
     Raises:
         InvalidInput: The spec or a factor is invalid, the length of the training is unknown, or
@@ -152,20 +151,18 @@ def plan(
     tokens = job.tokens or evidence.TOKENS_PER_PARAMETER * float(
         methods.cluster.job.model.active_parameters
     )
-    methods, results = methods.with_baseline()
-    search = _Search(methods, tokens, measured, is_language_model)
+    results = methods.prices()
+    prices = [result for result in results.values() if isinstance(result, Price)]
+    model = on_devices(prices[0])[0].estimate.model if prices else job.model
+    search = _Search(methods, model, tokens, measured, is_language_model)
+    on_all_sites = {result.name: search.on_all_sites(result) for result in prices}
+    best = [search.on_best_sites(name, on_all_sites.get(name)) for name in results]
     forecasts = {
-        name: search.best(name, result)
-        for name, result in results.items()
-        if isinstance(result, Price)
+        forecast.price.name: forecast for forecast in sorted(filter(None, best), key=_row_order)
     }
-    results |= {name: forecast.price for name, forecast in forecasts.items()}
-    # A larger batch can make all sites the better baseline after all.
-    if forecasts.keys() >= {BEST_SITES, "all_reduce"} and _rank(forecasts["all_reduce"]) < _rank(
-        forecasts[BEST_SITES]
-    ):
-        del forecasts[BEST_SITES], results[BEST_SITES]
-    return Plan(CostReport(methods, results, tuple(measured)), tokens, forecasts)
+    failures = {name: result for name, result in results.items() if name not in forecasts}
+    rows = {name: forecast.price for name, forecast in forecasts.items()} | failures
+    return Plan(CostReport(methods, rows), tokens, forecasts, on_all_sites)
 
 
 def _measured_factor(factor: float | Sequence[float]) -> TokenFactor:
@@ -176,57 +173,118 @@ def _measured_factor(factor: float | Sequence[float]) -> TokenFactor:
 
 @dataclass(frozen=True)
 class _Search:
-    """The choice of each method's batch and replicas.
+    """The choice of each method's batch, replicas, protocol and sites.
 
     The evidence applies only to language models.
     """
 
     methods: Methods
+    model: Workload | None
     tokens: float
     measured: Mapping[str, TokenFactor]
     is_language_model: bool
 
-    def best(self, name: str, default: MethodPrice) -> Forecast:
+    def on_all_sites(self, default: MethodPrice) -> Forecast:
         """Return a method's best forecast, given its estimate with the default settings."""
-        start = self._forecast(name, default)
-        choices = [self.methods]
-        if name == BEST_SITES:
-            choices = self.methods.with_each_group()
-        elif _has_replicas(start.factor):
-            counts = [
-                count for count in self.methods.worker_counts(name) if 1 < count <= default.workers
+        name = default.name
+        starts: list[MethodPrice | InvalidInput] = [default]
+        if _has_replicas(self._factor(name, default.workers)):
+            starts += [
+                self.methods.with_cluster(workers=count).best_price(name)
+                for count in self.methods.worker_counts(name)
+                if 1 < count < default.workers
             ]
-            choices = [self.methods.with_cluster(workers=count) for count in counts]
-        forecasts = [forecast for methods in choices for forecast in self._by_batch(name, methods)]
-        return ties.smallest([start, *forecasts], key=_rank)
+        forecasts = [self._at_best_batch(start) for start in starts if isinstance(start, Price)]
+        return ties.smallest(forecasts, key=_rank)
 
-    def _by_batch(self, name: str, methods: Methods) -> Iterator[Forecast]:
-        """Yield forecasts from the default batch upward and downward, as long as they improve."""
-        job = methods.cluster.job
-        if job.batch or job.global_batch or not self.is_language_model:
-            result = methods.best_price(name)
-            if isinstance(result, Price):
-                yield self._forecast(name, result)
-            return
-        for step in (2, 1 / 2):
-            batch = float(job.gradient_batch(methods.devices, 1))
-            previous = None
-            while batch.is_integer():
-                result = methods.with_job(global_batch=int(batch)).best_price(name)
+    def on_best_sites(self, name: str, best: Forecast | None) -> Forecast | None:
+        """Try to improve on the forecast for all sites, which is None if the method cannot run."""
+        if self.model is None or self._factor(name, 1) is None:
+            return best
+        rough_hours = {capacity: self._rough_hours(name, capacity) for capacity in self._groups}
+        whole, *parts = rough_hours
+        limit = rough_hours[whole] if best and _is_usable(best) else math.inf
+        too_small: list[Capacity] = []
+        attempts = 0
+        for capacity in sorted(parts, key=rough_hours.__getitem__):
+            if attempts == _MOST_GROUPS or rough_hours[capacity] >= _ROUGH_ERROR * limit:
+                break
+            if any(capacity.has_no_more_memory(other) for other in too_small):
+                continue
+            start = dataclasses.replace(self.methods, group=self._groups[capacity]).best_price(name)
+            if not isinstance(start, Price):
+                too_small += [capacity] if isinstance(start, TooLarge) else []
+                continue
+            attempts += 1
+            forecast = self._at_best_batch(start)
+            if best is None or ties.smallest([best, forecast], key=_rank) is forecast:
+                best = forecast
+                limit = rough_hours[capacity] if _is_usable(best) else math.inf
+        return best
+
+    @cached_property
+    def _groups(self) -> dict[Capacity, SiteGroup | None]:
+        assert self.model is not None
+        job = self.methods.cluster.job
+        model_bytes = (
+            float(self.model.trainable_parameters) * (job.message_bits or job.value_bits) / 8
+        )
+        whole, _ = self.methods.placed(self.methods.workers)
+        return site_groups(whole, model_bytes, self.methods.spec.seed)
+
+    def _rough_hours(self, name: str, capacity: Capacity) -> float:
+        """Return a closed form of a group's hours, which only decides what is simulated."""
+        spec = self.methods.spec
+        job = self.methods.cluster.job
+        factor = self._factor(name, capacity.workers)
+        assert self.model is not None
+        assert factor is not None
+        batches = 2 ** np.arange(0, 20, 0.25)
+        if not self._searches_batch:
+            batches = np.array([job.global_batch or self._gradient_batch * capacity.workers])
+        compute_s = batches * self.model.gradient_flops / capacity.flops_per_s
+        sending_s = capacity.all_reduce_s / settings_of(spec.algorithms[name]).get("local_steps", 1)
+        hidden_share = _HIDDEN_SHARES.get(type(spec.protocol_of(name, capacity.workers, None)), 0)
+        step_s = compute_s + sending_s - hidden_share * np.minimum(compute_s, sending_s)
+        tokens = batches * (self.model.tokens_per_sample or 1)
+        hours = step_s * self.tokens / tokens / 3600
+        if self.is_language_model:
+            hours *= evidence.batch_factors(tokens[:, None], self.tokens).max(axis=1)
+        return float(hours.min()) * (factor.high if factor.high < math.inf else factor.low)
+
+    @cached_property
+    def _gradient_batch(self) -> int:
+        whole, _ = self.methods.placed(self.methods.workers)
+        return self.methods.cluster.job.gradient_batch(whole.hardware, 1)
+
+    @property
+    def _searches_batch(self) -> bool:
+        job = self.methods.cluster.job
+        return self.is_language_model and not (job.batch or job.global_batch)
+
+    def _at_best_batch(self, start: MethodPrice) -> Forecast:
+        """Double the batch, or else halve it, for as long as the forecast improves."""
+        best = first = self._with_best_protocol(start)
+        for step in (2, 1 / 2) if self._searches_batch else ():
+            batch = on_devices(start)[0].global_batch
+            while batch := int(batch * step):
+                result = start.methods.with_job(global_batch=batch).best_price(start.name)
                 if not isinstance(result, Price):
                     break
-                forecast = self._forecast(name, result)
-                if (
-                    previous is not None
-                    and SMALLEST_GAIN * forecast.hours.min() > previous.hours.min()
-                ):
+                forecast = self._with_best_protocol(result)
+                if _rank(forecast, SMALLEST_GAIN) >= _rank(best):
                     break
-                yield forecast
-                previous = forecast
-                batch *= step
+                best = forecast
+            if best is not first:
+                break
+        return best
 
-    def _forecast(self, name: str, result: MethodPrice) -> Forecast:
-        factor = self.measured.get(name) or self._published_factor(name, result)
+    def _with_best_protocol(self, result: MethodPrice) -> Forecast:
+        choices = filter(None, [result, result.balanced()])
+        return ties.smallest(map(self._forecast, choices), key=_rank)
+
+    def _forecast(self, result: MethodPrice) -> Forecast:
+        factor = self._factor(result.name, result.workers)
         batch_factors = np.ones((2, 2))
         if self.is_language_model:
             batch = tokens_per_s(result) * result.update_s
@@ -238,13 +296,13 @@ class _Search:
             )
         return Forecast(result, factor, batch_factors, self.tokens / tokens_per_s(result) / 3600)
 
-    def _published_factor(self, name: str, result: Price) -> TokenFactor | None:
-        """Return the factor of a method whose settings are those of the evidence, or None."""
+    def _factor(self, name: str, workers: int) -> TokenFactor | None:
+        """Return the user's factor, or the published one if the settings are the published ones."""
+        if name in self.measured:
+            return self.measured[name]
         table = self.methods.table_of(name)
         kind = table["kind"]
-        if table.keys() - _NEUTRAL_KEYS or (
-            "protocol" in self.methods.tables and name != BEST_SITES
-        ):
+        if table.keys() - _NEUTRAL_KEYS or "protocol" in self.methods.tables:
             return None
         if not self.is_language_model:
             return TokenFactor(1.0, 1.0, "the reference") if kind == "all_reduce" else None
@@ -253,7 +311,7 @@ class _Search:
             extrapolations = evidence.outside(parameters, *evidence.BATCH_LAW_PARAMETERS)
             return TokenFactor(1.0, 1.0, evidence.BATCH_SOURCE, tuple(extrapolations))
         if kind in evidence.LOSSES:
-            return evidence.replica_factor(kind, parameters, result.workers, table["local_steps"])
+            return evidence.replica_factor(kind, parameters, workers, table["local_steps"])
         return None
 
 
@@ -262,82 +320,43 @@ def _has_replicas(factor: TokenFactor | None) -> bool:
     return factor is not None and factor.source in evidence.SOURCES.values()
 
 
-def _rank(forecast: Forecast) -> tuple[bool, bool, bool, float, float]:
+def _is_usable(forecast: Forecast) -> bool:
+    """Return whether a method fits into memory, mixes fast enough and has bounded hours."""
+    step, _ = on_devices(forecast.price)
+    return bool(step.memory.fits) and forecast.is_bounded and not forecast.price.mixes_slowly
+
+
+def _rank(forecast: Forecast, handicap: float = 1.0) -> tuple[bool, bool, float, float]:
     """Order forecasts by whether they fit into memory and mix fast enough, and then by time."""
     step, _ = on_devices(forecast.price)
-    return (
-        not step.memory.fits,
-        forecast.price.mixes_slowly,
-        not step.memory.surely_fits,
-        forecast.hours.max(),
-        forecast.hours.min(),
-    )
+    hours = handicap * forecast.hours
+    return not step.memory.fits, forecast.price.mixes_slowly, hours.max(), hours.min()
+
+
+def _row_order(forecast: Forecast) -> tuple[float, float]:
+    """Order rows by the pessimistic end of their hours, and leave unknown hours unsorted."""
+    if forecast.factor is None:
+        return math.inf, math.inf
+    return forecast.hours.max(), forecast.hours.min()
 
 
 @dataclass(frozen=True, eq=False, repr=False)
 class Plan:
-    """The result of :func:`plan`. Print it to get the table, the verdict and the notes.
+    """The result of :func:`plan`. Print it to get the table and its notes.
 
     Attributes:
         report: The cost of each method at its chosen settings, or the reason why it cannot run.
         tokens: The tokens or samples with which all-reduce reaches the target loss at its
             best batch size.
-        forecasts: The hours of the methods that can run, by name.
+        forecasts: The hours of the methods that can run, by name. They are sorted by the
+            pessimistic end of their hours, and methods whose tokens are unknown come last.
+        on_all_sites: The best forecasts that leave no site out, by name.
     """
 
     report: CostReport
     tokens: float
     forecasts: dict[str, Forecast]
-
-    @property
-    def _known(self) -> dict[str, Forecast]:
-        """The forecasts of the methods that take part in the verdict and have a known factor."""
-        return {
-            name: self.forecasts[name]
-            for name in self.report.competitors()
-            if self.forecasts[name].factor
-        }
-
-    @property
-    def contenders(self) -> list[str]:
-        """The methods with a known factor that no other method beats over the whole range."""
-        known = self._known
-        return [
-            name
-            for name, forecast in known.items()
-            if not any(rival.beats(forecast) for rival in known.values())
-        ]
-
-    @property
-    def winner(self) -> str | None:
-        """The method that beats all others with a known factor, or None.
-
-        It needs at least one such rival.
-        """
-        return self.contenders[0] if len(self.contenders) == 1 < len(self._known) else None
-
-    @property
-    def safest(self) -> str | None:
-        """The method whose time has the lowest upper bound, or None if none has one."""
-        most_hours = {
-            name: forecast.hours.max()
-            for name, forecast in self._known.items()
-            if forecast.is_bounded
-        }
-        return ties.smallest(most_hours, key=most_hours.__getitem__) if most_hours else None
-
-    def break_even(self, name: str, rival: str | None = None) -> float | None:
-        """Return the factor below which a method surely beats a rival, or None without one.
-
-        The factor is the method's tokens over those of all-reduce at the method's batch. The
-        default rival is :attr:`safest`.
-        """
-        rival = rival or self.safest
-        if rival is None:
-            return None
-        forecast = self.forecasts[name]
-        hours_at_factor_1 = forecast.plain_hours * forecast.batch_factors[:, 1]
-        return float(np.min(self.forecasts[rival].hours[:, 0] / hours_at_factor_1))
+    on_all_sites: dict[str, Forecast]
 
     def data(self) -> dict[str, Any]:
         """Return the forecasts and the costs as plain data for JSON.
@@ -351,16 +370,12 @@ class Plan:
                 None if forecast.factor is None else float(forecast.hours.min())
             )
             values["most_hours"] = float(forecast.hours.max()) if forecast.is_bounded else None
-            values["break_even"] = self.break_even(name)
+            values["idle_sites"] = self._site_names(name)[1]
             values["notes"] = [*self._notes_on(name), *values["notes"]]
-        return data | {
-            "tokens": self.tokens,
-            "winner": self.winner,
-            "notes": [" ".join(self._verdict()), *self.report.general_notes()],
-        }
+        return data | {"tokens": self.tokens}
 
     def table(self, format: CostFormat = "text", *, why: bool = False) -> str:
-        """Return the table, the verdict and the notes.
+        """Return the table and its notes.
 
         The arguments are those of :meth:`CostReport.table`.
         """
@@ -368,85 +383,61 @@ class Plan:
             data = self.data()
             return as_csv(data["algorithms"], data["notes"])
         title = (
-            f"{self.report.title()} The target is the loss that all-reduce reaches on "
-            f"{format_number(self.tokens)} tokens or samples at its best batch size, and the "
-            "factor is the multiple of those that a method needs. It includes the effect of the "
-            "batch."
+            f"{self.report.title()} The hours are those until the loss that all-reduce reaches on "
+            f"{format_number(self.tokens)} tokens or samples at its best batch size."
         )
-        rows = {self.report.label(name): self._row(name) for name in self.report.results}
-        findings = list(self._verdict())
+        label = self.report.label
+        rows = {label(name): self._row(name) for name in self.report.results}
+        notes = self.report.notes(why=why)
         if why:
-            findings += [
-                f"{self.report.label(name)}: {note}"
-                for name in self.forecasts
-                for note in self._notes_on(name)
+            notes += [
+                f"{label(name)}: {note}" for name in self.forecasts for note in self._notes_on(name)
             ]
-        return formatted(
-            [Section(title, rows, {}, notes=findings)], self.report.notes(why=why), format
+        if any(forecast.factor is None for forecast in self.forecasts.values()):
+            notes.append("Unknown hours have no rank. Pass a measured token factor with --factor.")
+        notes.append(
+            f"Differences below {tie_ratio() - 1:.0%} are within the error. See also --why."
         )
+        return formatted([Section(title, rows, {})], notes, format)
 
     def __repr__(self) -> str:
         return self.table()
 
     def _row(self, name: str) -> dict[str, str]:
-        cells = row_of(self.report.results[name])
-        row = {heading: cell for heading, cell in cells.items() if heading in _SHOWN_COLUMNS}
         forecast = self.forecasts.get(name)
         if forecast is None:
-            return row
-        if forecast.factor is None:
-            hours = f"{format_number(forecast.plain_hours, '')} x factor"
-            return row | {"factor": "unknown", "hours": hours, "evidence": "not validated"}
-        mark = self.report.evidence(name)
-        if mark != "not validated" and (
-            self._extrapolations(name) or forecast.price.misses_exchanges
-        ):
-            mark = "extrapolated"
-        if mark == SIMILAR and forecast.factor.source == GIVEN_SOURCE:
-            mark = "assumed"
-        return row | {
-            "factor": _range(forecast.hours / forecast.plain_hours),
-            "hours": _range(forecast.hours),
-            "evidence": mark,
+            return {}
+        cells = row_of(forecast.price)
+        rate = f"{on_devices(forecast.price)[0].unit}/s"
+        hours = factor = "unknown"
+        if forecast.factor is not None:
+            hours = _range(forecast.hours)
+            factor = _range(forecast.hours / forecast.plain_hours)
+        return {
+            "hours": hours,
+            "sites": self._sites_cell(name),
+            rate: cells[rate],
+            "batch": cells["batch"],
+            "token factor": factor,
         }
 
-    def _verdict(self) -> Iterator[str]:
-        """Compare :attr:`safest` with each other method, so that no wide range hides a gap."""
-        safest = self.safest
-        if safest is None:
-            yield "The evidence bounds the tokens of no method."
-            yield from self.report.verdict()
-            return
-        most_hours = self.forecasts[safest].hours[:, 1]
-        rivals = [name for name in self.report.competitors() if name != safest]
-        slower = {}
-        faster = {}
-        for name in rivals:
-            is_surely_slower = np.all(tie_ratio() * most_hours < self.forecasts[name].hours[:, 0])
-            limit = self.break_even(name) or 0.0
-            limit_of_safest = self.break_even(safest, name) or 0.0
-            if is_surely_slower or limit_of_safest > tie_ratio():
-                slower[name] = limit_of_safest
-            elif limit > tie_ratio():
-                faster[name] = limit
-        if slower:
-            is_all_reduce = self.report.methods.table_of(safest)["kind"] == "all_reduce"
-            tokens = "the tokens" if is_all_reduce else _AT_SAME_BATCH
-            yield self.report.lead(safest, slower, tokens)
-        label = self.report.label
-        if faster:
-            first, *others = faster
-            sentence = faster_unless(label(first), {label(safest): faster[first]}, _AT_SAME_BATCH)
-            limits = joined([f"{faster[name]:.3g} for {label(name)}" for name in others] or [""])
-            yield f"{sentence[:-1]}, and that limit is {limits}." if others else sentence
-        tied = [name for name in rivals if name not in slower | faster]
-        if tied:
-            yield (
-                f"The evidence does not separate {joined(list(map(label, [safest, *tied])))}, "
-                f"because their times may be within the model's error of {tie_ratio() - 1:.0%}."
-            )
-        if not rivals:
-            yield from self.report.verdict()
+    def _site_names(self, name: str) -> tuple[list[str], list[str]]:
+        """Return the sites that train and the idle ones, or empty lists if all sites train."""
+        methods = self.forecasts[name].price.methods
+        if methods.group is None:
+            return [], []
+        return methods.group.names(methods.placed(methods.workers)[0])
+
+    def _sites_cell(self, name: str) -> str:
+        price = self.forecasts[name].price
+        used, idle = self._site_names(name)
+        if len(used) == 1:
+            is_part = price.methods.group and price.methods.group.uses_one_node
+            return f"a node at {used[0]}" if is_part else used[0]
+        if used:
+            return f"all but {idle[0]}" if len(idle) == 1 else f"{len(used)} of {len(used + idle)}"
+        has_choice = len(self.report.methods.worker_counts(name)) > 1
+        return f"all, as {price.workers} workers" if has_choice and price.workers > 1 else "all"
 
     def _extrapolations(self, name: str) -> list[str]:
         """List the ways in which a method with a known factor lies outside its evidence."""
@@ -455,6 +446,8 @@ class Plan:
         relative_length = self.tokens / model.parameters / evidence.TOKENS_PER_PARAMETER
         conditions = {
             "a batch above the critical one": forecast.batch_factors.max() > 2,
+            "unequal numbers of local steps": forecast.price.methods.balancing
+            and _has_replicas(forecast.factor),
             "a mixture of experts": getattr(model, "moe", None),
             "far more or fewer than 20 tokens per parameter": model.tokens_per_sample
             and not 0.25 < relative_length < 4,
@@ -469,6 +462,9 @@ class Plan:
         """Yield the source of a method's factor, and how to measure an unbounded factor."""
         forecast = self.forecasts[name]
         factor = forecast.factor
+        used, idle = self._site_names(name)
+        if idle:
+            yield f"Only the devices at {joined(used)} train."
         if factor is not None:
             yield f"The factor is from {factor.source}."
             extrapolations = self._extrapolations(name)
@@ -482,8 +478,8 @@ class Plan:
 
 
 def _range(values: np.ndarray) -> str:
-    low = format_number(values.min(), "")
-    high = format_number(values.max(), "")
+    low = two_digits(values.min())
+    high = two_digits(values.max())
     if values.max() == math.inf:
         return f"at least {low}"
     return low if low == high else f"{low} to {high}"

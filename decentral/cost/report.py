@@ -9,12 +9,9 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Literal, NamedTuple, get_args
 
-from decentral._internal import ties
 from decentral._internal.units import format_number
-from decentral.algorithm.accelerated import Accelerated
 from decentral.analysis.names import proper_name
 from decentral.analysis.tables import comparison_table, wrapped
-from decentral.cluster.job import Job
 from decentral.cost.assumptions import assumption_notes
 from decentral.cost.methods import (
     MethodPrice,
@@ -25,36 +22,26 @@ from decentral.cost.methods import (
     tokens_per_s,
 )
 from decentral.cost.mixing_time import sent_share
-from decentral.cost.pricing import LONGEST_MIXING_STEPS, Price
-from decentral.cost.site_groups import BEST_SITES, joined
-from decentral.cost.trust import EXPOSED, SIMILAR, evidence_of, tie_ratio, trusts_of
-from decentral.cost.verdict import (
-    batch_factor,
-    busy_setting,
-    deciding_defaults,
-    faster_unless,
-    leaders,
-    outgrows_batch,
-)
+from decentral.cost.pricing import LONGEST_MIXING_STEPS, NEEDS_CONVEXITY, Price
+from decentral.cost.site_groups import joined
+from decentral.cost.trust import SIMILAR, evidence_of, trusts_of
 from decentral.errors import InvalidInput, check_choice, checks_keywords
-from decentral.protocol import Overlapped
-from decentral.protocol.optical_balance import optical_balance
-from decentral.protocol.synchronous.collectives import all_reduce_caveat
+from decentral.protocol.defaults import describe_protocol
 from decentral.workload.step.search import TooLarge
-from decentral.workload.step.worker import worker_step
 
 CostFormat = Literal["text", "latex", "markdown", "csv"]
 FORMATS = get_args(CostFormat)
-MORE_NOTES = (
-    "For the layouts, the assumptions and the sources, add --why (in Python, call table(why=True))."
-)
-MIXING_TIME = "mixing time"
+BALANCED = "_balanced"
+"""The suffix of the name of a row in which faster sites do more of the work."""
+_POINTER = "A larger batch or mixing time may cost tokens. See decentral plan and --why."
 _LEGEND = (
     "A worker is a group of GPUs, and the method runs between workers. If each worker updates its "
     "own model, the batch is that of one local step of all workers together. The mixing time is "
     "the number of updates in which averaging divides the consensus distance by e, or the period "
     "of a method that averages all workers. MFU is the share of the GPUs' 16-bit peak that the "
-    "model's own FLOPs use. Within a worker, dp, tp and pp are the degrees of data, tensor and "
+    "model's own FLOPs use, and waiting is the share of the throughput that messages, OPUs, faults "
+    "and slower workers cost. In a balanced row, faster sites do more of the work. "
+    "Within a worker, dp, tp and pp are the degrees of data, tensor and "
     "pipeline parallelism. The memory includes Adam's state wherever a method's optimizer is the "
     "default, plain SGD. A larger batch or a longer mixing time may need more tokens, which "
     "decentral plan counts where evidence exists. All values are projections. The evidence is "
@@ -66,7 +53,7 @@ _TOTALS = {
     "hours": "hours",
     "kwh": "kWh",
     "money": "price",
-    "traffic_money": "traffic price",
+    "traffic_money": "traffic fee",
     "kg_co2": "kg CO2",
 }
 
@@ -119,8 +106,10 @@ def compare_methods(
 
     Unless the spec fixes them, each method gets one worker per node, or fewer if it needs more
     memory, and the fastest layout that fits. A method that cannot run gets a row and a note with
-    the reason. If all-reduce is faster at some of the sites than at all of them, the best such
-    group is added as the result ``"best_sites"``, and its row is named after its sites.
+    the reason. All rows use the whole cluster, and are not ranked.
+
+    If the sites have unequal speeds, a synchronous method without a given protocol gets a second
+    row, such as ``"diloco_balanced"``, in which faster sites do more of the work.
 
     Args:
         source: The name, path or contents of a spec, a graph or its file, or the name or path of a
@@ -137,45 +126,54 @@ def compare_methods(
             run on the cluster.
     """
     methods = Methods.read(spec_tables(source, algorithms), overrides)
-    return CostReport(*methods.with_baseline())
+    return report_of(methods)
+
+
+def report_of(methods: Methods) -> CostReport:
+    """Price every method, each followed by its balanced row if it has one."""
+    results = {}
+    for name, result in methods.prices().items():
+        results[name] = result
+        if isinstance(result, Price) and (balanced := result.balanced()):
+            results.setdefault(name + BALANCED, balanced)
+    return CostReport(methods, results)
 
 
 def row_of(result: Price | InvalidInput) -> dict[str, str]:
     """Return the cells of a method in the main table."""
     if not isinstance(result, Price):
-        return {"workers x GPUs": "does not fit" if isinstance(result, TooLarge) else "cannot run"}
+        return {}
     step, achieved = on_devices(result)
-    row = {
-        "workers x GPUs": f"{result.workers} x {round(achieved.devices / result.workers, 1):g}",
-        "graph": result.graph,
+    mixing_time = "" if result.exchanges is None else "unknown"
+    if result.mixing_time is not None:
+        mixing_time = two_digits(result.mixing_time)
+    return {
+        "workers": f"{result.workers:,}",
         f"{step.unit}/s": format_number(tokens_per_s(result), ""),
-        MIXING_TIME: "",
         "MFU": f"{achieved.mfu:.1%}",
-        "memory per GPU": (
-            f"{achieved.memory_bytes / 1e9:.1f} of {achieved.memory_capacity_bytes / 1e9:.0f} GB"
-        ),
+        "waiting": f"{achieved.waiting:.0%}",
+        "mixing time": mixing_time,
         "batch": f"{result.update_batch:,.0f}",
-        "update time": format_number(result.update_s, "seconds"),
+        "memory": f"{achieved.memory_bytes / 1e9:.0f} GB",
     }
-    if result.steps_to_agree is not None:
-        row[MIXING_TIME] = format_number(float(f"{result.steps_to_agree:.2g}"), "")
-    return row
+
+
+def two_digits(value: float) -> str:
+    """Format a number with two significant digits, which is the accuracy of an estimate."""
+    return format_number(float(f"{value:.2g}"), "")
 
 
 @dataclass(frozen=True, eq=False, repr=False)
 class CostReport:
-    """The estimates of :func:`compare_methods`. Print it to get the table with its verdict.
+    """The estimates of :func:`compare_methods`. Print it to get the table.
 
     Attributes:
         methods: The spec and its cluster.
         results: The price of each method by name, or the error that says why it cannot run.
-        measured: The methods whose tokens the user has measured, which a verdict ranks whatever
-            their mixing time.
     """
 
     methods: Methods
     results: dict[str, MethodPrice | InvalidInput]
-    measured: tuple[str, ...] = ()
 
     @cached_property
     def prices(self) -> dict[str, MethodPrice]:
@@ -183,7 +181,7 @@ class CostReport:
         return {name: result for name, result in self.results.items() if isinstance(result, Price)}
 
     def label(self, name: str) -> str:
-        """Return the name of a method's row in tables, such as "DiLoCo" or "All-reduce at Oslo"."""
+        """Return the name of a method's row in tables, such as "DiLoCo" or "DiLoCo, balanced"."""
         return self.prices[name].label if name in self.prices else proper_name(name)
 
     def parts_s(self) -> dict[str, dict[str, float]]:
@@ -224,10 +222,11 @@ class CostReport:
                 "graph": result.graph,
                 "collective": result.collective,
                 "exchanges_per_step": result.exchanges,
-                "steps_to_agree": result.steps_to_agree,
+                "mixing_time": result.mixing_time,
                 "fewest_exchanges_per_step": result.fewest_exchanges,
                 "gradients_per_update": result.gradients_per_update,
                 "sent_bytes_per_worker_and_step": result.sent_bytes,
+                "opu_utilization": result.opu_utilization,
                 "useful_share": result.useful_share,
                 "mfu_by_convention": {
                     convention: float(mfu * achieved.samples_per_s / estimate.samples_per_s)
@@ -247,14 +246,14 @@ class CostReport:
             }
         return {
             "name": self.methods.spec.name,
-            "notes": [*self.verdict(), *self.general_notes()],
+            "notes": [*self._assumptions, *self.general_notes()],
             "algorithms": algorithms,
         }
 
     def table(
         self, format: CostFormat = "text", more: Sequence[Section] = (), *, why: bool = False
     ) -> str:
-        """Return the table, the verdict, and the notes that could change a choice.
+        """Return the table, followed by what is not validated and what was assumed.
 
         Args:
             format: ``"text"``, ``"latex"`` (with the notes as comments), ``"markdown"`` or
@@ -263,93 +262,65 @@ class CostReport:
             why: Whether to add the layouts, the energy, and all assumptions and sources.
         """
         if check_choice("format", format, FORMATS) == "csv":
-            further = [
+            tables = [
                 comparison_table(section.rows, "csv", first=section.first) for section in more
             ]
-            return "\n".join(
-                [as_csv(self.data()["algorithms"], list(self.general_notes())), *further]
-            )
+            data = self.data()
+            return "\n".join([as_csv(data["algorithms"], data["notes"]), *tables])
+        title = self.title()
         rows = {name: row_of(result) for name, result in self.results.items()}
-        for name, result in self.prices.items():
-            totals = self._totals(result)
-            if self.methods.cluster.job.tokens or totals["money"] or totals["traffic_money"]:
-                rows[name] |= self._totals_row(result, ("hours", "money", "traffic_money"))
-            rows[name]["evidence"] = self.evidence(name)
-        rows = {self.label(name): row for name, row in rows.items()}
-        sections = [Section(self.title(), rows, {}, notes=list(self.verdict()))]
+        further = {name: self._further_cells(result) for name, result in self.prices.items()}
+        # To fit a terminal, the table leaves out what the title or the details can show.
+        omitted = {"memory"} if any(further.values()) else set()
+        workers = {result.workers for result in self.prices.values()}
+        if len(workers) == 1:
+            omitted.add("workers")
+            title += f" The number of workers is {min(workers):,}."
+        if any("hours" in cells for cells in further.values()):
+            unit = on_devices(next(iter(self.prices.values())))[0].unit
+            title += f" Totals are for {format_number(self._total_tokens)} {unit}."
+        for name, cells in further.items():
+            rows[name] = {
+                key: cell for key, cell in rows[name].items() if key not in omitted
+            } | cells
+        sections = [Section(title, {self.label(name): row for name, row in rows.items()}, {})]
         if why and self.prices:
-            details = {
-                result.label: {"layout within a worker": on_devices(result)[1].layout}
-                | self._totals_row(result, _TOTALS)
-                for result in self.prices.values()
-            }
-            sections.append(Section(_LEGEND, details, {}))
-        return formatted([*sections, *more], self.notes(why=why), format)
+            details = {self.label(name): self._details(name) for name in self.prices}
+            legend = (
+                f"{_LEGEND} Totals are for {format_number(self._total_tokens)} tokens or samples."
+            )
+            sections.append(Section(legend, details, {}))
+        return formatted([*sections, *more], [*self.notes(why=why), _POINTER], format)
 
     def __repr__(self) -> str:
         return self.table()
 
-    def verdict(self) -> Iterator[str]:
-        """Yield at most three sentences that say which method is the fastest, and why.
+    def _further_cells(self, result: Price) -> dict[str, str]:
+        """Return the totals if the job has a length or a price, and the energy if it has OPUs."""
+        step, achieved = on_devices(result)
+        totals = self._totals(result)
+        cells = {}
+        if self.methods.cluster.job.tokens or totals["money"] or totals["traffic_money"]:
+            cells = self._totals_row(result, ("hours", "money", "traffic_money"))
+        if achieved.power_w and any(row.opu_utilization for row in self.prices.values()):
+            cells[f"J/{step.unit[:-1]}"] = two_digits(achieved.power_w / tokens_per_s(result))
+        if result.opu_utilization is not None:
+            cells["OPU busy"] = f"{result.opu_utilization:.0%}"
+        return cells
 
-        The verdict leaves out methods whose mixing time is above 100 updates, and those whose
-        updates have over four times the batch of all-reduce. It names the default batch and period
-        if they decide the winner.
-        """
-        candidates = [self.prices[name] for name in self.competitors()]
-        ranked = [result for result in candidates if not outgrows_batch(result)]
-        if not ranked:
-            return
-        rates = {result.name: tokens_per_s(result) for result in ranked}
-        fastest = ties.largest(rates, key=rates.__getitem__)
-        tied = leaders(rates)
-        unranked = [
-            result
-            for name, result in self.prices.items()
-            if name not in rates and tie_ratio() * tokens_per_s(result) >= rates[fastest]
-        ]
-        has_faster_row = any(tokens_per_s(result) > rates[fastest] for result in unranked)
-        scope = "Among the methods that the notes do not exclude, " if has_faster_row else ""
-        if len(tied) > 1:
-            start = f"{scope}it" if scope else "It"
-            yield (
-                f"{start} is a tie between {joined(list(map(self.label, tied)))}, within the "
-                f"model's error of {tie_ratio() - 1:.0%}."
-            )
-            scope = ""
-        gaps = {name: rates[fastest] / rate for name, rate in rates.items() if name not in tied}
-        if gaps:
-            yield scope + self.lead(fastest, gaps)
-        if len(rates) == 1 < len(self.results):
-            yield f"{self.label(fastest)} has no rival, for the reasons in the notes."
-        yield from deciding_defaults(ranked, unranked)
-
-    def lead(self, name: str, limits: Mapping[str, float], tokens: str = "the tokens") -> str:
-        """Say by how much a method leads, but not over rivals that the best sites beat too."""
-        label = self.label(name)
-        if name == BEST_SITES:
-            leads = []
-            for rival, limit in limits.items():
-                place = " on the whole cluster" if self.label(rival) == "All-reduce" else ""
-                leads.append(f"{limit:.3g} times as fast as {self.label(rival)}{place}")
-            return f"{label} is {joined(leads)}."
-        if BEST_SITES in limits:
-            closer = {rival: limit for rival, limit in limits.items() if limit < limits[BEST_SITES]}
-            limits = {BEST_SITES: limits[BEST_SITES]} | closer
-        elif BEST_SITES in self.prices:
-            return f"{label} is faster than {joined(list(map(self.label, limits)))}."
-        labeled_limits = {self.label(rival): limit for rival, limit in limits.items()}
-        return faster_unless(label, labeled_limits, tokens)
-
-    def competitors(self) -> list[str]:
-        """List the methods that can train a neural network, and that mix within 100 updates."""
-        algorithms = self.methods.spec.algorithms
-        return [
-            name
-            for name, result in self.prices.items()
-            if name in self.measured
-            or not (result.mixes_slowly or isinstance(algorithms[name], Accelerated))
-        ]
+    def _details(self, name: str) -> dict[str, str]:
+        result = self.prices[name]
+        _, achieved = on_devices(result)
+        return {
+            "layout within a worker": achieved.layout,
+            "memory per GPU": (
+                f"{achieved.memory_bytes / 1e9:.1f} of "
+                f"{achieved.memory_capacity_bytes / 1e9:.0f} GB"
+            ),
+            "graph": result.graph,
+            "update time": format_number(result.update_s, "seconds"),
+            "evidence": self.evidence(name),
+        } | self._totals_row(result, _TOTALS)
 
     def evidence(self, name: str) -> str:
         """Return how well measurements support a method's estimate.
@@ -359,133 +330,116 @@ class CostReport:
         """
         result = self.prices[name]
         return evidence_of(
-            self.methods.spec.algorithms[name], result.environment, on_devices(result)[1].waiting
+            self.methods.spec.algorithms[result.name],
+            result.environment,
+            on_devices(result)[1].waiting,
         )
 
     def notes(self, *, why: bool = False) -> list[str]:
-        """Return the notes that could change the choice of a method, or with ``why`` all notes."""
+        """Return the notes without which a row would mislead, or with ``why`` all notes."""
         names_by_note: dict[str, list[str]] = {}
         for name in self.results:
             for note in (*self._warnings_on(name), *(self._remarks_on(name) if why else ())):
                 names_by_note.setdefault(note, []).append(self.label(name))
-        grouped = [
-            note if len(names) == len(self.results) else f"{', '.join(names)}: {note}"
-            for note, names in names_by_note.items()
-        ]
-        if why:
-            return [*grouped, *self.general_notes()]
-        return [*grouped, *self._calibration_notes(), MORE_NOTES]
+        notes = [f"{', '.join(labels)}: {note}" for note, labels in names_by_note.items()]
+        for mark in ("not validated", "extrapolated"):
+            names = [row.name for name, row in self.prices.items() if self.evidence(name) == mark]
+            if names:
+                labels = list(map(proper_name, dict.fromkeys(names)))
+                notes.append(f"{mark.capitalize()}: {joined(labels)}.")
+        return [*notes, *self._assumptions, *(self.general_notes() if why else ())]
+
+    @cached_property
+    def _assumptions(self) -> list[str]:
+        """One note with the assumptions of all rows, or none."""
+        sentences = []
+        cluster, _ = self.methods.placed(self.methods.workers)
+        if self.prices and max(cluster.nodes, len(cluster.hardware)) > 1:
+            sentences.append(
+                "Links reach their full rate, unless cluster.links.tcp_window_bytes limits them."
+            )
+        for result in self.prices.values():
+            estimate = on_devices(result)[0].estimate
+            sentences += assumption_notes(result)
+            if estimate.machine.efficiency:
+                sentences.append("The devices reach the given efficiency.")
+            if cluster.workload and cluster.workload.measured_step:
+                sentences.append("All methods compute at the speed of your measured step.")
+            if estimate.method.is_reversible:
+                sentences.append("The model is reversible.")
+            if estimate.method.uses_feedback:
+                sentences.append("The higher loss of feedback alignment is not counted.")
+        return [" ".join(["Assumed:", *dict.fromkeys(sentences)])] if sentences else []
 
     def title(self) -> str:
         """Describe the model and the devices, unless no method can run."""
-        cluster_name = self.methods.cluster.name
         if not self.prices:
-            return f"No method can run on {cluster_name}."
-        first_price = next(iter(self.prices.values()))
-        step, _ = on_devices(first_price)
+            return f"No method can run on {self.methods.cluster.name}."
+        step, _ = on_devices(next(iter(self.prices.values())))
         devices = Counter[str]()
-        cluster = first_price.environment.cluster_or_default
-        if list(self.prices) == [BEST_SITES]:
-            cluster, _ = self.methods.placed(self.methods.workers)
-        for worker in cluster.hardware:
+        for worker in self.methods.placed(self.methods.workers)[0].hardware:
             devices[worker.device.name] += worker.devices
-        hardware = " and ".join(f"{count:,} x {name}" for name, count in devices.items())
-        unit = f"sequences of {step.sequence:,.0f} tokens" if step.sequence else "samples"
+        hardware = joined([f"{count:,} x {name}" for name, count in devices.items()])
+        sequences = f", with sequences of {step.sequence:,.0f} tokens" if step.sequence else ""
         parameters = format_number(float(step.estimate.model.parameters))
-        return (
-            f"A model of {parameters} parameters on {hardware} ({cluster_name}). The "
-            f"batch counts the {unit} in one update, and the mixing time counts updates."
-        )
+        return f"{parameters} parameters on {hardware}{sequences}."
+
+    @property
+    def _total_tokens(self) -> float:
+        return self.methods.cluster.job.tokens or 1e9
 
     def _totals(self, result: Price) -> dict[str, float | None]:
         """Return the time, energy and price of ``cluster.tokens`` tokens, or of a billion."""
         step, achieved = on_devices(result)
-        steps = (self.methods.cluster.job.tokens or 1e9) / (step.tokens * result.workers)
+        steps = self._total_tokens / (step.tokens * result.workers)
         seconds = steps * result.step_s
         traffic_money = None if result.traffic_money is None else steps * result.traffic_money
         return achieved.totals(seconds) | {"hours": seconds / 3600, "traffic_money": traffic_money}
 
     def _totals_row(self, result: Price, keys: Iterable[str]) -> dict[str, str]:
-        step, _ = on_devices(result)
         totals = self._totals(result)
-        headings = _TOTALS | {
-            "hours": f"hours for {format_number(totals['tokens'] or 0)} {step.unit}"
-        }
         return {
-            headings[key]: format_number(total)
-            for key in keys
-            if (total := totals[key]) is not None
+            _TOTALS[key]: format_number(total) for key in keys if (total := totals[key]) is not None
         }
 
     def _warnings_on(self, name: str) -> Iterator[str]:
-        """Yield the caveats that could change whether a method is chosen."""
+        """Yield the notes without which a row would mislead."""
         result = self.results[name]
         if isinstance(result, InvalidInput):
             yield result.advice if isinstance(result, TooLarge) else " ".join(str(result).split())
             return
-        step, _ = on_devices(result)
-        yield from (*step.warnings, *result.notes)
+        if not on_devices(result)[0].memory.fits:
+            yield "The model probably does not fit into memory."
+        if NEEDS_CONVEXITY in result.notes:
+            yield NEEDS_CONVEXITY
+        share = sent_share(self.methods.spec.algorithms[result.name])
+        if share < 1:
+            yield f"A message carries only one in {format_number(1 / share, '')} entries."
+        if result.mixes_slowly:
+            yield f"The mixing time is above {LONGEST_MIXING_STEPS} updates."
+
+    def _remarks_on(self, name: str) -> Iterator[str]:
+        """Yield the further facts about a row, such as the accuracy of its estimate."""
+        result = self.prices.get(name)
+        if result is None:
+            return
+        step, achieved = on_devices(result)
+        if result.methods.balancing:
+            yield (
+                f"The protocol is {describe_protocol(result.protocol)}, with "
+                f"cluster.global_batch = {step.global_batch}."
+            )
+        yield from (note for note in (*step.warnings, *result.notes) if note != NEEDS_CONVEXITY)
         spans_nodes = result.environment.cluster_or_default.nodes > result.workers
         ignored_keys = self.methods.keys_between_workers
         if spans_nodes and ignored_keys:
             yield f"Messages between the nodes of one worker ignore {', '.join(ignored_keys)}."
-        communication_notes = list(self._communication_notes(result))
-        if communication_notes:
-            yield " ".join(communication_notes)
         if step.memory.fits and not step.memory.surely_fits:
-            yield (
-                "No allowed layout stays below 90% of the memory. That is within the error of the "
-                "estimate, so a real job may run out of memory."
-            )
-        yield from assumption_notes(result)
-        if step.estimate.method.is_reversible:
-            yield "The model is assumed to be reversible."
+            yield "No layout stays below 90% of the memory, so a real job may run out of memory."
         if result.useful_share < 0.999:
             yield f"Faults and failures cost {1 - result.useful_share:.1%} of the throughput."
-        if step.estimate.method.gradient_share < 1:
-            yield "The higher loss of feedback alignment is not counted."
-        if step.uses_opus:
-            yield _optical_note(result)
-        if _communication_share(result) > EXPOSED:
-            yield from self._all_reduce_notes(result)
-
-    def _communication_notes(self, result: MethodPrice) -> Iterator[str]:
-        """Yield what a method gives up for its throughput, and how much less it could send."""
-        if result.mixes_slowly and result.name not in self.measured:
-            yield (
-                f"The mixing time is above {LONGEST_MIXING_STEPS} updates, so the verdict leaves "
-                "this method out."
-            )
-        share = sent_share(result.methods.spec.algorithms[result.name])
-        if share < 1 and result.steps_to_agree is not None:
-            yield (
-                f"A message carries only one in {format_number(1 / share, '')} entries of the "
-                "update. The mixing time does not show this, but the method may need more tokens."
-            )
-        if outgrows_batch(result):
-            yield (
-                f"One update has {format_number(batch_factor(result), '')} times the batch of "
-                "all-reduce, so the throughput alone cannot rank this method. The hours that "
-                "decentral plan estimates include the tokens that such a batch needs."
-            )
-        elif isinstance(result.protocol, Overlapped) and result.gradients_per_update > 3:
-            yield (
-                "Slow links enlarge the batch, so this method may need many more tokens. "
-                "decentral plan takes that into account."
-            )
-        if result.misses_exchanges and not isinstance(result.protocol, Overlapped):
-            yield (
-                f"At the bottleneck of the network, workers make only "
-                f"{100 * result.exchange_share:.2g}% of the exchanges that the method asks for."
-            )
-        yield from busy_setting(result)
-
-    def _remarks_on(self, name: str) -> Iterator[str]:
-        """Yield the further notes on a method, such as the accuracy of its estimate."""
-        result = self.prices.get(name)
-        if result is None:
-            return
-        step, _ = on_devices(result)
+        if result.requested_exchanges and result.exchanges:
+            yield f"A worker makes {two_digits(result.exchanges)} exchanges per step."
         if result.network_notes:
             yield " ".join(result.network_notes)
         if result.gradients_per_update > 1.05 and step.stages == 1:
@@ -499,27 +453,8 @@ class CostReport:
                 f"algorithm.accumulate = {result.gradients_per_update * step.stages:.0f} batches "
                 f"of {step.batch:g} per update."
             )
-        if _communication_share(result) <= EXPOSED and name != BEST_SITES:
-            yield from self._all_reduce_notes(result)
-        yield from map(
-            str,
-            trusts_of(
-                self.methods.spec.algorithms[name],
-                result.environment,
-                on_devices(result)[1].waiting,
-            ),
-        )
-
-    def _all_reduce_notes(self, result: Price) -> Iterator[str]:
-        # An algorithm lists its patterns with the preferred one first. These three run
-        # as an all-reduce.
-        if {"gradient", "batches", "average"}.intersection(
-            result.environment.requirements.patterns[:1]
-        ):
-            cluster, _ = self.methods.placed(self.methods.workers)
-            caveat = all_reduce_caveat(cluster.links, len(cluster.hardware))
-            if caveat:
-                yield caveat
+        algorithm = self.methods.spec.algorithms[result.name]
+        yield from map(str, trusts_of(algorithm, result.environment, achieved.waiting))
 
     def general_notes(self) -> Iterator[str]:
         """Yield the notes that concern all methods: sources and assumptions."""
@@ -553,11 +488,6 @@ class CostReport:
         )
 
 
-def _communication_share(result: Price) -> float:
-    """Return the share of a step in which workers wait for each other."""
-    return _parts_s(result).get("between workers", 0.0) / result.step_s
-
-
 def _parts_s(result: Price) -> dict[str, float]:
     """Return the seconds of a method's step by cause."""
     step, _ = on_devices(result)
@@ -572,19 +502,3 @@ def _parts_s(result: Price) -> dict[str, float]:
     parts["optical" if step.uses_opus else "between workers"] = undisturbed_s - result.compute_s
     parts["failures"] = result.step_s - undisturbed_s
     return parts
-
-
-def _optical_note(result: Price) -> str:
-    """Name the bottleneck of a method with OPUs, and what it needs to match backpropagation."""
-    step, _ = on_devices(result)
-    cluster = result.environment.cluster_or_default
-    method = dataclasses.replace(step.estimate.method, gradient_share=1.0)
-    backpropagation = worker_step(
-        cluster, cluster.workload or Job(), step.estimate.model, step.batch, method
-    )
-    balance = optical_balance(result.environment, backpropagation.step_s)
-    assert balance is not None
-    return (
-        f"{balance.description} The same method without OPUs may be faster than both. The OPU is "
-        "modeled, not measured."
-    )

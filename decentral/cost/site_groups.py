@@ -1,7 +1,8 @@
-"""The baseline that trains with all-reduce at some sites, and leaves the other sites idle."""
+"""The groups of sites at which a plan may train, while the other sites stay idle."""
 
 from __future__ import annotations
 
+import bisect
 import dataclasses
 import itertools
 from collections.abc import Iterator
@@ -12,18 +13,11 @@ from scipy.cluster.hierarchy import DisjointSet
 
 from decentral._internal import ties
 from decentral._internal.config.kinds import as_tuples
-from decentral.cluster import Cluster, Hardware, LinkModel, Links, TableLinks
-from decentral.cluster.job import Job
+from decentral.cluster import Cluster, Faults, Hardware, LinkModel, Links, TableLinks
 from decentral.protocol.synchronous.collectives import communicator_of, fastest_schedule
 
-BEST_SITES = "best_sites"
-"""The key of this baseline among the results."""
-_MOST_NAMED = 3
-"""The most sites that the name of a row lists."""
-_MOST_LISTED = 16
-"""The most workers that a note lists."""
-_TYPICAL_PARAMETERS = 1e8
-"""The size of a model with which groups are preselected if the cluster names no model."""
+_MOST_SUBSETS = 256
+"""The most subsets of sites that are listed one by one, which are all those of eight sites."""
 
 
 class SiteGroup(NamedTuple):
@@ -39,39 +33,19 @@ class SiteGroup(NamedTuple):
     sites: tuple[int, ...]
     uses_one_node: bool = False
 
-    def _site_names(self, cluster: Cluster) -> list[str]:
-        """Return the names of the sites that train, or none if names cannot tell them apart."""
-        names = getattr(cluster.links, "sites", ())
-        sites = np.unique(_sites_of_workers(cluster)[list(self.workers)])
-        return [names[site] for site in sites] if len(names) > 1 else []
+    @property
+    def n_workers(self) -> int:
+        """The number of workers of :meth:`cluster`."""
+        return len(self.workers) if len(self.sites) > 1 else 1
 
-    def _n_sites(self, cluster: Cluster) -> int:
-        return len(set(_sites_of_workers(cluster)[list(self.workers)]))
-
-    def place(self, cluster: Cluster) -> str:
-        """Return a short phrase that says where the group trains, such as "at Oslo and Paris"."""
-        names = self._site_names(cluster)
-        if not names:
-            n_sites = self._n_sites(cluster)
-            if n_sites == 1:
-                return "at one site"
-            has_sites = cluster.links.n_sites > 1
-            return f"at {n_sites:,} sites" if has_sites else f"on {n_sites:,} workers"
-        if len(names) > _MOST_NAMED:
-            names = [*names[: _MOST_NAMED - 1], f"{len(names) - _MOST_NAMED + 1} more"]
-        return f"at {joined(names)}"
-
-    def note(self, cluster: Cluster) -> str:
-        """Return a sentence that lists the sites or the workers that train."""
-        names = self._site_names(cluster)
-        if names:
-            return f"Only the devices at {joined(names)} train, and all others are idle."
-        if self._n_sites(cluster) == 1:
-            return "Only the fastest site or node trains, and all other devices are idle."
-        if len(self.workers) > _MOST_LISTED:
-            return f"Only {len(self.workers):,} of the {len(cluster.hardware):,} workers train."
-        workers = joined([str(worker) for worker in self.workers])
-        return f"Only the workers {workers} train, and all others are idle."
+    def names(self, whole: Cluster) -> tuple[list[str], list[str]]:
+        """Return the names of the sites that train, and those of the idle sites."""
+        sites = _sites_of_workers(whole)
+        names = getattr(whole.links, "sites", ())
+        if len(names) < 2:
+            names = [f"site {site}" for site in range(sites.max() + 1)]
+        used = np.unique(sites[list(self.workers)])
+        return [names[site] for site in used], [names[site] for site in np.setdiff1d(sites, used)]
 
     def cluster(self, whole: Cluster, seed: int) -> Cluster:
         """Return the part of a cluster that belongs to the group.
@@ -92,8 +66,7 @@ class SiteGroup(NamedTuple):
             whole,
             hardware=hardware,
             links=links,
-            # Scheduled outages belong to certain workers, and the baseline may choose its sites.
-            faults=dataclasses.replace(whole.faults, down=(), partitions=()),
+            faults=_faults_of(workers.tolist(), whole.faults),
             speeds=tuple(speeds.tolist()),
             slow_workers=0,
             speed_sigma=0.0,
@@ -102,17 +75,15 @@ class SiteGroup(NamedTuple):
         )
 
 
-def with_divisible_batch(cluster: Cluster) -> Cluster:
-    """Round a global batch down if the workers of a group cannot share it evenly."""
-    job = cluster.workload or Job()
-    batch = job.global_batch
-    workers = len(cluster.hardware)
-    if batch is None or batch % workers == 0:
-        return cluster
-    devices = sum(worker.devices for worker in cluster.hardware)
-    unit = devices if batch > devices else workers
-    job = dataclasses.replace(job, global_batch=max(batch // unit, 1) * unit)
-    return dataclasses.replace(cluster, workload=job)
+def _faults_of(workers: list[int], faults: Faults) -> Faults:
+    """Keep the scheduled faults of some workers, which are then numbered from 0."""
+    down = [(workers.index(worker), *times) for worker, *times in faults.down if worker in workers]
+    partitions = [
+        (from_s, until_s, bisect.bisect_left(workers, boundary))
+        for from_s, until_s, boundary in faults.partitions
+        if workers[0] < boundary <= workers[-1]
+    ]
+    return dataclasses.replace(faults, down=as_tuples(down), partitions=tuple(partitions))
 
 
 def joined(words: list[str]) -> str:
@@ -121,36 +92,66 @@ def joined(words: list[str]) -> str:
     return f"{', '.join(first)} and {last}" if first else last
 
 
-def site_groups(cluster: Cluster, seed: int) -> list[SiteGroup]:
-    """List the groups that could be faster than the whole cluster.
+class Capacity(NamedTuple):
+    """A summary of a group, from which a plan preselects the groups that it simulates.
 
-    A group of several sites is left out if a larger group both computes and all-reduces more
-    samples per second, and has as much memory per worker.
+    Attributes:
+        workers: The number of workers.
+        flops_per_s: The typical rate of all workers together.
+        slowest_flops_per_s: The typical rate of the slowest worker.
+        memory_bytes: The memory of the worker that has the least.
+        all_reduce_s: The duration of an all-reduce of the model.
     """
-    groups = _joined_sites(cluster, seed)
-    groups += _without_weak_sites(cluster, seed, groups)
-    groups.sort(key=lambda group: -len(group.workers))
-    promising = []
-    rivals = [_limits(cluster, seed)] if groups else []
-    for group in groups:
-        limits = _limits(group.cluster(cluster, seed), seed)
-        if not any(np.all(limits <= (1 + ties.TOLERANCE) * rival) for rival in rivals):
-            promising.append(group)
-            rivals.append(limits)
-    return [*promising, *_single_sites(cluster, seed)]
+
+    workers: int
+    flops_per_s: float
+    slowest_flops_per_s: float
+    memory_bytes: float
+    all_reduce_s: float
+
+    def has_no_more_memory(self, other: Capacity) -> bool:
+        """Return whether a model that is too large for ``other`` is too large for this group."""
+        return self.memory_bytes <= other.memory_bytes and self.workers <= other.workers
 
 
-def _limits(cluster: Cluster, seed: int) -> np.ndarray:
-    """Return the limits that the devices, the links and the memory set, in arbitrary units."""
-    n = len(cluster.hardware)
-    job = cluster.workload or Job()
-    parameters = float(job.model.trainable_parameters) if job.model else _TYPICAL_PARAMETERS
-    message_bytes = parameters * (job.message_bits or job.value_bits) / 8
-    schedule = fastest_schedule(cluster.links, np.arange(n), message_bytes, seed, "auto")
-    batch = job.global_batch or n
-    computing_rate = n * _flops_per_s(cluster, seed).min()
-    reducing_rate = batch / max(schedule.duration_ns, 1)
-    return np.array([computing_rate, reducing_rate, _memory_bytes(cluster).min()])
+def site_groups(
+    cluster: Cluster, model_bytes: float, seed: int
+) -> dict[Capacity, SiteGroup | None]:
+    """Return one group for each capacity. The first entry, None, is the whole cluster."""
+    sites = _sites_of_workers(cluster)
+    # Sites that are left out still forward messages, as routers do.
+    n_sites = max(cluster.links.n_sites, sites.max() + 1)
+    whole = SiteGroup(tuple(range(len(sites))), tuple(range(n_sites)))
+    groups: dict[Capacity, SiteGroup | None] = {}
+
+    def add(group: SiteGroup | None, part: Cluster, members: np.ndarray) -> None:
+        rates = _flops_per_s(part, seed)[members]
+        schedule = fastest_schedule(part.links, members, model_bytes, seed, "auto")
+        values = (
+            rates.sum(),
+            rates.min(),
+            _memory_bytes(part)[members].min(),
+            schedule.duration_ns / 1e9,
+        )
+        # Groups that differ by less than about a percent count as one.
+        groups.setdefault(
+            Capacity(len(members), *(float(f"{value:.3g}") for value in values)), group
+        )
+
+    add(None, cluster, np.arange(len(sites)))
+    connected = _joined_sites(cluster, seed)
+    strong = _without_weak_sites(cluster, seed, [whole, *connected])
+    for group in dict.fromkeys([*connected, *strong, *_single_sites(cluster, seed)]):
+        add(group, group.cluster(cluster, seed), np.arange(group.n_workers))
+    used = np.unique(sites)
+    idle_sets = (
+        idle for k in range(1, len(used) - 1) for idle in itertools.combinations(used[::-1], k)
+    )
+    if len(used) <= _MOST_SUBSETS:
+        for idle in itertools.islice(idle_sets, _MOST_SUBSETS):
+            members = np.flatnonzero(~np.isin(sites, idle))
+            add(whole._replace(workers=tuple(members.tolist())), cluster, members)
+    return groups
 
 
 def _flops_per_s(cluster: Cluster, seed: int) -> np.ndarray:
@@ -163,7 +164,7 @@ def _memory_bytes(cluster: Cluster) -> np.ndarray:
 
 
 def _without_weak_sites(cluster: Cluster, seed: int, groups: list[SiteGroup]) -> list[SiteGroup]:
-    """Return the whole cluster and its groups without the sites that are slow or have less memory.
+    """Return some groups without the sites that are slow or have less memory.
 
     The sites that are left out still forward messages.
     """
@@ -171,11 +172,8 @@ def _without_weak_sites(cluster: Cluster, seed: int, groups: list[SiteGroup]) ->
     slowest_at_site = np.full(sites.max() + 1, np.inf)
     np.minimum.at(slowest_at_site, sites, _flops_per_s(cluster, seed))
     memory_of_workers = _memory_bytes(cluster)
-    all_sites = np.unique(sites).tolist()
-    if isinstance(cluster.links, TableLinks):  # Some of its sites may be routers.
-        all_sites = range(cluster.links.n_sites)
     smaller_groups = []
-    for group in [SiteGroup(tuple(range(len(sites))), tuple(all_sites)), *groups]:
+    for group in groups:
         workers = np.array(group.workers)
         # All workers take the same batch, so k workers compute k times as fast as the slowest one.
         rates = slowest_at_site[sites[workers]]

@@ -93,7 +93,7 @@ class TokenFactor(NamedTuple):
     extrapolations: tuple[str, ...] = ()
 
 
-def batch_factors(batch: float, tokens: float) -> np.ndarray:
+def batch_factors(batch: float | np.ndarray, tokens: float) -> np.ndarray:
     """Return the factor on the tokens at a batch of ``batch`` tokens, under each of two laws.
 
     A loss needs tokens in proportion to 1 + batch / critical batch (McCandlish et al.,

@@ -191,9 +191,8 @@ def _unmeasured_regime(estimate: Estimate, job: Job) -> str | None:
     """Return the regime of a worker's own step if no measurement resembles it, or None."""
     model = estimate.model
     method = estimate.method
-    # Only a learned optimizer has its own cost, and feedback alignment does less work
-    # than backpropagation.
-    if method.optimizer is not None or method.gradient_share < 1:
+    # Only a learned optimizer has its own cost.
+    if method.optimizer is not None or method.uses_feedback:
         return "learned optimizer" if method.optimizer else "feedback alignment"
     if not isinstance(model, Transformer):
         return "not a transformer"
@@ -284,7 +283,7 @@ def evidence_of(algorithm: Algorithm, environment: Environment, waiting: float) 
     within_workers = sum(estimate.parts.get(name, 0.0) for name in _NETWORK_PARTS) / estimate.step_s
     exposed = waiting + (1 - waiting) * within_workers
     unmeasured = [part for part in trusts_of(algorithm, environment, waiting) if not part.sources]
-    if estimate.method.gradient_share < 1 or not all(part.is_extrapolated for part in unmeasured):
+    if estimate.method.uses_feedback or not all(part.is_extrapolated for part in unmeasured):
         return "not validated"
     if estimate.machine.efficiency:
         return "assumed"

@@ -13,7 +13,7 @@ from decentral.cluster import ClusterSpec, Hardware
 from decentral.cost.assumptions import hardware_kinds, with_hardware
 from decentral.cost.methods import Methods, on_devices, tokens_per_s
 from decentral.cost.pricing import Price
-from decentral.cost.report import CostReport, Section, row_of
+from decentral.cost.report import CostReport, Section, report_of, row_of
 from decentral.errors import InvalidInput
 from decentral.workload.step.search import TooLarge
 
@@ -52,8 +52,8 @@ def search(report: CostReport) -> Section:
         cluster = dataclasses.replace(cluster, devices=cluster.total_devices, workers=None)
     methods = dataclasses.replace(methods, cluster=cluster)
     table_rows = {}
-    json_values: dict[str, list[dict[str, Any]]] = {name: [] for name in report.results}
-    for name in report.results:
+    json_values: dict[str, list[dict[str, Any]]] = {name: [] for name in methods.spec.algorithms}
+    for name in methods.spec.algorithms:
         worker_counts = sorted(methods.worker_counts(name))
         # Many workers are slow to simulate. If all counts are large, only the smallest is priced.
         quick_counts = [count for count in worker_counts if count <= MOST_SEARCHED]
@@ -74,9 +74,9 @@ def search(report: CostReport) -> Section:
 
 def against(report: CostReport, overrides: Sequence[str]) -> Section:
     """Compare every method with itself after some keys of the spec have changed."""
-    methods = report.methods.with_overrides(overrides)
-    changed_report = CostReport(methods, methods.prices())
-    if len(changed_report.results) != len(report.results):
+    methods = Methods.read(report.methods.tables, overrides)
+    changed_report = report_of(methods)
+    if len(methods.spec.algorithms) != len(report.methods.spec.algorithms):
         raise InvalidInput(
             "--against", " ".join(overrides), "a change that keeps the number of algorithms"
         )
@@ -87,10 +87,12 @@ def against(report: CostReport, overrides: Sequence[str]) -> Section:
     json_values = changed_report.data()["algorithms"]
     known_notes = report.notes()
     new_notes = [note for note in changed_report.notes() if note not in known_notes]
-    for before, (name, after) in zip(
-        report.results.values(), changed_report.results.items(), strict=True
-    ):
-        if isinstance(before, Price) and isinstance(after, Price):
+    # An override may rename a method, and a balanced row may exist on only one side.
+    old_names = dict(zip(methods.spec.algorithms, report.methods.spec.algorithms, strict=True))
+    for name, after in changed_report.prices.items():
+        old_name = old_names[after.name]
+        suffix = name.removeprefix(after.name)
+        if before := report.prices.get(old_name + suffix, report.prices.get(old_name)):
             json_values[name]["speedup"] = tokens_per_s(after) / tokens_per_s(before)
             table_rows[changed_report.label(name)]["speedup"] = (
                 f"{json_values[name]['speedup']:.2f}"
@@ -103,7 +105,7 @@ def most(report: CostReport, key: str) -> Section:
     start = _current_value(report.methods, key)
     rows = {}
     values = {}
-    for name in report.results:
+    for name in report.methods.spec.algorithms:
         value, limit = _largest_value(report.methods, name, key, start)
         rows[report.label(name)] = {key: f"{value:,}" if value else "none", "limited by": limit}
         values[name] = {"value": value or None, "limited_by": limit}

@@ -97,15 +97,25 @@ class JaxStage(AbstractStage):
         with fresh_traces():
             return self._inverse(params, state, y, key)
 
-    def operations(self, params, state, x) -> Operations:  # noqa: D102
+    def operations(self, params, state, x, input_gradient=True) -> Operations:  # noqa: D102
         def backward(params, state, x, key, cotangent):
             return self.backward(params, state, x, key, cotangent, 1.0)
 
         arguments = (params, state, x, key_shape())
         forward, shapes = jax.make_jaxpr(self.forward, return_shape=True)(*arguments)
         operations = count_operations(forward.jaxpr, [True] * len(jax.tree.leaves(x)) + [False])
+        forward_flops = operations.flops
         both = jax.make_jaxpr(backward)(*arguments, floats(shapes.output))
         operations.flops = count_operations(both.jaxpr).flops
+        if not input_gradient:
+            outputs = range(len(both.jaxpr.outvars))
+            n_params = len(jax.tree.leaves(params))
+            with_inputs, _ = dce_jaxpr(both.jaxpr, [True for _ in outputs])
+            without_inputs, _ = dce_jaxpr(both.jaxpr, [index < n_params for index in outputs])
+            omitted_flops = (
+                count_operations(with_inputs).flops - count_operations(without_inputs).flops
+            )
+            operations.flops = max(operations.flops - omitted_flops, forward_flops)
         return operations
 
     def program(self, params, state, x) -> Hashable:  # noqa: D102

@@ -122,10 +122,13 @@ class AbstractStage(abc.ABC):
         return [(self, params, state)]
 
     @abc.abstractmethod
-    def operations(self, params: PyTree, state: PyTree, x: PyTree) -> Operations:
+    def operations(
+        self, params: PyTree, state: PyTree, x: PyTree, input_gradient: bool = True
+    ) -> Operations:
         """Return the operations of one forward and one backward pass.
 
-        The arguments hold ``jax.ShapeDtypeStruct`` objects.
+        The arguments hold ``jax.ShapeDtypeStruct`` objects. Without ``input_gradient``, the
+        backward pass computes only what the gradient of the parameters needs.
         """
 
     def program(self, params: PyTree, state: PyTree, x: PyTree) -> Hashable:
@@ -180,10 +183,12 @@ class _Group(AbstractStage):
             for part in member.parts(params[j], state[j])
         ]
 
-    def operations(self, params, state, x):
+    def operations(self, params, state, x, input_gradient=True):
         total = Operations()
         for j, member in enumerate(self._members):
-            total.add(member.operations(params[j], state[j], self._input_shapes[j]))
+            total.add(member.operations(params[j], state[j], self._input_shapes[j], input_gradient))
+            # The gradient must flow back to the first member that has parameters.
+            input_gradient |= bool(jax.tree.leaves(params[j]))
         return total
 
     def program(self, params, state, x):
@@ -216,8 +221,8 @@ class _Cut(AbstractStage):
     def parts(self, params, state):
         return self._stage.parts(params, state)
 
-    def operations(self, params, state, x):
-        return self._stage.operations(params, state, x)
+    def operations(self, params, state, x, input_gradient=True):
+        return self._stage.operations(params, state, x, input_gradient)
 
     def program(self, params, state, x):
         return self._stage.program(params, state, x)

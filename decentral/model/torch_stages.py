@@ -399,7 +399,7 @@ class _TorchStage(AbstractStage):
         result_shapes = StageGradient(params, floats(x) if self._start else None, state)
         return external_call(compute, result_shapes, params, state, x, seed_of(key), cotangent)
 
-    def operations(self, params, state, x) -> Operations:
+    def operations(self, params, state, x, input_gradient=True) -> Operations:
         model = self._model
         # Ones are valid as activations, masks, lengths and indices.
         x = jax.tree.map(lambda leaf: np.ones(leaf.shape, leaf.dtype), x)
@@ -410,7 +410,7 @@ class _TorchStage(AbstractStage):
         ):
             value = self._value_of(x)
             for tensor in _floating(value):
-                tensor.requires_grad_()
+                tensor.requires_grad_(input_gradient)
             # What runs before the stage's start is not its work.
             profile = model._profile()
             output = self._output(

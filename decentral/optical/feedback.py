@@ -6,8 +6,9 @@ layer l is replaced by
 .. math:: \delta_l = B_l e, \quad e = \partial L / \partial \text{scores}
 
 where the matrix :math:`B_l` is drawn once and never trained. Each layer derives the gradient of its
-own parameters from this signal. All layers can therefore be updated in parallel, and no activation
-gradients are computed. The gradient of the last layer is exact. An optical processing unit (OPU)
+own parameters from this signal. All layers can therefore be updated in parallel. A layer that has
+several parts, such as a block of a transformer, still backpropagates through those parts. The
+gradient of the last layer is exact. An optical processing unit (OPU)
 computes the random projection ``B e`` in one or a few camera frames.
 
 References:
@@ -45,7 +46,6 @@ from decentral.problem import Problem
 from decentral.problem.model_state import ModelTensors
 from decentral.problem.pipelining import required_stages
 from decentral.problem.stage_pass import add_weighted, read_batches, scan_batches
-from decentral.protocol.service import Service
 from decentral.workload.step.optical import RandomProjection
 
 UnitSharing = Literal["shared", "private"]
@@ -335,32 +335,6 @@ class Feedback:
         return 1 if self.error == "ternary" else PRECISION
 
     # -- cost --------------------------------------------------------------------------------------
-
-    def service(self, task: RandomProjection | None) -> Service | None:
-        """Return the work in one gradient, with which the simulator times the gradient.
-
-        Backpropagation is modeled as three parts of equal duration: the forward pass, the
-        activation gradients and the weight gradients. The attribute ``kind`` determines which
-        parts are charged:
-
-        * ``"dfa"`` and ``"intensity"`` are charged for the forward pass and the weight gradients.
-        * ``"shallow"`` is charged only for the forward pass, although it also computes the weight
-          gradient of the last layer.
-
-        Args:
-            task: The optical projection of one gradient, as :meth:`projection` returns it.
-
-        Returns:
-            A ``Service`` object. It gives the worker's computation as fractions of the time of
-            backpropagation. If an optical processing unit is used, it also gives the size of the
-            optical projection. With ``kind="backprop"``, the result is None, which stands for the
-            full time of backpropagation.
-        """
-        if self.kind == "backprop":
-            return None
-        if self.kind == "shallow":
-            return Service(None, 1 / 3, 0.0)
-        return Service(task, 1 / 3, 1 / 3)
 
     def projection(self, problem: Any) -> RandomProjection | None:
         """Return the size of the random projection that an OPU computes for one gradient.

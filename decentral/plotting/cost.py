@@ -1,4 +1,4 @@
-"""The figures of a cost estimate, on the parts of a step, on bandwidth and on OPUs."""
+"""The figures of a cost estimate, on the parts of a step and on bandwidth."""
 
 from __future__ import annotations
 
@@ -140,33 +140,5 @@ def utilization_figure(
             axes.plot([], [], color="gray", label="misses exchanges", **open_circles)
         axes.axhline(100 * target, color="gray", linewidth=0.8)
         axes.set(title=title, xlabel="bandwidth (Gb/s)", ylabel="utilization (%)", ylim=(0, 102))
-        axes.legend()
-    return figure
-
-
-def crossover_figure(points: Sequence[Mapping[str, float]]) -> Figure:
-    """Draw the time and energy of DFA relative to backpropagation, against the model's size.
-
-    The ``points`` are those of ``decentral cost --crossover --json``.
-    """
-    with panels_on(None, 1, (7.0, 4.0)) as (figure, (axes,)):
-        billions = [point["parameters"] / 1e9 for point in points]
-        for label in list(points[0])[1:]:
-            axes.loglog(
-                billions,
-                [point[label] for point in points],
-                label=f"DFA, {label}",
-                color=COLORS["optical" if "OPU" in label else "peak"],
-                linestyle="--" if "energy" in label else "-",
-                marker=".",
-            )
-        axes.axhline(1, color="gray", linewidth=0.8, label="backpropagation")
-        axes.set(
-            title="The cost of a token, without DFA's higher loss",
-            xlabel="parameters (billions)",
-            ylabel="relative to backpropagation",
-        )
-        axes.xaxis.set_major_formatter("{x:g}")
-        axes.yaxis.set_major_formatter("{x:g}")
         axes.legend()
     return figure

@@ -53,6 +53,8 @@ _SCHEDULES_OF_SETTINGS = {
     "feedback_s": ("dfa",),
 }
 """The schedules to which a setting applies."""
+_SHORTEST_PASS = 1e-6
+"""The relative duration of a pass without work, because every duration must be positive."""
 _MOST_OPS = 250
 """The number of event types that a pipeline may have.
 
@@ -140,8 +142,8 @@ class Pipeline(NodeProtocol):
             number of batches per update. Only ``dfa`` needs it, to turn flushes on.
         forward: The duration of a forward pass, as a multiple of the cluster's compute time.
         backward: The duration of a backward pass, in the same unit as ``forward``. The default
-            is 2. For ``dfa`` it is the duration of an update, 1 by default, because no gradient of
-            the inputs is computed.
+            is 2. For ``dfa`` it is the duration of an update, whose default follows from the model.
+            It is 1 for a stage that is one matrix, and 2 for a block of a transformer.
         reconstruct: The time that a stage needs to restore the activations that it has not stored,
             in the same unit as ``forward``. A reversible stage restores them by inverting its
             function, and any other stage by recomputing them. The time is added to each backward
@@ -293,6 +295,16 @@ class Pipeline(NodeProtocol):
             reconstruct = self.forward if self._petra else 0.0
         turn = self.forward + backward if self.turn is None else self.turn
         return self.forward, backward + reconstruct, turn
+
+    def with_update_share(self, share: float) -> Pipeline:
+        """Return a copy in which ``backward`` defaults to a share of a whole backward pass."""
+        if self.backward is not None:
+            return self
+        return dataclasses.replace(self, backward=max(2 * share, _SHORTEST_PASS))
+
+    def _of_stages(self, costs: StepCosts) -> list[Pipeline]:
+        """Return a copy for each stage, with the duration of that stage's update."""
+        return list(map(self.with_update_share, costs.update_shares)) or [self] * len(costs.stages)
 
     def _costs_with_optimizer(self, optimizer_share: float) -> tuple[float, float, float]:
         """Return :attr:`costs` with a learned optimizer's step added to the backward passes."""
@@ -487,7 +499,10 @@ class Pipeline(NodeProtocol):
 
     def _stage_batches_per_s(self, cluster: Cluster, costs: StepCosts, n: int) -> float:
         """Return the rate at which the stages compute batches, with any learned optimizer."""
-        batches_per_compute_time = self.throughput(len(costs.stages), costs.optimizer_share)
+        batches_per_compute_time = min(
+            stage.throughput(len(costs.stages), costs.optimizer_share)
+            for stage in self._of_stages(costs)
+        )
         compute_times_per_s = cluster.gradient_rate(n)
         batches_per_s = batches_per_compute_time * compute_times_per_s
         if costs.stage_scales:
@@ -526,10 +541,9 @@ class Pipeline(NodeProtocol):
     def background_s(self, environment: Environment) -> float:
         """Return the seconds of a stage's two messages per batch, divided among its passes."""
         table = _link_table(environment, _batch_links(environment), environment.seed)
+        stages = self.completed(environment.requirements)._of_stages(environment.costs)
         return (
-            2
-            * message_s(table, environment.topology.n)
-            / self.completed(environment.requirements).occupancy
+            2 * message_s(table, environment.topology.n) / max(stage.occupancy for stage in stages)
         )
 
     def events_per_gradient(self, environment: Environment) -> float:
@@ -641,7 +655,10 @@ class Pipeline(NodeProtocol):
         plan = StagePlan(
             ops={op.name: op for op in self.ops(environment)},
             compute_times=ComputeTimes(environment.cluster_or_default, n, seed),
-            costs=pipeline._costs_with_optimizer(environment.costs.optimizer_share),
+            costs=[
+                stage._costs_with_optimizer(environment.costs.optimizer_share)
+                for stage in pipeline._of_stages(environment.costs)
+            ],
             two_streams=pipeline._two_streams,
             batches_per_flush=pipeline.micro_batches or _NEVER,
             is_ordered=not pipeline._dfa,

@@ -30,7 +30,8 @@ Feedbacks and sketches provide it as a ``decentral.workload.step.optical.RandomP
 class Service:
     """The phases of a gradient: computation, a request to an OPU, and more computation.
 
-    The defaults describe direct feedback alignment, which skips the gradients of the activations.
+    The defaults describe direct feedback alignment in a deep network whose stages are single
+    matrices. Runs derive both times from their model.
 
     Attributes:
         task: The projection that the OPU computes for one mini-batch, or None.

@@ -85,7 +85,7 @@ class StagePlan:
     """The settings and bookkeeping that all stages of a run share.
 
     Attributes:
-        costs: The durations of a forward pass, a backward pass and a turn, relative to a
+        costs: Each stage's durations of a forward pass, a backward pass and a turn, relative to a
             batch's compute time.
         batches_per_flush: The number of batches between two flushes.
         is_ordered: Whether a backward pass waits until its stage has admitted as many
@@ -99,7 +99,7 @@ class StagePlan:
 
     ops: dict[str, Op]
     compute_times: ComputeTimes
-    costs: tuple[float, float, float]
+    costs: list[tuple[float, float, float]]
     two_streams: bool
     batches_per_flush: int
     is_ordered: bool
@@ -161,7 +161,7 @@ class StageNode(Node):
 
     def costs(self) -> tuple[float, ...]:
         """Return the relative durations ``(backward, forward)``, or that of a fused pass."""
-        forward, backward, _ = self.plan.costs
+        forward, backward, _ = self.plan.costs[self.index]
         return backward, forward
 
     def on_start(self) -> None:
@@ -279,7 +279,7 @@ class BackpropagationStage(StageNode):
 
     def costs(self) -> tuple[float, ...]:
         """Return the relative durations of the passes, of which the last stage has only one."""
-        return self.plan.costs[2:] if self.is_last else super().costs()
+        return self.plan.costs[self.index][2:] if self.is_last else super().costs()
 
     def finish_backward(self, slot: int, took_ns: int) -> None:
         """Record a backward pass, and send the gradient of the inputs to the previous stage."""

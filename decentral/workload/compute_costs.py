@@ -13,6 +13,7 @@ import math
 from decentral.algorithm import Algorithm
 from decentral.cluster import Cluster, device
 from decentral.cluster.compute import DeviceTime
+from decentral.cluster.job import Job
 from decentral.errors import Conflict
 from decentral.executor.memory import parameters_of
 from decentral.optical.feedback import PRECISION, as_feedback
@@ -27,7 +28,8 @@ from decentral.workload.device_costs import (
     optical_sketch,
     optimizer_costs,
 )
-from decentral.workload.of_problem import product_flops
+from decentral.workload.feedback_work import digital_projection, feedback_work
+from decentral.workload.of_problem import product_flops, projection_of
 from decentral.workload.step.machine import MEMORY_FRACTION
 from decentral.workload.step.optical import RandomProjection
 from decentral.workload.step.optimizers import OptimizerCost
@@ -87,19 +89,18 @@ def with_compute_costs(
 ) -> tuple[StepCosts, Cluster | None]:
     """Adjust explicit compute times, which assume backpropagation and an ordinary optimizer.
 
-    Feedback alignment takes two thirds of the time, and may wait for OPUs. A learned
+    Feedback alignment omits some products, and adds a projection or a wait for OPUs. A learned
     optimizer adds its step.
     """
     # Recorded events already have their times.
     if isinstance(protocol, Recorded):
         return costs, cluster
-    feedback = as_feedback(algorithm.feedback)
-    service = None if feedback is None else feedback.service(feedback.projection(problem))
-    uses_opus = bool(service and service.task and cluster and cluster.optical_units)
     if cluster is None and isinstance(protocol, Poisson):
         # The events of ideal clocks take no time.
         return costs, cluster
     cluster_or_default = cluster or Cluster()
+    service, costs = _with_feedback(algorithm, problem, costs, cluster_or_default)
+    uses_opus = bool(service and service.task and cluster_or_default.optical_units)
     is_pipeline = bool({"stages", "feedback"} & set(requirements.patterns))
     # A learned optimizer adds the first share to every gradient, and the second to
     # every synchronization.
@@ -118,11 +119,32 @@ def with_compute_costs(
     # Without a queue at an OPU, scaling the cluster's speed has the same effect as changing
     # the step's work.
     step_share = optimizer_share + (1.0 if service is None else service.share)
-    # The times of pipeline stages are specified separately, and are not adjusted for
-    # feedback alignment.
+    # A pipeline applies the shares of its stages itself.
     if is_pipeline or step_share == 1.0:
         return costs, cluster
     return costs, cluster_or_default.faster(1 / step_share)
+
+
+def _with_feedback(
+    algorithm: Algorithm, problem: Problem, costs: StepCosts, cluster: Cluster
+) -> tuple[Service | None, StepCosts]:
+    """Return the work of feedback alignment, and the costs with that work in each stage."""
+    feedback = as_feedback(algorithm.feedback)
+    if feedback is None or feedback.kind == "backprop":
+        return None, costs
+    model = (cluster.workload or Job()).model
+    if model is not None and model.projection is None:  # Only the size of this model is known.
+        model = None
+    work = feedback_work(feedback, model, problem, len(costs.stages))
+    size = digital_projection(feedback, model.projection if model else projection_of(problem))
+    projection_flops = 2.0 * size.inputs * size.outputs * size.vectors if size else 0.0
+    service = work.service(feedback.projection(problem), projection_flops)
+    if costs.stages:
+        # Without scales, every stage is timed as if its backward pass were two forward passes.
+        backward = work.backward if costs.stage_scales else 2 * work.forward
+        shares = work.update_shares(backward) + projection_flops / backward.sum()
+        costs = dataclasses.replace(costs, update_shares=tuple(shares.tolist()))
+    return service, costs
 
 
 def needs_opus(protocol: Protocol, algorithm: Algorithm, cluster: Cluster) -> bool:

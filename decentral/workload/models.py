@@ -9,7 +9,7 @@ arrays that broadcast together. All derived quantities then have the broadcast s
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -606,10 +606,18 @@ class ResNet(_Network):
 
     def convolutions(self) -> list[tuple[int, int, int, int]]:
         """Return each convolution's input and output channels, kernel size and output height."""
+        return [shape for block in self._blocks() for shape in block]
+
+    @property
+    def block_ends(self) -> np.ndarray:
+        """The number of convolutions up to the end of the stem and of each residual block."""
+        return np.cumsum([len(block) for block in self._blocks()])
+
+    def _blocks(self) -> Iterator[list[tuple[int, int, int, int]]]:
         kind, blocks_per_stage = RESNETS[self.depth]
         side = self.side // 4
         # The stem, after which pooling halves the side again.
-        shapes = [(3, 64, 7, self.side // 2)]
+        yield [(3, 64, 7, self.side // 2)]
         channels = 64
         for stage, blocks in enumerate(blocks_per_stage):
             width = 64 << stage  # The width doubles from stage to stage.
@@ -620,17 +628,17 @@ class ResNet(_Network):
                 if stage and block == 0:
                     side //= 2
                 if kind == "bottleneck":
-                    shapes += [
+                    shapes = [
                         (channels, width, 1, input_side),
                         (width, width, 3, side),
                         (width, outputs, 1, side),
                     ]
                 else:
-                    shapes += [(channels, width, 3, side), (width, width, 3, side)]
+                    shapes = [(channels, width, 3, side), (width, width, 3, side)]
                 if channels != outputs:  # The shortcut needs a projection.
                     shapes.append((channels, outputs, 1, side))
                 channels = outputs
-        return shapes
+                yield shapes
 
     @property
     def parameters(self) -> float:
@@ -666,7 +674,7 @@ class ResNet(_Network):
     @property
     def projection(self) -> ProjectionSize:
         """The projection of direct feedback alignment, from the error to every convolution."""
-        widths = [int(product.rows * product.outputs) for product in self.products]
+        widths = [outputs * side**2 for *_, (_, outputs, _, side) in self._blocks()]
         return ProjectionSize(self.classes, sum(widths), 1, max(widths))
 
     @property

@@ -194,11 +194,14 @@ def stage_workloads(problem: Problem) -> tuple[StageWorkload, ...]:
         return ()
     # The first activation is the model's input.
     output_sizes = [_size(output) for output in stages.activations[1:]]
+    first = stages[0].operations(*stages.arguments[0], input_gradient=False)
     # A stage without products, such as an embedding, still writes its output. It is charged one
     # FLOP per value in the forward pass and two in the backward pass.
     flops = [
         (operations.flops - operations.redundant_flops) or 3 * output_size
-        for operations, output_size in zip(stages.operations, output_sizes, strict=True)
+        for operations, output_size in zip(
+            [first, *stages.operations[1:]], output_sizes, strict=True
+        )
     ]
     workloads = []
     for stage, (params, _, _) in enumerate(stages.arguments):

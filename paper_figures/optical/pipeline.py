@@ -86,7 +86,7 @@ def break_even_parameters(frames: int, flops_per_s):
     """Return the number of active parameters above which DFA saves more time than a token's
     OPU frames take.
 
-    DFA skips one pass, which costs 2 FLOPs per parameter and token.
+    If each stage is one matrix, DFA skips one pass, which costs 2 FLOPs per parameter and token.
     """
     return frames * flops_per_s / (2 * FRAMES_PER_S)
 
@@ -143,6 +143,7 @@ def draw_passes(axes, schedule: str, title: str, stages: int = 4, micro_batches:
 
 def draw(runs):
     note = (
+        "Each stage is one matrix. In a transformer, DFA would save no work, but only the bubble. "
         "The forward pass, the input gradient and the weight gradient take one time unit each, and "
         "messages are instant. Top: 8 micro-batches in 4 stages, with forward passes in blue and "
         "backward passes in purple. Backpropagation computes both gradients. Direct feedback "

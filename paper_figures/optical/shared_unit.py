@@ -20,7 +20,7 @@ from paper_figures._lib.helpers import color_of, ticks
 
 EXPERIMENTS = ()
 PARAMETERS, SAMPLES = 2.7e9, 32
-"""The parameters of a dense model and its samples per gradient.
+"""The parameters of a deep MLP and its samples per gradient.
 
 The model's error has 1,000 elements and is projected to 1,000 outputs, as
 in https://arxiv.org/abs/2409.12965.
@@ -56,9 +56,9 @@ def simulated(n: int, name: str, cluster: Cluster, gradients: int = 4000) -> flo
 def draw(runs):
     frames = {name: request_cost(SERVICE.task, units(2, name)[0]) for name in OPUS}
     note = (
-        f"A dense model with {PARAMETERS:.2g} parameters, {SAMPLES} samples per gradient and 6 "
+        f"A deep MLP with {PARAMETERS:.2g} parameters, {SAMPLES} samples per gradient and 6 "
         "FLOPs per parameter and sample. Direct feedback alignment (DFA) needs two thirds of these "
-        "FLOPs and one projection of each sample's error: "
+        "FLOPs (but all of them in a transformer) and one projection of each sample's error: "
         f"{SERVICE.task.describe(units(2, 'Gen-2')[0].hardware)}, so {frames['Gen-2'].frames} "
         "frames per gradient. One OPU serves all workers in order of arrival over PCIe (2 GB/s, "
         "assumed latency 5 µs). Dots are event simulations of the mailbox protocol with log-normal "

@@ -255,7 +255,7 @@ def test_prices(cluster, golden_output):
     golden_output({algorithm: outcome(priced, algorithm) for algorithm in PRICED})
 
 
-@pytest.mark.parametrize("spec", ["plain", "feedback", "slow_network"])
+@pytest.mark.parametrize("spec", ["plain", "opu_sites", "slow_network"])
 def test_tables(spec, golden_output):
     report = cost.compare_methods(spec)
     analyses = [what_if.why(report), what_if.against(report, ["cluster.model=300m"])]

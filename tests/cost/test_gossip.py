@@ -1,6 +1,4 @@
-"""The throughput of gossip is earned: its baseline, its agreement, its own costs and its
-place in the verdict.
-"""
+"""The price of gossip includes its mixing time, its buffers and its own arithmetic."""
 
 import networkx as nx
 import numpy as np
@@ -12,7 +10,6 @@ from decentral.analysis.optical_units import OpticalUnitUsage, usage_lines
 from decentral.cost.what_if import against
 
 pytestmark = pytest.mark.slow
-BEST_SITES = "best_sites"
 WIDE = {"file": "wan_five", "model": "350m"}
 H100 = "H100-SXM5-80GB"
 
@@ -20,54 +17,6 @@ H100 = "H100-SXM5-80GB"
 @pytest.fixture(scope="module")
 def wide():
     return cost.compare_methods({"cluster": WIDE})
-
-
-def test_the_verdict_is_against_one_site_and_omits_methods_that_hardly_communicate(wide):
-    site = cost.price(
-        "all_reduce",
-        {"model": "350m", "workers": 1, "hardware": {"device": H100, "devices_per_worker": 8}},
-    )
-    assert wide.prices[BEST_SITES].performance == site.performance
-    verdict = " ".join(wide.verdict())
-    assert "All-reduce at Oregon" in verdict
-    for name in ("a2cid2", "acco"):
-        assert wide.prices[name].performance.tokens_per_s > site.performance.tokens_per_s
-        assert wide.label(name) not in verdict
-
-
-@pytest.mark.xslow
-def test_the_best_site_has_all_its_workers_and_is_shown_only_if_it_wins():
-    network = nx.Graph([("small", "large", {"bandwidth_bytes_per_s": 1e7})])
-    network.nodes["large"]["workers"] = 4
-    cluster = {
-        "file": network,
-        "model": "350m",
-        "hardware": {"device": H100},
-        "prices": {"device_hour": 2.0},
-    }
-    plan = cost.plan({"cluster": cluster}, algorithms=["all_reduce"])
-    assert plan.winner == BEST_SITES
-    assert plan.forecasts[BEST_SITES].price.performance.money_per_hour == 8
-    assert (
-        BEST_SITES
-        not in cost.compare_methods(
-            {"cluster": cluster | {"bandwidth_factor": 1e4}}, algorithms=["diloco"]
-        ).results
-    )
-
-
-def test_workers_that_slow_down_as_the_note_says_make_their_exchanges(wide):
-    price = wide.prices["a2cid2"]
-    for factor, is_enough in ((1.0, True), (0.7, False)):
-        slowed = cost.price(
-            "a2cid2", WIDE | {"speeds": [price.step_s / price.requested_step_s / factor]}
-        )
-        assert (slowed.environment.topology.rate > 0.97) == is_enough
-
-
-def test_a_tie_is_one_sentence():
-    (verdict,) = cost.compare_methods("jean_zay_a100", overrides=["cluster.model=1b"]).verdict()
-    assert "tie" in verdict
 
 
 @pytest.mark.filterwarnings("ignore::decentral.RunWarning")
@@ -80,7 +29,7 @@ def test_a_tie_is_one_sentence():
         ("wan_five", "complete", 5),
     ],
 )
-def test_the_steps_to_agree_are_those_of_pure_averaging(method, name, graph, n):
+def test_the_mixing_time_are_those_of_pure_averaging(method, name, graph, n):
     cluster = {"file": name, "model": "350m", "workers": n}
     price = cost.price(method(0.0), cluster, topology=graph)
     result = decentral.simulate(
@@ -89,7 +38,7 @@ def test_the_steps_to_agree_are_those_of_pure_averaging(method, name, graph, n):
         method(0.0),
         decentral.Poisson(gradients_per_s=0),
         cluster=cluster,
-        stop=12 * price.steps_to_agree * price.step_s,
+        stop=12 * price.mixing_time * price.step_s,
         seeds=8,
         initial=np.random.default_rng(0).normal(size=(n, 8)),
         record={"count": 12},
@@ -112,7 +61,7 @@ def test_synchronous_gossip_has_the_mixing_time_of_pure_averaging(kind, mixing):
         "ring",
         algorithm,
         protocol,
-        stop=12 * price.steps_to_agree * price.step_s,
+        stop=12 * price.mixing_time * price.step_s,
         seeds=8,
         initial=np.random.default_rng(0).normal(size=(16, 8)),
         record={"count": 12},
@@ -122,10 +71,10 @@ def test_synchronous_gossip_has_the_mixing_time_of_pure_averaging(kind, mixing):
 
 
 def test_diloco_agrees_after_its_period(wide):
-    assert wide.data()["algorithms"]["diloco"]["steps_to_agree"] == pytest.approx(50, rel=0.02)
+    assert wide.data()["algorithms"]["diloco"]["mixing_time"] == pytest.approx(50, rel=0.02)
     streaming = {"kind": "streaming_diloco", "local_steps": 60, "fragments": 3, "delay": 5}
-    assert cost.price(streaming, WIDE).steps_to_agree == pytest.approx(65, rel=0.02)
-    assert cost.price({"kind": "sparta", "fraction": 0.01}, WIDE).steps_to_agree == pytest.approx(
+    assert cost.price(streaming, WIDE).mixing_time == pytest.approx(65, rel=0.02)
+    assert cost.price({"kind": "sparta", "fraction": 0.01}, WIDE).mixing_time == pytest.approx(
         100, rel=0.02
     )
 
@@ -205,33 +154,57 @@ def test_exchanges_within_sites_do_not_hide_a_starved_line():
     cluster = {"file": network, "model": "350m", "hardware": {"device": H100}}
     report = cost.compare_methods({"cluster": cluster, "topology": "ring"}, algorithms=["gossip"])
     assert report.prices["gossip"].exchanges > 0.7
-    winner, defaults = report.verdict()
-    assert winner == "All-reduce at Oslo has no rival, for the reasons in the notes."
-    assert "depends on the default batch" in defaults  # A larger one would let gossip mix.
-    assert "at Oslo" in " ".join(report.notes())
+    assert report.prices["gossip"].mixes_slowly
     paired = cost.price("gossip", cluster, "rendezvous", "ring")
     assert paired.exchange_share < paired.exchanges / 10
     assert paired.step_s == pytest.approx(report.prices["gossip"].step_s, rel=0.1)
 
 
-def test_more_devices_do_not_slow_the_baseline(wide):
-    doubled = cost.compare_methods({"cluster": WIDE | {"workers": 10}}, algorithms=["all_reduce"])
-    assert (
-        doubled.prices[BEST_SITES].performance.tokens_per_s
-        >= wide.prices[BEST_SITES].performance.tokens_per_s
+def test_a_what_if_compares_a_new_balanced_row_with_the_old_plain_one():
+    report = cost.compare_methods(
+        {"cluster": WIDE | {"bandwidth_factor": 100}}, algorithms=["diloco"]
     )
+    values = against(report, ["cluster.speeds=[1, 0.5]"]).values
+    assert values["diloco"]["speedup"] < values["diloco_balanced"]["speedup"] < 1
 
 
-def test_a_change_of_the_methods_leaves_the_baseline_alone():
-    report = cost.compare_methods({"cluster": WIDE}, algorithms=["diloco"])
-    values = against(report, ["algorithm.local_steps=500"]).values
-    assert values["diloco"]["speedup"] > values[BEST_SITES]["speedup"] == 1
+def mixing_time_of(algorithm, graph="ring", protocol=None):
+    cluster = decentral.Cluster(links=decentral.Links(1e-4))
+    return cost.price(algorithm, cluster, protocol, graph, workers=12, parameters=8).mixing_time
 
 
-@pytest.mark.xslow
-def test_uncertain_tokens_are_not_called_a_tie():
-    plan = cost.plan({"cluster": WIDE | {"model": "1b"}}, algorithms=["all_reduce", "diloco"])
-    assert plan.data()["notes"][0].startswith("DiLoCo is faster than All-reduce at")
+@pytest.mark.parametrize("graph", ["ring", "complete"])
+def test_the_mixing_time_follows_the_averaging_step(graph):
+    decays = []
+    for alpha in (0.5, 0.05, 0.8):
+        gossip = decentral.Gossip(0.1, alpha=alpha)
+        result = decentral.simulate(
+            decentral.problem.quadratic(n=12, d=8),
+            graph,
+            gossip,
+            decentral.Poisson(gradients_per_s=0),
+            stop=12 * mixing_time_of(gossip, graph),
+            seeds=8,
+            initial=np.random.default_rng(0).normal(size=(12, 8)),
+            record={"count": 12},
+        )
+        log_distances = np.log(result.metrics["consensus_distance"]).mean(axis=0)
+        decays.append(log_distances[2] - log_distances[12])
+    np.testing.assert_allclose(decays[1:], decays[0], rtol=0.25)
+
+
+def test_only_the_default_momentum_has_an_accelerated_mixing_time():
+    assert mixing_time_of("a2cid2") < mixing_time_of("gossip")
+    assert mixing_time_of({"kind": "a2cid2", "eta": 0.0}) == mixing_time_of("gossip")
+    assert mixing_time_of("dadao") is not None
+    for algorithm in (
+        {"kind": "a2cid2", "momentum_time_factor": 128.0},
+        {"kind": "a2cid2", "eta": 1e-6},
+        {"kind": "dadao", "beta": 0.01},
+        {"kind": "clipped_gossip", "radius": 1e-6},
+    ):
+        assert mixing_time_of(algorithm, protocol="poisson") is None
+    assert mixing_time_of({"kind": "gossip", "alpha": 0.01}, protocol="rounds") is None
 
 
 @pytest.mark.slow

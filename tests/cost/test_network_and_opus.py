@@ -11,8 +11,8 @@ from decentral import load_cluster
 from decentral.algorithm.registry import as_algorithm
 from decentral.cluster import Cluster, Links
 from decentral.protocol import AllReduce, Environment, StopAtTime
-from decentral.protocol.optical_balance import optical_balance
-from decentral.protocol.synchronous.collectives import Collective, all_reduce_caveat
+from decentral.protocol.service import optical_loads
+from decentral.protocol.synchronous.collectives import Collective
 from decentral.simulation.environment import environment_of
 from decentral.simulation.tables import protocol_for
 from decentral.topology import named
@@ -83,13 +83,10 @@ def test_a_collective_is_continuous_in_the_latency():
     assert 1 <= ratios.min() <= ratios.max() <= 1.05
 
 
-def test_a_measured_bus_bandwidth_replaces_the_caveat():
+def test_a_measured_bus_bandwidth_limits_an_all_reduce():
     links = Links(nic_bytes_per_s=3e9, bus_bytes_per_s=1e9)
     environment = Environment(named("ring", n=4), cluster=Cluster(links=links))
     assert Collective(environment, "auto", 1e9, 0).ns_among(np.arange(4)) == 1.5e9
-    assert all_reduce_caveat(links, 4) is None
-    assert all_reduce_caveat(Links(nic_bytes_per_s=400e9), 4) is None
-    assert "TCP" in all_reduce_caveat(Links(nic_bytes_per_s=3e9), 4)
 
 
 @pytest.mark.parametrize(
@@ -117,23 +114,10 @@ def test_overlapped_communication_slows_the_gradient(algorithm, models_sent):
 @pytest.mark.filterwarnings("ignore:With OPUs")
 def test_the_frames_of_the_priced_model_limit_the_rate(algorithm, count):
     protocol, environment = prepared(algorithm, optical_units=OPU | {"count": count})
-    balance = optical_balance(environment, 1.0)
-    assert balance.bottleneck == "OPU frames"
+    request = optical_loads(environment.costs.service, environment.cluster)[0].cost
     blocks = environment.costs.model_bytes / 2 / environment.costs.service.task.inputs
     frames = 24 * blocks if "compressor" in algorithm else 4 * 8 * 2048
     trace = protocol.timeline(
-        environment, StopAtTime(80 * frames / (count * balance.frames_per_s)), 0
+        environment, StopAtTime(80 * frames / (count * request.frames / request.serve_s)), 0
     )
     assert 55 <= trace.gradients_of_events.sum() <= 80
-
-
-def test_the_reported_number_of_opus_breaks_even():
-    algorithm = {"kind": "sgd", "feedback": OPTICAL}
-    _, environment = prepared(algorithm, workers=1, devices=1, optical_units=OPU)
-    count = optical_balance(environment, 0.5).break_even_units
-    enough_s, too_few_s = (
-        synchronous_step_s(algorithm, workers=1, devices=1, optical_units=OPU | {"count": units})
-        for units in (count, count - 1)
-    )
-    assert enough_s <= 0.5 < too_few_s
-    assert optical_balance(environment, 1e-3).break_even_units is None

@@ -1,10 +1,12 @@
-"""A plan multiplies simulated seconds per token by published factors, and names a winner only
-over the whole range.
-"""
+"""A plan multiplies seconds per token by published factors, and chooses each method's sites."""
 
+import itertools
 import json
 import math
+import re
 
+import networkx as nx
+import numpy as np
 import pytest
 
 from decentral import cost
@@ -58,33 +60,24 @@ def test_the_critical_batch_about_doubles_the_tokens():
 @pytest.mark.slow
 def test_hours_are_seconds_per_token_times_tokens_times_the_factor():
     plan = plan_of(CLUSTER | SLOW, "all_reduce", "diloco")
-    diloco = plan.forecasts["diloco"]
+    diloco = plan.on_all_sites["diloco"]
     published = replica_factor("diloco", 1e9, 4, 30)
     assert plan.tokens == pytest.approx(20e9, rel=0.01)
     plain_hours = plan.tokens / diloco.price.performance.tokens_per_s / 3600
     assert diloco.hours[0] == pytest.approx(
         [plain_hours * published.low, plain_hours * published.high]
     )
-    assert plan.winner == "diloco"
+    assert list(plan.forecasts) == ["diloco", "all_reduce"]
 
 
 @pytest.mark.slow
-def test_an_unknown_factor_gives_the_break_even_and_a_measured_one_a_verdict():
-    cluster = CLUSTER | {"slow_workers": 1, "slow_factor": 2.0}
-    plan = plan_of(cluster, "all_reduce", "gossip")
-    break_even = plan.break_even("gossip")
-    # The rival is the all-reduce without the straggler.
-    hours = {name: forecast.plain_hours for name, forecast in plan.forecasts.items()}
-    assert break_even == pytest.approx(hours["best_sites"] / hours["gossip"])
-    assert plan.safest == "best_sites"
-    assert plan.winner == "best_sites"  # It beats the only other method with a known factor.
-    assert (
-        f"Gossip is faster than {plan.report.label('best_sites')} unless it needs over "
-        f"{break_even:.3g} times the tokens of all-reduce at the same batch"
-    ) in " ".join(str(plan).split())
-    below, above = 0.8 * break_even, 1.2 * break_even
-    for factor, winner in ((below, "gossip"), (above, "best_sites"), ((below, above), None)):
-        assert plan_of(cluster, "all_reduce", "gossip", factors={"gossip": factor}).winner == winner
+def test_a_method_comes_last_until_its_tokens_are_measured():
+    cluster = on_network(nearby_sites()) | {"batch": 64}
+    plan = plan_of(cluster, "gossip", "all_reduce")
+    assert list(plan.forecasts) == ["all_reduce", "gossip"]
+    assert re.search(r"\nGossip +unknown", plan.table())
+    measured = plan_of(cluster, "all_reduce", "gossip", factors={"gossip": 0.5})
+    assert list(measured.forecasts) == ["gossip", "all_reduce"]
 
 
 @pytest.mark.slow
@@ -94,22 +87,12 @@ def test_settings_without_evidence_have_no_factor():
 
 
 @pytest.mark.slow
-def test_all_reduce_may_enlarge_its_batch_on_a_slow_network(capsys):
-    command = [
-        "plan",
-        "a40_25gbe",
-        "--model",
-        "1b",
-        "--devices",
-        "8",
-        "--algorithms",
-        "all_reduce",
-        "--json",
-    ]
-    assert main([*command, "--set", "cluster.workers=2", "cluster.links.nic_bytes_per_s=1e8"]) == 0
-    row = json.loads(capsys.readouterr().out)["algorithms"]["all_reduce"]
-    assert row["batch_per_update"] >= 8 * 64
-    assert row["fewest_hours"] > 20e9 / row["tokens_per_s"] / 3600
+def test_all_reduce_enlarges_its_batch_on_slow_links_between_unequal_sites():
+    network = nearby_sites(1e9)
+    network.add_node("Bern", devices_per_worker=2)
+    forecast = plan_of(on_network(network), "all_reduce").on_all_sites["all_reduce"]
+    assert forecast.price.update_batch > 4 * 8 * 4
+    assert forecast.price.label == "All-reduce, balanced"
 
 
 def test_bad_input():
@@ -121,19 +104,66 @@ def test_bad_input():
         plan_of(CLUSTER | {"model": {"kind": "resnet"}}, "all_reduce")
 
 
+def on_network(network):
+    return {"file": network, "model": "350m", "hardware": {"device": "H100-SXM5"}}
+
+
+def nearby_sites(bytes_per_s=50e9):
+    network = nx.Graph()
+    nx.add_cycle(network, ["Bern", "Graz", "Lyon"], km=150, bandwidth_bytes_per_s=bytes_per_s)
+    return network
+
+
 @pytest.mark.slow
-def test_a_method_with_an_unbounded_range_hides_no_gap():
-    cluster = CLUSTER | {"links": {"nic_bytes_per_s": 1e8}}
-    algorithms = [
-        {"kind": "all_reduce"},
-        {"kind": "diloco"},
-        {"kind": "local_sgd", "local_steps": 100},
-    ]
-    plan = cost.plan({"cluster": cluster, "algorithm": algorithms}, factors={"diloco": (1.0, 1.2)})
-    verdict = plan.data()["notes"][0]
-    limit = plan.break_even("diloco", "best_sites")
-    assert limit > 2
-    assert verdict.startswith(
-        f"DiLoCo is faster than All-reduce at one site unless it needs over {limit:.3g} times"
-    )
-    assert "Local SGD is faster than DiLoCo unless" in verdict
+def test_every_method_with_known_tokens_leaves_a_distant_site_out(tmp_path, capsys):
+    network = nearby_sites()
+    network.add_edge("Lyon", "Lima", km=5900, bandwidth_bytes_per_s=1e6)
+    nx.set_node_attributes(network, "H100-SXM5", "device")
+    nx.write_graphml(network, tmp_path / "sites.graphml")
+    command = ["plan", str(tmp_path / "sites.graphml"), "--model", "350m", "--json"]
+    assert main([*command, "--set", "cluster.global_batch=256"]) == 0
+    for name, row in json.loads(capsys.readouterr().out)["algorithms"].items():
+        assert row["idle_sites"] == ([] if name in ("gossip", "a2cid2") else ["Lima"]), name
+
+
+@pytest.mark.slow
+def test_leaving_a_site_out_does_not_remove_the_outages_of_the_others():
+    links = {"latency_s": 1e-5, "nic_bytes_per_s": [1e6, 50e9]}
+    cluster = {"model": "350m", "hardware": {"device": "H100-SXM5"}, "workers": 6, "links": links}
+    faults = {"down": [[2, 1.0, 2.0], [3, 5.0, 6.0]]}
+    plan = plan_of(cluster | {"batch": 8, "faults": faults}, "all_reduce")
+    assert "3 of 6" in plan.table()
+    assert plan.forecasts["all_reduce"].price.environment.cluster.faults.down == ((1, 5.0, 6.0),)
+
+
+@pytest.mark.slow
+@pytest.mark.sample("0", "1", "2", "3")
+@pytest.mark.parametrize("seed", range(16))
+def test_offering_another_site_never_makes_a_plan_slower(seed):
+    generator = np.random.default_rng(seed)
+
+    def random_link(lowest):
+        rate = 10 ** generator.uniform(lowest, 10.5)
+        return {"latency_s": 10 ** generator.uniform(-3, -1.5), "bandwidth_bytes_per_s": rate}
+
+    def hours():
+        plan = plan_of(on_network(network.copy()), method)
+        return plan.forecasts[method].hours.max()
+
+    method = ("all_reduce", "diloco", "acco")[seed % 3]
+    sites = "abcd"[: generator.integers(2, 5)]
+    network = nx.Graph([(*ends, random_link(8.5)) for ends in itertools.pairwise(sites)])
+    before = hours()
+    weakness = [{}, {"speed": 0.1}, {"device": "V100-SXM2-32GB"}, {"memory_bytes": 2.1e9}][seed % 4]
+    network.add_node("new", **weakness)
+    for site in (sites[0], sites[-1]):  # The new site may be a narrow shortcut for some routes.
+        network.add_edge(site, "new", **random_link(7))
+    assert hours() <= 1.02 * before
+
+
+@pytest.mark.slow
+def test_a_single_site_has_all_its_workers_and_only_their_price():
+    network = nx.Graph([("small", "large", {"bandwidth_bytes_per_s": 1e7})])
+    network.nodes["large"]["workers"] = 4
+    plan = plan_of(on_network(network) | {"batch": 8, "prices": {"device_hour": 2.0}}, "all_reduce")
+    assert plan.forecasts["all_reduce"].price.performance.money_per_hour == 8

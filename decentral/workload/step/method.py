@@ -56,8 +56,8 @@ class MethodCosts:
         message_bits: The bits per value of the all-reduce between the workers of a layout.
         optimizer: The cost of a learned optimizer's step, or None for Adam.
         optimizer_steps: The steps of that learned optimizer per gradient.
-        gradient_share: The work of a gradient relative to backpropagation, such as 2/3 in
-            feedback alignment.
+        gradient_share: The work of a gradient relative to backpropagation.
+        uses_feedback: Whether feedback alignment replaces backpropagation.
         projection: The random projection that the worker's own devices compute, or None.
         stage_flops_share: The largest share of the model's FLOPs on a worker that is
             a pipeline stage.
@@ -85,6 +85,7 @@ class MethodCosts:
     stashed_batches: int = 0
     is_reversible: bool = False
     moved_bytes: float = 0.0
+    uses_feedback: bool = False
 
 
 BACKPROPAGATION = MethodCosts()

@@ -9,6 +9,7 @@ that the user has set, which are not searched.
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
@@ -28,7 +29,7 @@ from decentral.workload.step.method import BACKPROPAGATION, MethodCosts
 
 LONG = 16384
 """The shortest sequence length, in tokens, for which the search tries context parallelism."""
-_DEGREES = ("tp", "pp", "cp", "ep", "virtual", "dp", "micro_batch")
+_DEGREES = ("tp", "pp", "cp", "ep", "virtual", "dp", "micro_batch", "global_batch")
 _PART_NAMES = {"optimizer": "optimizer's state", "algorithm": "algorithm's state"}
 
 
@@ -42,6 +43,8 @@ def search(
     batch: int,
     method: MethodCosts = BACKPROPAGATION,
     fixed: Mapping[str, Any] | None = None,
+    *,
+    pads: bool = False,
 ) -> Estimate:
     """Return the estimate of the fastest layout of one worker that fits into memory.
 
@@ -66,6 +69,8 @@ def search(
         batch: The sequences or samples in one gradient.
         method: The training method, whose state counts toward the memory.
         fixed: The values of those fields of :class:`Layout` that are not searched.
+        pads: Whether replicas may get unequal parts of the batch. The layout's ``global_batch`` is
+            then rounded up, because the fullest replica sets the pace.
 
     Raises:
         TooLarge: No layout fits into memory.
@@ -77,7 +82,8 @@ def search(
     safe: list[tuple[float, Layout]] = []
     marginal: list[tuple[float, Layout]] = []
     smallest: list[tuple[float, Layout]] = []
-    for layouts in _candidates(model, machine, batch, method, fixed):
+    grid = _valid_grid(model, machine, batch, fixed, pads)
+    for layouts in _candidates(model, machine, grid, method, fixed):
         used = memory(model, layouts, machine, method)
         smallest.append((used.total_bytes.min(), _take(layouts, ties.argmin(used.total_bytes))))
         if not used.fits.any():
@@ -125,10 +131,12 @@ def _too_large(smallest: Estimate, batch: int) -> TooLarge:
     )
 
 
-def _valid_grid(model: Workload, machine: Machine, batch: int, fixed: Mapping[str, Any]) -> Layout:
+def _valid_grid(
+    model: Workload, machine: Machine, batch: int, fixed: Mapping[str, Any], pads: bool
+) -> Layout:
     """Return the valid combinations of degrees as arrays, or say why there are none."""
     base = Layout(workers=1, global_batch=batch, **{"schedule": "interleaved", **fixed})
-    grid = replace(base, **_grid(model, machine, batch, fixed))
+    grid = replace(base, **_grid(model, machine, batch, fixed, pads))
     grid = _take(grid, legal(model, grid, machine.devices))
     if not grid.dp.size:
         # Report the errors of the simplest layout that has the fixed values.
@@ -142,10 +150,9 @@ def _valid_grid(model: Workload, machine: Machine, batch: int, fixed: Mapping[st
 
 
 def _candidates(
-    model: Workload, machine: Machine, batch: int, method: MethodCosts, fixed: Mapping[str, Any]
+    model: Workload, machine: Machine, grid: Layout, method: MethodCosts, fixed: Mapping[str, Any]
 ) -> Iterator[Layout]:
     """Yield the valid layouts in groups, within which only the numeric fields differ."""
-    grid = _valid_grid(model, machine, batch, fixed)
     recomputes = ["none", "full"]
     if isinstance(model, Transformer):
         recomputes.insert(1, "selective" if model.flash else "attention")
@@ -171,7 +178,7 @@ def _candidates(
 
 
 def _grid(
-    model: Workload, machine: Machine, batch: int, fixed: Mapping[str, Any]
+    model: Workload, machine: Machine, batch: int, fixed: Mapping[str, Any], pads: bool
 ) -> dict[str, np.ndarray]:
     """Return each numeric field of a layout as an array over all ways to use the devices."""
     candidate_degrees: dict[str, list[int]] = {
@@ -190,11 +197,12 @@ def _grid(
     combinations = []
     for tp, pp, cp, ep, virtual in itertools.product(*choices):
         dp = fixed.get("dp", machine.devices // max(tp * pp * cp, 1))
-        if dp * tp * pp * cp == machine.devices and batch % dp == 0:
-            micro_batch_sizes = _choices(
-                fixed, "micro_batch", sorted({*_powers_of_two(batch // dp), batch // dp})
+        if dp * tp * pp * cp == machine.devices and (pads or batch % dp == 0):
+            of_replica = math.ceil(batch / dp)
+            sizes = _choices(
+                fixed, "micro_batch", sorted({*_powers_of_two(of_replica), of_replica})
             )
-            combinations += [(tp, pp, cp, ep, virtual, dp, size) for size in micro_batch_sizes]
+            combinations += [(tp, pp, cp, ep, virtual, dp, size, dp * of_replica) for size in sizes]
     columns = np.array(combinations, float).reshape(-1, len(_DEGREES)).T
     return dict(zip(_DEGREES, columns, strict=True))
 

@@ -45,6 +45,7 @@ class WorkerStep:
             across nodes, if the nodes are the cluster's sites, and otherwise 0.
         stages: The number of workers that form one pipeline, or 1.
         uses_opus: Whether the method uses the cluster's optical processing units.
+        global_batch: The sequences or samples in one update, unless slow links or faults change it.
     """
 
     estimate: Estimate
@@ -58,6 +59,7 @@ class WorkerStep:
     between_sites_bytes: float
     stages: int = 1
     uses_opus: bool = False
+    global_batch: int = 0
 
     @property
     def step_s(self) -> float:
@@ -121,6 +123,7 @@ def worker_step(
             "cluster.calibration", "hardware.efficiency also sets the speed. Remove one of the two."
         )
     speed = measured_speed(job.measured_step, model)
+    job = dataclasses.replace(job, batch=None, global_batch=None)  # Only `batch` affects a layout.
     estimates = {
         hardware: _best_estimate(hardware, job, model, batch, method, speed)
         for hardware in dict.fromkeys(cluster.hardware)
@@ -179,7 +182,7 @@ def _best_estimate(
         replicas = fixed.get("dp", hardware.devices)
         batch = math.ceil(batch / float(replicas)) * float(replicas)
     machine = dataclasses.replace(machine_of(hardware, str(fixed["precision"])), speed=speed)
-    return search(model, machine, round(batch), method, fixed)
+    return search(model, machine, round(batch), method, fixed, pads="dp" not in fixed)
 
 
 def _layout_text(best: Estimate) -> str:

@@ -1,0 +1,229 @@
+"""A cost table describes the given cluster, with the notes without which a row would mislead."""
+
+import re
+
+import networkx as nx
+import numpy as np
+import pytest
+
+import decentral
+from decentral import cost
+
+pytestmark = pytest.mark.slow
+NODE = {"device": "H100-SXM5", "devices_per_worker": 8}
+WIDE = {"file": "wan_five", "model": "350m"}
+
+
+def report_of(cluster, *algorithms):
+    return cost.compare_methods({"cluster": cluster, "algorithm": list(algorithms)})
+
+
+def ring_of(devices, bytes_per_s=12.5e9):
+    network = nx.Graph()
+    for site, count in enumerate(devices):
+        network.add_node(f"site{site}", device="H100-SXM5", devices_per_worker=int(count))
+    nx.add_cycle(network, list(network), latency_s=0.005, bandwidth_bytes_per_s=bytes_per_s)
+    return {"file": network, "model": "350m"}
+
+
+def test_synchronous_methods_get_a_balanced_row_with_the_same_batch_and_period(monkeypatch):
+    given = {"kind": "diloco", "name": "given", "protocol": {"kind": "rounds"}}
+    kinds = [{"kind": kind} for kind in ("all_reduce", "diloco", "gossip", "extra")]
+    report = report_of(ring_of([4, 1, 1], 1e11), *kinds, given)
+    assert [name for name in report.results if "balanced" in report.label(name)] == [
+        "all_reduce_balanced",
+        "diloco_balanced",
+    ]
+    for name in ("all_reduce", "diloco"):
+        plain, balanced = report.prices[name], report.prices[f"{name}_balanced"]
+        assert balanced.performance.tokens_per_s > 1.6 * plain.performance.tokens_per_s
+        assert balanced.update_batch == pytest.approx(plain.update_batch, rel=0.05)
+        assert balanced.mixing_time == pytest.approx(plain.mixing_time, rel=0.05)
+    monkeypatch.setenv("COLUMNS", "80")
+    assert report.table().count("\nmethod ") == 1
+    assert "tcp_window_bytes" in report.table()
+    assert list(report_of(ring_of([1, 1, 1]), *kinds[:2]).results) == ["all_reduce", "diloco"]
+
+
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.xslow)])
+def test_removing_gpus_never_raises_a_default_batch(seed):
+    generator = np.random.default_rng(seed)
+    devices = np.full(3, generator.integers(6, 12))
+    kinds = [{"kind": kind} for kind in ("all_reduce", "gossip")]
+    batch = 8 * devices.sum()
+    for site in range(2):
+        devices[site] -= generator.integers(1, 5)
+        prices = report_of(ring_of(devices), *kinds).prices
+        assert all(price.update_batch <= 1.05 * batch for price in prices.values())
+        batch = prices["all_reduce"].update_batch
+        assert batch == pytest.approx(8 * devices.sum(), abs=3)
+
+
+@pytest.mark.parametrize("settings", [{"batches": "speed", "per_round": 14}, {"accumulate": 4}, {}])
+def test_the_gradients_of_a_round_divide_the_global_batch(settings):
+    cluster = ring_of([1, 1, 1]) | {"global_batch": 1024}
+    price = cost.price("all_reduce", cluster, decentral.AllReduce(**settings))
+    assert price.update_batch == pytest.approx(1024, rel=0.01)
+
+
+@pytest.mark.sample("a2cid2", "diloco", "halos", "choco", "gossip", "dpsgd")
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"kind": "a2cid2", "protocol": {"kind": "rendezvous", "exchanges_per_gradient": 0.001}},
+        {"kind": "adpsgd", "protocol": {"kind": "rendezvous", "exchanges_per_gradient": 1e-6}},
+        {"kind": "diloco", "local_steps": 5000},
+        {"kind": "halos"},
+        {"kind": "choco", "compressor": {"kind": "top_k", "fraction": 1e-6}},
+        {"kind": "gossip", "compressor": {"kind": "block_top_k", "k": 1}},
+        {"kind": "dpsgd", "protocol": {"kind": "rounds", "local_steps": 5000}},
+    ],
+    ids=lambda settings: settings["kind"],
+)
+def test_a_method_that_hardly_communicates_gets_a_note(settings):
+    report = report_of(WIDE, settings | {"name": "rare"})
+    assert report.prices["rare"].mixing_time != np.inf  # JSON cannot hold it.
+    assert "rare: The mixing time is above 100 updates." in report.notes()
+    assert ("entries" in " ".join(report.notes())) == ("compressor" in settings)
+
+
+def test_dadao_needs_a_convex_problem_even_if_the_spec_has_one():
+    assert "convex" in cost.compare_methods("eight_regions", algorithms=["dadao"]).notes()[0]
+
+
+def test_a_row_shows_the_energy_and_the_load_of_opus(monkeypatch):
+    report = cost.compare_methods("opu_sites")
+    exact, digital, optical = (price.performance.tokens_per_s for price in report.prices.values())
+    assert optical < digital < exact < 1.05 * digital
+    monkeypatch.setenv("COLUMNS", "80")
+    assert re.search(r"\nmethod .*tokens/s .*MFU .*J/token +OPU busy\n", report.table())
+
+
+def test_regional_servers_mix_no_faster_than_they_reach_the_global_server():
+    halos = {"kind": "halos", "merge": 1.0}
+    cluster = WIDE | {"bandwidth_factor": 1000.0, "latency_factor": 0.001}
+    protocol = {"kind": "federated", "regions": 5, "region_steps": 4}
+    near = cost.price(halos, cluster, protocol)
+    far = cost.price(halos, cluster | {"latency_factor": 1000.0}, protocol)
+    assert near.mixing_time == pytest.approx(4 * 8, rel=0.05)  # A reply takes 8 local steps.
+    assert far.step_s == pytest.approx(near.step_s, rel=0.05)
+    assert far.mixing_time > 4 * near.mixing_time
+
+
+@pytest.mark.parametrize(
+    ("cluster", "key", "value"),
+    [
+        (
+            {
+                "model": "7b",
+                "devices": 8,
+                "workers": 1,
+                "global_batch": 8,
+                "hardware": {"device": "new", "peak_flops_per_s": 1e15, "memory_bytes": 200e9},
+            },
+            "cluster.hardware.scaleup_bytes_per_s",
+            31e9,
+        ),
+        ({"file": "home_broadband", "model": "125m"}, "cluster.links.up_bytes_per_s", 2.5e6),
+    ],
+    ids=["PCIe", "uplink"],
+)
+def test_an_assumed_value_that_decides_the_step_is_named_until_it_is_given(cluster, key, value):
+    for overrides in ([], [f"{key}={value}"]):
+        report = cost.compare_methods(
+            {"cluster": cluster}, algorithms=["all_reduce"], overrides=overrides
+        )
+        assert (f"value of {key}" in " ".join(report.notes())) == (not overrides)
+
+
+def test_a_layout_leaves_a_tenth_of_the_memory_free_or_says_so():
+    for memory_bytes, is_marginal in ((48e9, False), (22.5e9, True)):
+        hardware = {"device": "H100-SXM5", "memory_bytes": memory_bytes}
+        report = report_of({"model": "1b", "workers": 1, "hardware": hardware}, {"kind": "sgd"})
+        used_bytes = report.prices["sgd"].performance.memory_bytes
+        assert (used_bytes > 0.9 * memory_bytes) == is_marginal
+        assert ("may run out of memory" in " ".join(report.notes(why=True))) == is_marginal
+
+
+@pytest.mark.parametrize(("vocab", "part"), [(2_000_000, "logits"), (1000, "optimizer's state")])
+def test_a_model_that_does_not_fit_names_its_largest_part(vocab, part):
+    model = {"name": "7b", "vocab": vocab, "sequence": 8192}
+    cluster = {"model": model, "workers": 1, "hardware": {"device": "H100-SXM5"}}
+    if part == "logits":
+        model |= {"layers": 2, "hidden": 256, "heads": 4, "ffn": 1024}
+    assert f"GB for the {part}" in report_of(cluster, {"kind": "sgd"}).notes()[0]
+
+
+def test_a_geforce_card_has_its_measured_speed():
+    # IST-DASLab/llmq (commit b77d969, benchmarks/4090x4.md) measured 10.0 s for Qwen2.5-1.5B.
+    model = {"layers": 28, "hidden": 1536, "heads": 12, "kv_heads": 2, "ffn": 8960, "vocab": 151936}
+    layout = {"dp": 4, "micro_batch": 8, "sharding": "zero_1", "logit_bytes": 0}
+
+    def step_s(hardware, precision="bf16"):
+        cluster = {
+            "model": model | {"sequence": 1024, "gated": True, "tied": True},
+            "hardware": hardware,
+            "devices": 4,
+            "workers": 1,
+            "global_batch": 512,
+            "optimizer_bytes": 4,
+            "parallelism": layout | {"recompute": "none", "precision": precision},
+        }
+        return cost.price("all_reduce", cluster).step_s
+
+    listed_s = step_s({"device": "RTX 4090"})
+    assert 0.7 < 10.0 / listed_s < 1.25
+    assert step_s({"device": "RTX 4090"}, "fp8") < 0.8 * listed_s
+    same = {"peak_flops_per_s": 165e12, "memory_bytes": 26e9}
+    assert step_s(same | {"device": "RTX 5080"}) == pytest.approx(listed_s, rel=0.03)
+    assert step_s(same | {"device": "RTX 5000 Ada"}) > 1.3 * listed_s
+
+
+def test_similar_measurements_had_as_many_workers_and_sites():
+    def evidence(**changes):
+        cluster = {"file": "jean_zay_a100", "model": "2b", "devices": 32} | changes
+        return report_of(cluster, {"kind": "diloco"}).evidence("diloco")
+
+    assert evidence() == "similar validated"
+    assert evidence(devices=64) == "extrapolated"
+    sites = nx.Graph([("Bern", "Graz", {"bandwidth_bytes_per_s": 1e12})])
+    assert evidence(file=sites, hardware=NODE, devices=16) == "extrapolated"
+
+
+@pytest.mark.filterwarnings("ignore::decentral.RunWarning")
+@pytest.mark.parametrize("kind", ["dadao", "a2cid2", "gossip", "adpsgd"])
+def test_a_run_on_the_priced_graph_has_the_priced_throughput_between_two_sites(kind):
+    links = {"kind": "sites", "latency_s": [[0.0, 2e-5], [2e-5, 0.0]]}
+    links |= {"bandwidth_bytes_per_s": 8.5e8, "same_bytes_per_s": 2e11}
+    cluster = {"model": "3b", "hardware": NODE, "workers": 8, "batch": 16, "links": links}
+    price = cost.price(kind, cluster)
+    algorithm = {"kind": kind}
+    if kind != "dadao":
+        algorithm["optimizer"] = {"kind": "sgd", "learning_rate": 1e-4}
+    result = decentral.simulate(
+        decentral.problem.quadratic(8, d=4, dtype="float32"),
+        price.topology,
+        algorithm,
+        cluster=cluster,
+        stop=200.5 * price.step_s,
+        record=decentral.Record(count=1, evaluate=False),
+    )
+    assert result.performance.tokens_per_s == pytest.approx(
+        price.performance.tokens_per_s, rel=0.07
+    )
+
+
+def test_the_note_on_an_assumed_value_names_the_key_that_applies_to_a_site():
+    chip = {"device": "Chip", "peak_flops_per_s": 9e14, "memory_bytes": 3e10}
+    network = nx.Graph()
+    network.add_nodes_from(["Bern", "Graz"], devices_per_worker=8, **chip)
+    network.add_edge("Bern", "Graz", km=50, bandwidth_bytes_per_s=50e9)
+    cluster = {"file": network, "model": "7b"}
+    with pytest.warns(UserWarning, match="hardware.scaleup_bytes_per_s is not used: every site"):
+        ignored = report_of(
+            cluster | {"hardware": {"scaleup_bytes_per_s": 4e11}}, {"kind": "diloco"}
+        )
+    assert "cluster.sites.Bern.scaleup_bytes_per_s" in " ".join(ignored.notes())
+    sites = {name: {"scaleup_bytes_per_s": 4e11} for name in network}
+    given = report_of(cluster | {"sites": sites}, {"kind": "diloco"})
+    assert "scaleup_bytes_per_s" not in " ".join(given.notes())
