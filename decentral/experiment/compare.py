@@ -34,7 +34,7 @@ from decentral.experiment.launchers import Launcher
 from decentral.experiment.run import Destination, run_experiment
 from decentral.experiment.settings import has_setting, value_of
 from decentral.experiment.spec import precision
-from decentral.experiment.tune import Tune
+from decentral.experiment.tuning.options import Tune
 from decentral.problem import Problem
 from decentral.protocol import AnyStop, Protocol
 from decentral.protocol.defaults import describe_protocol

@@ -17,7 +17,7 @@ from decentral.algorithm.base import optimizers_of
 from decentral.cluster import MeasuredTime
 from decentral.errors import InvalidInput
 from decentral.experiment.settings import value_of, with_settings
-from decentral.experiment.tune import Tune, deciding
+from decentral.experiment.tuning.options import Tune, deciding
 from decentral.problem import Problem
 from decentral.protocol import Environment, StepCosts, Stop
 from decentral.results.record import Record

@@ -18,7 +18,7 @@ from decentral.executor import instructions
 from decentral.executor.evaluation import model_view
 from decentral.experiment.experiment import Experiment, checked_setups
 from decentral.experiment.hashing import canonical_methods
-from decentral.experiment.tuning import Trials, trial_setups
+from decentral.experiment.tuning.search import Trials, trial_setups
 from decentral.problem import Problem
 from decentral.problem.base import take
 from decentral.simulation.events import with_events

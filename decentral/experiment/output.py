@@ -13,7 +13,7 @@ from decentral.algorithm.base import optimizers_of, settings_of
 from decentral.errors import Conflict, warn
 from decentral.experiment.experiment import Experiment
 from decentral.experiment.hashing import hash_of
-from decentral.experiment.tuned_spec import tuned_spec
+from decentral.experiment.tuning.saved_spec import tuned_spec
 from decentral.plotting.overview import overview_figure
 from decentral.plotting.style import save_figure
 from decentral.plotting.tuning import plot_tuning

@@ -12,7 +12,7 @@ from decentral.algorithm.registry import NAMED_METHODS
 from decentral.cluster.cluster import CLUSTERS
 from decentral.errors import Conflict, check_choice
 from decentral.executor.devices import DEVICES
-from decentral.experiment.tune import Tune
+from decentral.experiment.tuning.options import Tune
 from decentral.optimizer import optimizers
 from decentral.problem import PROBLEMS
 from decentral.protocol import PROTOCOLS, STOPS

@@ -37,7 +37,7 @@ from decentral.experiment.run import (
     stored,
 )
 from decentral.experiment.spec import Spec, load_spec, precision, validate
-from decentral.experiment.tuning import trial_setups, tuned, with_choices
+from decentral.experiment.tuning.search import trial_setups, tuned, with_choices
 from decentral.protocol import AnyStop
 from decentral.protocol.stop import STOPS, as_stop
 from decentral.results import folder as folders

@@ -37,8 +37,8 @@ from decentral.experiment.interrupt import interruptible
 from decentral.experiment.launchers import Launcher, launcher_from
 from decentral.experiment.output import write_figures, write_inputs
 from decentral.experiment.spec import Spec, precision, validate
-from decentral.experiment.tuned_spec import tuned_spec
-from decentral.experiment.tuning import trial_setups, tuned
+from decentral.experiment.tuning.saved_spec import tuned_spec
+from decentral.experiment.tuning.search import trial_setups, tuned
 from decentral.results import folder as folders
 from decentral.results.arithmetic import warn_of_inexact_resumption
 from decentral.results.checkpoint import read_checkpoint

@@ -33,8 +33,8 @@ from decentral.errors import (
 from decentral.experiment.batch import precision_of
 from decentral.experiment.experiment import Experiment, checked_setups
 from decentral.experiment.hashing import source_hash
-from decentral.experiment.space import first_values
 from decentral.experiment.spec import Spec, validate
+from decentral.experiment.tuning.space import first_values
 from decentral.results.provenance import provenance
 from decentral.results.sweep import is_sweep, read, status_of
 from decentral.results.writer import keeping_warnings

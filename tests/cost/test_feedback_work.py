@@ -19,7 +19,9 @@ GPU = {"hardware": {"device": "H100-SXM5"}}
 MODELS = {
     "mlp": functools.partial(decentral.problem.mlp, hidden=(256,) * 3, batch_size=8),
     "convnet": functools.partial(decentral.problem.image_classifier, batch_size=8),
-    "transformer": functools.partial(decentral.problem.language_model, width=256, layers=2, heads=2),
+    "transformer": functools.partial(
+        decentral.problem.language_model, width=256, layers=2, heads=2
+    ),
 }
 KEY = jax.random.key(0)
 

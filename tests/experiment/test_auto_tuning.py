@@ -10,8 +10,8 @@ import tomli_w
 import decentral
 from decentral.algorithm import ALGORITHMS, Choices, StepSize
 from decentral.cli.main import main
-from decentral.experiment import tuning
-from decentral.experiment.search import Scan, scan_then_search
+from decentral.experiment.tuning import search as tuning
+from decentral.experiment.tuning.sampler import Scan, scan_then_search
 from tests.helpers.errors import raises_invalid
 
 SPEC = {

@@ -65,7 +65,7 @@ def interrupt_at(name):
 
 @pytest.mark.xslow
 def test_an_interrupted_search_repeats_only_the_trials_in_progress(tmp_path, monkeypatch):
-    tuning = importlib.import_module("decentral.experiment.tuning")
+    tuning = importlib.import_module("decentral.experiment.tuning.search")
     run_to_end = tuning.run_to_end
     batches = []
 

@@ -16,7 +16,7 @@ import decentral
 from decentral.errors import GridEdgeWarning, Interrupted, RunFailed
 from decentral.experiment.resume import resume
 from decentral.experiment.spec import load_spec
-from decentral.experiment.tune import Tune, deciding
+from decentral.experiment.tuning.options import Tune, deciding
 from decentral.plotting.tuning import plot_tuning
 from decentral.simulation.simulation import Simulation
 from tests.helpers.errors import mentions, raises_invalid, raises_with

@@ -13,8 +13,8 @@ from decentral._internal.config.grid import Point
 from decentral.algorithm.search_space import FEWEST_ROUNDS, Choices, SearchSpace, StepSize
 from decentral.errors import Conflict, collected_warnings
 from decentral.experiment.experiment import Experiment, checked_setups
-from decentral.experiment.search import WINDOW_OCTAVES, Index, Scan
 from decentral.experiment.settings import has_setting, value_of
+from decentral.experiment.tuning.sampler import WINDOW_OCTAVES, Index, Scan
 from decentral.protocol.stop import StopAtBytes, StopAtRounds
 from decentral.simulation.events import with_events
 from decentral.simulation.inputs import Method

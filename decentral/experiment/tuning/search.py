@@ -36,15 +36,15 @@ from decentral.executor.batched.schedule import BatchShapes
 from decentral.experiment.experiment import Experiment, checked_setups
 from decentral.experiment.launchers import Launcher, launcher_from, remove_job_files, run_tasks
 from decentral.experiment.packing import pack, unpack
-from decentral.experiment.search import (
+from decentral.experiment.tuning.options import Tune, deciding, target_of
+from decentral.experiment.tuning.sampler import (
     BATCH_SIZE,
     INITIAL_TRIALS,
     initial_points,
     next_batch,
     scan_then_search,
 )
-from decentral.experiment.space import Space, space_of
-from decentral.experiment.tune import Tune, deciding, target_of
+from decentral.experiment.tuning.space import Space, space_of
 from decentral.problem import PROBLEMS, Problem
 from decentral.results import folder as folders
 from decentral.results.record import Record
