@@ -1,10 +1,12 @@
 """Check how good the settings are that ``tune="auto"`` finds, and print one table per check.
 
-    python validation/auto_tuning.py [geant] [regret] [scale] [bursts]
+    python validation/auto_tuning.py [geant] [regret] [scale] [remedies] [bursts]
 
 * ``geant`` tunes three methods on the research network GEANT, which needs the extra ``networks``.
 * ``regret`` compares 48 trials with 300 on two workloads, one of which has a target.
 * ``scale`` multiplies a convex loss by 1,000 and by 0.001, which should not matter.
+* ``remedies`` compares methods that are given by name with searches in which the remedy for a
+  straggler is switched on or off by hand.
 * ``bursts`` checks that the default momentum of A2CiD2 is stable under ``Rendezvous``.
 """
 
@@ -100,6 +102,28 @@ def scale():
         print(f"{factor:6g}", *(f"{final_error(run) / factor:9.3g}" for run in runs), flush=True)
 
 
+def remedies():
+    problem = decentral.problem.quadratic(n=8, d=5, heterogeneity=1.0)
+    cluster = decentral.Cluster(links={"latency_s": 0.2}, slow_workers=1, slow_factor=4.0)
+    options = {"cluster": cluster, "stop": 80.0, "seeds": SEEDS, "record": RECORD}
+    protocols = {
+        "a2cid2": (None, None),
+        "sgd": (decentral.AllReduce(), decentral.AllReduce(batches="speed")),
+        "diloco": (decentral.Rounds(), decentral.Rounds(round_s=8.5)),
+    }
+    print(f"{'':8} {'by name':>9} {'off':>9} {'on':>9}")
+    for method, of_method in protocols.items():
+        (named,) = decentral.compare(problem, "ring", [method], tune="auto", **options)
+        by_hand = []
+        for protocol, rescale in zip(of_method, ("none", "realized_rate"), strict=True):
+            tune = {"auto": True, "rescale": [rescale]}
+            (run,) = decentral.compare(problem, "ring", [method], protocol, tune=tune, **options)
+            by_hand.append(final_error(run))
+        errors = " ".join(f"{error:9.3g}" for error in (final_error(named), *by_hand))
+        ratio = final_error(named) / min(by_hand)
+        print(f"{method:8} {errors}  ratio {ratio:.2f}  {named.info['tuned']}", flush=True)
+
+
 def bursts():
     clusters = {
         "equal": {},
@@ -121,6 +145,6 @@ def bursts():
 
 
 if __name__ == "__main__":
-    checks = {check.__name__: check for check in (geant, regret, scale, bursts)}
+    checks = {check.__name__: check for check in (geant, regret, scale, remedies, bursts)}
     for name in sys.argv[1:] or checks:
         checks[name]()

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import sys
 import threading
 import time
 import warnings
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
+from typing import Any, TypeVar, cast
 
 from decentral._internal import ranks
 from decentral._internal.cache import cached_per_call
@@ -18,6 +20,8 @@ from decentral.errors import printable
 DELAY_S = 2.0
 """The wall time after which a bar appears that the user has not asked for."""
 LOG_INTERVAL_S = 60.0
+_is_quiet = ContextVar("is_quiet", default=False)
+Function = TypeVar("Function", bound=Callable)
 
 
 def _is_interactive() -> bool:
@@ -80,9 +84,31 @@ def explained_wait(text: str) -> Iterator[None]:
     The line appears only where a progress bar would appear by default.
     """
     timer = threading.Timer(DELAY_S, write_line, [text])
-    if _is_interactive() and _may_print():
+    if _is_interactive() and _may_print() and not _is_quiet.get():
         timer.start()
+    try:
+        with quiet():
+            yield
+    finally:
+        timer.cancel()
+
+
+@contextlib.contextmanager
+def quiet() -> Iterator[None]:
+    """Keep :func:`explained_wait` from printing within a block."""
+    token = _is_quiet.set(True)
     try:
         yield
     finally:
-        timer.cancel()
+        _is_quiet.reset(token)
+
+
+def quiet_without_progress(function: Function) -> Function:
+    """Make a function :func:`quiet` if it is called with ``progress=False``."""
+
+    @functools.wraps(function)
+    def wrapped(*arguments: Any, **keywords: Any) -> Any:
+        with quiet() if keywords.get("progress") is False else contextlib.nullcontext():
+            return function(*arguments, **keywords)
+
+    return cast(Function, wrapped)

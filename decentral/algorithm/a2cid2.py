@@ -13,10 +13,8 @@ import optax
 from decentral._internal.pytrees import PyTree, converted
 from decentral.algorithm.averaging import theory_learning_rate
 from decentral.algorithm.base import (
-    RESCALES,
     STEP_SIZES,
     Local,
-    Rescale,
     StepSizes,
     WithOptimizer,
     leafwise,
@@ -157,14 +155,12 @@ class A2CiD2(WithOptimizer[A2CiD2State]):
     alpha_tilde: float | None = None
     order: Order = static(default="sde")
     compressor: Compressor | None = converted(converter=as_compressor, default=None)
-    rescale: Rescale = static(default="none")
     step_sizes: StepSizes = static(default="cluster", kw_only=True)
     momentum_time_factor: float = dataclasses.field(default=1.0, kw_only=True)
 
     def __post_init__(self) -> None:
         super().__post_init__()
         check_choice("algorithm.step_sizes", self.step_sizes, STEP_SIZES)
-        check_choice("algorithm.rescale", self.rescale, RESCALES)
         check_choice("algorithm.order", self.order, ORDERS)
 
     @property

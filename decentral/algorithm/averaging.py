@@ -17,10 +17,8 @@ import jax.numpy as jnp
 
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import (
-    RESCALES,
     Local,
     OptimizedT,
-    Rescale,
     State,
     WithOptimizer,
     choose,
@@ -116,12 +114,6 @@ class Averaging(LocalOptimizers[OptimizedT]):
             speed :math:`r_i` (its gradient rate over the mean rate of all workers). Workers of
             unequal speeds then minimize :math:`\sum_i f_i` instead of :math:`\sum_i r_i f_i`.
     """
-
-    rescale: Rescale = static(default="none", kw_only=True)
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        check_choice("algorithm.rescale", self.rescale, RESCALES)
 
     alpha = 1.0
     """The fraction of the distance to the received model that a worker moves."""

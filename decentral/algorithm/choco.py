@@ -19,8 +19,15 @@ from decentral.algorithm.base import (
     require_positive,
     static,
 )
-from decentral.algorithm.compression import as_compressor, compress, contraction, decompress
+from decentral.algorithm.compression import (
+    as_compressor,
+    compress,
+    contraction,
+    decompress,
+    is_coarse,
+)
 from decentral.algorithm.compressor import Compressor
+from decentral.algorithm.search_space import SearchSpace, powers_of_two
 from decentral.errors import InvalidInput, check_choice, check_flag
 from decentral.problem.base import Problem
 from decentral.protocol.base import Environment, Requirements
@@ -123,6 +130,11 @@ class CHOCO(WithOptimizer[CHOCOState]):
                 not depend on them.
         """
         return Requirements(patterns=("mix",), fixed_weights=True)
+
+    def search_space(self, gradients: float) -> SearchSpace:
+        """Return the default search space, together with the consensus step ``gamma``."""
+        start = self.gamma or (0.125 if is_coarse(self.compressor) else 1.0)
+        return super().search_space(gradients) | {"gamma": powers_of_two(-9, 0, start)}
 
     def resolve(self, problem: Problem | None, environment: Environment | None) -> Self:
         """Return a copy in which an unset ``gamma`` has its theoretical value.

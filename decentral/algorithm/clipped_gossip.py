@@ -8,6 +8,7 @@ import optax
 
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import Local, State, WithOptimizer, choose, pytree
+from decentral.algorithm.search_space import SearchSpace, powers_of_two
 from decentral.errors import check_number, warn
 from decentral.problem.base import Problem
 from decentral.protocol.base import Environment, Requirements
@@ -46,6 +47,10 @@ class ClippedGossip(WithOptimizer[State]):
 
     def requirements(self, environment: Environment) -> Requirements:
         return Requirements(patterns=("mix", "exchange", "push"), per_neighbor=True)
+
+    def search_space(self, gradients: float) -> SearchSpace:
+        """Return the default search space, together with the clipping radius."""
+        return super().search_space(gradients) | {"radius": powers_of_two(-7, 5, self.radius)}
 
     def resolve(self, problem: Problem | None, environment: Environment | None) -> ClippedGossip:
         if problem and problem.model_state == "average" and problem.model.initial_state():

@@ -72,9 +72,14 @@ class DeMo(SparseLoCo):
     error_feedback: float | None = 0.999
 
     def search_space(self, gradients: float) -> SearchSpace:
-        """Return the outer learning rate, because the sign cancels that of the workers."""
+        """Return the outer learning rate and the decay. The sign cancels the inner rate."""
         rate = as_optimizer(self.outer_optimizer).arguments.get("learning_rate")
-        return {"outer_optimizer.learning_rate": StepSize(rate or 0.001)}
+        decay = {
+            key: axis
+            for key, axis in super().search_space(gradients).items()
+            if key == "error_feedback"
+        }
+        return {"outer_optimizer.learning_rate": StepSize(rate or 0.001), **decay}
 
     def query_point(self, state: DiLoCoState) -> PyTree:
         # Until the outer step, x differs from the global parameters by an unscaled gradient.

@@ -14,9 +14,9 @@ from decentral.algorithm.averaging import Averaging
 from decentral.algorithm.base import Local, pytree, static, with_defaults
 from decentral.algorithm.compression import as_compressor, compress, decompress
 from decentral.algorithm.compressor import Compressor
-from decentral.algorithm.search_space import Choices, SearchSpace, momenta, steps_per_round
+from decentral.algorithm.search_space import Choices, SearchSpace, powers_of_two, with_outer_step
 from decentral.errors import Conflict, check_integer, check_number
-from decentral.optimizer.base import Optimizer, given_optimizer
+from decentral.optimizer.base import Optimizer, as_optimizer, given_optimizer
 from decentral.optimizer.iterates import is_evaluated_elsewhere
 from decentral.optimizer.support import check_no_noise
 from decentral.problem.base import Problem
@@ -169,17 +169,17 @@ class DiLoCo(Averaging[DiLoCoState]):
 
     def search_space(self, gradients: float) -> SearchSpace:
         """Return the inner learning rate, the local steps, and the settings of the outer step."""
-        key, step_size = next(iter(super().search_space(gradients).items()))
-        start = min(self.local_steps, math.sqrt(gradients))
-        space = {key: step_size, "protocol.local_steps": steps_per_round(gradients, start)}
-        if self.outer_optimizer is not None:
-            return space
-        outer = with_defaults(self, **self.outer_defaults)
-        rates = (0.35, 0.5, 0.7, 1.0, 1.4, 2.0, 2.8, 4.0, 5.6, 8.0)
-        return space | {
-            "outer_momentum": momenta(outer.outer_momentum or 0.0, lengthens_step=False),
-            "outer_learning_rate": Choices(rates, outer.outer_learning_rate or 0.0),
-        }
+        inner = super().search_space(gradients)
+        if self.outer_optimizer is None:
+            outer = with_defaults(self, **self.outer_defaults)
+            return with_outer_step(
+                inner, gradients, self.local_steps, outer.outer_learning_rate, outer.outer_momentum
+            )
+        space = with_outer_step(inner, gradients, self.local_steps, None, None)
+        if rate := as_optimizer(self.outer_optimizer).arguments.get("learning_rate"):
+            rates = tuple(rate * factor for factor in powers_of_two(-3, 3, 1).values)
+            space["outer_optimizer.learning_rate"] = Choices(rates, rate)
+        return space
 
     def resolve(self, problem: Problem | None, environment: Environment | None) -> DiLoCo:
         resolved = super().resolve(problem, environment)

@@ -10,6 +10,7 @@ import jax
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.averaging import LocalOptimizers, Sent
 from decentral.algorithm.base import Local, pytree, static, with_defaults
+from decentral.algorithm.search_space import Choices, SearchSpace, momenta, with_outer_step
 from decentral.errors import check_integer, check_number
 from decentral.problem.base import Problem
 from decentral.protocol.base import Environment, Requirements
@@ -96,6 +97,21 @@ class GASLoC(LocalOptimizers[GASLoCState]):
                 not depend on them.
         """
         return Requirements(patterns=("mix",), local_steps=self.local_steps)
+
+    def search_space(self, gradients: float) -> SearchSpace:
+        """Return the inner learning rate, the local steps, and the settings of the outer step."""
+        space = with_outer_step(
+            super().search_space(gradients),
+            gradients,
+            self.local_steps,
+            self.outer_learning_rate,
+            None,
+        )
+        momentum = 0.5 if self.momentum is None else self.momentum
+        return space | {
+            "momentum": momenta(momentum, lengthens_step=False),
+            "gossip_step": Choices((0.5, 1.0, 1.5, 2.0), self.gossip_step or 1.0),
+        }
 
     def resolve(self, problem: Problem | None, environment: Environment | None) -> GASLoC:
         """Return a copy with the defaults that follow from the mixing matrix.

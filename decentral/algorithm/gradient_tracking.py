@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import NamedTuple
+from typing import ClassVar, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -84,6 +84,7 @@ class GradientTracking(WithOptimizer[GradientTrackingState]):
         IEEE TAC 2021 (not checked against the paper).
     """
 
+    _supports_rescale: ClassVar[bool] = False
     local_steps: int = 1
     is_directed: bool | None = None
 

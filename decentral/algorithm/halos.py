@@ -11,10 +11,8 @@ import numpy as np
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.async_local_sgd import AsyncLocalSGD
 from decentral.algorithm.base import Local, choose, pytree, static
-from decentral.algorithm.pseudo_gradients import (
-    LocalState,
-    ServerState,
-)
+from decentral.algorithm.pseudo_gradients import LocalState, ServerState
+from decentral.algorithm.search_space import Choices, SearchSpace
 from decentral.cluster import Cluster
 from decentral.errors import check_integer, check_number
 from decentral.protocol import Federated
@@ -119,6 +117,11 @@ class HALoS(AsyncLocalSGD):
         return dataclasses.replace(
             super().requirements(environment), restarts=True, steps_rounding="up"
         )
+
+    def search_space(self, gradients: float) -> SearchSpace:
+        """Return the space of the regional servers, together with the global learning rate."""
+        rates = Choices((0.075, 0.15, 0.3, 0.6, 1.2), self.global_learning_rate)
+        return super().search_space(gradients) | {"global_learning_rate": rates}
 
     def message(self, state: LocalState, local: Local, key: jax.Array) -> tuple[PyTree, LocalState]:
         change, _ = super().message(state, local, key)

@@ -7,9 +7,7 @@ from typing import NamedTuple
 import jax
 
 from decentral._internal.pytrees import ForEvaluation, PyTree, converted
-from decentral.algorithm.averaging import (
-    Averaging,
-)
+from decentral.algorithm.averaging import Averaging
 from decentral.algorithm.base import Local, pytree, static
 from decentral.algorithm.compression import as_compressor, compress, decompress
 from decentral.algorithm.compressor import Compressor
@@ -109,7 +107,7 @@ class LocalSGD(Averaging[LocalSGDState]):
     def search_space(self, gradients: float) -> SearchSpace:
         """Return the default search space, together with the number of local steps."""
         local_steps = steps_per_round(gradients, self.local_steps)
-        return super().search_space(gradients) | {"protocol.local_steps": local_steps}
+        return super().search_space(gradients) | {"local_steps": local_steps}
 
     def init(self, params: PyTree, key: jax.Array) -> LocalSGDState:
         optimizer = self.optimizer.transformation().init(params)

@@ -11,6 +11,7 @@ import jax.numpy as jnp
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import Local, choose, neighbor_mask, pytree, with_defaults
 from decentral.algorithm.corrected import Corrected
+from decentral.algorithm.search_space import SearchSpace, powers_of_two, steps_per_round
 from decentral.errors import Conflict, check_integer, check_number
 from decentral.problem.base import Problem
 from decentral.protocol.base import Environment, Requirements
@@ -74,6 +75,13 @@ class LTADMM(Corrected[LTADMMState]):
 
     def requirements(self, environment: Environment) -> Requirements:
         return Requirements(patterns=("mix",), local_steps=self.local_steps, per_neighbor=True)
+
+    def search_space(self, gradients: float) -> SearchSpace:
+        """Return the learning rate, the local steps and the penalty."""
+        return super().search_space(gradients) | {
+            "local_steps": steps_per_round(gradients, self.local_steps),
+            "penalty": powers_of_two(-7, 4, self.penalty),
+        }
 
     def resolve(self, problem: Problem | None, environment: Environment | None) -> LTADMM:
         if environment and environment.schedule and not environment.schedule.symmetric:

@@ -10,6 +10,7 @@ import jax.numpy as jnp
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.averaging import LocalOptimizers, Sent
 from decentral.algorithm.base import Local, leafwise, pytree, static, with_defaults
+from decentral.algorithm.search_space import SearchSpace, with_outer_step
 from decentral.errors import check_integer, check_number
 from decentral.problem.base import Problem
 from decentral.protocol.base import Environment, Requirements
@@ -97,6 +98,16 @@ class NoLoCo(LocalOptimizers[NoLoCoState]):
             exchanges_per_time_unit=1 / self.local_steps,
             patterns=("pairs", "exchange"),
             local_steps=self.local_steps,
+        )
+
+    def search_space(self, gradients: float) -> SearchSpace:
+        """Return the inner learning rate, the local steps, and the settings of the outer step."""
+        return with_outer_step(
+            super().search_space(gradients),
+            gradients,
+            self.local_steps,
+            self.outer_learning_rate,
+            self.outer_momentum,
         )
 
     def resolve(self, problem: Problem | None, environment: Environment | None) -> NoLoCo:

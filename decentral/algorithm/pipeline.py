@@ -72,6 +72,7 @@ class StageAlgorithm(WithOptimizer[StageState]):
             the problem and the optimizer. Replicas, tied weights and clipping need this.
     """
 
+    _supports_rescale: ClassVar[bool] = False
     broadcasts_error: ClassVar[bool] = False
     """Whether the stages learn from the broadcast error instead of a backward pass."""
     accumulate: int = static(default=1)

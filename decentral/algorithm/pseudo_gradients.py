@@ -19,6 +19,7 @@ from decentral.algorithm.averaging import LocalOptimizers
 from decentral.algorithm.base import Local, pytree, static, with_defaults
 from decentral.algorithm.compression import as_compressor, compress, decompress
 from decentral.algorithm.compressor import Compressor
+from decentral.algorithm.search_space import SERVER_RATES, SearchSpace, with_outer_step
 from decentral.algorithm.server import QuorumAlgorithm
 from decentral.errors import check_integer, check_number
 from decentral.problem.base import Problem
@@ -125,6 +126,18 @@ class PseudoGradients(LocalOptimizers[LocalState], QuorumAlgorithm[LocalState]):
         """Ask for a round trip to a server every ``local_steps`` steps."""
         return Requirements(
             patterns=("sync", "quorum"), local_steps=self.local_steps, on_return="copy"
+        )
+
+    def search_space(self, gradients: float) -> SearchSpace:
+        """Return the inner learning rate, the local steps, and the settings of the outer step."""
+        return with_outer_step(
+            super().search_space(gradients),
+            gradients,
+            self.local_steps,
+            self.outer_learning_rate,
+            self.outer_momentum,
+            fragments=getattr(self, "fragments", 1),
+            rates=SERVER_RATES,
         )
 
     def init(self, params: PyTree, key: jax.Array) -> LocalState:

@@ -10,6 +10,7 @@ import jax.numpy as jnp
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import Local, pytree
 from decentral.algorithm.corrected import Corrected
+from decentral.algorithm.search_space import SearchSpace, momenta
 from decentral.errors import check_flag, check_number
 from decentral.protocol.base import Environment, Requirements
 
@@ -70,6 +71,13 @@ class QuasiGlobalMomentum(Corrected[QuasiGlobalMomentumState]):
 
     def requirements(self, environment: Environment) -> Requirements:
         return Requirements(patterns=("mix",), exact_rounds=True)
+
+    def search_space(self, gradients: float) -> SearchSpace:
+        """Return the learning rate and the two coefficients of the momentum."""
+        return super().search_space(gradients) | {
+            "beta": momenta(self.beta, lengthens_step=True),
+            "mu": momenta(self.mu, lengthens_step=False),
+        }
 
     def init(self, params: PyTree, key: jax.Array) -> QuasiGlobalMomentumState:
         factor = () if self.schedule is None else jnp.zeros((), jax.tree.leaves(params)[0].dtype)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import ClassVar, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -103,6 +103,7 @@ class Ringleader(WithOptimizer[PulledState], ServerAlgorithm[PulledState]):  # t
         the paper. The method and the bound are not checked against the paper.
     """
 
+    _supports_rescale: ClassVar[bool] = False
     workers: int | None = static(default=None)
 
     def requirements(self, environment: Environment) -> Requirements:

@@ -9,6 +9,9 @@ from decentral.errors import InvalidInput, check_number
 
 _COUNTS = (1, 2, 3, 4, 6, 8, 12, 16, 24, 32, 48, 64, 96, 128, 192, 256, 384, 512)
 _MOMENTA = (0.0, 0.3, 0.5, 0.7, 0.8, 0.9, 0.95)
+_OUTER_RATES = (0.35, 0.5, 0.7, 1.0, 1.4, 2.0, 2.8, 4.0, 5.6, 8.0)
+SERVER_RATES = (0.025, 0.05, 0.1, 0.2, 0.35, 0.7, 1.0, 2.0, 4.0, 8.0)
+"""The outer learning rates of a server, whose stale updates may need much shorter steps."""
 FEWEST_ROUNDS = 4
 """The number of rounds that the longest rounds of a search still leave in a run."""
 
@@ -75,3 +78,29 @@ def steps_per_round(gradients: float, start: float) -> Choices:
 def powers_of_two(lowest: int, highest: int, start: float) -> Choices:
     """Return the values from ``2**lowest`` to ``2**highest``, each twice the one before."""
     return Choices(tuple(2.0**exponent for exponent in range(lowest, highest + 1)), start)
+
+
+def with_outer_step(
+    inner: SearchSpace,
+    gradients: float,
+    local_steps: int,
+    learning_rate: float | None,
+    momentum: float | None,
+    *,
+    fragments: int = 1,
+    rates: tuple[float, ...] = _OUTER_RATES,
+) -> SearchSpace:
+    """Return the space of a method with local steps and an outer optimizer, such as DiLoCo.
+
+    It has the step size of ``inner`` and the period, which is a multiple of ``fragments``. It also
+    has the outer ``learning_rate`` and ``momentum``, unless their start is None.
+    """
+    key, step_size = next(iter(inner.items()))
+    periods = [fragments * count for count in steps_per_round(gradients / fragments, 1).values]
+    start = min(local_steps, math.sqrt(gradients))
+    space = {key: step_size, "local_steps": Choices(tuple(periods), start)}
+    if momentum is not None:
+        space["outer_momentum"] = momenta(momentum, lengthens_step=False)
+    if learning_rate is not None:
+        space["outer_learning_rate"] = Choices(rates, learning_rate)
+    return space

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from decentral.algorithm.base import State, WithOptimizer, pytree
 from decentral.algorithm.search_space import SearchSpace, steps_per_round
 from decentral.protocol.base import Environment, Requirements
@@ -42,9 +44,12 @@ class SGD(WithOptimizer[State]):
     """
 
     def search_space(self, gradients: float) -> SearchSpace:
-        """Return the default search space, together with the gradients per all-reduce."""
+        """Return the default search space, together with the main setting of the protocol."""
+        counts = steps_per_round(math.inf, 1)
         return super().search_space(gradients) | {
-            "protocol.accumulate": steps_per_round(gradients, 1)
+            "protocol.accumulate": steps_per_round(gradients, 1),
+            "protocol.batch": counts,  # Rennala SGD
+            "protocol.max_delay": counts,  # Ringmaster ASGD
         }
 
     def requirements(self, environment: Environment) -> Requirements:

@@ -8,11 +8,11 @@ import jax
 import jax.numpy as jnp
 
 from decentral._internal.pytrees import PyTree, converted
-from decentral.algorithm.base import Algorithm, pytree, static
+from decentral.algorithm.base import pytree, static
 from decentral.algorithm.compression import as_compressor
 from decentral.algorithm.compressor import Encoded
 from decentral.algorithm.diloco import DiLoCo, DiLoCoState
-from decentral.algorithm.search_space import SearchSpace
+from decentral.algorithm.search_space import Choices, SearchSpace
 from decentral.algorithm.sparsifiers import BlockTopK
 from decentral.errors import InvalidInput
 from decentral.problem.layouts import layouts_like
@@ -81,8 +81,14 @@ class SparseLoCo(DiLoCo):
             )
 
     def search_space(self, gradients: float) -> SearchSpace:
-        """Return the default search space, because this method has no outer momentum to tune."""
-        return Algorithm.search_space(self, gradients)
+        """Return DiLoCo's space, with the decay of the error in place of the outer momentum."""
+        space = super().search_space(gradients)
+        if self.error_feedback is None:
+            return space
+        space.pop("outer_momentum", None)
+        return space | {
+            "error_feedback": Choices((0.8, 0.9, 0.95, 0.99, 0.999), self.error_feedback)
+        }
 
     def decode(self, message: PyTree) -> PyTree:
         def blocks(leaf):

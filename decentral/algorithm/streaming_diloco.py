@@ -14,6 +14,7 @@ from decentral.algorithm.base import Local, pytree, static
 from decentral.algorithm.compression import as_compressor, compress, decompress
 from decentral.algorithm.compressor import Compressor
 from decentral.algorithm.fragments import FragmentBy, Fragments, check_fragments, check_unpadded
+from decentral.algorithm.search_space import Choices, SearchSpace, steps_per_round, with_outer_step
 from decentral.errors import InvalidInput, check_integer, check_number
 from decentral.protocol.base import Environment, Requirements
 
@@ -145,6 +146,24 @@ class StreamingDiLoCo(LocalOptimizers[StreamingState]):
             delay_steps=self.delay,
             gathered=self.compressor is not None and not self.compressor.reducible,
         )
+
+    def search_space(self, gradients: float) -> SearchSpace:
+        """Return the inner learning rate, the local steps, and the settings of the outer step."""
+        space = with_outer_step(
+            super().search_space(gradients),
+            gradients,
+            self.local_steps,
+            self.outer_learning_rate,
+            self.outer_momentum,
+        )
+        # Each period needs a compiled program of its own, so the search has only a few.
+        shortest = self.fragments * max(math.ceil(self.delay / self.fragments), 1)
+        counts = steps_per_round(gradients / shortest, 1).values
+        periods = tuple(shortest * count for count in counts if count in (1, 4, 16, 64))
+        return space | {
+            "local_steps": Choices(periods, space["local_steps"].start),
+            "keep": Choices((0.0, 0.25, 0.5), self.keep),
+        }
 
     def _layout(self, params: PyTree) -> Fragments:
         return Fragments(params, self.fragments, self.fragment_by)

@@ -154,7 +154,7 @@ def measure(
     if fault_free is None:
         # This first guess ignores communication. A time unit is the mean time of
         # one gradient event.
-        horizon_s = FEWEST_ROUNDS * _local_steps(protocol, environment) * environment.time_unit_s
+        horizon_s = FEWEST_ROUNDS * environment.requirements.local_steps * environment.time_unit_s
     else:
         environment, horizon_s, rescaled = _with_rescaled_faults(
             protocol, environment, fault_free, target_rounds
@@ -244,7 +244,7 @@ def _target_rounds(protocol: Protocol, environment: Environment, seed: int) -> f
         rounds = max(rounds, FEWEST_ROUNDS * rounds_per_upload)
     # The rounds before the first delayed average is due never wait, so they must be a small
     # part of the trace.
-    rounds_in_flight = environment.requirements.delay_steps // _local_steps(protocol, environment)
+    rounds_in_flight = environment.requirements.delay_steps // environment.requirements.local_steps
     cycle = len(environment.costs.message_shares)
     return max(rounds, 3 * FEWEST_ROUNDS * rounds_in_flight, FEWEST_ROUNDS * cycle)
 
@@ -415,10 +415,6 @@ def _is_noisy(environment: Environment, seed: int) -> bool:
     return cluster.faults != Faults() or cluster.links.jitter != "none" or has_noisy_compute
 
 
-def _local_steps(protocol: Protocol, environment: Environment) -> int:
-    return setting_of(protocol, "local_steps") or environment.requirements.local_steps
-
-
 def _with_merged_steps(
     protocol: Protocol, environment: Environment
 ) -> tuple[Protocol, Environment, int]:
@@ -434,7 +430,7 @@ def _with_merged_steps(
     if not has_equal_steps or protocol.overlap or environment.costs.service is not None:
         return protocol, environment, 1
     cluster = environment.cluster_or_default
-    steps_per_round = _local_steps(protocol, environment)
+    steps_per_round = environment.requirements.local_steps
     # A crash loses a whole merged step. To limit this error, a merged step lasts at most 1% of the
     # mean time between faults.
     most_steps = (
@@ -456,12 +452,14 @@ def _with_merged_steps(
             cluster, compute=_MergedSteps(cluster.compute, steps_per_event)
         ),
         requirements=dataclasses.replace(
-            environment.requirements, delay_steps=delay_steps // steps_per_event
+            environment.requirements,
+            delay_steps=delay_steps // steps_per_event,
+            local_steps=steps_per_round // steps_per_event,
         ),
         gradients_per_s=environment.gradients_per_s / steps_per_event,
         time_unit_s=environment.time_unit_s * steps_per_event,
     )
-    protocol = dataclasses.replace(protocol, local_steps=steps_per_round // steps_per_event)
+    protocol = dataclasses.replace(protocol, local_steps=None)
     return protocol, environment, steps_per_event
 
 

@@ -22,6 +22,7 @@ from decentral._internal.config.overrides import (
     named_algorithm,
     read_tables,
 )
+from decentral._internal.progress import quiet_without_progress
 from decentral.algorithm import ALGORITHMS, Algorithm, Optimizer
 from decentral.algorithm.base import optimizers_of, settings_of
 from decentral.algorithm.registry import as_algorithm, method_name
@@ -44,9 +45,7 @@ from decentral.results.record import Record
 from decentral.results.result import Callback
 from decentral.simulation.driver import as_callbacks
 from decentral.simulation.inputs import GraphConstants, Method
-from decentral.simulation.tables import (
-    protocol_for,
-)
+from decentral.simulation.tables import protocol_for
 from decentral.topology import Topology
 from decentral.topology.directed import DirectedTopology
 
@@ -63,6 +62,7 @@ _SEARCH_OPTIONS = [field.name for field in dataclasses.fields(Tune) if field.nam
 
 @checks_keywords
 @public_call()
+@quiet_without_progress
 def compare(
     problem: Problem | str | Mapping[str, Any],
     topology: nx.Graph
@@ -215,6 +215,7 @@ def compare(
                 own_protocol is not None,
                 warnings=tuple(noticed),
                 topology=graph if len(graphs) > 1 else None,
+                kind=_kind_and_settings(entry)[0],
             )
             for suffix, graph in graphs.items()
         ]

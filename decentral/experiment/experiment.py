@@ -57,6 +57,18 @@ class Experiment(Inputs):
         """The methods by name."""
         return {method.name: method for method in self.methods}
 
+    @property
+    def tuning(self) -> Tune:
+        """The search of an experiment that is known to have one."""
+        assert self.tune is not None
+        return self.tune
+
+    @property
+    def tuning_seeds(self) -> tuple[int, ...]:
+        """The seeds of the trials, which follow the reported seeds."""
+        first = max(self.seeds) + 1
+        return tuple(range(first, first + self.tuning.seeds))
+
     def grids(self) -> dict[str, dict[str, list]]:
         """Return the values to try, as ``{tuned method: {dotted key: values}}``."""
         return {} if self.tune is None else self.tune.grids(list(self.by_name))

@@ -18,7 +18,8 @@ from decentral.executor import instructions
 from decentral.executor.evaluation import model_view
 from decentral.experiment.experiment import Experiment, checked_setups
 from decentral.experiment.hashing import canonical_methods
-from decentral.experiment.tuning.search import Trials, trial_setups
+from decentral.experiment.tuning.search import first_rounds
+from decentral.experiment.tuning.trials import SearchRound
 from decentral.problem import Problem
 from decentral.problem.base import take
 from decentral.simulation.events import with_events
@@ -32,7 +33,7 @@ def call_hash(
     experiment: Experiment,
     manifest: Mapping[str, Any],
     setups: Sequence[Setup],
-    trials: Mapping[str, Trials] | None,
+    trials: Mapping[str, SearchRound] | None,
 ) -> str:
     """Hash a call by its spec, and by the events and traced programs of any Python code.
 
@@ -59,7 +60,7 @@ def call_hash(
                     [setup]
                     for setup in with_events(checked_setups(experiment.with_methods(untuned)))
                 ]
-            batches += [batch for first_round in trials.values() for batch in first_round.batches]
+            batches += [batch for first_round in trials.values() for batch in first_round.setups]
         parts += [_program_hash(batch[0]) for batch in batches]
     for setup in (setup for batch in batches for setup in batch):
         assert setup.events is not None
@@ -146,7 +147,7 @@ def has_grown(
             part = dataclasses.replace(
                 part, tune=dataclasses.replace(experiment.tune, algorithm=earlier_lists)
             )
-            return call_hash(part, manifest, [], trial_setups(part)) == earlier["call_hash"]
+            return call_hash(part, manifest, [], first_rounds(part)) == earlier["call_hash"]
         part = dataclasses.replace(part, tune=None)
         setups = with_events(checked_setups(part, may_stream=part.devices is None))
         return call_hash(part, manifest, setups, None) == earlier["call_hash"]

@@ -21,6 +21,7 @@ from decentral import loggers
 from decentral._internal import files, ranks
 from decentral._internal.cache import public_call
 from decentral._internal.config.plugins import flags
+from decentral._internal.progress import quiet_without_progress
 from decentral.errors import Conflict, InvalidInput, checks_keywords, quoted, warn
 from decentral.experiment.checkpoints import CHECKPOINT_EVERY_S, Checkpoints
 from decentral.experiment.experiment import Experiment, checked_setups
@@ -37,7 +38,8 @@ from decentral.experiment.run import (
     stored,
 )
 from decentral.experiment.spec import Spec, load_spec, precision, validate
-from decentral.experiment.tuning.search import trial_setups, tuned, with_choices
+from decentral.experiment.tuning.report import with_choices
+from decentral.experiment.tuning.search import first_rounds, tuned
 from decentral.protocol import AnyStop
 from decentral.protocol.stop import STOPS, as_stop
 from decentral.results import folder as folders
@@ -67,6 +69,7 @@ _RESTORE_ADVICE = "Restore the original version, or start a new run."
 
 @checks_keywords
 @public_call()
+@quiet_without_progress
 def resume(
     run: str | os.PathLike | Result | Comparison,
     *,
@@ -167,7 +170,7 @@ def resume(
             setups = []
             simulations = None
             if partial_tuning is not None:
-                trials = trial_setups(experiment, partial_tuning.get("algorithms", {}))
+                trials = first_rounds(experiment, partial_tuning.get("algorithms", {}))
             else:
                 experiment = with_choices(experiment, RunFolder(path).tuning)
                 setups = _setups(writer, experiment, starts_extension=stop is not None)

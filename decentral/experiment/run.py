@@ -22,6 +22,7 @@ from decentral._internal import ranks
 from decentral._internal.cache import public_call
 from decentral._internal.config.overrides import overridden, read_tables
 from decentral._internal.config.plugins import flags
+from decentral._internal.progress import quiet, quiet_without_progress
 from decentral.errors import Conflict, InvalidInput, RunFailed, collected_warnings, quoted
 from decentral.experiment.checkpoints import CHECKPOINT_EVERY_S, Checkpoints, run_with_checkpoints
 from decentral.experiment.experiment import Experiment, checked_setups
@@ -38,7 +39,7 @@ from decentral.experiment.launchers import Launcher, launcher_from
 from decentral.experiment.output import write_figures, write_inputs
 from decentral.experiment.spec import Spec, precision, validate
 from decentral.experiment.tuning.saved_spec import tuned_spec
-from decentral.experiment.tuning.search import trial_setups, tuned
+from decentral.experiment.tuning.search import first_rounds, tuned
 from decentral.results import folder as folders
 from decentral.results.arithmetic import warn_of_inexact_resumption
 from decentral.results.checkpoint import read_checkpoint
@@ -96,6 +97,7 @@ class Destination:
 
 
 @public_call()
+@quiet_without_progress
 def run(
     spec: str | Path | Mapping[str, Any] | Spec,
     *,
@@ -232,11 +234,11 @@ def run_experiment(
         simulations = None
         check_launcher(launcher, has_tasks=experiment.tune is not None)
         if experiment.tune is not None:
-            trials = trial_setups(experiment)
+            trials = first_rounds(experiment)
         else:
             setups = runnable_setups(experiment, live)
         if destination is not None and live is None:
-            first_setup = next(iter(trials.values())).batches[0][0] if trials else setups[0]
+            first_setup = next(iter(trials.values())).setups[0][0] if trials else setups[0]
             if first_setup.measured_s is not None:
                 manifest["measured_s"] = first_setup.measured_s
                 experiment = experiment.with_measurement(first_setup.measured_s)
@@ -277,6 +279,7 @@ def run_experiment(
 
         # Tuning and live runs write to the run folder, so their simulations can be built only now.
         if trials is not None:
+            stack.enter_context(quiet())  # The bar of the search explains the wait.
             done = RunFolder(writer.path).tuning if writer and earlier else {}
             experiment = tuned(
                 experiment, trials, done, writer, progress=progress, launcher=launcher

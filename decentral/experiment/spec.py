@@ -171,6 +171,7 @@ class Spec:
             table.constants or "assumed",
             has_own_protocol=table.protocol is not None,
             warnings=tuple(noticed),
+            kind=table.kind,
         )
 
     def _with_settings(self, method: Method, values: Mapping[str, Any]) -> Method:

@@ -24,7 +24,7 @@ from typing import Any
 from decentral._internal import files, ranks
 from decentral._internal.cache import public_call
 from decentral._internal.host_memory import available_bytes
-from decentral._internal.progress import bar
+from decentral._internal.progress import bar, quiet_without_progress
 from decentral.algorithm import Algorithm
 from decentral.algorithm.registry import as_algorithm
 from decentral.cluster import Cluster
@@ -47,14 +47,7 @@ from decentral.live.start import at_start, averaging_weights
 from decentral.live.support import check_setup
 from decentral.live.wire import Wire, new_key
 from decentral.problem import Problem
-from decentral.protocol import (
-    Environment,
-    Poisson,
-    Protocol,
-    Rendezvous,
-    Stop,
-    StopAtGradients,
-)
+from decentral.protocol import Environment, Poisson, Protocol, Rendezvous, Stop, StopAtGradients
 from decentral.results import folder as folders
 from decentral.results.record import Record
 from decentral.results.result import Result
@@ -87,6 +80,7 @@ def require_live_extra() -> None:
 
 
 @public_call()
+@quiet_without_progress
 def live(
     problem: Problem | Sequence[Problem],
     topology: Topology | Sequence[Topology],

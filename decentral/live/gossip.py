@@ -158,7 +158,7 @@ class GossipLeader(Host, Coordinator):
         job = self.job
         self._schedule: Any = self.protocol.schedule_of(job.environment)
         self._is_pairwise = self.requirements.patterns[0] in ("exchange", "pairs")
-        self._local_steps = self.protocol.local_steps or self.requirements.local_steps
+        self._local_steps = self.requirements.local_steps
         self._has_outages = any(job.outages_ns())
         # the step and phase of each worker that takes part
         self._positions: dict[int, _Position] = {}

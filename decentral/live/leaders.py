@@ -19,13 +19,7 @@ from decentral.live.coordinator import Coordinator
 from decentral.live.process import Peer
 from decentral.live.rounds import PairwiseExchanges
 from decentral.protocol.synchronous.collectives import Collective, CollectiveQueue
-from decentral.trace.ops import (
-    AVERAGE,
-    GATHER,
-    STEP,
-    WORK,
-    Op,
-)
+from decentral.trace.ops import AVERAGE, GATHER, STEP, WORK, Op
 
 
 class Leader(Coordinator):
@@ -211,14 +205,12 @@ class RoundsLeader(Leader):
         self.collective = Collective(
             job.environment, kind, job.environment.costs.message_bytes, job.seed
         )
-        self.queue = CollectiveQueue(
-            requirements.delay_steps, self.protocol.local_steps or requirements.local_steps
-        )
+        self.queue = CollectiveQueue(requirements.delay_steps, requirements.local_steps)
 
     def round(self, number: int) -> None:
         """Run the local steps of one round, and then average."""
         began_ns = self.cause_ns
-        steps = self.protocol.local_steps or self.requirements.local_steps
+        steps = self.requirements.local_steps
         self.ask("compute", {worker: {"steps": steps} for worker in self.members})
         # Workers report only the end of a round, so the time of an earlier step is interpolated.
         sent_ns = began_ns + (self.cause_ns - began_ns) * self.queue.steps_before_sending // steps

@@ -29,7 +29,7 @@ from decentral.experiment.hashing import hash_of
 from decentral.experiment.launchers import Launcher, launcher_from, run_tasks
 from decentral.experiment.output import manifest_events
 from decentral.experiment.spec import Spec, load_spec
-from decentral.experiment.tuning.search import with_choices
+from decentral.experiment.tuning.report import with_choices
 from decentral.live.api import require_live_extra
 from decentral.live.job import Code
 from decentral.live.log import Kept

@@ -85,7 +85,7 @@ class ObjectiveEvaluator(Evaluator):
     def __init__(self, problems: Sequence[Any], gradient_norm: bool, with_test: bool) -> None:
         super().__init__(problems, gradient_norm, with_test)
         self._per_problem = len(set(map(id, problems))) > 1
-        distinct = problems if self._per_problem else problems[:1]
+        distinct = shortest_cycle(problems)
         held_out = [problem.held_out(with_test=with_test) for problem in distinct]
         self._held_out = {
             split: over_seeds([sets[split] for sets in held_out], self._per_problem)
@@ -94,7 +94,7 @@ class ObjectiveEvaluator(Evaluator):
         }
         optimal_values = [problem.optimal_value for problem in distinct]
         self._optimal_value = over_seeds(optimal_values, self._per_problem, problems[0].dtype)
-        self._of_seeds = _seeds_program(problems[0], self._per_problem, gradient_norm)
+        self._of_seeds = _seeds_program(problems[0], len(distinct), gradient_norm)
         self._of_mean = _model_program(problems[0], gradient_norm)
         self._of_worker = _model_program(problems[0], False)
 
@@ -107,6 +107,14 @@ class ObjectiveEvaluator(Evaluator):
         evaluate = self._of_worker if is_worker else self._of_mean
         held_out = problem.held_out(with_test=self.with_test)
         return evaluate(problem.device_shards, held_out, params, problem.optimal_value).as_dict()
+
+
+def shortest_cycle(problems: Sequence[Any]) -> Sequence[Any]:
+    """Return the first problems that all later seeds repeat, as the trials of a search do."""
+    identities = list(map(id, problems))
+    length = len(set(identities))
+    repeats = identities == identities[:length] * (len(problems) // length)
+    return problems[:length] if repeats else problems
 
 
 def over_seeds(items: Sequence[PyTree], per_seed: bool, dtype: DTypeLike | None = None) -> PyTree:
@@ -160,7 +168,7 @@ def _model_program(problem: Any, has_norm: bool):
 
 
 @cached_per_call
-def _seeds_program(problem: Any, per_problem: bool, has_norm: bool):
+def _seeds_program(problem: Any, n_problems: int, has_norm: bool):
     """Return the compiled evaluation of :class:`Models`, which all algorithms share."""
 
     def of_seed(models: Models, shards, held_out, optimal_value):
@@ -178,12 +186,20 @@ def _seeds_program(problem: Any, per_problem: bool, has_norm: bool):
 
     @jax.jit
     def losses(models: Models, shards, held_out, optimal_value) -> Metrics:
-        seeds = len(jax.tree.leaves(models)[0])
-        data_axis = 0 if per_problem else None
-        if per_problem:
-            shards = jax.tree.map(lambda leaf: leaf.reshape(seeds, -1, *leaf.shape[1:]), shards)
-        of_seeds = jax.vmap(of_seed, (0, data_axis, data_axis, data_axis))
-        return packed(of_seeds(models, shards, held_out, optimal_value), problem.dtype)
+        if n_problems == 1:
+            metrics = jax.vmap(of_seed, (0, None, None, None))(
+                models, shards, held_out, optimal_value
+            )
+            return packed(metrics, problem.dtype)
+        shards = jax.tree.map(lambda leaf: leaf.reshape(n_problems, -1, *leaf.shape[1:]), shards)
+        # The outer map is over the repetitions of the same problems.
+        models = jax.tree.map(
+            lambda leaf: leaf.reshape(len(leaf) // n_problems, n_problems, *leaf.shape[1:]), models
+        )
+        metrics = jax.vmap(jax.vmap(of_seed), (0, None, None, None))(
+            models, shards, held_out, optimal_value
+        )
+        return packed(jax.tree.map(jnp.ravel, metrics), problem.dtype)
 
     return losses
 

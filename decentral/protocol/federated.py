@@ -303,10 +303,7 @@ class Federated(NodeProtocol):
     def round_gradients(self, environment: Environment) -> int | None:
         """Return the local steps of all workers between two replies, if training is synchronous."""
         step_gradients = self.step_gradients(environment)
-        return step_gradients and step_gradients * self._steps(environment.requirements)
-
-    def _steps(self, requirements: Requirements) -> int:
-        return requirements.local_steps if self.local_steps is None else self.local_steps
+        return step_gradients and step_gradients * environment.requirements.local_steps
 
     def environment(
         self,
@@ -329,6 +326,7 @@ class Federated(NodeProtocol):
         """
         check_integer("protocol.regions", self.regions, 1, topology.n)
         check_integer("protocol.quorum", self.quorum, 1, topology.n)
+        requirements = requirements.with_period(self.local_steps)
         environment = super().environment(topology, requirements, cluster, costs)
         if self.regions > 1 and requirements.one_server:
             raise Conflict(
@@ -361,13 +359,13 @@ class Federated(NodeProtocol):
 
     def message_rate(self, environment: Environment) -> float:
         """Return the number of uploads of a worker per gradient."""
-        return 1 / self._steps(environment.requirements)
+        return 1 / environment.requirements.local_steps
 
     def events_per_gradient(self, environment: Environment) -> float:
         """Return the expected events per gradient, including uploads and replies."""
         gradient_events = 2 if environment.costs.service is None else 4
         upload_events = 4 if self._holds_replies or self.concurrency is not None else 3
-        return gradient_events + upload_events / self._steps(environment.requirements)
+        return gradient_events + upload_events / environment.requirements.local_steps
 
     def ops(self, environment: Environment) -> tuple[Op, ...]:
         """Return the ops of local gradients, and of messages to and from servers."""
@@ -499,7 +497,7 @@ class Federated(NodeProtocol):
         n = environment.topology.n
         speeds = environment.cluster_or_default.speed_of(n, seed)
         shares = speeds / speeds.max() if self.steps == "speed" else np.ones(n)
-        exact_steps = np.round(self._steps(environment.requirements) * shares, 9)
+        exact_steps = np.round(environment.requirements.local_steps * shares, 9)
         rounding = self.steps_rounding or environment.requirements.steps_rounding
         steps = np.ceil(exact_steps) if rounding == "up" else np.floor(exact_steps)
         return np.maximum(steps, 1)

@@ -393,6 +393,10 @@ class Comparison:
         Raises:
             InvalidInput: The results were not tuned together, or the file exists or cannot
                 be written.
+
+        Warns:
+            UserWarning: A method can be read back only after you register its class, or after you
+                fill in a value that TOML cannot hold.
         """
         text = self._tuned_spec
         if self.folder is not None and (self.folder / "tuned.toml").is_file():
@@ -405,6 +409,9 @@ class Comparison:
         except OSError as error:
             advice = f"Writing failed: {error.strerror}."
             raise InvalidInput("path", str(path), "the name of a new file", advice) from None
+        for line in text.splitlines():
+            if line.startswith(folders.TASK_PREFIX):
+                warn(f"{path}: {line.removeprefix(folders.TASK_PREFIX)}")
         return Path(path)
 
     def _repr_html_(self) -> str:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from decentral._internal.cache import public_call
+from decentral._internal.progress import quiet_without_progress
 from decentral._internal.pytrees import with_own_arrays
 from decentral.algorithm import Algorithm
 from decentral.algorithm.registry import as_algorithm, method_name
@@ -21,10 +22,7 @@ from decentral.problem import Problem
 from decentral.protocol import AnyStop, Environment, Protocol
 from decentral.results.record import Record
 from decentral.results.result import Callback, Result
-from decentral.simulation.diagnostics.after_events import (
-    REPLAY_CHECKS,
-    missing_time_unit,
-)
+from decentral.simulation.diagnostics.after_events import REPLAY_CHECKS, missing_time_unit
 from decentral.simulation.diagnostics.findings import findings_of, warnings_for_run
 from decentral.simulation.driver import run_all, run_interruptibly
 from decentral.simulation.events import with_events
@@ -42,6 +40,7 @@ if TYPE_CHECKING:
 
 @checks_keywords
 @public_call()
+@quiet_without_progress
 def simulate(
     problem: Problem | str | Mapping[str, Any] | Sequence[Problem],
     topology: nx.Graph
@@ -210,6 +209,7 @@ def prepare(*arguments: Any, **options: Any) -> Simulation:
 
 @checks_keywords
 @public_call()
+@quiet_without_progress
 def replay(
     trace: Trace,
     problem: Problem | Sequence[Problem],

@@ -58,7 +58,7 @@ def kind_of(setup: Setup) -> tuple:
         sizes,
         missing_weights,
         patterns,
-        jax.tree.structure(algorithms[0]),
+        jax.tree.structure(setup.compiled_algorithms[0]),
     )
 
 

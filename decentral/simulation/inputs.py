@@ -79,6 +79,7 @@ class Method:
         is_auto_tuned: Whether the search was automatic.
         warnings: The warnings from tuning, and from building the algorithm and the protocol.
         topology: The graph that the user gave for this method alone, or None to use the shared one.
+        kind: The name of the method, such as "muloco", which several entries may share.
     """
 
     name: str
@@ -91,6 +92,7 @@ class Method:
     is_auto_tuned: bool = False
     warnings: tuple[UserWarning, ...] = ()
     topology: Any = None
+    kind: str = ""
 
 
 class Built(NamedTuple, Generic[T]):

@@ -23,6 +23,7 @@ from decentral.executor.start import Start, initial_model_states
 from decentral.executor.targets import Targets, targets_of
 from decentral.optimizer.schedules import run_unit
 from decentral.problem import stack_shards
+from decentral.problem.evaluation import shortest_cycle
 from decentral.problem.pipelining import check_same_stages
 from decentral.simulation.budgets import schedule_positions
 from decentral.simulation.feedback import feedback_keys
@@ -35,10 +36,7 @@ from decentral.simulation.shapes import (
     slot_shapes,
 )
 from decentral.simulation.trace_checks import check_neighbors, checked_shapes
-from decentral.simulation.weights import (
-    exchange_weights,
-    relative_rates,
-)
+from decentral.simulation.weights import exchange_weights, relative_rates
 from decentral.simulation.worker_scales import worker_scales
 from decentral.trace.ops import SERVER, Op
 from decentral.trace.slots import persistent_banks
@@ -52,7 +50,9 @@ def layout_of(setup: Setup) -> RunLayout:
     problem = setup.problems[0]
     check_workers(setup.problems, trace)
     # Hyperparameters that differ between the seeds get a leading seed axis.
-    algorithm, per_seed = stack_algorithms(setup.algorithms, np.dtype(problem.dtype))
+    algorithm, per_seed = stack_algorithms(
+        setup.compiled_algorithms, np.dtype(problem.dtype), may_vary=setup.shapes is not None
+    )
     program = _program(setup, trace, per_seed)
     holders = Holders.of(program, trace)
     shapes = checked_shapes(program, trace, setup.algorithms[0], holders)
@@ -122,7 +122,7 @@ def _context(setup: Setup, start: Start, algorithm: Algorithm) -> ExecutionConte
     shard_of = np.minimum(model_of, n_shards - 1)
     if has_several(setup.problems):
         # The data shards of the seeds are concatenated.
-        shard_of += seed_of * n_shards
+        shard_of += seed_of % len(shortest_cycle(setup.problems)) * n_shards
 
     has_one_optimizer = start.holders.banks == ("server",)
     # These factors weight workers by their share of the data, or correct for their unequal speeds.
@@ -130,7 +130,7 @@ def _context(setup: Setup, start: Start, algorithm: Algorithm) -> ExecutionConte
         start.program,
         trace,
         setup.problems,
-        setup.algorithms[0],
+        setup.algorithms,
         setup.environments,
         has_one_optimizer=has_one_optimizer,
     )
@@ -162,7 +162,7 @@ def _shards(setup: Setup, program: Program) -> PyTree:
     ):
         return None
     return (
-        stack_shards(setup.problems)
+        stack_shards(shortest_cycle(setup.problems))
         if has_several(setup.problems)
         else setup.problems[0].device_shards
     )

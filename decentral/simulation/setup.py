@@ -12,7 +12,7 @@ import jax
 from decentral._internal.jaxpr.kernel import shapes_like
 from decentral._internal.pytrees import PyTree, with_own_arrays
 from decentral.algorithm import Algorithm
-from decentral.algorithm.base import declared_requirements
+from decentral.algorithm.base import declared_requirements, without_timing
 from decentral.algorithm.choco import for_unequal_starts
 from decentral.algorithm.registry import as_algorithm
 from decentral.cluster import Cluster, MeasuredTime
@@ -29,10 +29,7 @@ from decentral.simulation.environment import with_common_ports
 from decentral.simulation.hyperparameters import resolve_all
 from decentral.simulation.memory import Size, check_memory
 from decentral.simulation.pipelines import arranged_for_trace
-from decentral.simulation.tables import (
-    Table,
-    as_record,
-)
+from decentral.simulation.tables import Table, as_record
 from decentral.topology import Topology
 from decentral.trace.stream import Stream
 from decentral.trace.trace import Trace
@@ -133,6 +130,11 @@ class Setup:
         """The environments of a run that has a graph."""
         assert self.environments[0] is not None
         return cast(tuple[Environment, ...], self.environments)
+
+    @property
+    def compiled_algorithms(self) -> Sequence[Algorithm]:
+        """The algorithm of each seed as the compiled code sees it."""
+        return list(map(without_timing, self.algorithms)) if self.is_trial else self.algorithms
 
     @property
     def known_protocol(self) -> Protocol:

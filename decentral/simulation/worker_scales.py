@@ -62,7 +62,7 @@ def worker_scales(
     program: Program,
     trace: Trace,
     problems: Sequence[Problem],
-    algorithm: Algorithm,
+    algorithms: Sequence[Algorithm],
     environments: Sequence[Environment | None],
     *,
     has_one_optimizer: bool,
@@ -73,6 +73,7 @@ def worker_scales(
     its collectives.
     """
     problem = problems[0]
+    algorithm = algorithms[0]
     gradient_scales = None
     # An average over all workers applies the objective's weights itself.
     if program.occurs and all(op.pattern != AVERAGE.pattern for op in program.active_groups()):
@@ -84,11 +85,22 @@ def worker_scales(
         _check_sample_weights(algorithm, problem, has_one_optimizer)
 
     step_scales = None
-    if algorithm.rescale == "realized_rate":
-        inverse_rates = _inverse_speeds(trace, environments)
-        if _steps_with_optimizer(
-            of_first_worker(algorithm, problem.dtype), problem
-        ) and not _averages_accumulators(algorithm, problem):
+    # The seeds may belong to several trials of a search.
+    rescales = np.repeat([of_seed.rescale != "none" for of_seed in algorithms], trace.n_workers)
+    if rescales.any():
+        inverse_rates = np.where(rescales, _inverse_speeds(trace, environments), 1.0)
+        if (
+            has_one_optimizer
+            and not averages_before_optimizer
+            and _response(algorithm, problem) is _Response.CLIPPED
+        ):
+            message = "The server's optimizer clips each gradient, which would undo rescale."
+            raise Conflict("algorithm.rescale", f"{message} Remove one of the two.")
+        if (
+            not has_one_optimizer
+            and _steps_with_optimizer(of_first_worker(algorithm, problem.dtype), problem)
+            and not _averages_accumulators(algorithm, problem)
+        ):
             step_scales = inverse_rates
         else:
             # Fast workers would dominate a shared momentum, so the correction has to

@@ -24,10 +24,7 @@ from decentral.protocol.base import setting_of
 from decentral.protocol.cluster_protocol import ClusterProtocol
 from decentral.protocol.service import Service, require_served
 from decentral.topology import DirectedTopology, Topology
-from decentral.workload.device_costs import (
-    optical_sketch,
-    optimizer_costs,
-)
+from decentral.workload.device_costs import optical_sketch, optimizer_costs
 from decentral.workload.feedback_work import digital_projection, feedback_work
 from decentral.workload.of_problem import product_flops, projection_of
 from decentral.workload.step.machine import MEMORY_FRACTION

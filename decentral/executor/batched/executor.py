@@ -119,6 +119,10 @@ class BatchedExecutor(Executor):
             self._carry,
             self.program.problem.reads_in_place,
         )
+        # The trials of a search have rounds of very different lengths. A model's state, however,
+        # must pass through a worker's gradients one by one.
+        if self.layout.setup.is_trial and not jax.tree.leaves(self.context.model_state):
+            self.plan = self.plan.with_term_per_worker()
         if self.layout.positions is not None:
             self.plan = dataclasses.replace(self.plan, position=self.layout.positions(trace))
         if is_first:

@@ -25,7 +25,7 @@ A *reduction* is a group op that sums gradients and updates the server.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
 
@@ -34,11 +34,7 @@ import scipy.sparse as sp
 
 from decentral._internal.compiling import kernel
 from decentral.trace.ops import Op, closed_position, group_position
-from decentral.trace.slots import (
-    SlotBook,
-    assign_slots,
-    persistent_banks,
-)
+from decentral.trace.slots import SlotBook, assign_slots, persistent_banks
 from decentral.trace.stream import group_entries, sampled_events
 from decentral.trace.trace import Trace
 
@@ -99,6 +95,7 @@ class BatchPlan:
         group_entries: The number of entries in the largest table of each group op,
             over the whole run.
         position: ``ExecutionContext.position`` for each event, or None.
+        has_term_per_worker: Whether each term of a reduction stands for all gradients of a worker.
     """
 
     trace: Trace
@@ -120,6 +117,33 @@ class BatchPlan:
     final_write_s: np.ndarray
     group_entries: dict[str, int]
     position: np.ndarray | None = None
+    has_term_per_worker: bool = False
+
+    def with_term_per_worker(self) -> BatchPlan:
+        """Return a plan whose shapes do not depend on the gradients per all-reduce, if possible."""
+        groups = self.trace.groups
+        names = [
+            op.name for op in self.trace.ops if op.is_reduction and op.name in self.group_entries
+        ]
+        if not names or np.any(
+            groups.weight != groups.weight[groups.start[:-1].repeat(groups.sizes)]
+        ):
+            return self
+        entries = self.group_entries | dict.fromkeys(names, self.trace.n_workers)
+        return replace(self, group_entries=entries, has_term_per_worker=True)
+
+    def _terms_of_workers(self, tables: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Return each worker's first term and its number of terms, as ``(tables, workers)``."""
+        groups = self.trace.groups
+        entry = groups.entries_of(tables)
+        row = np.repeat(np.arange(len(tables)), groups.sizes[tables])
+        cells, first, counts = np.unique(
+            row * self.trace.n_workers + groups.sender[entry], return_index=True, return_counts=True
+        )
+        term, repeats = np.zeros((2, len(tables), self.trace.n_workers), np.int64)
+        term.flat[cells] = entry[first] - groups.start[tables[row[first]]]
+        repeats.flat[cells] = counts
+        return term, repeats
 
     @property
     def n_waves(self) -> int:
@@ -183,12 +207,17 @@ class BatchPlan:
         tables, table_index = np.unique(
             trace.operands[event[active], group_position(op)], return_inverse=True
         )
-        term = np.arange(self.group_entries[name])
+        n_terms = self.group_entries[name]
+        term = np.broadcast_to(np.arange(n_terms), (len(tables), n_terms))
         is_term = term < groups.sizes[tables, None]
+        repeats = None
+        if self.has_term_per_worker and op.is_reduction:
+            term, repeats = self._terms_of_workers(tables)
+            is_term = repeats > 0
         entry = np.where(is_term, groups.start[tables, None] + term, 0)
 
         def padded(values, padding, dtype) -> np.ndarray:
-            array = np.full((*event.shape, len(term)), padding, dtype)
+            array = np.full((*event.shape, n_terms), padding, dtype)
             array[active] = np.where(is_term, values, padding)[table_index]
             return array
 
@@ -204,11 +233,13 @@ class BatchPlan:
         }
         if self.position is not None:
             inputs["position"] = self.position[event].astype(dtype)
+        if repeats is not None:
+            inputs["repeats"] = padded(repeats, 0, np.uint32)
         if op.is_reduction:
             # Only an overlapped all-reduce uses this slot, which holds its stale parameters.
             inputs["slot"] = self.operands[event, closed_position(op)]
             # self.entry_count lists the gradients of all reductions, one event after the other.
-            gradient = self._first_entry[group_number[active], None] + term
+            gradient = self._first_entry[group_number[active], None] + term[table_index]
             inputs["entry_count"] = np.zeros_like(inputs["sender"], np.uint32)
             inputs["entry_count"][active] = (
                 self.entry_count.take(gradient, mode="clip") * is_term[table_index]

@@ -63,23 +63,24 @@ def next_batch(
     length_scales = np.maximum(_LENGTH_SCALE * np.array(shape), 1.5)
     coordinates = grid / length_scales
     exploration = 0.5 if is_last else 2.0
-    chosen: list[Index] = []
-    mean = None
+    # This is the posterior of a Gaussian process with unit prior variance at every point. Its
+    # covariance is that of the prior minus explained.T @ explained.
+    covariance = _covariance(coordinates[visited_rows], coordinates)
+    noisy_gram = covariance[:, visited_rows] + _NOISE_VARIANCE * np.eye(len(visited_rows))
+    whitening = np.linalg.inv(np.linalg.cholesky(noisy_gram))
+    explained = whitening @ covariance
+    mean = whitening @ scores @ explained
+    variance = 1 - (explained**2).sum(axis=0)
     for _ in range(min(count, len(grid) - len(visited_rows))):
-        # Compute the posterior of a Gaussian process with unit prior variance at every point.
-        # The shape is (visited, points).
-        covariance = _covariance(coordinates[visited_rows], coordinates)
-        noisy_gram = covariance[:, visited_rows] + _NOISE_VARIANCE * np.eye(len(visited_rows))
-        weights = np.linalg.solve(noisy_gram, covariance)
-        if mean is None:
-            # The points of this batch have no results yet, so they change only the variance.
-            mean = scores @ weights
-        variance = np.maximum(1 - (covariance * weights).sum(0), 0)
-        lower_bound = mean - exploration * np.sqrt(variance)
+        lower_bound = mean - exploration * np.sqrt(np.maximum(variance, 0))
         lower_bound[visited_rows] = np.inf
-        visited_rows.append(ties.argmin(lower_bound))
-        chosen.append(tuple(grid[visited_rows[-1]].tolist()))
-    return chosen
+        row = ties.argmin(lower_bound)
+        visited_rows.append(row)
+        # The points of this batch have no results yet, so they change only the variance.
+        with_row = _covariance(coordinates[[row]], coordinates)[0] - explained[:, row] @ explained
+        explained = np.vstack([explained, with_row / np.sqrt(variance[row] + _NOISE_VARIANCE)])
+        variance -= explained[-1] ** 2
+    return [tuple(grid[row].tolist()) for row in visited_rows[len(tried) :]]
 
 
 class Scan(NamedTuple):

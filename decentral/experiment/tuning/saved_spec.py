@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
-from collections.abc import Callable, Mapping
+import itertools
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import tomli_w
 
 from decentral._internal.config.overrides import table_of_name
+from decentral.algorithm import Algorithm
 from decentral.cluster import Cluster
 from decentral.cluster.compute import COMPUTE
 from decentral.cluster.links import LINKS
@@ -17,7 +19,8 @@ from decentral.errors import InvalidInput, collected_warnings
 from decentral.experiment.experiment import Experiment
 from decentral.experiment.registry import REGISTRIES
 from decentral.experiment.spec import validate
-from decentral.results.folder import file_names
+from decentral.results.folder import TASK_PREFIX, file_names
+from decentral.simulation.fingerprint import tree_hash
 from decentral.simulation.hyperparameters import hyperparameters
 from decentral.simulation.inputs import Method
 
@@ -61,7 +64,11 @@ def tuned_spec(experiment: Experiment) -> str:
         key: value for key, value in described.items() if value is not None
     }
     text = tomli_w.dumps(tables)
-    return _MISSING_NOTE + text if MISSING in text else text
+    tasks = itertools.chain.from_iterable(map(_tasks_of_user, experiment.methods, methods))
+    header = "".join(f"{TASK_PREFIX}{task}\n" for task in dict.fromkeys(tasks))
+    if MISSING in described.values():
+        header += _MISSING_NOTE
+    return header + text
 
 
 def _writable(describe: Callable[[], Any]) -> Any:
@@ -76,11 +83,53 @@ def _writable(describe: Callable[[], Any]) -> Any:
 
 
 def _method_table(method: Method, name: str) -> dict[str, Any]:
-    settings = hyperparameters([method.algorithm]) | {"protocol": _table_of(method.protocol)}
-    table = {"name": name, "kind": _kind_of(method.algorithm) or MISSING}
+    """Describe a method, with ``MISSING`` for whatever would be read back as something else."""
+    algorithm = method.algorithm
+    written = {
+        key: _writable(lambda value=value: value)
+        for key, value in hyperparameters([algorithm]).items()
+    }
+    for field in dataclasses.fields(algorithm):  # type: ignore[arg-type]
+        # TOML has no None, and arrays are not written, so these would return as their defaults.
+        is_lost = field.name not in written and getattr(algorithm, field.name) is not field.default
+        if field.init and is_lost:
+            written[field.name] = MISSING
+    if MISSING not in written.values():
+        written |= dict.fromkeys(_misread_settings(algorithm, written), MISSING)
+    table = {"name": name, "kind": _kind_of(algorithm) or type(algorithm).__name__}
     if method.constants != "assumed":
         table["constants"] = method.constants
-    return table | {key: _writable(lambda value=value: value) for key, value in settings.items()}
+    protocol = {"kind": type(method.protocol).__name__}
+    return table | written | {"protocol": _writable(lambda: protocol | _table_of(method.protocol))}
+
+
+def _misread_settings(algorithm: Algorithm, written: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the parts, such as a compressor, whose tables would build another part."""
+    for key, table in written.items():
+        if not isinstance(table, Mapping):
+            continue
+        try:
+            with collected_warnings():
+                rebuilt = dataclasses.replace(algorithm, **{key: table})  # type: ignore[type-var]
+        except InvalidInput:
+            yield key
+        else:
+            if tree_hash(rebuilt) != tree_hash(algorithm):
+                yield key
+
+
+def _tasks_of_user(method: Method, table: Mapping[str, Any]) -> Iterator[str]:
+    """Yield what the user must do before a method's table can be read back."""
+    for category, part in (("algorithm", method.algorithm), ("protocol", method.protocol)):
+        if _kind_of(part) is None:
+            name = type(part).__name__
+            yield f'Call decentral.register("{category}")({name}) before you read this file.'
+    missing = [key for key, value in table.items() if value == MISSING]
+    if missing:
+        yield (
+            f"A spec cannot hold the {', '.join(missing)} of {table['name']}. Replace "
+            f'"{MISSING}", or build this method in Python with the other values in this file.'
+        )
 
 
 def _problem_table(experiment: Experiment) -> Any:
@@ -125,7 +174,7 @@ def _table_of(value: Any) -> Any:
     for field in dataclasses.fields(value):
         argument = getattr(value, field.name)
         is_default = type(argument) is type(field.default) and argument == field.default
-        if field.init and argument is not None and not is_default:
+        if field.init and not is_default:  # A None that is not the default cannot be written.
             table[field.name] = _table_of(argument)
     return table
 

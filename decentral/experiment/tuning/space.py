@@ -4,25 +4,56 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
 
 import numpy as np
 
 from decentral._internal import ties
 from decentral._internal.config.grid import Point
+from decentral.algorithm.base import is_built_in, settings_of
 from decentral.algorithm.search_space import FEWEST_ROUNDS, Choices, SearchSpace, StepSize
-from decentral.errors import Conflict, collected_warnings
+from decentral.errors import Conflict, InvalidInput, collected_warnings
 from decentral.experiment.experiment import Experiment, checked_setups
 from decentral.experiment.settings import has_setting, value_of
 from decentral.experiment.tuning.sampler import WINDOW_OCTAVES, Index, Scan
+from decentral.protocol import Rounds
+from decentral.protocol.defaults import changed_settings
 from decentral.protocol.stop import StopAtBytes, StopAtRounds
+from decentral.protocol.synchronous.balancing import (
+    balanced,
+    fewest_per_round,
+    gradient_times_s,
+    shortest_round_s,
+)
 from decentral.simulation.events import with_events
 from decentral.simulation.inputs import Method
+from decentral.simulation.layout import layout_of
+from decentral.simulation.setup import Setup
 
 STEP_SIZE_OCTAVES = 30
 """The number of doublings or halvings by which the step size may move away from its start."""
 STEPS_PER_OCTAVE = (2, 4, 8, 16, 32)
 """The resolutions of the step size. A finer one serves a method with few other settings."""
+REMEDY = "remedy"
+"""The axis of a method's remedies for unequal speeds, whose values are of the type ``Remedy``."""
+_PERIODS = (
+    "local_steps",
+    "protocol.local_steps",
+    "protocol.round_s",
+    "protocol.accumulate",
+    "protocol.per_round",
+)
+"""The settings that can give the length of a round."""
+_UNEQUAL = 1.05
+"""The ratio of two workers' speeds from which ``rescale`` is worth trying."""
+
+
+class Remedy(NamedTuple):
+    """Whether faster workers do more of a round's work, and whether their steps are shortened."""
+
+    balances: bool = False
+    rescales: bool = False
 
 
 @dataclasses.dataclass(frozen=True)
@@ -30,56 +61,251 @@ class Space:
     """The points that one method's search may try.
 
     Attributes:
-        grid: The values of each setting, by dotted key.
+        grid: The values on each axis. The keys are those of settings, and ``REMEDY``.
         start: The first point, as an index into each list.
         scan: How the first setting is scanned as a step size, or None if it is a list like
             the others.
+        fixed: The values that stay fixed, although a reader may expect them to be searched.
+        balanced: The settings of the balanced protocol, given the mean steps per worker and round.
     """
 
     grid: dict[str, list]
     start: Index
     scan: Scan | None = None
+    fixed: Point = dataclasses.field(default_factory=dict)
+    balanced: Callable[[int | None], Point] | None = None
 
     @property
     def shape(self) -> list[int]:
-        """The number of values of each setting."""
+        """The number of values on each axis."""
         return [len(values) for values in self.grid.values()]
 
-    def point_at(self, index: Index) -> Point:
-        """Return the settings at an index into each list."""
+    def coordinates_at(self, index: Index) -> Point:
+        """Return the value on each axis."""
         positions = zip(self.grid.items(), index, strict=True)
         return {key: values[position] for (key, values), position in positions}
 
-    def index_of(self, point: Point) -> Index:
-        """Invert :meth:`point_at`."""
-        return tuple(values.index(point[key]) for key, values in self.grid.items())
+    def values_at(self, index: Index) -> Point:
+        """Return the settings of the trial at a point, by dotted key."""
+        values = self.coordinates_at(index)
+        if "optimizer" in values:  # A whole optimizer must not replace its searched learning rate.
+            values = {"optimizer": values["optimizer"]} | values
+        remedy = values.pop(REMEDY, Remedy())
+        if remedy.balances:
+            assert self.balanced is not None
+            steps = next((values.pop(key) for key in _PERIODS if key in values), None)
+            values |= self.balanced(steps)
+        if any(other.rescales for other in self.grid.get(REMEDY, ())):
+            values["rescale"] = "realized_rate" if remedy.rescales else "none"
+        return values
 
 
 def space_of(experiment: Experiment, name: str) -> Space:
     """Return the space of a tuned method."""
-    assert experiment.tune is not None
     lists = experiment.grids()[name]
-    declared = _declared_space(experiment, name, lists) if experiment.tune.auto else {}
-    choices = {key: axis for key, axis in declared.items() if isinstance(axis, Choices)}
-    choices = {key: axis for key, axis in choices.items() if key not in lists}
-    grid = {key: list(axis.values) for key, axis in choices.items()} | lists
-    start = [_closest(axis) for axis in choices.values()]
+    start = []
     for key, values in lists.items():
         stated = experiment.stated_value(name, key)
         start.append(values.index(stated) if stated in values else len(values) // 2)
-    key, axis = next(iter(declared.items()), ("", None))
-    if not isinstance(axis, StepSize) or key in lists:
-        return Space(grid, tuple(start))
+    listed = Space(lists, tuple(start))
+    return _AutomaticSpace(experiment, name).added_to(listed) if experiment.tuning.auto else listed
 
-    # The window around the best step size must have at least as many points as there are trials.
-    points_per_step = 2 * WINDOW_OCTAVES * math.prod(map(len, grid.values()))
-    needed = (experiment.tune.budget or 0) / points_per_step
-    steps_per_octave = min(
-        (steps for steps in STEPS_PER_OCTAVE if steps >= needed), default=STEPS_PER_OCTAVE[-1]
-    )
-    values = _step_sizes(axis, steps_per_octave)
-    shifts = [_shifts(choices.get(other), len(grid[other]), steps_per_octave) for other in grid]
-    return Space({key: values} | grid, (len(values) // 2, *start), Scan(steps_per_octave, shifts))
+
+class _AutomaticSpace:
+    """An algorithm's declared space, adapted to its protocol, its cluster and its rivals."""
+
+    def __init__(self, experiment: Experiment, name: str) -> None:
+        self._experiment = experiment
+        self._method = experiment.by_name[name]
+        self._lists = experiment.grids()[name]
+        self._probe = self._setup_with({})
+        environment = self._probe.known_environments[0]
+        # Random speeds differ between seeds, so those of the seed with the slowest worker count.
+        seeds = (*experiment.seeds, *experiment.tuning_seeds)
+        self._environment = ties.largest(
+            (dataclasses.replace(environment, seed=seed) for seed in seeds),
+            key=lambda of_seed: gradient_times_s(of_seed).max(),
+        )
+        # With these stops, longer rounds would get more gradients from the same budget.
+        has_budget_of_rounds = isinstance(experiment.stop, StopAtRounds | StopAtBytes)
+        self._searches_period = not has_budget_of_rounds and not any(
+            key in self._lists or self._tells_apart(key) for key in _PERIODS
+        )
+
+    def _setup_with(self, values: Point) -> Setup:
+        """Return one seed's run of the method, with its events."""
+        experiment = self._experiment
+        values = first_values(experiment, self._method.name) | values
+        probe = experiment.with_methods([experiment.with_settings(self._method, values)])
+        with collected_warnings():  # The final run issues those that apply to it.
+            probe = dataclasses.replace(probe, seeds=experiment.seeds[:1], tune=None)
+            (setup,) = with_events(checked_setups(probe), checks=())
+        return setup
+
+    def _tells_apart(self, key: str) -> bool:
+        """Return whether another entry of the same kind has another value for a setting."""
+        method = self._method
+        value = value_of(method, key)
+        resolved = dataclasses.replace(method, algorithm=self._probe.algorithms[0])
+        if value is None and value_of(resolved, key) is not None:
+            return False  # This entry leaves the value to be derived.
+        rivals = [other for other in self._experiment.methods if other.kind == method.kind]
+        return any(value_of(other, key) != value for other in rivals if has_setting(other, key))
+
+    def added_to(self, listed: Space) -> Space:
+        """Return the space with the automatic axes in front of the user's lists."""
+        declared, fixed = self._axes()
+        choices = {key: axis for key, axis in declared.items() if isinstance(axis, Choices)}
+        grid: dict[str, list] = {key: list(axis.values) for key, axis in choices.items()}
+        start = [_closest(axis) for axis in choices.values()]
+        remedies = self._remedies()
+        if len(remedies) > 1:
+            grid[REMEDY] = remedies
+            start.append(len(remedies) - 1)
+        space = Space(grid | listed.grid, (*start, *listed.start), None, fixed, self._balanced)
+        key, axis = next(iter(declared.items()), ("", None))
+        if not isinstance(axis, StepSize):
+            return space
+
+        # The window around the best step size must have as many points as there are trials.
+        points_per_step = 2 * WINDOW_OCTAVES * math.prod(space.shape)
+        needed = (self._experiment.tuning.budget or 0) / points_per_step
+        steps_per_octave = min(
+            (steps for steps in STEPS_PER_OCTAVE if steps >= needed), default=STEPS_PER_OCTAVE[-1]
+        )
+        step_sizes = _step_sizes(axis, steps_per_octave)
+        # These are the positions by which each value of another setting moves the best step size.
+        shifts = [
+            np.rint(steps_per_octave * np.log2(self._step_factors(other, values, choices))).astype(
+                int
+            )
+            for other, values in space.grid.items()
+        ]
+        return dataclasses.replace(
+            space,
+            grid={key: step_sizes} | space.grid,
+            start=(len(step_sizes) // 2, *space.start),
+            scan=Scan(steps_per_octave, shifts),
+        )
+
+    def _step_factors(
+        self, key: str, values: list, choices: Mapping[str, Choices]
+    ) -> Sequence[float]:
+        if key in ("optimizer", "optimizer.kind"):  # Adam needs a much smaller step than SGD.
+            methods = [
+                self._experiment.with_settings(self._method, {key: value}) for value in values
+            ]
+            return [_step_size_axis(method)[1].start for method in methods]
+        return (key in choices and choices[key].step_factors) or [1.0] * len(values)
+
+    def _axes(self) -> tuple[SearchSpace, Point]:
+        """Return the declared axes that the user has left open, and the values that stay fixed."""
+        method = self._method
+        declared = _checked_space(method, self._probe.trace.horizon_s / self._probe.unit_s)
+        step_key, *_ = declared
+        lists_optimizers = bool(self._lists.keys() & {"optimizer", "optimizer.kind"})
+        axes: SearchSpace = {}
+        fixed = []
+        for key, axis in declared.items():
+            value = value_of(method, key)
+            if key in self._lists or not has_setting(method, key):
+                continue
+            if key in _PERIODS:
+                key, axis = self._period_axis(key, axis)
+                if self._searches_period:
+                    axes[key] = axis
+                elif not self._lists.keys() & _PERIODS:
+                    fixed.append(key)
+            elif self._tells_apart(key):
+                fixed.append(key)
+                if key == step_key:  # This keeps the space from being empty.
+                    axes[key] = Choices((axis.start,), axis.start)
+            elif key.startswith("protocol."):
+                if value is not None:  # A setting that is off would make another method.
+                    axes[key] = dataclasses.replace(axis, start=value)
+            elif key == step_key or not (lists_optimizers and key.startswith("optimizer.")):
+                axes[key] = axis
+        kind = type(method.algorithm)
+        if "search_space" not in vars(kind) and not is_built_in(method.algorithm):
+            fixed += [
+                key for key in settings_of(method.algorithm) if key not in declared | self._lists
+            ]
+        values = {key: value_of(method, key) for key in fixed}
+        return axes, {
+            key: value
+            for key, value in values.items()
+            if isinstance(value, int | float) and not isinstance(value, bool)
+        }
+
+    def _period_axis(self, key: str, axis: StepSize | Choices) -> tuple[str, StepSize | Choices]:
+        """Return the axis of the setting that gives the length of the user's rounds."""
+        method = self._method
+        horizon_s = self._probe.trace.horizon_s
+        gradient_s = gradient_times_s(self._environment)
+        if round_s := value_of(method, "protocol.round_s"):
+            return "protocol.round_s", _lengths(round_s, shortest_round_s(gradient_s), horizon_s)
+        if value_of(method, "protocol.batches") == "speed":
+            per_round = value_of(method, "protocol.per_round") or len(gradient_s)
+            lengths = _lengths(per_round, fewest_per_round(gradient_s), sum(horizon_s / gradient_s))
+            counts = tuple(sorted({math.ceil(value) for value in lengths.values}))
+            return "protocol.per_round", Choices(counts, per_round)
+        for own_key in ("protocol.local_steps", "protocol.accumulate"):
+            if value := value_of(method, own_key):
+                return own_key, dataclasses.replace(axis, start=value)
+        return key, axis
+
+    def _balanced(self, steps: int | None) -> Point:
+        """Return the settings that balance the method's protocol, or none if it cannot be."""
+        environment = self._environment
+        protocol = self._method.protocol
+        own = changed_settings(protocol)
+        settings = changed_settings(
+            balanced(protocol, environment, steps or environment.requirements.local_steps)
+            or protocol
+        )
+        return {f"protocol.{name}": value for name, value in settings.items() if name not in own}
+
+    def _remedies(self) -> list[Remedy]:
+        """List what the method can do about unequal speeds, beginning with doing nothing."""
+        method = self._method
+        remedies = [Remedy()]
+        gradient_s = gradient_times_s(self._environment)
+        if gradient_s.max() < _UNEQUAL * gradient_s.min():
+            return remedies
+        is_protocol_chosen = method.has_own_protocol or any(
+            key.startswith("protocol") for key in self._lists
+        )
+        settings = {}
+        if self._searches_period and not is_protocol_chosen and self._accepts(self._balanced(None)):
+            settings = self._balanced(None)
+            remedies.append(Remedy(balances=True))
+        is_rescale_chosen = (
+            value_of(method, "rescale") != "none"
+            or "rescale" in self._lists
+            or self._tells_apart("rescale")
+        )
+        if not is_rescale_chosen and self._accepts(settings | {"rescale": "realized_rate"}):
+            remedies.append(Remedy(balances=bool(settings), rescales=True))
+        return remedies
+
+    def _accepts(self, values: Point) -> bool:
+        """Return whether the method runs with some settings, and its workers take unequal steps."""
+        try:
+            setup = self._setup_with(values)
+            with collected_warnings():
+                layout_of(setup)  # This rejects an optimizer that would undo the rescaling.
+        except InvalidInput:
+            return False
+        return bool(values) and not _has_equal_steps(setup)
+
+
+def _has_equal_steps(setup: Setup) -> bool:
+    """Return whether all workers take equally many steps, apart from an unfinished round."""
+    protocol = setup.known_protocol
+    if isinstance(protocol, Rounds):
+        return protocol.round_s is None
+    counts = setup.trace.gradients_of_workers
+    return counts.max() < _UNEQUAL * counts.min()
 
 
 def _closest(axis: Choices) -> int:
@@ -95,20 +321,17 @@ def _step_sizes(axis: StepSize, steps_per_octave: int) -> list[float]:
     return [float(f"{axis.start * factor:.3g}") for factor in factors]
 
 
-def _shifts(axis: Choices | None, count: int, steps_per_octave: int) -> np.ndarray:
-    """Return by how many positions each value of a setting moves the best step size."""
-    if axis is None or axis.step_factors is None:
-        return np.zeros(count, int)
-    return np.rint(steps_per_octave * np.log2(axis.step_factors)).astype(int)
-
-
 def first_values(experiment: Experiment, name: str) -> Point:
     """Return enough settings to run a tuned method, whose own step size may be unset."""
     values = {key: values[0] for key, values in experiment.grids()[name].items()}
     if experiment.tune is None or not experiment.tune.auto:
         return values
-    key, axis = next(iter(_checked_space(experiment.by_name[name], 1.0).items()))
-    return {key: axis.start} | values
+    key, axis = _step_size_axis(experiment.by_name[name])
+    return values | {key: values.get(key, axis.start)}
+
+
+def _step_size_axis(method: Method) -> tuple[str, StepSize | Choices]:
+    return next(iter(_checked_space(method, 1.0).items()))
 
 
 def _checked_space(method: Method, gradients: float) -> SearchSpace:
@@ -123,45 +346,9 @@ def _checked_space(method: Method, gradients: float) -> SearchSpace:
     return space
 
 
-def _declared_space(
-    experiment: Experiment, name: str, lists: Mapping[str, Sequence]
-) -> SearchSpace:
-    """Return an algorithm's own space, for the length of the run and the user's protocol."""
-    method = experiment.by_name[name]
-    probe = experiment.with_methods(
-        [experiment.with_settings(method, first_values(experiment, name))]
-    )
-    with collected_warnings():  # The final run issues those that apply to it.
-        probe = dataclasses.replace(probe, seeds=experiment.seeds[:1], tune=None)
-        (setup,) = with_events(checked_setups(probe), checks=())
-    horizon_s = setup.trace.horizon_s
-    gradients = horizon_s / setup.unit_s
-    space = {}
-    for key, axis in _checked_space(method, gradients).items():
-        setting = key.removeprefix("protocol.")
-        if setting == key:
-            space[key] = axis
-        elif isinstance(experiment.stop, StopAtRounds | StopAtBytes):
-            continue  # Longer rounds would get more gradients from the same budget.
-        elif setting in lists:
-            continue  # The user searches the algorithm's setting, which this one would override.
-        elif setting == "local_steps" and value_of(method, "protocol.round_s"):
-            round_s = value_of(method, "protocol.round_s")
-            space["protocol.round_s"] = _lengths(round_s, setup.unit_s, horizon_s)
-        elif setting == "accumulate" and value_of(method, "protocol.batches") == "speed":
-            n = experiment.n_workers
-            per_round = value_of(method, "protocol.per_round") or n
-            lengths = _lengths(per_round, n, n * gradients)
-            counts = tuple(sorted({round(value) for value in lengths.values}))
-            space["protocol.per_round"] = Choices(counts, per_round)
-        elif has_setting(method, key):
-            own_value = value_of(method, key)
-            space[key] = dataclasses.replace(axis, start=own_value or axis.start)
-    return space
-
-
 def _lengths(start: float, shortest: float, run: float) -> Choices:
     """Return lengths of a round around the user's own, given that of the whole ``run``."""
+    start = max(start, shortest)
     lengths = start * 2 ** (np.arange(-20, 21) / 2)
     lengths = lengths[(lengths >= shortest) & (lengths <= run / FEWEST_ROUNDS)]
     rounded = {float(f"{length:.3g}") for length in lengths if length != start}

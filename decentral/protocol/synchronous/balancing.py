@@ -20,25 +20,56 @@ _SPLITTING_COST = 0.03
 """The share of the throughput that one more gradient per worker must gain to be worth it."""
 
 
-def balanced(protocol: Protocol, environment: Environment) -> Protocol | None:
+def gradient_times_s(environment: Environment) -> np.ndarray:
+    """Return each worker's mean time of a gradient, shape ``(workers,)``."""
+    return environment.cluster_or_default.gradient_s(environment.topology.n, environment.seed)
+
+
+def shortest_round_s(gradient_s: np.ndarray) -> float:
+    """Return the shortest ``round_s`` in which every worker usually finishes a gradient."""
+    return float(f"{gradient_s.max() / _BUSY_SHARE:.3g}")
+
+
+def fewest_per_round(gradient_s: np.ndarray) -> int:
+    """Return the smallest ``per_round`` of which every worker gets a gradient."""
+    return int(np.floor(gradient_s.max() / gradient_s * (1 + ties.TOLERANCE)).sum())
+
+
+def starved_workers(protocol: Protocol | None, environment: Environment) -> np.ndarray:
+    """Return the workers whose median gradient is longer than the protocol's timed rounds."""
+    if not isinstance(protocol, Rounds) or protocol.round_s is None:
+        return np.zeros(0, int)
+    first = np.array([0])
+    compute = environment.cluster_or_default.compute
+    times_s = compute.draw(0, first, first, np.array([1024]), environment.topology.n)
+    median_s = gradient_times_s(environment) * np.median(times_s) / times_s.mean()
+    return np.flatnonzero(median_s > protocol.round_s * (1 + ties.TOLERANCE))
+
+
+def balanced(
+    protocol: Protocol, environment: Environment, steps: int | None = None
+) -> Protocol | None:
     """Return a protocol in which workers of unequal speeds finish a round at about the same time.
 
     An all-reduce gets ``batches="speed"``. Rounds of local steps get the ``round_s`` in which the
-    mean worker takes as many steps as before, and the slowest worker at least one.
+    mean worker takes as many steps as before, and the slowest worker at least one. ``steps`` asks
+    for another mean number of gradients per worker and round.
 
     The result is None if the workers hardly wait for each other's gradients, or if the protocol or
     the algorithm does not allow unequal work.
     """
-    gradient_s = environment.cluster_or_default.gradient_s(environment.topology.n, environment.seed)
+    gradient_s = gradient_times_s(environment)
     mean_rate = np.mean(1 / gradient_s)
     if _BUSY_SHARE * mean_rate * gradient_s.max() <= 1:
         return None
     if isinstance(protocol, AllReduce):
         if protocol.first or protocol.accumulate > 1 or protocol.batches == "speed":
             return None
-        return dataclasses.replace(
-            protocol, batches="speed", per_round=_per_round(gradient_s, environment)
-        )
+        if steps is None:
+            per_round = _per_round(gradient_s, environment)
+        else:
+            per_round = max(steps * len(gradient_s), fewest_per_round(gradient_s))
+        return dataclasses.replace(protocol, batches="speed", per_round=per_round)
     if not isinstance(protocol, Rounds):
         return None
     requirements = environment.requirements
@@ -47,10 +78,10 @@ def balanced(protocol: Protocol, environment: Environment) -> Protocol | None:
         return None
     if environment.costs.service is not None:  # The queue at an OPU hides the times of gradients.
         return None
-    steps = protocol.local_steps or requirements.local_steps
+    steps = steps or requirements.local_steps
     # The end of a round discards half a gradient of each worker on average.
-    round_s = max((steps + 0.5) / mean_rate, gradient_s.max() / _BUSY_SHARE)
-    return dataclasses.replace(protocol, local_steps=None, round_s=float(round_s))
+    round_s = max((steps + 0.5) / mean_rate, shortest_round_s(gradient_s))
+    return dataclasses.replace(protocol, local_steps=None, round_s=float(f"{round_s:.3g}"))
 
 
 def _per_round(gradient_s: np.ndarray, environment: Environment) -> int:

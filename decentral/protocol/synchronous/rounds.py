@@ -396,11 +396,12 @@ class Rounds(ClusterProtocol):
             )
         if requirements.exact_rounds:
             self._check_exact_rounds(requirements)
-        has_single_steps = self._steps(requirements) == requirements.mixings == 1
+        steps = requirements.with_period(self.local_steps).local_steps
+        has_single_steps = steps == requirements.mixings == 1
         if self.overlap and (pattern not in ("mix", "push_sum") or not has_single_steps):
             raise Conflict(
                 "protocol.overlap",
-                f"{requirements.algorithm_name} runs {self._steps(requirements)} local step(s) and "
+                f"{requirements.algorithm_name} runs {steps} local step(s) and "
                 f"{requirements.mixings} {pattern!r} step(s) per round here. Overlapping "
                 "computation with communication needs exactly one local step and one 'mix' step "
                 "(weighted averaging with the neighbors) per round. Remove protocol.overlap.",
@@ -414,7 +415,7 @@ class Rounds(ClusterProtocol):
             name = "overlap"
         elif self.round_s is not None:
             name = "round_s"
-        elif self._steps(requirements) != requirements.local_steps:
+        elif self.local_steps not in (None, requirements.local_steps):
             name = "local_steps"
         else:
             return
@@ -427,14 +428,11 @@ class Rounds(ClusterProtocol):
             got=getattr(self, name),
         )
 
-    def _steps(self, requirements: Requirements) -> int:
-        return requirements.local_steps if self.local_steps is None else self.local_steps
-
     def round_gradients(self, environment: Environment) -> int | None:
         """Return the total number of local steps in a round, or None if rounds are timed."""
         if self.round_s is not None:
             return None
-        return (self.participants or environment.topology.n) * self._steps(environment.requirements)
+        return (self.participants or environment.topology.n) * environment.requirements.local_steps
 
     def step_gradients(self, environment: Environment) -> int:
         """Return the total number of gradients in one local step, or 0 if rounds are timed."""
@@ -446,7 +444,7 @@ class Rounds(ClusterProtocol):
 
     def _gradients_per_round(self, environment: Environment) -> float:
         if self.round_s is None:
-            return self._steps(environment.requirements)
+            return environment.requirements.local_steps
         return max(self.round_s * environment.gradients_per_s, 1e-9)
 
     def environment(
@@ -493,7 +491,9 @@ class Rounds(ClusterProtocol):
             topology,
             gradients_per_s=1 / time_unit_s,
             time_unit_s=time_unit_s,
-            requirements=dataclasses.replace(requirements, patterns=(pattern,)),
+            requirements=dataclasses.replace(
+                requirements.with_period(self.local_steps), patterns=(pattern,)
+            ),
             cluster=cluster,
             costs=costs,
             schedule=schedule if pattern == "mix" else None,
@@ -529,7 +529,7 @@ class Rounds(ClusterProtocol):
             )
 
     def _check_delayed_averages(self, requirements: Requirements) -> None:
-        if self.round_s or self._steps(requirements) != requirements.local_steps:
+        if self.round_s or self.local_steps not in (None, requirements.local_steps):
             name = "round_s" if self.round_s else "local_steps"
             raise Conflict(
                 f"protocol.{name}",
@@ -634,7 +634,6 @@ class Rounds(ClusterProtocol):
         schedule = self.schedule_of(environment)
         pattern = self._pattern(environment.requirements, schedule)
         options = RoundOptions(
-            self.local_steps,
             self.round_s,
             self.participants,
             self.overlap,

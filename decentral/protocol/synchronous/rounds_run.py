@@ -40,7 +40,6 @@ from decentral.trace.ops import (
 class RoundOptions(NamedTuple):
     """The arguments of :class:`~decentral.Rounds` that determine the timing of a round."""
 
-    local_steps: int | None
     round_s: float | None
     participants: int | None
     overlap: bool
@@ -108,7 +107,7 @@ class RoundsRun(SynchronousRun):
         self.mixing = mixing
         self.has_barrier = options.barrier
         self.runs_ahead = requirements.delay_steps > 0 or not options.barrier
-        self.local_steps = int(options.local_steps or requirements.local_steps)
+        self.local_steps = int(requirements.local_steps)
         # All-reduces not yet applied.
         self.queue = CollectiveQueue(requirements.delay_steps, self.local_steps)
         self.round_ns = None if options.round_s is None else max(round(options.round_s * 1e9), 1)

@@ -12,6 +12,7 @@ from decentral.analysis.events import where
 from decentral.executor.program import of_first_worker
 from decentral.optimizer.schedules import schedules_of
 from decentral.protocol.recorded import Recorded
+from decentral.protocol.synchronous.balancing import starved_workers
 from decentral.simulation.budgets import schedule_positions
 from decentral.simulation.diagnostics.findings import Finding, findings_of
 from decentral.simulation.diagnostics.poor_mixing import mixing_warning
@@ -66,10 +67,19 @@ def unused_workers(setup: Setup) -> Iterator[str]:
     events = _events(setup)
     if events.has_stages:  # Only the last stages count gradients, and no pipeline can be left out.
         return
-    environment = setup.environments[0]
-    contributions = events.gradients_of_workers / (
-        environment.requirements.local_steps if environment else 1
-    )
+    for seed_run, environment in zip(events.seed_runs, setup.environments, strict=True):
+        starved = starved_workers(setup.protocol, environment) if environment else np.zeros(0)
+        if 0 < len(starved) < events.n_workers:
+            yield (
+                f"no gradient of {len(starved)} of {events.n_workers} workers fits into a usual "
+                f"round in seed {seed_run.seed or 0}, so the model has hardly seen their data. The "
+                f"workers in question: {listed_workers(seed_run.labels, starved)}. Increase "
+                "protocol.round_s."
+            )
+            return
+    contributions = events.gradients_of_workers
+    if setup.environments[0] and not getattr(setup.protocol, "round_s", None):
+        contributions = contributions / setup.environments[0].requirements.local_steps
     # Local steps count only once they have reached the server.
     if isinstance(events, Trace) and any(op.pattern == ops.SYNC.pattern for op in events.ops):
         contributions = np.bincount(_heard_uploaders(events), minlength=events.total_workers)

@@ -15,6 +15,11 @@ from decentral.algorithm.gossip import Gossip
 from decentral.errors import Conflict
 from decentral.optimizer.noise import has_shared_key
 from decentral.protocol.mailbox import Mailbox
+from decentral.protocol.synchronous.balancing import (
+    gradient_times_s,
+    shortest_round_s,
+    starved_workers,
+)
 from decentral.simulation.setup import Setup
 from decentral.topology import Topology
 
@@ -25,6 +30,14 @@ def biased_rescaling(setup: Setup) -> Iterator[str]:
     protocol = setup.protocol
     if setup.given.rescale == "none" or not environment.cluster_or_default.unequal:
         return
+    for of_seed in setup.known_environments:
+        if len(starved_workers(protocol, of_seed)):
+            message = (
+                "The slowest worker finishes no gradient in most rounds, so rescale would magnify "
+                "its rare steps. Increase protocol.round_s to at least "
+                f"{shortest_round_s(gradient_times_s(of_seed)):g}, or remove rescale."
+            )
+            raise Conflict("algorithm.rescale", message, setup.given.rescale)
     reason = (
         "rescale = 'realized_rate' corrects the number of steps, but a bias remains if fast "
         "workers also send more one-sided messages"

@@ -1,0 +1,229 @@
+"""The runs with which a search tries points, and their results.
+
+Trials that differ only in numbers run in one simulation, which is a *batch*. On a given seed, they
+see the same mini-batches and compute times. Trials that differ in the structure of the algorithm,
+such as its compressor, run one after another.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from decentral._internal.config.grid import Point
+from decentral._internal.config.overrides import changed, flat
+from decentral._internal.metrics import Direction, is_of_workers
+from decentral.analysis.statistics import cost_to_target, judged_metric, missing_and_mean
+from decentral.errors import Conflict, InvalidInput, collected_warnings
+from decentral.experiment.experiment import Experiment, checked_setups
+from decentral.experiment.tuning.options import target_of
+from decentral.experiment.tuning.sampler import Index
+from decentral.experiment.tuning.space import Space
+from decentral.problem import PROBLEMS
+from decentral.results.record import Record
+from decentral.simulation.batch import group_by_kind, kind_of
+from decentral.simulation.diagnostics.findings import issue
+from decentral.simulation.events import with_events
+from decentral.simulation.inputs import SameObject
+from decentral.simulation.outcome import RunOutcome
+from decentral.simulation.setup import Setup
+from decentral.simulation.tables import takes_seed
+
+
+@dataclasses.dataclass(frozen=True)
+class Trial:
+    """The result of one combination of settings. The value of a failed seed is None.
+
+    Attributes:
+        values: The settings, by dotted key.
+        final: The last value of the metric on each seed.
+        time_to_target_s: The time to the target on each seed, or None without a target.
+        error: The reason why the trial could not run, if there is one.
+    """
+
+    values: Point
+    final: list[float | None]
+    time_to_target_s: list[float | None] | None = None
+    error: str | None = None
+
+    @property
+    def score(self) -> float | None:
+        """The mean time to the target, or else the mean final metric. A failed seed gives None."""
+        missing, mean = missing_and_mean(self.time_to_target_s or self.final)
+        return None if missing else mean
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the trial's entry in ``tuning.json``."""
+        known = {name: value for name, value in vars(self).items() if value is not None}
+        return known | {"score": self.score}
+
+    @classmethod
+    def from_dict(cls, entry: Mapping[str, Any]) -> Trial:
+        """Invert :meth:`as_dict`."""
+        return cls(
+            entry["values"], entry["final"], entry.get("time_to_target_s"), entry.get("error")
+        )
+
+
+@dataclasses.dataclass
+class History:
+    """The finished trials of one method, and the metric that ranks them once it is known."""
+
+    trials: list[Trial] = dataclasses.field(default_factory=list)
+    metric: str = ""
+    direction: Direction = "below"
+
+    @property
+    def sign(self) -> int:
+        """The factor that makes a lower value of the metric the better one."""
+        return 1 if self.direction == "below" else -1
+
+    def order(self, trial: Trial) -> tuple:
+        """Return a key that sorts trials from best to worst."""
+        n_diverged, mean_final = missing_and_mean(trial.final, self.sign)
+        return n_diverged, *missing_and_mean(trial.time_to_target_s or ()), mean_final
+
+    def find(self, values: Point) -> Trial | None:
+        """Return the trial with these settings, if it has finished."""
+        return next((trial for trial in self.trials if trial.values == values), None)
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the history as ``tuning.json`` stores it."""
+        trials = [trial.as_dict() for trial in self.trials]
+        return {"metric": self.metric, "direction": self.direction, "trials": trials}
+
+    @classmethod
+    def from_dict(cls, entry: Mapping[str, Any]) -> History:
+        """Read the trials of an unfinished or a finished search."""
+        trials = [*entry.get("trials", ()), *entry.get("earlier_trials", ())]
+        if not trials:
+            return cls()
+        return cls(list(map(Trial.from_dict, trials)), entry["metric"], entry["direction"])
+
+
+class SearchRound(NamedTuple):
+    """The trials that a search chooses at once, before it sees any of their results.
+
+    Attributes:
+        space: The points among which the whole search chooses.
+        points: Those of this round.
+        batches: The runs of the points, in groups that each share a simulation.
+        errors: The errors of the points that cannot run.
+    """
+
+    space: Space
+    points: list[Index]
+    batches: list[dict[Index, Setup]]
+    errors: dict[Index, InvalidInput]
+
+    @property
+    def setups(self) -> list[list[Setup]]:
+        """The runs of each batch."""
+        return [list(batch.values()) for batch in self.batches]
+
+
+def tuning_target(experiment: Experiment) -> float | None:
+    """Return the target whose time ranks the trials, or None if their final value does."""
+    return target_of(experiment.tuning, experiment.record)
+
+
+def prepare_round(
+    experiment: Experiment, name: str, space: Space, points: list[Index]
+) -> SearchRound:
+    """Generate the events of a method's next trials, and group the trials into batches."""
+    methods = []
+    for number, point in enumerate(points, start=1):
+        values = space.values_at(point)
+        method = experiment.with_settings(experiment.by_name[name], values)
+        settings = ", ".join(f"{key} = {value}" for key, value in values.items())
+        methods.append(dataclasses.replace(method, name=f"{name} ({settings}), trial {number}"))
+    of_trials = dataclasses.replace(
+        experiment.with_methods(methods),
+        seeds=experiment.tuning_seeds,
+        problems=_trial_problems(experiment),
+        record=_trial_record(experiment),
+        tune=None,
+    )
+    # Every trial would repeat the warnings that the final run with the chosen values issues anyway.
+    with collected_warnings() as noticed:
+        runs = dict(zip(points, _setups_or_errors(of_trials), strict=True))
+    issue(warning for warning in noticed if not str(warning).startswith(tuple(of_trials.by_name)))
+    errors = {point: run for point, run in runs.items() if isinstance(run, InvalidInput)}
+    setups = {
+        point: dataclasses.replace(run, is_trial=True)
+        for point, run in runs.items()
+        if isinstance(run, Setup)
+    }
+    groups = group_by_kind({point: kind_of(setup) for point, setup in setups.items()})
+    n_seeds = len(of_trials.seeds)
+    data_sets = n_seeds if takes_seed(of_trials.problems[0], PROBLEMS) else 1
+    for group in groups:  # This rejects a batch that does not fit into memory.
+        setups[group[0]].checked_size(len(group) * n_seeds, data_sets)
+    batches = [{point: setups[point] for point in group} for group in groups]
+    return SearchRound(space, points, batches, errors)
+
+
+def _trial_record(experiment: Experiment) -> Record:
+    # Evaluations at given counts of events would count the events of all trials together.
+    record = dataclasses.replace(experiment.record, events=None)
+    metric = experiment.tuning.metric or record.target_metric or ""
+    workers = record.evaluated_workers if is_of_workers(metric) else 0
+    # The trials do not report a target, whose metric may be one of the test set.
+    record = dataclasses.replace(
+        record, target=None, target_metric=None, target_direction=None, workers=workers
+    )
+    if tuning_target(experiment) is not None:
+        return dataclasses.replace(record, spacing=record.spacing or "log")
+    # Only the last evaluation decides.
+    return dataclasses.replace(
+        record, count=1, spacing="linear", times_s=record.times_s and record.times_s[-1:]
+    )
+
+
+def _trial_problems(experiment: Experiment) -> tuple[Any, ...]:
+    changes = experiment.tuning.problem
+    if not changes:
+        return experiment.problems
+    if not isinstance(experiment.problems[0], Mapping):
+        message = (
+            "Only a problem that is given as a table, with the key 'kind', can be "
+            "changed for the trials."
+        )
+        raise Conflict("tune.problem", message, changes)
+    # The cache knows problems by the identity of their table, so all rounds of trials must
+    # use the same one.
+    tables = changed({"problem": experiment.problems[0]}, dict(flat({"problem": changes})), "tune")
+    key = "trials", SameObject(experiment.problems[0]), repr(changes)
+    return (experiment.cache.get(key, lambda: tables["problem"]).value,)
+
+
+def _setups_or_errors(trials: Experiment) -> Sequence[Setup | InvalidInput]:
+    """Return each trial's setup with its events, or the reason why the trial cannot run."""
+    try:
+        # Together, trials with the same timing share their events.
+        return with_events(checked_setups(trials), checks=())
+    except InvalidInput as error:
+        if len(trials.methods) == 1:
+            return [error]
+    return [_setups_or_errors(trials.with_methods([method]))[0] for method in trials.methods]
+
+
+def measured_trial(
+    values: Point, outcome: RunOutcome, history: History, target: float | None
+) -> Trial:
+    """Return the result of a finished run, by the metric of ``history``."""
+
+    def known(of_seeds: Any) -> list[float | None]:
+        return [
+            None if diverged or not math.isfinite(value) else value
+            for value, diverged in zip(of_seeds.tolist(), outcome.ending.diverged, strict=True)
+        ]
+
+    metrics = outcome.metrics()
+    final = known(metrics[judged_metric(metrics, history.metric)][:, -1])
+    if target is None:
+        return Trial(values, final)
+    times_s = cost_to_target(metrics, history.metric, target, direction=history.direction)
+    return Trial(values, final, known(times_s))
