@@ -103,7 +103,8 @@ def scale():
 
 
 def remedies():
-    problem = decentral.problem.quadratic(n=8, d=5, heterogeneity=1.0)
+    # Without noise, the synchronous methods would all end at rounding errors.
+    problem = decentral.problem.quadratic(n=8, d=5, heterogeneity=1.0, noise=0.3)
     cluster = decentral.Cluster(links={"latency_s": 0.2}, slow_workers=1, slow_factor=4.0)
     options = {"cluster": cluster, "stop": 80.0, "seeds": SEEDS, "record": RECORD}
     protocols = {

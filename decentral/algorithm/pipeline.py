@@ -13,6 +13,7 @@ import jax.numpy as jnp
 from decentral._internal.arrays import share_of
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import Local, WithOptimizer, choose, pytree, static
+from decentral.algorithm.search_space import Choices, SearchSpace
 from decentral.errors import check_integer, warn
 from decentral.optimizer.base import as_optimizer
 from decentral.problem.base import Problem
@@ -85,6 +86,11 @@ class StageAlgorithm(WithOptimizer[StageState]):
     @property
     def events_per_update(self) -> int:
         return self.accumulate
+
+    def search_space(self, gradients: float) -> SearchSpace:
+        """Return the default search space, together with the gradients per update."""
+        counts = Choices((1, 2, 4, 8, 16, 32), self.accumulate)
+        return super().search_space(gradients) | {"accumulate": counts}
 
     def resolve(self: Own, problem: Problem | None, environment: Environment | None) -> Own:
         resolved = super().resolve(problem, environment)

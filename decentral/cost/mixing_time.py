@@ -12,6 +12,7 @@ from decentral.algorithm import (
     ADPSGD,
     CHOCO,
     DADAO,
+    SGP,
     A2CiD2,
     Algorithm,
     GASLoC,
@@ -170,8 +171,15 @@ def _contraction(
     algorithm: Algorithm, schedule: Schedule, environment: Environment
 ) -> float | None:
     """Return the long-run factor by which a mixing step multiplies the consensus distance."""
+    step: float | None = 1.0
+    if environment.requirements.patterns == ("mix",) and hasattr(algorithm, "alpha"):
+        step = _averaging_step(algorithm) if isinstance(algorithm, A2CiD2) else algorithm.alpha
+    if isinstance(algorithm, SGP):
+        step = algorithm.share or 1.0
+    if step is None:
+        return None
     if schedule.period == 1 and schedule.symmetric:
-        step, momentum = 1.0, 0.0
+        momentum = 0.0
         if isinstance(algorithm, GASLoC):
             resolved = algorithm.with_gossip_defaults(environment)
             step, momentum = resolved.gossip_step or 0.0, resolved.momentum or 0.0
@@ -185,6 +193,6 @@ def _contraction(
         return None
     product = np.eye(schedule.n)
     for matrix in schedule.rounds:
-        product = matrix @ product
+        product = step * (matrix @ product) + (1 - step) * product
     second_largest = np.sort(np.abs(np.linalg.eigvals(product)))[-2]
     return float(second_largest) ** (2 / schedule.period)

@@ -142,7 +142,7 @@ def report_of(methods: Methods) -> CostReport:
 def row_of(result: Price | InvalidInput) -> dict[str, str]:
     """Return the cells of a method in the main table."""
     if not isinstance(result, Price):
-        return {}
+        return {"memory": "does not fit"} if isinstance(result, TooLarge) else {}
     step, achieved = on_devices(result)
     mixing_time = "" if result.exchanges is None else "unknown"
     if result.mixing_time is not None:

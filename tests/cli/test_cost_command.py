@@ -12,7 +12,6 @@ from decentral.cli.main import main
 from decentral.cluster import device
 from decentral.cost.what_if import why
 from decentral.plotting.cost import COLORS
-from tests.helpers.errors import mentions
 from tests.helpers.paths import ROOT
 
 SMALL = "a40_25gbe --model 300m --devices 8"
@@ -98,7 +97,7 @@ def test_gpus_share_the_opus_of_the_cluster(answer):
         for devices in (1, 8)
     )
     assert eight["step_s"] > 6 * one["step_s"]
-    assert mentions(eight["notes"], "Bottleneck", "OPU")
+    assert eight["opu_utilization"] > 0.95
 
 
 @pytest.mark.slow

@@ -204,7 +204,26 @@ def test_only_the_default_momentum_has_an_accelerated_mixing_time():
         {"kind": "clipped_gossip", "radius": 1e-6},
     ):
         assert mixing_time_of(algorithm, protocol="poisson") is None
-    assert mixing_time_of({"kind": "gossip", "alpha": 0.01}, protocol="rounds") is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "algorithm",
+    [decentral.Gossip(0.0, alpha=0.1), decentral.DPSGD(0.0), decentral.SGP(0.0, share=0.2)],
+    ids=["gossip", "dpsgd", "sgp"],
+)
+def test_the_mixing_time_of_rounds_is_that_of_the_simulation(algorithm):
+    steps = mixing_time_of(algorithm, protocol="rounds")
+    result = decentral.simulate(
+        decentral.problem.quadratic(n=12, d=2, initial="per_worker"),
+        "ring",
+        algorithm,
+        "rounds",
+        stop=12.0 * round(steps),
+        record={"count": 2, "spacing": "linear"},
+    )
+    *_, middle, last = result.metrics["consensus_distance"][0]
+    assert 6 * round(steps) / np.log(middle / last) == pytest.approx(steps, rel=0.05)
 
 
 @pytest.mark.slow

@@ -92,6 +92,13 @@ def test_all_reduce_enlarges_its_batch_on_slow_links_between_unequal_sites():
     network.add_node("Bern", devices_per_worker=2)
     forecast = plan_of(on_network(network), "all_reduce").on_all_sites["all_reduce"]
     assert forecast.price.update_batch > 4 * 8 * 4
+
+
+@pytest.mark.slow
+def test_a_plan_balances_sites_with_unequal_devices():
+    network = nearby_sites()
+    network.add_node("Bern", device="A100-SXM4-80GB")
+    forecast = plan_of(on_network(network), "all_reduce").on_all_sites["all_reduce"]
     assert forecast.price.label == "All-reduce, balanced"
 
 

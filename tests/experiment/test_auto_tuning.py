@@ -1,6 +1,9 @@
 """The automatic search: what it tries, what it reports, and where it runs."""
 
+import dataclasses
 import json
+import re
+import tomllib
 
 import numpy as np
 import optax
@@ -8,7 +11,7 @@ import pytest
 import tomli_w
 
 import decentral
-from decentral.algorithm import ALGORITHMS, Choices, StepSize
+from decentral.algorithm import ALGORITHMS, Choices, StepSize, WithOptimizer
 from decentral.cli.main import main
 from decentral.experiment.tuning import search as tuning
 from decentral.experiment.tuning.sampler import Scan, scan_then_search
@@ -59,6 +62,60 @@ def test_every_method_has_a_space_that_begins_with_its_step_size_or_says_why_not
     assert all(isinstance(axis, Choices) for axis in others)
 
 
+NOT_SEARCHED = {
+    "The theory derives it from the problem, the graph or a searched setting.": {
+        "a2cid2": "eta alpha alpha_tilde",
+        "dadao": "mu L chi_1 nu eta alpha alpha_tilde theta beta beta_tilde gamma gamma_tilde "
+        "delta delta_tilde time_unit",
+        "msda": "mu L mixings c_2 c_3 eta momentum",
+        "adom": "mu L mixings scale tau_1 tau_2 sigma_1 sigma_2 eta alpha beta delta nu gamma "
+        "theta zeta chi",
+        "continuized": "mu L eta gamma_tilde",
+        "extra": "L",
+        "d2": "L",
+        "noloco": "coupling",
+    },
+    "It is the number of workers, or follows from that number.": {
+        "ringleader": "workers",
+        "relay_sgd": "n_workers",
+        "async_local_sgd": "buffer",
+    },
+    "It defines the experiment, by saying how much is sent or when it arrives.": {
+        "streaming_diloco": "fragments delay",
+        "decoupled_diloco": "fragments",
+        "sparta": "fraction",
+        "fedbuff": "buffer",
+    },
+    "Another value gives a variant of the method.": {
+        "sgp": "share",
+        "diloco": "error_feedback",
+        "sparse_loco": "outer_momentum",
+        "demo": "outer_learning_rate outer_momentum local_steps",
+        "gradient_tracking": "local_steps",
+        "async_local_sgd": "discount activation",
+        "fedbuff": "discount",
+        "lt_admm": "relaxation",
+    },
+    "It scales the same term as a searched setting.": {"lt_admm": "penalty_step"},
+    "Five other settings are searched.": {
+        "halos": "buffer discount activation global_momentum global_buffer merge"
+    },
+}
+
+
+@pytest.mark.parametrize("kind", ALGORITHMS)
+def test_each_numeric_setting_is_searched_or_has_a_reason_not_to_be(kind):
+    algorithm = ALGORITHMS[kind]()
+    numeric = {
+        field.name
+        for field in dataclasses.fields(algorithm)
+        if field.init and any(name in str(field.type) for name in ("float", "int"))
+    }
+    searched = {} if kind in ("msda", "adom", "continuized") else algorithm.search_space(100.0)
+    excused = {name for kinds in NOT_SEARCHED.values() for name in kinds.get(kind, "").split()}
+    assert numeric - searched.keys() == excused
+
+
 @pytest.fixture(scope="module")
 def tuned(tmp_path_factory):
     return decentral.run(SPEC, out=tmp_path_factory.mktemp("auto") / "run", plot=False)
@@ -69,12 +126,156 @@ def test_bare_names_get_equal_budgets_and_one_line_each(tuned):
     trials = trials_of(tuned)
     assert [len(points) for points in trials.values()] == [16, 16]
     assert "protocol.round_s" in trials["diloco"][0]
-    assert "protocol.local_steps" not in trials["diloco"][0]
+    assert "local_steps" not in trials["diloco"][0]
     table = tuned.table()
     assert "tuned for the final suboptimality, with 16 trials" in table
     assert "\nAD-PSGD: learning_rate = " in table
     assert "tuned learning_rate" not in table
     assert "tuned_learning_rate" in tuned.table(format="csv")
+
+
+STRAGGLER = {"speeds": [1.0, 1.0, 1.0, 0.25]}
+
+
+@pytest.fixture(scope="module")
+def with_straggler(tmp_path_factory):
+    spec = SPEC | {
+        "algorithm": ["adpsgd", "sgd", "diloco"],
+        "cluster": STRAGGLER,
+        "stop": 60.0,
+        "record": {"count": 60, "spacing": "linear", "target": 0.05},
+    }
+    return decentral.run(spec, out=tmp_path_factory.mktemp("straggler") / "run", plot=False)
+
+
+@pytest.mark.slow
+def test_each_method_tries_its_remedy_for_a_straggler_without_starving_it(tuned, with_straggler):
+    trials = trials_of(with_straggler)
+    assert {trial["rescale"] for trial in trials["adpsgd"]} == {"none", "realized_rate"}
+    assert with_straggler["sgd"].info["tuned"]["protocol.batches"] == "speed"
+    assert {"protocol.round_s" in trial for trial in trials["diloco"]} == {False, True}
+    assert all(trial.get("protocol.per_round", np.inf) >= 13 for trial in trials["sgd"])
+    assert all(trial.get("protocol.round_s", np.inf) >= 4.0 for trial in trials["diloco"])
+    assert not any("rescale" in trial for trial in trials_of(tuned)["adpsgd"])
+
+
+def assert_best_trials_equal_ordinary_runs(runs, folder):
+    record = json.loads((runs.folder / "tuning.json").read_text())
+    spec = tomllib.loads((runs.folder / "tuned.toml").read_text()) | {"seed": record["seeds"][0]}
+    for result in decentral.run(spec, out=folder, plot=False):
+        entry = record["algorithms"][result.name]
+        best = next(trial for trial in entry["trials"] if trial["values"] == entry["chosen"])
+        np.testing.assert_allclose(best["final"], result.metrics[entry["metric"]][:, -1], rtol=1e-4)
+        if record["target"] is not None:
+            times_s = result.time_to_target(entry["metric"], record["target"])
+            np.testing.assert_allclose(best["time_to_target_s"], times_s)
+
+
+@pytest.mark.slow
+def test_a_trial_has_the_error_and_the_time_of_an_ordinary_run(with_straggler, tmp_path):
+    assert_best_trials_equal_ordinary_runs(with_straggler, tmp_path / "again")
+
+
+@pytest.mark.xslow
+@pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.parametrize("kind", sorted(set(ALGORITHMS) - {"msda", "adom", "continuized"}))
+def test_every_method_can_be_tuned_with_a_straggler(kind, tmp_path):
+    spec = SPEC | {"algorithm": [kind], "cluster": STRAGGLER, "stop": 80.0}
+    if hasattr(ALGORITHMS[kind], "accumulate"):
+        spec["problem"] = {"kind": "reversible_mlp", "stages": 4, "hidden": 4}
+    runs = decentral.run(spec, out=tmp_path / "run", plot=False)
+    assert '"error"' not in (runs.folder / "tuning.json").read_text()
+    assert_best_trials_equal_ordinary_runs(runs, tmp_path / "again")
+
+
+def briefly_tuned(methods, **options):
+    options = {"stop": 40.0, "tune": {"auto": True, "trials": 2, "seeds": 1}} | options
+    problem = decentral.problem.quadratic(n=4, d=2)
+    return decentral.compare(problem, "ring", methods, record={"count": 1}, **options)
+
+
+@pytest.mark.slow
+def test_entries_keep_the_period_that_tells_them_apart_and_share_one_bar(capsys):
+    runs = briefly_tuned([decentral.LocalSGD(local_steps=k) for k in (2, 20)], progress=True)
+    assert [result.trace.counts["average"] for result in runs] == [20, 2]
+    assert "local_steps = 20 (not searched)" in " ".join(runs.table().split())
+    assert set(re.findall(r"tuning.*?\d+/(\d+)", capsys.readouterr().err)) == {"4"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("stop", [decentral.StopAtBytes(2000), decentral.StopAtRounds(10)])
+def test_the_period_is_not_searched_if_longer_rounds_would_get_more_gradients(stop, capsys):
+    (result,) = briefly_tuned([decentral.LocalSGD(local_steps=2)], stop=stop, progress=False)
+    assert "local_steps" not in result.info["tuned"]
+    assert capsys.readouterr() == ("", "")
+
+
+@decentral.pytree
+class Pulled(WithOptimizer):
+    """A user's copy of ``Gossip(alpha=pull)``."""
+
+    pull: float = 0.25
+
+    def message(self, state, local, key):
+        return state.x, state
+
+    def receive(self, state, message, mine, weight):
+        return state._replace(x=state.x + self.pull * weight * (message - mine))
+
+
+@pytest.mark.slow
+def test_a_users_method_gets_rescale_and_names_what_was_not_searched(tmp_path):
+    runs = briefly_tuned([Pulled()], cluster=STRAGGLER)
+    assert "pull = 0.25 (not searched)" in " ".join(runs.table().split())
+    gossip = decentral.Gossip(runs[0].algorithm.optimizer, alpha=0.25, rescale="realized_rate")
+    (built_in,) = briefly_tuned([gossip], cluster=STRAGGLER, tune=None)
+    np.testing.assert_allclose(runs[0].metrics["loss"], built_in.metrics["loss"], rtol=1e-5)
+    with pytest.warns(UserWarning, match=r"register.*Pulled"):
+        runs.save_spec(tmp_path / "tuned.toml")
+
+
+@decentral.pytree
+class Magnified(Pulled):
+    """A method whose best learning rate is inversely proportional to ``gain``."""
+
+    gain: float = 1.0
+
+    def update(self, state, gradient, key):
+        return super().update(state, self.gain * gradient, key)
+
+    def search_space(self, gradients):
+        gains = Choices((1.0, 1e4), start=1.0, step_factors=(1.0, 1e-4))
+        return {"optimizer.learning_rate": StepSize(0.1), "gain": gains}
+
+
+@pytest.mark.slow
+def test_the_step_size_follows_the_step_factors_of_another_setting(tmp_path):
+    runs = briefly_tuned({"mine": Magnified()}, tune=SPEC["tune"], out=tmp_path / "run")
+    trials = [trial for trial in trials_of(runs)["mine"] if trial["gain"] > 1]
+    assert max(trial["optimizer.learning_rate"] for trial in trials) < 1e-3
+
+
+@pytest.mark.slow
+def test_rounds_that_starve_a_worker_give_a_warning_and_reject_rescale():
+    options = {"cluster": STRAGGLER, "tune": None, "protocol": decentral.Rounds(round_s=2.0)}
+    with pytest.warns(decentral.RunWarning, match="no gradient of 1 of 4 workers"):
+        briefly_tuned([decentral.DiLoCo(0.05)], **options)
+    with pytest.raises(decentral.InvalidInput, match=r"round_s to at least 4\.21"):
+        briefly_tuned([decentral.DiLoCo(0.05, rescale="realized_rate")], **options)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::decentral.RunWarning")
+@pytest.mark.parametrize("protocol", [decentral.AllReduce(batches="speed", per_round=13), "server"])
+def test_rescale_removes_the_bias_of_a_central_optimizer(protocol):
+    centers = np.array([0.0, 0.0, 0.0, 4.0], "float32").reshape(4, 1, 1)
+    problem = decentral.Problem.from_sample_loss(
+        lambda x, center: ((x - center) ** 2).sum() / 2, np.zeros(1, "float32"), centers
+    )
+    method = decentral.SGD(0.005, rescale="realized_rate")
+    result = decentral.simulate(problem, "ring", method, protocol, cluster=STRAGGLER, stop=4000.0)
+    # The optimum is 1. Without rescale, the model would be 4 / 13, with a loss of 1.74.
+    assert result.metrics["loss"][0, -1] == pytest.approx(1.5, abs=0.005)
 
 
 @pytest.mark.slow

@@ -600,7 +600,7 @@ def test_a_calibrated_cluster_gives_the_run_that_it_is_from(way, tmp_path):
 
 
 @slow
-def test_transit_times_include_the_delay_of_the_matchmaker(pool, monkeypatch):
+def test_transit_times_leave_out_the_delay_of_the_matchmaker(pool, monkeypatch):
     pair = ExchangeCoordinator.pair
 
     def pair_slowly(*arguments):
@@ -609,7 +609,8 @@ def test_transit_times_include_the_delay_of_the_matchmaker(pool, monkeypatch):
 
     monkeypatch.setattr(ExchangeCoordinator, "pair", pair_slowly)
     trace = checked(pool, d.Gossip(MOMENTUM), d.Rendezvous(), stop=1.0).trace
-    assert summary_of(trace)["message_s_mean"] > 0.06
+    # A simulation adds that delay to the links, so a calibration must not count it too.
+    assert summary_of(trace)["message_s_mean"] < 0.06
 
 
 @pytest.mark.slow

@@ -582,9 +582,9 @@ def test_a2cid2_keeps_its_gain_when_every_second_link_is_slow(protocol):
 # -- rendezvous ------------------------------------------------------------------------------------
 
 
-def rendezvous_counts(graph, pairing, cluster=None):
+def rendezvous_counts(graph, pairing, cluster=None, **sizes):
     protocol = d.Rendezvous(pairing=pairing)
-    environment = environment_of(graph, cluster or d.Cluster(STEADY), protocol)
+    environment = environment_of(graph, cluster or d.Cluster(STEADY), protocol, **sizes)
     return exchanges_per_edge(protocol.timeline(environment, d.StopAtTime(600.0), 0), graph)
 
 
@@ -592,15 +592,17 @@ def rendezvous_counts(graph, pairing, cluster=None):
 @pytest.mark.parametrize(
     "graph",
     [
-        alternating_ring(16, 2.0),
-        with_edges(nx.cycle_graph(16), latency_s=[1.0]),
-        with_edges(nx.grid_2d_graph(5, 5), latency_s=[2.0, 0.05]),
-        with_edges(nx.complete_graph(12), latency_s=[2.0, 0.05]),
+        with_edges(nx.cycle_graph(16), bandwidth_bytes_per_s=[20.0, 0.5, *[0.5, 20.0] * 7]),
+        with_edges(nx.cycle_graph(16), bandwidth_bytes_per_s=[1.0]),
+        with_edges(nx.grid_2d_graph(5, 5), bandwidth_bytes_per_s=[0.5, 20.0]),
+        with_edges(nx.complete_graph(12), bandwidth_bytes_per_s=[0.5, 20.0]),
     ],
     ids=["ring", "equal ring", "grid", "complete"],
 )
 def test_fair_pairing_starves_no_edge_where_the_greedy_one_does(graph):
-    fair, greedy = rendezvous_counts(graph, "fair"), rendezvous_counts(graph, "greedy")
+    # With latencies, the distance to the matchmaker would also make the edges unequal.
+    fair = rendezvous_counts(graph, "fair", message_bytes=1)
+    greedy = rendezvous_counts(graph, "greedy", message_bytes=1)
     assert greedy.min() < greedy.mean() / 3
     assert fair.min() > fair.mean() / 3
     assert fair.sum() > 0.9 * greedy.sum()

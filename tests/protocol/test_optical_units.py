@@ -314,15 +314,18 @@ def test_feedback_determines_the_request_of_a_gradient(layered):
         )
 
     assert environment(plain, None).gradients_per_s == 1 / 3.0
-    assert math.isclose(environment(plain, "dfa").gradients_per_s, 1 / 2.0)
-    assert math.isclose(environment(plain, "shallow").gradients_per_s, 1.0)
+    # In this narrow model, the random projection costs more than the feedback saves.
+    assert 3.0 < 1 / environment(plain, "dfa").gradients_per_s < 3.3
+    assert 1.0 < 1 / environment(plain, "shallow").gradients_per_s < 2.0
     assert environment(plain, "backprop").timing_key == environment(plain, None).timing_key
-    # Without OPUs, projections take no time for any kind of feedback.
+    # Without OPUs, the workers compute the projections of every kind of feedback.
     assert environment(plain, Optical()).timing_key == environment(plain, "dfa").timing_key
     asked = environment(units, Optical())
     turn = request_cost(asked.costs.service.task, units.optical_units[0])
     assert turn.frames == 16 * 2 * 2
-    assert math.isclose(asked.gradients_per_s, 1 / (2.0 + turn.seconds))
+    _, before, after = asked.costs.service
+    assert 2 / 3 < before + after < 1
+    assert math.isclose(asked.gradients_per_s, 1 / (3.0 * (before + after) + turn.seconds))
     assert turn.seconds > 0.034  # 64 frames at 2 kHz, and 2 ms
     assert environment(units, Optical(), Poisson(), None).costs.service == asked.costs.service
     some = rack_of(4, {"device": GEN_2, "serves": [0, 2]})

@@ -91,7 +91,11 @@ def test_a2cid2_is_stable_and_quiet_with_bursts_of_exchanges(exchanges, sigma):
 @pytest.mark.filterwarnings("ignore::decentral.RunWarning")
 @pytest.mark.parametrize(
     ("links", "worse", "better"),
-    [({"nic_bytes_per_s": 8.0}, "Poisson", "Rendezvous"), ({"latency_s": 8.0}, "Rendezvous", None)],
+    [
+        ({"nic_bytes_per_s": 8.0}, "Poisson", "Rendezvous"),
+        ({"latency_s": 8.0}, "Rendezvous", "Poisson"),
+        ({"host_s_per_byte": 0.3}, "Rendezvous", None),
+    ],
 )
 def test_a_note_names_a_protocol_only_if_it_uses_slow_links_better(problem, links, worse, better):
     methods = {name: (decentral.Gossip(0.01), name.lower()) for name in ("Poisson", "Rendezvous")}

@@ -39,6 +39,7 @@ REMEDY = "remedy"
 """The axis of a method's remedies for unequal speeds, whose values are of the type ``Remedy``."""
 _PERIODS = (
     "local_steps",
+    "accumulate",
     "protocol.local_steps",
     "protocol.round_s",
     "protocol.accumulate",
