@@ -206,7 +206,7 @@ def test_a_trial_that_cannot_run_ranks_last_and_a_log_file_shows_progress(
     assert runs[0].info["tuned"] == {"protocol.exchanges_per_gradient": 1.0}
     trials = json.loads((tmp_path / "tuning.json").read_text())["algorithms"]["a2cid2"]["trials"]
     assert ["error" in trial for trial in trials] == [True, False]
-    assert "tuning a2cid2" in capsys.readouterr().err
+    assert "tuning: 2 of 2 trials" in capsys.readouterr().err
 
 
 @pytest.mark.xslow

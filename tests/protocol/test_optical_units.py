@@ -323,9 +323,9 @@ def test_feedback_determines_the_request_of_a_gradient(layered):
     asked = environment(units, Optical())
     turn = request_cost(asked.costs.service.task, units.optical_units[0])
     assert turn.frames == 16 * 2 * 2
-    _, before, after = asked.costs.service
-    assert 2 / 3 < before + after < 1
-    assert math.isclose(asked.gradients_per_s, 1 / (3.0 * (before + after) + turn.seconds))
+    share = asked.costs.service.before + asked.costs.service.after
+    assert 2 / 3 < share < 1
+    assert math.isclose(asked.gradients_per_s, 1 / (3.0 * share + turn.seconds))
     assert turn.seconds > 0.034  # 64 frames at 2 kHz, and 2 ms
     assert environment(units, Optical(), Poisson(), None).costs.service == asked.costs.service
     some = rack_of(4, {"device": GEN_2, "serves": [0, 2]})

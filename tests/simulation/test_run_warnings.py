@@ -207,7 +207,7 @@ def ring_with_slow_links():
     graph = nx.cycle_graph(16)
     for i in range(16):
         graph.edges[i, (i + 1) % 16].update(
-            latency_s=0.0, bandwidth_bytes_per_s=16 / (2.0 if i % 2 else 0.05)
+            latency_s=0.0, bandwidth_bytes_per_s=8 / (2.0 if i % 2 else 0.05)
         )
     return topology.Topology.from_graph(graph)
 
