@@ -27,6 +27,8 @@ extensions = [
 exclude_patterns = ["add_an_algorithm.py", "_*", "README.md"]
 language = "en"
 nitpicky = True  # A cross-reference without a target causes a warning.
+# Sphinx splits a signature with a default of "<factory>" at every comma, even within a Literal.
+nitpick_ignore_regex = [("py:obj", r"typing\.Literal\['\w+'")]
 templates_path = ["_templates"]
 
 # -- pages -----------------------------------------------------------------------------------------

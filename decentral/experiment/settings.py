@@ -98,6 +98,8 @@ def _replaced(component: Any, values: Mapping[str, Any], where: str) -> Any:
             raise Conflict(f"{where}.{name}", message)
         # The key "a" replaces a setting as a whole, and keys such as "a.b" then change its parts.
         child = as_tuples(values[name]) if name in values else settings.get(name)
+        if isinstance(settings.get(name), Optimizer) and _below(name, values):
+            child = as_optimizer(child)
         changes[name] = _replaced(child, _below(name, values), f"{where}.{name}")
     if accepts_new_keys:
         return type(component)(**{**settings, **changes})

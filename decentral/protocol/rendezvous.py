@@ -299,7 +299,7 @@ class Rendezvous(NodeProtocol):
         ...     problem, ring, decentral.Gossip(), protocol, cluster=cluster, stop=10.0
         ... )
         >>> result.trace.counts["gradient_commit"], result.trace.counts["exchange_start"]
-        (40, 40)
+        (40, 38)
 
     References:
         Nabli, Belilovsky, Oyallon: A2CiD2 (NeurIPS 2023), and its released

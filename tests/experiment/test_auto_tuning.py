@@ -262,6 +262,28 @@ def test_rounds_that_starve_a_worker_give_a_warning_and_reject_rescale():
         briefly_tuned([decentral.DiLoCo(0.05)], **options)
     with pytest.raises(decentral.InvalidInput, match=r"round_s to at least 4\.21"):
         briefly_tuned([decentral.DiLoCo(0.05, rescale="realized_rate")], **options)
+    options["protocol"] = decentral.AllReduce(first=3)
+    with raises_invalid("algorithm.rescale"):
+        briefly_tuned([decentral.SGD(0.05, rescale="realized_rate")], **options)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::decentral.RunWarning")
+def test_entries_that_differ_in_their_optimizer_and_their_kind_of_rounds_are_fully_searched():
+    adam = decentral.LocalSGD({"kind": "adam", "learning_rate": 0.01})
+    methods = {"sgd": decentral.LocalSGD(0.1), "adam": (adam, decentral.Rounds(round_s=5.0))}
+    assert "not searched" not in " ".join(briefly_tuned(methods).table().split())
+    with pytest.raises(decentral.InvalidInput, match="replaces this period"):
+        briefly_tuned(methods, tune={"local_steps": [2, 8]})
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::decentral.RunWarning")
+def test_a_list_of_optimizers_keeps_the_searched_learning_rate():
+    tune = {"auto": True, "trials": 2, "seeds": 1, "optimizer": ["sgd", "adam"]}
+    (result,) = briefly_tuned(["dpsgd"], tune=tune)
+    rate = result.algorithm.optimizer.arguments["learning_rate"]
+    assert rate == result.info["tuned"]["optimizer.learning_rate"]
 
 
 @pytest.mark.slow

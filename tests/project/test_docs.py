@@ -37,12 +37,13 @@ from tests.helpers.paths import ROOT
 
 NOT_RUN = {
     "docs/clusters.md": 1,
-    "docs/cost_model.md": 2,
+    "docs/cost_model.md": 1,
     "docs/data.md": 1,
     "docs/getting_started.md": 1,
     "docs/gpu.md": 3,
     "docs/learned.md": 1,
     "docs/live.md": 1,
+    "docs/optical.md": 1,
     "docs/paper_figures.md": 2,
     "docs/write_an_algorithm.md": 2,
 }

@@ -104,6 +104,10 @@ class Space:
 def space_of(experiment: Experiment, name: str) -> Space:
     """Return the space of a tuned method."""
     lists = experiment.grids()[name]
+    for key in ("protocol.local_steps", "protocol.round_s"):
+        if "local_steps" in lists and value_of(experiment.by_name[name], key):
+            message = f"The setting {key} replaces this period. Tune that setting, or remove it."
+            raise Conflict(f"tune.{name}.local_steps", message)
     start = []
     for key, values in lists.items():
         stated = experiment.stated_value(name, key)
@@ -151,6 +155,14 @@ class _AutomaticSpace:
         if value is None and value_of(resolved, key) is not None:
             return False  # This entry leaves the value to be derived.
         rivals = [other for other in self._experiment.methods if other.kind == method.kind]
+        if key in ("protocol.round_s", "protocol.per_round"):
+            # Entries whose rounds end by different rules stay distinct at any period.
+            rivals = [other for other in rivals if value and value_of(other, key)]
+        if key.startswith("optimizer."):  # Adam and SGD, for example, need different starts.
+            for part in ("optimizer.kind", "compressor"):
+                rivals = [
+                    other for other in rivals if value_of(other, part) == value_of(method, part)
+                ]
         return any(value_of(other, key) != value for other in rivals if has_setting(other, key))
 
     def added_to(self, listed: Space) -> Space:
@@ -344,6 +356,10 @@ def _checked_space(method: Method, gradients: float) -> SearchSpace:
             "of which only the first may be a StepSize instead."
         )
         raise Conflict("algorithm.search_space", message)
+    for key in space:
+        if "." not in key and not has_setting(method, key):
+            message = f"The search space of {method.name} names {key!r}, which is not a field."
+            raise Conflict("algorithm.search_space", message)
     return space
 
 

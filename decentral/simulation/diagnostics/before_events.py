@@ -14,6 +14,7 @@ from decentral.algorithm.compression import is_coarse
 from decentral.algorithm.gossip import Gossip
 from decentral.errors import Conflict
 from decentral.optimizer.noise import has_shared_key
+from decentral.protocol import AllReduce, Server
 from decentral.protocol.mailbox import Mailbox
 from decentral.protocol.synchronous.balancing import (
     gradient_times_s,
@@ -30,6 +31,13 @@ def biased_rescaling(setup: Setup) -> Iterator[str]:
     protocol = setup.protocol
     if setup.given.rescale == "none" or not environment.cluster_or_default.unequal:
         return
+    for name in ("first", "batch", "max_delay"):
+        if isinstance(protocol, AllReduce | Server) and getattr(protocol, name, None) is not None:
+            message = (
+                f"With protocol.{name}, late gradients are discarded, so rescale would magnify "
+                "the rare steps of slow workers. Remove one of the two settings."
+            )
+            raise Conflict("algorithm.rescale", message, setup.given.rescale)
     for of_seed in setup.known_environments:
         if len(starved_workers(protocol, of_seed)):
             message = (
