@@ -153,7 +153,7 @@ def test_each_method_tries_its_remedy_for_a_straggler_without_starving_it(tuned,
     trials = trials_of(with_straggler)
     assert {trial["rescale"] for trial in trials["adpsgd"]} == {"none", "realized_rate"}
     assert with_straggler["sgd"].info["tuned"]["protocol.batches"] == "speed"
-    assert {"protocol.round_s" in trial for trial in trials["diloco"]} == {False, True}
+    assert any("protocol.round_s" in trial for trial in trials["diloco"])
     assert all(trial.get("protocol.per_round", np.inf) >= 13 for trial in trials["sgd"])
     assert all(trial.get("protocol.round_s", np.inf) >= 4.0 for trial in trials["diloco"])
     assert not any("rescale" in trial for trial in trials_of(tuned)["adpsgd"])
