@@ -172,8 +172,10 @@ def _contraction(
 ) -> float | None:
     """Return the long-run factor by which a mixing step multiplies the consensus distance."""
     step: float | None = 1.0
-    if environment.requirements.patterns == ("mix",) and hasattr(algorithm, "alpha"):
-        step = _averaging_step(algorithm) if isinstance(algorithm, A2CiD2) else algorithm.alpha
+    if environment.requirements.patterns == ("mix",) and isinstance(
+        algorithm, Gossip | ADPSGD | A2CiD2
+    ):
+        step = _averaging_step(algorithm)
     if isinstance(algorithm, SGP):
         step = algorithm.share or 1.0
     if step is None:

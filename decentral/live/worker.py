@@ -188,7 +188,7 @@ class Holder(Process):
         "Probabilistic clock synchronization" (1989).
         """
         measured_ns = (time.monotonic_ns() - asked_ns) // 2
-        _, described_ns = self.shared.coordinator_latencies_ns
+        described_ns = self.shared.coordinator_latencies_ns[1]
         # On a busy machine, the measurement is too long.
         latency_ns = min(measured_ns, described_ns[self.shared.places[self.number]])
         self.clock.advance_to(time_ns + latency_ns)
