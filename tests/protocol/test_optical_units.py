@@ -318,14 +318,13 @@ def test_feedback_determines_the_request_of_a_gradient(layered):
     assert 3.0 < 1 / environment(plain, "dfa").gradients_per_s < 3.3
     assert 1.0 < 1 / environment(plain, "shallow").gradients_per_s < 2.0
     assert environment(plain, "backprop").timing_key == environment(plain, None).timing_key
-    # Without OPUs, the workers compute the projections of every kind of feedback.
+    # Without OPUs, a request takes no time.
     assert environment(plain, Optical()).timing_key == environment(plain, "dfa").timing_key
     asked = environment(units, Optical())
     turn = request_cost(asked.costs.service.task, units.optical_units[0])
     assert turn.frames == 16 * 2 * 2
-    share = asked.costs.service.before + asked.costs.service.after
-    assert 2 / 3 < share < 1
-    assert math.isclose(asked.gradients_per_s, 1 / (3.0 * share + turn.seconds))
+    compute_s = 1 / environment(plain, Optical()).gradients_per_s
+    assert math.isclose(asked.gradients_per_s, 1 / (compute_s + turn.seconds))
     assert turn.seconds > 0.034  # 64 frames at 2 kHz, and 2 ms
     assert environment(units, Optical(), Poisson(), None).costs.service == asked.costs.service
     some = rack_of(4, {"device": GEN_2, "serves": [0, 2]})
