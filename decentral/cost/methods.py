@@ -318,25 +318,28 @@ class Methods:
         safe = [result for result in fitting if on_devices(result)[0].memory.surely_fits]
         return ties.largest(safe or fitting or prices[:1], key=tokens_per_s)
 
-    def prices(self) -> dict[str, MethodPrice | InvalidInput]:
-        """Estimate every algorithm, and issue the cluster's warnings that apply to all.
+    def best_prices(self) -> dict[str, MethodPrice | InvalidInput]:
+        """Return :meth:`best_price` of every algorithm, by name."""
+        return {name: self.best_price(name) for name in self.spec.algorithm_names()}
 
-        Raises:
-            InvalidInput: No algorithm can run, for a reason other than memory.
-        """
-        prices = {name: self.best_price(name) for name in self.spec.algorithm_names()}
-        invalid = [result for result in prices.values() if not isinstance(result, Price | TooLarge)]
-        if len(invalid) == len(prices):
-            raise invalid[0]
-        messages = [
-            set(result.environment.cluster_or_default.warnings)
-            for result in prices.values()
-            if isinstance(result, Price)
-        ]
-        if messages:
-            for message in sorted(set.intersection(*messages)):
-                warn(message)
-        return prices
+
+def check_prices(prices: Mapping[str, MethodPrice | InvalidInput]) -> None:
+    """Issue the cluster's warnings that apply to all methods.
+
+    Raises:
+        InvalidInput: No method can run, for a reason other than memory.
+    """
+    invalid = [result for result in prices.values() if not isinstance(result, Price | TooLarge)]
+    if len(invalid) == len(prices):
+        raise invalid[0]
+    messages = [
+        set(result.environment.cluster_or_default.warnings)
+        for result in prices.values()
+        if isinstance(result, Price)
+    ]
+    if messages:
+        for message in sorted(set.intersection(*messages)):
+            warn(message)
 
 
 def on_devices(result: Price) -> tuple[WorkerStep, Performance]:

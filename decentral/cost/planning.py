@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -21,6 +22,7 @@ from decentral.cost.methods import (
     MethodPrice,
     Methods,
     Source,
+    check_prices,
     on_devices,
     spec_tables,
     tokens_per_s,
@@ -59,8 +61,6 @@ _ROUGH_ERROR = 1.1
 """The factor by which the preselection may misjudge two groups against each other."""
 _MOST_GROUPS = 3
 """The most groups of sites that are simulated for one method, besides the whole cluster."""
-_HIDDEN_SHARES: dict[type, float] = {AllReduce: 0.5, Overlapped: 1.0}
-"""The share of an all-reduce that the preselection hides behind the computation."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -151,7 +151,7 @@ def plan(
     tokens = job.tokens or evidence.TOKENS_PER_PARAMETER * float(
         methods.cluster.job.model.active_parameters
     )
-    results = methods.prices()
+    results = methods.best_prices()
     prices = [result for result in results.values() if isinstance(result, Price)]
     model = on_devices(prices[0])[0].estimate.model if prices else job.model
     search = _Search(methods, model, tokens, measured, is_language_model)
@@ -162,6 +162,7 @@ def plan(
     }
     failures = {name: result for name, result in results.items() if name not in forecasts}
     rows = {name: forecast.price for name, forecast in forecasts.items()} | failures
+    check_prices(rows)
     return Plan(CostReport(methods, rows), tokens, forecasts, on_all_sites)
 
 
@@ -203,11 +204,11 @@ class _Search:
             return best
         rough_hours = {capacity: self._rough_hours(name, capacity) for capacity in self._groups}
         whole, *parts = rough_hours
-        limit = rough_hours[whole] if best and _is_usable(best) else math.inf
+        limit = _rough_limit(best, rough_hours[whole])
         too_small: list[Capacity] = []
         attempts = 0
         for capacity in sorted(parts, key=rough_hours.__getitem__):
-            if attempts == _MOST_GROUPS or rough_hours[capacity] >= _ROUGH_ERROR * limit:
+            if attempts == _MOST_GROUPS or rough_hours[capacity] >= limit:
                 break
             if any(capacity.has_no_more_memory(other) for other in too_small):
                 continue
@@ -219,7 +220,7 @@ class _Search:
             forecast = self._at_best_batch(start)
             if best is None or ties.smallest([best, forecast], key=_rank) is forecast:
                 best = forecast
-                limit = rough_hours[capacity] if _is_usable(best) else math.inf
+                limit = _rough_limit(best, rough_hours[capacity])
         return best
 
     @cached_property
@@ -244,8 +245,16 @@ class _Search:
             batches = np.array([job.global_batch or self._gradient_batch * capacity.workers])
         compute_s = batches * self.model.gradient_flops / capacity.flops_per_s
         sending_s = capacity.all_reduce_s / settings_of(spec.algorithms[name]).get("local_steps", 1)
-        hidden_share = _HIDDEN_SHARES.get(type(spec.protocol_of(name, capacity.workers, None)), 0)
-        step_s = compute_s + sending_s - hidden_share * np.minimum(compute_s, sending_s)
+        protocol = spec.protocol_of(name, capacity.workers, None)
+        step_s = compute_s + sending_s
+        if isinstance(protocol, Overlapped):
+            step_s = np.maximum(compute_s, sending_s)
+        elif isinstance(protocol, AllReduce):
+            # With equal work, the backward pass of the slowest worker hides part of the all-reduce.
+            slowdown = capacity.flops_per_s / (capacity.workers * capacity.slowest_flops_per_s)
+            slowest_s = slowdown * compute_s
+            hidden_s = np.minimum(slowest_s, sending_s) / 2
+            step_s = np.minimum(step_s, slowest_s + sending_s - hidden_s)
         tokens = batches * (self.model.tokens_per_sample or 1)
         hours = step_s * self.tokens / tokens / 3600
         if self.is_language_model:
@@ -264,15 +273,28 @@ class _Search:
 
     def _at_best_batch(self, start: MethodPrice) -> Forecast:
         """Double the batch, or else halve it, for as long as the forecast improves."""
-        best = first = self._with_best_protocol(start)
-        for step in (2, 1 / 2) if self._searches_batch else ():
-            batch = on_devices(start)[0].global_batch
-            while batch := int(batch * step):
-                result = start.methods.with_job(global_batch=batch).best_price(start.name)
-                if not isinstance(result, Price):
-                    break
-                forecast = self._with_best_protocol(result)
-                if _rank(forecast, SMALLEST_GAIN) >= _rank(best):
+        if not self._searches_batch:
+            return self._with_best_protocol(start)
+        step, _ = on_devices(start)
+        devices = min(worker.devices for worker in start.environment.cluster_or_default.hardware)
+
+        def at_multiple(factor: float) -> Forecast | None:
+            batch = int(factor * step.batch)
+            if batch > devices:  # The smallest worker sets the pace, so its devices must not idle.
+                batch = devices * round(batch / devices)
+            if batch == 0:
+                return None
+            result: MethodPrice | InvalidInput = start
+            if batch != step.batch:
+                global_batch = round(step.global_batch * batch / step.batch)
+                result = start.methods.with_job(global_batch=global_batch).best_price(start.name)
+            return self._with_best_protocol(result) if isinstance(result, Price) else None
+
+        best = first = at_multiple(1) or self._with_best_protocol(start)
+        for base in (2, 1 / 2):
+            for exponent in itertools.count(1):
+                forecast = at_multiple(base**exponent)
+                if forecast is None or _rank(forecast, SMALLEST_GAIN) >= _rank(best):
                     break
                 best = forecast
             if best is not first:
@@ -320,10 +342,20 @@ def _has_replicas(factor: TokenFactor | None) -> bool:
     return factor is not None and factor.source in evidence.SOURCES.values()
 
 
-def _is_usable(forecast: Forecast) -> bool:
-    """Return whether a method fits into memory, mixes fast enough and has bounded hours."""
-    step, _ = on_devices(forecast.price)
-    return bool(step.memory.fits) and forecast.is_bounded and not forecast.price.mixes_slowly
+def _rough_limit(best: Forecast | None, rough_hours: float) -> float:
+    """Return the rough hours below which a group may beat a forecast with these ``rough_hours``."""
+    if best is None:
+        return math.inf
+    step, _ = on_devices(best.price)
+    if not step.memory.fits or not best.is_bounded or best.price.mixes_slowly:
+        return math.inf
+    # The closed form misses some losses, such as uneven batches, which a smaller group may avoid.
+    # It also assumes typical rates of the devices, which a layout may exceed.
+    typical_rates = [
+        worker.flops_per_s for worker in best.price.environment.cluster_or_default.hardware
+    ]
+    speedup = np.max(step.flops / step.steps_s / typical_rates, initial=1.0)
+    return _ROUGH_ERROR * max(rough_hours, speedup * best.hours.max())
 
 
 def _rank(forecast: Forecast, handicap: float = 1.0) -> tuple[bool, bool, float, float]:
@@ -383,8 +415,8 @@ class Plan:
             data = self.data()
             return as_csv(data["algorithms"], data["notes"])
         title = (
-            f"{self.report.title()} The hours are those until the loss that all-reduce reaches on "
-            f"{format_number(self.tokens)} tokens or samples at its best batch size."
+            f"{self.report.title()} The target is the loss that all-reduce, at its best batch "
+            f"size, reaches after {format_number(self.tokens)} tokens or samples."
         )
         label = self.report.label
         rows = {label(name): self._row(name) for name in self.report.results}
@@ -394,9 +426,12 @@ class Plan:
                 f"{label(name)}: {note}" for name in self.forecasts for note in self._notes_on(name)
             ]
         if any(forecast.factor is None for forecast in self.forecasts.values()):
-            notes.append("Unknown hours have no rank. Pass a measured token factor with --factor.")
+            notes.append(
+                "Hours are unknown, and not ranked, if no published runs cover a method with these "
+                "settings. Pass a token factor of your own with --factor."
+            )
         notes.append(
-            f"Differences below {tie_ratio() - 1:.0%} are within the error. See also --why."
+            f"Differences below {tie_ratio() - 1:.0%} are not significant. See also --why."
         )
         return formatted([Section(title, rows, {})], notes, format)
 

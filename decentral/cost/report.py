@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -17,6 +18,7 @@ from decentral.cost.methods import (
     MethodPrice,
     Methods,
     Source,
+    check_prices,
     on_devices,
     spec_tables,
     tokens_per_s,
@@ -26,7 +28,7 @@ from decentral.cost.pricing import LONGEST_MIXING_STEPS, NEEDS_CONVEXITY, Price
 from decentral.cost.site_groups import joined
 from decentral.cost.trust import SIMILAR, evidence_of, trusts_of
 from decentral.errors import InvalidInput, check_choice, checks_keywords
-from decentral.protocol.defaults import describe_protocol
+from decentral.protocol.defaults import changed_settings
 from decentral.workload.step.search import TooLarge
 
 CostFormat = Literal["text", "latex", "markdown", "csv"]
@@ -132,10 +134,11 @@ def compare_methods(
 def report_of(methods: Methods) -> CostReport:
     """Price every method, each followed by its balanced row if it has one."""
     results = {}
-    for name, result in methods.prices().items():
+    for name, result in methods.best_prices().items():
         results[name] = result
         if isinstance(result, Price) and (balanced := result.balanced()):
             results.setdefault(name + BALANCED, balanced)
+    check_prices(results)
     return CostReport(methods, results)
 
 
@@ -276,6 +279,9 @@ class CostReport:
         if len(workers) == 1:
             omitted.add("workers")
             title += f" The number of workers is {min(workers):,}."
+        kinds = {self.methods.table_of(result.name)["kind"] for result in self.prices.values()}
+        if len(kinds) == 1 and not kinds & self.results.keys():
+            title += f" The method is {proper_name(min(kinds))}."
         if any("hours" in cells for cells in further.values()):
             unit = on_devices(next(iter(self.prices.values())))[0].unit
             title += f" Totals are for {format_number(self._total_tokens)} {unit}."
@@ -341,7 +347,8 @@ class CostReport:
         for name in self.results:
             for note in (*self._warnings_on(name), *(self._remarks_on(name) if why else ())):
                 names_by_note.setdefault(note, []).append(self.label(name))
-        notes = [f"{', '.join(labels)}: {note}" for note, labels in names_by_note.items()]
+        separator = "; " if any("," in self.label(name) for name in self.results) else ", "
+        notes = [f"{separator.join(labels)}: {note}" for note, labels in names_by_note.items()]
         for mark in ("not validated", "extrapolated"):
             names = [row.name for name, row in self.prices.items() if self.evidence(name) == mark]
             if names:
@@ -425,9 +432,13 @@ class CostReport:
             return
         step, achieved = on_devices(result)
         if result.methods.balancing:
+            settings = [
+                f"protocol.{key} = {json.dumps(value)}"
+                for key, value in changed_settings(result.protocol).items()
+            ]
             yield (
-                f"The protocol is {describe_protocol(result.protocol)}, with "
-                f"cluster.global_batch = {step.global_batch}."
+                f"To run this row, give the method {joined(settings)}. Set the batch with "
+                f"cluster.global_batch = {step.global_batch} only."
             )
         yield from (note for note in (*step.warnings, *result.notes) if note != NEEDS_CONVEXITY)
         spans_nodes = result.environment.cluster_or_default.nodes > result.workers

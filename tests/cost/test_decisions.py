@@ -130,6 +130,15 @@ def test_outer_state_is_offloaded_when_it_does_not_fit_and_that_takes_time():
     )
 
 
+@pytest.mark.parametrize(("name", "batch"), [("1b", 512), ("13b", 64), ("30b", 64)])
+def test_the_search_loses_to_no_fixed_recomputation(name, batch):
+    model = cost.model_from(name)
+    best_s = cost.search(model, NODE, batch).step_s
+    for recompute in ("selective", "full"):
+        fixed = cost.search(model, NODE, batch, fixed={"recompute": recompute})
+        assert best_s <= fixed.step_s or not fixed.memory.surely_fits
+
+
 def test_the_layout_is_the_best_for_the_step_with_its_all_reduce():
     cluster = {
         "hardware": {"device": "H100-SXM5"},

@@ -168,6 +168,51 @@ def test_offering_another_site_never_makes_a_plan_slower(seed):
     assert hours() <= 1.02 * before
 
 
+def sites_of(devices, latency_s=0.005, bytes_per_s=12.5e9):
+    """Return sites with direct links, given the number of H100 GPUs at each."""
+    network = nx.Graph()
+    network.add_edges_from(
+        itertools.combinations("abcde"[: len(devices)], 2),
+        latency_s=latency_s,
+        bandwidth_bytes_per_s=bytes_per_s,
+    )
+    nx.set_node_attributes(network, dict(zip(network, devices, strict=True)), "devices_per_worker")
+    return network
+
+
+def hours_on(network, method="all_reduce", **cluster):
+    plan = plan_of(on_network(network.copy()) | {"model": "1b"} | cluster, method)
+    return plan.forecasts[method].hours.max()
+
+
+@pytest.mark.slow
+@pytest.mark.sample("0")
+@pytest.mark.parametrize("seed", range(24))
+def test_a_plan_is_as_fast_as_those_without_one_of_its_unequal_sites(seed):
+    generator = np.random.default_rng(seed)
+    devices = generator.choice([4, 8, 8, 16, 24], generator.integers(3, 5)).tolist()
+    network = sites_of(devices, 0.02, 10 ** generator.uniform(8.7, 10.3))
+    for site in generator.choice(list(network), 2):
+        network.nodes[site]["device"] = "A100-SXM4-80GB"
+    method = ("all_reduce", "diloco", "all_reduce", "acco")[seed % 4]
+    parts = [nx.restricted_view(network, [site], []) for site in network]
+    assert hours_on(network, method) <= 1.02 * min(hours_on(part, method) for part in parts)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cluster", [{}, {"global_batch": 16}])
+def test_a_plan_leaves_out_a_site_that_costs_overlap_or_cannot_share_the_batch(cluster):
+    network = sites_of([8, 8, 8], 0.02, 1.25e9)
+    network.nodes["c"]["device"] = "A100-SXM4-80GB"
+    assert hours_on(network, **cluster) <= 1.02 * hours_on(network.subgraph("ab"), **cluster)
+
+
+@pytest.mark.slow
+def test_one_missing_gpu_costs_a_plan_little():
+    whole, broken = (hours_on(sites_of([64, 64, last]), model="7b") for last in (64, 63))
+    assert broken < 1.04 * whole
+
+
 @pytest.mark.slow
 def test_a_single_site_has_all_its_workers_and_only_their_price():
     network = nx.Graph([("small", "large", {"bandwidth_bytes_per_s": 1e7})])

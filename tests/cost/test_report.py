@@ -45,6 +45,16 @@ def test_synchronous_methods_get_a_balanced_row_with_the_same_batch_and_period(m
     assert list(report_of(ring_of([1, 1, 1]), *kinds[:2]).results) == ["all_reduce", "diloco"]
 
 
+@pytest.mark.slow
+def test_a_balanced_row_neither_idles_a_small_site_nor_stretches_the_period():
+    kinds = [{"kind": "all_reduce"}, {"kind": "diloco", "local_steps": 2}]
+    prices = report_of(ring_of([32, 1, 1], 1e11), *kinds).prices
+    assert list(prices) == ["all_reduce", "all_reduce_balanced", "diloco"]
+    balanced = prices["all_reduce_balanced"]
+    trace = balanced.protocol.trace(balanced.environment, 3 * balanced.update_s)
+    assert trace.gradients_of_workers.min() > 0
+
+
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.xslow)])
 def test_removing_gpus_never_raises_a_default_batch(seed):
     generator = np.random.default_rng(seed)

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import dataclasses
-import math
 
 import numpy as np
 
 from decentral._internal import ties
+from decentral.cluster.job import BATCH_ROUNDING
 from decentral.protocol.base import Environment, Protocol
 from decentral.protocol.synchronous.all_reduce import AllReduce
 from decentral.protocol.synchronous.rounds import Rounds
 
 _BUSY_SHARE = 0.95
 """The share of a round for which workers must compute to count as balanced."""
-_MOST_GRADIENTS = 8
-"""The most gradients per worker, on average, into which an all-reduce divides a round."""
+_GRADIENTS_PER_WORKER = np.linspace(1, 16, 15 * 32 + 1)
+"""The mean numbers of gradients per worker into which an all-reduce may divide a round."""
 _SPLITTING_COST = 0.03
 """The share of the throughput that one more gradient per worker must gain to be worth it."""
 
@@ -56,7 +56,8 @@ def balanced(
     for another mean number of gradients per worker and round.
 
     The result is None if the workers hardly wait for each other's gradients, or if the protocol or
-    the algorithm does not allow unequal work.
+    the algorithm does not allow unequal work. Without ``steps``, it is also None if balancing gains
+    nothing, or if one gradient of the slowest worker would stretch the period.
     """
     gradient_s = gradient_times_s(environment)
     mean_rate = np.mean(1 / gradient_s)
@@ -67,6 +68,8 @@ def balanced(
             return None
         if steps is None:
             per_round = _per_round(gradient_s, environment)
+            if per_round == len(gradient_s):
+                return None
         else:
             per_round = max(steps * len(gradient_s), fewest_per_round(gradient_s))
         return dataclasses.replace(protocol, batches="speed", per_round=per_round)
@@ -78,26 +81,47 @@ def balanced(
         return None
     if environment.costs.service is not None:  # The queue at an OPU hides the times of gradients.
         return None
-    steps = steps or requirements.local_steps
+    period = steps or requirements.local_steps
     # The end of a round discards half a gradient of each worker on average.
-    round_s = max((steps + 0.5) / mean_rate, shortest_round_s(gradient_s))
+    round_s = max((period + 0.5) / mean_rate, shortest_round_s(gradient_s))
+    mean_steps = np.mean(round_s // gradient_s)
+    is_faster = mean_steps * gradient_s.max() > round_s
+    if steps is None and (mean_steps > period + 1 or not is_faster):
+        return None
     return dataclasses.replace(protocol, local_steps=None, round_s=float(f"{round_s:.3g}"))
 
 
 def _per_round(gradient_s: np.ndarray, environment: Environment) -> int:
-    """Return a small number of gradients per round that keeps the workers busy."""
-    longest_s = _MOST_GRADIENTS / np.mean(1 / gradient_s)
-    ends_s = np.sort(
-        np.concatenate([np.arange(time_s, longest_s, time_s) for time_s in gradient_s])
-    )
-    counts = np.arange(1, len(ends_s) + 1)
-    gradients_per_s = counts / ends_s * (1 - _SPLITTING_COST * counts / len(gradient_s))
-    if gradient_s.max() < longest_s:  # The slowest worker should contribute too.
-        gradients_per_s[ends_s < gradient_s.max()] = 0
+    """Return the number of gradients among which a batch is best divided, at least one each."""
+    n_workers = len(gradient_s)
     cluster = environment.cluster_or_default
-    if environment.worker_step is not None and cluster.workload and cluster.workload.model:
-        # The gradients divide a given batch, and devices idle unless each gets whole sequences.
-        devices = math.gcd(*(worker.devices for worker in cluster.hardware))
-        of_device = environment.worker_step.global_batch / counts / devices
-        gradients_per_s *= of_device / np.ceil(of_device)
-    return int(counts[ties.argmax(gradients_per_s)])
+    step = environment.worker_step
+    devices = np.array([worker.devices for worker in cluster.hardware])
+
+    def throughput(count: int) -> float:
+        share = n_workers / count
+        times_s = share * gradient_s
+        if step is not None and cluster.workload and cluster.workload.model:
+            batch = round(share * step.batch)
+            if abs(batch / (share * step.batch) - 1) > BATCH_ROUNDING:
+                return 0.0
+            share = batch / step.batch
+            # A device computes whole sequences, so the fullest device sets the time.
+            times_s = gradient_s * np.ceil(batch / devices) / np.ceil(step.batch / devices)
+        if count == n_workers:
+            round_s = times_s.max()
+        elif count >= fewest_per_round(times_s):
+            round_s = _time_of_gradients_s(count, times_s)
+        else:
+            return 0.0
+        return count * share / round_s / (1 + _SPLITTING_COST / share)
+
+    counts = np.unique(np.rint(n_workers * _GRADIENTS_PER_WORKER).astype(int))
+    return ties.largest(counts.tolist(), key=throughput)
+
+
+def _time_of_gradients_s(count: int, gradient_s: np.ndarray) -> float:
+    """Return the time at which the workers together have finished ``count`` gradients."""
+    latest_s = (count + len(gradient_s)) / np.sum(1 / gradient_s)
+    ends_s = np.outer(gradient_s, np.arange(1, latest_s / gradient_s.min() + 1))
+    return float(np.partition(ends_s, count - 1, axis=None)[count - 1])

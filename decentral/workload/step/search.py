@@ -83,16 +83,24 @@ def search(
     marginal: list[tuple[float, Layout]] = []
     smallest: list[tuple[float, Layout]] = []
     grid = _valid_grid(model, machine, batch, fixed, pads)
-    for layouts in _candidates(model, machine, grid, method, fixed):
-        used = memory(model, layouts, machine, method)
-        smallest.append((used.total_bytes.min(), _take(layouts, ties.argmin(used.total_bytes))))
-        if not used.fits.any():
-            continue
-        estimates = estimate(model, layouts, machine, method)
-        for candidates, fits in ((safe, used.surely_fits), (marginal, used.fits)):
-            if fits.any():
-                steps_s = np.where(fits, estimates.step_s + estimates.waiting_s, np.inf)
-                candidates.append((steps_s.min(), _take(layouts, ties.argmin(steps_s))))
+    for variants in _candidates(model, machine, grid, method, fixed):
+        lower_bounds_s = np.zeros(())
+        for layouts in variants:
+            may_win = lower_bounds_s < min((step_s for step_s, _ in safe), default=np.inf)
+            if not may_win.any():
+                break
+            used = memory(model, layouts, machine, method)
+            smallest.append((used.total_bytes.min(), _take(layouts, ties.argmin(used.total_bytes))))
+            if not (may_win & (used.surely_fits if safe else used.fits)).any():
+                continue
+            estimates = estimate(model, layouts, machine, method)
+            total_s = estimates.step_s + estimates.waiting_s
+            # The remaining variants recompute at least as much, and so cannot compute faster.
+            lower_bounds_s = total_s - estimates.parts.get("offloading", 0.0)
+            for candidates, fits in ((safe, used.surely_fits), (marginal, used.fits)):
+                if fits.any():
+                    steps_s = np.where(fits, total_s, np.inf)
+                    candidates.append((steps_s.min(), _take(layouts, ties.argmin(steps_s))))
     _, layout = ties.smallest(safe or marginal or smallest, key=lambda candidate: candidate[0])
     if layout.dp * layout.cp == 1 and getattr(model, "moe", None) is None:
         # No two devices have the same parameters, so there is nothing to shard.
@@ -151,8 +159,8 @@ def _valid_grid(
 
 def _candidates(
     model: Workload, machine: Machine, grid: Layout, method: MethodCosts, fixed: Mapping[str, Any]
-) -> Iterator[Layout]:
-    """Yield the valid layouts in groups, within which only the numeric fields differ."""
+) -> Iterator[list[Layout]]:
+    """Yield the grids of each schedule and sharding, from the least recomputation to the most."""
     recomputes = ["none", "full"]
     if isinstance(model, Transformer):
         recomputes.insert(1, "selective" if model.flash else "attention")
@@ -168,13 +176,12 @@ def _candidates(
         grids.append(replace(_take(grid, is_plain_pipeline), schedule="zero_bubble"))
     shardings = ["zero_1", "zero_2", "zero_3"] if machine.devices > 1 else ["none"]
     offloads = [False, True] if method.state_uses < 1 else [False]
-    for layouts, sharding, recompute, offload_state in itertools.product(
-        grids,
-        _choices(fixed, "sharding", shardings),
-        _choices(fixed, "recompute", recomputes),
-        _choices(fixed, "offload_state", offloads),
-    ):
-        yield replace(layouts, sharding=sharding, recompute=recompute, offload_state=offload_state)
+    for layouts, sharding in itertools.product(grids, _choices(fixed, "sharding", shardings)):
+        yield [
+            replace(layouts, sharding=sharding, recompute=recompute, offload_state=offload_state)
+            for recompute in _choices(fixed, "recompute", recomputes)
+            for offload_state in _choices(fixed, "offload_state", offloads)
+        ]
 
 
 def _grid(
