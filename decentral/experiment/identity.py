@@ -33,11 +33,11 @@ def call_hash(
     experiment: Experiment,
     manifest: Mapping[str, Any],
     setups: Sequence[Setup],
-    trials: Mapping[str, SearchRound] | None,
+    rounds: Mapping[str, SearchRound] | None,
 ) -> str:
     """Hash a call by its spec, and by the events and traced programs of any Python code.
 
-    It needs the ``setups`` with their events, or the first ``trials`` if the experiment is tuned.
+    It needs the ``setups`` with their events, or the first ``rounds`` if the experiment is tuned.
     """
     parts = [manifest["versions"], manifest["package_hash"], manifest["flags"]["x64"]]
     parts += [manifest.get("titles", {}).get(name) for name in experiment.by_name]
@@ -53,14 +53,14 @@ def call_hash(
         return tree_hash(repr(parts))
     batches = [[setup] for setup in setups]
     with collected_warnings():
-        if trials is not None:
-            untuned = [method for method in experiment.methods if method.name not in trials]
+        if rounds is not None:
+            untuned = [method for method in experiment.methods if method.name not in rounds]
             if untuned:
                 batches = [
                     [setup]
                     for setup in with_events(checked_setups(experiment.with_methods(untuned)))
                 ]
-            batches += [batch for first_round in trials.values() for batch in first_round.setups]
+            batches += [batch for first_round in rounds.values() for batch in first_round.setups]
         parts += [_program_hash(batch[0]) for batch in batches]
     for setup in (setup for batch in batches for setup in batch):
         assert setup.events is not None

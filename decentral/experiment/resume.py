@@ -166,11 +166,11 @@ def resume(
             experiment = _as_executed(spec.experiment(), manifest)
             # If tuning was interrupted, the setups and simulations can be built only after
             # it has finished.
-            trials = None
+            rounds = None
             setups = []
             simulations = None
             if partial_tuning is not None:
-                trials = first_rounds(experiment, partial_tuning.get("algorithms", {}))
+                rounds = first_rounds(experiment, partial_tuning.get("algorithms", {}))
             else:
                 experiment = with_choices(experiment, RunFolder(path).tuning)
                 setups = _setups(writer, experiment, starts_extension=stop is not None)
@@ -186,12 +186,12 @@ def resume(
                 set_resume_hint(resume_hint)
                 writer.update()
                 loggers.claim_files(log, path)
-                if trials is not None:
+                if rounds is not None:
                     experiment = tuned(
-                        experiment, trials, partial_tuning or {}, writer, progress=progress
+                        experiment, rounds, partial_tuning or {}, writer, progress=progress
                     )
                     setups = runnable_setups(experiment)
-                _update_inputs(writer, experiment, setups, just_tuned=trials is not None)
+                _update_inputs(writer, experiment, setups, just_tuned=rounds is not None)
                 if simulations is None:
                     simulations = simulations_of(setups)
                 results = execute(

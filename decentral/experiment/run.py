@@ -37,6 +37,7 @@ from decentral.experiment.identity import (
 from decentral.experiment.interrupt import interruptible
 from decentral.experiment.launchers import Launcher, launcher_from
 from decentral.experiment.output import write_figures, write_inputs
+from decentral.experiment.settings import check_distinct_periods
 from decentral.experiment.spec import Spec, precision, validate
 from decentral.experiment.tuning.saved_spec import tuned_spec
 from decentral.experiment.tuning.search import first_rounds, tuned
@@ -229,20 +230,21 @@ def run_experiment(
 
         # Nothing is written until the input is known to be valid, as far as that can be
         # known before tuning.
-        trials = None
+        check_distinct_periods(experiment.methods)
+        rounds = None
         setups = []
         simulations = None
         check_launcher(launcher, has_tasks=experiment.tune is not None)
         if experiment.tune is not None:
-            trials = first_rounds(experiment)
+            rounds = first_rounds(experiment)
         else:
             setups = runnable_setups(experiment, live)
         if destination is not None and live is None:
-            first_setup = next(iter(trials.values())).setups[0][0] if trials else setups[0]
+            first_setup = next(iter(rounds.values())).setups[0][0] if rounds else setups[0]
             if first_setup.measured_s is not None:
                 manifest["measured_s"] = first_setup.measured_s
                 experiment = experiment.with_measurement(first_setup.measured_s)
-            manifest["call_hash"] = call_hash(experiment, manifest, setups, trials)
+            manifest["call_hash"] = call_hash(experiment, manifest, setups, rounds)
             manifest["grids"] = grids_of(experiment)
             manifest["inputs"] = input_hashes_of(experiment, manifest)
         if destination is not None and earlier is not None:
@@ -258,7 +260,7 @@ def run_experiment(
             }
             warn_of_inexact_resumption(earlier)
             mark_resumed(manifest)
-        if trials is None and live is None:
+        if rounds is None and live is None:
             simulations = simulations_of(setups, tolerant=experiment.survives_divergence)
 
         writer = None
@@ -278,11 +280,11 @@ def run_experiment(
             set_resume_hint(how_to_continue(writer) + import_flags)
 
         # Tuning and live runs write to the run folder, so their simulations can be built only now.
-        if trials is not None:
+        if rounds is not None:
             stack.enter_context(quiet())  # The bar of the search explains the wait.
             done = RunFolder(writer.path).tuning if writer and earlier else {}
             experiment = tuned(
-                experiment, trials, done, writer, progress=progress, launcher=launcher
+                experiment, rounds, done, writer, progress=progress, launcher=launcher
             )
             setups = runnable_setups(experiment, live)
         if live is not None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+import itertools
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import optax
@@ -48,6 +49,20 @@ def with_settings(method: Method, values: Mapping[str, Any]) -> Method:
         has_own_protocol=method.has_own_protocol or len(algorithm_values) < len(values),
         tuned=values,
     )
+
+
+def check_distinct_periods(methods: Sequence[Method]) -> None:
+    """Reject entries whose different ``local_steps`` one shared protocol would replace."""
+    sharing = [method for method in methods if not method.has_own_protocol]
+    for first, second in itertools.combinations(sharing, 2):
+        periods = [value_of(method, "local_steps") for method in (first, second)]
+        for key in ("protocol.local_steps", "protocol.round_s"):
+            if first.kind == second.kind and periods[0] != periods[1] and value_of(first, key):
+                raise Conflict(
+                    key,
+                    f"Two entries of {first.kind} have {periods[0]} and {periods[1]} local steps, "
+                    "but this setting would give both the same period. Remove it.",
+                )
 
 
 def _settings(component: Any) -> Mapping[str, Any]:

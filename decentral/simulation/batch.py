@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 import jax
 import numpy as np
 
+from decentral.algorithm.base import Algorithm
 from decentral.executor.batched.schedule import BatchShapes
 from decentral.simulation.outcome import RunOutcome
 from decentral.simulation.setup import Setup
@@ -34,7 +35,9 @@ def kind_of(setup: Setup) -> tuple:
     # A simulation reads its time unit, cluster and message sizes from its first seed, so
     # they must agree.
     has_unequal_speeds = environment.cluster is not None and environment.cluster.unequal
-    timing = environment.time_unit_s, has_unequal_speeds, trace.duration_s is None
+    # A trial needs its time unit only for the algorithm's flow.
+    needs_unit = not setup.is_trial or type(algorithms[0]).flow is not Algorithm.flow
+    timing = needs_unit and environment.time_unit_s, has_unequal_speeds, trace.duration_s is None
     sizes = (
         environment.cluster_or_default.workload,
         environment.costs.activation_bytes,

@@ -182,9 +182,20 @@ def test_a_trial_has_the_error_and_the_time_of_an_ordinary_run(with_straggler, t
 def test_every_method_can_be_tuned_with_a_straggler(kind, tmp_path):
     spec = SPEC | {"algorithm": [kind], "cluster": STRAGGLER, "stop": 80.0}
     if hasattr(ALGORITHMS[kind], "accumulate"):
-        spec["problem"] = {"kind": "reversible_mlp", "stages": 4, "hidden": 4}
+        spec["problem"] = {
+            "kind": "mlp",
+            "data": "teacher",
+            "hidden": [4],
+            "blocks": 2,
+            "reversible": True,
+        }
+    if kind == "dfa":
+        spec["algorithm"] = [kind, {"kind": "dfa", "name": "shallow", "feedback": "shallow"}]
+    if kind == "relay_sgd":
+        spec["topology"] = {"kind": "path", "n": 4}
     runs = decentral.run(spec, out=tmp_path / "run", plot=False)
-    assert '"error"' not in (runs.folder / "tuning.json").read_text()
+    # DADAO rejects the trials whose factors make mu larger than L.
+    assert kind == "dadao" or '"error"' not in (runs.folder / "tuning.json").read_text()
     assert_best_trials_equal_ordinary_runs(runs, tmp_path / "again")
 
 
@@ -200,6 +211,25 @@ def test_entries_keep_the_period_that_tells_them_apart_and_share_one_bar(capsys)
     assert [result.trace.counts["average"] for result in runs] == [20, 2]
     assert "local_steps = 20 (not searched)" in " ".join(runs.table().split())
     assert set(re.findall(r"tuning.*?\d+/(\d+)", capsys.readouterr().err)) == {"4"}
+
+
+@pytest.mark.parametrize("key", ["local_steps", "round_s"])
+def test_a_shared_protocol_may_not_replace_the_periods_that_tell_entries_apart(key):
+    methods = [decentral.LocalSGD(local_steps=k) for k in (2, 20)]
+    with raises_invalid(f"protocol.{key}"):
+        briefly_tuned(methods, protocol=decentral.Rounds(**{key: 4}), tune=None)
+
+
+@pytest.mark.xslow
+def test_trials_on_real_devices_equal_ordinary_runs_although_their_time_units_differ(tmp_path):
+    cluster = {
+        "model": "350m",
+        "hardware": {"device": "H100-SXM5"},
+        "links": {"kind": "uniform", "nic_bytes_per_s": 1e11},
+    }
+    spec = SPEC | {"algorithm": ["diloco"], "cluster": cluster, "stop": 8.0}
+    runs = decentral.run(spec, out=tmp_path / "run", plot=False)
+    assert_best_trials_equal_ordinary_runs(runs, tmp_path / "again")
 
 
 @pytest.mark.slow
@@ -373,7 +403,8 @@ def test_own_algorithms_and_lists_are_searched_for_a_target(tmp_path):
     assert runs["gossip"].info["tuned"].keys() == {"optimizer.learning_rate", "alpha"}
     assert runs["gossip"].info["tuned"]["alpha"] in (0.4, 0.6)
     assert "tuned for the time to suboptimality 0.02, with 24 trials" in runs.table()
-    assert 'problem = "FILL IN"' in runs.save_spec(tmp_path / "tuned.toml").read_text()
+    with pytest.warns(UserWarning, match=r"register.*Averaged"):
+        assert 'problem = "FILL IN"' in runs.save_spec(tmp_path / "tuned.toml").read_text()
 
 
 @pytest.mark.slow

@@ -26,9 +26,9 @@ def with_choices(experiment: Experiment, record: Mapping[str, Any]) -> Experimen
             findings = [*_failed_search(entry, target)]
             notes = [f"tuned for the {criterion_name(entry['metric'], target)}"]
             if is_automatic:
-                notes[0] += (
-                    f", with {len(entry['trials'])} trials on {len(record['seeds'])} other seeds"
-                )
+                n_seeds = len(record["seeds"])
+                seeds = "another seed" if n_seeds == 1 else f"{n_seeds} other seeds"
+                notes[0] += f", with {len(entry['trials'])} trials on {seeds}"
                 notes.append(_chosen_values(entry))
             else:
                 findings += _doubts_about_grid(experiment.grids()[name], entry)

@@ -218,7 +218,9 @@ class _Search:
         while points := _next_points(
             space, experiment.tuning.budget, list(trials), self._losses(list(trials.values()))
         ):
-            trials |= self._run_round(prepare_round(experiment, self._name, space, points))
+            with collected_warnings():  # The first round has issued them.
+                planned = prepare_round(experiment, self._name, space, points)
+            trials |= self._run_round(planned)
         best = ties.smallest(trials, key=lambda point: self._history.order(trials[point]))
         if (
             all(value is None for value in trials[best].final)
@@ -235,8 +237,11 @@ class _Search:
             "edges": list(edges),
             "wall_s": time.perf_counter() - began_s,
         }
-        if space.fixed:
-            entry["fixed"] = space.fixed
+        fixed = dict(space.fixed)
+        if "protocol.round_s" in entry["chosen"]:  # Timed rounds replace the algorithm's period.
+            fixed.pop("local_steps", None)
+        if fixed:
+            entry["fixed"] = fixed
         # A Bayesian search takes another path on a larger grid.
         if left_out := [trial for trial in self._earlier.trials if trial not in trials.values()]:
             entry["earlier_trials"] = [trial.as_dict() for trial in left_out]

@@ -289,7 +289,11 @@ class _AutomaticSpace:
             key.startswith("protocol") for key in self._lists
         )
         settings = {}
-        if self._searches_period and not is_protocol_chosen and self._accepts(self._balanced(None)):
+        if (
+            self._searches_period
+            and not is_protocol_chosen
+            and self._has_unequal_steps_with(self._balanced(None))
+        ):
             settings = self._balanced(None)
             remedies.append(Remedy(balances=True))
         is_rescale_chosen = (
@@ -297,11 +301,13 @@ class _AutomaticSpace:
             or "rescale" in self._lists
             or self._tells_apart("rescale")
         )
-        if not is_rescale_chosen and self._accepts(settings | {"rescale": "realized_rate"}):
+        if not is_rescale_chosen and self._has_unequal_steps_with(
+            settings | {"rescale": "realized_rate"}
+        ):
             remedies.append(Remedy(balances=bool(settings), rescales=True))
         return remedies
 
-    def _accepts(self, values: Point) -> bool:
+    def _has_unequal_steps_with(self, values: Point) -> bool:
         """Return whether the method runs with some settings, and its workers take unequal steps."""
         try:
             setup = self._setup_with(values)
