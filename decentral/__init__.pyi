@@ -91,6 +91,7 @@ from .protocol import StopAtSamples as StopAtSamples
 from .protocol import StopAtTime as StopAtTime
 from .protocol import StopAtTokens as StopAtTokens
 from .results.comparison import Comparison as Comparison
+from .results.comparison import concat as concat
 from .results.comparison import load as load
 from .results.record import Record as Record
 from .results.result import Evaluation as Evaluation

@@ -44,6 +44,7 @@ NAMES = {
     "optical.sketch": ("Sketch",),
     # result.plot()
     "plotting.metrics": ("plot_metric",),
+    "plotting.pivot": ("pivot_figure",),
     "plotting.report.document": ("report",),
     # Clusters that name devices or a model.
     "cost.trust": ("evidence_of",),

@@ -1,6 +1,7 @@
 """The names under which methods and the parts of a step appear in tables and figures."""
 
 import re
+from collections.abc import Mapping
 
 _PROPER_NAMES = {
     "gossip": "Gossip",
@@ -89,6 +90,8 @@ PART_LABELS = {
 }
 """The printed label of each part of a step, in the order of the breakdown."""
 
+_UNITS = {"_bytes_per_s": "bytes/s", "_per_s": "1/s", "_s": "s", "_ms": "ms", "_bytes": "bytes"}
+
 _METHOD = re.compile(r"(?:^|(?<=: ))[a-z0-9_-]+(?= \(|$)")
 """The method's part of a result's name, such as ``"run-001: a2cid2 (n = 16)"``."""
 
@@ -108,3 +111,26 @@ def proper_name(name: str) -> str:
     return _METHOD.sub(
         lambda match: _PROPER_NAMES.get(re.sub("[_-]", "", match[0]), match[0]), name
     )
+
+
+def with_settings(name: str, settings: Mapping[str, object]) -> str:
+    """Return a label such as "gossip (n = 16)"."""
+    label = ", ".join(f"{_last_part(key)} = {value}" for key, value in settings.items())
+    return f"{name} ({label})" if label else name
+
+
+def setting_label(key: str) -> str:
+    """Return a setting in words, such as "latency (s)" for ``"cluster.links.latency_s"``."""
+    if key == "topology.n":
+        return "workers"
+    name = _last_part(key.removesuffix(".kind"))
+    if not name.isidentifier():  # The user has already written a label, which may be a formula.
+        return name
+    for suffix, unit in _UNITS.items():
+        if name.endswith(suffix):
+            name = f"{name.removesuffix(suffix)} ({unit})"
+    return name.replace("_", " ")
+
+
+def _last_part(key: str) -> str:
+    return re.sub(r"^([\w-]+\.)+(?=\w+$)", "", key)

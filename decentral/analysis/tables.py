@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import csv
 import io
+import itertools
 import json
 import math
 import re
@@ -19,7 +20,7 @@ from html import escape
 from typing import Literal, NamedTuple, get_args
 
 from decentral._internal.metrics import is_percentage, metric_name
-from decentral._internal.units import unit_for
+from decentral._internal.units import Unit, unit_for
 from decentral.errors import InvalidInput, printable, suggest
 
 TableFormat = Literal["text", "latex", "markdown", "html", "csv", "json"]
@@ -56,6 +57,17 @@ COLUMNS = (
     *("tokens", "epochs", "updates", "rounds", "time_s"),
 )
 """The metrics that a comparison includes by default."""
+_PAGE_PT = 345.0
+"""The width of the text in LaTeX's class ``article``."""
+_CHARACTER_PT = {
+    "ijlf.,:;'!": 2.9,
+    " -()rstI": 3.8,
+    "acez": 4.5,
+    "0123456789go/": 5.0,
+    "bdhknpquvxy±": 5.6,
+    "mMW%": 9.0,
+}
+"""The widths of characters in Computer Modern at 10 pt. Capitals and symbols take about 7.5 pt."""
 _COUNTS = ("gradients", "exchanges", "messages", "samples", "tokens", "updates", "rounds")
 _QUANTITIES = {"bytes": "bytes", "time_s": "seconds", "last_average_s": "seconds"}
 _QUANTITIES |= dict.fromkeys(_COUNTS, "count")
@@ -148,6 +160,7 @@ def comparison_table(
     *,
     first: str = "algorithm",
     columns: Mapping[str, Column] | None = None,
+    title: Column | None = None,
 ) -> str:
     """Format the summary values of several algorithms as a table with one row per algorithm.
 
@@ -170,6 +183,8 @@ def comparison_table(
         columns: Custom headings and units for text, LaTeX and HTML, as a dictionary from column
             keys to ``Column(heading, quantity)`` objects. The quantity, such as ``"bytes"`` or
             ``"seconds"``, determines the unit.
+        title: The quantity that all cells show, if they show the same one. Its heading is printed
+            above the table, and all columns then share one unit.
 
     Returns:
         The table, ending in a newline.
@@ -194,12 +209,21 @@ def comparison_table(
     if format in _RAW_FORMATS:
         raw_rows = [{first: row["algorithm"]} | {key: row.get(key) for key in keys} for row in rows]
         return _RAW_FORMATS[format]([first, *keys], raw_rows)
-    columns = columns or {}
-    printed = [_printed_column(Column(first), [row["algorithm"] for row in rows])]
-    for key in keys:
-        column = columns.get(key) or column_of(key)
-        printed.append(_printed_column(column, [row.get(key) for row in rows]))
-    return _PRINTED_FORMATS[format](list(zip(*printed, strict=True)))
+    if title is None:
+        return _PRINTED_FORMATS[format](_printed_rows(summaries, columns or {}, first))
+    unit = unit_of(title, [row.get(key) for row in rows for key in keys])
+    heading = heading_with_unit(title, unit)
+    printed = _printed_rows(summaries, columns or {}, first, unit._replace(name=""))
+    if format == "latex":
+        return _latex(printed, heading)
+    if format == "html":
+        heading = f"<p>{escape(heading)}</p>"
+    return f"{heading}\n\n{_PRINTED_FORMATS[format](printed)}"
+
+
+def fits_page(summaries: Mapping[str, Mapping[str, Value]], columns: Mapping[str, Column]) -> bool:
+    """Return whether a LaTeX table with one line per row fits the class ``article``."""
+    return _width_pt(_with_wrapped_headings(_printed_rows(summaries, columns))) <= _PAGE_PT
 
 
 class _Cell(NamedTuple):
@@ -211,26 +235,48 @@ class _Cell(NamedTuple):
     names_row: bool = False
 
 
-def _printed_column(column: Column, values: Sequence[Value]) -> list[_Cell]:
+def _printed_rows(
+    summaries: Mapping[str, Mapping[str, Value]],
+    columns: Mapping[str, Column],
+    first: str = "algorithm",
+    unit: Unit | None = None,
+) -> list[Sequence[_Cell]]:
+    """Return the headings and the rows. Without ``unit``, each column chooses its own."""
+    rows = [{"algorithm": name, **summary} for name, summary in summaries.items()]
+    columns = {**columns, "algorithm": Column(first)}
+    printed = []
+    for key in dict.fromkeys(["algorithm", *(key for row in rows for key in row)]):
+        column = columns.get(key) or column_of(key)
+        values = [row.get(key) for row in rows]
+        printed.append(_printed_column(column, values, unit or unit_of(column, values)))
+    return list(zip(*printed, strict=True))
+
+
+def unit_of(column: Column, values: Sequence[Value]) -> Unit:
+    """Return the unit in which the values of a column are shown."""
+    means = [abs(pair[0]) for pair in map(finite_mean, values) if pair is not None]
+    return unit_for(max(means, default=0.0), column.quantity)
+
+
+def heading_with_unit(column: Column, unit: Unit) -> str:
+    """Return a heading such as "sent (MB)"."""
+    suffix = f" ({unit.name})" if unit.name else ""
+    # The heading may already end in the unit, which must not appear twice.
+    return format_value(column.heading.removesuffix(suffix) + suffix)
+
+
+def _printed_column(column: Column, values: Sequence[Value], unit: Unit) -> list[_Cell]:
     """Return the heading and the cells of a column, with one unit and one number format."""
     # Cells with a finite number become pairs (mean, half-width or None), and are
     # formatted together.
-    means = [_finite_mean(value) for value in values]
+    means = [finite_mean(value) for value in values]
     interval_of_row = {row: pair for row, pair in enumerate(means) if pair is not None}
-    largest = max((abs(mean) for mean, _ in interval_of_row.values()), default=0.0)
-    _, divisor, unit = unit_for(largest, column.quantity)
     scaled = [
-        (mean / divisor, half_width and half_width / divisor)
+        (mean / unit.size, half_width and half_width / unit.size)
         for mean, half_width in interval_of_row.values()
     ]
     text_of_row = dict(zip(interval_of_row, _common_format(scaled), strict=True))
-    suffix = f" ({unit})" if unit else ""
-    # The heading may already end in the unit, which must not appear twice.
-    cells = [
-        _Cell(
-            format_value(column.heading.removesuffix(suffix) + suffix), names_row=column.names_row
-        )
-    ]
+    cells = [_Cell(heading_with_unit(column, unit), names_row=column.names_row)]
     for row, value in enumerate(values):
         is_best = isinstance(value, Mapping) and bool(value.get("best"))
         text = text_of_row[row] if row in text_of_row else format_value(value)
@@ -240,7 +286,7 @@ def _printed_column(column: Column, values: Sequence[Value]) -> list[_Cell]:
     return cells
 
 
-def _finite_mean(value: Value) -> tuple[float, float | None] | None:
+def finite_mean(value: Value) -> tuple[float, float | None] | None:
     """Return a cell's mean and optional half-width, or None if it has no finite number."""
     if isinstance(value, Mapping):
         mean = value["mean"]
@@ -350,8 +396,53 @@ def _text(rows: Sequence[Sequence[_Cell]]) -> str:
     return "\n".join("".join(f"{line.rstrip()}\n" for line in block) for block in blocks)
 
 
-def _latex(rows: Sequence[Sequence[_Cell]]) -> str:
-    """Return a booktabs table whose heading is the first row."""
+def _cell_width_pt(cell: _Cell) -> float:
+    """Estimate the width of a cell in LaTeX."""
+    width_pt = sum(
+        next((width for group, width in _CHARACTER_PT.items() if character in group), 7.5)
+        for character in cell.text
+    )
+    if cell.is_number:  # A power of ten is wider than "e-07".
+        width_pt += 17 * cell.text.count("e")
+    return 1.15 * width_pt if cell.is_best else width_pt
+
+
+def _width_pt(rows: Sequence[Sequence[_Cell]]) -> float:
+    # LaTeX leaves 6 pt on either side of a column.
+    return sum(12 + max(map(_cell_width_pt, column)) for column in zip(*rows, strict=True))
+
+
+def _with_wrapped_headings(rows: Sequence[Sequence[_Cell]]) -> list[Sequence[_Cell]]:
+    """Break the headings into rows that are about as wide as the cells below them."""
+    wrapped_headings = []
+    for heading, *cells in zip(*rows, strict=True):
+        width = max(12, int(max(map(_cell_width_pt, cells), default=0) / 5))
+        wrapped_headings.append(textwrap.wrap(heading.text, width, break_long_words=False)[::-1])
+    from_bottom = itertools.zip_longest(*wrapped_headings, fillvalue=" ")
+    return [*reversed([list(map(_Cell, line)) for line in from_bottom]), *rows[1:]]
+
+
+def _with_intervals_below(row: Sequence[_Cell]) -> list[Sequence[_Cell]]:
+    """Move the second half of each long cell, such as its half-width, to a row of its own."""
+    upper = []
+    lower = []
+    for cell in row:
+        first, *rest = re.split(r" (?=±|\(|\d+ of)", cell.text, maxsplit=1)
+        upper.append(cell._replace(text=first))
+        lower.append(cell._replace(text=rest[0], is_best=False) if rest else _Cell(" "))
+    return [upper, lower] if any(cell.text.strip() for cell in lower) else [row]
+
+
+def _latex(rows: Sequence[Sequence[_Cell]], title: str = "") -> str:
+    """Return a booktabs table whose heading is the first row, with line breaks if it is wide."""
+    headings, *body = rows
+    lines_of_cells = rows
+    if _width_pt(lines_of_cells) > _PAGE_PT:
+        lines_of_cells = _with_wrapped_headings(rows)
+    if _width_pt(lines_of_cells) > _PAGE_PT:
+        body = [line for row in body for line in _with_intervals_below(row)]
+        lines_of_cells = _with_wrapped_headings([headings, *body])
+    head = lines_of_cells[: len(lines_of_cells) - len(body)]
 
     def escape(text: str) -> str:
         special = {
@@ -379,9 +470,10 @@ def _latex(rows: Sequence[Sequence[_Cell]]) -> str:
     lines = [
         rf"\begin{{tabular}}{{l{'r' * (len(rows[0]) - 1)}}}",
         r"\toprule",
-        " & ".join(escape(cell.text) for cell in rows[0]) + r" \\",
+        *([rf"\multicolumn{{{len(headings)}}}{{c}}{{{escape(title)}}} \\"] if title else []),
+        *(" & ".join(escape(cell.text) for cell in row) + r" \\" for row in head),
         r"\midrule",
-        *(" & ".join(map(cell_to_latex, row)) + r" \\" for row in rows[1:]),
+        *(" & ".join(map(cell_to_latex, row)) + r" \\" for row in body),
         r"\bottomrule",
         r"\end{tabular}",
     ]

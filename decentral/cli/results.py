@@ -35,6 +35,14 @@ def _add_compare(commands: Commands) -> None:
         ),
     )
     parser.add_argument(
+        "--against",
+        metavar="KEY",
+        help="show one of the columns for each value of a swept key, e.g. topology.n",
+    )
+    parser.add_argument(
+        "--plot", metavar="FILE", help="draw that column against the swept key (PNG, PDF, SVG)"
+    )
+    parser.add_argument(
         "--only", metavar="A1,A2", help="select algorithms, in order, e.g. gossip,a2cid2"
     )
     parser.add_argument(
@@ -140,15 +148,21 @@ def compare(options: argparse.Namespace) -> None:
     runs = load(*options.dir)
     if options.only:
         runs = runs.only(*options.only.split(","))
+    against = options.against
+    if options.plot and against is None:
+        against = next((key for result in runs for key in result.settings), None)
+        if against is None:
+            message = "These runs vary no setting. To see their curves, use decentral report."
+            raise Conflict("--plot", message)
+    target = {"target": options.target, "target_metric": options.target_metric}
     table = runs.table(
-        options.columns,
-        names,
-        options.format,
-        target=options.target,
-        target_metric=options.target_metric,
-        hours=options.hours,
+        options.columns, names, options.format, against=against, hours=options.hours, **target
     )
     print(table, end="")
+    if options.plot:
+        figure = runs.plot(options.columns, str(against), names=names, **target)
+        # The standard output holds only the table, which may be redirected to a file.
+        print(save_requested_figure("--plot", options.plot, figure), file=sys.stderr)
 
 
 def report(options: argparse.Namespace) -> None:

@@ -188,6 +188,8 @@ def _print_sweep(completed: Sweep, requested: Container[str]) -> int:
         print(f"grid edge     {edge}: extend the grid in this direction")
     print(f"sweep folder  {completed.folder}")
     print(f"report        decentral report {quoted(completed.folder)} --open")
+    if n_finished and runs[0].varied:
+        print(f"figure        decentral compare {quoted(completed.folder)} --plot sweep.png")
     if n_finished and len(completed.having("finished")) > TABLE_RUNS:
         print(f"table         decentral compare {quoted(completed.folder)}")
     return 0 if n_finished else 1

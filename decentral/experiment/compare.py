@@ -26,6 +26,7 @@ from decentral._internal.progress import quiet_without_progress
 from decentral.algorithm import ALGORITHMS, Algorithm, Optimizer
 from decentral.algorithm.base import optimizers_of, settings_of
 from decentral.algorithm.registry import as_algorithm, method_name
+from decentral.analysis.names import with_settings
 from decentral.cluster import Cluster
 from decentral.errors import Conflict, InvalidInput, checks_keywords, collected_warnings
 from decentral.executor.choice import ExecutorName
@@ -40,7 +41,7 @@ from decentral.problem import Problem
 from decentral.protocol import AnyStop, Protocol
 from decentral.protocol.defaults import describe_protocol
 from decentral.results import folder as folders
-from decentral.results.comparison import Comparison, with_settings
+from decentral.results.comparison import Comparison
 from decentral.results.record import Record
 from decentral.results.result import Callback
 from decentral.simulation.driver import as_callbacks

@@ -76,6 +76,15 @@ def call_hash(
     return tree_hash((repr(parts), _fields(settings), experiment.initial, scores))
 
 
+def planned_call_hash(experiment: Experiment, manifest: Mapping[str, Any]) -> str:
+    """Return :func:`call_hash` of an experiment whose events have not been generated yet."""
+    with collected_warnings():
+        if experiment.tune is not None:
+            return call_hash(experiment, manifest, [], first_rounds(experiment))
+        setups = with_events(checked_setups(experiment, may_stream=experiment.devices is None))
+        return call_hash(experiment, manifest, setups, None)
+
+
 def input_hashes_of(experiment: Experiment, manifest: Mapping[str, Any]) -> dict[str, str]:
     """Hash the inputs of a call one by one, so that a later call can name those that differ."""
     problem = experiment.problem_at(0).value
@@ -142,15 +151,10 @@ def has_grown(
                 given[grids[name][key].index(value)] for value in values
             ]
     part = experiment.with_methods([experiment.by_name[name] for name in earlier_grids])
-    with collected_warnings():
-        if experiment.tune is not None and (earlier_lists or experiment.tune.auto):
-            part = dataclasses.replace(
-                part, tune=dataclasses.replace(experiment.tune, algorithm=earlier_lists)
-            )
-            return call_hash(part, manifest, [], first_rounds(part)) == earlier["call_hash"]
-        part = dataclasses.replace(part, tune=None)
-        setups = with_events(checked_setups(part, may_stream=part.devices is None))
-        return call_hash(part, manifest, setups, None) == earlier["call_hash"]
+    tune = None
+    if experiment.tune is not None and (earlier_lists or experiment.tune.auto):
+        tune = dataclasses.replace(experiment.tune, algorithm=earlier_lists)
+    return planned_call_hash(dataclasses.replace(part, tune=tune), manifest) == earlier["call_hash"]
 
 
 def _fields(value: Any) -> Any:

@@ -51,7 +51,9 @@ def sweep(
 ) -> Sweep:
     """Run an experiment with many settings, and skip the runs that the output folder already holds.
 
-    The experiment is described by a spec.
+    The experiment is described by a spec. To vary Python objects instead, call :func:`compare` in a
+    loop and join the results with :func:`concat`. Runs of registered code are computed again after
+    that code was edited.
 
     If one run fails, it is marked as failed and the other runs continue.
 

@@ -16,10 +16,13 @@ from pathlib import Path
 from typing import Any
 
 import jax
+import numpy as np
 
 from decentral._internal import ranks
+from decentral._internal.cache import public_call
 from decentral._internal.config.grid import Point, points_of
 from decentral._internal.config.overrides import changed, check_not_tuned, read_tables
+from decentral._internal.config.plugins import named_in
 from decentral.analysis.tables import comparison_table
 from decentral.cluster import MeasuredTime
 from decentral.errors import (
@@ -27,12 +30,14 @@ from decentral.errors import (
     Conflict,
     InvalidInput,
     InvalidInputs,
+    collected_warnings,
     warn,
     without_numbers,
 )
 from decentral.experiment.batch import precision_of
 from decentral.experiment.experiment import Experiment, checked_setups
-from decentral.experiment.hashing import source_hash
+from decentral.experiment.hashing import fingerprints, source_hash
+from decentral.experiment.identity import planned_call_hash
 from decentral.experiment.spec import Spec, validate
 from decentral.experiment.tuning.space import first_values
 from decentral.results.provenance import provenance
@@ -113,6 +118,7 @@ class SweepPlan:
         )
 
 
+@public_call()
 def plan_sweep(
     source: str | Path | Mapping[str, Any],
     axes: Mapping[str, Any] | None = None,
@@ -130,10 +136,10 @@ def plan_sweep(
     With ``retry``, failed runs are computed again.
     """
     ranks.require_one_process("A sweep")
-    tables = read_tables(source, smoke=smoke)
+    tables = read_tables(_plain_data("source", source), smoke=smoke)
     if seeds is not None:
         tables["seeds"] = seeds
-    requested_points = points_of(axes or {}, listed=points)
+    requested_points = _plain_data("points", points_of(axes or {}, listed=points))
     folder = Path(out) if out is not None else Path("runs") / f"{tables.get('name')}-sweep"
     earlier_record = _record_of(folder, tables)
     current = provenance(command_line, device=False)
@@ -152,23 +158,100 @@ def plan_sweep(
     name_in_errors = "spec" if isinstance(source, Mapping) else str(source)
     runs = _check_runs(tables, requested_points, folder, earlier_groups, name_in_errors)
     _warn_of_measurements(runs.specs)
+    _warn_of_unchecked_code(runs, folder)
+    earlier_runs = _still_current(earlier_runs, runs.points, tables)
     new_specs = {
         run_id: spec for run_id, spec in runs.specs.items() if run_id not in earlier_groups
     }
     new_groups = _groups(new_specs, runs.sizes, earlier_groups)
+    new_runs = [
+        {"id": run_id, "set": runs.points[run_id], "group": group}
+        for run_id, group in new_groups.items()
+    ]
 
     record = {
         "name": next(iter(runs.specs.values())).name,
         "source": tables,
         "search": "grid" if points is None else "list",
         "provenance": earlier_record["provenance"] if earlier_record else current,
-        "runs": _run_entries(earlier_runs, runs.points, new_groups),
+        "runs": earlier_runs + new_runs,
     }
     to_compute = ("missing", "failed") if retry else ("missing",)
     todo = tuple(run_id for run_id, status in runs.status.items() if status in to_compute)
     return SweepPlan(
         folder, record, earlier_record, runs.specs, runs.sizes, runs.status, todo, runs.warned
     )
+
+
+def _plain_data(key: str, value: Any) -> Any:
+    """Convert a value for ``sweep.json``, from which the tasks read it, or reject an object."""
+    if isinstance(value, Mapping):
+        return {name: _plain_data(str(name), item) for name, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_plain_data(key, item) for item in value]
+    if isinstance(value, os.PathLike):
+        return os.fspath(value)
+    if not isinstance(value, str | int | float | np.generic | np.ndarray | None):
+        raise Conflict(
+            key,
+            f"A sweep takes only names and numbers, but got an object of the type "
+            f"{type(value).__name__}. Call decentral.compare in a loop, and join the results with "
+            "decentral.concat. Alternatively, give your code a name with decentral.register.",
+        )
+    return value
+
+
+def _run_id(spec: Spec, cache: Cache) -> str:
+    """Identify a run by its spec, and any code of the user's as ``compare(out=...)`` does."""
+    if not named_in(spec.as_dict()) or _measures_time(spec):
+        return source_hash(spec)[:ID_DIGITS]
+    with precision_of(spec):
+        manifest = provenance(None, device=False) | fingerprints(spec)
+        return planned_call_hash(spec.experiment(cache), manifest)[:ID_DIGITS]
+
+
+def _warn_of_unchecked_code(runs: _CheckedRuns, folder: Path) -> None:
+    """Warn if stored work is reused although its id may not follow the user's code."""
+    for run_id, spec in runs.specs.items():
+        if not named_in(spec.as_dict()) or not (folder / "runs" / run_id).exists():
+            continue
+        with precision_of(spec):
+            reason = spec.experiment(runs.cache).problem_at(0).value.untraceable_reason
+        if _measures_time(spec):
+            reason = "the time of a gradient is measured anew in each run"
+        if reason:
+            warn(
+                f"The runs in {folder} are reused, but an edit of your code may go unnoticed, "
+                f"because {reason}. If you have changed your code, choose another folder."
+            )
+            return
+
+
+def _still_current(
+    earlier_runs: Sequence[dict[str, Any]], points: Mapping[str, Point], tables: Mapping[str, Any]
+) -> list[dict[str, Any]]:
+    """Drop the earlier runs whose input files or code have changed. Their folders remain."""
+    requested = set(map(_point_key, points.values()))
+    cache = Cache()
+    current = []
+    outdated = []
+    for run in earlier_runs:
+        if run["id"] in points:
+            current.append(run)
+        elif _point_key(run["set"]) not in requested:  # A requested run replaces its old version.
+            try:
+                with collected_warnings():
+                    is_same = _run_id(validate(changed(tables, run["set"])), cache) == run["id"]
+            except InvalidInput:  # This process lacks a file or a module that only this run needs.
+                is_same = True
+            (current if is_same else outdated).append(run)
+    if outdated:
+        labels = "; ".join(label_of(run["set"]) for run in outdated[:SHOWN])
+        warn(
+            "Your code or an input file has changed, so the sweep no longer lists its earlier runs "
+            f"with {labels}. Include these values to compute them again."
+        )
+    return current
 
 
 @dataclass
@@ -180,6 +263,7 @@ class _CheckedRuns:
     status: dict[str, str] = field(default_factory=dict)
     sizes: dict[str, dict[str, Size]] = field(default_factory=dict)
     warned: dict[type, set[str]] = field(default_factory=dict)
+    cache: Cache = field(default_factory=Cache)
 
 
 def _check_runs(
@@ -194,14 +278,13 @@ def _check_runs(
     Warnings are shown at once. Errors are raised together, with ``where`` as the name of the spec.
     """
     runs = _CheckedRuns()
-    cache = Cache()
     points_by_error: dict[str, list[Point]] = {}
     for point in points:
         try:
             run_tables = changed(tables, point)
             check_not_tuned(run_tables, point)
             spec = validate(run_tables)
-            run_id = source_hash(spec)[:ID_DIGITS]
+            run_id = _run_id(spec, runs.cache)
             if run_id in runs.specs:  # Two points describe the same run.
                 continue
             runs.status[run_id], _ = status_of(folder / "runs" / run_id)
@@ -210,7 +293,7 @@ def _check_runs(
             if run_id not in earlier_ids or runs.status[run_id] != "finished":
                 captured_warnings: dict[str, Any] = {}
                 with keeping_warnings(captured_warnings, aloud=False), precision_of(spec):
-                    runs.sizes[run_id] = _sizes(spec.experiment(cache))
+                    runs.sizes[run_id] = _sizes(spec.experiment(runs.cache))
                 show_warnings(run_id, point, captured_warnings, runs.warned)
         except InvalidInput as error:
             for message in error.problems if isinstance(error, InvalidInputs) else [str(error)]:
@@ -241,26 +324,15 @@ def _error_messages(points_by_error: Mapping[str, list[Point]], total_points: in
     return messages
 
 
-def _run_entries(
-    earlier_runs: Sequence[dict[str, Any]], points: Mapping[str, Point], new_groups: dict[str, int]
-) -> list[dict[str, Any]]:
-    """Return the runs for ``sweep.json``: the earlier ones, followed by the new ones."""
-    # If the same settings now have another hash, because an input file or the user's code has
-    # changed, the old run is replaced.
-    new_settings = {_point_key(points[run_id]) for run_id in new_groups}
-    entries = {run["id"]: run for run in earlier_runs if _point_key(run["set"]) not in new_settings}
-    groups = {run["id"]: run["group"] for run in earlier_runs} | new_groups
-    for run_id, point in points.items():
-        if run_id not in entries:
-            entries[run_id] = {"id": run_id, "set": point, "group": groups[run_id]}
-    return list(entries.values())
+def _measures_time(spec: Spec) -> bool:
+    cluster = spec.experiment().cluster
+    compute = cluster and cluster.compute
+    return isinstance(compute, MeasuredTime) and compute.needs_problem
 
 
 def _warn_of_measurements(specs: Mapping[str, Spec]) -> None:
     """Warn if several runs would each measure the time of a gradient."""
-    clusters = [spec.experiment().cluster for spec in specs.values()]
-    computes = [cluster.compute for cluster in clusters if cluster]
-    if sum(isinstance(compute, MeasuredTime) and compute.needs_problem for compute in computes) > 1:
+    if sum(map(_measures_time, specs.values())) > 1:
         warn(
             "The runs of this sweep measure the time of a gradient separately, so their simulated "
             "times differ by timing noise. To avoid this, do one run first, and copy "

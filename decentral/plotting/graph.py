@@ -33,7 +33,6 @@ MOST_SPRINGS = 400
 _PIVOTS = 30
 _DEVICE_COLORS = (BLUE, YELLOW, GREEN, PURPLE, RED)
 _ROLES = {"site": (".", GRAY), "server": ("D", GRAY), "OPU": ("s", ORANGE)}
-_LABEL_BOX = {"facecolor": "white", "edgecolor": "none", "alpha": 0.8, "pad": 0.6}
 
 
 class Shading(NamedTuple):
@@ -177,18 +176,7 @@ def draw_graph(
             clip_on=False,
             label="" if is_shaded else group,
         )
-    shows_speeds = len(set(speeds.values())) > 1 and len(speeds) <= MOST_NUMBERS
-    for node, attributes in graph.nodes.items() if len(graph) <= MOST_NAMES else ():
-        label = attributes.get("label", "")
-        if shows_speeds and node in speeds and "device" not in attributes:
-            label += f" {speeds[node]:.2g}×"
-        _write(
-            axes,
-            label.strip(),
-            attributes["pos"],
-            _free_side(graph, node),
-            2 + largest_area**0.5 / 2,
-        )
+    _draw_labels(axes, graph, 2 + largest_area**0.5 / 2)
     if axes.get_legend_handles_labels()[0]:
         axes.legend(
             loc="upper center", bbox_to_anchor=(0.5, -0.02), ncols=2, fontsize=7, markerscale=0.6
@@ -244,43 +232,43 @@ def _draw_arcs(
         axes.add_collection(
             LineCollection(segments, colors=colors, linewidths=widths, linestyles=styles)
         )
+
+
+def _draw_labels(axes: Axes, graph: nx.DiGraph, offset_pt: float) -> None:
+    """Write the latencies on their edges, and the names and speeds beside their nodes."""
+    from decentral.plotting.labels import Labels, Spot
+
+    labels = []
+    positions = nx.get_node_attributes(graph, "pos")
     edges = graph.to_undirected().edges
     for source, target in edges if len(edges) <= MOST_NUMBERS else ():
         # The two directions may differ, and the slower one delays an exchange.
         both = graph.subgraph([source, target]).edges(data="latency_s", default=0.0)
         latency_s = max(value for _, _, value in both)
         if latency_s:
-            _write(
-                axes,
-                f"{format_number(1e3 * latency_s, '')} ms",
-                (positions[source] + positions[target]) / 2,
-            )
+            start, end = positions[source], positions[target]
+            spots = [Spot(start + share * (end - start)) for share in (0.5, 0.4, 0.6, 0.3, 0.7)]
+            spots += [Spot(spots[0].point, side, 1.0) for side in (1j, -1j, 1, -1)]
+            labels.append((f"{format_number(1e3 * latency_s, '')} ms", spots))
+    speeds = nx.get_node_attributes(graph, "speed")
+    shows_speeds = len(set(speeds.values())) > 1 and len(speeds) <= MOST_NUMBERS
+    for node, attributes in graph.nodes.items() if len(graph) <= MOST_NAMES else ():
+        name = attributes.get("label", "")
+        if shows_speeds and node in speeds and "device" not in attributes:
+            name += f" {speeds[node]:.2g}×"
+        if name:
+            sides = _free_sides(graph, node)
+            spots = [Spot(positions[node], side, k * offset_pt) for k in (1, 2) for side in sides]
+            labels.append((name.strip(), spots))
+    axes.add_artist(Labels(axes, labels))
 
 
-def _free_side(graph: nx.DiGraph, node: Hashable) -> complex:
-    """Return the one of eight complex directions that is farthest from a node's edges."""
+def _free_sides(graph: nx.DiGraph, node: Hashable) -> list[complex]:
+    """Return eight complex directions, beginning with the farthest from a node's edges."""
     positions = nx.get_node_attributes(graph, "pos")
     edges = [
         complex(*positions[other] - positions[node]) for other in nx.all_neighbors(graph, node)
     ]
     sides = -1j * np.exp(0.25j * np.pi * np.arange(8))
-    angles = np.abs(np.angle(np.outer(edges, 1 / sides)))
-    return complex(sides[ties.argmax(angles.min(0, initial=np.pi))])
-
-
-def _write(
-    axes: Axes, text: str, position: np.ndarray, side: complex = 0j, offset_pt: float = 0.0
-) -> None:
-    if text:
-        axes.annotate(
-            text,
-            tuple(position),
-            (offset_pt * side.real, offset_pt * side.imag),
-            textcoords="offset points",
-            ha=("center", "left", "right")[round(side.real)],
-            va=("center", "bottom", "top")[round(side.imag)],
-            fontsize=7,
-            zorder=5,
-            parse_math=False,
-            bbox=_LABEL_BOX,
-        )
+    angles = np.abs(np.angle(np.outer(edges, 1 / sides))).min(0, initial=np.pi)
+    return sides[np.argsort(ties.dense_ranks(-angles), kind="stable")].tolist()

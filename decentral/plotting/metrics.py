@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import textwrap
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -163,7 +163,7 @@ def panels_figure(
     sampled_workers: int | None = None,
 ) -> Figure:
     """Draw a row of panels with the options of :func:`plot_metric`."""
-    line_styles = _line_styles(results, highlight)
+    line_styles = marked_styles(results, highlight)
     size = (0.6 + 3.7 * len(panels), 3.7)
     if callable(panels[0]):  # A network needs more room.
         size = (4.2 * len(panels), 4.4)
@@ -187,22 +187,35 @@ def panels_figure(
         handles = _legend_handles(results, names or {}, line_styles)
         if shows_worst:
             handles += _accuracy_handles(sampled_workers)
-        if ax is None:
-            _fit_legend(figure, handles, title, character_in=0.08 if venue is None else 0.065)
-        else:
-            for handle in handles:  # A later call of legend() then finds them too.
-                row[0].add_line(handle)
-            row[0].legend(title=title)
-        if not is_for_paper:
-            note = " ".join(filter(None, dict.fromkeys(notes)))
-            add_note(figure, note, characters_per_line=int(17.5 * figure.get_figwidth()))
+        add_legend_and_notes(figure, handles, notes, title, venue, None if ax is None else row[0])
     return figure
 
 
-def _line_styles(results: Results, highlight: str | None) -> dict[str, dict[str, Any]]:
-    line_styles = {name: with_marker(style) for name, style in styles(results).items()}
+def add_legend_and_notes(
+    figure: Figure,
+    handles: list[Line2D],
+    notes: Sequence[str],
+    title: str,
+    venue: str | None,
+    users_axes: Axes | None,
+) -> None:
+    """Complete a figure. A figure for a paper, or on the user's own axes, gets no notes."""
+    if users_axes is not None:
+        for handle in handles:  # A later call of legend() then finds them too.
+            users_axes.add_line(handle)
+        users_axes.legend(title=title)
+        return
+    _fit_legend(figure, handles, title, character_in=0.08 if venue is None else 0.065)
+    if venue is None:
+        note = " ".join(filter(None, dict.fromkeys(notes)))
+        add_note(figure, note, characters_per_line=int(17.5 * figure.get_figwidth()))
+
+
+def marked_styles(names: Collection[str], highlight: str | None) -> dict[str, dict[str, Any]]:
+    """Return the color, the line style and the marker of each algorithm."""
+    line_styles = {name: with_marker(style) for name, style in styles(names).items()}
     if highlight is not None:
-        check_choice("highlight", highlight, results)
+        check_choice("highlight", highlight, names)
         for name, style in line_styles.items():
             style |= _HIGHLIGHTED if name == highlight else {"alpha": 0.6}
     return line_styles
@@ -415,12 +428,10 @@ def log_axis(metric: str, values: np.ndarray) -> tuple[bool, float]:
         and positive.max() > 10 * axis_floor
     )
     if "consensus" in metric:
-        # The rounding errors after an exact average would compress the rest of the axis.
-        axis_floor = max(axis_floor, 1e-3 * float(np.percentile(positive, 5)))
-        # If averages are frequent, the rounding errors are too many for the percentile, but a wide
-        # gap sets them apart.
+        # The rounding errors after an exact average would compress the rest of the axis. They are
+        # tiny, and a gap sets them apart from a distance that converges steadily.
         ordered = np.sort(positive)
-        follows_gap = ordered[1:] / 1e8 > ordered[:-1]
+        follows_gap = ordered[:-1] < np.minimum(1e-5 * ordered[1:], 1e-8 * ordered[-1])
         above_gaps = ordered[1:][follows_gap]
         axis_floor = float(above_gaps.max(initial=axis_floor))
     return bool(suits_log_axis), axis_floor
@@ -533,7 +544,7 @@ def _draw_panel(
             )
 
     if log_floor is not None:
-        _format_log_axis(axes, log_floor)
+        format_log_axis(axes, log_floor)
     if "consensus" in main_metric:
         notes.append("A lower consensus distance means closer workers, not a better model.")
     if "accuracy" in main_metric:
@@ -545,6 +556,10 @@ def _log_floor(
 ) -> float | None:
     """Return the bottom of a logarithmic axis, or None if the axis is linear."""
     log_by_default, least = log_axis(metric, values)
+    # Single seeds, and workers that have not yet moved, often differ only by rounding errors.
+    later_means = np.concatenate([curve.mean[curve.x > 0] for curve in curves])
+    if "consensus" in metric and (later_means > 0).any():
+        _, least = log_axis(metric, later_means)
     if log is None:
         log = log_by_default
     if not log or not (values > 0).any():
@@ -552,7 +567,7 @@ def _log_floor(
     for curve in curves:
         lower = lower_end(curve.mean, curve.half_width, is_log=True)
         least = np.nanmin(lower[(curve.mean >= least) & (lower > 0)], initial=least)
-    return least * (least / values.max()) ** 0.05
+    return least * min(least / values.max(), 0.1) ** 0.05
 
 
 def _interval(
@@ -566,7 +581,8 @@ def _interval(
     return curve.x[points], lower, upper
 
 
-def _format_log_axis(axes: Axes, floor: float) -> None:
+def format_log_axis(axes: Axes, floor: float) -> None:
+    """Set the bottom and the ticks of a logarithmic vertical axis."""
     from matplotlib.ticker import LogLocator
 
     axes.set_ylim(bottom=floor)

@@ -42,7 +42,7 @@ _PALETTE = (BLUE, RED, PURPLE, "#009e60", YELLOW, "#4d4d4d", "#6be0dc", "#f781bf
 
 Matplotlib's palette ``petroff10`` has too little contrast for thin lines.
 """
-_LINES: tuple[str | tuple, ...] = (
+LINES: tuple[str | tuple, ...] = (
     "-",
     (0, (4, 1.5)),
     (0, (1, 1.2)),
@@ -55,7 +55,7 @@ _MARKERS = "os^DvPX*"
 _PREFERRED = {
     name: (color, line)
     for line, names in zip(
-        _LINES,
+        LINES,
         (
             "gossip a2cid2 dadao adpsgd dpsgd sgd localsgd diloco",
             "continuized pipedream noloco msda adom gradienttracking sgp choco",
@@ -151,7 +151,7 @@ def styles(names: Iterable[str]) -> dict[str, dict[str, Any]]:
         # in other figures.
         start = zlib.crc32(name.encode()) % len(_PALETTE)
         candidates = [
-            (color, line) for line in _LINES for color in _PALETTE[start:] + _PALETTE[:start]
+            (color, line) for line in LINES for color in _PALETTE[start:] + _PALETTE[:start]
         ]
         style_uses = Counter(chosen.values())
         color_uses = Counter(color for color, _ in chosen.values())
@@ -167,7 +167,7 @@ def styles(names: Iterable[str]) -> dict[str, dict[str, Any]]:
 
 def with_marker(style: dict[str, Any]) -> dict[str, Any]:
     """Add a marker to one of the :func:`styles`, so that they also differ in gray."""
-    index = _PALETTE.index(style["color"]) + 3 * _LINES.index(style["linestyle"])
+    index = _PALETTE.index(style["color"]) + 3 * LINES.index(style["linestyle"])
     return style | {"marker": _MARKERS[index % len(_MARKERS)], "markersize": 4.5}
 
 

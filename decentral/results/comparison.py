@@ -25,8 +25,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from decentral._internal import files, lazy_names
-from decentral._internal.config.overrides import SHORT
 from decentral.analysis.html import element
+from decentral.analysis.names import proper_name, with_settings
+from decentral.analysis.statistics import TIME_UNITS
 from decentral.analysis.tables import TableFormat
 from decentral.errors import (
     Conflict,
@@ -38,6 +39,7 @@ from decentral.errors import (
     warn,
 )
 from decentral.results import folder as folders
+from decentral.results.pivot import pivot, setting_named
 from decentral.results.result import Result, RunFolder, details_html, plot_options, with_tokens
 from decentral.results.saving import save_results
 from decentral.results.sweep import Sweep, is_sweep
@@ -48,6 +50,9 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
     from pandas import DataFrame
+
+_RESERVED_NAMES = ("algorithm", "seed", "record", "paired", "target", "target_metric")
+"""The columns of tables and data frames that a setting must not replace."""
 
 
 class ShownReport(str):
@@ -116,7 +121,7 @@ class Comparison:
                     "results", type(result).__name__, "instances of decentral.Result", advice
                 )
         if isinstance(results, Mapping):
-            members = tuple(replace(result, name=name) for name, result in results.items())
+            members = tuple(_with_name(result, name) for name, result in results.items())
         names = [result.name for result in members]
         if len(set(names)) < len(names):
             advice = (
@@ -139,18 +144,35 @@ class Comparison:
 
     def __contains__(self, item: object) -> bool:
         return (
-            item in self.results
+            self._stored_name(item) in self.results
             if isinstance(item, str)
             else any(item is result for result in self)
         )
 
     def __getitem__(self, key: str | int) -> Result:
-        """Return the result with this name, or at this position."""
+        """Return the result with this stored or printed name, or at this position."""
         if not isinstance(key, str):
             return list(self)[key]
-        if key not in self.results:
-            raise KeyError(f"{key}. {suggest(key, self.results)}")
-        return self.results[key]
+        if key in self:
+            return self.results[self._stored_name(key)]
+        if matches := self._of_method(key):
+            raise KeyError(
+                f"{key} has a result for each value of a setting. Select all with only({key!r}), "
+                f"or one with a name such as {matches[0].name!r}."
+            )
+        raise KeyError(f"{key}. {suggest(key, self.results)}")
+
+    def _stored_name(self, name: str) -> str:
+        """Return "a2cid2" for the name "A2CiD2" that a table prints, and other names unchanged."""
+        matches = [stored for stored in self.results if proper_name(stored) == name]
+        return matches[0] if len(matches) == 1 else name
+
+    def _of_method(self, name: str) -> list[Result]:
+        return [
+            result
+            for result in self
+            if name and name in (result.method, proper_name(result.method))
+        ]
 
     def keys(self) -> KeysView[str]:
         """Return the names of the results."""
@@ -168,22 +190,20 @@ class Comparison:
         """Return a new comparison that contains only the named results.
 
         Args:
-            *names: The names of the results to keep, in the desired order.
+            *names: The names of the results to keep, in the desired order. If the results have
+                settings, the name of a method selects all its results.
 
         Raises:
             InvalidInput: One of the names is not the name of a result in this comparison.
         """
+        kept = []
         for name in names:
-            if name not in self.results:
-                raise InvalidInput(
-                    "names",
-                    name,
-                    "the name of a result in this comparison",
-                    suggest(name, self.results),
-                )
-        return Comparison(
-            [self.results[name] for name in names], self.folder, tuned_spec=self._tuned_spec
-        )
+            matches = [self[name]] if name in self else self._of_method(name)
+            if not matches:
+                allowed = "the name of a result in this comparison"
+                raise InvalidInput("names", name, allowed, suggest(name, self.results))
+            kept += matches
+        return Comparison(kept, self.folder, tuned_spec=self._tuned_spec)
 
     def __repr__(self) -> str:
         return f"<Comparison: {', '.join(self.results)}>\n{self.table()}"
@@ -202,6 +222,7 @@ class Comparison:
         names: Mapping[str, str] | None = None,
         format: TableFormat = "text",
         *,
+        against: str | None = None,
         target: float | None = None,
         target_metric: str | None = None,
         hours: bool = False,
@@ -217,7 +238,8 @@ class Comparison:
                 is a key of :attr:`Result.metrics`, or a summary value such as
                 ``"time_s_to_target"``, ``"idle_share"``, ``"seeds"`` or ``"compute_hours"``. By
                 default, CSV and JSON have all standard columns. The other formats show about six
-                columns, preferring those whose values differ between the algorithms.
+                columns, preferring those whose values differ between the algorithms. LaTeX shows
+                as many of them as fit the width of the class ``article``.
             names: New names for algorithms and columns, such as
                 ``{"gossip": "Gossip SGD", "loss": "Loss"}``. A column's unit is
                 appended to its name.
@@ -225,6 +247,9 @@ class Comparison:
                 show rounded values in readable units. ``"csv"`` and ``"json"`` hold unrounded
                 values. They also have columns such as ``loss_minus_best``, which give each
                 algorithm's mean seed-by-seed difference from the best algorithm.
+            against: A setting of a sweep or of :func:`concat`. The table then shows the one
+                quantity in ``columns``, with a row per method and a column per value. The default
+                quantity is the time to the target, or else the main metric.
             target: A target, such as ``0.85`` for an accuracy of 85%. It replaces the run's.
                 The times to reach it are read from the recorded curves.
             target_metric: The metric of that target. The default is the run's target metric.
@@ -245,10 +270,16 @@ class Comparison:
         paths = dict.fromkeys(str(result.place.run.path) for result in self if result.place)
         where = self.folder or ", ".join(paths)
         with files.blaming(where, "summary", advice=folders.DAMAGED):
-            results = list(self)
-            if target is not None or target_metric is not None:
-                results = [with_other_target(result, target_metric, target) for result in self]
-            return table(results, columns, names, format, hours=hours)
+            results = self._with_target(target, target_metric)
+            if against is None:
+                return table(results, columns, names, format, hours=hours)
+            quantity, *others = columns or [None]
+            if others:
+                raise InvalidInput("columns", columns, f"one column to show against {against}")
+            arranged = pivot(
+                results, quantity, against, names or {}, is_raw=format in ("csv", "json")
+            )
+            return arranged.table(format, results if hours else ())
 
     @checks_keywords
     def plot(
@@ -256,6 +287,8 @@ class Comparison:
         metric: str | None = None,
         against: str = "seconds",
         *,
+        target: float | None = None,
+        target_metric: str | None = None,
         log: bool | None = None,
         names: Mapping[str, str] | None = None,
         title: str = "",
@@ -267,14 +300,18 @@ class Comparison:
 
         Args:
             metric: A metric that at least one result has recorded. The default is an overview with
-                up to four panels.
+                up to four panels. Against a setting, it is any numeric column of :meth:`table`,
+                such as ``"time_s_to_target"``.
             against: The horizontal axis. It is simulated ``"seconds"``, ``"minutes"`` or
                 ``"hours"``, or one of the counts ``"gradients"``, ``"samples"``, ``"tokens"``,
                 ``"epochs"``, ``"updates"``, ``"rounds"``, ``"mixing_steps"``,
                 ``"messages"``, ``"exchanges"`` and
                 ``"bytes"``. Any other recorded metric, such as one of your algorithm, can be the
-                axis too. The tokens are those of the cluster's model if the problem has none. For a
-                sweep, a swept key such as ``"topology.n"`` plots the final values.
+                axis too. The tokens are those of the cluster's model if the problem has none.
+                A setting of a sweep or of :func:`concat` gives one point per result. A run that
+                diverged or missed its target is then marked above the axes.
+            target: A target that replaces the run's, as in :meth:`table`.
+            target_metric: The metric of that target.
             log: Whether the vertical axis is logarithmic. By default it is if the values span more
                 than a factor of ten.
             names: A dictionary from the names of results to the labels to show, such
@@ -297,45 +334,41 @@ class Comparison:
                 error is also raised if a key of ``names`` matches no result, or if ``venue`` is
                 given without ``metric``.
         """
-        known = {*self.results, *map(own_name, self.results.values())}
         names = names or {}
+        results = self._with_target(target, target_metric)
+        options = {"title": title, "log": log, "venue": venue, "ax": ax}
+        axes = {*TIME_UNITS, *(key for result in self for key in with_tokens(result))}
+        has_settings = any(result.settings for result in self)
+        if setting_named(results, against) or (has_settings and against not in axes):
+            arranged = pivot(results, metric, against, names)
+            return lazy_names.pivot_figure(arranged, highlight=highlight, **options)
+        if metric is not None and metric.endswith("_to_target"):
+            raise Conflict(
+                "against",
+                f"A run has only one value of {metric}. Plot it against a setting of a sweep or "
+                'of decentral.concat, as in against="workers".',
+            )
+        known = {*self.results, *map(own_name, results)}
         unknown = [name for name in names if name not in known]
         if unknown:
             raise InvalidInput(
                 "names", unknown[0], "the name of a result", suggest(unknown[0], known)
             )
         labels = {name: renamed(name, result, names) for name, result in self.results.items()}
-        labels = {name: label for name, label in labels.items() if label != name or name in names}
-        curves = {name: with_tokens(result) for name, result in self.items()}
-        categories = []
-        swept = {key for result in self for key in _settings(result)}
-        # A table shows the keys of algorithms without their prefix.
-        against = against.removeprefix("algorithm.")
-        against = SHORT.get(against, against)
-        if against not in swept and (
-            "." in against or any(key.endswith(f".{against}") for key in swept)
-        ):
-            raise InvalidInput(
-                "against", against, "a swept key or a metric", suggest(against, swept)
-            )
-        if against in swept:
-            curves, categories = _sweep_curves(list(self), against, names)
-        figure = lazy_names.plot_metric(
-            curves,
+        return lazy_names.plot_metric(
+            {result.name: with_tokens(result) for result in results},
             metric,
             against,
-            title=title,
-            log=log,
-            names=labels,
-            venue=venue,
-            highlight=highlight,
-            ax=ax,
-            **plot_options(self),
+            names={name: label for name, label in labels.items() if label != name or name in names},
+            highlight=highlight and self._stored_name(highlight),
+            **options,
+            **plot_options(results),
         )
-        for axes in figure.axes if ax is None else np.array(ax).flat:
-            if categories:
-                axes.set_xticks(range(len(categories)), categories)
-        return figure
+
+    def _with_target(self, target: float | None, metric: str | None) -> list[Result]:
+        if target is None and metric is None:
+            return list(self)
+        return [with_other_target(result, metric, target) for result in self]
 
     def report(self) -> str:
         """Return the interactive HTML report, which a notebook can display.
@@ -351,8 +384,8 @@ class Comparison:
         """Return a pandas data frame with one row per algorithm, seed and evaluation.
 
         The columns are ``algorithm``, ``seed``, ``record`` (0, 1, ...), ``time_s`` and the other
-        metrics. A metric that an algorithm did not record is NaN. For a sweep, each setting that
-        varies is a further column, named by its dotted key.
+        metrics. A metric that an algorithm did not record is NaN. Each setting of a sweep or of
+        :func:`concat` is a further column.
 
         Raises:
             MissingExtra: pandas is not installed.
@@ -418,39 +451,83 @@ class Comparison:
         return self.table(format="html") + "\n" + details_html(list(self))
 
 
-def _settings(result: Result) -> dict[str, object]:
-    return (result.place and result.place.settings) or {}
+def concat(parts: Mapping[Any, Comparison | Result], name: str) -> Comparison:
+    """Join results that differ in a setting, such as the number of workers.
+
+    The joined results can be tabulated and plotted ``against`` the setting. To vary two settings,
+    join the results of several such calls under another name.
+
+    Args:
+        parts: A dictionary from the values of the setting, which are numbers or strings, to
+            comparisons or single results. These may be in memory or loaded from folders.
+        name: The name of the setting. A name such as ``"latency_s"`` is shown as "latency (s)".
+
+    Returns:
+        A comparison of all results, with names such as ``"gossip (workers = 8)"``. Each result
+        has its value in ``settings[name]``.
+
+    Raises:
+        InvalidInput: ``parts`` is not such a dictionary, ``name`` is already that of a setting or
+            a metric, or the results have different targets.
+
+    Example:
+        >>> import decentral
+        >>> def study(n):
+        ...     problem = decentral.problem.quadratic(n=n, d=2)
+        ...     return decentral.simulate(problem, "ring", "gossip", stop=10.0)
+        >>> runs = decentral.concat({n: study(n) for n in (4, 8)}, name="workers")
+        >>> list(runs.keys())
+        ['gossip (workers = 4)', 'gossip (workers = 8)']
+        >>> figure = runs.plot("suboptimality", against="workers")
+    """
+    example = 'For example, call concat({8: small_runs, 16: large_runs}, name="workers").'
+    if not isinstance(parts, Mapping) or not parts:
+        allowed = "a nonempty dictionary from the values of a setting to results"
+        raise InvalidInput("parts", type(parts).__name__, allowed, example)
+    if not isinstance(name, str) or not name.strip():
+        raise InvalidInput("name", name, "the name of a setting", example)
+    results = []
+    for key, part in parts.items():
+        value = key.item() if isinstance(key, np.generic) else key
+        if not isinstance(value, str | int | float | None) or value != value:
+            raise InvalidInput("parts", key, "keys that are numbers or strings", example)
+        if not isinstance(part, Comparison | Result):
+            allowed = "the results of decentral.compare, simulate, run or load"
+            raise InvalidInput(f"parts[{value!r}]", type(part).__name__, allowed)
+        for result in part if isinstance(part, Comparison) else [part]:
+            if name in (*result.settings, *result.metrics, *_RESERVED_NAMES):
+                message = f"{result.name} already has a setting or a column {name!r}."
+                raise Conflict("name", f"{message} Choose another name.", name)
+            results.append(_with_more_settings(result, {name: value}))
+    _check_one_target(results)
+    return Comparison(results)
 
 
-def with_settings(name: str, settings: Mapping[str, object]) -> str:
-    """Return a label such as "gossip (n = 16)"."""
-    label = ", ".join(f"{key.rpartition('.')[2]} = {value}" for key, value in settings.items())
-    return f"{name} ({label})" if label else name
+def _with_name(result: Result, name: str) -> Result:
+    if name == result.name:
+        return result
+    return replace(result, name=name, method=result.method and name)
 
 
-def _sweep_curves(
-    results: Sequence[Result], key: str, names: Mapping[str, str]
-) -> tuple[dict[str, dict[str, np.ndarray]], list[str]]:
-    """Return final metrics ``(seeds, points)`` along a swept key, and labels for the points."""
-    values = {result: _settings(result)[key] for result in results if key in _settings(result)}
-    categories = []
-    if not all(type(value) in (int, float) for value in values.values()):
-        categories = list(dict.fromkeys(map(str, values.values())))
-        values = {result: categories.index(str(value)) for result, value in values.items()}
-    lines: dict[str, list[Result]] = {}
-    for result in sorted(values, key=values.__getitem__):  # type: ignore[arg-type]
-        others = {name: value for name, value in _settings(result).items() if name != key}
-        label = renamed(with_settings(own_name(result), others), result, names)
-        lines.setdefault(label, []).append(result)
-    curves = {}
-    for label, line in lines.items():
-        n_seeds = min(len(result.seeds) for result in line)
-        curves[label] = {key: np.tile(np.array([values[result] for result in line]), (n_seeds, 1))}
-        for metric in set.intersection(*(set(result.metrics) for result in line)):
-            curves[label][metric] = np.stack(
-                [result.metrics[metric][:n_seeds, -1] for result in line], 1
-            )
-    return curves, categories
+def _with_more_settings(result: Result, settings: Mapping[str, Any]) -> Result:
+    method = result.method or result.name
+    settings = {**result.settings, **settings}
+    return replace(result, name=with_settings(method, settings), method=method, settings=settings)
+
+
+def _check_one_target(results: Sequence[Result]) -> None:
+    names_by_target = {}
+    for result in results:
+        entry = result.info.get("to_target")
+        target = f"the target {entry['metric']} {float(entry['target'])}" if entry else "no target"
+        names_by_target.setdefault(target, result.name)
+    if len(names_by_target) > 1:
+        listed = ", and ".join(f"{name} has {target}" for target, name in names_by_target.items())
+        raise Conflict(
+            "parts",
+            f"Times to different targets cannot be compared, but {listed}. Give all runs the same "
+            "target. Alternatively, give them none, and pass a target to table or plot.",
+        )
 
 
 def load(*directories: str | Path) -> Comparison:
@@ -535,9 +612,7 @@ def _results_of(
         if settings_of is None:
             yield titled(result, run.manifest)
             continue
-        settings = settings_of(name)
-        place = result.place and result.place._replace(settings=settings)
-        yield replace(result, name=with_settings(name, settings), place=place)
+        yield _with_more_settings(result, settings_of(name))
 
 
 def _check_unfinished(run: RunFolder) -> None:

@@ -204,13 +204,10 @@ class Place(NamedTuple):
     Attributes:
         run: The run folder.
         algorithm: The name under which the folder stores the result.
-        settings: For a run of a sweep, its values of the varied settings by dotted key. None
-            for any other run.
     """
 
     run: RunFolder
     algorithm: str
-    settings: dict[str, Any] | None = None
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -260,6 +257,10 @@ class Result:
         session: The Python objects of the run, or None if the result was loaded from a folder.
         place: The run folder that stores the result and the result's name in it, or None if the
             result has no folder.
+        settings: The result's values of the settings that a sweep or :func:`decentral.concat`
+            varies, such as ``{"workers": 16}``.
+        method: The name without those settings, such as ``"gossip"`` for the result
+            ``"gossip (workers = 16)"``. It is empty if the result comes from neither.
 
     Example:
         >>> from decentral import Gossip, problem, simulate, topology
@@ -284,6 +285,8 @@ class Result:
     topology: str = ""
     session: Session | None = field(default=None)
     place: Place | None = field(default=None)
+    settings: Mapping[str, Any] = field(default_factory=dict)
+    method: str = ""
 
     def __repr__(self) -> str:
         count = next(iter(self.metrics.values())).shape[1] if self.metrics else 0
@@ -704,7 +707,9 @@ class Result:
         their confidence intervals), and all entries of :attr:`info`.
         """
         final = final_metrics(self.metrics)
-        described = {"problem": self.problem, "topology": self.topology}
+        described: dict[str, Any] = {"problem": self.problem, "topology": self.topology}
+        if self.method:
+            described |= {"method": self.method, "settings": dict(self.settings)}
         return {"seeds": list(self.seeds), **described, "final": final, **self.info}
 
     # -- display -----------------------------------------------------------------------------------
@@ -733,15 +738,14 @@ class Result:
             raise MissingExtra("to_dataframe()", "pandas", "notebooks") from None
         seeds, evaluations = next(iter(self.metrics.values())).shape
         columns: dict[str, Any] = {
-            "algorithm": np.repeat(self.name, seeds * evaluations),
+            "algorithm": np.repeat(self.method or self.name, seeds * evaluations),
             "seed": np.repeat(np.array(self.seeds), evaluations),
             "record": np.tile(np.arange(evaluations), seeds),
         }
         columns |= {metric: values.ravel() for metric, values in self.metrics.items()}
-        settings = (self.place and self.place.settings) or {}
         columns |= {
             key: [value] * (seeds * evaluations)
-            for key, value in settings.items()
+            for key, value in self.settings.items()
             if key not in columns
         }
         return pandas.DataFrame(columns)
@@ -900,7 +904,7 @@ def how_it_ran(result: Result) -> dict[str, Any]:
     )
 
 
-_NOT_INFO = ("seeds", "problem", "topology", "final", "trace")
+_NOT_INFO = ("seeds", "problem", "topology", "final", "trace", "method", "settings")
 """The entries of an algorithm in ``summary.json`` that are not part of ``Result.info``."""
 
 
@@ -1040,6 +1044,8 @@ class RunFolder:
                     problem=str(entry.get("problem", spec.get("problem", {}).get("kind", ""))),
                     topology=str(entry.get("topology", spec.get("topology", {}).get("kind", ""))),
                     place=Place(self, name),
+                    settings=dict(entry.get("settings", {})),
+                    method=str(entry.get("method", "")),
                 )
                 for name, entry in self.summary["algorithms"].items()
                 if entry["final"] and name in self.metrics

@@ -5,8 +5,7 @@ text for display.
 
 A row holds the cells of one result. Two rows are *paired*, and can be compared seed by seed, if
 their ``conditions`` (such as the seeds and the problem) are equal. A result's ``place`` is its
-location in a run folder, with its ``settings`` if it belongs to a sweep. ``names`` holds the user's
-names for columns and results.
+location in a run folder. ``names`` holds the user's names for columns and results.
 
 A cell has a ``value`` to show, which may be a dict with a ``mean`` and its ``half_width``, and the
 values per seed in ``seeds``. Its ``side`` is ``"below"`` if lower is better, ``"above"`` if higher
@@ -49,6 +48,7 @@ from decentral.analysis.tables import (
     TableFormat,
     column_of,
     comparison_table,
+    fits_page,
     format_value,
     text_width,
     wrapped,
@@ -119,6 +119,7 @@ class Cell(NamedTuple):
             to different targets are not compared with each other.
         on_request: Whether the column appears only if it is requested.
         note: A caveat to print under the table.
+        number: The number behind a ``value`` that is already formatted as text.
     """
 
     column: Column
@@ -128,6 +129,7 @@ class Cell(NamedTuple):
     target: tuple = ()
     on_request: bool = False
     note: str = ""
+    number: float | None = None
 
 
 class Row(NamedTuple):
@@ -164,9 +166,9 @@ def table(
     """
     is_raw = format in ("csv", "json")
     names = dict(names or {})
-    rows = _rows(results, is_raw)
-    key_of_column_name = _column_keys(rows)
-    _check_request(results, columns or (), names, key_of_column_name)
+    rows = rows_of(results, is_raw)
+    key_of_column_name = column_keys_of(rows)
+    check_request(results, columns or (), names, key_of_column_name)
     # A column that the user renames by its alias is also renamed under its key.
     names = {key: names[alias] for alias, key in ALIASES.items() if alias in names} | names
     if columns is not None:
@@ -178,7 +180,8 @@ def table(
             )
         )
     else:
-        shown_keys = _default_columns(rows)
+        choices = default_columns(rows)
+        shown_keys = _widest_for_page(rows, choices, names) if format == "latex" else choices[0]
         target = results[0].info.get("to_target")
         # A terminal is narrow, so the heading omits a metric that an earlier column names.
         is_named = target and target["metric"] in shown_keys and not is_percentage(target["metric"])
@@ -186,7 +189,7 @@ def table(
             heading = rows[0].cells["time_s_to_target"].column.heading
             names.setdefault(heading, f"time to {target['target']:.3g}")
 
-    entries, column_of_heading = _entries(
+    entries, column_of_heading = entries_of(
         rows, shown_keys, names, is_raw=is_raw, differences=is_raw and columns is None
     )
     text = comparison_table(
@@ -195,27 +198,30 @@ def table(
     if is_raw:
         return text
 
-    notes = list(_notes(rows))
+    notes = list(seed_notes(rows))
     if columns is None:
         notes += _protocol_notes(results, names)
-    notes += _result_notes(rows, names, shown_keys)
+    notes += result_notes(rows, names, shown_keys)
     notes += _traffic_notes(rows, names)
     available = {key for row in rows for key in row.cells} - {*shown_keys}
     not_shown = [name for name in (*DEVICE_DETAILS, *COLUMNS) if name in available]
     if not_shown and columns is None and format != "html":
         note = f"more columns (decentral compare --columns): {', '.join(not_shown)}"
         notes.append(textwrap.shorten(note, text_width(), placeholder=" ..."))
-    has_bold_value = (format == "latex" and r"\mathbf" in text) or (
-        format == "html" and "<b>" in text
-    )
-    if has_bold_value:
-        notes.append(BOLD)
-    if hours:
-        notes.append(_wall_time_note(results))
-    return text + _format_notes(notes, format)
+    return with_notes(text, notes, format, results if hours else ())
 
 
-def _column_keys(rows: Sequence[Row]) -> dict[str, str]:
+def _widest_for_page(
+    rows: Sequence[Row], choices: Sequence[list[str]], names: Mapping[str, str]
+) -> list[str]:
+    """Return the first choice of columns that fits a page of LaTeX, or else the last."""
+    for keys in choices:
+        if fits_page(*entries_of(rows, keys, names, is_raw=False, differences=False)):
+            return keys
+    return choices[-1]
+
+
+def column_keys_of(rows: Sequence[Row]) -> dict[str, str]:
     """Return the key of each column by all of its names: heading, alias and key."""
     keys = {cell.column.heading: key for row in rows for key, cell in row.cells.items()}
     keys |= {alias: key for alias, key in ALIASES.items() if key in keys.values()}
@@ -223,7 +229,7 @@ def _column_keys(rows: Sequence[Row]) -> dict[str, str]:
     return keys
 
 
-def _check_request(
+def check_request(
     results: Sequence[Result],
     columns: Sequence[str],
     names: Mapping[str, str],
@@ -251,14 +257,22 @@ def _check_request(
         )
 
 
-def _format_notes(notes: Sequence[str], format: TableFormat) -> str:
+def with_notes(
+    text: str, notes: Sequence[str], format: TableFormat, timed: Sequence[Result]
+) -> str:
+    """Append notes to a table, and those on bold values and on the wall time of ``timed``."""
+    notes = list(notes)
+    if (format == "latex" and r"\mathbf" in text) or (format == "html" and "<b>" in text):
+        notes.append(BOLD)
+    if timed:
+        notes.append(_wall_time_note(timed))
     if format == "html":
-        return "".join(f"<p>{escape(note)}</p>\n" for note in notes)
+        return text + "".join(f"<p>{escape(note)}</p>\n" for note in notes)
     mark = "% " if format == "latex" else ""
-    return "".join(f"{wrapped(printable(note, kept=''), mark)}\n" for note in notes)
+    return text + "".join(f"{wrapped(printable(note, kept=''), mark)}\n" for note in notes)
 
 
-def _entries(
+def entries_of(
     rows: Sequence[Row],
     chosen: Sequence[str],
     names: Mapping[str, str],
@@ -294,11 +308,10 @@ def _entries(
     for (heading, _), competitors in competing_cells.items():
         _mark_best(heading, competitors, entries, differences=differences)
     for row, entry in zip(rows, entries.values(), strict=True):
-        settings = row.result.place and row.result.place.settings
-        # The name need not repeat the settings of a sweep if they have their own columns.
-        settings_have_columns = settings is not None and {*settings} <= {*chosen}
+        # The name need not repeat the settings if they have their own columns.
+        settings_have_columns = row.result.method and {*row.result.settings} <= {*chosen}
         label = own_name(row.result) if settings_have_columns else row.result.name
-        entry["algorithm"] = (renamed if is_raw else _displayed)(label, row.result, names)
+        entry["algorithm"] = (renamed if is_raw else displayed)(label, row.result, names)
     return entries, column_of_heading
 
 
@@ -320,7 +333,7 @@ def renamed(label: str, result: Result, names: Mapping[str, str]) -> str:
     )
 
 
-def _displayed(label: str, result: Result, names: Mapping[str, str]) -> str:
+def displayed(label: str, result: Result, names: Mapping[str, str]) -> str:
     """Return the user's name for a label, or else the method's name in its paper."""
     is_renamed = label in names or own_name(result) in names
     return renamed(label, result, names) if is_renamed else proper_name(label)
@@ -328,10 +341,10 @@ def _displayed(label: str, result: Result, names: Mapping[str, str]) -> str:
 
 def own_name(result: Result) -> str:
     """Return the algorithm's name, such as ``"gossip"`` for ``"gossip (n = 16)"``."""
-    return result.name if result.place is None else result.place.algorithm
+    return result.method or (result.place.algorithm if result.place else result.name)
 
 
-def _rows(results: Sequence[Result], is_raw: bool) -> list[Row]:
+def rows_of(results: Sequence[Result], is_raw: bool) -> list[Row]:
     """Return one row per result, with its conditions and a cell that says how it is paired."""
     runs = [result.place.run if result.place else None for result in results]
     # Problems are compared by their tables in the specs, else as objects, and else by their hashes,
@@ -364,7 +377,10 @@ def _rows(results: Sequence[Result], is_raw: bool) -> list[Row]:
         # different amounts.
         if run is not None and not run.finished and "problem_hash" not in result.info:
             conditions["end"] = result.metrics["time_s"][:, -1].tolist()
-        rows.append(Row(result, conditions, _events_id(result), dict(_cells(result, is_raw))))
+        settings = dict(_setting_cells(result, is_raw))
+        # The settings come first, and replace a column of the same name, such as "batch".
+        cells = settings | dict(_cells(result, is_raw)) | settings
+        rows.append(Row(result, conditions, _events_id(result), cells))
     for row in rows:
         row.cells["paired"] = Cell(column_of("paired"), _pairing(row, rows))
     return rows
@@ -375,9 +391,9 @@ def _events_id(result: Result) -> list[str]:
     if result.place is None:
         return list(result.info.get("trace_hash", [result.name]))
     run = result.place.run
-    trace_name = run.manifest.get("trace", {}).get(own_name(result))
+    trace_name = run.manifest.get("trace", {}).get(result.place.algorithm)
     hashes = run.manifest.get("trace_hash", {}).get(trace_name)
-    return list(hashes) if hashes else [str(run.path), own_name(result)]
+    return list(hashes) if hashes else [str(run.path), result.place.algorithm]
 
 
 def _pairing(row: Row, rows: Sequence[Row]) -> str:
@@ -392,7 +408,6 @@ def _pairing(row: Row, rows: Sequence[Row]) -> str:
 
 def _cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell]]:
     """Yield the key and the cell of every column in which a result has an entry."""
-    yield from _sweep_cells(result, is_raw)
     yield from _metric_cells(result)
     yield from _target_cells(result, is_raw)
     for key, value in result.info.get("tuned", {}).items():
@@ -400,20 +415,21 @@ def _cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell]]:
         # An automatic search has too many settings for columns, so a note lists them.
         on_request = "auto_tuned" in result.info and not is_raw
         cell = Cell(Column(f"tuned {heading}"), _tuned_value(value, is_raw), on_request=on_request)
+        if type(value) in (int, float):
+            cell = cell._replace(number=value)
         yield f"{TUNED}{heading}", cell
     yield from _performance_cells(result, is_raw)
     yield from _run_cells(result)
 
 
-def _sweep_cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell]]:
-    place = result.place
-    if place is not None and place.settings is not None:
-        yield "run", Cell(Column("run"), place.run.path.name)
-        for key, value in place.settings.items():
-            number = isinstance(value, int | float) and not isinstance(value, bool)
-            as_given = value is None or isinstance(value, str) or (is_raw and number)
-            # A setting is printed as it was given, without rounding.
-            yield key, Cell(Column(key, names_row=True), value if as_given else json.dumps(value))
+def _setting_cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell]]:
+    if result.method and result.place:
+        yield "run", Cell(Column("run"), result.place.run.path.name)
+    for key, value in result.settings.items():
+        number = isinstance(value, int | float) and not isinstance(value, bool)
+        as_given = value is None or isinstance(value, str) or (is_raw and number)
+        # A setting is printed as it was given, without rounding.
+        yield key, Cell(Column(key, names_row=True), value if as_given else json.dumps(value))
 
 
 def _metric_cells(result: Result) -> Iterator[tuple[str, Cell]]:
@@ -500,13 +516,17 @@ def _performance_cells(result: Result, is_raw: bool) -> Iterator[tuple[str, Cell
         return
     name = "samples_per_s" if performance.tokens_per_s is None else "tokens_per_s"
     rate = getattr(performance, name)
-    yield name, Cell(PERFORMANCE[name], rate if is_raw else format_number(rate, ""))
+    yield name, Cell(PERFORMANCE[name], rate if is_raw else format_number(rate, ""), number=rate)
     yield "evidence", Cell(PERFORMANCE["evidence"], result.info["cost"].get("evidence"))
     for key, column in DEVICE_DETAILS.items():
         yield key, Cell(column, result.info["cost"][key], on_request=key != "memory_bytes")
     yield (
         "mfu",
-        Cell(PERFORMANCE["mfu"], performance.mfu if is_raw else f"{100 * performance.mfu:.3g}%"),
+        Cell(
+            PERFORMANCE["mfu"],
+            performance.mfu if is_raw else f"{100 * performance.mfu:.3g}%",
+            number=performance.mfu,
+        ),
     )
 
 
@@ -535,10 +555,11 @@ def _tuned_value(value: Any, is_raw: bool) -> Any:
     return value if isinstance(value, str) else json.dumps(value)
 
 
-def _default_columns(rows: Sequence[Row]) -> list[str]:
+def default_columns(rows: Sequence[Row]) -> list[list[str]]:
     """Choose the swept settings, the main metric, and then preferably columns that differ.
 
-    The columns of hardware performance and of tuned hyperparameters follow at the end.
+    The columns of hardware performance and of tuned hyperparameters follow at the end. The first
+    list is the preferred choice, and the others are ever narrower alternatives.
     """
     cells_by_column: dict[str, list[Cell]] = {}
     for row in rows:
@@ -564,8 +585,7 @@ def _default_columns(rows: Sequence[Row]) -> list[str]:
         headings = {cell.column.heading for cell in cells_by_column.get(name, [])}
         return len(headings) == 1 and any(values[name]) and (differs[name] or name != "seeds")
 
-    places = [row.result.place for row in rows]
-    swept_settings = dict.fromkeys(key for place in places if place for key in place.settings or ())
+    swept_settings = dict.fromkeys(key for row in rows for key in row.result.settings)
     tuned = [name for name in cells_by_column if name.startswith(TUNED)]
     # The column "steps" says how the step sizes were chosen, which matters only if the
     # rows differ in it.
@@ -600,11 +620,13 @@ def _default_columns(rows: Sequence[Row]) -> list[str]:
     by_priority = [*swept_settings, *required, *differing, *constant]
     performance = [name for name in PERFORMANCE if name in cells_by_column]
     # One column holds the names. The settings and one more column are always shown.
-    max_prioritized = max(
-        MAX_COLUMNS - 1 - len(step_size_columns + performance),
-        len(swept_settings) + max(len(required), 1),
-    )
-    return [*by_priority[:max_prioritized], *performance, *tuned, *step_size_columns]
+    most = MAX_COLUMNS - 1 - len(step_size_columns + performance)
+    fewest = len(swept_settings) + max(len(required), 1)
+    choices = [
+        [*by_priority[:count], *performance, *tuned, *step_size_columns]
+        for count in range(max(most, fewest), fewest - 1, -1)
+    ]
+    return [*choices, by_priority[:fewest]]
 
 
 def _mark_best(
@@ -674,11 +696,11 @@ def _is_worse(values: np.ndarray, best: np.ndarray) -> bool:
 def _traffic_notes(rows: Sequence[Row], names: Mapping[str, str]) -> Iterator[str]:
     """Yield a note if two gossip methods of one comparison have sent very different amounts."""
     sent_bytes = {
-        _displayed(row.result.name, row.result, names): row.result.metrics["bytes"][:, -1].mean()
+        displayed(row.result.name, row.result, names): row.result.metrics["bytes"][:, -1].mean()
         for row in rows
         if "exchanges" in row.result.metrics
         and row.conditions == rows[0].conditions
-        and not (row.result.place and row.result.place.settings)
+        and not row.result.settings
     }
     if not sent_bytes:
         return
@@ -691,7 +713,7 @@ def _traffic_notes(rows: Sequence[Row], names: Mapping[str, str]) -> Iterator[st
         )
 
 
-def _notes(rows: Sequence[Row]) -> Iterator[str]:
+def seed_notes(rows: Sequence[Row]) -> Iterator[str]:
     """Yield the notes on the number of seeds and on which rows are paired."""
     seed_counts = sorted({len(row.result.seeds) for row in rows})
     if seed_counts[-1] > 1:
@@ -719,7 +741,7 @@ def _notes(rows: Sequence[Row]) -> Iterator[str]:
         yield f"not paired by seed, because they differ in {' or '.join(reasons)}: {names}"
 
 
-def _result_notes(
+def result_notes(
     rows: Sequence[Row], names: Mapping[str, str], shown_keys: Sequence[str]
 ) -> list[str]:
     """Return each distinct note, with the names of the results that have it."""
@@ -730,7 +752,7 @@ def _result_notes(
         for note in dict.fromkeys(
             filter(None, [*info.get("notes", ()), info.get("stand_in"), *of_cells])
         ):
-            labels.setdefault(note, []).append(_displayed(row.result.name, row.result, names))
+            labels.setdefault(note, []).append(displayed(row.result.name, row.result, names))
     common = [note for note, users in labels.items() if len(users) == len(rows)]
     others = [f"{', '.join(users)}: {note}" for note, users in labels.items() if note not in common]
     return common + others
@@ -742,7 +764,7 @@ def _protocol_notes(results: Sequence[Result], names: Mapping[str, str]) -> list
     for result in results:
         if "protocol" in result.info:
             labels.setdefault(result.info["protocol"], []).append(
-                _displayed(result.name, result, names)
+                displayed(result.name, result, names)
             )
     parts = [
         protocol if len(users) == len(results) else f"{protocol} for {', '.join(users)}"
@@ -754,8 +776,9 @@ def _protocol_notes(results: Sequence[Result], names: Mapping[str, str]) -> list
 def _tuning_hours(result: Result) -> float:
     """Return the wall time in hours that was spent on tuning a result's hyperparameters."""
     place = result.place
-    seconds = place.run.manifest.get("tuning_wall_s", {}) if place else {}
-    return seconds.get(own_name(result), 0.0) / 3600
+    if place is None:
+        return 0.0
+    return place.run.manifest.get("tuning_wall_s", {}).get(place.algorithm, 0.0) / 3600
 
 
 def _wall_time_note(results: Sequence[Result]) -> str:

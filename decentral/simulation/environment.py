@@ -13,7 +13,7 @@ from decentral.algorithm.compressor import Compressor
 from decentral.algorithm.petra import PETRA, VARIANTS
 from decentral.cluster import Cluster
 from decentral.cluster.compute import DeviceTime, MeasuredTime
-from decentral.errors import Conflict, warn
+from decentral.errors import Conflict, collected_warnings, warn
 from decentral.optimizer.base import bound_to
 from decentral.problem import Problem
 from decentral.protocol import Environment, Protocol, Requirements, StepCosts
@@ -229,10 +229,21 @@ class Steps:
 
     def add_sizes(self, environment: Environment) -> None:
         """Set the sizes of the messages, by tracing the resolved algorithm with JAX."""
-        resolved = self.algorithm.resolve(self.problem, environment)
+        resolved = self.resolved_for_shapes(self.algorithm, environment)
         check_hyperparameter_shapes(resolved, self.problem.n_workers)
         sizes = wire_bytes(shapes_of(self.problem, resolved), partial(sent_size, self.problem))
         self.costs = dataclasses.replace(environment.costs, **sizes)
+
+    def resolved_for_shapes(self, algorithm: Algorithm, environment: Environment) -> Algorithm:
+        """Return an algorithm that can be traced, but whose step sizes may be placeholders."""
+        # The constants of asynchronous gossip are expensive, and change once the sizes of the
+        # messages are known. Only a user's class might derive a shape from them.
+        has_built_in_defaults = type(algorithm).resolve.__module__.startswith("decentral.")
+        if not has_built_in_defaults or environment.exchanges_overlap is None:
+            return algorithm.resolve(self.problem, environment)
+        placeholder = dataclasses.replace(environment, worst=(0.5, 0.5), exchanges_overlap=None)
+        with collected_warnings():
+            return algorithm.resolve(self.problem, placeholder)
 
     def revised(self, environment: Environment) -> Environment:
         """Return the rates once the sizes are known."""

@@ -190,7 +190,10 @@ def test_every_method_can_be_tuned_with_a_straggler(kind, tmp_path):
             "reversible": True,
         }
     if kind == "dfa":
-        spec["algorithm"] = [kind, {"kind": "dfa", "name": "shallow", "feedback": "shallow"}]
+        spec["algorithm"] = [
+            kind,
+            {"kind": "dfa", "name": "shallow", "feedback": {"kind": "shallow"}},
+        ]
     if kind == "relay_sgd":
         spec["topology"] = {"kind": "path", "n": 4}
     runs = decentral.run(spec, out=tmp_path / "run", plot=False)

@@ -93,7 +93,7 @@ def _plain(values: Any) -> Any:
     """Convert an axis to a list or a single value, without NumPy types."""
     if isinstance(values, np.ndarray | np.generic):
         return values.tolist()
-    if isinstance(values, list | tuple):
+    if isinstance(values, list | tuple | range):
         return [value.item() if isinstance(value, np.generic) else value for value in values]
     return values
 

@@ -33,8 +33,7 @@ def curves_of_sweep(
 
     Points that differ only in the setting on the x axis are connected.
     """
-    # result.place says where a result is stored, and has its settings if it belongs to a sweep.
-    swept_keys = [list((result.place and result.place.settings) or {}) for result in comparison]
+    swept_keys = [list(result.settings) for result in comparison]
     axes = {}
     positions = {}  # positions[key][value] is the x coordinate of a value of a setting.
     for key in dict.fromkeys(key for keys in swept_keys for key in keys):

@@ -1,0 +1,187 @@
+"""The figure of one quantity against a setting, with a line per method."""
+
+from __future__ import annotations
+
+import itertools
+import textwrap
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from decentral.analysis.names import proper_name
+from decentral.analysis.tables import Value, finite_mean, heading_with_unit, unit_of
+from decentral.errors import InvalidInput
+from decentral.plotting.canvas import lower_end, panels_on
+from decentral.plotting.metrics import (
+    add_legend_and_notes,
+    format_log_axis,
+    log_axis,
+    marked_styles,
+)
+from decentral.plotting.style import INK, LINES, STYLE, paper_style
+from decentral.results.pivot import DIVERGED, Pivot
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
+
+_MISSED = "target missed"
+_EARLY = "reached before the first evaluation"
+_BELOW = "below the axis"
+_MARKS = {_MISSED: ("x", 1.03), DIVERGED: ("^", 1.03), _EARLY: ("<", 0.0), _BELOW: ("v", 0.0)}
+"""The marker of each kind of result that has no place on the axis, and its relative height."""
+_MARK_STYLE: dict[str, Any] = {"linestyle": "", "markersize": 5, "markerfacecolor": "white"}
+_LABEL_CHARACTERS = 32
+
+
+def pivot_figure(
+    pivot: Pivot,
+    *,
+    title: str,
+    log: bool | None,
+    venue: str | None,
+    highlight: str | None,
+    ax: Axes | Sequence[Axes] | None,
+) -> Figure:
+    """Draw means with their intervals. The options are those of ``Comparison.plot``."""
+    from matplotlib.lines import Line2D
+
+    cells = [cell for series in pivot.series for cell in series.cells]
+    marks = np.array([_mark_of(pivot.key, cell) for cell in cells], object)
+    if not any(marks) and not any(map(finite_mean, cells)):
+        raise InvalidInput("metric", pivot.key, "a column of the table that has numbers")
+    unit = unit_of(pivot.column, cells)
+    intervals = np.array([finite_mean(cell) or (None, None) for cell in cells], float) / unit.size
+    intervals[marks != ""] = np.nan
+    # These arrays have the shape (series, values).
+    means, half_widths = intervals.T.reshape(2, len(pivot.series), -1)
+    marks = marks.reshape(means.shape)
+    suits_log, least = log_axis(pivot.key, means[np.isfinite(means)])
+    is_log = least > 0 and (suits_log if log is None else log)
+    if is_log:
+        marks[means < least] = _BELOW
+        means[means < least] = np.nan
+    lows = lower_end(means, half_widths, is_log=is_log)
+
+    size_in, settings = ((5.2, 3.9), STYLE) if venue is None else paper_style(venue, height=0.7)
+    with panels_on(ax, 1, size_in, settings=settings) as (figure, (axes,)):
+        axes.set_yscale("log" if is_log else "linear")
+        x = _draw_setting_axis(axes, pivot)
+        line_styles = _line_styles(pivot, highlight)
+        handles = []
+        for row, (series, style) in enumerate(zip(pivot.series, line_styles, strict=True)):
+            # A line connects the values that were run, and a marked result interrupts it.
+            was_run = np.array([cell is not None for cell in series.cells])
+            axes.plot(x[was_run], means[row, was_run], **style)
+            highs = means[row] + half_widths[row]
+            axes.vlines(x, lows[row], highs, color=style["color"], linewidth=1.0)
+            handles.append(Line2D([], [], label=series.label, **style))
+        _draw_marks(axes, x, marks, [style["color"] for style in line_styles])
+        handles += [
+            Line2D([], [], label=mark, marker=marker, color=INK, **_MARK_STYLE)
+            for mark, (marker, _) in _MARKS.items()
+            if mark in marks
+        ]
+        heading = _capitalized(heading_with_unit(pivot.column, unit))
+        axes.set_ylabel(textwrap.fill(heading, _LABEL_CHARACTERS))
+        notes = [f"{_capitalized(pivot.seeds_note)}."]
+        if is_log:
+            format_log_axis(axes, axes.get_ylim()[0])
+            if np.isfinite(half_widths).any():
+                notes.append("On a log axis, the lower end of an interval mirrors the upper one.")
+        elif np.isnan(means).all():
+            axes.set_yticks([])
+        add_legend_and_notes(figure, handles, notes, title, venue, None if ax is None else axes)
+    return figure
+
+
+def _mark_of(key: str, cell: Value) -> str:
+    """Return why a result must not be drawn as a number, or else an empty string."""
+    if isinstance(cell, Mapping):
+        return _EARLY if cell.get("is_upper_bound") else ""
+    if cell == DIVERGED:
+        return DIVERGED
+    return _MISSED if isinstance(cell, str) and key.endswith("_to_target") else ""
+
+
+def _draw_marks(axes: Axes, x: np.ndarray, marks: np.ndarray, colors: Sequence[str]) -> None:
+    from matplotlib.transforms import offset_copy
+
+    for position, column in zip(x, marks.T, strict=True):
+        rows = np.flatnonzero(column)
+        for number, row in enumerate(rows):
+            marker, height = _MARKS[column[row]]
+            # The marks of several methods stand side by side.
+            shift_pt = 7 * (number - (len(rows) - 1) / 2)
+            transform = offset_copy(
+                axes.get_xaxis_transform(), axes.figure.figure, shift_pt, units="points"
+            )
+            axes.plot(
+                position,
+                height,
+                marker=marker,
+                color=colors[row],
+                transform=transform,
+                clip_on=False,
+                zorder=3,
+                **_MARK_STYLE,
+            )
+
+
+def _line_styles(pivot: Pivot, highlight: str | None) -> list[dict[str, Any]]:
+    """Give each method a color, and each combination of the other settings a line style."""
+    methods = {series.method for series in pivot.series}
+    variants = list(dict.fromkeys(str(series.others) for series in pivot.series))
+    shows_variants = len(methods) > 1 and 1 < len(variants) <= len(LINES)
+    names = [
+        series.method if shows_variants or len(variants) == 1 else series.label
+        for series in pivot.series
+    ]
+    if highlight is not None:
+        highlight = next(
+            (name for name in names if proper_name(name) == proper_name(highlight)), highlight
+        )
+    style_of = marked_styles(names, highlight)
+    line_styles = [dict(style_of[name]) for name in names]
+    if shows_variants:
+        for style, series in zip(line_styles, pivot.series, strict=True):
+            style["linestyle"] = LINES[variants.index(str(series.others))]
+    return line_styles
+
+
+def _draw_setting_axis(axes: Axes, pivot: Pivot) -> np.ndarray:
+    """Put a tick at each value of the setting, and return the positions of the ticks."""
+    x = np.arange(len(pivot.values), dtype=float)
+    if all(type(value) in (int, float) and abs(value) < np.inf for value in pivot.values):
+        x = np.array(pivot.values, float)
+        if x[0] > 0 and _is_geometric(x):
+            axes.set_xscale("log")
+        elif x[0] == 0 and _is_geometric(x[1:]):  # For example, latencies of 0, 1, 10 and 100 ms.
+            axes.set_xscale("symlog", linthresh=x[1], linscale=np.log10(x[2] / x[1]))
+    scale = axes.xaxis.get_transform()
+    places = scale.transform(x)
+    span = np.ptp(places) or 1.0
+    labels = pivot.value_labels
+    axes.set_xticks(x, labels)
+    axes.set_xticks([], minor=True)
+    axes.set_xlim(*scale.inverted().transform(places[[0, -1]] + span * np.array([-0.06, 0.06])))
+    characters = 12 * axes.get_position().width * axes.figure.figure.get_figwidth()
+    needed = [len(left + right) / 2 for left, right in itertools.pairwise(labels)]
+    if np.any(np.diff(places) / span * characters < needed):
+        axes.tick_params(axis="x", labelrotation=90)
+    axes.set_xlabel(_capitalized(pivot.setting))
+    return x
+
+
+def _is_geometric(values: np.ndarray) -> bool:
+    """Return whether sorted positive values are spaced more evenly on a logarithmic axis."""
+    if len(values) < 3:
+        return False
+    linear, logarithmic = np.diff(values), np.diff(np.log(values))
+    return logarithmic.std() / logarithmic.mean() < linear.std() / linear.mean()
+
+
+def _capitalized(text: str) -> str:
+    """Capitalize a word, but not a symbol such as n."""
+    return text[0].upper() + text[1:] if text[1:2].islower() and text[0].isascii() else text

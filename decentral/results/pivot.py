@@ -1,0 +1,178 @@
+"""One column of the summary table, arranged by method and by the value of a setting."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from decentral._internal.config.overrides import SHORT
+from decentral.analysis.names import setting_label, with_settings
+from decentral.analysis.tables import Column, TableFormat, Value, column_of, comparison_table
+from decentral.errors import Conflict, InvalidInput, suggest
+from decentral.results import table as summary
+from decentral.results.result import Result
+
+DIVERGED = "diverged"
+
+
+@dataclasses.dataclass(frozen=True)
+class Series:
+    """The results of one method that differ only in one setting.
+
+    Attributes:
+        method: The name of the method.
+        others: The values of the other settings.
+        label: The text that names the series in a table or a legend.
+        cells: The cell at each value of the setting, which is None if that value was not run.
+    """
+
+    method: str
+    others: Mapping[str, Any]
+    label: str
+    cells: list[Value]
+
+
+@dataclasses.dataclass(frozen=True)
+class Pivot:
+    """A quantity for each method and each value of a setting.
+
+    Attributes:
+        key: The key of the quantity in the summary table.
+        column: Its heading and its kind of unit.
+        setting: The name of the setting in words.
+        values: The values of the setting. Numbers are sorted, and labels keep their order.
+        series: The rows of the table, or the lines of the figure.
+        seeds_note: The note that says how many seeds were run.
+        notes: The caveats about the results.
+    """
+
+    key: str
+    column: Column
+    setting: str
+    values: list[Any]
+    series: list[Series]
+    seeds_note: str
+    notes: list[str]
+
+    def table(self, format: TableFormat, timed: Sequence[Result] = ()) -> str:
+        """Return a table with a column per value, and a note on the wall time of ``timed``."""
+        is_raw = format in ("csv", "json")
+        keys = [f"{self.setting} = {value}" for value in self.values]
+        rows = {series.label: dict(zip(keys, series.cells, strict=True)) for series in self.series}
+        if is_raw:
+            return comparison_table(rows, format)
+        columns = dict(zip(keys, map(Column, self.value_labels), strict=True))
+        text = comparison_table(
+            rows, format, first=self.setting, columns=columns, title=self.column
+        )
+        return summary.with_notes(text, [self.seeds_note, *self.notes], format, timed)
+
+    @property
+    def value_labels(self) -> list[str]:
+        """The values as text, with at most four digits if that tells them apart."""
+        short = [f"{value:.4g}" if type(value) is float else str(value) for value in self.values]
+        return short if len(set(short)) == len(short) else list(map(str, self.values))
+
+
+def setting_named(results: Sequence[Result], against: str) -> str | None:
+    """Return the key of the setting that ``against`` stands for, or None if there is none."""
+    keys = [key for result in results for key in result.settings]
+    # A sweep stores the keys of algorithms without their prefix.
+    names = [against, against.removeprefix("algorithm.")]
+    names += [against.removeprefix(f"algorithm.{result.method}.") for result in results]
+    return next((key for name in names for key in (name, SHORT.get(name)) if key in keys), None)
+
+
+def pivot(
+    results: Sequence[Result],
+    quantity: str | None,
+    against: str,
+    names: Mapping[str, str],
+    *,
+    is_raw: bool = False,
+) -> Pivot:
+    """Arrange a column of the summary table, by default the time to the target or the main metric.
+
+    A *raw* cell has a number or None, whereas other cells may have text such as "not reached".
+    """
+    setting = setting_named(results, against)
+    if setting is None:
+        keys = {key for result in results for key in result.settings}
+        advice = suggest(against, keys) if keys else "Join results with decentral.concat first."
+        raise InvalidInput("against", against, "a setting of these results", advice)
+    rows = summary.rows_of([result for result in results if setting in result.settings], is_raw)
+    key = _key_of(quantity, results, rows, names)
+    values = _distinct([row.result.settings[setting] for row in rows])
+    series: dict[str, Series] = {}
+    for position, value in enumerate(values):
+        rivals = [row for row in rows if row.result.settings[setting] == value]
+        labels = set()
+        for row, cell in zip(rivals, _cells_of(rivals, key, is_raw), strict=True):
+            result = row.result
+            others = {name: other for name, other in result.settings.items() if name != setting}
+            label = summary.displayed(with_settings(result.method, others), result, names)
+            if label in labels:
+                raise Conflict(
+                    "against",
+                    f"Several results are named {label} at {setting} = {value}. Tell them apart "
+                    "with a further setting, by joining their folders with decentral.concat.",
+                )
+            labels.add(label)
+            series.setdefault(label, Series(result.method, others, label, [None] * len(values)))
+            series[label].cells[position] = cell
+    notes = summary.result_notes(rows, names, [key])
+    if omitted := [
+        summary.own_name(result) for result in results if setting not in result.settings
+    ]:
+        notes.append(
+            f"not shown, because they lack this setting: {', '.join(dict.fromkeys(omitted))}"
+        )
+    column = _column(rows, key)
+    column = column._replace(heading=names.get(quantity or key, column.heading))
+    label = names.get(setting, setting_label(setting))
+    return Pivot(
+        key, column, label, values, [*series.values()], next(summary.seed_notes(rows)), notes
+    )
+
+
+def _key_of(
+    quantity: str | None,
+    results: Sequence[Result],
+    rows: Sequence[summary.Row],
+    names: Mapping[str, str],
+) -> str:
+    keys = summary.column_keys_of(rows)
+    summary.check_request(results, [quantity] if quantity else [], names, keys)
+    if quantity:
+        return keys[quantity]
+    candidates = ["time_s_to_target", *summary.default_columns(rows)[0]]
+    settings = {key for result in results for key in result.settings}
+    return next(key for key in candidates if key in keys and key not in settings)
+
+
+def _distinct(values: Sequence[Any]) -> list[Any]:
+    # The value of a swept key may be a list or a table, which cannot be hashed.
+    distinct = [value for position, value in enumerate(values) if values.index(value) == position]
+    return sorted(distinct) if all(type(value) in (int, float) for value in distinct) else distinct
+
+
+def _cells_of(rows: Sequence[summary.Row], key: str, is_raw: bool) -> list[Value]:
+    """Return the cells that the summary table of these rows has, unless a run has diverged."""
+    entries, _ = summary.entries_of(rows, [key], {key: key}, is_raw=is_raw, differences=False)
+    cells = []
+    for row in rows:
+        cell = entries[row.result.name].get(key)
+        if row.result.diverged_seeds:
+            cell = None if is_raw else DIVERGED
+        elif key in row.cells and row.cells[key].number is not None:
+            cell = row.cells[key].number
+        cells.append(cell)
+    return cells
+
+
+def _column(rows: Sequence[summary.Row], key: str) -> Column:
+    """Return the heading that all rows share, or else one that names no target and no sample."""
+    columns = {row.cells[key].column for row in rows if key in row.cells}
+    column = columns.pop() if len(columns) == 1 else column_of(key)
+    return column._replace(quantity="percent") if key == "mfu" else column
