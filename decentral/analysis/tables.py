@@ -209,11 +209,14 @@ def comparison_table(
     if format in _RAW_FORMATS:
         raw_rows = [{first: row["algorithm"]} | {key: row.get(key) for key in keys} for row in rows]
         return _RAW_FORMATS[format]([first, *keys], raw_rows)
+    printed = _printed_rows(summaries, columns or {}, first)
     if title is None:
-        return _PRINTED_FORMATS[format](_printed_rows(summaries, columns or {}, first))
-    unit = unit_of(title, [row.get(key) for row in rows for key in keys])
-    heading = heading_with_unit(title, unit)
-    printed = _printed_rows(summaries, columns or {}, first, unit._replace(name=""))
+        return _PRINTED_FORMATS[format](printed)
+    # The cells are formatted as one column, so that they share their unit and their decimals.
+    title_cell, *cells = _printed_column(title, [row.get(key) for row in rows for key in keys])
+    heading = title_cell.text
+    remaining = iter(cells)
+    printed[1:] = [[row[0], *itertools.islice(remaining, len(keys))] for row in printed[1:]]
     if format == "latex":
         return _latex(printed, heading)
     if format == "html":
@@ -239,16 +242,14 @@ def _printed_rows(
     summaries: Mapping[str, Mapping[str, Value]],
     columns: Mapping[str, Column],
     first: str = "algorithm",
-    unit: Unit | None = None,
 ) -> list[Sequence[_Cell]]:
-    """Return the headings and the rows. Without ``unit``, each column chooses its own."""
+    """Return the headings and the rows."""
     rows = [{"algorithm": name, **summary} for name, summary in summaries.items()]
     columns = {**columns, "algorithm": Column(first)}
     printed = []
     for key in dict.fromkeys(["algorithm", *(key for row in rows for key in row)]):
         column = columns.get(key) or column_of(key)
-        values = [row.get(key) for row in rows]
-        printed.append(_printed_column(column, values, unit or unit_of(column, values)))
+        printed.append(_printed_column(column, [row.get(key) for row in rows]))
     return list(zip(*printed, strict=True))
 
 
@@ -265,12 +266,13 @@ def heading_with_unit(column: Column, unit: Unit) -> str:
     return format_value(column.heading.removesuffix(suffix) + suffix)
 
 
-def _printed_column(column: Column, values: Sequence[Value], unit: Unit) -> list[_Cell]:
+def _printed_column(column: Column, values: Sequence[Value]) -> list[_Cell]:
     """Return the heading and the cells of a column, with one unit and one number format."""
     # Cells with a finite number become pairs (mean, half-width or None), and are
     # formatted together.
     means = [finite_mean(value) for value in values]
     interval_of_row = {row: pair for row, pair in enumerate(means) if pair is not None}
+    unit = unit_of(column, values)
     scaled = [
         (mean / unit.size, half_width and half_width / unit.size)
         for mean, half_width in interval_of_row.values()
@@ -334,7 +336,9 @@ def _common_format(pairs: Sequence[tuple[float, float | None]]) -> list[str]:
 
 def _useful_decimals(mean: float, half_width: float | None) -> int:
     """Return the number of decimals that are worth printing for ``mean ± half_width``."""
-    if not half_width:
+    if half_width == 0:  # An exact value such as 3.2 needs no trailing zeros.
+        return len(f"{mean:.{_decimals(mean, 4)}f}".partition(".")[2].rstrip("0"))
+    if half_width is None:
         return 0 if mean.is_integer() else _decimals(mean, 4)
     return min(_decimals(half_width, 2), _decimals(max(abs(mean), half_width), 5))
 

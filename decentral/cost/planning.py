@@ -59,7 +59,7 @@ GIVEN_SOURCE = "your measurement"
 _NEUTRAL_KEYS = {"name", "kind", "local_steps", "accumulate"}
 _ROUGH_ERROR = 1.1
 """The factor by which the preselection may misjudge two groups against each other."""
-_MOST_GROUPS = 3
+_MOST_GROUPS = 8
 """The most groups of sites that are simulated for one method, besides the whole cluster."""
 
 
@@ -248,12 +248,12 @@ class _Search:
         protocol = spec.protocol_of(name, capacity.workers, None)
         step_s = compute_s + sending_s
         if isinstance(protocol, Overlapped):
-            step_s = np.maximum(compute_s, sending_s)
+            step_s = np.maximum(compute_s, sending_s * spec.algorithms[name].events_per_update)
         elif isinstance(protocol, AllReduce):
             # With equal work, the backward pass of the slowest worker hides part of the all-reduce.
             slowdown = capacity.flops_per_s / (capacity.workers * capacity.slowest_flops_per_s)
             slowest_s = slowdown * compute_s
-            hidden_s = np.minimum(slowest_s, sending_s) / 2
+            hidden_s = np.minimum(slowest_s, sending_s) * 2 / 3
             step_s = np.minimum(step_s, slowest_s + sending_s - hidden_s)
         tokens = batches * (self.model.tokens_per_sample or 1)
         hours = step_s * self.tokens / tokens / 3600

@@ -85,7 +85,7 @@ def pivot_figure(
         ]
         heading = _capitalized(heading_with_unit(pivot.column, unit))
         axes.set_ylabel(textwrap.fill(heading, _LABEL_CHARACTERS))
-        notes = [f"{_capitalized(pivot.seeds_note)}."]
+        notes = [f"{_capitalized(note)}." for note in pivot.caption]
         if is_log:
             format_log_axis(axes, axes.get_ylim()[0])
             if np.isfinite(half_widths).any():

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from decentral._internal.config.overrides import SHORT
-from decentral.analysis.names import setting_label, with_settings
+from decentral.analysis.names import proper_name, setting_label, with_settings
 from decentral.analysis.tables import Column, TableFormat, Value, column_of, comparison_table
 from decentral.errors import Conflict, InvalidInput, suggest
 from decentral.results import table as summary
@@ -43,8 +43,8 @@ class Pivot:
         setting: The name of the setting in words.
         values: The values of the setting. Numbers are sorted, and labels keep their order.
         series: The rows of the table, or the lines of the figure.
-        seeds_note: The note that says how many seeds were run.
-        notes: The caveats about the results.
+        caption: The notes under the figure.
+        notes: The notes under the table.
     """
 
     key: str
@@ -52,7 +52,7 @@ class Pivot:
     setting: str
     values: list[Any]
     series: list[Series]
-    seeds_note: str
+    caption: list[str]
     notes: list[str]
 
     def table(self, format: TableFormat, timed: Sequence[Result] = ()) -> str:
@@ -66,7 +66,7 @@ class Pivot:
         text = comparison_table(
             rows, format, first=self.setting, columns=columns, title=self.column
         )
-        return summary.with_notes(text, [self.seeds_note, *self.notes], format, timed)
+        return summary.with_notes(text, self.notes, format, timed)
 
     @property
     def value_labels(self) -> list[str]:
@@ -121,19 +121,18 @@ def pivot(
             labels.add(label)
             series.setdefault(label, Series(result.method, others, label, [None] * len(values)))
             series[label].cells[position] = cell
-    notes = summary.result_notes(rows, names, [key])
-    if omitted := [
-        summary.own_name(result) for result in results if setting not in result.settings
-    ]:
-        notes.append(
-            f"not shown, because they lack this setting: {', '.join(dict.fromkeys(omitted))}"
-        )
+    caption = [next(summary.seed_notes(rows))]
+    omitted = [summary.own_name(result) for result in results if setting not in result.settings]
+    if omitted:
+        methods = ", ".join(dict.fromkeys(map(proper_name, omitted)))
+        caption.append(f"not shown, because they lack this setting: {methods}")
+    notes = [*caption, *summary.result_notes(rows, names, [key])]
+    if any(row.cells[key].note for row in rows if key in row.cells):
+        caption.append("see also the notes of the table")
     column = _column(rows, key)
     column = column._replace(heading=names.get(quantity or key, column.heading))
     label = names.get(setting, setting_label(setting))
-    return Pivot(
-        key, column, label, values, [*series.values()], next(summary.seed_notes(rows)), notes
-    )
+    return Pivot(key, column, label, values, [*series.values()], caption, notes)
 
 
 def _key_of(

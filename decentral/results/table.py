@@ -745,32 +745,47 @@ def result_notes(
     rows: Sequence[Row], names: Mapping[str, str], shown_keys: Sequence[str]
 ) -> list[str]:
     """Return each distinct note, with the names of the results that have it."""
-    labels: dict[str, list[str]] = {}
+    results = [row.result for row in rows]
+    users_of: dict[str, list[Result]] = {}
     for row in rows:
         info = row.result.info
         of_cells = [row.cells[key].note for key in shown_keys if key in row.cells]
         for note in dict.fromkeys(
             filter(None, [*info.get("notes", ()), info.get("stand_in"), *of_cells])
         ):
-            labels.setdefault(note, []).append(displayed(row.result.name, row.result, names))
-    common = [note for note, users in labels.items() if len(users) == len(rows)]
-    others = [f"{', '.join(users)}: {note}" for note, users in labels.items() if note not in common]
+            users_of.setdefault(note, []).append(row.result)
+    common = [note for note, users in users_of.items() if len(users) == len(rows)]
+    others = [
+        f"{_listed(users, results, names)}: {note}"
+        for note, users in users_of.items()
+        if note not in common
+    ]
     return common + others
 
 
 def _protocol_notes(results: Sequence[Result], names: Mapping[str, str]) -> list[str]:
     """Return a note that names each result's protocol, if any protocol is known."""
-    labels: dict[str, list[str]] = {}
+    users_of: dict[str, list[Result]] = {}
     for result in results:
         if "protocol" in result.info:
-            labels.setdefault(result.info["protocol"], []).append(
-                displayed(result.name, result, names)
-            )
+            users_of.setdefault(result.info["protocol"], []).append(result)
     parts = [
-        protocol if len(users) == len(results) else f"{protocol} for {', '.join(users)}"
-        for protocol, users in labels.items()
+        protocol
+        if len(users) == len(results)
+        else f"{protocol} for {_listed(users, results, names)}"
+        for protocol, users in users_of.items()
     ]
     return [f"protocol: {'; '.join(parts)}"] if parts else []
+
+
+def _listed(some: Sequence[Result], results: Sequence[Result], names: Mapping[str, str]) -> str:
+    """Name some of the results. The name of a method stands for its results at all settings."""
+    incomplete = {"", *(result.method for result in set(results) - set(some))}
+    labels = (
+        displayed(result.name if result.method in incomplete else result.method, result, names)
+        for result in some
+    )
+    return ", ".join(dict.fromkeys(labels))
 
 
 def _tuning_hours(result: Result) -> float:

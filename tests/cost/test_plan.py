@@ -186,7 +186,8 @@ def hours_on(network, method="all_reduce", **cluster):
 
 
 @pytest.mark.slow
-@pytest.mark.sample("0")
+@pytest.mark.filterwarnings("ignore:cluster.hardware.device is not used")
+@pytest.mark.sample("7", "22")
 @pytest.mark.parametrize("seed", range(24))
 def test_a_plan_is_as_fast_as_those_without_one_of_its_unequal_sites(seed):
     generator = np.random.default_rng(seed)
