@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from decentral.plotting.metrics import log_axis
+from decentral.plotting.metrics import log_axis, plot_metric
 
 
 def test_rounding_errors_of_exact_averages_do_not_set_the_range_of_the_consensus_axis():
@@ -14,3 +14,11 @@ def test_rounding_errors_of_exact_averages_do_not_set_the_range_of_the_consensus
 
 def test_steadily_converging_consensus_keeps_its_range():
     assert log_axis("consensus_distance", np.logspace(0, -20, 21)) == (True, 1e-20)
+
+
+def test_rounding_errors_of_single_seeds_and_of_the_start_do_not_stretch_the_axis():
+    values = np.ones((3, 9))
+    values[:, 0] = 5e-7
+    values[0, 1:5] = 1e-13, 1e-10, 1e-7, 1e-4
+    curves = {"diloco": {"time_s": np.tile(np.arange(9.0), (3, 1)), "consensus_distance": values}}
+    assert 0.01 < plot_metric(curves, "consensus_distance").axes[0].get_ylim()[0] < 2 / 3
