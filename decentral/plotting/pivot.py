@@ -32,7 +32,7 @@ _BELOW = "below the axis"
 _MARKS = {_MISSED: ("x", 1.03), DIVERGED: ("^", 1.03), _EARLY: ("<", 0.0), _BELOW: ("v", 0.0)}
 """The marker of each kind of result that has no place on the axis, and its relative height."""
 _MARK_STYLE: dict[str, Any] = {"linestyle": "", "markersize": 5, "markerfacecolor": "white"}
-_LABEL_CHARACTERS = 32
+_LABEL_CHARACTERS = 28
 
 
 def pivot_figure(
