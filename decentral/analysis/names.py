@@ -113,7 +113,7 @@ def proper_name(name: str) -> str:
     )
 
 
-def with_settings(name: str, settings: Mapping[str, object]) -> str:
+def name_with_settings(name: str, settings: Mapping[str, object]) -> str:
     """Return a label such as "gossip (n = 16)"."""
     label = ", ".join(f"{_last_part(key)} = {value}" for key, value in settings.items())
     return f"{name} ({label})" if label else name

@@ -446,6 +446,10 @@ def _latex(rows: Sequence[Sequence[_Cell]], title: str = "") -> str:
     if _width_pt(lines_of_cells) > _PAGE_PT:
         body = [line for row in body for line in _with_intervals_below(row)]
         lines_of_cells = _with_wrapped_headings([headings, *body])
+    alignments = ["l", *"r" * (len(headings) - 1)]
+    columns = "".join(alignments)
+    if _width_pt(lines_of_cells) > _PAGE_PT:  # As a last resort, the columns move closer together.
+        columns = "@{}" + r"@{\hspace{6pt}}".join(alignments) + "@{}"
     head = lines_of_cells[: len(lines_of_cells) - len(body)]
 
     def escape(text: str) -> str:
@@ -456,11 +460,13 @@ def _latex(rows: Sequence[Sequence[_Cell]], title: str = "") -> str:
             "\\": r"\textbackslash{}",
             "~": r"\textasciitilde{}",
             "^": r"\textasciicircum{}",
+            "<": "$<$",
+            ">": "$>$",
             "²": "$^2$",
             "µ": r"$\mu$",
         }
         return re.sub(
-            r"[\\~^&%$#_{}²µ[*]", lambda match: special.get(match[0], "\\" + match[0]), text
+            r"[\\~^&%$#_{}²µ[*<>]", lambda match: special.get(match[0], "\\" + match[0]), text
         )
 
     def cell_to_latex(cell: _Cell) -> str:
@@ -472,7 +478,7 @@ def _latex(rows: Sequence[Sequence[_Cell]], title: str = "") -> str:
         return rf"$\mathbf{{{text}}}$" if cell.is_best else f"${text}$"
 
     lines = [
-        rf"\begin{{tabular}}{{l{'r' * (len(rows[0]) - 1)}}}",
+        rf"\begin{{tabular}}{{{columns}}}",
         r"\toprule",
         *([rf"\multicolumn{{{len(headings)}}}{{c}}{{{escape(title)}}} \\"] if title else []),
         *(" & ".join(escape(cell.text) for cell in row) + r" \\" for row in head),

@@ -150,7 +150,9 @@ def compare(options: argparse.Namespace) -> None:
         runs = runs.only(*options.only.split(","))
     against = options.against
     if options.plot and against is None:
-        against = next((key for result in runs for key in result.settings), None)
+        # The kind of an algorithm already has its own line in the figure.
+        keys = (key for result in runs for key in result.settings if key != "kind")
+        against = next(keys, None)
         if against is None:
             message = "These runs vary no setting. To see their curves, use decentral report."
             raise Conflict("--plot", message)

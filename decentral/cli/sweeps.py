@@ -188,7 +188,7 @@ def _print_sweep(completed: Sweep, requested: Container[str]) -> int:
         print(f"grid edge     {edge}: extend the grid in this direction")
     print(f"sweep folder  {completed.folder}")
     print(f"report        decentral report {quoted(completed.folder)} --open")
-    if n_finished and runs[0].varied:
+    if n_finished and runs[0].varied.keys() - {"algorithm.kind"}:
         print(f"figure        decentral compare {quoted(completed.folder)} --plot sweep.png")
     if n_finished and len(completed.having("finished")) > TABLE_RUNS:
         print(f"table         decentral compare {quoted(completed.folder)}")

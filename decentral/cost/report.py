@@ -437,8 +437,8 @@ class CostReport:
                 for key, value in changed_settings(result.protocol).items()
             ]
             yield (
-                f"To run this row, give the method {joined(settings)}. Set the batch with "
-                f"cluster.global_batch = {step.global_batch} only."
+                f"To run this row, give the method {joined(settings)}. Set "
+                f"cluster.global_batch = {step.global_batch}, and leave cluster.batch unset."
             )
         yield from (note for note in (*step.warnings, *result.notes) if note != NEEDS_CONVEXITY)
         spans_nodes = result.environment.cluster_or_default.nodes > result.workers

@@ -18,14 +18,15 @@ from typing import Any
 import jax
 
 from decentral._internal.cache import public_call
-from decentral.errors import InvalidInput, collected_warnings, described
+from decentral._internal.progress import quiet
+from decentral.errors import InvalidInput, RunFailed, collected_warnings, described
 from decentral.experiment.checkpoints import Checkpoints, run_with_checkpoints
 from decentral.experiment.experiment import Experiment, checked_setups
 from decentral.experiment.hashing import fingerprints, source_hash
 from decentral.experiment.output import write_inputs
 from decentral.experiment.resume import resume
-from decentral.experiment.run import run
-from decentral.experiment.spec import Spec
+from decentral.experiment.run import Destination, run_experiment
+from decentral.experiment.spec import Spec, precision
 from decentral.results import folder as folders
 from decentral.results.result import Result
 from decentral.results.sweep import status_of
@@ -52,14 +53,15 @@ def run_alone(spec: Spec, folder: Path, command_line: list[str] | None = None) -
     try:
         with keeping_warnings(captured, aloud=False), precision_of(spec):
             if not _resumed(folder, spec):
-                run(
-                    spec,
-                    out=folder,
-                    overwrite=True,
-                    command_line=command_line,
-                    plot=False,
-                    progress=False,
+                # A divergence is a result of a sweep, which its tables and figures show.
+                experiment = dataclasses.replace(spec.experiment(), survives_divergence=True)
+                destination = Destination(
+                    folder, overwrite=True, command_line=command_line, plot=False
                 )
+                with public_call(), quiet(), precision(spec.dtype == "float64"):
+                    run_experiment(
+                        experiment, destination, fingerprints(spec), progress=False, callbacks=()
+                    )
     except Exception as error:
         if status_of(folder)[0] != "failed":
             # The run failed before it could record the error itself.
@@ -80,6 +82,10 @@ def _resumed(folder: Path, spec: Spec) -> bool:
         resume(folder, plot=False, progress=False)
     except InvalidInput:
         # The run is missing, never started, is damaged, or comes from another installation.
+        return False
+    except (
+        RunFailed
+    ):  # Unlike a run that starts again, a resumed one does not survive a divergence.
         return False
     return True
 
@@ -208,7 +214,7 @@ def _run_batch(
     manifests: Mapping[str, dict[str, Any]],
     checkpoint_folder: Path,
 ) -> dict[str, list[Result]]:
-    """Run one simulation per algorithm, and return the results of the runs that stayed finite.
+    """Run one simulation per algorithm, and return the results of each run.
 
     ``setups`` has one setup per algorithm for each run id. Warnings are added to the
     runs' ``manifests``.
@@ -216,7 +222,6 @@ def _run_batch(
     folders.no_link(checkpoint_folder / "checkpoint").mkdir(parents=True, exist_ok=True)
     checkpoints = Checkpoints(checkpoint_folder, run_id=" ".join(setups))
     results: dict[str, list[Result]] = {run_id: [] for run_id in setups}
-    non_finite_ids: set[str] = set()
     # Each batch holds the setups of one algorithm, one from every run.
     for batch in zip(*setups.values(), strict=True):
         simulation = together(batch, batch[0].name)
@@ -236,10 +241,8 @@ def _run_batch(
             results[run_id].append(dataclasses.replace(outcome.result(), wall_s=run_wall_s))
             with keeping_warnings(manifests[run_id], aloud=False):
                 issue(outcome.warnings)
-            if outcome.ending.bad.any():
-                non_finite_ids.add(run_id)
         simulation = outcome = None  # Its state is freed before the next one is allocated.
-    return {run_id: results[run_id] for run_id in results if run_id not in non_finite_ids}
+    return results
 
 
 def _write_member(

@@ -26,7 +26,7 @@ from decentral._internal.progress import quiet_without_progress
 from decentral.algorithm import ALGORITHMS, Algorithm, Optimizer
 from decentral.algorithm.base import optimizers_of, settings_of
 from decentral.algorithm.registry import as_algorithm, method_name
-from decentral.analysis.names import with_settings
+from decentral.analysis.names import name_with_settings
 from decentral.cluster import Cluster
 from decentral.errors import Conflict, InvalidInput, checks_keywords, collected_warnings
 from decentral.executor.choice import ExecutorName
@@ -316,7 +316,7 @@ def _titles(entries: Iterable[object], tune: object) -> Iterator[str]:
             key for key in settings if any(other.get(key) != settings[key] for other in rivals)
         ]
         titles.append(
-            with_settings(kind, {key: settings[key] for key in differing if key not in tuned})
+            name_with_settings(kind, {key: settings[key] for key in differing if key not in tuned})
         )
     return _numbered(titles)
 

@@ -40,17 +40,14 @@ class Experiment(Inputs):
         with_settings: The function that gives a method new values for dotted keys. A spec builds
             the method again from its table, because an object no longer shows which of its
             settings are defaults.
+        survives_divergence: Whether the other methods still run after one has become NaN or
+            infinite. Only a single run of a spec fails instead.
     """
 
     tune: Tune | None = None
     tables: Mapping[str, Any] | None = None
     with_settings: Callable[[Method, Mapping[str, Any]], Method] = with_settings
-
-    @property
-    def survives_divergence(self) -> bool:
-        """Whether the other methods still run after one has become NaN or infinite."""
-        # Without a spec, the results may exist only in memory, so an error would lose them.
-        return self.tables is None
+    survives_divergence: bool = True
 
     @property
     def by_name(self) -> dict[str, Method]:

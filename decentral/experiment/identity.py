@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import re
 import zlib
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.extend.core import ClosedJaxpr
 
 from decentral._internal.arrays import program_digest
 from decentral.errors import collected_warnings
@@ -29,12 +31,19 @@ from decentral.simulation.setup import Setup
 from decentral.trace.ops import REDUCE, RESET, Op
 
 
-def call_hash(
+class Identity(NamedTuple):
+    """The hash of a call, and the reason why it may miss an edit of the user's code, if any."""
+
+    hash: str
+    unchecked_reason: str
+
+
+def identity_of(
     experiment: Experiment,
     manifest: Mapping[str, Any],
     setups: Sequence[Setup],
     rounds: Mapping[str, SearchRound] | None,
-) -> str:
+) -> Identity:
     """Hash a call by its spec, and by the events and traced programs of any Python code.
 
     It needs the ``setups`` with their events, or the first ``rounds`` if the experiment is tuned.
@@ -49,8 +58,10 @@ def call_hash(
             manifest["common_hash"],
             json.dumps(canonical_methods(experiment), sort_keys=True, default=str),
         ]
+    problem = experiment.problem_at(0).value
+    reason = problem.untraceable_reason
     if experiment.tables is not None and "code_hash" not in manifest:
-        return tree_hash(repr(parts))
+        return Identity(tree_hash(repr(parts)), reason)
     batches = [[setup] for setup in setups]
     with collected_warnings():
         if rounds is not None:
@@ -61,7 +72,10 @@ def call_hash(
                     for setup in with_events(checked_setups(experiment.with_methods(untuned)))
                 ]
             batches += [batch for first_round in rounds.values() for batch in first_round.setups]
-        parts += [_program_hash(batch[0]) for batch in batches]
+        programs = [_traced_algorithm(batch[0]) for batch in batches]
+    parts += map(program_digest, programs)
+    if not reason and any(map(_has_callback, [*programs, _traced_gradient(problem)])):
+        reason = "it calls Python through a JAX callback"
     for setup in (setup for batch in batches for setup in batch):
         assert setup.events is not None
         parts += [setup.name, setup.events.hashes, setup.executor, setup.constants]
@@ -73,16 +87,16 @@ def call_hash(
         experiment.record,
     )
     scores = _scores_hash(batches[0][0].problems[0])
-    return tree_hash((repr(parts), _fields(settings), experiment.initial, scores))
+    return Identity(tree_hash((repr(parts), _fields(settings), experiment.initial, scores)), reason)
 
 
-def planned_call_hash(experiment: Experiment, manifest: Mapping[str, Any]) -> str:
-    """Return :func:`call_hash` of an experiment whose events have not been generated yet."""
+def planned_identity(experiment: Experiment, manifest: Mapping[str, Any]) -> Identity:
+    """Return the identity of an experiment whose events have not been generated yet."""
     with collected_warnings():
         if experiment.tune is not None:
-            return call_hash(experiment, manifest, [], first_rounds(experiment))
+            return identity_of(experiment, manifest, [], first_rounds(experiment))
         setups = with_events(checked_setups(experiment, may_stream=experiment.devices is None))
-        return call_hash(experiment, manifest, setups, None)
+        return identity_of(experiment, manifest, setups, None)
 
 
 def input_hashes_of(experiment: Experiment, manifest: Mapping[str, Any]) -> dict[str, str]:
@@ -154,7 +168,8 @@ def has_grown(
     tune = None
     if experiment.tune is not None and (earlier_lists or experiment.tune.auto):
         tune = dataclasses.replace(experiment.tune, algorithm=earlier_lists)
-    return planned_call_hash(dataclasses.replace(part, tune=tune), manifest) == earlier["call_hash"]
+    part = dataclasses.replace(part, tune=tune)
+    return planned_identity(part, manifest).hash == earlier["call_hash"]
 
 
 def _fields(value: Any) -> Any:
@@ -198,8 +213,19 @@ def _scores_hash(problem: Problem) -> str:
     return program_digest(traced) + str(shapes)
 
 
-def _program_hash(setup: Setup) -> str:
-    """Hash the traced code of an algorithm's initial state, events and metrics."""
+def _has_callback(program: ClosedJaxpr) -> bool:
+    return re.search(r"= (pure|io)_callback\[", str(program)) is not None
+
+
+def _traced_gradient(problem: Problem) -> ClosedJaxpr:
+    def compute(shards, key):
+        return problem.gradient(problem.initial(key), shards, jnp.int32(0), key, jnp.uint32(0))
+
+    return jax.make_jaxpr(compute)(problem.shards, jax.random.key(0))
+
+
+def _traced_algorithm(setup: Setup) -> ClosedJaxpr:
+    """Trace the code of an algorithm's initial state, events and metrics."""
     layout = layout_of(setup)
     program = layout.program
     worker = np.int32(0)
@@ -225,8 +251,7 @@ def _program_hash(setup: Setup) -> str:
         return results + [_group_event(op, actor, count) for op in program.active_groups()]
 
     scalars = np.zeros((), layout.dtype), np.uint32(0), jax.random.key(0)
-    traced = jax.make_jaxpr(compute)(layout.context, layout.elements, *scalars)
-    return program_digest(traced)
+    return jax.make_jaxpr(compute)(layout.context, layout.elements, *scalars)
 
 
 def _group_event(op: Op, actor: instructions.Actor, count: jax.Array) -> Any:

@@ -143,7 +143,7 @@ def resume(
                 "decentral.loggers as callback= instead.",
                 got=log,
             )
-        return _extend_in_memory(run, stop, progress, callbacks)
+        return _with_settings_of(run, _extend_in_memory(run, stop, progress, callbacks))
     path = _folder_of(run)
     _require_resumable(path, stop)
     with interruptible() as set_resume_hint, locked_for_job(path):
@@ -203,8 +203,16 @@ def resume(
                 )
     comparison = stored(results, path, plot=plot)
     if isinstance(run, Result) and run.place:
-        return comparison[run.place.algorithm]
+        return _with_settings_of(run, comparison[run.place.algorithm])
     return comparison
+
+
+def _with_settings_of(earlier: Result, result: Result) -> Result:
+    if not earlier.method:
+        return result
+    return dataclasses.replace(
+        result, name=earlier.name, method=earlier.method, settings=earlier.settings
+    )
 
 
 def _prepare_folder(writer: RunWriter, setups: Sequence[Setup], *, starts_extension: bool) -> None:
@@ -284,7 +292,7 @@ def _folder_of(run: Result | Comparison | str | os.PathLike) -> Path:
     if not isinstance(folder, str | os.PathLike):
         raise InvalidInput(
             "run",
-            run,
+            list(run.keys()) if isinstance(run, Comparison) else run,
             "the path of a run folder, the results of one run folder, or a result "
             "of decentral.simulate",
         )

@@ -28,10 +28,10 @@ from decentral.experiment.checkpoints import CHECKPOINT_EVERY_S, Checkpoints, ru
 from decentral.experiment.experiment import Experiment, checked_setups
 from decentral.experiment.hashing import fingerprints
 from decentral.experiment.identity import (
-    call_hash,
     differences,
     grids_of,
     has_grown,
+    identity_of,
     input_hashes_of,
 )
 from decentral.experiment.interrupt import interruptible
@@ -231,6 +231,7 @@ def run_experiment(
         # Nothing is written until the input is known to be valid, as far as that can be
         # known before tuning.
         check_distinct_periods(experiment.methods)
+        unchecked_reason = ""
         rounds = None
         setups = []
         simulations = None
@@ -244,11 +245,13 @@ def run_experiment(
             if first_setup.measured_s is not None:
                 manifest["measured_s"] = first_setup.measured_s
                 experiment = experiment.with_measurement(first_setup.measured_s)
-            manifest["call_hash"] = call_hash(experiment, manifest, setups, rounds)
+            manifest["call_hash"], unchecked_reason = identity_of(
+                experiment, manifest, setups, rounds
+            )
             manifest["grids"] = grids_of(experiment)
             manifest["inputs"] = input_hashes_of(experiment, manifest)
         if destination is not None and earlier is not None:
-            _require_reusable(experiment, destination, manifest, earlier)
+            _require_reusable(experiment, destination, manifest, earlier, unchecked_reason)
         is_grown = earlier is not None and manifest["call_hash"] != earlier["call_hash"]
         if earlier is not None and is_grown:
             manifest["wall_s"] = earlier.get("wall_s", {})
@@ -341,6 +344,7 @@ def _require_reusable(
     destination: Destination,
     manifest: Mapping[str, Any],
     earlier: Mapping[str, Any],
+    unchecked_reason: str,
 ) -> None:
     advice = "Choose another folder, or add --overwrite (overwrite=True in Python)."
     is_same = manifest.get("call_hash") == earlier["call_hash"]
@@ -350,12 +354,11 @@ def _require_reusable(
             f"{advice}"
         )
         raise Conflict("--out", message, str(destination.out))
-    reason = experiment.problem_at(0).value.untraceable_reason
-    if reason and not destination.trusts_code:
+    if unchecked_reason and not destination.trusts_code:
         message = (
-            f"The folder {destination.out} holds an earlier call, but an edit of the problem would "
-            f"go unnoticed, because {reason}. If you have changed nothing, pass resume=True. "
-            "Otherwise choose another folder, or pass overwrite=True."
+            f"The folder {destination.out} holds an earlier call, but an edit of your code would "
+            f"go unnoticed, because {unchecked_reason}. If you have changed nothing, pass "
+            "resume=True. Otherwise choose another folder, or pass overwrite=True."
         )
         raise Conflict("resume", message)
 

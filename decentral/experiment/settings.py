@@ -61,7 +61,8 @@ def check_distinct_periods(methods: Sequence[Method]) -> None:
                 raise Conflict(
                     key,
                     f"Two entries of {first.kind} have {periods[0]} and {periods[1]} local steps, "
-                    "but this setting would give both the same period. Remove it.",
+                    "but this setting would give both the same period. Remove it, or give each "
+                    "entry its own protocol.",
                 )
 
 

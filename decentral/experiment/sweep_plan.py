@@ -37,7 +37,7 @@ from decentral.errors import (
 from decentral.experiment.batch import precision_of
 from decentral.experiment.experiment import Experiment, checked_setups
 from decentral.experiment.hashing import fingerprints, source_hash
-from decentral.experiment.identity import planned_call_hash
+from decentral.experiment.identity import Identity, planned_identity
 from decentral.experiment.spec import Spec, validate
 from decentral.experiment.tuning.space import first_values
 from decentral.results.provenance import provenance
@@ -158,7 +158,11 @@ def plan_sweep(
     name_in_errors = "spec" if isinstance(source, Mapping) else str(source)
     runs = _check_runs(tables, requested_points, folder, earlier_groups, name_in_errors)
     _warn_of_measurements(runs.specs)
-    _warn_of_unchecked_code(runs, folder)
+    if runs.unchecked_reason:
+        warn(
+            f"The runs in {folder} are reused, but an edit of your code may go unnoticed, because "
+            f"{runs.unchecked_reason}. If you have changed your code, choose another folder."
+        )
     earlier_runs = _still_current(earlier_runs, runs.points, tables)
     new_specs = {
         run_id: spec for run_id, spec in runs.specs.items() if run_id not in earlier_groups
@@ -201,30 +205,17 @@ def _plain_data(key: str, value: Any) -> Any:
     return value
 
 
-def _run_id(spec: Spec, cache: Cache) -> str:
-    """Identify a run by its spec, and any code of the user's as ``compare(out=...)`` does."""
-    if not named_in(spec.as_dict()) or _measures_time(spec):
-        return source_hash(spec)[:ID_DIGITS]
-    with precision_of(spec):
-        manifest = provenance(None, device=False) | fingerprints(spec)
-        return planned_call_hash(spec.experiment(cache), manifest)[:ID_DIGITS]
-
-
-def _warn_of_unchecked_code(runs: _CheckedRuns, folder: Path) -> None:
-    """Warn if stored work is reused although its id may not follow the user's code."""
-    for run_id, spec in runs.specs.items():
-        if not named_in(spec.as_dict()) or not (folder / "runs" / run_id).exists():
-            continue
+def _identity(spec: Spec, cache: Cache) -> Identity:
+    """Return the id of a run. The user's code is checked in the same way as by ``compare``."""
+    if not named_in(spec.as_dict()):
+        identity = Identity(source_hash(spec), "")
+    elif _measures_time(spec):
+        identity = Identity(source_hash(spec), "the time of a gradient is measured in each run")
+    else:
         with precision_of(spec):
-            reason = spec.experiment(runs.cache).problem_at(0).value.untraceable_reason
-        if _measures_time(spec):
-            reason = "the time of a gradient is measured anew in each run"
-        if reason:
-            warn(
-                f"The runs in {folder} are reused, but an edit of your code may go unnoticed, "
-                f"because {reason}. If you have changed your code, choose another folder."
-            )
-            return
+            manifest = provenance(None, device=False) | fingerprints(spec)
+            identity = planned_identity(spec.experiment(cache), manifest)
+    return identity._replace(hash=identity.hash[:ID_DIGITS])
 
 
 def _still_current(
@@ -241,15 +232,16 @@ def _still_current(
         elif _point_key(run["set"]) not in requested:  # A requested run replaces its old version.
             try:
                 with collected_warnings():
-                    is_same = _run_id(validate(changed(tables, run["set"])), cache) == run["id"]
+                    spec = validate(changed(tables, run["set"]))
+                    is_same = _identity(spec, cache).hash == run["id"]
             except InvalidInput:  # This process lacks a file or a module that only this run needs.
                 is_same = True
             (current if is_same else outdated).append(run)
     if outdated:
-        labels = "; ".join(label_of(run["set"]) for run in outdated[:SHOWN])
         warn(
-            "Your code or an input file has changed, so the sweep no longer lists its earlier runs "
-            f"with {labels}. Include these values to compute them again."
+            "Your code or an input file has changed, so the sweep no longer lists "
+            f"{len(outdated)} of its earlier runs, such as the one with "
+            f"{label_of(outdated[0]['set'])}. Include their values to compute them again."
         )
     return current
 
@@ -263,7 +255,7 @@ class _CheckedRuns:
     status: dict[str, str] = field(default_factory=dict)
     sizes: dict[str, dict[str, Size]] = field(default_factory=dict)
     warned: dict[type, set[str]] = field(default_factory=dict)
-    cache: Cache = field(default_factory=Cache)
+    unchecked_reason: str = ""  # Why the code of a stored run cannot be checked for edits.
 
 
 def _check_runs(
@@ -278,13 +270,16 @@ def _check_runs(
     Warnings are shown at once. Errors are raised together, with ``where`` as the name of the spec.
     """
     runs = _CheckedRuns()
+    cache = Cache()
     points_by_error: dict[str, list[Point]] = {}
     for point in points:
         try:
             run_tables = changed(tables, point)
             check_not_tuned(run_tables, point)
             spec = validate(run_tables)
-            run_id = _run_id(spec, runs.cache)
+            run_id, unchecked_reason = _identity(spec, cache)
+            if unchecked_reason and (folder / "runs" / run_id).exists():
+                runs.unchecked_reason = unchecked_reason
             if run_id in runs.specs:  # Two points describe the same run.
                 continue
             runs.status[run_id], _ = status_of(folder / "runs" / run_id)
@@ -293,7 +288,7 @@ def _check_runs(
             if run_id not in earlier_ids or runs.status[run_id] != "finished":
                 captured_warnings: dict[str, Any] = {}
                 with keeping_warnings(captured_warnings, aloud=False), precision_of(spec):
-                    runs.sizes[run_id] = _sizes(spec.experiment(runs.cache))
+                    runs.sizes[run_id] = _sizes(spec.experiment(cache))
                 show_warnings(run_id, point, captured_warnings, runs.warned)
         except InvalidInput as error:
             for message in error.problems if isinstance(error, InvalidInputs) else [str(error)]:

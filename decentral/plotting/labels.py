@@ -18,7 +18,7 @@ _PASSES = 3
 
 
 class Spot(NamedTuple):
-    """A place for a label, which is ``offset_pt`` away from a point in a complex direction."""
+    """A place for a label, ``offset_pt`` away from a point. A ``side`` of 1j is above the point."""
 
     point: np.ndarray
     side: complex = 0j

@@ -208,7 +208,7 @@ def add_legend_and_notes(
     _fit_legend(figure, handles, title, character_in=0.08 if venue is None else 0.065)
     if venue is None:
         note = " ".join(filter(None, dict.fromkeys(notes)))
-        add_note(figure, note, characters_per_line=int(17.5 * figure.get_figwidth()))
+        add_note(figure, note, characters_per_line=int(16.3 * figure.get_figwidth()))
 
 
 def marked_styles(names: Collection[str], highlight: str | None) -> dict[str, dict[str, Any]]:
@@ -414,8 +414,10 @@ def has_unequal_traffic(results: Results) -> bool:
     return 0 < _TRAFFIC_RATIO * min(totals) < max(totals)
 
 
-def log_axis(metric: str, values: np.ndarray) -> tuple[bool, float]:
-    """Return whether a metric suits a log axis, and the least value to show on it."""
+def log_axis(metric: str, *curves: np.ndarray) -> tuple[bool, float]:
+    """Return whether curves of a metric suit a log axis, and the least value to show on it."""
+    values = np.concatenate(curves)
+    values = values[np.isfinite(values)]
     positive = values[values > 0]
     if not positive.size:
         return False, 0.0
@@ -428,13 +430,18 @@ def log_axis(metric: str, values: np.ndarray) -> tuple[bool, float]:
         and positive.max() > 10 * axis_floor
     )
     if "consensus" in metric:
-        # The rounding errors after an exact average would compress the rest of the axis. They are
-        # tiny, and a gap sets them apart from a distance that converges steadily.
-        ordered = np.sort(positive)
-        follows_gap = ordered[:-1] < np.minimum(1e-5 * ordered[1:], 1e-8 * ordered[-1])
-        above_gaps = ordered[1:][follows_gap]
-        axis_floor = float(above_gaps.max(initial=axis_floor))
+        axis_floor = float(positive[positive > _rounding_level(curves, positive)].min())
     return bool(suits_log_axis), axis_floor
+
+
+def _rounding_level(curves: Sequence[np.ndarray], positive: np.ndarray) -> float:
+    """Return the size of the rounding errors that exact averages leave in a consensus distance.
+
+    Unlike a distance that converges steadily, such an error is far below the next value in time or
+    in size. The result is 0 if there are no such errors.
+    """
+    errors = [curve[:-1][curve[:-1] < 1e-5 * curve[1:]] for curve in (*curves, np.sort(positive))]
+    return 10 * max((error for error in np.concatenate(errors) if error < 1e-8), default=0.0)
 
 
 class _Curve(NamedTuple):
@@ -557,9 +564,9 @@ def _log_floor(
     """Return the bottom of a logarithmic axis, or None if the axis is linear."""
     log_by_default, least = log_axis(metric, values)
     # Single seeds, and workers that have not yet moved, often differ only by rounding errors.
-    later_means = np.concatenate([curve.mean[curve.x > 0] for curve in curves])
-    if "consensus" in metric and (later_means > 0).any():
-        _, least = log_axis(metric, later_means)
+    later_means = [curve.mean[curve.x > 0] for curve in curves]
+    if "consensus" in metric and any((means > 0).any() for means in later_means):
+        _, least = log_axis(metric, *later_means)
     if log is None:
         log = log_by_default
     if not log or not (values > 0).any():

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from decentral._internal.units import Unit
 from decentral.analysis.names import proper_name
 from decentral.analysis.tables import Value, finite_mean, heading_with_unit, unit_of
 from decentral.errors import InvalidInput
@@ -32,6 +33,7 @@ _BELOW = "below the axis"
 _MARKS = {_MISSED: ("x", 1.03), DIVERGED: ("^", 1.03), _EARLY: ("<", 0.0), _BELOW: ("v", 0.0)}
 """The marker of each kind of result that has no place on the axis, and its relative height."""
 _MARK_STYLE: dict[str, Any] = {"linestyle": "", "markersize": 5, "markerfacecolor": "white"}
+_FILLS = ("full", "none", "left", "right", "bottom", "top")
 _LABEL_CHARACTERS = 28
 
 
@@ -47,17 +49,8 @@ def pivot_figure(
     """Draw means with their intervals. The options are those of ``Comparison.plot``."""
     from matplotlib.lines import Line2D
 
-    cells = [cell for series in pivot.series for cell in series.cells]
-    marks = np.array([_mark_of(pivot.key, cell) for cell in cells], object)
-    if not any(marks) and not any(map(finite_mean, cells)):
-        raise InvalidInput("metric", pivot.key, "a column of the table that has numbers")
-    unit = unit_of(pivot.column, cells)
-    intervals = np.array([finite_mean(cell) or (None, None) for cell in cells], float) / unit.size
-    intervals[marks != ""] = np.nan
-    # These arrays have the shape (series, values).
-    means, half_widths = intervals.T.reshape(2, len(pivot.series), -1)
-    marks = marks.reshape(means.shape)
-    suits_log, least = log_axis(pivot.key, means[np.isfinite(means)])
+    means, half_widths, marks, unit = _points_of(pivot)
+    suits_log, least = log_axis(pivot.key, *means)
     is_log = least > 0 and (suits_log if log is None else log)
     if is_log:
         marks[means < least] = _BELOW
@@ -65,6 +58,7 @@ def pivot_figure(
     lows = lower_end(means, half_widths, is_log=is_log)
 
     size_in, settings = ((5.2, 3.9), STYLE) if venue is None else paper_style(venue, height=0.7)
+    settings = settings | {"legend.handlelength": 2.8}  # A marker must not hide all dashes.
     with panels_on(ax, 1, size_in, settings=settings) as (figure, (axes,)):
         axes.set_yscale("log" if is_log else "linear")
         x = _draw_setting_axis(axes, pivot)
@@ -76,7 +70,8 @@ def pivot_figure(
             axes.plot(x[was_run], means[row, was_run], **style)
             highs = means[row] + half_widths[row]
             axes.vlines(x, lows[row], highs, color=style["color"], linewidth=1.0)
-            handles.append(Line2D([], [], label=series.label, **style))
+            if was_run.any():  # For example, all-reduce has no exchanges.
+                handles.append(Line2D([], [], label=series.label, **style))
         _draw_marks(axes, x, marks, [style["color"] for style in line_styles])
         handles += [
             Line2D([], [], label=mark, marker=marker, color=INK, **_MARK_STYLE)
@@ -94,6 +89,24 @@ def pivot_figure(
             axes.set_yticks([])
         add_legend_and_notes(figure, handles, notes, title, venue, None if ax is None else axes)
     return figure
+
+
+def _points_of(pivot: Pivot) -> tuple[np.ndarray, np.ndarray, np.ndarray, Unit]:
+    """Return the means, half-widths and marks, all of shape ``(series, values)``, and the unit."""
+    shape = len(pivot.series), len(pivot.values)
+    means = np.full(shape, np.nan)
+    half_widths = np.full(shape, np.nan)
+    marks = np.full(shape, "", object)
+    cells = [cell for series in pivot.series for cell in series.cells]
+    for index, cell in zip(np.ndindex(shape), cells, strict=True):
+        marks[index] = _mark_of(pivot.key, cell)
+        interval = finite_mean(cell)
+        if interval and not marks[index]:
+            means[index], half_widths[index] = interval
+    if np.isnan(means).all() and (marks == "").all():
+        raise InvalidInput("metric", pivot.key, "a column of the table that has numbers")
+    unit = unit_of(pivot.column, cells)
+    return means / unit.size, half_widths / unit.size, marks, unit
 
 
 def _mark_of(key: str, cell: Value) -> str:
@@ -146,7 +159,8 @@ def _line_styles(pivot: Pivot, highlight: str | None) -> list[dict[str, Any]]:
     line_styles = [dict(style_of[name]) for name in names]
     if shows_variants:
         for style, series in zip(line_styles, pivot.series, strict=True):
-            style["linestyle"] = LINES[variants.index(str(series.others))]
+            variant = variants.index(str(series.others))
+            style |= {"linestyle": LINES[variant], "fillstyle": _FILLS[variant], "markersize": 6}
     return line_styles
 
 

@@ -26,7 +26,7 @@ import numpy as np
 
 from decentral._internal import files, lazy_names
 from decentral.analysis.html import element
-from decentral.analysis.names import proper_name, with_settings
+from decentral.analysis.names import name_with_settings, proper_name
 from decentral.analysis.statistics import TIME_UNITS
 from decentral.analysis.tables import TableFormat
 from decentral.errors import (
@@ -164,8 +164,12 @@ class Comparison:
 
     def _stored_name(self, name: str) -> str:
         """Return "a2cid2" for the name "A2CiD2" that a table prints, and other names unchanged."""
-        matches = [stored for stored in self.results if proper_name(stored) == name]
+        known = {*self.results, *(result.method for result in self)}
+        matches = [stored for stored in known if proper_name(stored) == name]
         return matches[0] if len(matches) == 1 else name
+
+    def _by_stored_name(self, names: Mapping[str, str] | None) -> dict[str, str]:
+        return {self._stored_name(old): new for old, new in (names or {}).items()}
 
     def _of_method(self, name: str) -> list[Result]:
         return [
@@ -267,6 +271,7 @@ class Comparison:
         """
         if isinstance(columns, str):
             columns = [word.strip() for word in columns.split(",")]
+        names = self._by_stored_name(names)
         paths = dict.fromkeys(str(result.place.run.path) for result in self if result.place)
         where = self.folder or ", ".join(paths)
         with files.blaming(where, "summary", advice=folders.DAMAGED):
@@ -276,9 +281,7 @@ class Comparison:
             quantity, *others = columns or [None]
             if others:
                 raise InvalidInput("columns", columns, f"one column to show against {against}")
-            arranged = pivot(
-                results, quantity, against, names or {}, is_raw=format in ("csv", "json")
-            )
+            arranged = pivot(results, quantity, against, names, is_raw=format in ("csv", "json"))
             return arranged.table(format, results if hours else ())
 
     @checks_keywords
@@ -334,12 +337,15 @@ class Comparison:
                 error is also raised if a key of ``names`` matches no result, or if ``venue`` is
                 given without ``metric``.
         """
-        names = names or {}
+        names = self._by_stored_name(names)
         results = self._with_target(target, target_metric)
         options = {"title": title, "log": log, "venue": venue, "ax": ax}
         axes = {*TIME_UNITS, *(key for result in self for key in with_tokens(result))}
-        has_settings = any(result.settings for result in self)
-        if setting_named(results, against) or (has_settings and against not in axes):
+        settings = {key for result in self for key in result.settings}
+        if against in settings or (settings and against not in axes):
+            if setting_named(results, against) is None:
+                advice = suggest(against, settings | axes)
+                raise InvalidInput("against", against, "a setting or a metric", advice)
             arranged = pivot(results, metric, against, names)
             return lazy_names.pivot_figure(arranged, highlight=highlight, **options)
         if metric is not None and metric.endswith("_to_target"):
@@ -360,7 +366,7 @@ class Comparison:
             metric,
             against,
             names={name: label for name, label in labels.items() if label != name or name in names},
-            highlight=highlight and self._stored_name(highlight),
+            highlight=None if highlight is None else self._stored_name(highlight),
             **options,
             **plot_options(results),
         )
@@ -489,6 +495,8 @@ def concat(parts: Mapping[Any, Comparison | Result], name: str) -> Comparison:
     results = []
     for key, part in parts.items():
         value = key.item() if isinstance(key, np.generic) else key
+        if isinstance(key, np.floating):
+            value = float(str(key))  # The float32 number 0.1 is 0.10000000149 in float64.
         if not isinstance(value, str | int | float | None) or value != value:
             raise InvalidInput("parts", key, "keys that are numbers or strings", example)
         if not isinstance(part, Comparison | Result):
@@ -506,13 +514,15 @@ def concat(parts: Mapping[Any, Comparison | Result], name: str) -> Comparison:
 def _with_name(result: Result, name: str) -> Result:
     if name == result.name:
         return result
-    return replace(result, name=name, method=result.method and name)
+    return replace(result, name=name, method=name if result.method else "")
 
 
 def _with_more_settings(result: Result, settings: Mapping[str, Any]) -> Result:
     method = result.method or result.name
     settings = {**result.settings, **settings}
-    return replace(result, name=with_settings(method, settings), method=method, settings=settings)
+    return replace(
+        result, name=name_with_settings(method, settings), method=method, settings=settings
+    )
 
 
 def _check_one_target(results: Sequence[Result]) -> None:
@@ -593,8 +603,16 @@ def load(*directories: str | Path) -> Comparison:
         missing = len(sweep.having("missing"))
         if missing:
             warn(f"{path}: {missing} of its {len(sweep.runs)} runs have not run yet")
+        if failed := sweep.having("failed"):
+            warn(
+                f"{path}: {len(failed)} of its {len(sweep.runs)} runs have failed, and are left out"
+            )
+        # Runs that differ only in a setting of one method repeat the results of the other methods.
+        by_name: dict[str, Result] = {}
         for run in runs:
-            results += _results_of(run.folder, run.varied_of)
+            for result in _results_of(run.folder, run.varied_of):
+                by_name.setdefault(result.name, result)
+        results += by_name.values()
     return Comparison(_with_unique_names(results), paths[0] if len(paths) == 1 else None)
 
 

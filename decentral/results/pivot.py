@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from decentral._internal.config.overrides import SHORT
-from decentral.analysis.names import proper_name, setting_label, with_settings
+from decentral.analysis.names import name_with_settings, proper_name, setting_label
 from decentral.analysis.tables import Column, TableFormat, Value, column_of, comparison_table
 from decentral.errors import Conflict, InvalidInput, suggest
 from decentral.results import table as summary
@@ -81,7 +81,12 @@ def setting_named(results: Sequence[Result], against: str) -> str | None:
     # A sweep stores the keys of algorithms without their prefix.
     names = [against, against.removeprefix("algorithm.")]
     names += [against.removeprefix(f"algorithm.{result.method}.") for result in results]
-    return next((key for name in names for key in (name, SHORT.get(name)) if key in keys), None)
+    names += [SHORT[name] for name in names if name in SHORT]
+    # Tables and figures print shorter forms, such as "n" and "workers" for "topology.n".
+    printed = {key for key in keys if against in (key.rpartition(".")[2], setting_label(key))}
+    if len(printed) == 1:
+        names += printed
+    return next((name for name in names if name in keys), None)
 
 
 def pivot(
@@ -111,7 +116,7 @@ def pivot(
         for row, cell in zip(rivals, _cells_of(rivals, key, is_raw), strict=True):
             result = row.result
             others = {name: other for name, other in result.settings.items() if name != setting}
-            label = summary.displayed(with_settings(result.method, others), result, names)
+            label = summary.displayed(name_with_settings(result.method, others), result, names)
             if label in labels:
                 raise Conflict(
                     "against",
@@ -121,7 +126,8 @@ def pivot(
             labels.add(label)
             series.setdefault(label, Series(result.method, others, label, [None] * len(values)))
             series[label].cells[position] = cell
-    caption = [next(summary.seed_notes(rows))]
+    has_means = any(isinstance(cell, Mapping) for line in series.values() for cell in line.cells)
+    caption = [next(summary.seed_notes(rows))] if has_means else []
     omitted = [summary.own_name(result) for result in results if setting not in result.settings]
     if omitted:
         methods = ", ".join(dict.fromkeys(map(proper_name, omitted)))

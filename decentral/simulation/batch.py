@@ -37,7 +37,8 @@ def kind_of(setup: Setup) -> tuple:
     has_unequal_speeds = environment.cluster is not None and environment.cluster.unequal
     # A trial needs its time unit only for the algorithm's flow.
     needs_unit = not setup.is_trial or type(algorithms[0]).flow is not Algorithm.flow
-    timing = needs_unit and environment.time_unit_s, has_unequal_speeds, trace.duration_s is None
+    unit_s = environment.time_unit_s if needs_unit else None
+    timing = unit_s, has_unequal_speeds, trace.duration_s is None
     sizes = (
         environment.cluster_or_default.workload,
         environment.costs.activation_bytes,

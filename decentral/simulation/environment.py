@@ -241,6 +241,7 @@ class Steps:
         has_built_in_defaults = type(algorithm).resolve.__module__.startswith("decentral.")
         if not has_built_in_defaults or environment.exchanges_overlap is None:
             return algorithm.resolve(self.problem, environment)
+        # Any positive values will do for chi_1 and chi_2.
         placeholder = dataclasses.replace(environment, worst=(0.5, 0.5), exchanges_overlap=None)
         with collected_warnings():
             return algorithm.resolve(self.problem, placeholder)

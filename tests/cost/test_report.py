@@ -51,7 +51,9 @@ def test_a_balanced_row_neither_idles_a_small_site_nor_stretches_the_period():
     prices = report_of(ring_of([32, 1, 1], 1e11), *kinds).prices
     assert list(prices) == ["all_reduce", "all_reduce_balanced", "diloco"]
     balanced = prices["all_reduce_balanced"]
-    trace = balanced.protocol.timeline(balanced.environment, decentral.StopAtRounds(3), 0)
+    trace = balanced.protocol.timeline(
+        balanced.environment, decentral.StopAtTime(3 * balanced.update_s), 0
+    )
     assert trace.gradients_of_workers.min() > 0
 
 

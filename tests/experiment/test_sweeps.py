@@ -315,6 +315,10 @@ def test_a_run_that_cannot_begin_spares_its_group():
     assert [run.status for run in found.runs] == ["finished", "failed"]
     assert len(groups_of(found.folder)) == 1
     assert mentions(found.runs[1].failure["message"], "rendezvous", "2 s")
+    with pytest.warns(UserWarning, match="1 of its 2 runs have failed"):
+        assert len(decentral.load(found.folder)) == 1
+    with raises_invalid("DIR", "'failed'"):
+        decentral.load(found.runs[1].folder)
 
 
 def test_not_a_sweep(tmp_path):
@@ -333,21 +337,21 @@ def test_not_a_sweep(tmp_path):
 
 
 @pytest.mark.xslow
+@pytest.mark.filterwarnings("ignore::decentral.errors.DivergenceWarning")
 def test_one_of_a_group_that_diverges_does_not_affect_the_others():
     """One of three learning rates on one trace diverges.
 
-    The others are bitwise unaffected, and it fails as it would alone.
+    The others are bitwise unaffected.
     """
     wild = decentral.sweep(BASE, {RATE: [0.1, 0.2, 1e30]}, out="wild")
-    assert [run.status for run in wild.runs] == ["finished", "finished", "failed"]
-    assert "NaN" in wild.runs[2].failure["message"]
+    assert wild.diverged() == [wild.runs[2]]
     tame = decentral.sweep(BASE, {RATE: [0.1, 0.2, 0.3]}, out="tame")
     for one, other in zip(wild.runs[:2], tame.runs[:2], strict=True):
         for name in ("metrics.npz", "summary.json"):
             assert (one.folder / name).read_bytes() == (other.folder / name).read_bytes()
     loss = {
         run: result.metrics["loss"][:, -1].mean()
-        for run, result in zip((0.1, 0.2), decentral.load("wild"), strict=True)
+        for run, result in zip((0.1, 0.2), decentral.load("wild"), strict=False)
     }
     (best,) = wild.best()
     assert best.run.varied == {RATE: min(loss, key=loss.__getitem__)}
@@ -355,8 +359,6 @@ def test_one_of_a_group_that_diverges_does_not_affect_the_others():
         [f"gossip: the best optimizer.learning_rate, {rate}, is the {end} that was tried"]
         for rate, end in ((0.1, "smallest"), (0.2, "largest"))
     )
-    with raises_invalid("DIR", "'failed'"):
-        decentral.load(wild.runs[2].folder)
 
 
 @pytest.mark.xslow
@@ -390,7 +392,7 @@ def test_a_sweep_interrupted_anywhere_ends_as_one_that_was_not(monkeypatch):
         for name in ("metrics.npz", "summary.json", "spec.toml", "trace_gossip.npz"):
             assert (one.folder / name).read_bytes() == (other.folder / name).read_bytes(), name
     runs = decentral.load("cut")
-    assert len(runs) == 16
+    assert len(runs) == 8 + 4  # The learning rate of gossip does not change A2CiD2.
     assert "gossip (n = 4, kind = ring, learning_rate = 0.1)" in runs.results
     assert "topology.kind" in runs.table().splitlines()[0]
 
@@ -410,17 +412,16 @@ def test_a_sweep_interrupted_anywhere_ends_as_one_that_was_not(monkeypatch):
     ],
     ids=["slots", "messages", "matrices", "server", "all-reduce"],
 )
+@pytest.mark.filterwarnings("ignore::decentral.errors.DivergenceWarning")
 def test_a_run_is_the_same_alone_under_every_protocol(changes):
     """The result also does not depend on the other runs of its group, in which two
     of four diverge.
     """
     tables = BASE | {"cluster": {"kind": "uniform", "slow_workers": 1, "slow_factor": 3.0}}
     merged = decentral.sweep(tables, changes | {RATE: [0.02, 1e30]})
-    assert [run.status for run in merged.runs] == ["finished", "failed"] * 2, [
-        run.failure for run in merged.runs
-    ]
+    assert merged.diverged() == list(merged.runs[1::2])
     assert len(groups_of(merged.folder)) == 1
-    for run in merged.having("finished"):
+    for run in merged.runs[::2]:
         (alone,), (ours,) = decentral.run(run.tables, plot=False), decentral.load(run.folder)
         assert ours.metrics.keys() == alone.metrics.keys()
         for key, values in alone.metrics.items():

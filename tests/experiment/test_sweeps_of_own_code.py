@@ -1,8 +1,8 @@
 """A sweep reuses a run of the user's code only while that code computes the same."""
 
-import warnings
-
+import jax
 import networkx as nx
+import numpy as np
 import pytest
 
 import decentral
@@ -12,7 +12,7 @@ from decentral.experiment.registry import REGISTRIES
 SPEC = {
     "name": "own",
     "topology": {"kind": "ring", "n": 4},
-    "problem": {"kind": "quadratic", "d": 2},
+    "problem": {"kind": "quadratic", "d": 2, "dtype": "float32"},
     "algorithm": {"kind": "scaled", "optimizer": 0.1},
     "stop": 20.0,
     "record": {"count": 1},
@@ -20,44 +20,58 @@ SPEC = {
 
 
 @pytest.fixture
-def constants(monkeypatch):
-    """Register an algorithm, and yield the dictionary from which its code reads a factor."""
-    values = {"factor": 1.0}
+def helpers(monkeypatch):
+    """Register an algorithm, and yield the dictionary from which its code reads a function."""
+    values = {"function": lambda gradient: gradient}
     monkeypatch.setattr(plugins, "_registered", {})
 
     @decentral.register("algorithm", "scaled")
     @decentral.pytree
     class Scaled(decentral.Gossip):
         def update(self, state, gradient, key):
-            return super().update(state, values["factor"] * gradient, key)
+            return super().update(state, values["function"](gradient), key)
 
     yield values
     del REGISTRIES["algorithm"]["scaled"]
 
 
 @pytest.mark.slow
-def test_an_edit_replaces_requested_runs_and_drops_the_others(constants, tmp_path):
+def test_an_edit_replaces_requested_runs_and_drops_the_others(helpers, tmp_path):
     def swept(*rates):
         return decentral.sweep(SPEC, {"algorithm.lr": rates}, out=tmp_path / "sweep")
 
     first = swept(0.1, 0.2)
     before = decentral.load(first.folder)[0].metrics["loss"][0, -1]
     assert swept(0.1).runs == first.runs
-    constants["factor"] = 0.5
+    helpers["function"] = lambda gradient: gradient / 2
     with pytest.warns(UserWarning, match=r"no longer lists.*0\.1"):
         (result,) = decentral.load(swept(0.2).folder)
     assert result.metrics["loss"][0, -1] == pytest.approx(before)
     assert all(run.folder.is_dir() for run in first)
 
 
+def through_python(value):
+    return jax.pure_callback(np.asarray, value, value, vmap_method="expand_dims")
+
+
 @pytest.mark.slow
-@pytest.mark.usefixtures("constants")
-def test_code_that_cannot_be_checked_is_reused_with_a_warning(tmp_path, monkeypatch):
-    monkeypatch.setattr(decentral.Problem, "untraceable_reason", "it calls a library")
-    with warnings.catch_warnings(action="error"):
+def test_an_algorithm_that_cannot_be_checked_is_reused_with_a_warning(helpers, tmp_path):
+    helpers["function"] = through_python
+    assert decentral.sweep(SPEC, out=tmp_path / "sweep").having("finished")
+    with pytest.warns(UserWarning, match="unnoticed.*callback"):
         decentral.sweep(SPEC, out=tmp_path / "sweep")
-    with pytest.warns(UserWarning, match="unnoticed, because it calls a library"):
-        decentral.sweep(SPEC, out=tmp_path / "sweep")
+
+
+@pytest.mark.slow
+def test_a_comparison_does_not_reuse_a_loss_that_cannot_be_checked(tmp_path):
+    def loss(params, batch):
+        return ((params - through_python(batch)) ** 2).mean()
+
+    problem = decentral.Problem.from_loss(loss, np.zeros(2, "f"), np.ones((64, 2), "f"), n=2)
+    arguments = problem, "complete", [decentral.Gossip(0.1)]
+    decentral.compare(*arguments, stop=20.0, out=tmp_path / "run")
+    with pytest.raises(decentral.InvalidInput, match="callback"):
+        decentral.compare(*arguments, stop=20.0, out=tmp_path / "run")
 
 
 @pytest.mark.parametrize(

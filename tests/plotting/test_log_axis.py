@@ -22,3 +22,9 @@ def test_rounding_errors_of_single_seeds_and_of_the_start_do_not_stretch_the_axi
     values[0, 1:5] = 1e-13, 1e-10, 1e-7, 1e-4
     curves = {"diloco": {"time_s": np.tile(np.arange(9.0), (3, 1)), "consensus_distance": values}}
     assert 0.01 < plot_metric(curves, "consensus_distance").axes[0].get_ylim()[0] < 2 / 3
+
+
+def test_rounding_errors_are_recognized_although_a_decaying_step_size_closes_the_gap():
+    distances = np.logspace(-2, -9, 30)
+    distances[::4] = 1e-13
+    assert log_axis("consensus_distance", distances)[1] == distances[-1]

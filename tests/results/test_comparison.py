@@ -269,11 +269,11 @@ def test_printed_tables_have_readable_units_and_files_have_raw_values(tmp_path):
     runs = decentral.load(folder(tmp_path / "run", {"a": SEEDS, "b": SEEDS + 1}, recorded=recorded))
     header, _, first, second, *_ = map(cells, runs.table(list(recorded)).splitlines())
     assert header == ["algorithm", "sent (MB)", "simulated time (h)", "tokens (billions)"]
-    assert first == ["a", "23.889 ± 0.000", "20.000 ± 0.000", "2.500 ± 0.000"]
-    assert second == ["b", "1.500 ± 0.000", "1.500 ± 0.000", "3.000 ± 0.000"]
+    assert first == ["a", "23.89 ± 0.00", "20.0 ± 0.0", "2.5 ± 0.0"]
+    assert second == ["b", "1.50 ± 0.00", "1.5 ± 0.0", "3.0 ± 0.0"]
     for format in ("latex", "html"):
         assert all(
-            text in runs.table(list(recorded), format=format) for text in (*header, "23.889")
+            text in runs.table(list(recorded), format=format) for text in (*header, "23.89")
         )
     assert cells(runs.table("bytes", {"bytes": "Traffic"}).splitlines()[0]) == [
         "algorithm",

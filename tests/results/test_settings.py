@@ -45,7 +45,7 @@ def test_a_table_has_a_row_per_method_and_a_column_per_value():
         "Gossip   0.200 ± 0.050  0.100 ± 0.025",
         "A2CiD2   0.100 ± 0.025  0.050 ± 0.012",
     ]
-    latex = runs.table("loss", {"a2cid2": "Ours"}, "latex", against="workers")
+    latex = runs.table("loss", {"A2CiD2": "Ours"}, "latex", against="workers")
     assert r"Ours & $\mathbf{0.100 \pm 0.025}$ & $\mathbf{0.050 \pm 0.012}$" in latex
 
 
@@ -194,3 +194,24 @@ def test_the_default_latex_table_drops_minor_columns_but_keeps_the_target(joined
     assert "time to" in latex
     assert "sent" not in latex
     assert "sent (" in joined.table()
+
+
+@pytest.mark.slow
+def test_a_sweep_marks_an_overflow_and_shows_the_other_method_once(tmp_path):
+    spec = {"name": "s", "problem": PROBLEM, "topology": RING, "algorithm": METHODS, **OPTIONS}
+    # The first two runs are computed together, and the third alone.
+    points = [
+        {"topology.n": n, "algorithm.sgd.lr": rate} for n, rate in ((4, 0.5), (4, 1e30), (6, 1e30))
+    ]
+    with pytest.warns(UserWarning, match="NaN"):
+        runs = decentral.load(decentral.sweep(spec, points=points, out=tmp_path / "s").folder)
+    rows = runs.table("loss", against="workers").splitlines()[4:7]
+    assert [row.count("diverged") for row in rows] == [0, 0, 2]
+    assert rows[1].startswith("Gossip")
+    assert rows[1].count("±") == 2
+    assert "2 of the finished runs diverged" in runs.report()
+
+
+@pytest.mark.slow
+def test_a_longer_run_keeps_its_settings(joined):
+    assert decentral.resume(joined[0], stop=70.0).settings == {KEY: 0.01}

@@ -1,4 +1,4 @@
-"""The expensive constants of a graph are computed once per run."""
+"""The expensive constants of a graph are computed once per call."""
 
 from unittest import mock
 
@@ -21,5 +21,6 @@ def test_the_step_sizes_of_a2cid2_need_the_resistances_once(cluster, monkeypatch
     counted = mock.Mock(wraps=spectra.exact_resistances)
     monkeypatch.setattr(spectra, "exact_resistances", counted)
     problem = decentral.problem.quadratic(n=len(graph), d=2)
-    decentral.simulate(problem, graph, decentral.A2CiD2(0.1), cluster=cluster, stop=2.0, seeds=2)
+    tune = {"lr": [0.1, 0.2], "seeds": 1}
+    decentral.compare(problem, graph, ["a2cid2"], cluster=cluster, stop=2.0, seeds=2, tune=tune)
     assert counted.call_count == 1

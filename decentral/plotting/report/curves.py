@@ -43,9 +43,7 @@ def curves_of(
     line_styles = styles(curves)
     metric_names = dict.fromkeys(metric for curve in curves.values() for metric in curve.metrics)
     means = {
-        name: np.concatenate(
-            [curve.metrics[name][0] for curve in curves.values() if name in curve.metrics]
-        )
+        name: list([curve.metrics[name][0] for curve in curves.values() if name in curve.metrics])
         for name in metric_names
     }
     series_by_curve = {
@@ -59,9 +57,7 @@ def curves_of(
     return {
         "axes": axes,
         "metrics": {
-            name: _metric(
-                name, values[np.isfinite(values)], (targets or {}).get(name), sampled_workers
-            )
+            name: _metric(name, values, (targets or {}).get(name), sampled_workers)
             for name, values in means.items()
         },
         "panels": [*panels][:3] or [*metric_names][:1],
@@ -83,9 +79,9 @@ def _line(name: str, curve: Curve, style: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _metric(
-    name: str, values: np.ndarray, target: float | None, sampled_workers: int | None
+    name: str, means: list[np.ndarray], target: float | None, sampled_workers: int | None
 ) -> dict[str, Any]:
-    log, least = log_axis(name, values)
+    log, least = log_axis(name, *means)
     column = column_of(name, sampled_workers=sampled_workers)
     unit = {"seconds": " (s)", "bytes": " (bytes)"}.get(column.quantity, "")
     title = column.heading[0].upper() + column.heading[1:] + unit

@@ -14,7 +14,7 @@ import numpy as np
 from decentral._internal import files
 from decentral._internal.metrics import criterion_name
 from decentral.analysis.html import Content, Markup, element, facts, folded
-from decentral.analysis.names import proper_name
+from decentral.analysis.names import name_with_settings, proper_name
 from decentral.analysis.optical_units import usage_lines
 from decentral.analysis.statistics import is_final_only, judged_metric, mean_interval
 from decentral.analysis.tables import comparison_table
@@ -320,7 +320,7 @@ def _sweep(path: Path) -> _Report:
         rows = json.loads(comparison.table(format="json"))
         tables = _tables(comparison, rows)
         curves = curves_of_sweep(comparison, rows)
-        best_settings = _best_settings(sweep, comparison, rows)
+        best_settings = _best_settings(sweep, comparison)
     failure_rows = {run.id: {"settings": run.label, **(run.failure or {})} for run in failed}
     warning_items = [
         element("li", f"{run.id} ({run.label}): {text}")
@@ -333,8 +333,7 @@ def _sweep(path: Path) -> _Report:
     diverged = sweep.diverged()
     if diverged:
         notes.append(
-            f"{len(diverged)} of the finished runs diverged while staying finite. They are "
-            "listed under Warnings."
+            f"{len(diverged)} of the finished runs diverged. They are listed under Warnings."
         )
     counts = Counter(run.status for run in sweep.runs)
     statuses = ", ".join(f"{count} {status}" for status, count in counts.items())
@@ -360,11 +359,11 @@ def _sweep(path: Path) -> _Report:
     )
 
 
-def _best_settings(sweep: Sweep, comparison: Comparison, rows: Sequence[dict[str, Any]]) -> Content:
-    results = {
-        (row["run"], row["algorithm"]): result for result, row in zip(comparison, rows, strict=True)
-    }
-    best_results = [results[best.run.id, best.algorithm] for best in sweep.best()]
+def _best_settings(sweep: Sweep, comparison: Comparison) -> Content:
+    best_results = [
+        comparison[name_with_settings(best.algorithm, best.run.varied_of(best.algorithm))]
+        for best in sweep.best()
+    ]
     if not best_results:
         return None
     caveat = (
