@@ -52,7 +52,7 @@ class Labels(Artist):
 
     def draw(self, renderer: RendererBase) -> None:
         """Move the labels, which matplotlib draws afterward."""
-        margin = renderer.points_to_pixels(0.6)
+        margin = np.asarray(renderer.points_to_pixels(0.6)).item()
         # Each box is a pair of corners, so a label's candidates have the shape (spots, 2, 2).
         candidates = [
             np.array(

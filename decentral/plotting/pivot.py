@@ -122,7 +122,7 @@ def _draw_marks(axes: Axes, x: np.ndarray, marks: np.ndarray, colors: Sequence[s
     from matplotlib.transforms import offset_copy
 
     for position, column in zip(x, marks.T, strict=True):
-        rows = np.flatnonzero(column)
+        rows = np.flatnonzero(column).tolist()
         for number, row in enumerate(rows):
             marker, height = _MARKS[column[row]]
             # The marks of several methods stand side by side.

@@ -121,7 +121,7 @@ class Comparison:
                     "results", type(result).__name__, "instances of decentral.Result", advice
                 )
         if isinstance(results, Mapping):
-            members = tuple(_with_name(result, name) for name, result in results.items())
+            members = tuple(_with_name(result, str(name)) for name, result in results.items())
         names = [result.name for result in members]
         if len(set(names)) < len(names):
             advice = (

@@ -204,8 +204,9 @@ def test_tables():
         "gossip                95.12 ± 0.12      12800       trace          -\n"
         "a2cid2                         nan          -  50 % & a_b  1.000e-05\n"
     )
-    assert comparison_table(summaries, "latex").splitlines()[2:6] == [
-        r"algorithm & validation accuracy (\%) & gradients & pairing & loss \\",
+    assert comparison_table(summaries, "latex").splitlines()[2:7] == [
+        r"  & validation &   &   &   \\",
+        r"algorithm & accuracy (\%) & gradients & pairing & loss \\",
         r"\midrule",
         r"gossip & $95.12 \pm 0.12$ & $12800$ & trace & -- \\",
         r"a2cid2 & nan & -- & 50 \% \& a\_b & $1.000 \times 10^{-5}$ \\",

@@ -272,9 +272,7 @@ def test_printed_tables_have_readable_units_and_files_have_raw_values(tmp_path):
     assert first == ["a", "23.89 ± 0.00", "20.0 ± 0.0", "2.5 ± 0.0"]
     assert second == ["b", "1.50 ± 0.00", "1.5 ± 0.0", "3.0 ± 0.0"]
     for format in ("latex", "html"):
-        assert all(
-            text in runs.table(list(recorded), format=format) for text in (*header, "23.89")
-        )
+        assert all(text in runs.table(list(recorded), format=format) for text in (*header, "23.89"))
     assert cells(runs.table("bytes", {"bytes": "Traffic"}).splitlines()[0]) == [
         "algorithm",
         "Traffic (MB)",

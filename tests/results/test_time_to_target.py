@@ -36,6 +36,10 @@ def has_one_model(kind):
 @pytest.mark.parametrize("kind", list(filter(has_one_model, ALGORITHMS)))
 def test_a_global_model_does_not_move_before_any_byte_is_sent(kind):
     method = {"kind": kind, "optimizer": 0.1}
+    if kind == "demo":
+        method["outer_optimizer"] = 0.1
+    if kind == "halos":  # With its default period, no update reaches the global server in time.
+        method["local_steps"] = 2
     record = decentral.Record(count=300)
     result = decentral.simulate(
         PROBLEM, "complete", method, cluster=SLOW_LINKS, stop=150.0, record=record
