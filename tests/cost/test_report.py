@@ -46,6 +46,20 @@ def test_synchronous_methods_get_a_balanced_row_with_the_same_batch_and_period(m
 
 
 @pytest.mark.slow
+def test_a_balanced_all_reduce_does_not_split_its_batch_too_finely():
+    cluster = ring_of([32, 16, 16, 16], 12.5e9) | {"model": "7b"}
+    for site in list(cluster["file"])[1:3]:
+        cluster["file"].nodes[site]["device"] = "A100-SXM4-80GB"
+    chosen = report_of(cluster, {"kind": "all_reduce"}).prices["all_reduce_balanced"]
+    by_hand = cost.price(
+        "all_reduce",
+        cluster | {"global_batch": 640},
+        decentral.AllReduce(batches="speed", per_round=10),
+    )
+    assert chosen.performance.tokens_per_s > 0.95 * by_hand.performance.tokens_per_s
+
+
+@pytest.mark.slow
 def test_a_balanced_row_neither_idles_a_small_site_nor_stretches_the_period():
     kinds = [{"kind": "all_reduce"}, {"kind": "diloco", "local_steps": 2}]
     prices = report_of(ring_of([32, 1, 1], 1e11), *kinds).prices

@@ -190,6 +190,7 @@ def test_every_method_can_be_tuned_with_a_straggler(kind, tmp_path):
             "reversible": True,
         }
     if kind == "dfa":
+        spec["topology"] = {"kind": "pipelines", "n": 4, "broadcast": True}
         spec["algorithm"] = [
             kind,
             {"kind": "dfa", "name": "shallow", "feedback": {"kind": "shallow"}},

@@ -16,8 +16,11 @@ _BUSY_SHARE = 0.95
 """The share of a round for which workers must compute to count as balanced."""
 _GRADIENTS_PER_WORKER = np.linspace(1, 16, 15 * 32 + 1)
 """The mean numbers of gradients per worker into which an all-reduce may divide a round."""
-_SPLITTING_COST = 0.03
-"""The share of the throughput that one more gradient per worker must gain to be worth it."""
+_SPLITTING_COST = 0.1
+"""The share of the throughput that one more gradient per worker must gain to be worth it.
+
+Smaller gradients use the devices less well, and hide less of the all-reduce.
+"""
 
 
 def gradient_times_s(environment: Environment) -> np.ndarray:
