@@ -430,7 +430,8 @@ def log_axis(metric: str, *curves: np.ndarray) -> tuple[bool, float]:
         and positive.max() > 10 * axis_floor
     )
     if "consensus" in metric:
-        axis_floor = float(positive[positive > _rounding_level(curves, positive)].min())
+        distances = positive[positive > _rounding_level(curves, positive)]
+        axis_floor = float(distances.min(initial=positive.max()))
     return bool(suits_log_axis), axis_floor
 
 

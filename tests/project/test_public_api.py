@@ -28,7 +28,7 @@ NOTEBOOKS = sorted(str(path.relative_to(ROOT)) for path in (ROOT / "notebooks").
 
 STABLE = """
     simulate compare replay run resume sweep load load_cluster register enable_compilation_cache
-    Result Comparison Evaluation Sweep Trace
+    concat Result Comparison Evaluation Sweep Trace
     Topology DirectedTopology Cluster Links Faults Record StopAtTime StopAtGradients Devices
     StopAtRounds StopAtSamples StopAtBytes StopAtEpochs StopAtTokens
     Algorithm Optimizer Problem Protocol Node NodeProtocol Environment PerWorker pytree static

@@ -43,7 +43,7 @@ def curves_of(
     line_styles = styles(curves)
     metric_names = dict.fromkeys(metric for curve in curves.values() for metric in curve.metrics)
     means = {
-        name: list([curve.metrics[name][0] for curve in curves.values() if name in curve.metrics])
+        name: [curve.metrics[name][0] for curve in curves.values() if name in curve.metrics]
         for name in metric_names
     }
     series_by_curve = {
