@@ -250,6 +250,7 @@ def _draw_labels(axes: Axes, graph: nx.DiGraph, offset_pt: float) -> None:
             spots = [Spot(start + share * (end - start)) for share in (0.5, 0.4, 0.6, 0.3, 0.7)]
             spots += [Spot(spots[0].point, side, 1.0) for side in (1j, -1j, 1, -1)]
             labels.append((f"{format_number(1e3 * latency_s, '')} ms", spots))
+    has_latencies = bool(labels)
     speeds = nx.get_node_attributes(graph, "speed")
     shows_speeds = len(set(speeds.values())) > 1 and len(speeds) <= MOST_NUMBERS
     for node, attributes in graph.nodes.items() if len(graph) <= MOST_NAMES else ():
@@ -259,7 +260,7 @@ def _draw_labels(axes: Axes, graph: nx.DiGraph, offset_pt: float) -> None:
         if name:
             sides = _free_sides(graph, node)
             spots = [Spot(positions[node], side, k * offset_pt) for k in (1, 2) for side in sides]
-            labels.append((name.strip(), spots))
+            labels.append((name.strip(), spots if has_latencies else spots[:1]))
     axes.add_artist(Labels(axes, labels))
 
 
