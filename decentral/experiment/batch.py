@@ -28,7 +28,7 @@ from decentral.experiment.resume import resume
 from decentral.experiment.run import Destination, run_experiment
 from decentral.experiment.spec import Spec, precision
 from decentral.results import folder as folders
-from decentral.results.result import Result
+from decentral.results.result import Result, RunFolder
 from decentral.results.sweep import status_of
 from decentral.results.target import with_target
 from decentral.results.writer import RunWriter, keeping_warnings, new_manifest
@@ -47,14 +47,21 @@ def precision_of(spec: Spec):
     )
 
 
-def run_alone(spec: Spec, folder: Path, command_line: list[str] | None = None) -> None:
+def run_alone(
+    spec: Spec,
+    folder: Path,
+    command_line: list[str] | None = None,
+    *,
+    survives_divergence: bool = False,
+) -> None:
     """Compute or resume one run. An error goes into its manifest instead of being raised."""
     captured: dict[str, Any] = {}
     try:
         with keeping_warnings(captured, aloud=False), precision_of(spec):
-            if not _resumed(folder, spec):
-                # A divergence is a result of a sweep, which its tables and figures show.
-                experiment = dataclasses.replace(spec.experiment(), survives_divergence=True)
+            if not _resumed(folder, spec, survives_divergence):
+                experiment = dataclasses.replace(
+                    spec.experiment(), survives_divergence=survives_divergence
+                )
                 destination = Destination(
                     folder, overwrite=True, command_line=command_line, plot=False
                 )
@@ -70,7 +77,7 @@ def run_alone(spec: Spec, folder: Path, command_line: list[str] | None = None) -
             )
 
 
-def _resumed(folder: Path, spec: Spec) -> bool:
+def _resumed(folder: Path, spec: Spec, survives_divergence: bool) -> bool:
     """Try to finish an interrupted run of ``spec``, and return whether that was possible."""
     try:
         manifest = folders.read_manifest(folder)
@@ -83,10 +90,10 @@ def _resumed(folder: Path, spec: Spec) -> bool:
     except InvalidInput:
         # The run is missing, never started, is damaged, or comes from another installation.
         return False
-    except (
-        RunFailed
-    ):  # Unlike a run that starts again, a resumed one does not survive a divergence.
-        return False
+    except RunFailed:
+        if not (survives_divergence and RunFolder(folder).diverged):
+            raise
+        return False  # Only a run that starts again can continue past its divergence.
     return True
 
 
@@ -128,7 +135,8 @@ def run_together(
     batch_errors = _run_merged(specs, runs, missing, command_line) if len(specs) > 1 else {}
     for run_id in missing:
         if status_of(runs / run_id)[0] == "missing":
-            run_alone(specs[run_id], runs / run_id, command_line)
+            # A divergence is a result of a sweep, which its tables and figures show.
+            run_alone(specs[run_id], runs / run_id, command_line, survives_divergence=True)
             # A failed run reports its own error.
             if run_id in batch_errors and status_of(runs / run_id)[0] == "finished":
                 _warn_of_failed_batch(runs / run_id, batch_errors[run_id])

@@ -2,7 +2,6 @@
 the table of claims.
 """
 
-import functools
 import json
 import re
 import sys
@@ -216,8 +215,12 @@ def test_the_cpu_time_of_a_resumed_table_is_unknown(root, monkeypatch):
     def interrupt(evaluation):
         raise KeyboardInterrupt
 
+    def interrupted(*arguments, **options):
+        run_experiment(*arguments, **options | {"callbacks": [interrupt]})
+
+    run_experiment = merging.run_experiment
     monkeypatch.setattr(run_folders, "TABLES", root / "results")
-    monkeypatch.setattr(merging, "run", functools.partial(decentral.run, callback=interrupt))
+    monkeypatch.setattr(merging, "run_experiment", interrupted)
     experiment = Experiment(str(root / "tiny.toml"), folder="tiny", stored=("loss",))
     with pytest.raises(KeyboardInterrupt):
         experiment.make(root / "runs")
