@@ -81,18 +81,16 @@ class ExtendedRecord(Record):
     def _later_times_s(self, earlier: np.ndarray, horizon_s: float) -> np.ndarray:
         """Continue the earlier times up to the horizon, at about their last interval."""
         previous_s = earlier[-2] if len(earlier) > 1 else 0.0
-        ends = np.array([previous_s, earlier[-1], horizon_s])
-        evenly_spaced = np.linspace
-        # Logarithmically spaced times have equal intervals between their logarithms.
-        if self.is_logarithmic and previous_s > 0:
-            ends = np.log(ends)
-            evenly_spaced = np.geomspace
+        # A single interval from 0 has no spacing to continue, so it is repeated.
+        forward, inverse = self._time_scale if previous_s > 0 else (np.asarray, np.asarray)
+        ends = forward(np.array([previous_s, earlier[-1], horizon_s]))
         last_interval, remaining = np.diff(ends)
         n_new_evaluations = MOST_NEW_EVALUATIONS * self._intervals
         if last_interval:
             n_new_evaluations = min(max(1, round(remaining / last_interval)), n_new_evaluations)
-        # The first of these times is dropped, because it is the last of the earlier ones.
-        return evenly_spaced(earlier[-1], horizon_s, int(n_new_evaluations) + 1)[1:]
+        times_s = inverse(np.linspace(ends[1], ends[2], int(n_new_evaluations) + 1))
+        # The first time is the last of the earlier ones, and the last time must not be rounded.
+        return np.append(times_s[1:-1], horizon_s)
 
 
 def extended(setup: Setup, earlier_times_s: ArrayLike, earlier: Mapping[str, Any]) -> Setup:
