@@ -37,7 +37,7 @@ class Host(Process):
     def on_call(self, sender: int, method: str, arguments: list, called_ns: int) -> None:
         """Call the node's method that another process has requested with ``ctx.notify``."""
         values = decode_plain(arguments)
-        if not self.shared.environment.has_matchmaker:
+        if self.shared.environment.matchmaker is None:
             self.ctx.run_call(method, values, called_ns)
             return
         inbound_ns, outbound_ns = self.shared.coordinator_latencies_ns

@@ -205,7 +205,8 @@ class Rendezvous(NodeProtocol):
     exchanged for the longest time, and then the one of lowest rank. The topology's edge rates do
     not influence the pairing. An exchange occupies both workers until both messages have arrived.
 
-    *The matchmaker.* A process at the site of worker 0 assigns the partners. Each message to or
+    *The matchmaker.* A process assigns the partners. It runs at the worker whose longest mean round
+    trip to another worker is shortest, and the lowest rank wins a tie. Each message to or
     from this matchmaker takes the one-way latency of the route, but no bandwidth. An exchange
     starts when both workers know their partner, and they become available again when the matchmaker
     has heard of its end. If all links have a latency of 50 ms, a worker thus needs about 150 ms per
@@ -235,7 +236,7 @@ class Rendezvous(NodeProtocol):
     * At a rate of 1 or more, a worker requests at least one exchange per gradient, and deducts any
       surplus from later counts. At a lower rate, one exchange overlaps with several gradients, and
       ``count`` is the distribution of their number.
-    * Pairing is greedy, without the rules of fair pairing.
+    * Pairing is greedy, without the rules of fair pairing. The matchmaker runs at worker 0.
 
     Unlike this protocol, the released code picks a random neighbor if several are available. Its
     arithmetic corresponds to ``messages="stale"`` with
@@ -391,6 +392,7 @@ class Rendezvous(NodeProtocol):
         rate = gradient_rate(topology, costs.service, cluster)
         exchanges = self.exchange_rate(requirements)
         topology = topology.with_total_rate((exchanges or 1.0) * topology.n / 2)
+        matchmaker = 0 if self.pairing == "released" else cluster.links.central_worker(topology.n)
         return Environment(
             topology,
             rate,
@@ -400,7 +402,7 @@ class Rendezvous(NodeProtocol):
             costs,
             exchanges_overlap=False if exchanges else None,
             trains_alone=not exchanges,
-            has_matchmaker=bool(exchanges),
+            matchmaker=matchmaker if exchanges else None,
             exchanges_in_bursts=self.pairing != "released",
         )
 

@@ -15,15 +15,16 @@ from decentral.protocol.base import Environment
 def server_place(environment: Environment) -> int:
     """Return the first worker at the global server's site, or worker 0 if there is none."""
     cluster = environment.cluster_or_default
-    if cluster.server_site >= cluster.links.n_sites:
+    server_site = environment.server_site
+    if server_site >= cluster.links.n_sites:
         allowed = f"a site of cluster.links, from 0 to {cluster.links.n_sites - 1}"
         advice = (
             "To have several sites (locations in the network), set cluster.links.kind to "
             "'nodes' or 'table'."
         )
-        raise InvalidInput("cluster.server_site", cluster.server_site, allowed, advice)
+        raise InvalidInput("cluster.server_site", server_site, allowed, advice)
     sites = cluster.links.site_of(np.arange(environment.topology.n))
-    return int((sites == cluster.server_site).argmax())
+    return int((sites == server_site).argmax())
 
 
 def star_links(
@@ -42,13 +43,14 @@ def star_links(
     """
     n = environment.topology.n
     cluster = environment.cluster_or_default
+    server_site = environment.server_site
     source = np.concatenate([clients, servers])
     target = np.concatenate([servers, clients])
     link_model = cluster.links
     host_of_node = np.concatenate([np.arange(n), host_workers])
     worker_sites = link_model.site_of(np.arange(n)).tolist()
     nic_bytes_per_s = cluster.server_nic_bytes_per_s
-    if cluster.server_site not in worker_sites:
+    if server_site not in worker_sites:
         # No worker is there, so an imaginary worker n hosts the server.
         if (
             nic_bytes_per_s is None
@@ -58,11 +60,11 @@ def star_links(
             raise Conflict(
                 "cluster.server_nic_bytes_per_s",
                 "The capacity of the server's NIC is unknown, because its site "
-                f"{cluster.server_site} has no worker and cluster.links.nic_bytes_per_s lists only "
+                f"{server_site} has no worker and cluster.links.nic_bytes_per_s lists only "
                 "the NICs of workers. Set cluster.server_nic_bytes_per_s, or give the capacities "
                 "by site in cluster.links.site_nic_bytes_per_s.",
             )
-        link_model = link_model.placed([*worker_sites, cluster.server_site])
+        link_model = link_model.placed([*worker_sites, server_site])
         host_of_node[n] = n
     # With a given capacity, every server has a NIC of its own.
     server_nics = (

@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import IntEnum
 from functools import partial
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Self
 
 import numpy as np
 import scipy  # loads its parts when they are first used
@@ -334,6 +334,10 @@ class SpanningTree(NodeProtocol):
         for name, least in (("batch", 1), ("root", 0)):
             if getattr(self, name) is not None:
                 check_integer(f"protocol.{name}", getattr(self, name), least)
+
+    def resolve(self, n_workers: int) -> Self:
+        """Return a copy whose default batch is written out."""
+        return replace(self, batch=self.batch or n_workers)
 
     def environment(
         self,

@@ -303,6 +303,25 @@ def test_frequent_faults_neither_stop_the_pairing_nor_pair_absent_workers(pairin
     assert last_exchange_s.min() > 85
 
 
+@pytest.mark.parametrize("seed", range(5))
+def test_the_matchmaker_and_the_server_have_the_shortest_longest_round_trip(seed):
+    network = nx.random_labeled_tree(12, seed=seed)
+    latencies_s = np.random.default_rng(seed).integers(1, 3, 11) / 8  # These produce ties.
+    nx.set_edge_attributes(network, dict(zip(network.edges, latencies_s, strict=True)), "latency_s")
+    inputs = named("ring", n=12), Requirements(), decentral.load_cluster(network)
+    environment = Rendezvous().environment(*inputs)
+    center = min(nx.center(network, weight="latency_s"))
+    assert environment.matchmaker == environment.server_site == center
+    assert Rendezvous(pairing="released").environment(*inputs).matchmaker == 0
+
+
+def test_a_pairing_waits_for_the_worker_that_is_farther_from_the_matchmaker():
+    network = nx.Graph([(0, 1, {"latency_s": 0.125}), (1, 2, {"latency_s": 0.25})])
+    cluster = decentral.load_cluster(network)
+    environment = Rendezvous().environment(named("path", n=3), Requirements(), cluster)
+    assert environment.delayed.busy_times.tolist() == pytest.approx([3 * 0.125, 3 * 0.25])
+
+
 @pytest.mark.parametrize("is_routed", [False, True])
 def test_the_step_sizes_assume_the_rate_that_the_matchmaker_allows(is_routed):
     network = nx.cycle_graph(8)
