@@ -16,7 +16,8 @@ import numpy as np
 
 import decentral
 
-SEEDS = 8
+SEEDS = 64
+"""A final error varies by up to 100% between seeds, so this gives means within about 12%."""
 METHODS = ["adpsgd", "a2cid2", "dadao", "diloco", "sgd"]
 CLUSTER = decentral.Cluster(
     speeds=tuple(np.linspace(0.6, 1.4, 8).tolist()), links=decentral.Links(latency_s=0.2)

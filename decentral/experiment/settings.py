@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+import jax
+import numpy as np
 import optax
 
 from decentral._internal.config.kinds import as_tuples
@@ -32,6 +34,33 @@ def value_of(method: Method, key: str) -> Any:
     for part in key.split("."):
         value = _settings(value).get(part)
     return value
+
+
+def differing_keys(first: Method, second: Method) -> set[str]:
+    """Return the dotted keys of the settings in which two methods differ."""
+    keys = set(_differences(first.algorithm, second.algorithm, ()))
+    for name in ("protocol", "topology", "constants"):
+        keys.update(_differences(getattr(first, name), getattr(second, name), (name,)))
+    return keys
+
+
+def _differences(first: Any, second: Any, path: tuple[str, ...]) -> Iterator[str]:
+    ours, theirs = _settings(first), _settings(second)
+    if type(first) is type(second) and ours:
+        for name in {*ours, *theirs}:
+            yield from _differences(ours.get(name), theirs.get(name), (*path, name))
+    elif not _are_equal(first, second):
+        yield ".".join(path)
+
+
+def _are_equal(first: Any, second: Any) -> bool:
+    def have_equal_value(ours: Any, theirs: Any) -> bool:
+        if hasattr(ours, "__array__") or hasattr(theirs, "__array__"):
+            return np.array_equal(ours, theirs)
+        return ours is theirs or (ours == theirs) is True  # Sparse matrices compare entrywise.
+
+    has_same_structure = jax.tree.structure(first) == jax.tree.structure(second)
+    return has_same_structure and jax.tree.all(jax.tree.map(have_equal_value, first, second))
 
 
 def with_settings(method: Method, values: Mapping[str, Any]) -> Method:

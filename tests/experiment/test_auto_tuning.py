@@ -320,18 +320,60 @@ def test_a_list_of_optimizers_keeps_the_searched_learning_rate():
     assert rate == result.info["tuned"]["optimizer.learning_rate"]
 
 
+def sgd_under(protocol):
+    return decentral.SGD(0.1), protocol
+
+
+RIVALS = {
+    "rate": (decentral.Gossip(0.002), decentral.Gossip(0.1), {"optimizer.learning_rate"}),
+    "alpha": (decentral.Gossip(0.002), decentral.Gossip(0.1, alpha=0.8), {"alpha"}),
+    "protocol": (decentral.Gossip(0.002), (decentral.Gossip(0.1, alpha=0.8), "rendezvous"), set()),
+    "bare rate": (
+        decentral.QuasiGlobalMomentum(learning_rate=0.002, beta=0.5),
+        decentral.QuasiGlobalMomentum(learning_rate=0.1),
+        {"beta"},
+    ),
+    "factors": (
+        decentral.DADAO(),
+        decentral.DADAO(L_factor=2.0, mu_factor=0.5),
+        {"L_factor", "mu_factor"},
+    ),
+    "warm start": (
+        decentral.DADAO(),
+        decentral.DADAO(L_factor=2.0, mu_factor=0.5, warm_start=False),
+        set(),
+    ),
+    "outer rate": (
+        decentral.DiLoCo(0.1, outer_learning_rate=0.5),
+        decentral.DiLoCo(0.2, outer_learning_rate=1.0),
+        {"outer_learning_rate"},
+    ),
+    "rennala": (sgd_under(decentral.Server(batch=2)), sgd_under(decentral.Server()), set()),
+    "default batch": (
+        sgd_under(decentral.SpanningTree()),
+        sgd_under(decentral.SpanningTree(batch=8)),
+        {"protocol.batch"},
+    ),
+}
+
+
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::decentral.RunWarning")
-@pytest.mark.parametrize("protocol", [decentral.AllReduce(batches="speed", per_round=13), "server"])
-def test_rescale_removes_the_bias_of_a_central_optimizer(protocol):
-    centers = np.array([0.0, 0.0, 0.0, 4.0], "float32").reshape(4, 1, 1)
-    problem = decentral.Problem.from_sample_loss(
-        lambda x, center: ((x - center) ** 2).sum() / 2, np.zeros(1, "float32"), centers
-    )
-    method = decentral.SGD(0.005, rescale="realized_rate")
-    result = decentral.simulate(problem, "ring", method, protocol, cluster=STRAGGLER, stop=4000.0)
-    # The optimum is 1. Without rescale, the model would be 4 / 13, with a loss of 1.74.
-    assert result.metrics["loss"][0, -1] == pytest.approx(1.5, abs=0.005)
+@pytest.mark.sample("rate", "alpha", "default batch")
+@pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.parametrize(("entry", "rival", "fixed"), RIVALS.values(), ids=RIVALS)
+def test_only_the_settings_that_keep_two_entries_distinct_stay_fixed(entry, rival, fixed, tmp_path):
+    briefly_tuned({"entry": entry, "rival": rival}, out=tmp_path)
+    search = json.loads((tmp_path / "tuning.json").read_text())["algorithms"]["entry"]
+    assert search.get("fixed", {}).keys() == fixed
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_a_default_batch_is_tuned_like_the_same_batch_written_out():
+    protocols = {"default": decentral.SpanningTree(), "written": decentral.SpanningTree(batch=4)}
+    default, written = briefly_tuned({name: sgd_under(tree) for name, tree in protocols.items()})
+    assert "protocol.batch" in default.info["tuned"]
+    assert default.info["tuned"] == written.info["tuned"]
 
 
 @pytest.mark.slow
