@@ -378,12 +378,11 @@ def overview_panels(results: Results, x: str) -> list[tuple[str, list[str]]]:
         """Return a list of the first recorded candidate, which is empty if there is none."""
         return [metric for metric in candidates if metric in recorded][:1]
 
-    # With a single global model, at a server or in a pipeline, the consensus
-    # distance is always zero.
+    # With a single global model, the consensus distance is zero or is not recorded.
     workers_differ = any(
-        np.any(metrics.get("consensus_distance", 1)) for metrics in results.values()
+        np.any(metrics.get("consensus_distance", 0)) for metrics in results.values()
     )
-    has_one_model = {"consensus_distance", "samples", "updates"} <= recorded and not workers_differ
+    has_one_model = {"samples", "updates"} <= recorded and not workers_differ
     loss_metrics = first_recorded("suboptimality", "test_loss", "validation_loss", "loss")
     quality_metrics = first_recorded(
         "test_accuracy",

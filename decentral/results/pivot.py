@@ -153,7 +153,8 @@ def _key_of(
         return keys[quantity]
     candidates = ["time_s_to_target", *summary.default_columns(rows)[0]]
     settings = {key for result in results for key in result.settings}
-    return next(key for key in candidates if key in keys and key not in settings)
+    main_key = next(key for key in candidates if key in keys and key not in settings)
+    return summary.of_workers(main_key, rows)
 
 
 def _distinct(values: Sequence[Any]) -> list[Any]:

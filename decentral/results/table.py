@@ -555,6 +555,15 @@ def _tuned_value(value: Any, is_raw: bool) -> Any:
     return value if isinstance(value, str) else json.dumps(value)
 
 
+def of_workers(key: str, rows: Sequence[Row]) -> str:
+    """Replace a metric of the mean model, which no worker has, by that of the workers' own."""
+    if all("global_model" in row.result.info for row in rows):
+        return key
+    own_key = f"{key}_workers"
+    is_recorded = all(own_key in row.cells for row in rows if key in row.cells)
+    return own_key if is_recorded else key
+
+
 def default_columns(rows: Sequence[Row]) -> list[list[str]]:
     """Choose the swept settings, the main metric, and then preferably columns that differ.
 
@@ -612,8 +621,9 @@ def default_columns(rows: Sequence[Row]) -> list[list[str]]:
     if "time_s_to_target" in cells_by_column:
         required.append("time_s_to_target")
     if not any(name.startswith("test_") for name in required):
-        required += [name for name in ("test_accuracy", "test_loss") if useful(name)][:1]
-    preferred = dict.fromkeys(map(reported, PREFERRED))
+        on_test_set = [name for name in ("test_accuracy", "test_loss") if useful(name)]
+        required += [of_workers(name, rows) for name in on_test_set[:1]]
+    preferred = dict.fromkeys(of_workers(reported(name), rows) for name in PREFERRED)
     others = [name for name in preferred if useful(name) and name not in required]
     differing = [name for name in others if differs[name]]
     constant = [name for name in others if not differs[name]]

@@ -47,6 +47,8 @@ def test_a_global_model_does_not_move_before_any_byte_is_sent(kind):
     is_silent = result.metrics["bytes"] == 0
     assert is_silent[0, 1]
     assert not is_silent.all()
+    has_server = issubclass(ALGORITHMS[kind], ServerAlgorithm)
+    assert ("consensus_distance" in result.metrics) != has_server
     for metric in ("suboptimality", "distance_to_optimum"):
         values = result.metrics[metric]
         assert (values[is_silent] == values[0, 0]).all()
@@ -168,7 +170,7 @@ def test_the_time_to_a_target_hardly_depends_on_the_stop(method):
     # The suboptimality after k steps is 0.81^k, so the target takes 12 steps of one second.
     target = 0.81**11.5
     tolerance = 0.1 if isinstance(method, decentral.DPSGD) else 1e-12
-    for factor in (2, 7, 31, 100):
+    for factor in (1.1, 2, 7, 31, 100):
         result = decentral.simulate(
             PROBLEM, "ring", method, stop=12.0 * factor, record={"target": target}
         )
@@ -191,6 +193,14 @@ def test_tables_and_tuning_credit_a_target_at_the_end_of_its_round(keeps_trace, 
     assert list(map(float, table.splitlines()[2].split()[-3:])) == [50, 1, 200]
     (search,) = json.loads((tmp_path / "tuning.json").read_text())["algorithms"].values()
     assert [trial["score"] for trial in search["trials"]] == [50, 50]
+
+
+def test_few_evaluations_are_spaced_quadratically_also_in_a_continued_run():
+    inputs = PROBLEM, "ring", decentral.DPSGD(0.1)
+    record = decentral.Record(count=4, target=0.1)
+    short = decentral.simulate(*inputs, stop=16.0, record=record)
+    longer = decentral.simulate(*inputs, stop=36.0, record=record, resume_from=short)
+    assert longer.metrics["time_s"][0].tolist() == pytest.approx([0, 1, 4, 9, 16, 25, 36])
 
 
 def test_only_the_user_sets_a_target():

@@ -65,3 +65,27 @@ def test_the_last_evaluation_moves_when_a_run_is_stopped_and_continued(problem):
         *earlier, last = result.metrics["loss_workers"][0]
         assert np.isnan(earlier).all()
         assert last == pytest.approx(workers_loss(result))
+
+
+@pytest.mark.slow
+def test_default_views_show_that_training_alone_fails():
+    # Alone, each worker ends at its own center. Their mean, which no worker has, is the optimum.
+    centers = np.array([0.0, 2, 0, 2]).reshape(4, 1, 1)
+
+    def evaluate(x, batch):
+        return {"loss": ((x - batch) ** 2).mean() / 2, "accuracy": (abs(x - batch) < 1.5).mean()}
+
+    problem = decentral.Problem.from_loss(
+        lambda x, batch: evaluate(x, batch)["loss"],
+        np.zeros(1),
+        centers,
+        validation=centers[:, 0],
+        evaluate=evaluate,
+    )
+    protocol = decentral.Poisson(exchanges_per_time_unit=0.0)
+    alone = decentral.simulate(problem, "ring", decentral.Gossip(0.5), protocol, stop=60.0)
+    study = decentral.concat({0: alone}, name="rate")
+    assert study.table(against="rate") == study.table("validation_loss_workers", against="rate")
+    assert study.plot(against="rate").axes[0].lines[0].get_ydata() == pytest.approx([1.0])
+    assert "workers' validation accuracy" in decentral.Comparison([alone]).table()
+    assert "validation_accuracy_workers" in str(alone)

@@ -14,6 +14,7 @@ import numpy as np
 
 from decentral.plotting.report.curves import Curve, curves_of
 from decentral.results.comparison import Comparison
+from decentral.results.table import of_workers, rows_of
 
 MOST_CATEGORIES = 12
 """The most distinct values for which a numeric setting gets a categorical axis."""
@@ -51,7 +52,11 @@ def curves_of_sweep(
             for metric in metrics
         }
         curves[name] = Curve(x_values, intervals)
-    return curves_of(curves, axes) if axes else None
+    if not axes:
+        return None
+    charts = curves_of(curves, axes)
+    summary = rows_of(list(comparison), is_raw=True)
+    return charts | {"panels": [of_workers(metric, summary) for metric in charts["panels"]]}
 
 
 def _axis(key: str, values: list[Any]) -> tuple[dict[str, Any], dict[Any, float]]:

@@ -66,7 +66,7 @@ class Ending:
             return {}
         points = [run.unrecorded.get("initial"), *run.recorded, run.unrecorded.get("final")]
         points = [metrics for metrics in points if metrics]
-        names = [*error_metrics(points[0]), "consensus_distance"]
+        names = [*error_metrics(points[0]), *points[0].keys() & {"consensus_distance"}]
         if "loss_workers" in names and not run.layout.tracks_workers:
             names.remove("loss_workers")
         return {
