@@ -80,6 +80,12 @@ def _wide_terminal() -> None:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--law-seed", type=int, default=0, help="seed of the inputs of tests/laws")
+    parser.addoption(
+        "--law-methods",
+        default="",
+        help="methods for tests/laws, separated by commas, or 'all'; the default is a sample",
+    )
     parser.addoption(
         "--recorded-dir",
         type=Path,

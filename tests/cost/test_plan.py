@@ -81,6 +81,19 @@ def test_a_method_comes_last_until_its_tokens_are_measured():
 
 
 @pytest.mark.slow
+def test_rows_are_sorted_by_the_pessimistic_end_of_their_hours():
+    def forecasts(factor):
+        cluster = on_network(nearby_sites()) | {"batch": 64}
+        return plan_of(cluster, "diloco", "gossip", factors={"gossip": factor}).forecasts
+
+    plain = forecasts(1.0)
+    nested = forecasts(plain["diloco"].hours.mean() / plain["gossip"].hours.mean())
+    assert nested["diloco"].hours.min() < nested["gossip"].hours.min()
+    assert nested["diloco"].hours.max() > nested["gossip"].hours.max()
+    assert list(nested) == ["gossip", "diloco"]
+
+
+@pytest.mark.slow
 def test_settings_without_evidence_have_no_factor():
     spec = {"cluster": CLUSTER, "algorithm": [{"kind": "diloco", "compressor": "int8"}]}
     assert cost.plan(spec).forecasts["diloco"].factor is None

@@ -1,42 +1,26 @@
-"""Random combinations of algorithms, protocols, clusters, faults, compressors and optimizers
-satisfy basic properties.
+"""Unusual combinations of algorithms, protocols and optimizers learn, or say why they do not.
 
-The oracles need no reference implementation. The draws are fixed, and ``DECENTRAL_DRAWS=500``
-makes more of them.
+``tests/laws`` draws further combinations at random.
 """
 
 import dataclasses
-import os
 import re
 import warnings
-import zlib
 from typing import Any
 
 import networkx as nx
 import numpy as np
 import optax
 import pytest
-from hypothesis import HealthCheck, Phase, event, example, given, settings
-from hypothesis import strategies as st
 
 import decentral
-from decentral import Cluster, Faults, Links
+from decentral import Cluster, Links
+from decentral.algorithm import ALGORITHMS, ServerAlgorithm, WithOptimizer
 from decentral.problem import Quadratic
 from tools import compatibility
 
-DRAWS = int(os.environ.get("DECENTRAL_DRAWS", "6"))
-FIXED = settings(
-    derandomize=True,
-    deadline=None,
-    suppress_health_check=list(HealthCheck),
-    phases=(Phase.explicit, Phase.generate),  # Shrinking would compile hundreds of programs.
-)
 SHIFT = 100.0
 MAIN = ("A2CiD2", "DADAO", "Gossip")
-PAIRWISE = ("poisson", "rendezvous", "mailbox", "rounds")
-PROTOCOLS = dict.fromkeys((*MAIN, "ADPSGD", "NoLoCo", "SGP"), PAIRWISE) | {
-    "SGD": ("server", "spanning_tree")
-}
 OPTIMIZERS = {
     "sgd": {"kind": "sgd", "learning_rate": 0.01},
     "momentum": {"kind": "sgd", "learning_rate": 0.003, "momentum": 0.7},
@@ -44,38 +28,12 @@ OPTIMIZERS = {
     "adam": {"kind": "adam", "learning_rate": 0.01},
     "optax": optax.chain(optax.clip_by_global_norm(1.0), optax.rmsprop(0.01)),
 }
-COMPRESSORS = ("int8", "bf16", "int4", "sign", "top_k", {"kind": "random_k", "fraction": 0.25})
+RANDOM_K = {"kind": "random_k", "fraction": 0.25}
 CLUSTERS = {
     "none": None,
     "unequal speeds": Cluster(speeds=(1.0, 0.25)),
-    "random times": Cluster(decentral.cluster.Exponential(1.0), Links(latency_s=0.05)),
-    "unequal links": Cluster(links=Links(latency_s=0.2, latency_sigma=1.0), speed_sigma=0.3),
-    "slow NICs": Cluster(links=Links(nic_bytes_per_s=500.0)),
     "one hopelessly slow": Cluster(speeds=(1.0, 1.0, 1.0, 1e-3)),
     "distant": Cluster(links=Links(latency_s=2.0)),
-}
-ORDINARY_CLUSTERS = [name for name in CLUSTERS if name != "one hopelessly slow"]
-FAULTS = {
-    "loss": Faults(loss=0.1),
-    "crashes": Faults(crash_every_s=200.0, down_s=10.0),
-    "reset": Faults(down=((1, 10.3, 40.3),), on_return="reset"),
-    "copy": Faults(down=((1, 10.3, 40.3),), on_return="copy"),
-    "partition": Faults(partitions=((10.3, 40.3, 2),)),
-}
-N_SAMPLES = 96
-BATCH_SIZE = 2
-TOKENS_PER_SAMPLE = 5
-UNITS_PER_GRADIENT = {
-    "gradients": 1,
-    "samples": BATCH_SIZE,
-    "epochs": BATCH_SIZE / N_SAMPLES,
-    "tokens": BATCH_SIZE * TOKENS_PER_SAMPLE,
-}
-STOPS = {
-    "gradients": decentral.StopAtGradients,
-    "samples": decentral.StopAtSamples,
-    "epochs": decentral.StopAtEpochs,
-    "tokens": decentral.StopAtTokens,
 }
 
 
@@ -86,50 +44,10 @@ class Case:
     graph: str = "ring"
     n: int = 4
     cluster: str = "none"
-    faults: str | None = None
     optimizer: str = "sgd"
     compressor: Any = None
     stop: Any = 400.0
-    schedule: dict[str, Any] | None = None
-    weight_decay: float | None = None
     arguments: dict[str, Any] = dataclasses.field(default_factory=dict)
-
-
-def sometimes(values):
-    return st.sampled_from([None] * len(values) + list(values))
-
-
-@st.composite
-def cases(draw):
-    # Pipelines need a neural network, for which there is no such oracle.
-    names = [name for name in compatibility.algorithms() if name not in ("PETRA", "DFA")]
-    algorithm = draw(st.sampled_from(MAIN) | st.sampled_from(names))
-    return Case(
-        algorithm,
-        protocol=draw(st.sampled_from([None, *PROTOCOLS.get(algorithm, ())])),
-        graph=draw(st.sampled_from(["ring", "path", "star", "complete", "grid", "directed"])),
-        n=draw(st.sampled_from([4, 16, 32])),
-        cluster=draw(st.sampled_from(ORDINARY_CLUSTERS)),
-        faults=draw(sometimes(FAULTS)),
-        optimizer=draw(st.sampled_from(list(OPTIMIZERS))),
-        compressor=draw(sometimes(COMPRESSORS)),
-        stop=draw(st.sampled_from([400.0, decentral.StopAtGradients(6001)])),
-        schedule=draw(sometimes([schedule_in("budget", 1), schedule_in("gradients", 1000)])),
-    )
-
-
-def schedule_in(unit: str, gradients: int) -> dict[str, Any]:
-    """Return a schedule that changes in every step, and lasts for a number of gradients or for
-    the whole budget.
-    """
-    steps = 1.0 if unit == "budget" else gradients * UNITS_PER_GRADIENT[unit]
-    return {
-        "kind": "cosine",
-        "unit": unit,
-        "steps": steps,
-        "warmup_steps": steps / 10,
-        "final": 0.2,
-    }
 
 
 def graph_of(case: Case) -> Any:
@@ -141,19 +59,8 @@ def graph_of(case: Case) -> Any:
 
 
 def algorithm_of(case: Case) -> decentral.Algorithm:
-    """Build a case's algorithm, with its schedule in every place that takes one."""
     cls = getattr(decentral, case.algorithm)
-    optimizer = OPTIMIZERS[case.optimizer]
-    if isinstance(optimizer, dict):
-        options = {"schedule": case.schedule, "weight_decay": case.weight_decay}
-        optimizer = optimizer | {name: value for name, value in options.items() if value}
-    arguments = {"optimizer": optimizer, "compressor": case.compressor, "schedule": case.schedule}
-    if case.schedule:
-        arguments["outer_optimizer"] = {
-            "kind": "sgd",
-            "learning_rate": 0.7,
-            "schedule": case.schedule,
-        }
+    arguments = {"optimizer": OPTIMIZERS[case.optimizer], "compressor": case.compressor}
     fields = {field.name for field in dataclasses.fields(cls)}
     arguments = {key: value for key, value in arguments.items() if value and key in fields}
     return cls(**arguments | compatibility.STEP_SIZES.get(case.algorithm, {}) | case.arguments)
@@ -161,16 +68,13 @@ def algorithm_of(case: Case) -> decentral.Algorithm:
 
 def run(case: Case, problem) -> tuple[decentral.Result, list[str]]:
     """Return the result of a case and the messages of all its warnings."""
-    cluster = CLUSTERS[case.cluster]
-    if case.faults:
-        cluster = dataclasses.replace(cluster or Cluster(), faults=FAULTS[case.faults])
     with warnings.catch_warnings(record=True, action="always") as caught:
         result = decentral.simulate(
             problem,
             graph_of(case),
             algorithm_of(case),
             case.protocol,
-            cluster=cluster,
+            cluster=CLUSTERS[case.cluster],
             stop=case.stop,
             record={"count": 20},
         )
@@ -253,170 +157,34 @@ def check_warm_start(case: Case, result: decentral.Result) -> None:
 
 
 @pytest.mark.xslow
-@settings(FIXED, max_examples=DRAWS)
-@given(cases())
-@example(Case("DADAO"))
-@example(Case("ADOM"))
-@example(Case("MSDA"))
-@example(Case("CHOCO", compressor=COMPRESSORS[-1], arguments={"gamma": 0.1}))
-@example(Case("DADAO", "rounds", n=16, stop=30.0))
-@example(Case("DADAO", "rounds", n=16, stop=30.0, arguments={"step_sizes": "paper"}))
-@example(Case("A2CiD2", n=32, compressor=COMPRESSORS[-1]))
-@example(Case("Gossip", compressor="top_k"))
-@example(Case("SGD", stop=5.0, arguments={"optimizer": 3.0}))
-@example(Case("DiLoCo", n=16, cluster="distant", stop=80.0))
-@example(Case("HALoS", stop=20.0))
-@example(Case("SGD", "server", cluster="one hopelessly slow"))
+@pytest.mark.parametrize(
+    "case",
+    [
+        Case("DADAO"),
+        Case("ADOM"),
+        Case("MSDA"),
+        Case("CHOCO", compressor=RANDOM_K, arguments={"gamma": 0.1}),
+        Case("DADAO", "rounds", n=16, stop=30.0),
+        Case("DADAO", "rounds", n=16, stop=30.0, arguments={"step_sizes": "paper"}),
+        Case("A2CiD2", n=32, compressor=RANDOM_K),
+        Case("Gossip", compressor="top_k"),
+        Case("SGD", stop=5.0, arguments={"optimizer": 3.0}),
+        Case("DiLoCo", n=16, cluster="distant", stop=80.0),
+        Case("HALoS", stop=20.0),
+        Case("SGD", "server", cluster="one hopelessly slow"),
+    ],
+    ids=lambda case: case.algorithm,
+)
 def test_a_combination_learns_from_any_start_or_says_why_not(case):
     try:
         result, messages = run(case, quadratic(case.n, 0.0))
     except decentral.InvalidInput:
-        is_unusual = case.protocol or case.faults or case.compressor or case.graph == "directed"
-        assert is_unusual or case.algorithm == "Continuized"
-        event("rejected")
+        assert case.protocol or case.compressor
         return
-    event("warned" if result.warnings else "ran without a warning")
     check_progress(case, result)
     check_unused_workers(result)
     check_advice(result, messages)
     check_warm_start(case, result)
-
-
-def regression(n: int, weight_decay: float = 0.0) -> decentral.Problem:
-    """Return a non-IID problem with samples, tokens and two stages, and optionally with weight
-    decay in its loss.
-    """
-    generator = np.random.default_rng(0)
-    features = generator.normal(size=(N_SAMPLES, 3))
-    targets = features @ generator.normal(size=(3, 3)) + np.linspace(-1, 1, N_SAMPLES)[:, None]
-
-    def layer(weights, inputs):
-        return inputs @ weights
-
-    def loss(params, batch):
-        inputs, outputs = batch
-        penalty = weight_decay / 2 * optax.tree.norm(params, squared=True) if weight_decay else 0.0
-        return ((layer(params[1], layer(params[0], inputs)) - outputs) ** 2).mean() + penalty
-
-    return decentral.Problem.from_loss(
-        loss,
-        [np.eye(3), np.eye(3)],
-        (features, targets),
-        n=n,
-        partition="contiguous",
-        batch_size=BATCH_SIZE,
-        tokens_per_sample=TOKENS_PER_SAMPLE,
-        stages=None if weight_decay else [layer, layer],
-        dtype="float64",
-    )
-
-
-def models_of(case: Case, problem: decentral.Problem) -> np.ndarray:
-    """Return the final parameters of every model of a case."""
-    result, _ = run(case, problem)
-    return np.array(result.final_models.leaves[0])
-
-
-RATE = {"learning_rate": 0.01}
-THREE_STEPS = {"local_steps": 3}
-SYNCHRONOUS = {
-    **{
-        name: Case(name)
-        for name in (
-            "DPSGD",
-            "SGP",
-            "CHOCO",
-            "GradientTracking",
-            "QuasiGlobalMomentum",
-            "ClippedGossip",
-            "LTADMM",
-            "DeMo",
-            "SPARTA",
-        )
-    },
-    **{
-        name: Case(name, arguments=THREE_STEPS)
-        for name in ("LocalSGD", "DiLoCo", "SparseLoCo", "NoLoCo", "GASLoC")
-    },
-    "StreamingDiLoCo": Case("StreamingDiLoCo", arguments={"local_steps": 6, "fragments": 2}),
-    "EXTRA": Case("EXTRA", arguments=RATE),
-    "D2": Case("D2", arguments=RATE),
-    "RelaySGD": Case("RelaySGD", graph="path"),
-    "Gossip": Case("Gossip", decentral.Rounds(mixing="matchings", local_steps=3)),
-    "ADPSGD": Case("ADPSGD", decentral.Rounds(mixing="random_pairs")),
-    "overlap": Case("DPSGD", decentral.Rounds(overlap=True)),
-    "participants": Case("LocalSGD", decentral.Rounds(participants=2), arguments=THREE_STEPS),
-    "directed SGP": Case("SGP", graph="directed"),
-    "Push-Pull": Case("GradientTracking", graph="directed", arguments=THREE_STEPS),
-    "SGD": Case("SGD", decentral.AllReduce()),
-    "full quorum": Case(
-        "DecoupledDiLoCo",
-        decentral.Federated(quorum=4),
-        arguments={"local_steps": 4, "fragments": 1},
-    ),
-    "AsyncLocalSGD": Case("AsyncLocalSGD", decentral.Federated(quorum=4), arguments=THREE_STEPS),
-    "GPipe": Case("GPipe", graph="complete"),
-    "OneFOneB": Case("OneFOneB", graph="complete"),
-    "DFA": Case(
-        "DFA", decentral.Pipeline(micro_batches=2), graph="complete", arguments={"accumulate": 2}
-    ),
-}
-"""Every method that can run synchronously, and the variants of its protocol."""
-PIPELINES = ("GPipe", "OneFOneB", "DFA")
-
-
-def drawn_variants(name: str) -> list[Case]:
-    """Draw a unit of the schedule, a budget that divides a step, an optimizer and a cluster for
-    a synchronous method.
-    """
-    generator = np.random.default_rng(zlib.crc32(name.encode()))
-    variants = []
-    for _ in range(max(1, DRAWS // 6)):
-        stop_unit = generator.choice(list(STOPS))
-        gradients = 2 * int(generator.integers(20, 40)) + 1
-        variant = dataclasses.replace(
-            SYNCHRONOUS[name],
-            cluster=generator.choice(["unequal speeds", "random times", "unequal links"]),
-            optimizer=generator.choice(["sgd", "momentum", "adam"]),
-            schedule=schedule_in(str(generator.choice([*UNITS_PER_GRADIENT, "budget"])), gradients),
-            stop=STOPS[stop_unit](gradients * UNITS_PER_GRADIENT[stop_unit]),
-        )
-        variants.append(variant)
-    return variants
-
-
-@pytest.mark.slow
-@pytest.mark.sample("EXTRA", "participants", "AsyncLocalSGD")
-@pytest.mark.parametrize("name", SYNCHRONOUS)
-def test_synchronous_iterates_do_not_depend_on_speeds_or_links(name):
-    problem = regression(4)
-    for case in drawn_variants(name):
-        on_equal_workers = models_of(dataclasses.replace(case, cluster="none"), problem)
-        for cluster in (case.cluster, "slow NICs"):
-            models = models_of(dataclasses.replace(case, cluster=cluster), problem)
-            np.testing.assert_allclose(
-                models, on_equal_workers, rtol=1e-9, atol=1e-12, err_msg=str(case)
-            )
-
-
-@pytest.mark.slow
-@pytest.mark.sample("LocalSGD")
-@pytest.mark.parametrize(
-    "name",
-    [
-        name
-        for name, case in SYNCHRONOUS.items()
-        # The decay of DeMo is decoupled. With overlap, a gradient is applied at a later point than
-        # it was computed.
-        if "optimizer" in getattr(decentral, case.algorithm).__dataclass_fields__
-        and name not in (*PIPELINES, "DeMo", "overlap")
-    ],
-)
-def test_coupled_weight_decay_equals_its_term_in_the_loss(name):
-    for case in drawn_variants(name):
-        in_optimizer = models_of(dataclasses.replace(case, weight_decay=0.3), regression(4))
-        in_loss = models_of(case, regression(4, weight_decay=0.3))
-        np.testing.assert_allclose(in_optimizer, in_loss, rtol=1e-7, atol=1e-10, err_msg=str(case))
 
 
 @pytest.mark.xslow
@@ -456,18 +224,16 @@ def test_push_pull_tracks_the_decay_of_a_pytorch_optimizer_and_warns_of_decouple
 
 
 @pytest.mark.xslow
-@settings(FIXED, max_examples=max(1, DRAWS // 10))
-@given(
-    algorithm=st.sampled_from(["Gossip", "A2CiD2", "ADPSGD"]),
-    optimizer=st.sampled_from(list(OPTIMIZERS)),
-    accumulators=st.sampled_from(["local", "average"]),
-    protocol=st.sampled_from(["poisson", "rendezvous", "mailbox"]),
+@pytest.mark.parametrize(
+    ("algorithm", "optimizer", "accumulators", "protocol"),
+    [
+        ("Gossip", "adam", "local", "poisson"),
+        ("A2CiD2", "clipped", "local", "poisson"),
+        ("Gossip", "momentum", "average", "poisson"),
+        ("Gossip", "optax", "average", "poisson"),
+        ("Gossip", "sgd", "local", "mailbox"),
+    ],
 )
-@example("Gossip", "adam", "local", "poisson")
-@example("A2CiD2", "clipped", "local", "poisson")
-@example("Gossip", "momentum", "average", "poisson")
-@example("Gossip", "optax", "average", "poisson")
-@example("Gossip", "sgd", "local", "mailbox")
 def test_rescaling_removes_the_bias_toward_fast_workers(
     algorithm, optimizer, accumulators, protocol
 ):
@@ -485,7 +251,6 @@ def test_rescaling_removes_the_bias_toward_fast_workers(
         "complete",
         8,
         "unequal speeds",
-        None,
         optimizer,
         stop=2000.0,
         arguments=arguments,
@@ -544,3 +309,56 @@ def test_leaving_the_optimum_is_reported_unless_it_is_only_noise():
     assert not decentral.simulate(problem, "ring", decentral.DADAO(), stop=5.0).warnings
     with pytest.warns(decentral.RunWarning, match="ended worse.*warm_start=True"):
         decentral.simulate(problem, "ring", decentral.DADAO(warm_start=False), stop=5.0)
+
+
+def protocols_with_unequal_steps(kind: str) -> list:
+    if issubclass(ALGORITHMS[kind], ServerAlgorithm):
+        return [None, {"steps": "speed"}, {"quorum": 2}, {"concurrency": 2}]
+    return [
+        None,
+        decentral.Rounds(round_s=8.1),
+        decentral.Server(),
+        decentral.SpanningTree(),
+        decentral.SpanningTree(batch=16, everyone=True),
+        decentral.AllReduce(batches="speed"),
+        decentral.AllReduce(batches="speed", per_round=13),
+    ]
+
+
+WITH_RESCALE = {
+    kind: {"kind": kind} for kind, cls in ALGORITHMS.items() if issubclass(cls, WithOptimizer)
+} | {
+    "demo": {"kind": "demo", "outer_optimizer": 1.0},
+    "streaming_diloco": {"kind": "streaming_diloco", "fragments": 1},
+    "undiscounted": {"kind": "fedbuff", "discount": 0.0},
+    "discounted": {"kind": "async_local_sgd", "discount": 0.5},
+}
+REJECTS_RESCALE = (
+    *("fedbuff", "discounted", "decoupled_diloco", "gradient_tracking", "ringleader"),
+    *("gpipe", "1f1b", "petra", "pipedream", "dfa"),
+)
+
+
+@pytest.mark.slow
+@pytest.mark.sample("sgd", "undiscounted", *REJECTS_RESCALE)
+@pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.parametrize("name", WITH_RESCALE)
+def test_rescale_gives_the_mean_of_the_optima_or_is_rejected(name):
+    # Without rescale, an asynchronous method would end at 4 / 13 instead of 1.
+    problem = Quadratic.of(np.ones((4, 1)), np.array([[0.0], [0.0], [0.0], [4.0]]))
+    method = WITH_RESCALE[name] | {"optimizer": 0.004, "rescale": "realized_rate"}
+    if hasattr(ALGORITHMS[method["kind"]], "local_steps"):
+        method["local_steps"] = 4
+    graph = "path" if name == "relay_sgd" else "complete"
+    options = {"cluster": {"speeds": [1, 1, 1, 0.25]}, "stop": 8000.0, "record": {"count": 1}}
+    if name in REJECTS_RESCALE:
+        with pytest.raises(decentral.InvalidInput, match="rescale"):
+            decentral.simulate(problem, graph, method, **options)
+        return
+    for protocol in protocols_with_unequal_steps(method["kind"]):
+        try:
+            result = decentral.simulate(problem, graph, method, protocol, **options)
+        except decentral.InvalidInput:
+            assert protocol is not None
+        else:
+            assert result.model()[0] == pytest.approx(1.0, abs=0.07), protocol
