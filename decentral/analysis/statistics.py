@@ -13,9 +13,9 @@ from scipy.special import stdtrit
 from decentral._internal.metrics import (
     DIRECTIONS,
     Direction,
+    better_direction,
     is_of_model,
     is_of_workers,
-    require_direction,
     require_recorded,
 )
 from decentral.errors import Conflict, InvalidInput, check_choice
@@ -310,7 +310,7 @@ def cost_to_target(
     axis, unit = axis_metric(axis)
     require_recorded("metric", metric, metrics)
     require_recorded("axis", axis, metrics)
-    direction = require_direction(metric, direction)
+    direction = direction or direction_of_target(metrics, metric, target)
     metric = judged_metric(metrics, metric)
     if is_final_only(metrics, metric):
         message = (
@@ -322,6 +322,21 @@ def cost_to_target(
     costs = metrics[axis] if rounds is None else _at_last_average(metrics, axis)
     reached = time_to_target(costs / unit, metrics[metric], target, direction, rounds=rounds)
     return np.atleast_1d(np.ceil(reached.round(9)) if axis == "rounds" else reached)
+
+
+def direction_of_target(metrics: Mapping[str, np.ndarray], metric: str, target: float) -> Direction:
+    """Return the better side of a metric, from its name or else from where a target lies."""
+    if direction := better_direction(metric):
+        return direction
+    values = metrics[judged_metric(metrics, metric)]
+    is_known = np.isfinite(values).all(axis=0)
+    if not is_known.any():
+        return "below"
+    first, last = values[:, is_known].mean(axis=0)[[0, -1]]
+    if is_known[0] and not metrics["time_s"][:, 0].any():
+        return "above" if target > first else "below"
+    # A later value may have passed the target already, so the trend decides.
+    return "above" if last > first else "below"
 
 
 def judged_metric(metrics: Mapping[str, ArrayLike], metric: str) -> str:

@@ -20,6 +20,7 @@ from decentral._internal import files
 from decentral.cluster.csv_cells import number_in, read_rows
 from decentral.cluster.measurements import SOURCE_HEADERS, TARGET_HEADERS
 from decentral.errors import Conflict, warn
+from decentral.topology.nodes import in_worker_order
 
 _ALLOWED = "a graph as GraphML, GML, node-link JSON or a CSV list of edges"
 _ORIGIN = "read_from"
@@ -54,10 +55,10 @@ def origin_of(graph: nx.Graph) -> str:
 def as_graph(source: Any) -> nx.Graph:
     """Return the graph of a value for which :func:`is_graph` holds."""
     if isinstance(source, nx.Graph):
-        return source
+        return in_worker_order(source)
     if isinstance(source, Mapping):
         with files.blaming("node-link data", "graph", _ALLOWED):
-            return _from_node_link(source)
+            return in_worker_order(_from_node_link(source))
     path = Path(source)
     with files.blaming(path, "graph", _ALLOWED):
         graph = _READERS[path.suffix.lower()](path)
@@ -65,7 +66,7 @@ def as_graph(source: Any) -> nx.Graph:
         for *_, attributes in (*graph.nodes(data=True), *graph.edges(data=True)):
             _convert_numbers(attributes)
         merged_edges = n_merged_edges(graph)
-        graph = _with_names(graph)
+        graph = in_worker_order(_with_names(in_worker_order(graph)))
         graph.graph = {"name": _printable(path.stem), _ORIGIN: _printable(str(path))}
         if merged_edges:
             graph.graph[_MERGED] = merged_edges
@@ -294,7 +295,7 @@ def _convert_numbers(attributes: dict[str, Any]) -> None:
 
 
 def _with_names(graph: nx.Graph) -> nx.Graph:
-    """Name the nodes by their labels if their IDs are serial numbers, and sort numbers."""
+    """Name the nodes by their labels if their IDs are serial numbers."""
     names: dict[Any, Any] = {node: str(node) for node in graph}
     if all(re.fullmatch(r"n?\d+", name) for name in names.values()):
         labels = {
@@ -310,11 +311,9 @@ def _with_names(graph: nx.Graph) -> nx.Graph:
     for name, count in Counter(names.values()).most_common(1):
         if count > 1:
             raise ValueError(f"Several nodes would have the name {name!r}. Rename one of them.")
-    named = type(graph)()
     if all(re.fullmatch(r"0|[1-9][0-9]*", name) for name in names.values()):
         names = {node: int(name) for node, name in names.items()}
-        named.add_nodes_from(sorted(names.values()))
-    return nx.compose(named, nx.relabel_nodes(graph, names))
+    return nx.relabel_nodes(graph, names)
 
 
 _READERS = {".graphml": _read_graphml, ".gml": _read_gml, ".json": _read_json, ".csv": _read_csv}

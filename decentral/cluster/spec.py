@@ -341,7 +341,7 @@ class ClusterSpec:
             return nx.relabel_nodes(graph, dict(enumerate(self._worker_names(sites))))
         return graph
 
-    def topology(self, n: int | None = None, rate: float = 1.0) -> Topology:
+    def topology(self, n: int | None = None, rate: float | None = None) -> Topology:
         """Return :meth:`graph` as a topology with ``rate`` exchanges per worker and time unit."""
         return Topology.from_graph(self.graph(n), rate=rate)
 

@@ -157,7 +157,7 @@ def _tunable_optimizer(value: Any, where: str) -> Optimizer:
         raise Conflict(
             where,
             "An optax transformation such as optax.adamw(1e-3) does not reveal its arguments, so "
-            "they cannot be tuned. Pass optax.adamw without calling it, or a dictionary such as "
-            "{'kind': 'adamw', 'weight_decay': 0.1}.",
+            "they cannot be tuned. Pass optax.adamw without calling it, or a function such as "
+            "lambda learning_rate: optax.chain(optax.clip(1.0), optax.adamw(learning_rate)).",
         )
     return optimizer

@@ -65,7 +65,7 @@ def from_loss(
             weight decay. If they are given, ``loss`` and ``evaluate`` receive them as an
             additional last argument.
         evaluate: A pure function ``evaluate(params, state, batch)`` that runs the model in
-            evaluation mode. It returns the mean loss, or a dictionary of mean metrics that includes
+            evaluation mode. It returns the mean loss, or a dictionary of metrics that includes
             ``"loss"``. If it is omitted, the function ``loss`` is used, and no perplexity is
             reported. The perplexity follows from the metric ``"log_perplexity"``, or else
             from ``"loss"``. Without ``state`` and ``frozen``, ``evaluate(params, batch)`` suffices.
@@ -172,7 +172,7 @@ def from_torch(
               as in Hugging Face.
 
         evaluate: A function ``evaluate(module, batch)`` that returns the mean loss, or a dictionary
-            of mean metrics that includes ``"loss"``. It is called in evaluation mode and without
+            of metrics that includes ``"loss"``. It is called in evaluation mode and without
             gradients. If it is omitted, ``loss`` is used. If ``loss`` is omitted too, the default
             loss and the accuracy are reported.
         compute_dtype: With ``"bfloat16"``, the loss runs under ``torch.autocast``, while the
@@ -246,7 +246,7 @@ def from_flax(
             the module accepts it: ``train``, ``training``, ``is_training``, ``deterministic``
             and ``use_running_average``.
         evaluate: A function with the arguments of ``loss`` that is used for evaluation. It returns
-            the mean loss, or a dictionary of mean metrics that includes ``"loss"``. If it is
+            the mean loss, or a dictionary of metrics that includes ``"loss"``. If it is
             omitted, ``loss`` is used. If ``loss`` is omitted too, the default loss and the
             accuracy are reported.
         compute_dtype: With ``"bfloat16"``, the forward and backward passes run in that precision
@@ -317,7 +317,7 @@ def from_equinox(
             labels. The default loss applies the model to each sample, and takes the
             cross-entropy of the logits.
         evaluate: A function with the arguments of ``loss``, which receives the model in inference
-            mode. It returns the mean loss, or a dictionary of mean metrics that includes
+            mode. It returns the mean loss, or a dictionary of metrics that includes
             ``"loss"``. If it is omitted, ``loss`` is used. If ``loss`` is omitted too, the default
             loss and the accuracy are reported.
         compute_dtype: With ``"bfloat16"``, the forward and backward passes run in that precision

@@ -67,6 +67,16 @@ class Operations:
             )
 
 
+def largest_array_bytes(jaxpr: Jaxpr) -> int:
+    """Return the size of the largest array that a traced function computes."""
+    sizes = [0]
+    for equation in jaxpr.eqns:
+        arrays: list[Any] = [variable.aval for variable in equation.outvars]
+        sizes += [array.size * array.dtype.itemsize for array in arrays]
+        sizes += map(largest_array_bytes, jaxprs_in_params(equation.params))
+    return max(sizes)
+
+
 def gradient_operations(jaxpr: Jaxpr, is_data: Sequence[bool]) -> Operations:
     """Count the operations of a traced function that returns a loss and then its gradient.
 

@@ -19,13 +19,16 @@ from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, InvalidInput, check_choice, shown, suggest, warn
 from decentral.optimizer.binding import contents, in_mup, in_standard_form, needs_layouts
 from decentral.optimizer.catalog import (
-    CONSTANT_RATE,
     CONTRIBUTED,
     RATES,
+    Kind,
+    builder_of,
     check_argument,
     learned_arguments,
+    needs_constant_rate,
     optimizers,
 )
+from decentral.optimizer.functions import OptimizerFunction, takes_learning_rate
 from decentral.optimizer.groups import (
     Embedding,
     fixed_if_tree,
@@ -88,7 +91,8 @@ class Optimizer(Recipe):
 
     Args:
         kind: The name of an optax optimizer, such as ``"adam"``, or ``"learned"`` for a learned
-            optimizer. It may also be an existing ``optax.GradientTransformation``, which takes no
+            optimizer. A function of ``learning_rate`` that returns an optax optimizer is treated
+            like a name. It may also be an existing ``optax.GradientTransformation``, which takes no
             further arguments and cannot be swept. Or it is a configured ``torch.optim`` SGD, Adam,
             AdamW or Muon, or a list of them, which takes ``learning_rate`` (of the first group; the
             others keep their ratios), ``schedule``, ``clip`` and ``parametrization``.
@@ -146,6 +150,8 @@ class Optimizer(Recipe):
             kind = torch_groups(kind)
         elif isinstance(kind, optax.MultiSteps):
             kind = kind.gradient_transformation()
+        elif callable(kind) and not isinstance(kind, OptimizerFunction):
+            kind = _name_of(kind) or OptimizerFunction.of(kind, arguments)
         self.kind = kind
         self.arguments = arguments
         if isinstance(kind, optax.GradientTransformation):
@@ -153,8 +159,8 @@ class Optimizer(Recipe):
                 raise Conflict(
                     "optimizer",
                     f"The arguments {sorted(arguments)} cannot be applied to an existing optax "
-                    "transformation. Pass the optimizer's name instead, or add clipping, weight "
-                    "decay and schedules with optax.chain.",
+                    "transformation. Pass the optimizer's name instead, or a function that builds "
+                    "it, such as lambda learning_rate: optax.chain(..., optax.sgd(learning_rate)).",
                     sorted(arguments),
                 )
             return
@@ -191,34 +197,47 @@ class Optimizer(Recipe):
         return self.arguments.get("parametrization", "standard")
 
     @property
+    def static_arguments(self) -> tuple[str, ...]:  # type: ignore[override]
+        """The arguments that JAX does not trace, because the user's function needs numbers."""
+        needs_numbers = isinstance(self.kind, OptimizerFunction) and not self.kind.is_traceable
+        return tuple(inspect.signature(self.kind).parameters) if needs_numbers else ()
+
+    @property
+    def _own_chain(self) -> optax.GradientTransformation | None:
+        """The transformation that the user has built, or that the user's function builds."""
+        if isinstance(self.kind, OptimizerFunction):
+            return self.kind.example(self.arguments)
+        return self.kind if isinstance(self.kind, optax.GradientTransformation) else None
+
+    def _has_in_own_chain(self, function_name: str) -> bool:
+        parts = contents("", self._own_chain, set())
+        names = (getattr(value, "__qualname__", "") for _, value in parts)
+        return any(name.startswith(f"{function_name}.") for name in names)
+
+    @property
     def clips(self) -> bool:
         """Whether the optimizer limits the global norm of its gradients."""
-        if isinstance(self.kind, optax.GradientTransformation):
-            names = (
-                getattr(value, "__qualname__", "") for _, value in contents("", self.kind, set())
-            )
-            return any(name.startswith("clip_by_global_norm.") for name in names)
-        return self.arguments.get("clip") is not None
+        is_added = self.arguments.get("clip") is not None
+        return is_added or self._has_in_own_chain("clip_by_global_norm")
 
     @property
     def decays(self) -> bool:
         """Whether the optimizer has weight decay of any form."""
-        if isinstance(self.kind, optax.GradientTransformation):
-            names = (
-                getattr(value, "__qualname__", "") for _, value in contents("", self.kind, set())
-            )
-            return any(name.startswith("add_decayed_weights.") for name in names)
         if isinstance(self.kind, TorchGroups):
             return any(dict(group.settings)["weight_decay"] for group in self.kind.groups)
+        if not isinstance(self.kind, str):
+            is_added = bool(self.arguments.get("weight_decay"))
+            return is_added or self._has_in_own_chain("add_decayed_weights")
         own_decay = inspect.signature(optimizers()[self.kind]).parameters.get("weight_decay")
         return bool(self.arguments.get("weight_decay", own_decay and own_decay.default))
 
     @property
     def has_groups(self) -> bool:
         """Whether the optimizer may have masks or parameter groups, which fit only one model."""
-        if isinstance(self.kind, str):
-            return any(selects_tensors(name, value) for name, value in self.arguments.items())
-        return isinstance(self.kind, TorchGroups) or may_select_tensors(self.kind)
+        chain = self._own_chain
+        if isinstance(self.kind, TorchGroups) or (chain and may_select_tensors(chain)):
+            return True
+        return any(selects_tensors(name, value) for name, value in self.arguments.items())
 
     @property
     def _rule(self) -> str:
@@ -425,7 +444,7 @@ class Optimizer(Recipe):
         step_factor = None
         if arguments.get("schedule") is not None and arguments["schedule"].is_added:
             factor = arguments.pop("schedule")(0)  # The run has set its position.
-            if self.kind in CONSTANT_RATE:
+            if needs_constant_rate(self.kind):
                 step_factor = factor
                 factor = 1.0
             arguments |= {
@@ -459,7 +478,7 @@ class Optimizer(Recipe):
         embedding = self._embedding
         whole = params if embedding is None else embedding.whole(params)
         term = (
-            coupled_decay(self.kind, self.arguments, whole) if isinstance(self.kind, str) else None
+            coupled_decay(self.kind, self.arguments, whole) if isinstance(self.kind, Kind) else None
         )
         if term is None:
             return self, optax.tree.zeros_like(params)
@@ -574,8 +593,15 @@ def _torch_arguments(groups: TorchGroups, arguments: Mapping[str, Any]) -> dict[
     return {"learning_rate": groups.learning_rate, **arguments}
 
 
+def _name_of(function: Callable) -> str | None:
+    """Return the name for which a function such as ``optax.adam`` stands."""
+    functions = vars(optax) | vars(optax.contrib)
+    names = (name for name in (*optimizers(), *REJECTED) if functions.get(name) is function)
+    return next(names, None)
+
+
 def _check_kind(kind: object) -> None:
-    if isinstance(kind, str) and kind in optimizers():
+    if isinstance(kind, OptimizerFunction) or (isinstance(kind, str) and kind in optimizers()):
         return
     if str(kind) in REJECTED:
         raise Conflict("optimizer.kind", f"The optimizer {kind} {REJECTED[str(kind)]}", kind)
@@ -583,18 +609,20 @@ def _check_kind(kind: object) -> None:
     raise InvalidInput("optimizer.kind", kind, allowed, suggest(str(kind), optimizers()))
 
 
-def _named_arguments(kind: str, user_arguments: Mapping[str, Any]) -> dict[str, Any]:
+def _named_arguments(kind: Kind, user_arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Check the arguments of a named optimizer, and return them completed.
 
     They belong either to the optax function, or to ``ADDED_ARGUMENTS``, such as ``clip``, which
     decentral offers for every optimizer.
     """
     _check_kind(kind)
-    optax_parameters = inspect.signature(optimizers()[kind]).parameters
+    optax_parameters = inspect.signature(builder_of(kind)).parameters
     arguments = {}
     for name, value in user_arguments.items():
         if name not in (*optax_parameters, *ADDED_ARGUMENTS):
-            function_name = kind if kind == "learned" else f"optax.{kind}"
+            function_name = (
+                f"optax.{kind}" if kind in (*vars(optax), *CONTRIBUTED, "muon") else kind
+            )
             allowed = f"only the arguments of {function_name}, which has no {name!r}"
             raise InvalidInput(
                 f"optimizer.{name}",
@@ -612,9 +640,10 @@ def _named_arguments(kind: str, user_arguments: Mapping[str, Any]) -> dict[str, 
         arguments[name] = tuple(value) if is_tuple else fixed_if_tree(name, value)
     if "learning_rate" in optax_parameters:
         default = optax_parameters["learning_rate"].default
-        # Only the optimizers of optax.contrib keep their default rate. None lets the
-        # algorithm choose it.
-        has_default = kind in CONTRIBUTED and isinstance(default, float)
+        # Only the optimizers of optax.contrib and of the user keep their default rate. None lets
+        # the algorithm choose it.
+        keeps_default = kind in CONTRIBUTED or isinstance(kind, OptimizerFunction)
+        has_default = keeps_default and isinstance(default, float)
         arguments = {"learning_rate": default if has_default else None, **arguments}
     elif kind == "learned":
         arguments = learned_arguments(arguments)
@@ -626,7 +655,7 @@ def _named_arguments(kind: str, user_arguments: Mapping[str, Any]) -> dict[str, 
     return arguments
 
 
-def _normalize_common_arguments(kind: str | TorchGroups, arguments: dict[str, Any]) -> None:
+def _normalize_common_arguments(kind: Kind | TorchGroups, arguments: dict[str, Any]) -> None:
     """Check the arguments that all optimizers share, and convert them in place."""
     for name in ("learning_rate", "weight_decay", "clip"):
         if arguments.get(name) is not None:
@@ -706,24 +735,22 @@ def as_optimizer(value: OptimizerLike, name: str = "optimizer") -> Optimizer:
         return value
     if isinstance(value, Real) and not isinstance(value, bool):
         value = {"kind": "sgd", "learning_rate": value}
-    elif isinstance(value, str | optax.GradientTransformation | optax.MultiSteps) or is_from_torch(
-        value
+    elif (
+        isinstance(value, str | optax.GradientTransformation | optax.MultiSteps)
+        or is_from_torch(value)
+        or (callable(value) and _name_of(value))
     ):
         value = {"kind": value}
-    elif callable(value):
-        # A function such as optax.adam stands for its name. Optimizer explains why a
-        # name is in REJECTED.
-        functions = vars(optax) | vars(optax.contrib)
-        kinds = [kind for kind in (*optimizers(), *REJECTED) if functions.get(kind) is value]
-        if kinds:
-            value = {"kind": kinds[0]}
-        elif _is_schedule(value):
-            value = {"kind": "sgd", "learning_rate": value}
+    elif callable(value) and _is_schedule(value):
+        value = {"kind": "sgd", "learning_rate": value}
+    elif takes_learning_rate(value):
+        value = {"kind": value}
     if not isinstance(value, Mapping) or not all(isinstance(key, str) for key in value):
         raise InvalidInput(
             name,
             value,
-            "an optax transformation, a torch.optim optimizer, a name such as 'adamw', a learning "
+            "an optax transformation or a function of learning_rate that returns one, "
+            "a torch.optim optimizer, a name such as 'adamw', a learning "
             "rate for SGD or a function of the step that JAX can trace, or a table (dict) "
             "with the key 'kind'",
         )

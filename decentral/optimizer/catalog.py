@@ -16,6 +16,7 @@ import optax
 import optax.contrib
 
 from decentral.errors import InvalidInput
+from decentral.optimizer.functions import OptimizerFunction
 from decentral.optimizer.learned import learned
 from decentral.optimizer.meta_parameters import (
     SHIPPED,
@@ -55,15 +56,31 @@ CONTRIBUTED = (
 """The optimizers of ``optax.contrib`` that are available with all their defaults."""
 
 
+Kind = str | OptimizerFunction
+"""The name of an optimizer, or the user's function that builds one."""
+
+
+def builder_of(kind: Kind) -> Callable[..., optax.GradientTransformation]:
+    """Return the function that builds an optimizer from its arguments."""
+    return optimizers()[kind] if isinstance(kind, str) else kind
+
+
+def needs_constant_rate(kind: object) -> bool:
+    """Return whether a schedule must scale an optimizer's updates instead of its learning rate."""
+    return not kind.is_traceable if isinstance(kind, OptimizerFunction) else kind in CONSTANT_RATE
+
+
 def scheduled(
-    kind: str, schedule: optax.Schedule | None, /, **arguments: Any
+    kind: Kind, schedule: optax.Schedule | None, /, **arguments: Any
 ) -> optax.GradientTransformation:
     """Build the optimizer named ``kind``, with its learning rate multiplied by ``schedule``."""
-    function = optimizers()[kind]
+    function = builder_of(kind)
     if schedule is None:
         return function(**arguments)
-    if kind in CONSTANT_RATE:
+    if needs_constant_rate(kind):
         return optax.chain(function(**arguments), optax.scale_by_schedule(schedule))
+    if isinstance(kind, OptimizerFunction):
+        return kind.scheduled(schedule, **arguments)
     for name in RATES:
         if arguments.get(name) is not None:
             arguments[name] = times(arguments[name], schedule)

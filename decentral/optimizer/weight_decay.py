@@ -19,7 +19,7 @@ import optax
 
 from decentral._internal.pytrees import PyTree
 from decentral.errors import Conflict, check_choice, check_flag
-from decentral.optimizer.catalog import optimizers, scheduled
+from decentral.optimizer.catalog import Kind, builder_of, scheduled
 from decentral.optimizer.schedules import times
 
 Mask = Callable[[PyTree], PyTree]
@@ -52,7 +52,7 @@ NEVER_DECOUPLED = ("cocob", "dog", "dowg", "madgrad", "schedule_free_adamw", "sc
 """The optimizers that would undo a decay step, or whose learning rate is not their step size."""
 
 
-def with_weight_decay(kind: str, arguments: dict[str, Any]) -> optax.GradientTransformation:
+def with_weight_decay(kind: Kind, arguments: dict[str, Any]) -> optax.GradientTransformation:
     """Build a named optimizer with its schedule and weight decay. ``arguments`` is modified."""
     schedule = arguments.pop("schedule", None)
     decoupled = arguments.pop("decoupled", None)
@@ -62,7 +62,7 @@ def with_weight_decay(kind: str, arguments: dict[str, Any]) -> optax.GradientTra
 
     # The optax function's own decay is used if it is known to have the requested form, or if none
     # is requested. Otherwise, it is turned off and replaced by a separate transformation.
-    accepted = inspect.signature(optimizers()[kind]).parameters
+    accepted = inspect.signature(builder_of(kind)).parameters
     builtin_form_fits = decoupled is None or (decoupled and kind in DECOUPLED_IN_OPTAX)
     if "weight_decay" in accepted and builtin_form_fits:
         make_optimizer = partial(scheduled, kind, schedule)
@@ -75,11 +75,11 @@ def with_weight_decay(kind: str, arguments: dict[str, Any]) -> optax.GradientTra
     return optimizer if adam_decay is None else optax.chain(optimizer, adam_decay)
 
 
-def coupled_decay(kind: str, arguments: Mapping[str, Any], params: PyTree) -> PyTree | None:
+def coupled_decay(kind: Kind, arguments: Mapping[str, Any], params: PyTree) -> PyTree | None:
     """Return the term that an optimizer's weight decay adds to the gradient, if it is coupled."""
     has_own_form = (
         kind in DECOUPLED_BY_DEFAULT
-        or "weight_decay" in inspect.signature(optimizers()[kind]).parameters
+        or "weight_decay" in inspect.signature(builder_of(kind)).parameters
     )
     if arguments.get("weight_decay") is None or arguments.get("decoupled", has_own_form):
         return None
@@ -122,7 +122,7 @@ def _take_over_decay(
 
 
 def _with_added_decay(
-    kind: str,
+    kind: Kind,
     arguments: dict[str, Any],
     weight_decay: float | None,
     schedule: optax.Schedule | None,
@@ -206,7 +206,7 @@ def _is_mask(decay: object) -> bool:
 
 
 def check_decay(
-    kind: str, arguments: Mapping[str, Any], accepted: Mapping[str, inspect.Parameter]
+    kind: Kind, arguments: Mapping[str, Any], accepted: Mapping[str, inspect.Parameter]
 ) -> None:
     """Reject settings of weight decay that have no effect or contradict each other."""
     decay = arguments.get("decay")

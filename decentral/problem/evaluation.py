@@ -61,6 +61,11 @@ class Evaluator(abc.ABC):
         self.with_test = with_test
         self.problems = problems
         self.gradient_norm = gradient_norm
+        self.findings: list[str] = []
+
+    def check_scores(self, params: PyTree, state: PyTree, device: jax.Device) -> None:
+        """Set ``findings`` to the warnings about the scores of the first seed's final model."""
+        self.findings = []
 
     @abc.abstractmethod
     def of_seeds(

@@ -272,7 +272,7 @@ class Rendezvous(NodeProtocol):
 
     Args:
         exchanges_per_gradient: The mean number of exchanges per worker and gradient. With 0, every
-            worker trains alone. None takes the algorithm's rate.
+            worker trains alone. None takes the topology's own rate, or else the algorithm's.
         count: The distribution of the number of exchanges that a worker requests after each
             gradient, ``"poisson"`` or ``"fixed"``. With ``"fixed"``, fractions accumulate, so a
             mean of 0.5 gives one exchange after every second gradient.
@@ -390,6 +390,7 @@ class Rendezvous(NodeProtocol):
         )
         requirements.check_clocks("rendezvous")
         rate = gradient_rate(topology, costs.service, cluster)
+        requirements = requirements.with_rate_of(topology)
         exchanges = self.exchange_rate(requirements)
         topology = topology.with_total_rate((exchanges or 1.0) * topology.n / 2)
         matchmaker = 0 if self.pairing == "released" else cluster.links.central_worker(topology.n)
@@ -405,6 +406,12 @@ class Rendezvous(NodeProtocol):
             matchmaker=matchmaker if exchanges else None,
             exchanges_in_bursts=self.pairing != "released",
         )
+
+    def follows_rates(self, topology: Topology) -> bool:
+        """Return whether the workers request the topology's rate, and all edges are alike."""
+        requested = self.exchanges_per_gradient
+        is_same_total = requested is None or math.isclose(requested, topology.rate)
+        return is_same_total and topology.has_uniform_rates and len(set(topology.degrees)) == 1
 
     def events_per_gradient(self, environment: Environment) -> float:
         """Return the expected number of trace events per gradient, including exchanges."""

@@ -97,6 +97,8 @@ DEVICE_DETAILS = {
 """The further columns of such a run."""
 UNEQUAL_TRAFFIC = 2.0
 """The ratio between the bytes that two gossip methods sent above which a note mentions it."""
+NOTABLE_WEIGHT = 0.9
+"""The mean factor on the averaging steps below which the note on the protocol states it."""
 TUNED = "tuned_"
 """The prefix of the columns with tuned hyperparameters."""
 ALIASES = {"seconds": "time_s"}
@@ -777,8 +779,13 @@ def _protocol_notes(results: Sequence[Result], names: Mapping[str, str]) -> list
     """Return a note that names each result's protocol, if any protocol is known."""
     users_of: dict[str, list[Result]] = {}
     for result in results:
-        if "protocol" in result.info:
-            users_of.setdefault(result.info["protocol"], []).append(result)
+        if "protocol" not in result.info:
+            continue
+        description = result.info["protocol"]
+        weight = result.info.get("mean_exchange_weight", 1.0)
+        if weight < NOTABLE_WEIGHT:
+            description += f" with a mean exchange weight of {weight:.2g}"
+        users_of.setdefault(description, []).append(result)
     parts = [
         protocol
         if len(users) == len(results)

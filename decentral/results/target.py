@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from decentral._internal.metrics import REPORTED, require_direction, require_recorded
-from decentral.analysis.statistics import AXES, time_to_target_summary
+from decentral._internal.metrics import REPORTED, better_direction, require_recorded
+from decentral.analysis.statistics import AXES, direction_of_target, time_to_target_summary
 from decentral.errors import Conflict, check_number
 from decentral.results.result import Info, Result
 
@@ -46,7 +46,8 @@ def _with_target(result: Result, metric: str | None, level: float, direction: st
     metric = metric or next((name for name in REPORTED if name in result.metrics), None)
     if metric is None:
         return result
-    require_direction(metric, direction)
+    if direction is None and better_direction(metric) is None and metric in result.metrics:
+        direction = direction_of_target(result.metrics, metric, level)
     target = {"metric": metric, "target": level}
     if direction:
         target["direction"] = direction

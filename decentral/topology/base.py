@@ -33,6 +33,7 @@ from decentral.topology.graphs import TOPOLOGIES, check_edge_count
 from decentral.topology.nodes import (
     Workers,
     edge_values,
+    in_worker_order,
     network_of,
     read_graph,
     require_connected,
@@ -67,6 +68,8 @@ class Topology(Workers):
             sets this flag if it is called with ``rates="optimal"``. The flag matters if the rates
             need more bandwidth than the cluster has. The protocol :class:`~decentral.Poisson` then
             optimizes them again within the bandwidth limits.
+        has_own_rates: Whether a run uses the edge rates as they are, unless its protocol is given
+            a rate. With False, they are only proportions, and the algorithm chooses their total.
 
     Raises:
         InvalidInput: The edges do not have the format above, a rate is negative or not finite, or
@@ -90,6 +93,7 @@ class Topology(Workers):
     labels: tuple[Hashable, ...] = ()
     network: nx.Graph | Mapping | str | None = None
     rates_are_optimal: bool = False
+    has_own_rates: bool = True
 
     def __post_init__(self) -> None:
         self._check_and_freeze("edges")
@@ -136,7 +140,8 @@ class Topology(Workers):
     ) -> Topology:
         """Create a topology from an undirected networkx graph.
 
-        Worker k is the k-th node of ``list(graph)``. Nodes may be any hashable objects. Unless they
+        Numbered nodes, such as ``3`` or ``"3"``, become workers in the order of their values. Other
+        nodes, which may be any hashable objects, keep the order of ``list(graph)``. Unless they
         are simply 0, 1, and so on, the nodes become the workers' names (``labels``).
 
         The following attributes of the graph are used:
@@ -145,19 +150,19 @@ class Topology(Workers):
           do. ``weight`` is ignored.
         - Attributes such as ``speed``, ``latency_s`` and ``bandwidth_bytes_per_s`` describe the
           cluster (see docs/clusters.md).
-        - The edge attribute ``rate`` gives the exchanges per unit time on that edge. It is used
-          only if all edges have it, as in a graph from :meth:`to_networkx`.
+        - The edge attribute ``rate`` gives the exchanges per unit time on that edge. All edges
+          must have it, or none.
 
         Args:
             graph: A connected undirected graph without self-loops.
             name: The name of the topology. The default is the name of the graph, or
                 ``"graph"`` if it has none.
-            rate: The mean number of gossip exchanges per worker and unit time, 1 by default. The
-                total rate is ``n * rate / 2``, because each exchange involves two workers. If the
+            rate: The mean number of gossip exchanges per worker and unit time. The total
+                rate is ``n * rate / 2``, because each exchange involves two workers. If the
                 edges have their own ``rate`` attributes, passing this argument rescales
-                them to that total.
+                them to that total. Without either, a run takes the rate of its algorithm.
             rates: The rule that divides the total rate among the edges. By default, the edges' own
-                ``rate`` attributes are used, or ``"uniform"`` if not all edges have one.
+                ``rate`` attributes are used, or ``"uniform"`` if they have none.
 
                 - ``"uniform"`` gives all edges the same rate.
                 - ``"degree"`` makes the rate proportional to ``1/d_i + 1/d_j``, where d are the
@@ -198,6 +203,7 @@ class Topology(Workers):
             raise InvalidInput(
                 "graph", type(graph).__name__, "an undirected networkx graph", advice
             )
+        graph = in_worker_order(graph)
         nodes, labels, ends = read_graph(graph)
         n = len(nodes)
         total_rate = _total_rate(n, rate)
@@ -208,13 +214,13 @@ class Topology(Workers):
         edges = np.stack([edge_keys // n, edge_keys % n], axis=1)
         # Unless a rule is named, the edges' attribute "rate" takes precedence over
         # their multiplicities.
-        edge_weights = edge_values(graph, "rate") if rates is None else None
-        if edge_weights is None:
+        edge_weights = own_rates = edge_values(graph, "rate")
+        if own_rates is None or rates is not None:
             edge_weights = [count for *_, count in graph.edges(data="multiplicity", default=1)]
             for count in set(edge_weights):
-                check_number("multiplicity", count, 0, math.inf, above=True)
-        elif rate is None:
-            total_rate = edge_weights.sum()
+                check_number("multiplicity", count, 0, math.inf)
+        if own_rates is not None and rate is None:
+            total_rate = own_rates.sum()
         shares = np.bincount(edge_index, edge_weights, len(edge_keys))
         advice = (
             "Add edges. For a random graph, raise the degree, the probability or the radius, or "
@@ -231,7 +237,8 @@ class Topology(Workers):
             shares,
             labels,
             network_of(graph),
-            rates == "optimal",
+            rates_are_optimal=rates == "optimal",
+            has_own_rates=rate is not None or own_rates is not None,
         )
 
     def with_edge_rates(self, edge_rates: np.ndarray) -> Topology:
@@ -245,7 +252,9 @@ class Topology(Workers):
             InvalidInput: The shape is wrong, a rate is negative or not finite, or the edges of
                 positive rate do not connect all workers.
         """
-        return dataclasses.replace(self, edge_rates=edge_rates, rates_are_optimal=False)
+        return dataclasses.replace(
+            self, edge_rates=edge_rates, rates_are_optimal=False, has_own_rates=True
+        )
 
     def with_total_rate(self, total_rate: float) -> Topology:
         """Return a copy whose edge rates sum to ``total_rate`` exchanges per unit time."""
@@ -253,7 +262,7 @@ class Topology(Workers):
             return self
         total_rate = check_number("total_rate", total_rate, 0, math.inf, above=True)
         scaled = dataclasses.replace(
-            self, edge_rates=self.edge_rates * (total_rate / self.total_rate)
+            self, edge_rates=self.edge_rates * (total_rate / self.total_rate), has_own_rates=True
         )
         scaled.__dict__["_origin"] = self._origin
         return scaled
@@ -298,8 +307,9 @@ class Topology(Workers):
         return spectra.weighted_laplacian(self.n, self.edges, self.edge_rates)
 
     @cached_property
-    def _uniform(self) -> bool:
-        return bool(np.ptp(self.edge_rates) <= 1e-12 * self.edge_rates[0])
+    def has_uniform_rates(self) -> bool:
+        """Whether all edges have the same rate."""
+        return self.n == 1 or bool(np.ptp(self.edge_rates) <= 1e-12 * self.edge_rates[0])
 
     @cached_property
     def _complete(self) -> bool:
@@ -323,7 +333,7 @@ class Topology(Workers):
         require_neighbors(self.n, "chi_1")
         if self._origin is not self:
             return self._origin.chi_1 * (self._origin.total_rate / self.total_rate)
-        if self._complete and self._uniform:
+        if self._complete and self.has_uniform_rates:
             # The closed form avoids a matrix with 5e7 edges at n = 10,000.
             return 1 / (self.n * float(self.edge_rates[0]))
         return 1 / spectra.second_eigenvalue(self.laplacian)
@@ -341,7 +351,7 @@ class Topology(Workers):
             )
         if len(self.edges) == self.n - 1:  # In a tree, an edge is the only path between its ends.
             values = 1 / self.edge_rates
-        elif self._uniform and spectra.is_edge_transitive(self.n, self.edges):
+        elif self.has_uniform_rates and spectra.is_edge_transitive(self.n, self.edges):
             # By Foster's theorem, sum_e lambda_e R_e = n - 1, and here all terms are equal.
             values = np.broadcast_to((self.n - 1) / self.total_rate, len(self.edges))
         elif self.n <= spectra.EXACT_RESISTANCES_MAX_N:
@@ -475,14 +485,18 @@ class Topology(Workers):
         """Return the topology as a ``networkx.Graph``, from which :meth:`from_graph` recreates it.
 
         The nodes are the labels of the workers (or 0 to n-1). The edge attribute ``rate`` holds the
-        exchanges per unit time. The attributes of ``network`` are kept if it has the same
-        nodes and edges.
+        exchanges per unit time. If the topology leaves the total rate to the algorithm, the
+        attribute ``multiplicity`` holds the proportions instead. The attributes of ``network`` are
+        kept if it has the same nodes and edges.
         """
         graph = nx.Graph(name=self.name)
         nodes = self.labels or range(self.n)
         graph.add_nodes_from(nodes)
-        for (i, j), rate in zip(self.edges.tolist(), self.edge_rates.tolist(), strict=True):
-            graph.add_edge(nodes[i], nodes[j], rate=rate)
+        key, values = "rate", self.edge_rates
+        if not self.has_own_rates:
+            key, values = "multiplicity", values / values.min(where=values > 0, initial=math.inf)
+        for (i, j), value in zip(self.edges.tolist(), values.tolist(), strict=True):
+            graph.add_edge(nodes[i], nodes[j], **{key: value})
         network = self.network
         # Otherwise, the network's nodes and edges do not correspond to these one by one.
         if (
@@ -551,7 +565,8 @@ def named(
     Args:
         kind: The name of the family, which is a key of ``TOPOLOGIES``.
         n: The number of workers. With 1, every kind gives a single worker without neighbors.
-        rate: The mean number of gossip exchanges per worker and unit time, 1 by default.
+        rate: The mean number of gossip exchanges per worker and unit time. By default, a run takes
+            the rate of its algorithm, and the graph's constants refer to a rate of 1.
         rates: The rule that divides the exchanges among the edges, which is ``"uniform"``,
             ``"degree"`` or ``"optimal"``. See :meth:`Topology.from_graph`.
         **arguments: Further arguments of the family's function, such as ``degree``
@@ -578,7 +593,7 @@ def named(
     n = check_integer("topology.n", n, 1)
     if kind != "complete" or n == 1:
         graph = nx.empty_graph(1) if n == 1 else build(n, **arguments)
-        return Topology.from_graph(graph, kind, rate, rates=rates)
+        return Topology.from_graph(graph, kind, rate, rates=None if rates == "uniform" else rates)
     # The complete graph bypasses networkx. At n = 10,000, its 5e7 edges take 1.2 GB as arrays, but
     # 10 GB as a networkx graph.
     check_choice("topology.rates", rates, RATES)  # By symmetry, every choice gives uniform rates.
@@ -591,4 +606,5 @@ def named(
         edges,
         np.full(len(edges), edge_rate),
         rates_are_optimal=rates == "optimal",
+        has_own_rates=rate is not None,
     )

@@ -14,7 +14,14 @@ from decentral._internal.config.kinds import function_of
 from decentral.errors import InvalidInput
 from decentral.topology.base import Topology
 from decentral.topology.graphs import DIRECTED
-from decentral.topology.nodes import Workers, network_of, read_graph, require_connected
+from decentral.topology.nodes import (
+    Workers,
+    edge_values,
+    in_worker_order,
+    network_of,
+    read_graph,
+    require_connected,
+)
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -34,6 +41,8 @@ class DirectedTopology(Workers):
             0, 1, and so on.
         network: The graph or the cluster file from which the topology comes, or None.
             See :class:`Topology`.
+        arc_rates: The attribute ``rate`` of each arc, shape ``(A,)``, or None. If the graph is
+            treated as undirected, an edge has the mean rate of its two arcs.
 
     Raises:
         InvalidInput: The arcs do not have the format above, or some workers cannot reach others.
@@ -44,6 +53,7 @@ class DirectedTopology(Workers):
     arcs: np.ndarray
     labels: tuple[Hashable, ...] = ()
     network: nx.Graph | Mapping | str | None = None
+    arc_rates: np.ndarray | None = None
 
     def __post_init__(self) -> None:
         self._check_and_freeze("arcs")
@@ -55,7 +65,7 @@ class DirectedTopology(Workers):
         """Create a directed topology from a directed networkx graph.
 
         Args:
-            graph: A strongly connected graph. Worker k is its k-th node, as in
+            graph: A strongly connected graph. Its nodes become workers as in
                 :meth:`Topology.from_graph`. Parallel arcs count once.
             name: The name of the topology. The default is the name of the graph, or
                 ``"graph"`` if it has none.
@@ -70,9 +80,20 @@ class DirectedTopology(Workers):
                 "edge with two arcs."
             )
             raise InvalidInput("graph", type(graph).__name__, "a directed networkx graph", advice)
+        graph = in_worker_order(graph)
         nodes, labels, ends = read_graph(graph)
-        arcs = np.unique(ends, axis=0)
-        return cls(name or graph.name or "graph", len(nodes), arcs, labels, network_of(graph))
+        arcs, arc_index = np.unique(ends, axis=0, return_inverse=True)
+        rates = edge_values(graph, "rate")
+        if rates is not None:
+            rates = np.bincount(arc_index.ravel(), rates)
+        return cls(
+            name or graph.name or "graph", len(nodes), arcs, labels, network_of(graph), rates
+        )
+
+    @property
+    def has_own_rates(self) -> bool:
+        """Whether the user has given the arcs rates."""
+        return self.arc_rates is not None
 
     @property
     def out_degrees(self) -> np.ndarray:
@@ -92,6 +113,9 @@ class DirectedTopology(Workers):
         graph = nx.empty_graph(self.n)
         graph.add_edges_from(self.arcs.tolist())
         topology = Topology.from_graph(graph, name=self.name)
+        if self.arc_rates is not None:
+            _, edge = np.unique(np.sort(self.arcs) @ [self.n, 1], return_inverse=True)
+            topology = topology.with_edge_rates(np.bincount(edge, self.arc_rates) / 2)
         return dataclasses.replace(topology, labels=self.labels, network=self.network)
 
     def column_stochastic(self) -> sp.csr_matrix:

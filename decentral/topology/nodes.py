@@ -7,7 +7,8 @@ import itertools
 import math
 import re
 from collections.abc import Hashable, Iterator, Sequence
-from typing import Any
+from decimal import Decimal
+from typing import Any, TypeVar
 
 import networkx as nx
 import numpy as np
@@ -20,10 +21,11 @@ from decentral.errors import (
     InvalidInput,
     check_integer,
     check_number,
-    warn,
 )
 
+GraphT = TypeVar("GraphT", bound=nx.Graph)
 _MOST_NAMED = 10
+_NUMBER = re.compile(r"-?[0-9]+(\.[0-9]+)?")
 
 
 class Workers:
@@ -167,11 +169,20 @@ def require_connected(
     raise Conflict(name, message)
 
 
+def in_worker_order(graph: GraphT) -> GraphT:
+    """Return a graph whose nodes are sorted by value if all are numbers, such as 3 or "3"."""
+    if not all(_NUMBER.fullmatch(str(node)) for node in graph):
+        return graph
+    nodes = sorted(graph, key=lambda node: Decimal(str(node)))
+    if nodes == list(graph):
+        return graph
+    return nx.compose(nx.empty_graph(nodes, type(graph)), graph)
+
+
 def read_graph(graph: nx.Graph) -> tuple[list, tuple, np.ndarray]:
     """Return a graph's nodes, its labels, and the two workers of each edge, shape ``(E, 2)``.
 
-    Worker k is the k-th node. There are no labels if the nodes are 0, 1, ... in this order. These
-    numbers in another order cause a warning.
+    Worker k is the k-th node. There are no labels if the nodes are 0, 1, ... in this order.
     """
     if not len(graph):
         raise Conflict("graph", "The graph has 0 nodes. Give a graph with at least 1 node.")
@@ -189,17 +200,7 @@ def read_graph(graph: nx.Graph) -> tuple[list, tuple, np.ndarray]:
     ends = np.array(
         [(worker_of_node[u], worker_of_node[v]) for u, v in graph.edges()], np.int64
     ).reshape(-1, 2)
-    if nodes == indices:
-        return nodes, (), ends
-    if set(nodes) == set(indices):
-        mismatch = next(k for k in indices if nodes[k] != k)
-        warn(
-            "The graph has its nodes in the order "
-            f"{', '.join(map(str, nodes[:8]))}{', ...' * (len(nodes) > 8)}. Workers are numbered "
-            f"in this order, so worker {mismatch} is node {nodes[mismatch]}. To make worker k node "
-            f"k, pass networkx.compose(networkx.empty_graph({len(nodes)}), graph)."
-        )
-    return nodes, tuple(nodes), ends
+    return nodes, () if nodes == indices else tuple(nodes), ends
 
 
 def edge_values(graph: nx.Graph, key: str) -> np.ndarray | None:

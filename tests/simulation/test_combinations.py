@@ -356,9 +356,11 @@ def test_rescale_gives_the_mean_of_the_optima_or_is_rejected(name):
             decentral.simulate(problem, graph, method, **options)
         return
     for protocol in protocols_with_unequal_steps(method["kind"]):
+        seeds = range(12 if protocol == {"concurrency": 2} else 1)  # Sampled clients add noise.
         try:
-            result = decentral.simulate(problem, graph, method, protocol, **options)
+            result = decentral.simulate(problem, graph, method, protocol, seeds=seeds, **options)
         except decentral.InvalidInput:
             assert protocol is not None
         else:
-            assert result.model()[0] == pytest.approx(1.0, abs=0.07), protocol
+            mean = np.mean([result.model(seed=seed) for seed in seeds])
+            assert mean == pytest.approx(1.0, abs=0.07), protocol

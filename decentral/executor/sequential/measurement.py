@@ -65,6 +65,7 @@ class Measurement:
         self._store = reader.store
         self._elapsed = elapsed
         self._members = members
+        self._is_last = is_last
         self._targets = self._layout.targets.among(self._layout.among_models(members))
         self._recorded = np.asarray(self._targets.recorded)
         if not (is_last or self._layout.tracks_workers):
@@ -181,6 +182,8 @@ class Measurement:
         metrics = self._layout.evaluator.of_model(
             seed_index, params, state, device, is_worker=False
         )
+        if self._is_last and seed_index == 0:
+            self._layout.evaluator.check_scores(params, state, device)
         if ranks.is_first():
             metrics |= alignments(self._layout, seed_index, params, state)
         return _as_json(metrics)

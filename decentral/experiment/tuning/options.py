@@ -53,7 +53,7 @@ class Tune:
             simulated seconds. The default is ``record.target``, unless ``metric`` names another
             metric. With ``"final"``, or without any target, the final value of the metric decides.
         direction: ``"below"`` if a lower metric is better, and ``"above"`` otherwise. It is
-            required for your own metrics.
+            required for your own metrics, unless there is a target.
         trials: The number of trials per algorithm. Set it to search with Bayesian optimization
             instead of trying all combinations. The algorithms may then have different numbers of
             combinations, and each list of numbers must be increasing or decreasing. Trials are
@@ -211,8 +211,8 @@ def target_of(tune: Tune, record: Record) -> float | None:
     return record.target if shares_metric else None
 
 
-def deciding(tune: Tune, record: Record, recorded: Iterable[str]) -> tuple[str, Direction]:
-    """Return the metric that ranks the trials, and its better side, "below" or "above"."""
+def deciding(tune: Tune, record: Record, recorded: Iterable[str]) -> tuple[str, Direction | None]:
+    """Return the metric that ranks the trials, and its better side unless a target implies it."""
     recorded = tuple(recorded)
     direction = tune.direction
     reported = _without_test_set(record.target_metric)
@@ -227,6 +227,8 @@ def deciding(tune: Tune, record: Record, recorded: Iterable[str]) -> tuple[str, 
         )
         raise Conflict("tune.metric", message)
     require_recorded("tune.metric", metric, recorded)
+    if target_of(tune, record) is not None:
+        return metric, direction
     return metric, require_direction(metric, direction, "tune.direction")
 
 

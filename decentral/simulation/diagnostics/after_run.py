@@ -187,4 +187,10 @@ def of_problem(ending: Ending) -> Iterator[Finding]:
         yield from findings_of(ending, ending.setup.problems[0].run_checks)
 
 
-CHECKS = (divergence, worse_than_initially, idle_server, of_problem)
+def distorted_scores(ending: Ending) -> Iterator[str]:
+    """Report what the last evaluation has found, unless the run has diverged."""
+    if not ending.diverged.any():
+        yield from ending.run.layout.evaluator.findings
+
+
+CHECKS = (divergence, worse_than_initially, idle_server, distorted_scores, of_problem)
