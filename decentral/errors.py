@@ -467,6 +467,9 @@ _ELSEWHERE = {
     ),
     "push.?sum": "Push-sum is the algorithm SGP",
     "fed.?avg": "FedAvg is the algorithm LocalSGD",
+    "ringmaster": "Ringmaster ASGD is the algorithm SGD() with the protocol Server(max_delay=R)",
+    "rennala": "Rennala SGD is the algorithm SGD() with the protocol Server(batch=B)",
+    "fragile": "Fragile SGD is the algorithm SGD() with the protocol SpanningTree(batch=S)",
     "mnist|cifar": (
         "Images are loaded by the problem image_classifier, with data='mnist' or the like"
     ),

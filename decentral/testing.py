@@ -176,6 +176,11 @@ def check_algorithm(
         else:
             problems = [problem]
         failures = _failures(algorithm, problems, topology, seed, pattern)
+    if problem is None and any("dict" in failure for failure in failures.values()):
+        failures[list(failures)[-1]] += (
+            "\nThe parameters of the default problem are a dict. Use jax.tree.map, or check a "
+            "method for one vector with problem=decentral.problem.quadratic(n=6, d=3)."
+        )
     if failures:
         raise AlgorithmCheckFailed(type(algorithm).__name__, failures)
 

@@ -26,7 +26,7 @@ class _Incoming:
 
     sender: int
     deliver: Callable[[], None]
-    latency_ns: int
+    link: Link
     sent_ns: int | None = None
     received_ns: int | None = None
 
@@ -36,7 +36,7 @@ class EmulatedLinks:
 
     def __init__(self, process: Process, transport: Transport) -> None:
         self._process = process
-        self._table = transport.table
+        self._transport = transport
         self._sharing = transport.sharing
         self._sharing.warm_up()
         self._incoming: dict[str, _Incoming] = {}
@@ -61,11 +61,13 @@ class EmulatedLinks:
         process = self._process
         now_ns = self._process.cause_ns
         if transmission_ns is None:
-            post({"arrival_ns": now_ns + link.empty_latency_ns})
+            post({"arrival_ns": link.jittered_ns(now_ns + link.empty_latency_ns)})
         elif not link.can_contend:
             # The link shares no bandwidth with others, so the arrival time is known in advance.
             departure_ns = link.enqueue(now_ns, transmission_ns)
-            route = {"arrival_ns": departure_ns + transmission_ns + link.latency_ns}
+            route = {
+                "arrival_ns": link.jittered_ns(departure_ns + transmission_ns + link.latency_ns)
+            }
             if at_departure and departure_ns > now_ns:
                 process.at(departure_ns, post, route)
             else:
@@ -120,7 +122,7 @@ class EmulatedLinks:
             return
         name = route["name"]
         row = route["row"]
-        self._incoming[name] = _Incoming(sender, deliver, int(self._table.latency_ns[row]))
+        self._incoming[name] = _Incoming(sender, deliver, self._transport.link_at(row))
         self._start(
             row, route["size_bytes"], route["start_ns"], None, partial(self._received, name)
         )
@@ -147,9 +149,8 @@ class EmulatedLinks:
         message = self._incoming[name]
         if message.sent_ns is not None and message.received_ns is not None:
             del self._incoming[name]
-            self._process.at(
-                max(message.sent_ns, message.received_ns) + message.latency_ns, message.deliver
-            )
+            arrival_ns = max(message.sent_ns, message.received_ns) + message.link.latency_ns
+            self._process.at(message.link.jittered_ns(arrival_ns), message.deliver)
 
     def _start(
         self, row: int, size_bytes: float, time_ns: int, begin: Callable | None, finish: Callable

@@ -61,7 +61,7 @@ def check_protocol(protocol: Protocol) -> None:
     if not runs_live:
         allowed = (
             "poisson, rendezvous, mailbox, server, federated, rounds, all_reduce or your own "
-            "NodeProtocol in a live run"
+            "NodeProtocol with one-sided messages in a live run"
         )
         advice = "This protocol cannot run on real processes. Choose another one, or use simulate."
         raise InvalidInput("protocol", kind_of(type(protocol).__name__), allowed, advice)

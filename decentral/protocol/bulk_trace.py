@@ -46,8 +46,11 @@ class Clocks(Protocol):
 
 
 def can_generate_in_bulk(environment: Environment) -> bool:
-    """Return whether a run has no OPUs, and no faults other than independent losses."""
-    other_faults = dataclasses.replace(environment.cluster_or_default.faults, loss=0.0)
+    """Return whether a run has no OPUs, no jitter, and no faults other than independent losses."""
+    cluster = environment.cluster_or_default
+    if cluster.links.jitter != "none":
+        return False
+    other_faults = dataclasses.replace(cluster.faults, loss=0.0)
     return other_faults == Faults() and environment.costs.service is None
 
 

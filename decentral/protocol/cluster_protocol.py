@@ -39,6 +39,15 @@ def horizon_of(horizon_s: float) -> int:
     return horizon_ns - (horizon_ns / 1e9 > horizon_s)
 
 
+def unused_member(protocol_class: type, name: str) -> ProtocolError:
+    """Return the error for nodes or handlers that a protocol's base class would ignore."""
+    return ProtocolError(
+        f"{protocol_class.__name__}.{name} would never run, because the base class decides what "
+        "the workers do. Derive from decentral.NodeProtocol for one-sided messages, or from "
+        "decentral.PairwiseProtocol for pairwise exchanges."
+    )
+
+
 class ClusterProtocol(ProtocolTraits):
     """The base class of protocols whose timing follows from a :class:`~decentral.Cluster`.
 
@@ -55,6 +64,14 @@ class ClusterProtocol(ProtocolTraits):
 
     pattern: ClassVar[str] = "push"
     has_server: ClassVar[bool] = False
+
+    def __init_subclass__(cls) -> None:
+        # NodeProtocol runs nodes, and replaces this check.
+        if cls.__module__.startswith("decentral."):
+            return
+        for name in ("Worker", "nodes", "on_start", "on_gradient_done", "on_message"):
+            if callable(getattr(cls, name, None)):
+                raise unused_member(cls, name)
 
     def exchange_rate(self, requirements: Requirements) -> float:
         """Return the requested exchanges per worker and time unit, which may be 0."""

@@ -15,9 +15,24 @@ An exchange is identified by its serial ``number``. Its ``semantics`` (see
 from __future__ import annotations
 
 from decentral.cluster.transport import Link
+from decentral.errors import Conflict
 from decentral.protocol.context import COORDINATOR, Context, Message
 from decentral.protocol.node import Node
+from decentral.topology import DirectedTopology, Topology
 from decentral.trace.ops import CANCEL, DROP, EXCHANGE, EXCHANGE_COMMIT, RECEIVE
+
+
+def check_undirected(protocol: str, topology: Topology | DirectedTopology) -> Topology:
+    """Return the graph of a protocol with pairwise exchanges, which must be undirected."""
+    if not isinstance(topology, Topology):
+        raise Conflict(
+            "topology",
+            f"The protocol {protocol!r} exchanges messages in both directions, but the graph "
+            f"{topology.name!r} is directed. Use an undirected graph, or the protocol "
+            "Mailbox() or Rounds().",
+            got=topology.name,
+        )
+    return topology
 
 
 class ExchangeWorker(Node):
@@ -157,6 +172,10 @@ class ExchangeCoordinator(Node):
             self.ctx.notify(first_reporter, "cancel_exchange", number)
         elif self.semantics == "atomic":
             self.ctx.execute(EXCHANGE, low, high, took_ns=took_ns)
+        self.end_exchange(low, high, lost or first_lost)
+
+    def end_exchange(self, low: int, high: int, is_canceled: bool) -> None:
+        """Release both workers of an exchange."""
         self.release(low)
         self.release(high)
 

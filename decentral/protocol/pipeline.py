@@ -178,6 +178,7 @@ class Pipeline(NodeProtocol):
         passes of a stage, whereas the PETRA paper counts 4 J.
     """
 
+    keeps_order: ClassVar[bool] = True
     runs_live: ClassVar = False
     schedule: PipelineSchedule | None = None
     window: int | None = None

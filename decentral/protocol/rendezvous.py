@@ -21,7 +21,7 @@ from decentral.errors import (
 )
 from decentral.protocol.base import Environment, Requirements, StepCosts
 from decentral.protocol.context import COORDINATOR, Context
-from decentral.protocol.exchange import ExchangeWorker
+from decentral.protocol.exchange import ExchangeWorker, check_undirected
 from decentral.protocol.matchmaker import Matchmaker
 from decentral.protocol.node import GRADIENT_OPS, Node, NodeProtocol, accumulated
 from decentral.protocol.service import gradient_rate
@@ -376,14 +376,7 @@ class Rendezvous(NodeProtocol):
                 clock on every edge, or the topology is directed.
         """
         requirements.choose("rendezvous", ("exchange",))
-        if not isinstance(topology, Topology):
-            raise Conflict(
-                "topology",
-                "The protocol 'rendezvous' exchanges messages in both directions, but the graph "
-                f"{topology.name!r} is directed. Use an undirected graph, or the protocol "
-                "Mailbox() or Rounds().",
-                got=topology.name,
-            )
+        topology = check_undirected("rendezvous", topology)
         cluster = cluster or Cluster()
         requirements.check_sum(
             cluster, "rendezvous with messages = 'stale'" if self.messages == "stale" else ""

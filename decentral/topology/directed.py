@@ -105,6 +105,17 @@ class DirectedTopology(Workers):
         """The number of workers from which each worker receives, as int64 of shape ``(n,)``."""
         return np.bincount(self.arcs[:, 1], minlength=self.n)
 
+    def to_networkx(self) -> nx.DiGraph:
+        """Return the arcs as a ``networkx.DiGraph`` on the workers' labels (or 0 to n-1)."""
+        nodes = self.labels or range(self.n)
+        graph = nx.DiGraph(name=self.name)
+        graph.add_nodes_from(nodes)
+        graph.add_edges_from((nodes[i], nodes[j]) for i, j in self.arcs.tolist())
+        network = self.network
+        if isinstance(network, nx.DiGraph) and set(network.edges) == set(graph.edges):
+            return nx.compose(graph, network)  # This keeps attributes such as latency_s.
+        return graph
+
     def undirected(self) -> Topology | None:
         """Return the graph as an undirected topology if it is symmetric, and otherwise None."""
         has_arc = self.column_stochastic() != 0

@@ -170,7 +170,6 @@ def test_workers_are_adjacent_within_a_site_and_across_routers():
         joined("ring", network, n=6)
 
 
-@pytest.mark.filterwarnings("ignore:The graph has its nodes in the order")
 @pytest.mark.parametrize("load", [str, load_cluster])
 def test_workers_are_placed_by_name_and_numbers_by_value(load):
     def sites_of(nodes):
@@ -181,7 +180,7 @@ def test_workers_are_placed_by_name_and_numbers_by_value(load):
         )
 
     assert sites_of(["Singapore", "Oregon", "Ireland"]) == [4, 0, 2]
-    assert sites_of([30, 10, 9, 40, 50]) == [2, 1, 0, 3, 4]
+    assert sites_of([30, 10, 9, 40, 50]) == [0, 1, 2, 3, 4]
     with raises_invalid("topology", "Irland", "Ireland"):
         sites_of(["Singapore", "Irland"])
 

@@ -18,6 +18,7 @@ import numpy as np
 import decentral
 from decentral.algorithm import ALGORITHMS, ServerAlgorithm, StageAlgorithm
 from decentral.problem import Quadratic
+from tests.helpers.node_protocols import RandomPartner
 
 N_WORKERS = 4
 DIMENSION = 4
@@ -178,7 +179,9 @@ _OTHER_VARIANTS = {
         {"kind": "rendezvous"},
         {"kind": "rendezvous", "wait": True},
         {"kind": "mailbox"},
+        RandomPartner(),
     ],
+    ("clipped_gossip",): [RandomPartner()],
     ("sgp", "clipped_gossip"): [{"kind": "mailbox"}] * 2,
     ("local_sgd", "diloco"): [{"participants": 2}],
     ("sgd",): [
@@ -191,7 +194,7 @@ _OTHER_VARIANTS = {
 }
 
 
-def draw_protocol(draw: Draw, *, is_synchronous: bool = False) -> dict[str, Any] | None:
+def draw_protocol(draw: Draw, *, is_synchronous: bool = False) -> Any:
     """Return None for the default protocol, or other settings for it, or another protocol."""
     if draw.method == "halos":
         return {"regions": 2, "region_steps": 2}
@@ -230,7 +233,7 @@ def draw_cluster(draw: Draw) -> dict[str, Any]:
     return {
         "compute": {"kind": "log_normal", "mean_s": 1.0, "sigma": 0.2},
         "speeds": [round(draw.uniform(f"speed {k}", 0.5, 2.0), 3) for k in range(N_WORKERS)],
-        "links": draw.choice("links", links),
+        "links": draw.choice("links", links) | draw.some(0.5, jitter=["exponential", "log_normal"]),
         "faults": draw.choice("faults", faults),
     }
 

@@ -60,3 +60,17 @@ class Pull(d.NodeProtocol):
                 self.ctx.apply(message)
                 self.timer.cancel()
                 self.timer = self.ctx.set_timer(self.protocol.timeout_s / 4)
+
+
+@dataclasses.dataclass(frozen=True)
+class RandomPartner(d.PairwiseProtocol):
+    """After each gradient, a worker starts an exchange with a random neighbor."""
+
+    overlap: bool = False
+
+    class Worker(d.Node):
+        def on_gradient_done(self):
+            if self.ctx.neighbors:
+                partner = self.ctx.random.choice(self.ctx.neighbors)
+                self.ctx.exchange(partner, overlap=self.protocol.overlap)
+            self.ctx.compute()

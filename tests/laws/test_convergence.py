@@ -11,7 +11,17 @@ import numpy as np
 import pytest
 
 import decentral
-from tests.helpers.laws import FEDERATED, ON_CLUSTERS, PIPELINES, Draw, Run, draw_algorithm, having
+from tests.helpers.laws import (
+    FEDERATED,
+    ON_CLUSTERS,
+    PIPELINES,
+    Draw,
+    Run,
+    draw_algorithm,
+    draw_run,
+    having,
+)
+from tests.helpers.node_protocols import RandomPartner
 
 pytestmark = pytest.mark.slow
 
@@ -81,7 +91,7 @@ def draw_harsh_cluster(draw: Draw, n: int) -> dict:
         faults |= {"burst_start": 0.005, "burst_end": 0.025, "burst_loss": 1.0}
     links = draw.some(0.7, latency_s=[0.05, 0.5, 2.0])
     if links:
-        links |= draw.some(0.4, latency_sigma=[1.0])
+        links |= draw.some(0.4, latency_sigma=[1.0], jitter=["exponential", "log_normal"])
     links |= draw.some(0.15, bandwidth_bytes_per_s=[40.0, 400.0], nic_bytes_per_s=[160.0])
     cluster = {"compute": draw.choice("compute", COMPUTE), "links": links, "faults": faults}
     return cluster | draw.choice("speeds", SPEEDS)
@@ -233,3 +243,26 @@ def test_pairwise_gossip_is_stable_and_converges_or_warns(draw):
 @pytest.mark.law(ON_CLUSTERS - PIPELINES - MAIN - {"demo", "halos"}, count=4)
 def test_any_other_method_converges_or_warns(draw):
     check_run(first_accepted(draw))
+
+
+OVERTAKEN = {
+    "sgp": ["mailbox"],
+    "clipped_gossip": ["mailbox", RandomPartner()],
+    "relay_sgd": [None],
+    "lt_admm": [None],
+    "gossip": [RandomPartner()],
+    "sgd": ["server", {"kind": "spanning_tree", "everyone": True}],
+    "fedbuff": [None, {"overlap": True}],
+}
+"""Protocols for push-sum, for states per neighbor, for a user's exchanges and for servers."""
+
+
+@pytest.mark.law(OVERTAKEN, count=len(OVERTAKEN))
+def test_random_latencies_do_not_prevent_convergence(draw):
+    run = replace(draw_run(draw), protocol=draw.choice("protocol", OVERTAKEN[draw.method]))
+    links = run.cluster["links"] if draw.chance("limited", 0.3) else {"latency_s": 2.0}
+    run = run.with_cluster(links=links | {"jitter": "exponential"})
+    centers = np.tile([1.0, -2.0], (4, 1))
+    problem = decentral.problem.Quadratic.of(np.array([0.5, 1.0, 0.7, 1.2]), centers)
+    _, result = run.accepted(problem=problem, stop=2000.0, executor="batched")
+    assert result.metrics["distance_to_optimum"][0, -1] < 1e-8

@@ -338,7 +338,10 @@ def test_a_saved_run_of_the_command_line_equals_the_call_in_python(draw, tmp_pat
         problem = {"kind": "mlp", "hidden": [2, 2, 2], "batch_size": 2}
     problem["dtype"] = "float64"
     topology = {"kind": "complete" if draw.method == "noloco" else "path", "n": N_WORKERS}
-    run, direct = draw_run(draw).accepted(problem=problem, graph=topology, executor="batched")
+    run = draw_run(draw)
+    if not isinstance(run.protocol, dict):  # A spec cannot hold an object.
+        run = replace(run, protocol=None)
+    run, direct = run.accepted(problem=problem, graph=topology, executor="batched")
     spec = {
         "name": "law",
         "problem": problem,

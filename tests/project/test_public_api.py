@@ -31,7 +31,8 @@ STABLE = """
     concat Result Comparison Evaluation Sweep Trace
     Topology DirectedTopology Cluster Links Faults Record StopAtTime StopAtGradients Devices
     StopAtRounds StopAtSamples StopAtBytes StopAtEpochs StopAtTokens
-    Algorithm Optimizer Problem Protocol Node NodeProtocol Environment PerWorker pytree static
+    Algorithm Optimizer Problem Protocol Node NodeProtocol PairwiseProtocol
+    Environment PerWorker pytree static
     DecentralError InvalidInput RunFailed Diverged ProtocolError RunWarning StopRun
     algorithm analysis cluster cost errors loggers optical plotting problem protocol ranks testing topology
 """  # noqa: E501

@@ -554,10 +554,10 @@ def test_dadao_converges_at_the_rate_of_its_own_time_unit(kind, cluster, conditi
     )
 
 
-def settled_error(method, protocol, slow_s):
+def settled_error(method, protocol, slow_s=None):
     result = d.simulate(
         problem.quadratic(n=16, d=5),
-        alternating_ring(16, slow_s),
+        "ring" if slow_s is None else alternating_ring(16, slow_s),
         method(SGD),
         protocol,
         cluster=d.Cluster(STEADY),
@@ -571,8 +571,10 @@ def settled_error(method, protocol, slow_s):
 @pytest.mark.xslow
 def test_a2cid2_keeps_its_gain_when_every_second_link_is_slow():
     errors = {slow_s: settled_error(d.A2CiD2, d.Poisson(), slow_s) for slow_s in (0.05, 2.0, 5.0)}
+    instant_gain = settled_error(d.Gossip, d.Poisson()) / settled_error(d.A2CiD2, d.Poisson())
     for slow_s, error in errors.items():
-        assert settled_error(d.Gossip, d.Poisson(), slow_s) > 2.5 * error
+        gain = settled_error(d.Gossip, d.Poisson(), slow_s) / error
+        assert 0.6 * instant_gain < gain < 1.2 * instant_gain
     assert errors[2.0] < 3 * errors[0.05]
 
 

@@ -31,7 +31,7 @@ from decentral.topology import (
     ring,
     spectra,
 )
-from tests.helpers.errors import raises_invalid, warns_with
+from tests.helpers.errors import raises_invalid
 
 # kind, n, chi_1, chi_2 as printed (rate 1)
 TABLE = [
@@ -492,16 +492,6 @@ def test_workers_are_the_nodes_in_the_graphs_own_order_and_keep_their_names():
     assert named("ring", n=4).labels == ()
 
 
-def test_integer_nodes_in_another_order_warn():
-    with warns_with(UserWarning, "worker 1", "node 2"):
-        topology = Topology.from_graph(graph := nx.Graph([(0, 2), (2, 1)]))
-    assert topology.labels == (0, 2, 1)
-    assert Topology.from_graph(nx.compose(nx.empty_graph(3), graph)).edges.tolist() == [
-        [0, 2],
-        [1, 2],
-    ]
-
-
 def to_networkx_and_back() -> list[Topology]:
     graph = nx.relabel_nodes(nx.cycle_graph(4), dict(enumerate(["10", "9", "x", "b"])))
     for k, edge in enumerate(graph.edges):
@@ -522,7 +512,8 @@ def test_to_networkx_and_back_is_the_same_topology(topology):
     for field in ("name", "n", "labels"):
         assert getattr(again, field) == getattr(topology, field)
     np.testing.assert_array_equal(again.edges, topology.edges)
-    np.testing.assert_array_equal(again.edge_rates, topology.edge_rates)
+    np.testing.assert_allclose(again.edge_rates, topology.edge_rates, rtol=1e-15)
+    assert again.has_own_rates == topology.has_own_rates or topology.n == 1
     if topology.network is not None:
         assert read_cluster(again.network).cluster() == read_cluster(topology.network).cluster()
 

@@ -106,14 +106,15 @@ class Traffic:
         return Wiring(plan, ports, n_used, sending_ports)
 
     def draw(self) -> None:
-        """Replace the sizes and losses that the links have used up."""
+        """Replace the sizes, latencies and losses that the links have used up."""
         for link_set in self.first_link:
             self._draw(link_set, self.links[self._slice_of(link_set)])
 
     def _draw(self, link_set: MixingLinks, links: np.ndarray) -> None:
-        """Fill the ring buffers of ``links`` with the sizes and losses of the next messages."""
+        """Fill the ring buffers of ``links`` with the draws of the next messages."""
         if not link_set.is_random:
             links["sizes_bytes"] = link_set.table.message_bytes[:, None]
+            links["latencies_ns"] = link_set.table.latency_ns[:, None]
             links["n_drawn"] = np.iinfo(np.int64).max  # Constant values never run out.
             return
         # The link of a random pair is used once.
@@ -125,6 +126,7 @@ class Traffic:
                 return
             ring_positions = links["n_drawn"][unfilled] % events.DRAWS_PER_LINK
             links["sizes_bytes"][unfilled, ring_positions] = link_set.sizes_bytes(unfilled)
+            links["latencies_ns"][unfilled, ring_positions] = link_set.latencies_ns(unfilled)
             links["losses"][unfilled, ring_positions] = ~link_set.draw_deliveries(unfilled)
             links["n_drawn"][unfilled] += 1
 
@@ -191,7 +193,6 @@ class Traffic:
 
     def _new_records(self, link_set: MixingLinks) -> np.ndarray:
         links = np.zeros(len(link_set.table), events.LINK)
-        links["latency_ns"] = link_set.table.latency_ns
         links["is_limited"] = link_set.table.transmission_ns > 0
         self._draw(link_set, links)
         return links

@@ -108,6 +108,11 @@ def _remedy_of_steps(algorithm: Algorithm, environment: Environment | None, hold
     if environment.cluster == Cluster():
         # The default cluster has no link delays or faults to blame.
         return f"The steps are probably too large. Try {advice}."
+    if environment.exchanges_overlap is False and not environment.rates_are_known:
+        return (
+            "If ctx.exchange gets overlap=True, remove it, because overlapping exchanges can "
+            f"overshoot. Otherwise try {advice}."
+        )
     causes = "delays" if environment.cluster.faults == Faults() else "delays and faults"
     return (
         f"The steps are probably too large for this problem, or for the {causes} of this "

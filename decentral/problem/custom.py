@@ -1,0 +1,85 @@
+"""The checks of a user's own subclass of ``Problem``."""
+
+from __future__ import annotations
+
+import inspect
+from typing import Any
+
+import jax
+import numpy as np
+
+from decentral._internal.arrays import program_digest
+from decentral._internal.pytrees import PyTree
+from decentral.errors import Conflict, check_integer, check_number
+
+_ARGUMENTS = {
+    "initial": ("key",),
+    "loss": ("params", "worker"),
+    "stochastic_gradient": ("params", "worker", "key"),
+    "gradient": ("params", "shards", "worker", "key", "count"),
+}
+
+
+def missing_member(problem: Any, member: str) -> Conflict:
+    """Return the error for a subclass that lacks a required member."""
+    return Conflict(
+        "problem",
+        f"{type(problem).__name__} does not define {member}. A subclass of Problem needs the "
+        "attribute n_workers and the methods initial(self, key), loss(self, params, worker) and "
+        "stochastic_gradient(self, params, worker, key).",
+    )
+
+
+def check_subclass(problem: Any) -> None:
+    """Check that a problem's members exist, fit together and can be compiled."""
+    n_workers = check_integer("problem.n_workers", problem.n_workers, 1)
+    if problem.L is not None:
+        check_number("problem.L", problem.L, 0, above=True)
+    _check_signatures(problem)
+    shapes = [np.shape(leaf) for leaf in jax.tree.leaves(problem.shards)]
+    if {shape[:1] for shape in shapes} not in ({(1,)}, {(n_workers,)}):
+        raise Conflict(
+            "problem.shards",
+            f"The arrays have the shapes {shapes[:4]}, but each needs one row for each of the "
+            f"{n_workers} workers. Stack the workers' data along the first axis.",
+        )
+    try:
+        program, (params, loss, gradient) = problem._traced()
+    except jax.errors.JAXTypeError as error:
+        raise Conflict(
+            "problem",
+            f"JAX cannot compile {type(problem).__name__} ({type(error).__name__}). Compute with "
+            "jax.numpy instead of NumPy, convert an array with jnp.asarray before you index it by "
+            "the worker, and replace an if on a value by jnp.where.",
+        ) from error
+    if program_digest(program) != program_digest(problem._traced()[0]):
+        raise Conflict(
+            "problem",
+            f"{type(problem).__name__} gives different results for the same arguments. Its methods "
+            "are compiled once, so a draw from NumPy or a counter would never change. Draw from "
+            "the argument key with jax.random.",
+        )
+    _check_shapes("loss", loss, 0.0)
+    _check_shapes("gradient", gradient, params)
+    if problem.optimum is not None:
+        _check_shapes("optimum", problem.optimum, params)
+
+
+def _check_signatures(problem: Any) -> None:
+    for name, arguments in _ARGUMENTS.items():
+        try:
+            inspect.signature(getattr(problem, name)).bind(*arguments)
+        except TypeError:
+            meant = "stochastic_gradient" if name == "gradient" else name
+            raise Conflict(
+                "problem",
+                f"{type(problem).__name__}.{name} has the wrong form. Define it as the method "
+                f"{meant}(self, {', '.join(_ARGUMENTS[meant])}).",
+            ) from None
+
+
+def _check_shapes(name: str, value: PyTree, like: PyTree) -> None:
+    shapes, expected = jax.tree.map(np.shape, (value, like))
+    if shapes != expected:
+        message = f"The {name} must have the shape {expected}, but it has the shape {shapes}."
+        raise Conflict("problem", message)

@@ -1,0 +1,113 @@
+"""A user's own subclass of ``Problem``."""
+
+import dataclasses
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+import decentral
+
+
+@dataclasses.dataclass
+class Bowl(decentral.Problem):
+    """Worker i holds ``||x - i - shift||^2 / 2``."""
+
+    n_workers: int
+    noise: float
+    shift: float = 0.0
+
+    def __post_init__(self):
+        self.optimum = np.full(2, (self.n_workers - 1) / 2 + self.shift)
+
+    def initial(self, key):
+        return np.zeros(2)
+
+    def loss(self, params, worker):
+        return jnp.sum((params - worker - self.shift) ** 2) / 2
+
+    def stochastic_gradient(self, params, worker, key):
+        return params - worker - self.shift + self.noise * jax.random.normal(key, (2,))
+
+
+def run(problem, **options):
+    return decentral.simulate(problem, "complete", decentral.DPSGD(0.1), stop=10.5, **options)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shifts", [(1.0, 1.0), (1.0, 5.0)])
+def test_each_seed_follows_the_closed_form_of_its_own_problem(shifts):
+    result = run([Bowl(4, 0.0, shift) for shift in shifts], seeds=2)
+    expected = (1.5 + np.array(shifts)) ** 2 * 0.9**20
+    np.testing.assert_allclose(result.metrics["suboptimality"][:, -1], expected)
+    built_in = run(decentral.problem.quadratic(n=4, d=2))
+    assert result.metrics["bytes"][0, -1] == built_in.metrics["bytes"][0, -1]
+
+
+@pytest.mark.slow
+def test_the_executors_agree_in_the_precision_of_the_initial_parameters():
+    problem = Bowl(4, 1.0)
+    problem.initial = lambda key: jnp.zeros(2, "float32")
+    first, second = (run(problem, executor=name).model() for name in ("batched", "sequential"))
+    assert first.dtype == np.float32
+    np.testing.assert_allclose(first, second, rtol=1e-5)
+
+
+@pytest.mark.slow
+def test_a_tuned_comparison_notices_edits_of_the_problem(tmp_path):
+    def final_error(**options):
+        tune = {"optimizer.learning_rate": [0.001, 0.2, 1.0]}
+        results = decentral.compare(
+            problem,
+            "ring",
+            {"mine": decentral.DPSGD(0.1)},
+            stop=30.0,
+            seeds=2,
+            tune=tune,
+            **options,
+        )
+        return results["mine"].metrics["suboptimality"][:, -1].mean()
+
+    problem = Bowl(4, 1.0)
+    errors = [final_error(out=tmp_path)]
+    assert errors[0] < 0.2
+    for name, value in {"noise": 0.9, "optimum": np.full(2, 1.501)}.items():
+        setattr(problem, name, value)
+        errors.append(final_error(out=tmp_path))
+    assert len(set(errors)) == 3
+    assert errors[-1] == pytest.approx(final_error(), rel=1e-9)
+
+
+MEMBERS = {
+    "n_workers": 4,
+    "initial": lambda self, key: jnp.zeros(2),
+    "loss": lambda self, params, worker: params @ params,
+    "stochastic_gradient": lambda self, params, worker, key: params,
+}
+
+
+@pytest.mark.parametrize("missing", MEMBERS)
+def test_a_missing_member_is_named(missing):
+    members = {name: value for name, value in MEMBERS.items() if name != missing}
+    with pytest.raises(decentral.InvalidInput, match=f"Mine does not define {missing}"):
+        run(type("Mine", (decentral.Problem,), members)())
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "advice"),
+    [
+        ("gradient", lambda self, params, worker, key: params, "method stochastic_gradient"),
+        ("loss", lambda self, params: 0.0, "self, params, worker"),
+        ("loss", lambda self, params, worker: params, "loss must have the shape"),
+        ("loss", lambda self, params, worker: np.ones(4)[worker], "jnp.asarray"),
+        ("stochastic_gradient", lambda *_: np.random.default_rng().random(2), "jax.random"),
+        ("stochastic_gradient", lambda *_: 1.0, "gradient must have the shape"),
+        ("initial", lambda self, key: jnp.array([1, 2]), "floating-point"),
+        ("optimum", np.zeros(3), "optimum must have the shape"),
+        ("shards", np.zeros((3, 2)), "each of the 4 workers"),
+    ],
+)
+def test_a_faulty_member_gets_advice(name, value, advice):
+    with pytest.raises(decentral.InvalidInput, match=advice):
+        run(type("Mine", (decentral.Problem,), MEMBERS | {name: value})())
