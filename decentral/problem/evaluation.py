@@ -100,7 +100,8 @@ class ObjectiveEvaluator(Evaluator):
         optimal_values = [problem.optimal_value for problem in distinct]
         self._optimal_value = over_seeds(optimal_values, self._per_problem, problems[0].dtype)
         self._of_seeds = _seeds_program(problems[0], len(distinct), gradient_norm)
-        self._share_loss = share_computation(distinct)
+        self._of_mean = _model_program(problems[0], gradient_norm)
+        self._of_worker = _model_program(problems[0], False)
 
     def of_seeds(self, models, shards, *, is_traced=False):  # noqa: D102
         metrics = self._of_seeds(models, shards, self._held_out, self._optimal_value)
@@ -108,15 +109,9 @@ class ObjectiveEvaluator(Evaluator):
 
     def of_model(self, seed, params, state, device, *, is_worker):  # noqa: D102
         problem = self.problems[seed]
-        owner = self.problems[0] if self._share_loss else problem
-        evaluate = _model_program(owner, self.gradient_norm and not is_worker)
+        evaluate = self._of_worker if is_worker else self._of_mean
         held_out = problem.held_out(with_test=self.with_test)
         return evaluate(problem.device_shards, held_out, params, problem.optimal_value).as_dict()
-
-
-def share_computation(problems: Sequence[Any]) -> bool:
-    """Return whether the first problem's functions are right for the data of all problems."""
-    return len(problems) == 1 or len({problem.computation_digest for problem in problems}) == 1
 
 
 def shortest_cycle(problems: Sequence[Any]) -> Sequence[Any]:

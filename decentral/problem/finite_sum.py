@@ -15,6 +15,7 @@ import numpy as np
 import optax
 from jax.typing import DTypeLike
 
+from decentral._internal.arrays import program_digest
 from decentral._internal.cache import within_call
 from decentral._internal.pytrees import PyTree
 from decentral.errors import (
@@ -319,8 +320,18 @@ class FiniteSum(Problem):
     def L(self) -> float | None:
         return self._constants[1]
 
+    @cached_property
+    def computation_digest(self) -> str:
+        params = jax.eval_shape(self.initial, jax.random.key(0))
+        sample = jax.tree.map(
+            lambda leaf: jax.ShapeDtypeStruct(leaf.shape[2:], leaf.dtype), self.shards["samples"]
+        )
+        settings = self.batch_size, self.sampling, self.weights, self.l1
+        program = jax.make_jaxpr(partial(self._current_loss))(params, sample)
+        return program_digest(program) + str(settings)
+
     def _forget(self) -> None:
-        forget(self, "digest", "_workload")
+        forget(self, "digest", "computation_digest", "_workload")
         # An optimum can take seconds, so it is kept as long as the traced loss is the same.
         if "_solved_digest" in vars(self) and vars(self)["_solved_digest"] != self.digest:
             forget(self, "_minimizer", "_at_equal_rates", "_solved_digest")

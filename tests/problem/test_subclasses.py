@@ -20,15 +20,16 @@ class Bowl(decentral.Problem):
 
     def __post_init__(self):
         self.optimum = np.full(2, (self.n_workers - 1) / 2 + self.shift)
+        self.shards = np.arange(self.n_workers) + self.shift
 
     def initial(self, key):
         return np.zeros(2)
 
-    def loss(self, params, worker):
-        return jnp.sum((params - worker - self.shift) ** 2) / 2
+    def loss(self, params, center):
+        return jnp.sum((params - center) ** 2) / 2
 
-    def stochastic_gradient(self, params, worker, key):
-        return params - worker - self.shift + self.noise * jax.random.normal(key, (2,))
+    def stochastic_gradient(self, params, center, key):
+        return params - center + self.noise * jax.random.normal(key, (2,))
 
 
 def run(problem, **options):
@@ -36,8 +37,8 @@ def run(problem, **options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("shifts", [(1.0, 1.0), (1.0, 5.0)])
-def test_each_seed_follows_the_closed_form_of_its_own_problem(shifts):
+def test_each_seed_follows_the_closed_form_of_its_own_problem():
+    shifts = 1.0, 5.0
     result = run([Bowl(4, 0.0, shift) for shift in shifts], seeds=2)
     expected = (1.5 + np.array(shifts)) ** 2 * 0.9**20
     np.testing.assert_allclose(result.metrics["suboptimality"][:, -1], expected)
@@ -70,13 +71,29 @@ def test_a_tuned_comparison_notices_edits_of_the_problem(tmp_path):
         return results["mine"].metrics["suboptimality"][:, -1].mean()
 
     problem = Bowl(4, 1.0)
-    errors = [final_error(out=tmp_path)]
-    assert errors[0] < 0.2
-    for name, value in {"noise": 0.9, "optimum": np.full(2, 1.501)}.items():
+    error = final_error(out=tmp_path)
+    assert error < 0.2
+    for name, value in {"noise": 0.9, "optimum": np.full(2, 1.501), "L": 2.0}.items():
+        before = getattr(problem, name)
         setattr(problem, name, value)
-        errors.append(final_error(out=tmp_path))
-    assert len(set(errors)) == 3
-    assert errors[-1] == pytest.approx(final_error(), rel=1e-9)
+        with pytest.raises(decentral.InvalidInput, match="differs in the problem"):
+            final_error(out=tmp_path)
+        setattr(problem, name, before)
+    assert final_error(out=tmp_path) == error
+
+
+def finite_sum(scale):
+    def loss(params, sample):
+        return scale * jnp.sum((params - sample) ** 2)
+
+    return decentral.Problem.from_sample_loss(loss, np.zeros(1), np.ones((4, 3, 1)))
+
+
+@pytest.mark.parametrize("create", [finite_sum, lambda noise: Bowl(4, noise)])
+@pytest.mark.parametrize("executor", ["batched", "sequential"])
+def test_seeds_whose_functions_differ_are_rejected(create, executor):
+    with pytest.raises(decentral.InvalidInput, match="differ in their loss or gradient"):
+        run([create(1.0), create(2.0)], seeds=2, executor=executor)
 
 
 MEMBERS = {
