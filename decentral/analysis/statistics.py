@@ -16,6 +16,7 @@ from decentral._internal.metrics import (
     better_direction,
     is_of_model,
     is_of_workers,
+    require_direction,
     require_recorded,
 )
 from decentral.errors import Conflict, InvalidInput, check_choice
@@ -325,18 +326,12 @@ def cost_to_target(
 
 
 def direction_of_target(metrics: Mapping[str, np.ndarray], metric: str, target: float) -> Direction:
-    """Return the better side of a metric, from its name or else from where a target lies."""
-    if direction := better_direction(metric):
-        return direction
-    values = metrics[judged_metric(metrics, metric)]
-    is_known = np.isfinite(values).all(axis=0)
-    if not is_known.any():
-        return "below"
-    first, last = values[:, is_known].mean(axis=0)[[0, -1]]
-    if is_known[0] and not metrics["time_s"][:, 0].any():
-        return "above" if target > first else "below"
-    # A later value may have passed the target already, so the trend decides.
-    return "above" if last > first else "below"
+    """Return the better side of a metric, from its name or else from its initial value."""
+    if better_direction(metric) or metrics["time_s"][:, 0].any():
+        # A later value may have passed the target already, so it does not tell the side.
+        return require_direction(metric)
+    initial = metrics[judged_metric(metrics, metric)][:, 0].mean()
+    return "above" if target > initial else "below"
 
 
 def judged_metric(metrics: Mapping[str, ArrayLike], metric: str) -> str:

@@ -16,6 +16,7 @@ from decentral.algorithm import Optimizer
 from decentral.errors import Conflict, suggest
 from decentral.optimizer import LearningRateSchedule
 from decentral.optimizer.base import as_optimizer
+from decentral.optimizer.torch_groups import TorchGroups
 from decentral.simulation.inputs import Method
 from decentral.simulation.tables import as_protocol
 
@@ -45,8 +46,11 @@ def differing_keys(first: Method, second: Method) -> set[str]:
 
 
 def _differences(first: Any, second: Any, path: tuple[str, ...]) -> Iterator[str]:
+    if isinstance(first, TorchGroups) and isinstance(second, TorchGroups):
+        first, second = first.with_relative_rates(), second.with_relative_rates()
     ours, theirs = _settings(first), _settings(second)
-    if type(first) is type(second) and ours:
+    # An optimizer's kind can be a function or a PyTorch optimizer, whose parts are no settings.
+    if type(first) is type(second) and ours and path[-1:] != ("kind",):
         for name in {*ours, *theirs}:
             yield from _differences(ours.get(name), theirs.get(name), (*path, name))
     elif not _are_equal(first, second):

@@ -619,6 +619,10 @@ def _named_arguments(kind: Kind, user_arguments: Mapping[str, Any]) -> dict[str,
     optax_parameters = inspect.signature(builder_of(kind)).parameters
     arguments = {}
     for name, value in user_arguments.items():
+        is_ours = name in ("clip", "schedule", "parametrization")
+        if is_ours and name in optax_parameters and isinstance(kind, OptimizerFunction):
+            message = f"decentral applies this setting itself. Rename the argument of {kind}."
+            raise Conflict(f"optimizer.{name}", message)
         if name not in (*optax_parameters, *ADDED_ARGUMENTS):
             function_name = (
                 f"optax.{kind}" if kind in (*vars(optax), *CONTRIBUTED, "muon") else kind

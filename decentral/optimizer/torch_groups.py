@@ -83,6 +83,15 @@ class TorchGroups:
     def __repr__(self) -> str:
         return " + ".join(map(repr, self.groups))
 
+    def with_relative_rates(self) -> TorchGroups:
+        """Return the groups with their learning rates divided by :attr:`learning_rate`."""
+        unit = self.learning_rate or 1.0
+        groups = [
+            dataclasses.replace(group, learning_rate=group.learning_rate / unit)
+            for group in self.groups
+        ]
+        return TorchGroups(tuple(groups))
+
     @property
     def learning_rate(self) -> float:
         """The first positive learning rate.

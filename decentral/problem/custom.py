@@ -33,8 +33,14 @@ def missing_member(problem: Any, member: str) -> Conflict:
 def check_subclass(problem: Any) -> None:
     """Check that a problem's members exist, fit together and can be compiled."""
     n_workers = check_integer("problem.n_workers", problem.n_workers, 1)
-    if problem.L is not None:
-        check_number("problem.L", problem.L, 0, above=True)
+    for name, lowest in {"L": 0.0, "mu": -np.inf}.items():
+        if (value := getattr(problem, name)) is not None:
+            check_number(f"problem.{name}", np.asarray(value).tolist(), lowest, above=True)
+    for name in ("model", "stages", "weights"):
+        value = getattr(problem, name)
+        if value is not None and str(value) not in ("workers", "samples"):
+            message = f"The attribute {name} has another meaning in Problem. Rename yours."
+            raise Conflict("problem", message)
     _check_signatures(problem)
     shapes = [np.shape(leaf) for leaf in jax.tree.leaves(problem.shards)]
     if {shape[:1] for shape in shapes} not in ({(1,)}, {(n_workers,)}):

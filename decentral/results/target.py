@@ -23,7 +23,12 @@ def with_target(results: Sequence[Result], record: Record) -> list[Result]:
     if record.target is None:
         return list(results)
     return [
-        _with_target(result, record.target_metric, record.target, record.target_direction)
+        _with_target(
+            result,
+            record.target_metric,
+            record.target,
+            record.target_direction or result.info.get("target_direction"),
+        )
         for result in results
     ]
 

@@ -8,7 +8,7 @@ import math
 import re
 from collections.abc import Hashable, Iterator, Sequence
 from decimal import Decimal
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import networkx as nx
 import numpy as np
@@ -176,7 +176,7 @@ def in_worker_order(graph: GraphT) -> GraphT:
     nodes = sorted(graph, key=lambda node: Decimal(str(node)))
     if nodes == list(graph):
         return graph
-    return nx.compose(nx.empty_graph(nodes, type(graph)), graph)
+    return cast(GraphT, nx.compose(nx.empty_graph(nodes, type(graph)), graph))
 
 
 def read_graph(graph: nx.Graph) -> tuple[list, tuple, np.ndarray]:

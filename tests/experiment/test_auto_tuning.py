@@ -328,6 +328,11 @@ RIVALS = {
     "rate": (decentral.Gossip(0.002), decentral.Gossip(0.1), {"optimizer.learning_rate"}),
     "alpha": (decentral.Gossip(0.002), decentral.Gossip(0.1, alpha=0.8), {"alpha"}),
     "protocol": (decentral.Gossip(0.002), (decentral.Gossip(0.1, alpha=0.8), "rendezvous"), set()),
+    "functions": (
+        decentral.Gossip(lambda learning_rate=0.002: optax.sgd(learning_rate)),
+        decentral.Gossip(lambda learning_rate=0.1: optax.adam(learning_rate)),
+        set(),
+    ),
     "bare rate": (
         decentral.QuasiGlobalMomentum(learning_rate=0.002, beta=0.5),
         decentral.QuasiGlobalMomentum(learning_rate=0.1),

@@ -73,7 +73,7 @@ def test_a_tuned_comparison_notices_edits_of_the_problem(tmp_path):
     problem = Bowl(4, 1.0)
     error = final_error(out=tmp_path)
     assert error < 0.2
-    for name, value in {"noise": 0.9, "optimum": np.full(2, 1.501), "L": 2.0}.items():
+    for name, value in {"noise": 0.9, "optimum": np.full(2, 1.501), "L": jnp.array(2.0)}.items():
         before = getattr(problem, name)
         setattr(problem, name, value)
         with pytest.raises(decentral.InvalidInput, match="differs in the problem"):
@@ -121,6 +121,8 @@ def test_a_missing_member_is_named(missing):
         ("stochastic_gradient", lambda *_: np.random.default_rng().random(2), "jax.random"),
         ("stochastic_gradient", lambda *_: 1.0, "gradient must have the shape"),
         ("initial", lambda self, key: jnp.array([1, 2]), "floating-point"),
+        ("mu", np.ones(3), "problem.mu"),
+        ("weights", np.ones(4), "Rename yours"),
         ("optimum", np.zeros(3), "optimum must have the shape"),
         ("shards", np.zeros((3, 2)), "each of the 4 workers"),
     ],

@@ -2,6 +2,7 @@
 
 import networkx as nx
 import numpy as np
+import optax
 import pytest
 
 import decentral
@@ -51,6 +52,13 @@ def test_a_target_on_an_own_metric_implies_its_direction():
     (axes,) = runs.plot("validation_error", target=0.3).axes
     assert [0.3, 0.3] in [list(line.get_ydata()) for line in axes.lines]
 
+    # Without an evaluation at the start, a run that gets worse must not count as successful.
+    record = {"target": 0.5, "target_metric": "validation_error", "times_s": [2.0, 5.0]}
+    worse = decentral.simulate(problem, "ring", decentral.SGD(2.1), stop=5.0, record=record)
+    assert worse.info["to_target"]["direction"] == "below"
+    with pytest.raises(decentral.InvalidInput, match="direction"):
+        worse.time_to_target("validation_progress", 0.5)
+
 
 def test_a_quote_in_a_csv_file_must_be_closed(tmp_path):
     path = tmp_path / "mine.csv"
@@ -76,10 +84,35 @@ def test_a_misspelled_attribute_is_named(name):
     [
         ('algorithm = [{ kind = "gossip" }, { kind = "gossip" }]', "2 algorithms have this name"),
         ('algorithm = [{ kind = "gossip" }, 3]', "algorithm.1"),
-        ('algorithm = ["gossip"]\n[protocl]\nkind = "rendezvous"', "protocl: unknown key"),
+        ('algorithm = ["gossip"]\n[protokoll]\nkind = "rendezvous"', "protokoll: unknown key"),
     ],
 )
 def test_compare_validates_a_file_of_methods(text, message, tmp_path):
     (tmp_path / "methods.toml").write_text(text)
     with pytest.raises(decentral.InvalidInput, match=message):
         decentral.compare(PROBLEM, "ring", tmp_path / "methods.toml", stop=1.0)
+
+
+@pytest.mark.slow
+def test_a_global_model_that_explodes_is_reported_without_evaluations():
+    problem = decentral.Problem.from_sample_loss(
+        lambda x, sample: ((x - sample) ** 2).sum(), np.zeros(1), np.ones((4, 1, 1))
+    )
+    with pytest.warns(UserWarning, match="diverged"):
+        decentral.simulate(
+            problem, "ring", decentral.SGD(30.0), "server", stop=20.0, record={"evaluate": False}
+        )
+
+
+@pytest.mark.parametrize(("with_nic", "site"), [("", 1), ("ab", 0), ("arb", 1)])
+def test_the_default_server_is_on_a_router_only_if_it_escapes_no_limit(with_nic, site):
+    graph = nx.Graph()
+    nx.add_path(graph, "arb", latency_s=0.1)
+    graph.nodes["r"]["workers"] = 0
+    nx.set_node_attributes(graph, dict.fromkeys(with_nic, 10.0), "nic_bytes_per_s")
+    assert decentral.load_cluster(graph).server_site_for(2) == site
+
+
+def test_an_argument_of_an_optimizer_function_cannot_shadow_a_setting():
+    with pytest.raises(decentral.InvalidInput, match="Rename the argument"):
+        decentral.Optimizer(lambda learning_rate, clip=1.0: optax.sgd(learning_rate), clip=0.1)

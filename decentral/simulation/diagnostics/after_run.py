@@ -8,6 +8,7 @@ from functools import cached_property
 
 import numpy as np
 
+from decentral._internal.metrics import Direction
 from decentral.errors import DivergenceWarning
 from decentral.simulation.diagnostics.after_events import (
     seeds_without_communication,
@@ -55,6 +56,11 @@ class Ending:
         """A mask of the seeds that are :attr:`bad`, or whose error exploded."""
         return self.bad | np.array([increase is not None for increase in self.growths])
 
+    def target_direction(self, metric: str, target: float) -> Direction:
+        """Return the side of a metric's initial value on which a target lies."""
+        initial = self.run.unrecorded.get("initial") or next(iter(self.run.recorded), {})
+        return "above" if target > np.mean(initial.get(metric, np.inf)) else "below"
+
     @cached_property
     def error_curves(self) -> dict[str, np.ndarray]:
         """The error metrics from the start to the end, of shape ``(seeds, points)``.
@@ -78,7 +84,7 @@ class Ending:
         """Each seed's metric that exploded but stayed finite, or None. It needs a finished run."""
         run = self.run
         curves = self.error_curves
-        if not curves:
+        if not run.done or run.has_diverged or not run.recorded:
             return [None] * len(self.trace.seed_runs)
         # The curves include the initial and the final state, even if no evaluation falls there.
         initial_progress = [0.0] if "initial" in run.unrecorded else []

@@ -158,7 +158,7 @@ def growth(
     # An error that starts at zero needs time to reach its normal level, so the first quarter of the
     # run is a reference only if its second half has an evaluation.
     has_early_level = progress[is_early].max(initial=0.0) >= 0.125
-    for name in error_metrics(curves) or ["consensus_distance"]:
+    for name in error_metrics(curves) or curves.keys() & {"consensus_distance"}:
         values = curves[name]
         initial = abs(values[0])
         final = values[-1]
