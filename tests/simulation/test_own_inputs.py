@@ -116,3 +116,12 @@ def test_the_default_server_is_on_a_router_only_if_it_escapes_no_limit(with_nic,
 def test_an_argument_of_an_optimizer_function_cannot_shadow_a_setting():
     with pytest.raises(decentral.InvalidInput, match="Rename the argument"):
         decentral.Optimizer(lambda learning_rate, clip=1.0: optax.sgd(learning_rate), clip=0.1)
+
+
+@pytest.mark.slow
+def test_rates_on_a_graph_that_is_only_the_cluster_are_reported():
+    graph = nx.Graph()
+    nx.add_cycle(graph, range(4), rate=10.0, latency_s=0.1)
+    problem = decentral.problem.quadratic(n=4, d=2)
+    with pytest.warns(UserWarning, match="Pass that graph as the topology"):
+        decentral.simulate(problem, "ring", "gossip", cluster=graph, stop=20.0)
