@@ -65,7 +65,7 @@ def assert_trials_equal_ordinary_runs(run: Run, tune: dict, folder) -> None:
         assert trial["time_to_target_s"] == [expected_s]
 
 
-@pytest.mark.law(TUNABLE, count=1)
+@pytest.mark.law(TUNABLE, count=1, kept=[("demo", 1)])
 def test_every_trial_of_a_search_equals_its_ordinary_run(draw, tmp_path):
     # The first eight trials differ only in their step size. A pipeline compiles each later one.
     trials = 8 if draw.method in PIPELINES else 12
