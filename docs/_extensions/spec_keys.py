@@ -138,6 +138,9 @@ COMMON: dict[str, dict[str, tuple[str, str]]] = {
         "algorithm": ("the spec's", "A table that gives this algorithm its own protocol.")
     },
     "n": {"topology": ("*required*", "The number of workers.")},
+    "rate": {
+        "topology": ("", "The exchanges per worker and time unit. By default, the method chooses.")
+    },
     "rates": {
         "topology": (
             '``"uniform"``',

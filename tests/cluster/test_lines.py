@@ -158,7 +158,7 @@ def test_no_line_carries_more_than_its_capacity(name, sites):
     sources, targets, traffic = traffic_routes(trace, protocol, environment)
     if has_collectives(trace.ops):
         traffic = traffic / traffic.sum() * bytes_of_events(trace, environment).sum() / stop_s
-    places = [*sites, NAMES[0]]  # The server is at the first site.
+    places = [*sites, cluster.links.sites[environment.server_site]]
     bytes_per_s = Counter()
     for source, target, rate in zip(sources, targets, traffic, strict=True):
         bytes_per_s.update(dict.fromkeys(route_of(network, places[source], places[target]), rate))

@@ -266,9 +266,12 @@ def test_a_schedule_of_one_half_equals_half_the_learning_rate(draw):
 
 @pytest.mark.law(OPTIONALLY_COMPRESSED, count=2)
 def test_on_instant_links_a_lossless_compressor_equals_none(draw):
-    run, result = draw_run(draw).without("links").accepted()
-    compressed = run.with_algorithm(compressor={"kind": "top_k", "fraction": 1.0})
-    assert_same_models(result, compressed.simulate())
+    run = draw_run(draw).without("links")
+    # Some protocols reject a compressor, so the run that has one decides.
+    compressed, result = run.with_algorithm(
+        compressor={"kind": "top_k", "fraction": 1.0}
+    ).accepted()
+    assert_same_models(result, replace(compressed, algorithm=run.algorithm).simulate())
 
 
 @pytest.mark.law(FLUSHED, count=1)

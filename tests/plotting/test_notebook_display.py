@@ -173,7 +173,7 @@ def test_which_side_of_a_metric_is_better():
 
 
 @pytest.mark.slow
-def test_a_custom_score_needs_an_explicit_direction():
+def test_a_custom_score_needs_a_direction_or_a_target():
     """The parameter w moves from 0 to 1, so the score -|w - 1| rises from -1 to 0."""
     ones = np.ones((2, 3), np.float32)
     own = decentral.Problem.from_sample_loss(
@@ -195,14 +195,9 @@ def test_a_custom_score_needs_an_explicit_direction():
         "the highest or the lowest: nobody knows"
     )
     assert 0 < result.time_to_target("validation_closeness", -0.5, direction="above")[0] < 20
-    with raises_invalid("direction", "'above'", "'below'", got=None):
-        result.time_to_target("validation_closeness", -0.5)
-    for metric, rejected in (
-        ("validation_closeness", raises_invalid("record.target_direction", got=None)),
-        ("closenes", raises_invalid("record.target_metric")),
-    ):
-        with rejected:
-            decentral.simulate(*run, stop=20.0, record=decentral.Record(target_metric=metric))
+    assert 0 < result.time_to_target("validation_closeness", -0.5)[0] < 20
+    with raises_invalid("record.target_metric"):
+        decentral.simulate(*run, stop=20.0, record=decentral.Record(target_metric="closenes"))
 
 
 @pytest.mark.slow

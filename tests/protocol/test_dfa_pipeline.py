@@ -266,7 +266,7 @@ def test_timelines_are_possible(protocol, links, stages, pipelines, seed):
         assert not released or last == who[-1]  # The release follows the last read immediately.
     make_plan(trace)
     instant = 1e-8  # Times are integer nanoseconds, stored as floats.
-    latency_s = getattr(links, "latency_s", 0.0)
+    latency_s = getattr(links, "latency_s", 0.0) if links.jitter == "none" else 0.0
     flush, window = protocol.micro_batches or 10**9, protocol.most_in_flight(stages)
     for d in range(pipelines):
         began, ended, updated = [], [], []

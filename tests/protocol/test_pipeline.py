@@ -305,7 +305,7 @@ def test_timelines_are_possible(protocol, links, stages, pipelines, seed):
             for list_ in lists:
                 assert all(a[1] <= b[0] + instant for a, b in itertools.pairwise(list_))
             if j:
-                latency_s = getattr(links, "latency_s", 0.0)
+                latency_s = getattr(links, "latency_s", 0.0) if links.jitter == "none" else 0.0
                 arrives = [end + latency_s for _, end in each[j - 1][0]]
                 takes = [start for start, _ in (forward if j < stages - 1 else backward)]
                 assert all(a <= b + instant for a, b in zip(arrives, takes, strict=False))

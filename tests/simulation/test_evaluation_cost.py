@@ -21,6 +21,7 @@ def prepared(gradients=100, record=None, **options):
         x,
         n=2,
         batch_size=2,
+        eval_batch_size=2,
         validation=x,
         **options,
     )

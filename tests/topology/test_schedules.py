@@ -201,7 +201,7 @@ def test_rounds_of_your_own():
         [[0, 1], [2, 3]],
     ]
     assert schedule.matchings_only
-    with raises_invalid("edge_rates", "{0, 1}", "{2, 3}"):
+    with raises_invalid("schedule", "{0, 1}", "{2, 3}"):
         schedule.topologies()
     with raises_invalid("schedule", got="one_peer_exponential"):
         SCHEDULES["one_peer_exponential"](3, directed=True).pairs(0)
