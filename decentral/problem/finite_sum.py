@@ -322,11 +322,13 @@ class FiniteSum(Problem):
 
     @cached_property
     def computation_digest(self) -> str:
+        settings = self.batch_size, self.sampling, self.weights, self.l1
+        if self._has_builtin_loss and isinstance(self.sample_loss, partial):
+            return str((self.sample_loss.func.__name__, self.sample_loss.keywords, settings))
         params = jax.eval_shape(self.initial, jax.random.key(0))
         sample = jax.tree.map(
             lambda leaf: jax.ShapeDtypeStruct(leaf.shape[2:], leaf.dtype), self.shards["samples"]
         )
-        settings = self.batch_size, self.sampling, self.weights, self.l1
         program = jax.make_jaxpr(partial(self._current_loss))(params, sample)
         return program_digest(program) + str(settings)
 
