@@ -201,9 +201,6 @@ def as_cluster(
     if workers is None or isinstance(workers, int):
         is_resolved = cluster is None or isinstance(cluster, Cluster)
         return cluster if is_resolved else description_of(cluster).cluster(workers)
-    has_rates = isinstance(cluster, nx.Graph) and nx.get_edge_attributes(cluster, "rate")
-    if has_rates and not workers.has_own_rates:
-        warn("The rates on the cluster's edges are not used. Pass that graph as the topology.")
     if not (cluster is None or isinstance(cluster, Cluster)):
         return description_of(cluster, workers.network).cluster_of(workers)
     if cluster is not None and cluster.origin is not None:
