@@ -111,8 +111,11 @@ class DirectedTopology(Workers):
         graph = nx.DiGraph(name=self.name)
         graph.add_nodes_from(nodes)
         graph.add_edges_from((nodes[i], nodes[j]) for i, j in self.arcs.tolist())
+        if self.arc_rates is not None:
+            rates = dict(zip(graph.edges, self.arc_rates.tolist(), strict=True))
+            nx.set_edge_attributes(graph, rates, "rate")
         network = self.network
-        if isinstance(network, nx.DiGraph) and set(network.edges) == set(graph.edges):
+        if type(network) is nx.DiGraph and set(network.edges) == set(graph.edges):
             return nx.compose(graph, network)  # This keeps attributes such as latency_s.
         return graph
 

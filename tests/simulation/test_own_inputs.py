@@ -125,3 +125,9 @@ def test_rates_on_a_graph_that_is_only_the_cluster_are_reported():
     problem = decentral.problem.quadratic(n=4, d=2)
     with pytest.warns(UserWarning, match="Pass that graph as the topology"):
         decentral.simulate(problem, "ring", "gossip", cluster=graph, stop=20.0)
+
+
+def test_a_directed_topology_keeps_its_rates_as_a_networkx_graph():
+    arcs = np.array([[0, 1], [1, 2], [2, 0]])
+    ring = decentral.topology.DirectedTopology("ring", 3, arcs, arc_rates=np.array([1.0, 2.0, 3.0]))
+    assert list(ring.to_networkx().edges(data="rate")) == [(0, 1, 1), (1, 2, 2), (2, 0, 3)]
