@@ -87,7 +87,7 @@ def test_a_run_ends_with_the_gradient_that_uses_up_its_budget(stop, trace, sampl
             raises_invalid("stop.epochs", "batch_size"),
         ),
         (
-            lambda: [regression(batch_size=k) for k in (1, 2)],
+            lambda: [regression((size,) * 4, batch_size=1) for size in (50, 25)],
             StopAtEpochs(1),
             raises_invalid("stop.epochs", 100, 200),
         ),

@@ -15,6 +15,7 @@ from decentral._internal.metrics import (
     DECIDING,
     DIRECTIONS,
     Direction,
+    better_direction,
     require_direction,
     require_recorded,
 )
@@ -228,7 +229,7 @@ def deciding(tune: Tune, record: Record, recorded: Iterable[str]) -> tuple[str, 
         raise Conflict("tune.metric", message)
     require_recorded("tune.metric", metric, recorded)
     if target_of(tune, record) is not None:
-        return metric, direction
+        return metric, direction or better_direction(metric)
     return metric, require_direction(metric, direction, "tune.direction")
 
 
