@@ -36,6 +36,7 @@ MEASUREMENTS = {
     "wide": "speed.whole_runs",
     "narrow_matrix": "speed.whole_runs",
     "own_graph": "speed.whole_runs",
+    "edited_method": "speed.comparisons",
     "real_jobs": "speed.plain_loops",
     "on_a_cluster": "speed.plain_loops",
     "pytorch": "speed.plain_loops",

@@ -338,8 +338,9 @@ class Interrupted(KeyboardInterrupt):
     ``Exception``, so that a loop which catches failed runs does not swallow Ctrl-C.
 
     Attributes:
-        result: The :class:`~decentral.Result` so far if ``simulate`` or ``replay`` was interrupted,
-            and otherwise None.
+        result: The :class:`~decentral.Result` so far if ``simulate`` or ``replay`` was interrupted.
+            For ``compare``, ``run`` and the resumption of a folder, it is a
+            :class:`~decentral.Comparison` of the results so far. It is None if there are none.
     """
 
     result: Any = None

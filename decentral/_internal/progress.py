@@ -70,6 +70,12 @@ def _logging_times_s() -> list[float]:
     return [time.monotonic()]
 
 
+def announce(line: str) -> None:
+    """Print a line once per job, even if progress is not shown."""
+    if ranks.is_first():
+        write_line(line)
+
+
 def write_line(line: str) -> None:
     """Print a line to standard error, above any active progress bars."""
     from tqdm import tqdm

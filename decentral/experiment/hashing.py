@@ -28,14 +28,12 @@ from decentral.optimizer.schedules import SCHEDULES
 from decentral.topology import named
 
 
-def source_hash(spec: Spec, *, with_methods: bool = True) -> str:
+def source_hash(spec: Spec, *, with_code: bool = True) -> str:
     """Hash a spec as the user wrote it, without derived step sizes.
 
     Equivalent specs have the same hash. Input files and the user's modules count by their contents.
     """
     experiment = spec.experiment()
-    if not with_methods:
-        experiment = dataclasses.replace(experiment, methods=(), tune=None)
     cluster = _canonical(experiment.cluster)  # This is [kind, arguments].
     if spec.cluster is not None and spec.cluster.file:
         # The kind is left out for a cluster file, so that the hashes in existing run
@@ -53,15 +51,15 @@ def source_hash(spec: Spec, *, with_methods: bool = True) -> str:
             spec.topology,
             spec.problem,
             *settings,
-            *code_of(spec.as_dict()),
+            *(code_of(spec.as_dict()) if with_code else ()),
         ]
     )
     return hash_of(json.dumps(canonical, sort_keys=True, default=str).encode())
 
 
-def canonical_methods(experiment: Experiment) -> list:
-    """Return the methods of a spec as plain data that are equal for equivalent ones."""
-    return _canonical(_method_settings(experiment))
+def problem_files_hash(experiment: Experiment) -> str:
+    """Hash the files that a spec's problem names, of which its digest may read only a part."""
+    return "".join(hashes_under("problem", (experiment.tables or {}).get("problem")).values())
 
 
 def _method_settings(experiment: Experiment) -> list:
@@ -156,14 +154,8 @@ def _defaults(build: Callable) -> dict[str, Any]:
 
 
 def fingerprints(spec: Spec) -> dict[str, Any]:
-    """Return the manifest's hashes of the spec, its input files and the user's code."""
-    tables = spec.as_dict()
-    hashes = {"source_hash": source_hash(spec), "input_hashes": input_hashes(tables)}
-    hashes["common_hash"] = source_hash(spec, with_methods=False)
-    code = code_of(tables)
-    if code:
-        hashes["code_hash"] = hash_of("\n".join(code).encode())
-    return hashes
+    """Return the manifest's hashes of the spec and its input files."""
+    return {"source_hash": source_hash(spec), "input_hashes": input_hashes(spec.as_dict())}
 
 
 def hash_of(content: bytes) -> str:

@@ -113,11 +113,14 @@ def interruptible() -> Iterator[Callable[[str], None]]:
         with watchdog.on_failure(lambda failure: hints[-1] if hints else ""):
             yield set_hint
     except KeyboardInterrupt as error:
-        if hints and (sigterm.has_arrived or isinstance(error, Terminated)):
-            raise Terminated(f"Stopped by SIGTERM. {hints[-1]}") from None
-        if hints:
-            raise Interrupted(f"Interrupted. {hints[-1]}") from None
-        raise
+        if not hints:
+            raise
+        if sigterm.has_arrived or isinstance(error, Terminated):
+            explained = Terminated(f"Stopped by SIGTERM. {hints[-1]}")
+        else:
+            explained = Interrupted(f"Interrupted. {hints[-1]}")
+        explained.result = getattr(error, "result", None)
+        raise explained from None
     finally:
         if signal.getsignal(signal.SIGTERM) is sigterm:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -10,7 +11,7 @@ import tomli_w
 
 from decentral._internal import ranks
 from decentral.algorithm.base import optimizers_of, settings_of
-from decentral.errors import Conflict, warn
+from decentral.errors import InvalidInput, warn
 from decentral.experiment.experiment import Experiment
 from decentral.experiment.hashing import hash_of
 from decentral.experiment.tuning.saved_spec import tuned_spec
@@ -43,6 +44,10 @@ def write_inputs(writer: RunWriter, experiment: Experiment, setups: Sequence[Set
     """Write the manifest, the spec with its derived values, and the events."""
     text = _resolved_toml(experiment, setups)
     writer.manifest.setdefault("steps", {setup.name: _step_size_origin(setup) for setup in setups})
+    if ranks.is_first():  # A reused method came with its own trace, but may now share another's.
+        for setup in setups:
+            if setup.trace_name != setup.name:
+                folders.remove(writer.path, f"trace_{setup.name}.npz")
     # The user's code may have imported and configured PyTorch since the manifest was created.
     writer.update(
         spec_hash=hash_of(text), arithmetic=arithmetic_settings(), **manifest_events(setups)
@@ -87,20 +92,22 @@ def write_traces(writer: RunWriter, setups: Sequence[Setup]) -> None:
 
 
 def write_figures(results: Comparison) -> list[Path]:
-    """Draw the overview, and the tuning figure if there is one, and return their paths."""
+    """Draw the overview and any tuning figure unless the folder has them, and return the paths."""
     assert results.folder is not None
     run = RunFolder(results.folder)
+    drawings = {"overview.png": lambda path: save_figure(overview_figure(results, run.name), path)}
+    if run.tuning:
+        titles = run.manifest.get("titles")
+        drawings["tuning.png"] = lambda path: plot_tuning(run.tuning, path, titles)
+    if not os.access(run.path, os.W_OK):
+        return [run.path / name for name in drawings if (run.path / name).is_file()]
     paths = []
     try:
-        paths.append(
-            save_figure(overview_figure(results, run.name), folders.claim(run.path, "overview.png"))
-        )
-        if run.tuning:
-            paths.append(
-                plot_tuning(
-                    run.tuning, folders.claim(run.path, "tuning.png"), run.manifest.get("titles")
-                )
-            )
-    except Conflict as error:  # The results are complete, so the run has not failed.
+        for name, draw in drawings.items():
+            path = folders.claim(run.path, name)
+            if not path.is_file():
+                draw(path)
+            paths.append(path)
+    except (InvalidInput, OSError) as error:  # The results are complete, so the run has not failed.
         warn(f"A figure was not saved. {error}")
     return paths

@@ -31,17 +31,8 @@ def provenance(command_line: list[str] | None, *, device: bool = True) -> dict[s
     """
     import jax
 
-    versions: dict[str, str | None] = {
-        "python": platform.python_version(),
-        "decentral": __version__,
-    }
-    for package in PACKAGES:
-        try:
-            versions[package] = importlib.metadata.version(package)
-        except importlib.metadata.PackageNotFoundError:
-            versions[package] = None
     facts: dict[str, Any] = {
-        "versions": versions,
+        "versions": versions(),
         "commit": _commit(),
         "package_hash": code_hash(PACKAGE),
         "command_line": command_line,
@@ -59,6 +50,20 @@ def provenance(command_line: list[str] | None, *, device: bool = True) -> dict[s
         facts["ranks"] = ranks.count()
     x64 = bool(jax.config.read("jax_enable_x64"))
     return facts | {"flags": {"x64": x64, "XLA_FLAGS": os.environ.get("XLA_FLAGS", "")}}
+
+
+def versions() -> dict[str, str | None]:
+    """Return the versions of Python and of the packages, with None for a missing package."""
+    installed: dict[str, str | None] = {
+        "python": platform.python_version(),
+        "decentral": __version__,
+    }
+    for package in PACKAGES:
+        try:
+            installed[package] = importlib.metadata.version(package)
+        except importlib.metadata.PackageNotFoundError:
+            installed[package] = None
+    return installed
 
 
 @cache

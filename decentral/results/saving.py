@@ -6,19 +6,31 @@ loaded from a folder.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from decentral._internal import ranks
 from decentral.errors import Conflict
 from decentral.results import folder as folders
-from decentral.results.writer import NOT_RUNNABLE, RunWriter, event_entries, new_manifest
+from decentral.results.writer import (
+    NOT_RUNNABLE,
+    RunWriter,
+    event_entries,
+    locked_for_job,
+    new_manifest,
+)
 
 
 def save_results(
-    results: Sequence[Any], out: str | os.PathLike, *, overwrite: bool = False
+    results: Sequence[Any],
+    out: str | os.PathLike,
+    *,
+    overwrite: bool = False,
+    tuned_spec: str | None = None,
 ) -> Path:
     """Write results to a new run folder and return its path. See :meth:`decentral.Result.save`."""
     # Results are stored under names that are safe in paths. The manifest keeps the
@@ -26,11 +38,7 @@ def save_results(
     file_names = folders.file_names([result.name for result in results])
     results = [dataclasses.replace(result, name=file_names[result.name]) for result in results]
     _check_savable(results, out)
-    # Values that are computed on demand may fail, and an existing run must not be removed
-    # before that is known.
     infos = {result.name: dict(result.info) for result in results}
-    for result in results:
-        _ = result.final_models
 
     # A shared trace is stored once, under the name of its first result.
     name_by_hash = {}
@@ -54,7 +62,12 @@ def save_results(
         warnings=[text for result in results for text in result.warnings],
         titles={name: title for title, name in file_names.items()},
     )
-    with RunWriter.create(out, manifest, overwrite=overwrite) as writer:
+    tuning = _tuning_of(results)
+    with _replacing_run(Path(out), overwrite) as path, RunWriter.create(path, manifest) as writer:
+        if tuning and ranks.is_first():
+            folders.write_json(writer.claim("tuning.json"), tuning)
+        if tuned_spec and ranks.is_first():
+            folders.write_bytes(writer.claim("tuned.toml"), tuned_spec.encode())
         writer.write_spec(_description(manifest, results))
         for name, trace in traces.items():
             if trace is not None:
@@ -63,7 +76,42 @@ def save_results(
             what_to_keep = result.session.setup.record.final if result.session else "checkpoint"
             writer.write_result(result, what_to_keep)
         writer.write_summary(results)
-    return writer.path
+    return Path(out)
+
+
+@contextlib.contextmanager
+def _replacing_run(out: Path, overwrite: bool) -> Iterator[Path]:
+    """Yield a free folder, whose run is in ``out`` if the block succeeds."""
+    ranks.barrier("the creation of a run folder")
+    if not ranks.on_first(lambda: folders.require_free(out, overwrite), "the saving of a run"):
+        yield out
+        return
+    replacement = out / folders.REPLACEMENT
+    discard = ranks.first_only(folders.discard)
+    with locked_for_job(out):
+        discard(replacement)  # A killed process may have left one.
+        try:
+            yield replacement
+        except BaseException:
+            discard(replacement)
+            raise
+        ranks.on_first(lambda: folders.replace_run(out, replacement), "the saving of a run")
+
+
+def _tuning_of(results: Sequence[Any]) -> dict[str, Any]:
+    """Return the contents of ``tuning.json`` with the trials of all tuned results."""
+    merged = {}
+    for result in results:
+        if result.session:
+            tuning, name = result.session.setup.tuning or {}, result.session.setup.name
+        elif result.place:
+            tuning, name = result.place.run.tuning, result.place.algorithm
+        else:
+            continue
+        if entry := tuning.get("algorithms", {}).get(name):
+            merged |= {"seeds": tuning.get("seeds"), "target": tuning.get("target")}
+            merged.setdefault("algorithms", {})[result.name] = entry
+    return merged
 
 
 def _check_savable(results: Sequence[Any], out: str | os.PathLike) -> None:

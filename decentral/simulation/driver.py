@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -24,16 +24,19 @@ from decentral.topology.nodes import worker_name
 
 
 def run_all(
-    simulations: Iterable[Simulation],
+    simulations: Iterable[Simulation | Result],
     run: Callable[[Simulation], Result],
     store: Callable[[Result], Result] | None = None,
-) -> list[Result]:
-    """Finish simulations one after another with ``run``, and return their results.
+) -> Iterator[Result]:
+    """Finish simulations one after another with ``run``, and yield their results.
 
-    ``store`` writes a result to a run folder, and returns what remains in memory.
+    ``store`` writes a result to a run folder, and returns what remains in memory. An item that is
+    already a result is passed on.
     """
-    results = []
     for simulation in simulations:
+        if isinstance(simulation, Result):
+            yield simulation
+            continue
         record = simulation.record
         result = run(simulation)
         del simulation  # Its state is freed before the next one is allocated.
@@ -42,8 +45,7 @@ def run_all(
         # A large state stays in memory only if a checkpoint was requested and no folder holds it.
         if store is not None or record.final != "checkpoint":
             result = without_large_state(result)
-        results.append(result)
-    return with_target(results, results[0].session.setup.record)
+        yield from with_target([result], record)
 
 
 def run_interruptibly(
@@ -152,12 +154,14 @@ def _report(outcome: RunOutcome, index: int, callbacks: Sequence[Callback]) -> b
         except StopRun:
             ranks.require_one_process("A callback that raises StopRun")
             is_stopped = True
+            run.callback_effect = "stopped"
         for name, values in copies.items():
             if name in metrics:
                 continue
             if np.size(values) != len(seeds):
                 raise InvalidInput(f"evaluation.metrics[{name!r}]", values, "one number per seed")
             metrics[name] = run.recorded[index][name] = np.array(values, float).ravel()
+            run.callback_effect = run.callback_effect or "added a metric to"
     # An evaluation that is kept must not show later states, or keep them in memory.
     state_readers.clear()
     return is_stopped

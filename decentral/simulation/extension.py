@@ -155,6 +155,8 @@ def continue_from(
         simulation.earlier_segments = [*info.get("earlier_segments", ()), segment]
     if checkpoint is None:
         reason = "its final state was not kept, or it was interrupted between two evaluations"
+    elif np.any(checkpoint.get("bad", False)) and not simulation.tolerant:
+        reason = "its state is NaN or infinite"
     elif not simulation.trace.one_horizon:
         reason = "its seeds stop at different times"
     elif simulation.record.states:

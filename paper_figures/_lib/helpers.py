@@ -65,9 +65,8 @@ def curves(
         run: The run folder.
         metric: The name of a metric, or a function such as :func:`relative` that maps
             ``(run, algorithm)`` to an array of shape ``(seeds, evaluations)``.
-        line_styles: The :func:`series` of each algorithm to draw. An algorithm is skipped if the
-            run diverged before reaching it. By default all algorithms are drawn and labeled
-            with their names.
+        line_styles: The :func:`series` of each algorithm to draw. By default all algorithms are
+            drawn and labeled with their names.
         against: The quantity on the horizontal axis, a key of ``decentral.plotting.metrics.AXES``.
         common: Arguments of :func:`curve` that apply to all curves, such as ``band``.
     """
@@ -75,8 +74,6 @@ def curves(
         line_styles = method_lines(run)
         common.setdefault("markevery", 0.15)
     for name, style in line_styles.items():
-        if run.diverged and name not in run.algorithms:
-            continue
         values = run.metric(name, metric) if isinstance(metric, str) else metric(run, name)
         curve(
             axes,

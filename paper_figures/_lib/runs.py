@@ -35,8 +35,7 @@ class Experiment:
         overrides: Overrides as on the command line, such as ``("topology.kind=star",)``.
         folder: The name of the run folder. By default it consists of the name of the spec
             and the overrides.
-        may_diverge: Whether a run that ends with a non-finite state is a valid result. Its earlier
-            records are then used.
+        may_diverge: Whether a run that ends with a non-finite state is a valid result.
         stored: The metrics to keep in a committed table, for an expensive experiment. The table
             replaces the run folder for as long as the spec is unchanged, whatever the code.
         prepare: A function that writes the input files of the full run.
@@ -144,11 +143,7 @@ class Experiment:
             )
         run = RunFolder(path)
         if not self._is_usable(run):
-            status = run.manifest.get("status")
-            problem = (
-                f"The run at {path} has not finished (status: {status}, "
-                f"error: {run.manifest.get('error')})."
-            )
+            problem = f"The run at {path} cannot be used. {_failure_of(run)}"
             raise Conflict("run folder", f"{problem} {advice}")
         return run
 
@@ -185,13 +180,30 @@ class Experiment:
         run_alone(spec, path, shlex.split(self.command(runs, smoke=smoke)))
         run = RunFolder(path)
         if not self._is_usable(run):
-            raise RunFailed(run.manifest["error"])
+            raise RunFailed(_failure_of(run))
         if self.stored and not smoke:
             cpu_s = None if run.manifest.get("resumed") else round(time.process_time() - start_s)
             StoredRun.of(run, self.stored, self.spec_hash, cpu_s).write(self.table)
 
     def _is_usable(self, run: RunFolder) -> bool:
-        return run.finished or (self.may_diverge and run.diverged)
+        return run.finished and (self.may_diverge or not _has_diverged(run))
+
+
+def _has_diverged(run: RunFolder) -> bool:
+    """Return whether a state became NaN or infinite, or all trials of a search diverged."""
+    return run.diverged or any(
+        all(value is None for trial in search["trials"] for value in trial["final"])
+        for search in run.tuning.get("algorithms", {}).values()
+    )
+
+
+def _failure_of(run: RunFolder) -> str:
+    manifest = run.manifest
+    if run.finished:
+        return " ".join(["An algorithm has diverged.", *manifest["warnings"]])
+    return (
+        f"It has not finished (status: {manifest.get('status')}, error: {manifest.get('error')})."
+    )
 
 
 class Runs:

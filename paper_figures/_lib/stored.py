@@ -34,7 +34,6 @@ class StoredRun:
     cpu_s: float | None
     tuning: Any
     metrics: dict[str, dict[str, list]]
-    diverged = False
 
     @classmethod
     def of(

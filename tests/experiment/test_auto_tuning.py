@@ -388,8 +388,7 @@ def test_the_written_spec_repeats_the_result_without_a_search(tuned, tmp_path):
     assert not (again.folder / "tuning.json").exists()
     for first, second in zip(tuned, again, strict=True):
         np.testing.assert_array_equal(first.metrics["loss"], second.metrics["loss"])
-    with raises_invalid("path"):
-        tuned.save_spec(path)
+    assert tuned.save_spec(path) == path
 
 
 @pytest.mark.xslow

@@ -570,8 +570,8 @@ def test_a_failed_extension_keeps_the_finished_run(finished, tmp_path):
     with pytest.raises(ZeroDivisionError):
         decentral.resume(folder, stop=400.0, callback=fail)
     kept = folder / "checkpoint" / "before_extension"
-    with pytest.raises(InvalidInput, match=str(kept)):
-        decentral.load(folder)
+    with pytest.warns(decentral.RunWarning, match=f"no result of a2cid2.*{kept}"):
+        assert decentral.load(folder)["gossip"].metrics["time_s"][0, -1] == 400
     for actual, expected in zip(decentral.load(kept), decentral.load(finished[0]), strict=True):
         assert_same_result(actual, expected)
 

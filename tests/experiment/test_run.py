@@ -25,6 +25,7 @@ from matplotlib.figure import Figure
 
 import decentral
 from decentral.errors import (
+    DivergenceWarning,
     Interrupted,
     InvalidInput,
     InvalidInputs,
@@ -41,7 +42,7 @@ from decentral.results import folder as folders
 from decentral.simulation.simulation import Simulation
 from decentral.testing import AlgorithmCheckFailed
 from decentral.trace.trace import Trace
-from tests.helpers.errors import mentions, raises_invalid, raises_with
+from tests.helpers.errors import raises_invalid, raises_with
 
 RECORDS = 9
 GOSSIP = {"kind": "gossip", "optimizer": {"learning_rate": 0.1}}
@@ -492,47 +493,28 @@ def test_checkpoints_take_a_tenth_of_the_time(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_run_that_diverges(tmp_path):
+def test_a_run_continues_past_a_divergence_and_can_be_extended(tmp_path):
     wild = [GOSSIP | {"optimizer": {"learning_rate": 1e30}}, {"kind": "a2cid2"}]
-    stop, folder = {"kind": "time", "time_s": 100.0}, tmp_path / "run"
-    record = {"times_s": [0.0, 0.1, 0.2, 60.0, 100.0], "target_metric": "loss"}
-    with pytest.raises(decentral.Diverged) as caught:
-        run(tables(algorithm=wild, stop=stop, record=record), out=folder)
-    error, words = caught.value, str(caught.value)
-    assert mentions(
-        words, "gossip", f"worker {error.worker}", f"seed {error.seed}", "NaN", "0.2", "60 s"
-    )
-    assert mentions(words, folder / "metrics.npz")
-    with np.load(folder / "metrics.npz") as metrics:
-        assert {key.split("/")[0] for key in metrics.files} == {"gossip"}
-        # Exactly the evaluations before the divergence are kept.
-        assert metrics["gossip/loss"].shape == (2, 3)
-        assert np.isfinite(metrics["gossip/loss"]).all()
-    assert manifest_of(folder)["status"] == "failed"
-    assert mentions(manifest_of(folder)["error"], "gossip", "NaN")
-    assert manifest_of(folder)["diverged"] is True
-    assert not (folder / "summary.json").exists()
-    kept = (folder / "metrics.npz").read_bytes()
-    with pytest.raises(decentral.Diverged) as again:
-        resume(folder)
-    assert str(again.value) == words
-    copy = pickle.loads(pickle.dumps(again.value))
-    assert (type(copy), str(copy), copy.worker) == (decentral.Diverged, words, again.value.worker)
-    np.testing.assert_array_equal(copy.result.metrics["loss"], again.value.result.metrics["loss"])
-    assert (folder / "metrics.npz").read_bytes() == kept
+    with pytest.warns(DivergenceWarning, match="gossip.*NaN"):
+        run(tables(algorithm=wild, stop=100.0), out=tmp_path)
+    assert [result.info.get("nonfinite") for result in decentral.load(tmp_path)] == [True, None]
+    with pytest.warns(DivergenceWarning, match="gossip.*NaN"):
+        longer = resume(tmp_path, stop=150.0, plot=False)
+    assert np.isfinite(longer["a2cid2"].metrics["loss"]).all()
 
 
 @pytest.mark.slow
-def test_a_loss_that_overflows_before_the_state_does(tmp_path):
+def test_a_loss_that_overflows_before_the_state_does():
     """In float32, values of 1e20 are finite but their squares are not."""
-    wild = [GOSSIP | {"optimizer": {"learning_rate": 1e3}}]
-    problem = {"kind": "quadratic", "d": 3, "dtype": "float32"}
-    stop, record = {"kind": "time", "time_s": 12.0}, {"count": 24}
-    with raises_with(decentral.Diverged, "loss"):
-        run(tables(algorithm=wild, problem=problem, stop=stop, record=record), out=tmp_path / "run")
-    with np.load(tmp_path / "run" / "metrics.npz") as metrics:
-        assert metrics["gossip/loss"].shape[1] > 3
-        assert all(np.isfinite(metrics[key]).all() for key in metrics.files)
+    problem = decentral.problem.quadratic(n=4, d=3, dtype="float32")
+    with raises_with(decentral.Diverged, "loss") as caught:
+        decentral.simulate(problem, "ring", decentral.Gossip(1e3), stop=12.0, record={"count": 24})
+    error = caught.value
+    assert error.result.metrics["loss"].shape[1] > 3
+    assert all(np.isfinite(values).all() for values in error.result.metrics.values())
+    copy = pickle.loads(pickle.dumps(error))
+    assert (type(copy), str(copy), copy.worker) == (decentral.Diverged, str(error), error.worker)
+    np.testing.assert_equal(copy.result.metrics, error.result.metrics)
 
 
 @pytest.mark.slow

@@ -13,13 +13,13 @@ import numpy as np
 import pytest
 
 import decentral
-from decentral.errors import GridEdgeWarning, Interrupted, RunFailed
+from decentral.errors import GridEdgeWarning, Interrupted
 from decentral.experiment.resume import resume
 from decentral.experiment.spec import load_spec
 from decentral.experiment.tuning.options import Tune, deciding
 from decentral.plotting.tuning import plot_tuning
 from decentral.simulation.simulation import Simulation
-from tests.helpers.errors import mentions, raises_invalid, raises_with
+from tests.helpers.errors import mentions, raises_invalid
 
 RATE = "optimizer.learning_rate"
 BOWL = {"kind": "quadratic", "d": 3, "condition_number": 1.0, "heterogeneity": 0.0}
@@ -218,9 +218,10 @@ def test_structural_values_are_simulated_separately(tmp_path):
 
 @pytest.mark.slow
 def test_every_point_diverges(tmp_path):
-    with raises_with(RunFailed, "gossip", 2):
-        decentral.run(tables(rates(1e29, 1e30)), out=tmp_path / "run")
-    assert json.loads((tmp_path / "run" / "manifest.json").read_text())["status"] == "failed"
+    with pytest.warns(UserWarning, match="gossip"):
+        (result,) = decentral.run(tables(rates(1e29, 1e30)), out=tmp_path / "run")
+    assert "every tried point" in result.warnings[0]
+    assert result.diverged_seeds == result.seeds
 
 
 @pytest.mark.slow

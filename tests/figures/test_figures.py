@@ -252,6 +252,7 @@ def test_the_cpu_time_of_a_resumed_table_is_unknown(root, monkeypatch):
     experiment = Experiment(str(root / "tiny.toml"), folder="tiny", stored=("loss",))
     with pytest.raises(KeyboardInterrupt):
         experiment.make(root / "runs")
+    monkeypatch.setattr(merging, "run_experiment", run_experiment)
     experiment.make(root / "runs")
     assert experiment.open(root / "runs").cpu_s is None
 
@@ -345,7 +346,7 @@ def test_a_run_that_diverges_is_a_result_only_if_the_script_allows_it(root):
         strict.open(root)
     tolerant.make(root)
     assert tolerant.open(root).diverged
-    assert tolerant.open(root).metric("gossip", "loss").shape[1] < 4
+    assert not np.isfinite(tolerant.open(root).metric("gossip", "loss")[:, -1]).any()
 
 
 @pytest.mark.slow

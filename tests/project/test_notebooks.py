@@ -121,7 +121,8 @@ def test_it_runs_in_jupyter(name, tmp_path, monkeypatch):
         pages = [output.data["text/html"] for output in outputs(cells, "text/html")]
         assert any('<img src="data:image/png;base64,' in page for page in pages)
         assert outputs(cells, "application/vnd.jupyter.widget-view+json")  # progress bars
-    assert not list(tmp_path.iterdir())  # nothing is left behind
+    left_behind = [path.name for path in tmp_path.iterdir()]
+    assert left_behind == (["runs"] if name.startswith("03") else [])
 
 
 @pytest.mark.slow

@@ -37,6 +37,7 @@ def with_choices(experiment: Experiment, record: Mapping[str, Any]) -> Experimen
                 tuned=entry["chosen"],
                 tuning_notes=tuple(notes),
                 is_auto_tuned=is_automatic,
+                tuning={"seeds": record["seeds"], "target": target, "algorithms": {name: entry}},
                 warnings=(*methods[name].warnings, *warnings_for_run(name, findings)),
             )
             experiment = _with_tuned_target(experiment, entry)

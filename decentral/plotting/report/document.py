@@ -25,7 +25,7 @@ from decentral.plotting.report.link_loads import link_loads_section
 from decentral.plotting.report.page import page, table_markup
 from decentral.plotting.report.sweep_curves import curves_of_sweep
 from decentral.results import folder as folders
-from decentral.results.comparison import Comparison, load
+from decentral.results.comparison import Comparison, load, results_of
 from decentral.results.result import Result, RunFolder, how_it_ran, plot_options
 from decentral.results.sweep import Sweep, is_sweep
 
@@ -167,9 +167,9 @@ def _unfinished(path: Path, manifest: Mapping[str, Any]) -> list[str]:
     error = manifest.get("error")
     status = f"Not finished: {error}" if error else "Not finished"
     notice = f"{status}. The results recorded so far are shown below."
-    # Resuming a diverged run would fail again at the same event.
-    diverged = manifest.get("diverged")
-    return [notice if diverged else f"{notice} To resume it, run: decentral resume {quoted(path)}"]
+    if manifest.keys() & {"live", "diverged", "kind"}:  # Only the simulation of a spec can resume.
+        return [notice]
+    return [f"{notice} To resume it, run: decentral resume {quoted(path)}"]
 
 
 def _tables(comparison: Comparison, rows: Sequence[dict[str, Any]]) -> list[Content]:
@@ -186,13 +186,7 @@ def _tables(comparison: Comparison, rows: Sequence[dict[str, Any]]) -> list[Cont
 
 def _run(run: RunFolder) -> _Report:
     """Collect the content of a run's report."""
-    topology = run.spec.get("topology", {})
-    problem = run.spec.get("problem", {})
-    name = topology.get("name")  # It may hold a whole graph.
-    graph = (
-        f"{name if isinstance(name, str) else topology.get('kind')}, {topology.get('n')} workers"
-    )
-    results = list(run.results.values())
+    results = results_of(run)
     curves = _curves_of_run(results) if results else None
     timelines = _timelines(run)
     tables = _result_tables(results)
@@ -202,16 +196,14 @@ def _run(run: RunFolder) -> _Report:
     )
     details = [folded(result.name, facts(how_it_ran(result))) for result in results]
     details += [
-        *_tuning(run.tuning),
+        *_tuning(run),
         folded("Spec", _text(run.spec_text)),
         _provenance(run.manifest),
     ]
     return _Report(
         name=run.name,
         status=str(run.manifest.get("status")),
-        lead=f"{problem.get('kind')} on {graph}"
-        if run.spec
-        else "The run was interrupted before it started.",
+        lead=_lead(run, results),
         notes=[*_unfinished(run.path, run.manifest), *_warnings(run)],
         sections={
             "Results": tables,
@@ -235,12 +227,32 @@ def _result_tables(results: list[Result]) -> list[Content]:
     return tables
 
 
+def _lead(run: RunFolder, results: Sequence[Result]) -> str:
+    """Name the problems and the graphs of some results."""
+
+    def listed(values: Iterable[object]) -> str:
+        return " or ".join(dict.fromkeys(str(value) for value in values if value))
+
+    problems = listed(result.problem for result in results)
+    graphs = listed(result.topology for result in results)
+    workers = listed(result.info.get("workers") for result in results)
+    workers = workers or run.spec.get("topology", {}).get("n", "")
+    if not problems:
+        return (
+            "No algorithm has finished."
+            if run.spec
+            else "The run was interrupted before it started."
+        )
+    return problems + (graphs and f" on {graphs}") + (workers and f", {workers} workers")
+
+
 def _warnings(run: RunFolder) -> list[str]:
-    """Return a run's warnings. Those that a Python filter suppressed are only in its summary."""
-    in_summary = [
-        text for entry in run.summary["algorithms"].values() for text in entry.get("warnings", ())
-    ]
-    return list(dict.fromkeys([*run.manifest.get("warnings", []), *in_summary]))
+    """Return a run's warnings. Those that a Python filter suppressed are only in its results."""
+    under_file_names = {text for result in run.results.values() for text in result.warnings}
+    general = [text for text in run.manifest.get("warnings", []) if text not in under_file_names]
+    return list(
+        dict.fromkeys([*general, *(text for result in results_of(run) for text in result.warnings)])
+    )
 
 
 def _drawn(records: int) -> np.ndarray:
@@ -278,7 +290,7 @@ def _timelines(run: RunFolder) -> list[dict[str, Any]]:
     for names in ran_on.values():
         trace = run.trace(names[0])
         if trace:
-            traces.append((", ".join(map(proper_name, names)), trace))
+            traces.append((", ".join(proper_name(run.title_of(name)) for name in names), trace))
     return [
         timeline_view(trace, slices=SLICES // len(traces), cells=CELLS // len(traces))
         | {"name": name}
@@ -286,8 +298,9 @@ def _timelines(run: RunFolder) -> list[dict[str, Any]]:
     ]
 
 
-def _tuning(tuning: Mapping[str, Any]) -> Iterable[Markup]:
+def _tuning(run: RunFolder) -> Iterable[Markup]:
     """Yield a collapsed table of the tried values of each tuned algorithm."""
+    tuning = run.tuning
     target = tuning.get("target")
     seeds = ", ".join(map(str, tuning.get("seeds", [])))
     for name, entry in tuning.get("algorithms", {}).items():
@@ -299,7 +312,7 @@ def _tuning(tuning: Mapping[str, Any]) -> Iterable[Markup]:
             is_chosen = trial["values"] == entry["chosen"]
             rows[label] = {score_heading: trial["score"], "chosen": "yes" if is_chosen else None}
         table = table_markup(comparison_table(rows, "html", first="values tried"))
-        yield folded(f"{proper_name(name)}: tuned on seeds {seeds}", table)
+        yield folded(f"{proper_name(run.title_of(name))}: tuned on seeds {seeds}", table)
 
 
 # -- a sweep ---------------------------------------------------------------------------------------

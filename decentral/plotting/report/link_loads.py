@@ -38,7 +38,7 @@ def link_loads_section(run: RunFolder) -> Content:
         content_key = *(column.tobytes() for column in columns), int(omitted)
         load = LinkLoad._make([*columns, int(omitted)])
         _, names = groups.setdefault(content_key, (load, []))
-        names.append(name)
+        names.append(run.title_of(name))
     worker_names = run.manifest.get("labels") or list(map(str, range(run.spec["topology"]["n"])))
     caption = (
         "Means over the run of the first seed. Each half of an edge shows the traffic that leaves "
