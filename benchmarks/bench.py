@@ -36,6 +36,9 @@ MEASUREMENTS = {
     "wide": "speed.whole_runs",
     "narrow_matrix": "speed.whole_runs",
     "own_graph": "speed.whole_runs",
+    "many_exchanges": "speed.growth",
+    "dense_graph": "speed.growth",
+    "changing_graphs": "speed.growth",
     "edited_method": "speed.comparisons",
     "real_jobs": "speed.plain_loops",
     "on_a_cluster": "speed.plain_loops",
@@ -56,7 +59,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument(
         "--quick",
         action="store_true",
-        help="use smaller sizes and do not enforce the ratios (under a minute)",
+        help="use smaller sizes and do not enforce the ratios",
     )
     parser.add_argument("--json", metavar="FILE", help="also write the table to this JSON file")
     parser.add_argument("--cores", type=int, default=1, help="number of cores to use, or 0 for all")

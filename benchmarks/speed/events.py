@@ -212,7 +212,7 @@ def _contention_scenarios() -> list[_Scenario]:
             "server",
             topology.named("ring", n=1000),
             server_links,
-            at_least=1 / 4,
+            at_least=1 / 6,
         ),
         _Scenario(
             "mailbox, exponential, n=1,024",

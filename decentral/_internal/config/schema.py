@@ -167,7 +167,8 @@ def _magnitude_errors(key: str, value: Any) -> Iterator[str]:
     if isinstance(value, Mapping | list | tuple):
         items = value.items() if isinstance(value, Mapping) else enumerate(value)
         for name, item in items:
-            yield from _magnitude_errors(f"{key}.{name}".lstrip("."), item)
+            if not isinstance(item, str):
+                yield from _magnitude_errors(f"{key}.{name}".lstrip("."), item)
     elif isinstance(value, int | float):
         try:
             check_magnitude(key, value)
