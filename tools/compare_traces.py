@@ -6,6 +6,7 @@ Run this before you renew a stored trace. It lists each cell whose events differ
 change of a time or a duration.
 """
 
+# ruff: noqa: T201
 import os
 import pickle
 import subprocess
@@ -30,6 +31,7 @@ pickle.dump(cells, sys.stdout.buffer)
 
 
 def cells_of(checkout: Path) -> dict:
+    """Generate the events and their times with the code of a checkout."""
     environment = os.environ | {"PYTHONPATH": str(checkout), "JAX_ENABLE_X64": "1"}
     command = [sys.executable, "-c", GENERATE]
     return pickle.loads(subprocess.check_output(command, cwd=checkout, env=environment))

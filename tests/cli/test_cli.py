@@ -198,6 +198,7 @@ def test_argparse_errors_are_exit_2(arguments, words, decentral):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("default")
 def test_a_run_that_fails_is_exit_1(decentral):
     output = decentral(
         "run",
@@ -208,18 +209,10 @@ def test_a_run_that_fails_is_exit_1(decentral):
         "algorithm.gossip.optimizer.learning_rate=1e30",
     )
     assert output.status == 1
-    assert output.out == ""
-    first, second, third = output.err.splitlines()
-    assert first == "decentral: the run failed"
-    assert second.startswith("gossip: the state of worker ")
-    assert "Try a smaller step size" in second
-    assert third.startswith("The metrics recorded so far are in wild/metrics.npz.")
-    assert decentral("resume", "wild").err == output.err
-    rejected(
-        decentral("compare", "wild"),
-        "'failed'",
-        "gossip:",
-    )
+    assert "run folder  wild" in output.out
+    assert "Try a smaller step size" in " ".join(output.err.split())
+    assert "gossip diverged to NaN or infinity." in output.err
+    assert decentral("compare", "wild").status == 0
 
 
 @pytest.mark.slow

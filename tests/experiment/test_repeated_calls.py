@@ -22,7 +22,14 @@ pytestmark = [
 ]
 
 FEATURES = np.random.default_rng(0).normal(size=(4, 8, 2))
-CODE = {"loss": 1.0, "jitted array": 1.0, "score": 1.0, "update": 1.0, "message": 1.0}
+CODE = {
+    "loss": 1.0,
+    "jitted array": 1.0,
+    "score": 1.0,
+    "update": 1.0,
+    "message": 1.0,
+    "priority": 1.0,
+}
 """The constants that the tests edit, as a user edits code in a notebook."""
 
 
@@ -33,6 +40,9 @@ class Scaled(Gossip):
 
     def receive(self, state, message, mine, weight):
         return super().receive(state, message, mine, CODE["message"] * weight)
+
+    def model_priority(self, state):
+        return CODE["priority"]
 
 
 def sample_loss(x, sample):

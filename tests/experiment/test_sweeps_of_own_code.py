@@ -60,6 +60,10 @@ def test_an_algorithm_that_cannot_be_checked_is_reused_with_a_warning(helpers, t
     assert decentral.sweep(SPEC, out=tmp_path / "sweep").having("finished")
     with pytest.warns(UserWarning, match="unnoticed.*callback"):
         decentral.sweep(SPEC, out=tmp_path / "sweep")
+    first = decentral.run(SPEC, out=tmp_path / "run", plot=False)
+    with pytest.raises(decentral.InvalidInput, match="resume=True"):
+        decentral.run(SPEC, out=first.folder)
+    assert decentral.run(SPEC, out=first.folder, resume=True, plot=False).table() == first.table()
 
 
 @pytest.mark.slow
