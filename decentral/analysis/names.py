@@ -84,9 +84,9 @@ PART_LABELS = {
     "averaging": "averaging and momentum",
     "offloading": "offloading of state",
     "projection": "projection of the error",
-    "optical": "waiting for OPUs and workers",
-    "between workers": "between workers",
-    "stragglers": "stragglers",
+    "between nodes": "communication between nodes",
+    "between workers": "communication between workers",
+    "idle": "idling for workers or OPUs",
     "failures": "failures",
 }
 """The printed label of each part of a step, in the order of the breakdown."""

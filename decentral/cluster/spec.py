@@ -753,6 +753,15 @@ def _hardware_keys(*keys: str) -> list[str]:
     return [f"{table}.{key}" for key in keys for table in ("hardware", "sites.*")]
 
 
+def without_delays_and_faults(cluster: Cluster) -> Cluster:
+    """Return a cluster that never fails, and whose messages between workers take almost no time."""
+    links = scaled_links(scaled_links(cluster.links, "latency_s", 1e-6), "bytes_per_s", 1e6)
+    links = dataclasses.replace(links, host_s_per_message=0.0, host_s_per_byte=0.0)
+    return dataclasses.replace(
+        cluster, links=links, faults=Faults(), server_nic_bytes_per_s=math.inf
+    )
+
+
 def scaled_links(links: LinkModel, suffix: str, factor: float) -> LinkModel:
     """Multiply the fields of a link model whose names end with ``suffix`` by a factor."""
     if factor == 1:

@@ -90,7 +90,7 @@ def _with_bandwidth(result: MethodPrice, bytes_per_s: float) -> Price:
     varied = "line_bytes_per_s" if links.shares_lines else "nic_bytes_per_s"
     rates[varied] = bytes_per_s / cluster.bandwidth_factor
     base = dataclasses.replace(cluster.base, links=dataclasses.replace(links, **rates))
-    return result.on(dataclasses.replace(cluster, base=base))
+    return result.methods.with_cluster(base=base).price_with(result.name, result.workers)
 
 
 def _crossing(

@@ -30,7 +30,14 @@ from decentral.cluster.sharing import NO_RESOURCE
 from decentral.cluster.transport import LinkTable
 from decentral.cost.outages import RescaledFaults, mean_uptime_s, rescale_faults
 from decentral.errors import Conflict, collected_warnings
-from decentral.protocol import Environment, Federated, NodeProtocol, Protocol, Rounds, StopAtTime
+from decentral.protocol import (
+    Environment,
+    Federated,
+    NodeProtocol,
+    Protocol,
+    Rounds,
+    StopAtTime,
+)
 from decentral.protocol.base import setting_of, traits_of
 from decentral.protocol.simulator import Simulator
 from decentral.protocol.synchronous.collectives import CollectiveSchedule, chosen_schedule
@@ -73,6 +80,7 @@ class Rates(NamedTuple):
 
     Attributes:
         gradients: The rate of gradients that are applied to a model.
+        worker_shares: Each worker's share of those gradients, shape ``(workers,)``.
         exchanges: The rate of a worker's pairwise exchanges, pushes or synchronizations.
         fewest_exchanges: That rate for the worker that has the fewest.
         global_exchanges: The fewest replies per second that a regional server gets from the global
@@ -92,6 +100,7 @@ class Rates(NamedTuple):
     """
 
     gradients: float
+    worker_shares: np.ndarray
     exchanges: float
     fewest_exchanges: float
     global_exchanges: float | None
@@ -194,6 +203,7 @@ def measure(
         network_notes = tuple(bottleneck_notes(table, bytes_per_s, environment))
     return Rates(
         gradients=steps_per_event * float(weights @ trace.gradients_of_events),
+        worker_shares=_worker_shares(trace, weights),
         exchanges=exchanges,
         fewest_exchanges=exchanges
         * _fewest_over_mean(trace, exchanges_of_events, is_poisson=is_poisson),
@@ -209,6 +219,17 @@ def measure(
         horizon_s=simulation.horizon_s,
         notes=tuple(notes),
     )
+
+
+def _worker_shares(trace: Trace, weights: np.ndarray) -> np.ndarray:
+    gradients = trace.gradients_of_workers
+    # Fast workers are ahead in an unfinished last round, unless one event holds a whole round.
+    if not any(op.is_reduction for op in trace.ops):
+        rows = trace.gradients_of_events > 0
+        gradients = np.bincount(
+            trace.operands[rows, 0], (weights * trace.gradients_of_events)[rows], trace.n_workers
+        )
+    return gradients / gradients.sum()
 
 
 def _check_uptime(environment: Environment) -> None:
@@ -230,6 +251,9 @@ def _target_rounds(protocol: Protocol, environment: Environment, seed: int) -> f
         # Each of a worker's OPUs adds events to a round.
         opus = len(environment.optical_units) if environment.costs.service else 0
         worker_rounds /= 8 * max(opus / n, 1)
+        # These rounds repeat each other, and have gradients that cannot be merged into one event.
+        if setting_of(protocol, "per_round") or setting_of(protocol, "round_s"):
+            worker_rounds = min(worker_rounds, 2 * FEWEST_ROUNDS * n)
     rounds = float(np.clip(worker_rounds / n, FEWEST_ROUNDS, MOST_ROUNDS))
     if environment.costs.stages:
         # The trace must cover many meetings of the replicas, whose waits also take long to settle.

@@ -37,15 +37,15 @@ COLORS = {
     "averaging": "#4f7a5e",
     "offloading": "#7a9e4f",
     "projection": "#e0a3a3",
-    "optical": "#e377c2",
+    "between nodes": "#e9685a",
     "between workers": "#bd1f01",
-    "stragglers": "#4d4d4d",
+    "idle": "#4d4d4d",
     "failures": "#000000",
 }
 """The color of each part of a step.
 
-Computation is blue, communication within a worker is amber, communication between workers is red,
-and waiting is gray.
+Computation is blue, communication within a node is amber, other communication is red,
+and idling is gray.
 """
 
 

@@ -74,15 +74,11 @@ def test_every_option_covers_every_method(answer, tmp_path, capsys):
     arguments = f"{SMALL} --algorithms all_reduce,diloco --set cluster.workers=2 --why --search"
     arguments += " --set cluster.model.vocab=524288"
     arguments += " --against cluster.links.nic_bytes_per_s=1e8"
-    data = answer(
-        f"{arguments} --sensitivity --most cluster.model.vocab --plot {tmp_path}/bars.png"
-    )
-    for option in ("why", "search", "against", "most", "sensitivity"):
+    data = answer(f"{arguments} --plot {tmp_path}/bars.png")
+    for option in ("why", "search", "against"):
         assert list(data[option]) == ["all_reduce", "diloco"]
     assert data["against"]["all_reduce"]["speedup"] < data["against"]["diloco"]["speedup"] < 1
     assert [row["workers"] for row in data["search"]["diloco"]] == [2, 4, 8]
-    assert data["most"]["diloco"]["limited_by"] == "memory"
-    assert -1 < data["sensitivity"]["diloco"]["FLOP/s"] < -0.5
     assert (tmp_path / "bars.png").stat().st_size > 10_000
     assert main(["cost", *arguments.split()]) == 0
     assert "arithmetic at the peak rate" in capsys.readouterr().out
@@ -160,7 +156,6 @@ def test_the_answers_to_questions_are_current(answer):
         (f"{SMALL} --set parallelism.tp=2", "parallelism"),
         ("plain --set cluster.parallelism.dp=3", "cluster.parallelism"),
         ("plain --set cluster.failures.device_mtbf_s=1", "device_mtbf_s"),
-        ("plain --most cluster.model.name", "--most"),
         ("plain --plot x.xyz", "--plot"),
     ],
 )

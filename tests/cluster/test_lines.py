@@ -302,9 +302,11 @@ def test_the_needed_bandwidth_is_that_of_the_lines():
         "two_data_centers", algorithms=["all_reduce"], overrides=overrides
     )
     needed = needed_bandwidth(report, 0.5).values["all_reduce"]["bytes_per_s"]
-    price = report.methods.with_values({"cluster.links.line_bytes_per_s": needed}).best_price(
-        "all_reduce"
+    overrides.append(f"cluster.links.line_bytes_per_s={needed}")
+    report = cost.compare_methods(
+        "two_data_centers", algorithms=["all_reduce"], overrides=overrides
     )
+    price = report.prices["all_reduce"]
     assert price.compute_s / price.step_s == pytest.approx(0.5, rel=0.1)
 
 

@@ -247,7 +247,9 @@ def test_prices(cluster, golden_output):
     def priced(algorithm):
         price = cost.price(algorithm, CLUSTERS[cluster])
         return {
-            "price": dataclasses.replace(price, protocol=None, environment=None),
+            "price": dataclasses.replace(
+                price, protocol=None, environment=None, own_time=None, on_free_network=None
+            ),
             "shares": [price.useful_share, price.goodput, price.misses_exchanges],
             "totals": price.performance.totals(5000.0),
         }

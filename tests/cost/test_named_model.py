@@ -42,7 +42,7 @@ def test_a_run_has_the_seconds_bytes_and_cost_of_the_large_model(compressor, byt
     assert result.metrics["suboptimality"][0, -1] < result.metrics["suboptimality"][0, 0] / 2
     cost = result.info["cost"]
     assert cost["tokens"] == pytest.approx(50 * 8 * 64 * 2048)
-    assert cost["waiting"] == pytest.approx(1 - 5 * gradient_s / round_s, abs=1e-3)
+    assert cost["overhead"] == pytest.approx(1 - 5 * gradient_s / round_s, abs=1e-3)
     assert cost["device_hours"] == pytest.approx(32 * 10.001 * round_s / 3600)
     assert 0.3 * 0.366 < cost["kwh"] / cost["device_hours"] < 0.366  # 1.22 x 300 W under load
     with raises_invalid("topology.n", 8, got=4):

@@ -233,3 +233,23 @@ def test_a_single_site_has_all_its_workers_and_only_their_price():
     network.nodes["large"]["workers"] = 4
     plan = plan_of(on_network(network) | {"batch": 8, "prices": {"device_hour": 2.0}}, "all_reduce")
     assert plan.forecasts["all_reduce"].price.performance.money_per_hour == 8
+
+
+def test_only_an_unpublished_optimizer_makes_the_hours_unknown():
+    optimizers = {"rate": 0.2, "adamw": {"kind": "adamw", "learning_rate": 1e-3}, "lion": "lion"}
+    tables = [
+        {"kind": "all_reduce", "name": name, "optimizer": optimizer}
+        for name, optimizer in optimizers.items()
+    ]
+    cluster = {"file": "nvlink_node", "model": "1b", "global_batch": 64}
+    forecasts = cost.plan({"cluster": cluster, "algorithm": tables}).forecasts
+    assert {name for name in forecasts if forecasts[name].is_bounded} == {"rate", "adamw"}
+
+
+def test_a_measured_factor_accounts_for_slow_mixing():
+    network = nx.complete_graph("abc")
+    nx.set_edge_attributes(network, 1.25e7, "bandwidth_bytes_per_s")
+    cluster = on_network(network) | {"model": "1b", "global_batch": 192}
+    plan = cost.plan({"cluster": cluster}, algorithms=["a2cid2"], factors={"a2cid2": 1.3})
+    assert plan.on_all_sites["a2cid2"].price.mixes_slowly
+    assert plan.forecasts["a2cid2"].hours.max() <= plan.on_all_sites["a2cid2"].hours.max()

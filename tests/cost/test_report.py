@@ -122,7 +122,7 @@ def test_a_row_shows_the_energy_and_the_load_of_opus(monkeypatch):
     exact, digital, optical = (price.performance.tokens_per_s for price in report.prices.values())
     assert optical < digital < exact < 1.05 * digital
     monkeypatch.setenv("COLUMNS", "80")
-    assert re.search(r"\nmethod .*tokens/s .*MFU .*J/token +OPU busy\n", report.table())
+    assert re.search(r"\nmethod .*tokens/s .*MFU .*J/token +OPU use\n", report.table())
 
 
 def test_regional_servers_mix_no_faster_than_they_reach_the_global_server():
@@ -264,3 +264,20 @@ def test_the_note_on_an_assumed_value_names_the_key_that_applies_to_a_site():
     sites = {name: {"scaleup_bytes_per_s": 4e11} for name in network}
     given = report_of(cluster | {"sites": sites}, {"kind": "diloco"})
     assert "scaleup_bytes_per_s" not in " ".join(given.notes())
+
+
+def test_the_default_table_uses_opus_and_its_details_fit_a_terminal(monkeypatch):
+    monkeypatch.setenv("COLUMNS", "100")
+    network = nx.cycle_graph("abc")
+    for site, device in zip(
+        network.nodes.values(), ["H100-SXM5", "A100-SXM4-80GB", "L40S"], strict=True
+    ):
+        site.update(device=device, devices_per_worker=2, optical_units=1)
+    nx.set_edge_attributes(network, 1e10, "bandwidth_bytes_per_s")
+    cluster = {"file": network, "model": "1b", "optical_units": {"device": "LightOn OPU Gen-3"}}
+    report = cost.compare_methods({"cluster": cluster})
+    assert report.prices["optical_dfa"].time_shares["idle"] > 0.9
+    text = report.table(why=True)
+    assert max(map(len, text.splitlines())) <= 100
+    assert text.count("\nDiLoCo: 2 x ") == 3
+    assert "The topology of gossip is 'network'." in " ".join(text.split())

@@ -4,9 +4,11 @@ import contextlib
 import functools
 import json
 
+import networkx as nx
 import numpy as np
 import pytest
 from run_versus_cost import TOLERANCE, tiny_problem
+from shorter_plans import unequal_sites
 
 import decentral
 from decentral import cost
@@ -143,8 +145,7 @@ def test_smaller_messages_never_slow_a_method(draw):
 
 @pytest.mark.law(PRICED, kept=ALL_REDUCES)
 def test_the_searched_layout_is_as_fast_as_a_fixed_one_that_fits(draw):
-    # The next test has the pipelines with experts.
-    cluster = draw_machines(draw, models=MODELS[:2] if draw.method in PIPELINES else MODELS)
+    cluster = draw_machines(draw)
     price(draw.method, cluster)
     for layout in ({"sharding": "zero_3"}, draw.choice("layout", LAYOUTS)):
         fixed = cluster | {"parallelism": layout}
@@ -154,7 +155,6 @@ def test_the_searched_layout_is_as_fast_as_a_fixed_one_that_fits(draw):
                 assert_not_slower(draw.method, fixed, cluster)
 
 
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="The search misses this layout.")
 @pytest.mark.parametrize("method", ["pipedream", "gpipe"])
 def test_the_searched_layout_of_a_pipeline_with_experts_is_as_fast_as_a_fixed_one(method):
     cluster = {"model": EXPERTS, "hardware": H100, "workers": 4, "devices": 128, "batch": 256}
@@ -234,3 +234,86 @@ def test_a_long_run_has_the_throughput_of_its_price(draw):
     )
     expected = pytest.approx(estimate.performance.tokens_per_s, rel=TOLERANCE)
     assert result.performance.tokens_per_s == expected
+
+
+def rows_on(graph: nx.Graph, method: str, **settings) -> list[cost.Price]:
+    """Return a method's row, and its balanced row if it has one."""
+    cluster = {"file": graph, "model": DENSE, **settings}
+    if method == "optical_dfa":
+        cluster["optical_units"] = {"device": "LightOn OPU Gen-3", "count": 64}
+    spec = {"cluster": cluster, "algorithm": [{"kind": method}]}
+    if method == "relay_sgd":
+        spec["topology"] = "path"
+    return list(cost.compare_methods(spec).prices.values())
+
+
+@pytest.mark.law(PRICED, count=2, kept=[("sgd", 1), ("diloco", 2), ("a2cid2", 3)])
+def test_the_shares_of_the_time_explain_the_mfu_and_the_gain_from_free_links(draw):
+    graph = unequal_sites(draw.seed)
+    rows = rows_on(graph, draw.method)
+    free_rows = rows_on(graph, draw.method, bandwidth_factor=1e5, latency_factor=1e-5)
+    peak_flops = sum(
+        site["devices_per_worker"] * decentral.cluster.device(site["device"]).peak_flops("bf16")
+        for site in graph.nodes.values()
+    )
+    for row in rows + free_rows:
+        shares = row.time_shares
+        assert sum(shares.values()) == pytest.approx(1)
+        assert min(shares.values()) > -0.01
+        flops_per_s = row.workers * row.environment.worker_step.flops / row.step_s
+        assert shares["peak"] == row.performance.mfu == pytest.approx(flops_per_s / peak_flops)
+        lost = sum(
+            shares[part] for part in ("between nodes", "between workers", "idle", "failures")
+        )
+        assert row.performance.overhead == pytest.approx(lost, abs=1e-9)
+    for row in free_rows:
+        assert row.time_shares["between workers"] + row.time_shares["between nodes"] < 0.01
+    if draw.method not in PIPELINES:  # Their micro-batches depend on the links.
+        gain = 1 - rows[0].performance.mfu / free_rows[0].performance.mfu
+        assert rows[0].time_shares["between workers"] == pytest.approx(gain, abs=0.1)
+
+
+@pytest.mark.law({"sgd"}, kept=ALL_REDUCES[:4])
+def test_no_update_is_shorter_than_its_narrowest_site_needs_to_send_it(draw):
+    graph = unequal_sites(draw.seed)
+    batch = len(graph) * draw.choice("batch", [4, 24, 256])
+    plain, *balanced = rows_on(graph, "sgd", global_batch=batch)
+    narrowest_bytes_per_s = min(rate for _, rate in graph.degree(weight="bandwidth_bytes_per_s"))
+    sending_s = 2 * cost.model_from(DENSE).parameters / narrowest_bytes_per_s
+    assert plain.update_s > sending_s
+    for row in balanced:
+        assert sending_s < row.update_s < plain.update_s
+        assert row.update_batch == pytest.approx(batch)
+        assert row.protocol.steps(row.environment, 0).all()
+
+
+@pytest.mark.law({"sgd"}, kept=ALL_REDUCES)
+def test_behind_routers_a_narrow_site_sends_its_gradient_only_once(draw):
+    graph = nx.Graph()
+    routers = [f"router {index}" for index in range(draw.choice("routers", [2, 3, 5]))]
+    graph.add_nodes_from(routers, workers=0)
+    nx.add_cycle(graph, routers, latency_s=0.004, bandwidth_bytes_per_s=1e10)
+    for site in range(draw.choice("sites", [7, 20, 36])):
+        rate = draw.choice(f"rate {site}", [1e8, 1e9, 1e9]) if site else 1e8
+        router = draw.choice(f"router {site}", routers)
+        graph.add_edge(f"site {site}", router, latency_s=0.002, bandwidth_bytes_per_s=rate)
+    row = cost.price("sgd", graph, parameters=1e9, message_bits=16)
+    assert row.step_s - row.compute_s == pytest.approx(2e9 / 1e8, rel=0.03)
+
+
+@pytest.mark.law({"sgd"})
+def test_a_run_with_the_settings_of_a_balanced_row_takes_its_time(draw):
+    graph = unequal_sites(draw.seed)
+    graph.nodes[0]["speed"] = 0.3
+    settings = {"bandwidth_factor": 100, "global_batch": 240}
+    _, row = rows_on(graph, "sgd", **settings)
+    result = decentral.simulate(
+        decentral.problem.quadratic(len(graph), d=2),
+        graph,
+        decentral.SGD(0.01),
+        row.protocol,
+        cluster={"model": DENSE, **settings},
+        stop=20.02 * row.update_s,
+    )
+    assert result.performance.tokens_per_s == pytest.approx(row.performance.tokens_per_s, rel=0.01)
+    assert result.performance.overhead == pytest.approx(row.performance.overhead, abs=0.01)

@@ -9,7 +9,6 @@ from decentral import load_cluster, problem
 from decentral.cost.failures import restart_goodput
 from decentral.protocol import StopAtGradients
 from decentral.results.table import table
-from decentral.workload.step.worker import performance
 from tests.helpers.chains import reversible_mlp
 from tests.helpers.devices import environment_on, step_on
 from tests.helpers.errors import mentions, raises_invalid
@@ -66,7 +65,9 @@ def test_projections_have_the_size_of_the_priced_model():
 def test_idle_devices_and_opus_cost_power_and_money():
     prices = {"device_hour": 2.0, "opu_hour": 5.0, "load_power_w": 1000.0, "pue": 1.5}
     environment = environment_on(TWO_NODES, OPTICAL, "rendezvous", prices=prices)
-    totals = performance(environment.worker_step, environment.cluster, 0.0).totals(3600.0)
+    totals = environment.worker_step.performance(environment.cluster, {0: [0.0, 0.0]}, 1).totals(
+        3600.0
+    )
     opu_w = environment.optical_units[0].hardware.power_w
     assert totals["kwh"] == pytest.approx(1.5 * (16 * 300 + 2 * opu_w) / 1000)
     assert totals["money"] == pytest.approx(16 * 2 + 2 * 5)

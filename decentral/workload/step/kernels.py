@@ -11,6 +11,7 @@ the tensor parallelism within an expert.
 
 from __future__ import annotations
 
+import operator
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -151,7 +152,7 @@ class Work:
         return self.products_s + self.attention_s + self.moved_s + self.launch_s + self.quantize_s
 
     def __add__(self, other: Work) -> Work:
-        return Work(*(a + b for a, b in zip(_parts(self), _parts(other), strict=True)))
+        return Work(*map(operator.add, _parts(self), _parts(other)))
 
     def __mul__(self, times: Numeric) -> Work:
         return Work(*(part * times for part in _parts(self)))

@@ -83,9 +83,13 @@ def search(
     marginal: list[tuple[float, Layout]] = []
     smallest: list[tuple[float, Layout]] = []
     grid = _valid_grid(model, machine, batch, fixed, pads)
+    zero_1_s = {}
     for variants in _candidates(model, machine, grid, method, fixed):
         lower_bounds_s = np.zeros(())
         for layouts in variants:
+            variant = layouts.schedule, layouts.recompute, layouts.offload_state
+            if layouts.sharding == "zero_2":  # It saves memory, but is never faster than ZeRO-1.
+                lower_bounds_s = np.maximum(lower_bounds_s, zero_1_s.get(variant, 0.0))
             may_win = lower_bounds_s < min((step_s for step_s, _ in safe), default=np.inf)
             if not may_win.any():
                 break
@@ -97,6 +101,8 @@ def search(
             total_s = estimates.step_s + estimates.waiting_s
             # The remaining variants recompute at least as much, and so cannot compute faster.
             lower_bounds_s = total_s - estimates.parts.get("offloading", 0.0)
+            if layouts.sharding == "zero_1":
+                zero_1_s[variant] = lower_bounds_s
             for candidates, fits in ((safe, used.surely_fits), (marginal, used.fits)):
                 if fits.any():
                     steps_s = np.where(fits, total_s, np.inf)

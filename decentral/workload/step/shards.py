@@ -36,6 +36,10 @@ class Held(NamedTuple):
     expert_ranks: Numeric
     trainable_share: Numeric = 1.0
 
+    def expert_ranks_per_node(self, ranks_per_node: Numeric) -> Numeric:
+        """Return how many of the ``expert_ranks`` share a node, given how many ``ranks`` do."""
+        return np.clip(ranks_per_node * self.expert_ranks / self.ranks, 1, self.expert_ranks)
+
     @property
     def trainable(self) -> Held:
         """The counts of the trainable parameters, assumed to be spread evenly."""

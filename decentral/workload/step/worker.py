@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
-import itertools
+import heapq
 import math
-from functools import lru_cache
+from collections.abc import Callable, Iterable, Sequence
+from functools import cached_property, lru_cache
 
 import numpy as np
 
@@ -18,13 +19,14 @@ from decentral.errors import Conflict
 from decentral.workload.models import Workload
 from decentral.workload.step.calibration import measured_speed
 from decentral.workload.step.energy import JOULES_PER_KWH, LOAD_OVER_TDP, power_w
-from decentral.workload.step.estimate import Estimate
+from decentral.workload.step.estimate import Estimate, estimate
 from decentral.workload.step.layout_rules import ineffective_settings
 from decentral.workload.step.machine import machine_of
 from decentral.workload.step.memory import Memory
 from decentral.workload.step.method import MethodCosts
 from decentral.workload.step.search import TooLarge as TooLarge
 from decentral.workload.step.search import search
+from decentral.workload.step.time_shares import TimeShares
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -32,34 +34,55 @@ class WorkerStep:
     """The layout, time and memory of one gradient, without communication between workers.
 
     Attributes:
-        estimate: The estimate of the fastest worker. In a pipeline, it is that of
-            the largest stage.
-        steps_s: The seconds of a gradient on each worker's devices, shape ``(workers,)``.
+        estimates: The estimate of each worker. In a pipeline, it is that of the largest stage.
+        counts: The gradients that each of these estimates covers, shape ``(workers,)``. They
+            exceed 1 if a worker computes its whole part of an update as one batch.
         memory: The memory of the fullest device.
         batch: The sequences or samples in one gradient.
-        peak_flops: The 16-bit peak FLOP/s of all devices together.
-        layout_text: A description of the layout within a worker.
+        peak_flops: The 16-bit peak FLOP/s of each worker, shape ``(workers,)``.
         warnings: The warnings about that layout.
         host_bytes: The most bytes of messages that a worker keeps in host memory.
         between_sites_bytes: The bytes per gradient that the devices of a worker send to each other
             across nodes, if the nodes are the cluster's sites, and otherwise 0.
+        divides_update: Whether ``counts`` is also the division of an update among the workers.
         stages: The number of workers that form one pipeline, or 1.
         uses_opus: Whether the method uses the cluster's optical processing units.
         global_batch: The sequences or samples in one update, unless slow links or faults change it.
     """
 
-    estimate: Estimate
-    steps_s: np.ndarray
+    estimates: tuple[Estimate, ...]
+    counts: np.ndarray
     memory: Memory
     batch: float
-    peak_flops: float
-    layout_text: str
+    peak_flops: np.ndarray
     warnings: tuple[str, ...]
     host_bytes: float
     between_sites_bytes: float
+    divides_update: bool = False
     stages: int = 1
     uses_opus: bool = False
     global_batch: int = 0
+
+    @cached_property
+    def steps_s(self) -> np.ndarray:
+        """The seconds of a gradient on each worker's devices, shape ``(workers,)``."""
+        return _times_s(self.estimates) / self.counts
+
+    @cached_property
+    def estimate(self) -> Estimate:
+        """The estimate of the fastest worker."""
+        return self.estimates[ties.argmin(self.steps_s)]
+
+    @property
+    def estimates_by_kind(self) -> dict[str, Estimate]:
+        """The estimate with the largest batch for each kind of worker, such as "8 x L40S"."""
+        by_batch = sorted(_distinct(self.estimates), key=lambda best: best.layout.global_batch)
+        return {f"{best.machine.devices:g} x {best.machine.device.name}": best for best in by_batch}
+
+    @property
+    def mean_batch(self) -> float:
+        """The mean over the workers of the sequences or samples that one estimate covers."""
+        return self.batch * float(self.counts.mean())
 
     @property
     def step_s(self) -> float:
@@ -99,6 +122,7 @@ class WorkerStep:
         of_device = sum(
             sent[name] * best.step.leaving[name] * stage_factor.get(name, 1.0) for name in sent
         )
+        of_device *= best.method.stage_flops_share
         return float(of_device * best.machine.node_size / best.machine.node_bytes_per_s)
 
     def traffic_money(self, prices: Prices, gradients: float) -> float:
@@ -106,16 +130,27 @@ class WorkerStep:
         return gradients * self.between_sites_bytes / 1e9 * max(prices.traffic_gb or [0.0])
 
     def performance(
-        self, cluster: Cluster, gradients_per_s: float, gradients_per_batch: int
+        self, cluster: Cluster, gradients_per_s: dict[int, np.ndarray], gradients_per_batch: int
     ) -> Performance:
-        """Return the throughput, MFU, power and price at a total rate of gradients."""
-        return performance(self, cluster, gradients_per_s, gradients_per_batch)
+        """Return the throughput, MFU, power and price, given each worker's rate by seed."""
+        return performance(
+            TimeShares.at_rates(self, cluster, gradients_per_s), cluster, gradients_per_batch
+        )
 
 
 def worker_step(
-    cluster: Cluster, job: Job, model: Workload, batch: float, method: MethodCosts
+    cluster: Cluster,
+    job: Job,
+    model: Workload,
+    batch: float,
+    method: MethodCosts,
+    per_round: int | None = None,
 ) -> WorkerStep:
-    """Choose a layout for each kind of worker in a cluster, and return the resulting step."""
+    """Choose a layout for each kind of worker in a cluster, and return the resulting step.
+
+    With ``per_round``, the workers divide so many gradients by their speeds, and each computes its
+    part as one batch.
+    """
     if job.measured_step and any(
         worker.efficiency for worker in (job.measured_step.hardware, *cluster.hardware)
     ):
@@ -124,14 +159,27 @@ def worker_step(
         )
     speed = measured_speed(job.measured_step, model)
     job = dataclasses.replace(job, batch=None, global_batch=None)  # Only `batch` affects a layout.
-    estimates = {
-        hardware: _best_estimate(hardware, job, model, batch, method, speed)
-        for hardware in dict.fromkeys(cluster.hardware)
-    }
-    steps_s = {hardware: float(best.step_s) for hardware, best in estimates.items()}
-    fastest = ties.smallest(estimates.values(), key=lambda best: best.step_s)
+
+    def estimates_of(counts: np.ndarray) -> tuple[Estimate, ...]:
+        workers = list(zip(cluster.hardware, counts.tolist(), strict=True))
+        by_kind = {
+            (hardware, count): _best_estimate(hardware, job, model, count * batch, method, speed)
+            for hardware, count in dict.fromkeys(workers)
+        }
+        return tuple(by_kind[worker] for worker in workers)
+
+    n_workers = len(cluster.hardware)
+    speeds = np.resize(cluster.speeds, n_workers)
+    per_round = per_round or n_workers
+    counts = np.full(n_workers, round(per_round / n_workers))
+    # Random speeds differ between seeds, so every worker is then timed with the mean part.
+    divides_update = per_round > n_workers and not (cluster.speed_sigma or cluster.slow_workers)
+    if divides_update:
+        counts = _best_division(estimates_of, speeds, batch, per_round)
+    estimates = estimates_of(counts)
+    fastest = estimates[ties.argmin(_times_s(estimates) / counts)]
     fullest = ties.largest(
-        (best.memory for best in estimates.values()),
+        (best.memory for best in _distinct(estimates)),
         key=lambda used: used.total_bytes / used.available_bytes,
     )
     # Warn about ineffective settings only if the user chose them.
@@ -146,25 +194,71 @@ def worker_step(
             f"cluster.parallelism: the layout may run out of memory ({fullest.verdict})."
         )
     return WorkerStep(
-        estimate=fastest,
-        steps_s=np.array([steps_s[hardware] for hardware in cluster.hardware]),
+        estimates=estimates,
+        counts=counts,
+        divides_update=divides_update,
         memory=fullest,
         batch=batch,
-        peak_flops=sum(
-            # A speed above 1 stands for a device with a higher peak, so that it does
-            # not raise the MFU.
-            hardware.devices * estimates[hardware].machine.peak_flops * max(factor, 1)
-            for hardware, factor in zip(cluster.hardware, itertools.cycle(cluster.speeds))
-        ),
-        layout_text="; ".join(dict.fromkeys(_layout_text(best) for best in estimates.values())),
+        # A speed above 1 stands for a device with a higher peak, so it does not raise the MFU.
+        peak_flops=np.maximum(speeds, 1)
+        * [best.machine.devices * best.machine.peak_flops for best in estimates],
         warnings=tuple(messages),
         host_bytes=max(
-            float(best.memory.host_bytes * best.layout.devices) for best in estimates.values()
+            float(best.memory.host_bytes * best.layout.devices) for best in _distinct(estimates)
         ),
         between_sites_bytes=0.0
         if cluster.hardware[0].is_at_one_site
-        else _between_nodes_bytes(fastest, job),
+        else _between_nodes_bytes(fastest, job) / float(counts.mean()),
     )
+
+
+def _distinct(estimates: Iterable[Estimate]) -> list[Estimate]:
+    """Drop repeated estimates, of which there is one per worker although most are the same."""
+    return list({id(best): best for best in estimates}.values())
+
+
+def _times_s(estimates: Sequence[Estimate]) -> np.ndarray:
+    times_s = {id(best): float(best.step_s) for best in _distinct(estimates)}
+    return np.array([times_s[id(best)] for best in estimates])
+
+
+def _best_division(
+    estimates_of: Callable[[np.ndarray], Sequence[Estimate]],
+    speeds: np.ndarray,
+    batch: float,
+    per_round: int,
+) -> np.ndarray:
+    """Return each worker's gradients per update, with which the last worker finishes soonest."""
+    counts = np.full(len(speeds), round(per_round / len(speeds)))
+    divisions = []
+    # A small part is computed less efficiently, so a second pass uses the rates of the first.
+    for _ in range(2):
+        estimates = estimates_of(counts)
+        replicas = np.array([best.layout.dp for best in estimates])
+        padded_batches = np.array([best.layout.global_batch for best in estimates])
+        sample_s = _times_s(estimates) / speeds / padded_batches
+        counts = _divided(per_round, batch, sample_s.tolist(), replicas.tolist())
+        divisions.append(counts)
+    return ties.smallest(
+        divisions, key=lambda counts: (_times_s(estimates_of(counts)) / speeds).max()
+    )
+
+
+def _divided(total: int, batch: float, sample_s: list[float], replicas: list[int]) -> np.ndarray:
+    """Give every worker a gradient, and each further one to the worker that finishes it first."""
+    counts = [1] * len(sample_s)
+
+    def next_end(worker: int) -> tuple[float, int, int]:
+        # A replica computes whole samples, so the fullest replica sets the time.
+        of_replica = math.ceil((counts[worker] + 1) * batch / replicas[worker])
+        return of_replica * replicas[worker] * sample_s[worker], counts[worker], worker
+
+    queue = sorted(map(next_end, range(len(counts))))
+    for _ in range(total - len(counts)):
+        *_, worker = queue[0]
+        counts[worker] += 1
+        heapq.heapreplace(queue, next_end(worker))
+    return np.array(counts)
 
 
 def _between_nodes_bytes(best: Estimate, job: Job) -> float:
@@ -178,6 +272,11 @@ def _best_estimate(
     hardware: Hardware, job: Job, model: Workload, batch: float, method: MethodCosts, speed: float
 ) -> Estimate:
     fixed = {"precision": hardware.precision, **dict(job.parallelism)}
+    if method.moved_bytes and not method.queued_bytes and fixed.get("sharding") != "none":
+        # Each device averages its own shard, so the rate of messages favors no layout.
+        without_messages = dataclasses.replace(method, moved_bytes=0.0, sent_bytes=0.0)
+        best = _best_estimate(hardware, job, model, batch, without_messages, speed)
+        return estimate(model, best.layout, best.machine, method)
     if job.model is None:  # The problem sets the batch, so some devices may get padding.
         replicas = fixed.get("dp", hardware.devices)
         batch = math.ceil(batch / float(replicas)) * float(replicas)
@@ -185,7 +284,8 @@ def _best_estimate(
     return search(model, machine, round(batch), method, fixed, pads="dp" not in fixed)
 
 
-def _layout_text(best: Estimate) -> str:
+def layout_text(best: Estimate) -> str:
+    """Describe a layout, as in "dp 4, tp 2, zero_1, micro-batch 8"."""
     layout = best.layout
     words = [
         f"{name} {getattr(layout, name):g}"
@@ -216,7 +316,9 @@ class Performance:
             recomputation, divided by the 16-bit peak of all devices.
         memory_bytes: The peak memory of the fullest device, including the algorithm's state.
         memory_capacity_bytes: The capacity of that device.
-        waiting: The share of the time in which workers do not work on a gradient.
+        overhead: The share of the devices' time that goes to communication between nodes or
+            workers, to idling for slower workers or OPUs, and to faults. The devices are weighted
+            by their peak rates, as for the MFU.
         devices: The number of devices, without optical processing units (OPUs).
         power_w: The mean power of the devices, their nodes, the OPUs in use and the facility.
         money_per_hour: The price of the devices and the OPUs in use.
@@ -231,7 +333,7 @@ class Performance:
     mfu: float
     memory_bytes: float
     memory_capacity_bytes: float
-    waiting: float
+    overhead: float
     devices: int
     power_w: float | None
     money_per_hour: float | None
@@ -252,30 +354,21 @@ class Performance:
         }
 
 
-def performance(
-    step: WorkerStep, cluster: Cluster, gradients_per_s: float, gradients_per_batch: int = 1
-) -> Performance:
-    """Convert the gradient rate of all workers together to throughput, MFU, power and price.
+def performance(shares: TimeShares, cluster: Cluster, gradients_per_batch: int = 1) -> Performance:
+    """Convert the workers' rates of gradients to throughput, MFU, power and price.
 
     A batch counts once, also if it passes through a pipeline or has several gradients.
     A result is None if one of its factors is unknown.
     """
     prices = cluster.prices
-    workers = len(cluster.hardware)
-    # The workers work for the share of the time that is the achieved gradient rate divided by their
-    # rate without waiting. total_speed is the sum of their relative speeds.
-    total_speed = workers * cluster.gradient_rate(workers) * cluster.compute.mean_s
-    # In step_s, a pipeline stage computes only its share of a gradient. Outside a pipeline,
-    # that share is 1.
-    ideal_gradients_per_step = step.estimate.method.stage_flops_share * total_speed
-    working_share = min(gradients_per_s * step.step_s / ideal_gradients_per_step, 1.0)
+    step = shares.step
     optical_units = cluster.optical_units if step.uses_opus else ()
     load_w = _load_w(cluster)
     watts = None
     if load_w is not None:
         # Even a working device computes only for the share `busy` of its step. The power usage
         # effectiveness (PUE) adds the overhead of the facility.
-        devices_w = float(power_w(load_w, min(working_share * step.estimate.busy, 1.0)))
+        devices_w = float(power_w(load_w, min(shares.busy * step.estimate.busy, 1.0)))
         watts = prices.pue * (devices_w + sum(unit.hardware.power_w for unit in optical_units))
     money_per_hour = prices.of_devices(3600.0)
     if optical_units and money_per_hour is not None:
@@ -284,21 +377,21 @@ def performance(
             if prices.opu_hour is None
             else money_per_hour + prices.opu_hour * len(optical_units)
         )
-    batches_per_s = gradients_per_s / gradients_per_batch
+    batches_per_s = shares.gradients_per_s / gradients_per_batch
     return Performance(
         samples_per_s=batches_per_s * step.batch,
         tokens_per_s=_product(batches_per_s, step.batch, step.sequence),
-        mfu=gradients_per_s * step.flops / step.peak_flops,
+        mfu=shares.mfu,
         memory_bytes=float(step.memory.total_bytes),
         memory_capacity_bytes=float(step.memory.available_bytes),
-        waiting=1 - working_share,
+        overhead=shares.overhead,
         devices=sum(worker.devices for worker in cluster.hardware),
         power_w=watts,
         money_per_hour=money_per_hour,
         kg_co2_per_hour=_product(watts, 1e-3, prices.kg_co2_per_kwh),
         batch=step.batch,
         sequence=step.sequence,
-        layout=step.layout_text,
+        layout="; ".join(dict.fromkeys(map(layout_text, _distinct(step.estimates)))),
     )
 
 
