@@ -15,7 +15,7 @@ from decentral.cluster.hardware import PCIE_BYTES_PER_S
 from decentral.cost.methods import MethodPrice
 from decentral.protocol.synchronous.collectives import fastest_schedule
 from decentral.workload.step.estimate import TRANSFERS
-from decentral.workload.step.time_shares import TimeShares
+from decentral.workload.step.worker import TimeShares
 
 DECISIVE_SHARE = 0.2
 """The share of a step above which an assumed value is named."""
