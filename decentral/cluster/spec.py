@@ -753,13 +753,13 @@ def _hardware_keys(*keys: str) -> list[str]:
     return [f"{table}.{key}" for key in keys for table in ("hardware", "sites.*")]
 
 
-def without_delays_and_faults(cluster: Cluster) -> Cluster:
-    """Return a cluster that never fails, and whose messages between workers take almost no time."""
-    links = scaled_links(scaled_links(cluster.links, "latency_s", 1e-6), "bytes_per_s", 1e6)
+def without_delays(cluster: Cluster) -> Cluster:
+    """Return a cluster whose messages between workers take almost no time."""
+    # The fields of a user's link model need not determine its delays.
+    links = cluster.links if type(cluster.links) in (NodeLinks, TableLinks) else Links()
+    links = scaled_links(scaled_links(links, "latency_s", 1e-6), "bytes_per_s", 1e6)
     links = dataclasses.replace(links, host_s_per_message=0.0, host_s_per_byte=0.0)
-    return dataclasses.replace(
-        cluster, links=links, faults=Faults(), server_nic_bytes_per_s=math.inf
-    )
+    return dataclasses.replace(cluster, links=links, server_nic_bytes_per_s=math.inf)
 
 
 def scaled_links(links: LinkModel, suffix: str, factor: float) -> LinkModel:

@@ -48,7 +48,8 @@ def _model_differences(loaded: Result, replayed: Result, file: Path, eps: float)
     if loaded.final_models is None:
         yield "the file is missing"
         return
-    tensors, header = replayed.session.models().contents(replayed.seeds)
+    assert replayed.final_models is not None
+    tensors, header = replayed.final_models.contents(replayed.seeds)
     # The file is read directly because it also has the averages, which load() recomputes but
     # other programs use.
     yield from array_differences(load_file(file), tensors, eps)

@@ -281,3 +281,31 @@ def test_the_default_table_uses_opus_and_its_details_fit_a_terminal(monkeypatch)
     assert max(map(len, text.splitlines())) <= 100
     assert text.count("\nDiLoCo: 2 x ") == 3
     assert "The topology of gossip is 'network'." in " ".join(text.split())
+
+
+@pytest.mark.slow
+def test_dividing_a_batch_more_finely_does_not_average_out_its_random_time():
+    cluster = ring_of([1] * 8, 1e11) | {
+        "global_batch": 128,
+        "compute": {"kind": "log_normal", "sigma": 0.3},
+    }
+    protocols = decentral.AllReduce(), decentral.AllReduce(batches="speed", per_round=128)
+    plain, divided = (cost.price("all_reduce", cluster, protocol) for protocol in protocols)
+    assert divided.update_s == pytest.approx(plain.update_s, rel=0.03)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("settings", [{"parallelism": {"dp": 8}}, {"speed_sigma": 0.01}], ids=str)
+def test_a_fixed_layout_or_random_speeds_keep_the_balanced_row(settings):
+    cluster = ring_of([8] * 3, 1e11) | {"speeds": [1, 1, 0.4]} | settings
+    plain, balanced = report_of(cluster, {"kind": "all_reduce"}).prices.values()
+    assert balanced.update_s < 0.7 * plain.update_s
+
+
+@pytest.mark.slow
+def test_communication_is_not_taken_for_idling_if_the_slowest_site_is_down():
+    cluster = ring_of([1] * 3, 1e9) | {"speeds": [1, 1, 0.1], "faults": {"down": [[2, 0, np.inf]]}}
+    slow, fast = (
+        cost.price("all_reduce", cluster | {"bandwidth_factor": factor}) for factor in (1, 1e4)
+    )
+    assert slow.time_shares["between workers"] > 0.5 * (1 - fast.step_s / slow.step_s) > 0.1

@@ -44,7 +44,6 @@ class WorkerStep:
         host_bytes: The most bytes of messages that a worker keeps in host memory.
         between_sites_bytes: The bytes per gradient that the devices of a worker send to each other
             across nodes, if the nodes are the cluster's sites, and otherwise 0.
-        divides_update: Whether ``counts`` is also the division of an update among the workers.
         stages: The number of workers that form one pipeline, or 1.
         uses_opus: Whether the method uses the cluster's optical processing units.
         global_batch: The sequences or samples in one update, unless slow links or faults change it.
@@ -58,7 +57,6 @@ class WorkerStep:
     warnings: tuple[str, ...]
     host_bytes: float
     between_sites_bytes: float
-    divides_update: bool = False
     stages: int = 1
     uses_opus: bool = False
     global_batch: int = 0
@@ -78,6 +76,11 @@ class WorkerStep:
         """The estimate with the largest batch for each kind of worker, such as "8 x L40S"."""
         by_batch = sorted(_distinct(self.estimates), key=lambda best: best.layout.global_batch)
         return {f"{best.machine.devices:g} x {best.machine.device.name}": best for best in by_batch}
+
+    @property
+    def divides_update(self) -> bool:
+        """Whether ``counts`` is the division of an update among the workers."""
+        return bool(self.counts.max() > 1)
 
     @property
     def mean_batch(self) -> float:
@@ -170,11 +173,8 @@ def worker_step(
 
     n_workers = len(cluster.hardware)
     speeds = np.resize(cluster.speeds, n_workers)
-    per_round = per_round or n_workers
-    counts = np.full(n_workers, round(per_round / n_workers))
-    # Random speeds differ between seeds, so every worker is then timed with the mean part.
-    divides_update = per_round > n_workers and not (cluster.speed_sigma or cluster.slow_workers)
-    if divides_update:
+    counts = np.ones(n_workers, int)
+    if per_round is not None and per_round > n_workers:
         counts = _best_division(estimates_of, speeds, batch, per_round)
     estimates = estimates_of(counts)
     fastest = estimates[ties.argmin(_times_s(estimates) / counts)]
@@ -196,7 +196,6 @@ def worker_step(
     return WorkerStep(
         estimates=estimates,
         counts=counts,
-        divides_update=divides_update,
         memory=fullest,
         batch=batch,
         # A speed above 1 stands for a device with a higher peak, so it does not raise the MFU.
@@ -356,8 +355,8 @@ class TimeShares:
         """Divide :attr:`busy` into the parts of a step, such as "attention"."""
         weights = self.of_workers * self.step.peak_flops / self.step.peak_flops.sum()
         shares = defaultdict[str, float](float)
-        for estimate, weight in zip(self.step.estimates, weights.tolist(), strict=True):
-            for part, share in estimate.shares.items():
+        for best, weight in zip(self.step.estimates, weights.tolist(), strict=True):
+            for part, share in best.shares.items():
                 shares[part] += weight * share
         # Neither padding nor the slowness of a straggler is required arithmetic.
         shares["ceiling"] += shares["peak"] - self.mfu
