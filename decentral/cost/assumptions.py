@@ -73,7 +73,11 @@ def _of_hardware(
     workers = zip(placed.hardware, own_time.step.estimates, own_time.of_workers, strict=True)
     for hardware, estimate, busy in workers:
         device = hardware.device
-        sites = [site for site in cluster.sites if site.hardware and site.hardware.device == device]
+        sites = [
+            site
+            for site in cluster.sites
+            if site.hardware and site.hardware.device.name == device.name
+        ]
         own_sites = [site.name for site in sites if site.has_own_device]
         for name in sorted(_DEVICE_RATES.keys() & device.unchecked):
             meaning, parts = _DEVICE_RATES[name]
