@@ -285,8 +285,8 @@ def _read_csv(path: Path) -> nx.Graph:
 def _convert_numbers(attributes: dict[str, Any]) -> None:
     """Convert numbers that a file stores as text, and remove missing values, in place."""
     for name, value in list(attributes.items()):
-        number = number_in(str(value)) if isinstance(value, str | float) else None
-        if number is not None and name not in TEXT_ATTRIBUTES:
+        number = number_in(value) if isinstance(value, str) else value
+        if isinstance(number, float) and name not in TEXT_ATTRIBUTES:
             attributes[name] = number
             if math.isnan(number):
                 del attributes[name]
