@@ -96,6 +96,15 @@ def spec_of(entry: str, cluster: dict[str, Any]) -> dict[str, Any]:
     return spec
 
 
+def plan_of(entry: str, cluster: dict[str, Any]) -> cost.Plan:
+    """Plan the method of an entry as its paper ran it."""
+    spec = spec_of(entry, cluster)
+    if entry != "all_reduce":
+        return cost.plan(spec)
+    # The published baselines give all workers equal batches, whereas a plan would balance them.
+    return cost.plan(spec | {"protocol": {"kind": "all_reduce"}}, factors={"all_reduce": 1.0})
+
+
 def outcomes() -> list[Outcome]:
     """Plan both methods of every pair."""
     results = []
@@ -104,7 +113,7 @@ def outcomes() -> list[Outcome]:
     ]:
         for faster, slower, _ in case["pairs"]:
             with warnings.catch_warnings(action="ignore"):  # One table of links serves all cases.
-                plans = [cost.plan(spec_of(entry, cluster_of(case))) for entry in (faster, slower)]
+                plans = [plan_of(entry, cluster_of(case)) for entry in (faster, slower)]
             first, second = (next(iter(plan.on_all_sites.values())) for plan in plans)
             results.append(Outcome(case["name"], (faster, slower), (first, second)))
     return results
@@ -138,7 +147,9 @@ def section() -> str:
         "their ranges overlap or a factor is unknown. A † marks the pairs whose paper also "
         "supplied a factor, which are no independent test.\n"
         "In ACCO's fine-tuning, the published baseline all-reduces after every micro-batch, "
-        "whereas ours does so once per step and hides it.\n\n"
+        "whereas ours does so once per step and hides it.\n"
+        "As in the papers, all-reduce has equal batches here. If it may give the slow GPU a "
+        "smaller batch, as it does by default, the plan puts it ahead of ACCO.\n\n"
     ) + comparison_table(rows, "markdown", first="case")
 
 
