@@ -52,6 +52,18 @@ methods = [d.DPSGD("sgd"), d.Gossip("sgd"), d.A2CiD2("sgd")]
 options = {"stop": 20.0, "seeds": 3, "cluster": d.Cluster(speed_sigma=0.1), "record": d.Record(count=100)}
 d.compare(images, "ring", methods, tune={"learning_rate": [0.01, 0.03, 0.1, 0.3]}, **options)
 """  # noqa: E501
+PLAN = """
+import networkx as nx, numpy as np
+from decentral import cost
+graph = nx.barabasi_albert_graph(12, 2, seed=0)
+rng = np.random.default_rng(0)
+for link in graph.edges.values():
+    link["latency_s"] = 0.02 * rng.uniform(0.5, 1.5)
+    link["bandwidth_bytes_per_s"] = 1e9 * rng.uniform(0.5, 1.5)
+for site in graph.nodes.values():
+    site.update(speed=rng.uniform(0.5, 1.5), device="H100-SXM5", devices_per_worker=8)
+print(cost.plan(graph, overrides=["cluster.model=1b"]))
+"""
 
 
 class Command(NamedTuple):
@@ -69,6 +81,8 @@ COMMANDS = (
     Command("one tiny run of A2CiD2", ["-c", TINY], {}),
     Command("D-PSGD on an unequal cluster", ["-c", DPSGD], {"empty": 0.7}),
     Command("a tuned comparison on Fashion-MNIST, against ab072f4f", ["-c", TUNED], {"empty": 0.8}),
+    Command("a plan on 12 unequal sites, against d7d220a1", ["-c", PLAN], {"warm": 1 / 3}),
+    Command("decentral run demo", ["-m", "decentral", "run", "demo"], {}),
     Command("decentral run stragglers", ["-m", "decentral", "run", "stragglers"], {"warm": 1.1}),
     Command("a million events on digits, rendezvous", ["-c", RENDEZVOUS], {"warm": 1.1}),
     Command("five million events on ideal Poisson clocks", ["-c", POISSON], {"warm": 1.1}),

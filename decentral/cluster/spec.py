@@ -13,6 +13,7 @@ import networkx as nx
 import numpy as np
 
 from decentral._internal.config.kinds import as_tuples
+from decentral._internal.integers import divisors
 from decentral.cluster.attributes import with_own_speeds
 from decentral.cluster.cluster import Cluster, Origin
 from decentral.cluster.compute import Constant
@@ -161,12 +162,8 @@ class ClusterSpec:
         if per_worker:
             return [ranks // per_worker]
         nodes = math.ceil(ranks / self._node_size)
-        small_divisors = [count for count in range(1, math.isqrt(ranks) + 1) if ranks % count == 0]
-        divisors = sorted(
-            {*small_divisors, *(ranks // count for count in small_divisors)}, reverse=True
-        )
         aligned_with_nodes = [
-            count for count in divisors if nodes % count == 0 or count % nodes == 0
+            count for count in divisors(ranks)[::-1] if nodes % count == 0 or count % nodes == 0
         ]
         return sorted(aligned_with_nodes, key=lambda count: count > nodes > 1)
 

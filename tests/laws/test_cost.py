@@ -100,6 +100,16 @@ def assert_not_slower(method: str, worse: dict, better: dict, **better_settings)
     assert after.tokens_per_s / before.tokens_per_s > least_ratio, (before.layout, after.layout)
 
 
+def assert_search_matches(method: str, cluster: dict, layout: dict) -> None:
+    """Assert that the searched layout is as fast as a fixed one, if that one is valid and fits."""
+    price(method, cluster)
+    fixed = cluster | {"parallelism": layout}
+    with contextlib.suppress(decentral.InvalidInput):
+        performance = price(method, fixed).performance
+        if performance.memory_bytes < 0.9 * performance.memory_capacity_bytes:
+            assert_not_slower(method, fixed, cluster)
+
+
 def assert_equally_fast(method: str, first: dict, second: dict) -> None:
     assert_not_slower(method, first, second)
     assert_not_slower(method, second, first)
@@ -146,13 +156,16 @@ def test_smaller_messages_never_slow_a_method(draw):
 @pytest.mark.law(PRICED, kept=ALL_REDUCES)
 def test_the_searched_layout_is_as_fast_as_a_fixed_one_that_fits(draw):
     cluster = draw_machines(draw)
-    price(draw.method, cluster)
     for layout in ({"sharding": "zero_3"}, draw.choice("layout", LAYOUTS)):
-        fixed = cluster | {"parallelism": layout}
-        with contextlib.suppress(decentral.InvalidInput):
-            performance = price(draw.method, fixed).performance
-            if performance.memory_bytes < 0.9 * performance.memory_capacity_bytes:
-                assert_not_slower(draw.method, fixed, cluster)
+        assert_search_matches(draw.method, cluster, layout)
+
+
+@pytest.mark.law(PRICED, kept=ALL_REDUCES[:4])
+def test_the_search_finds_micro_batches_that_are_no_power_of_two(draw):
+    cluster = draw_machines(draw, models=[DENSE])
+    micro_batch = draw.choice("micro-batch", [5, 7, 11])
+    cluster["batch"] = 9 * micro_batch * cluster["devices"] // cluster["workers"]
+    assert_search_matches(draw.method, cluster, {"micro_batch": micro_batch})
 
 
 @pytest.mark.parametrize("method", ["pipedream", "gpipe"])

@@ -337,4 +337,4 @@ def _shown(value: Numeric) -> str:
     value = np.asarray(value, float)
     if value.ndim == 0:
         return f"{value.item():g}"
-    return "/".join(f"{number:g}" for number in np.unique(value)[:4])
+    return "/".join(f"{number:g}" for number in sorted(set(value.ravel().tolist()))[:4])

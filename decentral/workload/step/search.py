@@ -12,15 +12,16 @@ import itertools
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from decentral._internal import ties
+from decentral._internal.integers import divisors
 from decentral._internal.units import format_number
 from decentral.errors import Conflict, InvalidInputs
 from decentral.workload.models import Transformer, Workload
-from decentral.workload.step.estimate import Estimate, estimate
+from decentral.workload.step.estimate import Estimate, estimate, estimate_with_memory
 from decentral.workload.step.layout import Layout
 from decentral.workload.step.layout_rules import legal, problems
 from decentral.workload.step.machine import Machine
@@ -37,6 +38,13 @@ class TooLarge(Conflict):
     """The error for a model that does not fit into the memory of one worker."""
 
 
+class _Scored(NamedTuple):
+    """A grid with the time or the memory of each of its layouts."""
+
+    layouts: Layout
+    scores: np.ndarray
+
+
 def search(
     model: Workload,
     machine: Machine,
@@ -50,8 +58,9 @@ def search(
 
     The search tries all combinations of the following:
 
-    * Tensor parallelism within a node, expert parallelism and the micro-batch size in powers of
-      two, and context parallelism for sequences of at least 16,384 tokens.
+    * Tensor parallelism within a node and expert parallelism in powers of two, and context
+      parallelism for sequences of at least 16,384 tokens.
+    * Every micro-batch size that divides the batch of a replica.
     * Pipelines with equal or unequal stages, under the 1F1B, interleaved and zero-bubble schedules.
     * ZeRO-1, ZeRO-2 and FSDP. No sharding is never cheaper than ZeRO-1.
     * No, selective and full recomputation of activations.
@@ -77,12 +86,13 @@ def search(
         InvalidInputs: No layout is valid with this batch and these fixed values.
     """
     fixed = fixed or {}
-    # Each group of candidates contributes its fastest layout within 90% of the memory, its fastest
-    # layout within all of it, and its smallest layout as a fallback.
-    safe: list[tuple[float, Layout]] = []
-    marginal: list[tuple[float, Layout]] = []
-    smallest: list[tuple[float, Layout]] = []
+    # The fastest layout within 90% of the memory wins, or else the fastest within all of it. The
+    # smallest layout is the fallback.
+    safe: list[_Scored] = []
+    marginal: list[_Scored] = []
+    smallest: list[_Scored] = []
     grid = _valid_grid(model, machine, batch, fixed, pads)
+    best_s = np.inf
     zero_1_s = {}
     for variants in _candidates(model, machine, grid, method, fixed):
         lower_bounds_s = np.zeros(())
@@ -90,24 +100,26 @@ def search(
             variant = layouts.schedule, layouts.recompute, layouts.offload_state
             if layouts.sharding == "zero_2":  # It saves memory, but is never faster than ZeRO-1.
                 lower_bounds_s = np.maximum(lower_bounds_s, zero_1_s.get(variant, 0.0))
-            may_win = lower_bounds_s < min((step_s for step_s, _ in safe), default=np.inf)
+            may_win = lower_bounds_s < best_s
             if not may_win.any():
                 break
             used = memory(model, layouts, machine, method)
-            smallest.append((used.total_bytes.min(), _take(layouts, ties.argmin(used.total_bytes))))
+            smallest.append(_Scored(layouts, used.total_bytes))
             if not (may_win & (used.surely_fits if safe else used.fits)).any():
                 continue
-            estimates = estimate(model, layouts, machine, method)
+            estimates = estimate_with_memory(model, layouts, machine, method, used)
             total_s = estimates.step_s + estimates.waiting_s
             # The remaining variants recompute at least as much, and so cannot compute faster.
             lower_bounds_s = total_s - estimates.parts.get("offloading", 0.0)
             if layouts.sharding == "zero_1":
                 zero_1_s[variant] = lower_bounds_s
-            for candidates, fits in ((safe, used.surely_fits), (marginal, used.fits)):
-                if fits.any():
-                    steps_s = np.where(fits, total_s, np.inf)
-                    candidates.append((steps_s.min(), _take(layouts, ties.argmin(steps_s))))
-    _, layout = ties.smallest(safe or marginal or smallest, key=lambda candidate: candidate[0])
+            if used.surely_fits.any():
+                safe.append(_Scored(layouts, np.where(used.surely_fits, total_s, np.inf)))
+                best_s = min(best_s, safe[-1].scores.min())
+            else:
+                marginal.append(_Scored(layouts, np.where(used.fits, total_s, np.inf)))
+    winner = ties.smallest(safe or marginal or smallest, key=lambda scored: scored.scores.min())
+    layout = _take(winner.layouts, ties.argmin(winner.scores))
     if layout.dp * layout.cp == 1 and getattr(model, "moe", None) is None:
         # No two devices have the same parameters, so there is nothing to shard.
         layout = replace(layout, sharding="none")
@@ -152,11 +164,13 @@ def _valid_grid(
     base = Layout(workers=1, global_batch=batch, **{"schedule": "interleaved", **fixed})
     grid = replace(base, **_grid(model, machine, batch, fixed, pads))
     grid = _take(grid, legal(model, grid, machine.devices))
-    if not grid.dp.size:
+    if grid.dp.size:
+        example = _take(grid, 0)  # Only the options, which all layouts share, can still be wrong.
+    else:
         # Report the errors of the simplest layout that has the fixed values.
         replicas = max(machine.devices // max(base.devices, 1), 1)
-        grid = replace(base, dp=fixed.get("dp", replicas))
-    errors = problems(model, grid, machine.devices)
+        grid = example = replace(base, dp=fixed.get("dp", replicas))
+    errors = problems(model, example, machine.devices)
     if errors:
         messages = [f"cluster.{error.replace('global_batch', 'batch')}" for error in errors]
         raise InvalidInputs("cluster", messages)
@@ -212,9 +226,7 @@ def _grid(
         dp = fixed.get("dp", machine.devices // max(tp * pp * cp, 1))
         if dp * tp * pp * cp == machine.devices and (pads or batch % dp == 0):
             of_replica = math.ceil(batch / dp)
-            sizes = _choices(
-                fixed, "micro_batch", sorted({*_powers_of_two(of_replica), of_replica})
-            )
+            sizes = _choices(fixed, "micro_batch", divisors(of_replica))
             combinations += [(tp, pp, cp, ep, virtual, dp, size, dp * of_replica) for size in sizes]
     columns = np.array(combinations, float).reshape(-1, len(_DEGREES)).T
     return dict(zip(_DEGREES, columns, strict=True))
