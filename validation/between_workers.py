@@ -27,7 +27,7 @@ import scipy
 from published import FIT_SCALE, Measurement, MissingField, device_of, read
 
 from decentral.cluster import Cluster, Constant, LinkModel, Links, NodeLinks
-from decentral.cluster.transport import LinkTable
+from decentral.cluster.traffic.transport import LinkTable
 from decentral.cost import price
 from decentral.workload.models import ResNet
 from decentral.workload.step.layout import Layout

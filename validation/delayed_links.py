@@ -21,7 +21,7 @@ from decentral.cluster import LinkModel, LogNormal
 from decentral.plotting.canvas import canvas
 from decentral.plotting.style import BLUE, INK, ORANGE, save_figure
 from decentral.protocol import Protocol
-from decentral.protocol.synchronous.collectives import fastest_schedule
+from decentral.protocol.collectives import fastest_schedule
 
 GOSSIP = Path(__file__).with_name("measured_gossip.json")
 ALL_REDUCE = Path(__file__).with_name("measured_all_reduce.json")

@@ -12,7 +12,7 @@ import networkx as nx
 import numpy as np
 
 import decentral
-from decentral.cluster.network import as_cluster
+from decentral.cluster.loading.placement import as_cluster
 from speed.measuring import best_times, in_new_process, peak_memory_bytes
 from speed.table import Table
 

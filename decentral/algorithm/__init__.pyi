@@ -18,8 +18,8 @@ from .base import pytree as pytree
 from .base import static as static
 from .choco import CHOCO as CHOCO
 from .clipped_gossip import ClippedGossip as ClippedGossip
-from .compression import COMPRESSORS as COMPRESSORS
-from .compressor import Compressor as Compressor
+from .compression.base import Compressor as Compressor
+from .compression.registry import COMPRESSORS as COMPRESSORS
 from .continuized import Continuized as Continuized
 from .cuts import Cuts as Cuts
 from .d2 import D2 as D2

@@ -19,14 +19,14 @@ from decentral.algorithm.base import (
     require_positive,
     static,
 )
-from decentral.algorithm.compression import (
+from decentral.algorithm.compression.base import Compressor
+from decentral.algorithm.compression.registry import (
     as_compressor,
     compress,
     contraction,
     decompress,
     is_coarse,
 )
-from decentral.algorithm.compressor import Compressor
 from decentral.algorithm.search_space import SearchSpace, powers_of_two
 from decentral.errors import InvalidInput, check_choice, check_flag
 from decentral.problem.base import Problem

@@ -14,8 +14,8 @@ import numpy as np
 from decentral._internal.arrays import precise_matmul
 from decentral._internal.config.kinds import build_from_table, function_of
 from decentral._internal.pytrees import PyTree
-from decentral.algorithm.compression import COMPRESSORS, compressor_table, decompress
-from decentral.algorithm.compressor import Compressor, Fractional
+from decentral.algorithm.compression.base import Compressor, Fractional
+from decentral.algorithm.compression.registry import COMPRESSORS, compressor_table, decompress
 from decentral.errors import SEEDS, Conflict, InvalidInput, check_integer
 
 _FORWARD_STREAM = 2**31 + 1

@@ -7,11 +7,11 @@ from typing import Any
 
 from decentral._internal.pytrees import PyTree, converted
 from decentral.algorithm.base import pytree, static
-from decentral.algorithm.compression import as_compressor
+from decentral.algorithm.compression.registry import as_compressor
+from decentral.algorithm.compression.sparsifiers import BlockTopK
 from decentral.algorithm.diloco import DiLoCoState
 from decentral.algorithm.search_space import SearchSpace, StepSize
 from decentral.algorithm.sparse_loco import SparseLoCo
-from decentral.algorithm.sparsifiers import BlockTopK
 from decentral.optimizer.base import Optimizer, as_optimizer
 
 

@@ -12,8 +12,8 @@ import jax.numpy as jnp
 from decentral._internal.pytrees import PyTree, converted
 from decentral.algorithm.averaging import Averaging
 from decentral.algorithm.base import Local, pytree, static, with_defaults
-from decentral.algorithm.compression import as_compressor, compress, decompress
-from decentral.algorithm.compressor import Compressor
+from decentral.algorithm.compression.base import Compressor
+from decentral.algorithm.compression.registry import as_compressor, compress, decompress
 from decentral.algorithm.search_space import Choices, SearchSpace, powers_of_two, with_outer_step
 from decentral.errors import Conflict, check_integer, check_number
 from decentral.optimizer.base import Optimizer, as_optimizer, given_optimizer

@@ -10,8 +10,8 @@ from decentral.algorithm.averaging import (
     theory_learning_rate,
 )
 from decentral.algorithm.base import STEP_SIZES, Local, State, StepSizes, pytree, static
-from decentral.algorithm.compression import as_compressor, compress, decompress
-from decentral.algorithm.compressor import Compressor
+from decentral.algorithm.compression.base import Compressor
+from decentral.algorithm.compression.registry import as_compressor, compress, decompress
 from decentral.algorithm.search_space import Choices, SearchSpace
 from decentral.errors import Conflict, check_choice, check_number
 from decentral.optimizer.base import as_optimizer

@@ -9,9 +9,9 @@ import jax
 from decentral._internal.pytrees import ForEvaluation, PyTree, converted
 from decentral.algorithm.averaging import Averaging
 from decentral.algorithm.base import Local, pytree, static
-from decentral.algorithm.compression import as_compressor, compress, decompress
-from decentral.algorithm.compressor import Compressor
-from decentral.algorithm.quantizers import BFloat16, Float16
+from decentral.algorithm.compression.base import Compressor
+from decentral.algorithm.compression.quantizers import BFloat16, Float16
+from decentral.algorithm.compression.registry import as_compressor, compress, decompress
 from decentral.algorithm.search_space import SearchSpace, steps_per_round
 from decentral.errors import Conflict, check_integer
 from decentral.protocol.base import Environment, Requirements

@@ -9,11 +9,11 @@ import jax.numpy as jnp
 
 from decentral._internal.pytrees import PyTree, converted
 from decentral.algorithm.base import pytree, static
-from decentral.algorithm.compression import as_compressor
-from decentral.algorithm.compressor import Encoded
+from decentral.algorithm.compression.base import Encoded
+from decentral.algorithm.compression.registry import as_compressor
+from decentral.algorithm.compression.sparsifiers import BlockTopK
 from decentral.algorithm.diloco import DiLoCo, DiLoCoState
 from decentral.algorithm.search_space import Choices, SearchSpace
-from decentral.algorithm.sparsifiers import BlockTopK
 from decentral.errors import InvalidInput
 from decentral.problem.layouts import layouts_like
 

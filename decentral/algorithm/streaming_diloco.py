@@ -11,8 +11,8 @@ import jax.numpy as jnp
 from decentral._internal.pytrees import PyTree, converted
 from decentral.algorithm.averaging import LocalOptimizers
 from decentral.algorithm.base import Local, pytree, static
-from decentral.algorithm.compression import as_compressor, compress, decompress
-from decentral.algorithm.compressor import Compressor
+from decentral.algorithm.compression.base import Compressor
+from decentral.algorithm.compression.registry import as_compressor, compress, decompress
 from decentral.algorithm.fragments import FragmentBy, Fragments, check_fragments, check_unpadded
 from decentral.algorithm.search_space import Choices, SearchSpace, steps_per_round, with_outer_step
 from decentral.errors import InvalidInput, check_integer, check_number

@@ -16,11 +16,11 @@ import numpy as np
 
 from decentral.analysis.activity import Outcome, activity
 from decentral.analysis.events import members, slots_of, where
-from decentral.cluster.sharing import NO_RESOURCE
-from decentral.cluster.transport import LinkTable
+from decentral.cluster.traffic.sharing import NO_RESOURCE
+from decentral.cluster.traffic.transport import LinkTable
 from decentral.protocol import Environment, NodeProtocol, Poisson, Protocol
 from decentral.protocol.base import StepCosts
-from decentral.protocol.synchronous.collectives import collective_of
+from decentral.protocol.collectives import collective_of
 from decentral.topology.directed import arcs_of
 from decentral.trace.ops import EXCHANGE, FETCH, MIX, RELAY, SERVER, UNKNOWN, Op, has_collectives
 from decentral.trace.trace import Trace

@@ -13,7 +13,7 @@ from decentral.analysis.activity import served
 from decentral.cluster import Cluster
 from decentral.errors import Conflict
 from decentral.protocol.base import Environment
-from decentral.protocol.service import Service, optical_loads
+from decentral.protocol.optical_requests import Service, optical_loads
 from decentral.trace.trace import Trace
 
 __all__ = ["OpticalUnitUsage", "unit_accounts"]

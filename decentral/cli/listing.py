@@ -131,7 +131,7 @@ def _entries(category: str) -> dict[str, str]:
     # The other categories hold classes and functions, which the first line of their
     # docstring describes.
     if category == "topologies":
-        from decentral.cluster.network import network_topology
+        from decentral.cluster.loading.placement import network_topology
         from decentral.topology import DIRECTED, TOPOLOGIES
 
         registry = TOPOLOGIES | DIRECTED | {"network": network_topology}

@@ -13,7 +13,7 @@ from decentral._internal.units import format_number
 from decentral.cluster import Hardware
 from decentral.cluster.hardware import PCIE_BYTES_PER_S
 from decentral.cost.methods import MethodPrice
-from decentral.protocol.synchronous.collectives import fastest_schedule
+from decentral.protocol.collectives import fastest_schedule
 from decentral.workload.step.estimate import TRANSFERS
 from decentral.workload.step.worker import TimeShares
 

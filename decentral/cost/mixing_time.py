@@ -18,7 +18,7 @@ from decentral.algorithm import (
     NoLoCo,
 )
 from decentral.algorithm.base import settings_of
-from decentral.algorithm.sparsifiers import BlockTopK
+from decentral.algorithm.compression.sparsifiers import BlockTopK
 from decentral.cost.throughput import Rates
 from decentral.protocol import Environment, Protocol, Rounds
 from decentral.protocol.delays import DelayedGossip

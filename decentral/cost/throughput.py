@@ -26,8 +26,8 @@ from decentral.analysis.network_notes import bottleneck_notes
 from decentral.cluster import Faults
 from decentral.cluster.compute import ComputeModel
 from decentral.cluster.limits import LONGEST_NS
-from decentral.cluster.sharing import NO_RESOURCE
-from decentral.cluster.transport import LinkTable
+from decentral.cluster.traffic.sharing import NO_RESOURCE
+from decentral.cluster.traffic.transport import LinkTable
 from decentral.cost.outages import RescaledFaults, mean_uptime_s, rescale_faults
 from decentral.errors import Conflict, collected_warnings
 from decentral.protocol import (
@@ -39,8 +39,8 @@ from decentral.protocol import (
     StopAtTime,
 )
 from decentral.protocol.base import setting_of, traits_of
-from decentral.protocol.simulator import Simulator
-from decentral.protocol.synchronous.collectives import CollectiveSchedule, chosen_schedule
+from decentral.protocol.collectives import CollectiveSchedule, chosen_schedule
+from decentral.protocol.engine.event_loop import Simulator
 from decentral.trace.ops import ADOPT, EXCHANGE, has_collectives
 from decentral.trace.trace import Trace
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import numpy as np
 
 from decentral._internal import files
-from decentral.cluster.csv_cells import header_words, number_in, read_numbered_rows
+from decentral.cluster.loading.csv_cells import header_words, number_in, read_numbered_rows
 from decentral.errors import Conflict, check_choice, warn
 
 _LABEL_NAMES = {"label", "labels", "target", "class", "y", "outcome", "response"}

@@ -15,10 +15,10 @@ import numpy as np
 
 from decentral._internal.config.plugins import code_of
 from decentral.algorithm import Optimizer
-from decentral.algorithm.compression import COMPRESSORS
+from decentral.algorithm.compression.registry import COMPRESSORS
 from decentral.cluster.compute import COMPUTE
-from decentral.cluster.graph_files import is_graph
 from decentral.cluster.links import LINKS
+from decentral.cluster.loading.graph_files import is_graph
 from decentral.experiment.experiment import Experiment
 from decentral.experiment.input_files import hashes_under, input_hashes
 from decentral.experiment.registry import REGISTRIES

@@ -10,8 +10,8 @@ from functools import cache
 from typing import Any
 
 from decentral._internal import files
-from decentral.cluster.file import read_cluster
-from decentral.cluster.graph_files import is_graph
+from decentral.cluster.loading.cluster_files import read_cluster
+from decentral.cluster.loading.graph_files import is_graph
 from decentral.errors import Conflict, InvalidInput, shown
 
 HASHED_BYTES = 2**28

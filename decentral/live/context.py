@@ -10,11 +10,11 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from decentral.cluster.limits import LONGEST_NS
-from decentral.cluster.transport import Link
+from decentral.cluster.traffic.transport import Link
 from decentral.errors import ProtocolError
 from decentral.live.job import Tensors
 from decentral.live.kernels import APPLY_MEAN, parts_of
-from decentral.protocol.context import Context, Message, Slot, Tag, plain_copy
+from decentral.protocol.engine.context import Context, Message, Slot, Tag, plain_copy
 from decentral.trace.ops import EVALUATE, OFFER, PULL, SEND, STEP, Op
 
 _CONTAINERS: dict[str, Callable] = {"tuple": tuple, "list": list, "set": set, "dict": dict}

@@ -22,8 +22,8 @@ from decentral.live.process import BEAT_S, SILENT_S, Disconnected, Over, Peer, P
 from decentral.live.watchdog import Watchdog
 from decentral.live.wire import Wire
 from decentral.protocol import StopAtTime
-from decentral.protocol.context import COORDINATOR
-from decentral.protocol.node import raise_in_node
+from decentral.protocol.engine.context import COORDINATOR
+from decentral.protocol.engine.node import raise_in_node
 from decentral.trace.ops import JOIN, LEAVE
 
 LIVES = 3

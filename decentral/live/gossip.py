@@ -24,8 +24,8 @@ from decentral.live.job import Tensors
 from decentral.live.kernels import DECODE
 from decentral.live.log import APPLIED
 from decentral.live.rounds import PairwiseExchanges, RoundsWorker, Row
-from decentral.protocol.context import COORDINATOR
-from decentral.protocol.exchange import ExchangeCoordinator
+from decentral.protocol.engine.context import COORDINATOR
+from decentral.protocol.gossip.exchange import ExchangeCoordinator
 from decentral.protocol.synchronous.mixing import Mixing, random_pairs
 from decentral.trace.groups import LOST
 from decentral.trace.ops import MIX

@@ -15,7 +15,7 @@ from decentral.live.coordinator import Coordinator
 from decentral.live.job import Tensors
 from decentral.live.process import Process
 from decentral.live.worker import Holder, Worker
-from decentral.protocol.context import COORDINATOR
+from decentral.protocol.engine.context import COORDINATOR
 from decentral.trace.ops import RESET
 
 

@@ -18,7 +18,7 @@ from decentral.errors import RunFailed
 from decentral.live.coordinator import Coordinator
 from decentral.live.process import Peer
 from decentral.live.rounds import PairwiseExchanges
-from decentral.protocol.synchronous.collectives import Collective, CollectiveQueue
+from decentral.protocol.collectives import Collective, CollectiveQueue
 from decentral.trace.ops import AVERAGE, GATHER, STEP, WORK, Op
 
 

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from decentral.cluster.max_min import NEVER
-from decentral.cluster.transport import Link, Transport
+from decentral.cluster.traffic.max_min import NEVER
+from decentral.cluster.traffic.transport import Link, Transport
 from decentral.live.process import Process
 
 

@@ -20,7 +20,7 @@ from decentral.live.job import LiveRun, Tensors
 from decentral.live.log import path_of
 from decentral.live.wire import Wire
 from decentral.protocol import NodeProtocol
-from decentral.protocol.context import SharedContext
+from decentral.protocol.engine.context import SharedContext
 
 BEAT_S = 0.2
 """The interval between two heartbeats, in seconds."""

@@ -22,8 +22,8 @@ from decentral.protocol import (
     Rounds,
 )
 from decentral.protocol.base import kind_of
-from decentral.protocol.context import COORDINATOR
-from decentral.protocol.node import GRADIENT_OPS, raise_in_node
+from decentral.protocol.engine.context import COORDINATOR
+from decentral.protocol.engine.node import GRADIENT_OPS, raise_in_node
 from decentral.trace import ops
 
 SIMULATED_ONLY = {

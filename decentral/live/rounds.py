@@ -14,15 +14,15 @@ from typing import Any
 
 import numpy as np
 
-from decentral.cluster.transport import LinkTable
+from decentral.cluster.traffic.transport import LinkTable
 from decentral.live.job import Tensors
 from decentral.live.kernels import APPLY_MEAN, COMBINE, DECODE, total, weighted_sum
 from decentral.live.log import APPLIED
 from decentral.live.worker import Worker
 from decentral.protocol import Environment, Node, NodeProtocol
-from decentral.protocol.context import COORDINATOR, Context
-from decentral.protocol.exchange import ExchangeCoordinator, ExchangeWorker
-from decentral.protocol.node import GRADIENT_OPS
+from decentral.protocol.engine.context import COORDINATOR, Context
+from decentral.protocol.engine.node import GRADIENT_OPS
+from decentral.protocol.gossip.exchange import ExchangeCoordinator, ExchangeWorker
 from decentral.trace.ops import (
     CANCEL,
     EXCHANGE_COMMIT,

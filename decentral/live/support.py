@@ -7,8 +7,8 @@ import numpy as np
 from decentral.algorithm.base import has_model_priority
 from decentral.cluster.faults import Partitions
 from decentral.cluster.links import NodeLinks
-from decentral.cluster.sharing import NO_RESOURCE
-from decentral.cluster.transport import LinkTable
+from decentral.cluster.traffic.sharing import NO_RESOURCE
+from decentral.cluster.traffic.transport import LinkTable
 from decentral.errors import Conflict, InvalidInput, warn
 from decentral.live.roles import roles_of
 from decentral.optimizer.schedules import run_unit

@@ -23,7 +23,7 @@ from decentral.live.links import EmulatedLinks
 from decentral.live.log import checksums, read_lines
 from decentral.live.process import LEASE_S, SILENT_S, Disconnected, Over, Peer, Process
 from decentral.live.wire import Wire
-from decentral.protocol.context import COORDINATOR
+from decentral.protocol.engine.context import COORDINATOR
 from decentral.protocol.recovery import StateDownloads
 from decentral.trace.ops import (
     ABANDON,

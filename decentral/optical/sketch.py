@@ -9,7 +9,7 @@ from typing import Any, Literal, get_args
 import jax
 import jax.numpy as jnp
 
-from decentral.algorithm.compressor import Fractional
+from decentral.algorithm.compression.base import Fractional
 from decentral.cluster import optical_unit
 from decentral.errors import (
     SEEDS,

@@ -17,7 +17,7 @@ from decentral._internal.units import format_number
 from decentral.analysis.link_load import traffic_routes
 from decentral.analysis.names import proper_name
 from decentral.cluster import Cluster, OpticalUnitNode, TableLinks
-from decentral.cluster.network import as_cluster, description_of
+from decentral.cluster.loading.placement import as_cluster, description_of
 from decentral.errors import (
     Conflict,
     InvalidInput,

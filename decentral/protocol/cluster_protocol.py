@@ -23,7 +23,7 @@ from decentral.protocol.base import (
     kind_of,
 )
 from decentral.protocol.horizon import until
-from decentral.protocol.service import gradient_rate
+from decentral.protocol.optical_requests import gradient_rate
 from decentral.protocol.stop import Stop, StopAtGradients
 from decentral.topology import DirectedTopology, Topology
 from decentral.trace.merging import joined

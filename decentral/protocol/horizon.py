@@ -9,7 +9,7 @@ from typing import Self, TypeVar
 
 import numpy as np
 
-from decentral.cluster.transport import LinkTable
+from decentral.cluster.traffic.transport import LinkTable
 from decentral.errors import Conflict, RunFailed
 from decentral.protocol.base import Environment
 from decentral.protocol.stop import Stop, StopAtTime

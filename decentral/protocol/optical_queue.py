@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from decentral.cluster.limits import LONGEST_NS, to_ns
 from decentral.protocol.base import Environment
-from decentral.protocol.service import OpticalLoad, optical_loads
+from decentral.protocol.optical_requests import OpticalLoad, optical_loads
 
 _REMEMBERED_PERIODS = 1024
 """The number of busy periods that a queue remembers.

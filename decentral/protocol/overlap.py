@@ -11,8 +11,8 @@ from __future__ import annotations
 import numpy as np
 
 from decentral._internal.units import Numeric
-from decentral.cluster.sharing import NO_RESOURCE
-from decentral.cluster.transport import LinkTable
+from decentral.cluster.traffic.sharing import NO_RESOURCE
+from decentral.cluster.traffic.transport import LinkTable
 
 INTERFERENCE = 0.1
 """The seconds by which one second of concurrent communication lengthens a computation."""

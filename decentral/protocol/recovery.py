@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from decentral.cluster.limits import LONGEST_NS
-from decentral.cluster.transport import LinkTable, finish_times_ns
+from decentral.cluster.traffic.transport import LinkTable, finish_times_ns
 from decentral.protocol.base import Environment
 from decentral.topology import neighbors
 

@@ -22,11 +22,11 @@ from decentral.problem import Problem
 from decentral.protocol import AnyStop, Environment, Protocol
 from decentral.results.record import Record
 from decentral.results.result import Callback, Result
+from decentral.simulation.continuation import continue_from, extended, with_added_schedules
 from decentral.simulation.diagnostics.after_events import REPLAY_CHECKS, missing_time_unit
 from decentral.simulation.diagnostics.findings import findings_of, warnings_for_run
 from decentral.simulation.driver import run_all, run_interruptibly
 from decentral.simulation.events import with_events
-from decentral.simulation.extension import continue_from, extended, with_added_schedules
 from decentral.simulation.inputs import GraphConstants, setup_of
 from decentral.simulation.setup import Setup, replay_setup
 from decentral.simulation.simulation import Simulation

@@ -11,7 +11,7 @@ import numpy as np
 from decentral._internal.pytrees import PerWorker
 from decentral.algorithm import Algorithm, Compressor
 from decentral.algorithm.base import Feedback, settings_of
-from decentral.algorithm.compression import compressor_table, with_layouts
+from decentral.algorithm.compression.registry import compressor_table, with_layouts
 from decentral.algorithm.cuts import Cuts
 from decentral.errors import Conflict, InvalidInput
 from decentral.optimizer.base import bound_to

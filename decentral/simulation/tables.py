@@ -20,8 +20,8 @@ from decentral._internal.config.kinds import as_tuples, build_from_table, functi
 from decentral._internal.config.overrides import table_of_name
 from decentral.algorithm.base import Algorithm
 from decentral.cluster.cluster import Cluster
-from decentral.cluster.graph_files import is_graph
-from decentral.cluster.network import (
+from decentral.cluster.loading.graph_files import is_graph
+from decentral.cluster.loading.placement import (
     network_topology,
     topology_of_table,
     topology_table,

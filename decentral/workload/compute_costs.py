@@ -22,7 +22,7 @@ from decentral.problem import Problem
 from decentral.protocol import Poisson, Protocol, Recorded, Requirements, StepCosts
 from decentral.protocol.base import setting_of
 from decentral.protocol.cluster_protocol import ClusterProtocol
-from decentral.protocol.service import Service, require_served
+from decentral.protocol.optical_requests import Service, require_served
 from decentral.topology import DirectedTopology, Topology
 from decentral.workload.device_costs import optical_sketch, optimizer_costs
 from decentral.workload.feedback_work import digital_projection, feedback_work

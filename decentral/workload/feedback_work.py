@@ -16,7 +16,7 @@ from decentral.model.losses import sample_count
 from decentral.optical.feedback import Feedback
 from decentral.problem import Problem
 from decentral.problem.pipelining import required_stages
-from decentral.protocol.service import OpticalTask, Service
+from decentral.protocol.optical_requests import OpticalTask, Service
 from decentral.workload.models import ProjectionSize, ResNet, Transformer, Workload
 
 

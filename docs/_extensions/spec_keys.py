@@ -49,7 +49,7 @@ NESTED = {
         "The learning-rate schedule.",
     ),
     "algorithm.compressor": (
-        "decentral.algorithm.compression",
+        "decentral.algorithm.compression.registry",
         "COMPRESSORS",
         "The compression of messages.",
     ),

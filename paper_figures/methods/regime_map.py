@@ -15,7 +15,7 @@ from decentral import load_cluster
 from decentral.analysis.names import proper_name
 from decentral.analysis.statistics import Paired, cost_to_target, in_pairs, missing_and_mean, paired
 from decentral.cluster import read_cluster
-from decentral.cluster.transport import LinkTable
+from decentral.cluster.traffic.transport import LinkTable
 from decentral.plotting.canvas import canvas
 from decentral.plotting.style import INK, KHAKI, colors
 from paper_figures._lib.claims import Claims

@@ -13,7 +13,7 @@ from decentral.cluster.compute import LogNormal
 from decentral.plotting.canvas import canvas
 from decentral.plotting.style import ORANGE, PURPLE
 from decentral.protocol import Mailbox, Requirements, StepCosts, StopAtTime
-from decentral.protocol.service import Service, request_cost
+from decentral.protocol.optical_requests import Service, request_cost
 from decentral.topology import named
 from decentral.workload.step.optical import RandomProjection
 from paper_figures._lib.helpers import color_of, ticks

@@ -12,9 +12,9 @@ import decentral
 from decentral import AllReduce, Mailbox, Rounds, Server, StopAtTime, cost, load_cluster
 from decentral.analysis.link_load import bytes_of_events, traffic_routes
 from decentral.cluster import LinkTable, TableLinks, finish_times_ns
-from decentral.cluster.edge_links import EdgeLinks
+from decentral.cluster.traffic.edge_links import EdgeLinks
 from decentral.cost.bandwidth import needed_bandwidth
-from decentral.protocol.service import optical_loads
+from decentral.protocol.optical_requests import optical_loads
 from decentral.trace.ops import has_collectives
 from tests.helpers import golden
 from tests.helpers.cases import mostly_slow

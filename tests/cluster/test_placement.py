@@ -10,7 +10,7 @@ import pytest
 import decentral
 from decentral import AllReduce, Cluster, Faults, Federated, Links, Server, StopAtTime
 from decentral.cluster import NodeLinks, TableLinks
-from decentral.cluster.network import as_cluster
+from decentral.cluster.loading.placement import as_cluster
 from decentral.protocol import Requirements, StepCosts
 from decentral.topology import named
 from tests.helpers.errors import raises_invalid, warns_with

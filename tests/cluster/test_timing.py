@@ -45,8 +45,8 @@ from decentral.cluster.compute import (
 )
 from decentral.cluster.faults import Partitions
 from decentral.cluster.limits import LONGEST_NS
-from decentral.cluster.network import as_cluster
-from decentral.cluster.transport import Link, LinkTable
+from decentral.cluster.loading.placement import as_cluster
+from decentral.cluster.traffic.transport import Link, LinkTable
 from tests.helpers.cases import durations_ns
 from tests.helpers.errors import raises_invalid
 

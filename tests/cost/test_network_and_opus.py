@@ -11,8 +11,8 @@ from decentral import load_cluster
 from decentral.algorithm.registry import as_algorithm
 from decentral.cluster import Cluster, Links
 from decentral.protocol import AllReduce, Environment, StopAtTime
-from decentral.protocol.service import optical_loads
-from decentral.protocol.synchronous.collectives import Collective
+from decentral.protocol.collectives import Collective
+from decentral.protocol.optical_requests import optical_loads
 from decentral.simulation.environment import environment_of
 from decentral.simulation.tables import protocol_for
 from decentral.topology import named

@@ -9,7 +9,7 @@ from run_versus_cost import METHODS, TOLERANCE, run
 import decentral
 from decentral import cost
 from decentral.algorithm import ALGORITHMS
-from decentral.protocol.service import request_cost
+from decentral.protocol.optical_requests import request_cost
 
 DRAWS = range(int(os.environ.get("DECENTRAL_DRAWS", 1)))  # Further draws are xslow.
 MODEL = {"layers": 8, "hidden": 1024, "heads": 8, "ffn": 4096, "vocab": 8000, "sequence": 512}

@@ -8,7 +8,12 @@ import optax
 import pytest
 
 import decentral
-from decentral.algorithm.compression import COMPRESSORS, as_compressor, contraction, decompress
+from decentral.algorithm.compression.registry import (
+    COMPRESSORS,
+    as_compressor,
+    contraction,
+    decompress,
+)
 
 PARAMS = {"w": np.arange(3.0), "empty": np.zeros(0), "no_rows": np.zeros((0, 2))}
 NOISY = optax.chain(optax.add_noise(0.01, 0.5, key=0), optax.sgd(0.05, momentum=0.5))

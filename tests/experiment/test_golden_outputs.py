@@ -9,7 +9,7 @@ import math
 import pytest
 
 import decentral
-from decentral.algorithm.compression import COMPRESSORS
+from decentral.algorithm.compression.registry import COMPRESSORS
 from decentral.cluster import cluster_names
 from decentral.cluster.compute import COMPUTE
 from tests.helpers import golden

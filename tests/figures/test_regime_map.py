@@ -5,7 +5,7 @@ of real clusters.
 import numpy as np
 import pytest
 
-from decentral.cluster.transport import LinkTable
+from decentral.cluster.traffic.transport import LinkTable
 from decentral.executor.memory import size_of
 from decentral.simulation.shapes import shapes_of
 from paper_figures.methods import regime_map

@@ -102,7 +102,7 @@ from decentral.protocol import (
     StepCosts,
     StopAtTime,
 )
-from decentral.protocol.service import Service
+from decentral.protocol.optical_requests import Service
 from decentral.simulation.api import prepare
 from decentral.simulation.driver import run_to_end
 from decentral.simulation.simulation import Simulation

@@ -10,7 +10,7 @@ import numpy as np
 import tomli_w
 
 from decentral import Cluster, Topology
-from decentral.cluster.network import as_cluster
+from decentral.cluster.loading.placement import as_cluster
 from decentral.simulation.tables import as_topology
 
 NAMES = ("Paris", "Oslo", "Lima", "Accra", "Seoul", "Perth", "Quito", "Delhi")

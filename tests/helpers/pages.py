@@ -123,7 +123,7 @@ def check_spec(text: str) -> None:
     """Validate a whole spec, some of its tables, or some keys of an algorithm's table."""
     tables = tomllib.loads(text)
     if "hardware" in tables:
-        return  # tests/cluster/test_cluster_file.py reads this cluster file with its CSV file.
+        return  # tests/cluster/loading/test_cluster_file.py reads this file with its CSV file.
     if "name" in tables or "parallelism" in tables or "pes" in tables:
         if "topology" in tables:
             load_spec(tables)

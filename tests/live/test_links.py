@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from decentral.cluster import Cluster, Links, NodeLinks
-from decentral.cluster.transport import LinkTable, Transport, finish_times_ns
+from decentral.cluster.traffic.transport import LinkTable, Transport, finish_times_ns
 from decentral.live import support
 from decentral.live.links import EmulatedLinks
 from decentral.problem import quadratic

@@ -33,7 +33,7 @@ from decentral.cluster.links import TableLinks
 from decentral.live import Processes, live, verify
 from decentral.live.process import Clock
 from decentral.live.wire import Wire, new_key
-from decentral.protocol.exchange import ExchangeCoordinator
+from decentral.protocol.gossip.exchange import ExchangeCoordinator
 from tests.helpers.errors import mentions, raises_invalid, raises_with, warns_with
 from tests.helpers.paths import ROOT
 

@@ -15,7 +15,7 @@ import pytest
 import decentral
 from decentral import Cluster, Federated, Links, Problem, Record, Rounds, StopAtGradients, simulate
 from decentral.algorithm import COMPRESSORS, GASLoC, NoLoCo
-from decentral.algorithm.compression import decompress
+from decentral.algorithm.compression.registry import decompress
 from decentral.cost import price
 from decentral.executor.memory import size_of
 from decentral.optimizer import LearningRateSchedule, Optimizer, optimizers

@@ -11,9 +11,9 @@ import decentral
 from decentral import AllReduce, Cluster, Faults, Links, Overlapped, Rounds, StopAtTime
 from decentral.cluster import NodeLinks, Purpose, TableLinks
 from decentral.cluster.random_streams import four_uniforms
-from decentral.cluster.transport import LinkTable, finish_times_ns
+from decentral.cluster.traffic.transport import LinkTable, finish_times_ns
 from decentral.protocol import Requirements, StepCosts
-from decentral.protocol.synchronous.collectives import fastest_schedule, step_ns
+from decentral.protocol.collectives import fastest_schedule, step_ns
 from decentral.topology import named, named_directed
 from tests.helpers.errors import raises_with
 

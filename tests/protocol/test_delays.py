@@ -16,7 +16,7 @@ import decentral as d
 from decentral import problem, topology
 from decentral.cluster import NodeLinks, TableLinks
 from decentral.cluster.compute import Constant, Exponential, LogNormal, Markov
-from decentral.cluster.network import as_cluster
+from decentral.cluster.loading.placement import as_cluster
 from decentral.protocol import Requirements, StepCosts
 from decentral.trace.merging import joined
 from tests.helpers.errors import raises_invalid, warns_with

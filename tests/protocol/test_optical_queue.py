@@ -24,7 +24,7 @@ from decentral.protocol import (
     StopAtGradients,
     StopAtTime,
 )
-from decentral.protocol.service import Service, request_cost
+from decentral.protocol.optical_requests import Service, request_cost
 from decentral.topology import named
 from decentral.trace.merging import joined
 from decentral.workload.step.optical import RandomProjection

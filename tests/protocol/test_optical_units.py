@@ -27,7 +27,7 @@ from decentral.protocol import (
     StopAtGradients,
     StopAtTime,
 )
-from decentral.protocol.service import Service, gradient_rate, request_cost
+from decentral.protocol.optical_requests import Service, gradient_rate, request_cost
 from decentral.simulation.environment import environment_of
 from decentral.simulation.setup import replay_setup
 from decentral.simulation.simulation import Simulation

@@ -79,7 +79,7 @@ def test_constructors_build_what_the_spec_builds(name):
             isinstance(table, str) or table.keys() & {"file", "optical_units"}
         )
         if category == "cluster" and tables["topology"]["kind"] == "network":
-            # The topology then places the workers, which tests/cluster/test_graphs.py checks.
+            # The topology then places the workers (see tests/cluster/loading/test_graphs.py).
             continue
         workers = tables["topology"].get("n")
         built = (

@@ -43,7 +43,7 @@ from decentral.protocol import (
     StopAtTime,
     cluster_protocol,
 )
-from decentral.protocol.service import Service
+from decentral.protocol.optical_requests import Service
 from decentral.protocol.synchronous import compute_times
 from decentral.results.record import Record
 from decentral.simulation.memory import check_memory

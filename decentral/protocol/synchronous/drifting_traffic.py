@@ -13,8 +13,8 @@ import numpy as np
 
 from decentral._internal.compiling import enlarged
 from decentral.cluster.links import LinkModel
-from decentral.cluster.sharing import network_of
-from decentral.cluster.transport import LinkTable
+from decentral.cluster.traffic.sharing import network_of
+from decentral.cluster.traffic.transport import LinkTable
 from decentral.protocol.synchronous import drifting_events as events
 from decentral.protocol.synchronous.mixing import MixingLinks, MixingStep, MixingSteps
 

@@ -11,9 +11,7 @@ import numpy as np
 from decentral.errors import InvalidInput, Needs, check_choice, check_integer, checks_keywords
 from decentral.protocol.base import Environment
 from decentral.protocol.cluster_protocol import PIECE_EVENTS, ClusterProtocol, Pieces
-from decentral.protocol.stop import Stop, StopAtGradients
-from decentral.protocol.synchronous.base import SynchronousRun, barrier
-from decentral.protocol.synchronous.collectives import (
+from decentral.protocol.collectives import (
     COLLECTIVES,
     FIXED_DURATION_NEEDS,
     GLOBAL_MODEL_NEEDS,
@@ -22,6 +20,8 @@ from decentral.protocol.synchronous.collectives import (
     CollectiveKind,
     check_times,
 )
+from decentral.protocol.stop import Stop, StopAtGradients
+from decentral.protocol.synchronous.base import SynchronousRun, barrier
 from decentral.protocol.synchronous.compute_times import StartedGradients
 from decentral.protocol.synchronous.outages import NEVER
 from decentral.trace.ops import FETCH, LOAD, REDUCE
@@ -75,7 +75,7 @@ class Overlapped(ClusterProtocol):
     state at the next ``load`` and then starts to compute, and the next collective waits for it. If
     all workers crash, the first ones to recover compute one group at the parameters of the latest
     ``load``. Lost messages are retransmitted (see
-    :class:`~decentral.protocol.synchronous.collectives.Collective`), and a collective across a
+    :class:`~decentral.protocol.collectives.Collective`), and a collective across a
     partition waits until the partition ends.
 
     Args:

@@ -12,9 +12,9 @@ from decentral.cluster.limits import LONGEST_NS
 from decentral.errors import warn
 from decentral.protocol.base import Environment
 from decentral.protocol.cluster_protocol import PIECE_EVENTS
+from decentral.protocol.collectives import Collective, CollectiveKind, CollectiveQueue
 from decentral.protocol.horizon import RoundIncomplete
 from decentral.protocol.synchronous.base import SynchronousRun, barrier
-from decentral.protocol.synchronous.collectives import Collective, CollectiveKind, CollectiveQueue
 from decentral.protocol.synchronous.mixing import MixingSteps, mask_of, shuffled
 from decentral.protocol.synchronous.outages import NEVER
 from decentral.protocol.synchronous.round_log import COMPUTE, CRASH, RECOVERY

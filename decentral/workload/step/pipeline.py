@@ -9,7 +9,7 @@ import numpy as np
 
 from decentral._internal.units import Numeric
 from decentral.errors import check_choice
-from decentral.protocol.feedback_times import FeedbackTimes, dfa_times
+from decentral.protocol.pipelines.feedback_times import FeedbackTimes, dfa_times
 
 __all__ = ["FeedbackTimes", "bubble_s", "dfa_times"]
 

@@ -1,0 +1,1 @@
+"""The compressors, which quantize or sparsify the messages of any method."""

@@ -1,0 +1,1 @@
+"""The conversion of graphs, files and tables to a cluster."""

@@ -1,0 +1,351 @@
+"""Read recorded outages, such as traces of hardware faults or of spot instances."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections import Counter, deque
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+from decentral._internal import files
+from decentral.cluster.loading.csv_cells import header_words, number_in, read_rows
+from decentral.errors import Conflict, InvalidInput, check_choice, check_integer, check_number, warn
+
+__all__ = ["read_outages"]
+
+TIME_UNITS = {"ms": 1e-3, "s": 1.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
+_KEY = "faults.trace"
+_SPOT_EVENTS = ("add", "remove")
+_FAULT_EVENTS = ("fault_start", "fault_end")
+_COLUMNS = (
+    {"worker", "node", "machine", "site", "host"},
+    {"from", "start", "begin"},
+    {"until", "end", "to"},
+)
+
+Intervals = list[tuple[float, float]]
+
+
+class Event(NamedTuple):
+    """An entry of an outage trace, with the time in the file's unit."""
+
+    time: float
+    kind: str
+    machine: str
+
+
+def read_outages(
+    file: str | os.PathLike,
+    workers: int,
+    unit: str | None = None,
+    *,
+    start: float = 0.0,
+    end: float = math.inf,
+    time_scale: float = 1.0,
+    machines: int | None = None,
+    sites: Sequence[str] = (),
+) -> tuple[tuple[int, float, float], ...]:
+    """Read a file of recorded machine outages as the argument ``down`` of ``Faults``.
+
+    Three formats are recognized:
+
+    - A CSV file with the columns ``worker``, ``from`` and ``until``. An empty ``until`` means that
+      the worker does not return.
+    - Fault events: a JSON list of objects with ``node_id``, ``event_time`` and ``event_type``,
+      which is ``"fault_start"`` or ``"fault_end"``. A machine is down while any of
+      its faults lasts.
+    - Cloud spot instances: a CSV file with the rows ``time,add,name`` and ``time,remove,name``. The
+      instances are mapped to a fixed set of machines, as many as the peak number of simultaneous
+      instances. A new instance occupies the machine that has been down for longest. A machine is
+      down while no instance occupies it.
+
+    Each worker then replays the outages of a machine:
+
+    - If the file names its machines by worker index, or by the locations in ``sites``, each worker
+      replays the matching machine.
+    - Otherwise, the workers replay an evenly spaced selection of the machines, sorted by name.
+
+    If there are fewer machines than workers, a warning is issued. With spot instances, several
+    workers then replay the same machine. With the other formats, the extra workers never fail.
+
+    Args:
+        file: The path of the CSV or JSON file.
+        workers: The number of workers of the run.
+        unit: The unit of the times: ``"ms"``, ``"s"``, ``"min"``, ``"h"`` or ``"d"``. It may be
+            omitted if the header gives it, as in ``from_h``.
+        start: The time in the file, measured in ``unit``, that corresponds to the start of the run.
+        end: The time in the file, measured in ``unit``, after which all workers are up. By default,
+            a worker that is down at the end of the recording stays down.
+        time_scale: Simulated seconds per recorded second. With 0.01, the outages are replayed a
+            hundred times as fast.
+        machines: The number of machines that were observed, including those that never failed and
+            so are not in the file. If it is given, the workers always replay an evenly spaced
+            selection of the machines. It is not allowed for spot instances.
+        sites: The name of each worker's site (location), for a file that names its
+            machines by location.
+
+    Returns:
+        Sorted tuples ``(worker, from_s, until_s)``.
+
+    Raises:
+        InvalidInput: The file has none of these formats, its unit is unknown, or an argument
+            is out of range.
+    """
+    check_integer("workers", workers)
+    check_number(f"{_KEY}.start", start)
+    check_number(f"{_KEY}.time_scale", time_scale, above=True)
+    if end != math.inf:
+        check_number(f"{_KEY}.end", end, start, above=True)
+    events, outages, header_unit = _read(file)
+    if unit is not None and header_unit not in (None, unit):
+        message = (
+            f"The unit of time is set to {unit!r}, but the header of {file} gives {header_unit!r}. "
+            "Correct the setting unit, or omit it to use the unit of the header."
+        )
+        raise Conflict(f"{_KEY}.unit", message, unit)
+    seconds_per_unit = (
+        TIME_UNITS[check_choice(f"{_KEY}.unit", unit or header_unit, TIME_UNITS)] * time_scale
+    )
+    if events and events[0].kind in _SPOT_EVENTS:
+        if machines is not None:
+            message = (
+                f"machines = {machines} cannot be used with {file}, because that file lists "
+                "additions and removals of spot instances, which determine the number of machines. "
+                "Remove the setting machines."
+            )
+            raise Conflict(f"{_KEY}.machines", message, machines)
+        by_machine = _spot_outages(events)
+        if len(by_machine) < workers:
+            _warn(
+                f"{file} has at most {len(by_machine)} instances at once, so some of the {workers} "
+                "workers fail together."
+            )
+        by_worker = [by_machine[worker * len(by_machine) // workers] for worker in range(workers)]
+    else:
+        by_worker = _assign(outages | _fault_intervals(events), workers, machines, sites, file)
+    # Clip the outages to the window from start to end, whose beginning becomes time 0.
+    down = sorted(
+        (
+            worker,
+            (max(begin, start) - start) * seconds_per_unit,
+            (min(until, end) - start) * seconds_per_unit,
+        )
+        for worker, intervals in enumerate(by_worker)
+        for begin, until in intervals
+        if max(begin, start) < min(until, end)
+    )
+    if not down:
+        _warn(f"{file} has no outage of these workers from {start:g} to {end:g}.")
+    return tuple(down)
+
+
+def _warn(message: str) -> None:
+    warn(f"{_KEY}: {message}")
+
+
+def _time(cell: str, row: list[str]) -> float:
+    time = number_in(cell)
+    if time is None or not 0 <= time < 1e20:
+        raise InvalidInput(
+            _KEY,
+            row,
+            "a row whose times are numbers of at least 0",
+            "Correct this row of the outage file.",
+        )
+    return time
+
+
+def _read(file: str | os.PathLike) -> tuple[list[Event], dict[str, Intervals], str | None]:
+    """Return a file's sorted events or its outages by machine, and its unit of time."""
+    header, rows = _header_and_rows(file)
+    unit = _header_unit(header)
+    for kinds in (_SPOT_EVENTS, _FAULT_EVENTS):
+        if rows and rows[0][1] in kinds:
+            events = [
+                Event(_time(row[0], row), check_choice(_KEY, row[1], kinds), row[2]) for row in rows
+            ]
+            return sorted(events, key=lambda event: event.time), {}, unit
+    return [], _listed_outages(header, rows), unit
+
+
+def _json_rows(file: str | os.PathLike) -> list[list[str]]:
+    records = files.read_json(file, _KEY, "a JSON file")
+    keys = ("event_time", "event_type", "node_id")
+    if not isinstance(records, list) or not all(
+        isinstance(record, dict) and record.keys() >= set(keys) for record in records
+    ):
+        allowed = f"a JSON file that holds a list of objects, each with the keys {', '.join(keys)}"
+        raise InvalidInput(
+            _KEY, str(file), allowed, "The contents of this file have a different structure."
+        )
+    return [[str(record[key]) for key in keys] for record in records]
+
+
+def _header_and_rows(file: str | os.PathLike) -> tuple[list[str], list[list[str]]]:
+    """Return the header, which may be empty, and rows of at least three cells."""
+    if str(file).lower().endswith(".json"):
+        return [], _json_rows(file)
+    rows = read_rows(file, _KEY)
+    has_header = all(cell and number_in(cell) is None for cell in rows[0])
+    header = rows.pop(0) if has_header else []
+    short = [row for row in rows if len(row) < max(len(header), 3)]
+    if short:
+        raise InvalidInput(
+            _KEY,
+            short[0],
+            "complete rows with the columns (worker, from, until) or (time, event, machine)",
+            "This row of the outage file has too few cells.",
+        )
+    return header, rows
+
+
+def _header_unit(header: list[str]) -> str | None:
+    units = {word for cell in header for word in header_words(cell) if word in TIME_UNITS}
+    if len(units) > 1:
+        raise InvalidInput(
+            _KEY,
+            header,
+            "a CSV header whose columns all use the same unit of time",
+            "The header of the outage file names several units.",
+        )
+    return min(units, default=None)
+
+
+def _find_column(header: list[str], keywords: set[str]) -> int:
+    for index, cell in enumerate(header):
+        if header_words(cell) & keywords:
+            return index
+    raise InvalidInput(
+        _KEY,
+        header,
+        "a CSV header with the columns worker, from and until",
+        "At least one of these columns is missing in the outage file.",
+    )
+
+
+def _listed_outages(header: list[str], rows: list[list[str]]) -> dict[str, Intervals]:
+    """Group the rows (worker, from, until) by machine."""
+    columns = [_find_column(header, keywords) for keywords in _COLUMNS] if header else range(3)
+    outages: dict[str, Intervals] = {}
+    for row in rows:
+        name, from_cell, until_cell = (row[column] for column in columns)
+        begin = _time(from_cell, row)
+        until = math.inf if until_cell in ("", "inf") else _time(until_cell, row)
+        if until < begin:
+            raise InvalidInput(
+                _KEY,
+                row,
+                "an outage that ends after it starts",
+                "Correct the times in this row of the outage file.",
+            )
+        outages.setdefault(name, []).append((begin, until))
+    return outages
+
+
+def _fault_intervals(events: Iterable[Event]) -> dict[str, Intervals]:
+    """Return each machine's outages. It is down while at least one of its faults lasts."""
+    outages: dict[str, Intervals] = {}
+    open_faults: Counter[str] = Counter()
+    for time, kind, name in events:
+        intervals = outages.setdefault(name, [])
+        if kind == "fault_start":
+            if not open_faults[name]:
+                intervals.append((time, math.inf))
+            open_faults[name] += 1
+        elif open_faults[name]:
+            open_faults[name] -= 1
+            if not open_faults[name]:
+                down_since, _ = intervals[-1]
+                intervals[-1] = (down_since, time)
+        elif not intervals:  # This fault began before the recording did.
+            intervals.append((0.0, time))
+    return outages
+
+
+def _spot_outages(events: Iterable[Event]) -> list[Intervals]:
+    """Place each spot instance on the longest vacant machine, and return each machine's vacancies.
+
+    A machine is a slot for one instance at a time. It is down while it is vacant, and the end of
+    that outage is infinite until another instance takes the slot.
+    """
+    outages: list[Intervals] = []
+    vacant_machines: deque[int] = deque()
+    machine_of: dict[str, int] = {}
+    for time, kind, instance in events:
+        is_running = instance in machine_of
+        is_out_of_turn = is_running if kind == "add" else not is_running
+        if is_out_of_turn:
+            raise InvalidInput(
+                _KEY,
+                f"{time:g},{kind},{instance}",
+                "rows in which 'add' and 'remove' alternate for each spot instance, "
+                "starting with 'add'",
+                "This row of the outage file adds an instance that is already running, or removes "
+                "one that is not.",
+            )
+        if kind == "remove":
+            vacant_machines.append(machine_of.pop(instance))
+            outages[vacant_machines[-1]].append((time, math.inf))
+            continue
+        if not vacant_machines:  # Add a machine, which has been vacant since the start.
+            vacant_machines.append(len(outages))
+            outages.append([(0.0, math.inf)])
+        machine = machine_of[instance] = vacant_machines.popleft()
+        vacant_since, _ = outages[machine][-1]
+        outages[machine][-1] = (vacant_since, time)
+    return outages
+
+
+def _assign(
+    outages: Mapping[str, Intervals],
+    workers: int,
+    machines: int | None,
+    sites: Sequence[str],
+    file: str | os.PathLike,
+) -> list[Intervals]:
+    """Return each worker's outages, matching machines by index, by site, or else evenly by name.
+
+    ``outages`` is keyed by the machine's name, and ``sites`` holds each worker's site. ``machines``
+    is the number of observed machines, including those that never failed, if the user gave it.
+    """
+    if machines is None and all(name.isdecimal() for name in outages):
+        # The names are indices of workers, possibly with leading zeros.
+        numbered = {name.lstrip("0") or "0": intervals for name, intervals in outages.items()}
+        by_worker = [numbered.pop(str(worker), []) for worker in range(workers)]
+        if numbered:
+            _warn(
+                f"The run has workers 0 to {workers - 1}, so the outages of {len(numbered)} other "
+                f"workers in {file} are not used."
+            )
+        return by_worker
+    if machines is None and outages.keys() & set(sites):
+        # The names are sites, and all workers of a site fail together.
+        unused_sites = sorted(outages.keys() - set(sites))
+        if unused_sites:
+            _warn(
+                f"No worker is at {', '.join(unused_sites[:5])}, so the outages that {file} lists "
+                "there are not used."
+            )
+        return [outages.get(site, []) for site in sites]
+    # The names are arbitrary, so the workers replay a sample of the machines. It is taken in the
+    # order of the names, because the order of the file would favor the machines that fail first.
+    names = sorted(outages)
+    n_machines = len(names)
+    if machines is not None:
+        n_machines = check_integer(f"{_KEY}.machines", machines, max(len(names), 1))
+    if n_machines < workers:
+        _warn(
+            f"{file} has {n_machines} machines, so {workers - n_machines} of the {workers} "
+            "workers never fail."
+        )
+        n_machines = workers
+    # The workers get the same share of machines that never failed as the whole trace has.
+    n_failing_workers = round(workers * len(names) / n_machines)
+    by_worker = [[] for _ in range(workers)]
+    for k in range(n_failing_workers):
+        # Evenly spaced workers replay evenly spaced machines.
+        worker = k * workers // n_failing_workers
+        machine = names[k * len(names) // n_failing_workers]
+        by_worker[worker] = outages[machine]
+    return by_worker

@@ -1,0 +1,1 @@
+"""Asynchronous protocols in which workers talk to their neighbors."""

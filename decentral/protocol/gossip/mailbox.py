@@ -1,0 +1,213 @@
+"""The mailbox protocol, whose workers push messages without waiting."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import ClassVar, Literal, get_args
+
+import numpy as np
+
+from decentral.cluster import Cluster, Purpose
+from decentral.errors import Conflict, InvalidInput, check_number, checks_keywords, suggest
+from decentral.protocol.base import Environment, Requirements, StepCosts
+from decentral.protocol.engine.context import Context, Message
+from decentral.protocol.engine.node import Node, NodeProtocol, accumulated
+from decentral.protocol.optical_requests import gradient_rate
+from decentral.topology import DirectedTopology, Topology
+
+PeerChoice = Literal["random", "cyclic"]
+PEERS = get_args(PeerChoice)
+
+
+class MailboxWorker(Node):
+    """A worker that sends to its neighbors after each gradient and never waits."""
+
+    def __init__(self, ctx: Context) -> None:
+        super().__init__(ctx)
+        self.rate = self.protocol.messages_per_gradient if ctx.neighbors else 0.0
+        self.tag = "request" if self.protocol.replies(ctx.environment.requirements) else None
+        self.gradients = 0
+        self.peers = self._peers()
+
+    def _peers(self) -> Iterator[int]:
+        neighbors = self.ctx.neighbors
+        if self.protocol.peer == "random":
+            return (
+                neighbors[int(draw * len(neighbors))]
+                for draw in self.ctx.uniforms(Purpose.MESSAGE_PEER)
+            )
+        # Each worker begins above its own rank, so that not all first messages go to worker 0.
+        return itertools.cycle(sorted(neighbors, key=lambda neighbor: neighbor < self.ctx.rank))
+
+    def on_gradient_done(self) -> None:
+        """Send, once all gradients that end at this instant have been applied."""
+        self.gradients += 1
+        self.ctx.defer(self._push, accumulated(self.rate, self.gradients))
+
+    def _push(self, due: int) -> None:
+        if due and self.ctx.is_up:
+            self.ctx.send(next(self.peers), self.tag)
+            if due > 1:
+                # Over an instant link, the reply to this message arrives before the next
+                # one is computed.
+                self.ctx.defer(self._push, due - 1, first=True)
+                return
+        self.ctx.compute()
+
+    def on_message(self, message: Message) -> None:
+        """Send any requested reply from the present model, and then apply the message."""
+        if message.tag == "request":
+            self.ctx.send(message.sender)
+        self.ctx.apply(message)
+
+
+@checks_keywords
+@dataclass(frozen=True)
+class Mailbox(NodeProtocol):
+    """One-sided gossip, in which a worker sends to one neighbor and goes on computing.
+
+    This is the protocol of gossip learning, push-sum and AD-PSGD. The algorithm defines what a
+    message contains, such as the worker's parameters. Messages are *stale*: each is computed when
+    it is sent, and the receiver applies it only on arrival. Communication therefore does not
+    conserve the sum of the workers' parameters. Under push-sum, the total push-sum weight of the
+    workers and of the messages in flight is still conserved.
+
+    With ``reply``, the receiver of a message sends back its own message before it applies the one
+    that it received. This gives the pairwise averaging of AD-PSGD, but without the locks
+    that AD-PSGD uses.
+
+    *Network.* Each link transmits its messages in order, and links that use the same network
+    interface (NIC) share its bandwidth with max-min fairness. Senders never wait, so a link or NIC
+    can be offered more traffic than it can carry. A warning is issued if a queue of
+    messages keeps growing.
+
+    *Faults.* A crash loses the gradient in progress, but not the messages in flight. A message is
+    dropped if the link loses it or its receiver is down, except that push-sum returns it to the
+    sender. No message is sent across a partition.
+
+    Args:
+        messages_per_gradient: The mean number of messages after each gradient. Fractions
+            accumulate, so 0.5 sends one message after every second gradient. With 0, every worker
+            trains alone.
+        peer: ``"random"`` draws an out-neighbor for each message. ``"cyclic"`` takes the
+            out-neighbors in turn.
+        reply: Whether the receiver replies. None leaves the choice to the algorithm.
+
+    Raises:
+        InvalidInput: An argument is out of range or has the wrong type.
+
+    References:
+        Ormándi, Hegedűs, Jelasity: Gossip learning with linear models on fully distributed data
+        (2013). Lian, Zhang, Zhang, Liu: Asynchronous decentralized parallel stochastic gradient
+        descent (ICML 2018).
+    """
+
+    gossips_asynchronously: ClassVar = True
+    Worker: ClassVar = MailboxWorker
+    messages_per_gradient: float = 1.0
+    peer: PeerChoice = "random"
+    reply: bool | None = None
+
+    def __post_init__(self) -> None:
+        name = "protocol.messages_per_gradient"
+        check_number(name, self.messages_per_gradient, 0, math.inf)
+        if self.peer not in PEERS:
+            raise InvalidInput(
+                "protocol.peer",
+                self.peer,
+                "the name of a rule for choosing peers",
+                suggest(str(self.peer), PEERS),
+            )
+        if self.reply is not None and not isinstance(self.reply, bool):
+            raise InvalidInput("protocol.reply", self.reply, "true, false or None")
+
+    def replies(self, requirements: Requirements) -> bool:
+        """Return whether the receiver of a message replies with its own message.
+
+        This is the protocol's setting ``reply`` if it is not None, and otherwise the algorithm's
+        choice in ``requirements``.
+        """
+        return requirements.reply if self.reply is None else self.reply
+
+    def environment(
+        self,
+        topology: Topology | DirectedTopology,
+        requirements: Requirements,
+        cluster: Cluster | None = None,
+        costs: StepCosts = StepCosts(),
+    ) -> Environment:
+        """Return the run's environment, with the expected rates of gradients and messages.
+
+        On an undirected graph, the edge rates of the environment's topology state how often each
+        edge is used. Edge rates count two-way exchanges. A message without a reply therefore counts
+        as half an exchange, and a message with its reply as a whole one.
+
+        Args:
+            topology: The communication graph.
+            requirements: The communication that the algorithm needs, such as gossip or all-reduce.
+            cluster: The compute times, links and faults, or None for the default cluster. There, a
+                gradient takes one second, messages are instant and nothing fails.
+            costs: The message sizes and the additional durations of the algorithm's steps.
+
+        Raises:
+            InvalidInput: The algorithm does not support one-sided messages, or messages need
+                replies but a directed edge has no edge in the opposite direction.
+        """
+        requirements.choose("mailbox", ("push",))
+        cluster = cluster or Cluster()
+        requirements.check_sum(cluster, "mailbox")
+        rate = gradient_rate(topology, costs.service, cluster)
+        if isinstance(topology, Topology):
+            # A single worker has no neighbors.
+            share_per_neighbor = 1 / np.maximum(topology.degrees, 1)
+            used = topology.edge_rates > 0
+            rates = np.where(
+                used,
+                share_per_neighbor[topology.edges[:, 0]] + share_per_neighbor[topology.edges[:, 1]],
+                0.0,
+            )
+            exchanges_per_gradient = (
+                self.messages_per_gradient / 2 * (1 + self.replies(requirements))
+            )
+            topology = topology.with_edge_rates(rates).with_total_rate(
+                (exchanges_per_gradient or 1.0) * topology.n
+            )
+        elif self.replies(requirements):
+            _check_links_back(topology)
+        return Environment(
+            topology,
+            rate,
+            1 / rate,
+            requirements,
+            cluster,
+            costs,
+            trains_alone=not self.messages_per_gradient,
+        )
+
+    def message_rate(self, environment: Environment) -> float:
+        """Return the number of messages and replies that a worker sends per gradient."""
+        return self.messages_per_gradient * (1 + self.replies(environment.requirements))
+
+    def events_per_gradient(self, environment: Environment) -> float:
+        """Return the expected events per gradient, from which a run's memory is estimated.
+
+        Each gradient, each message and each request to an optical processing unit adds two
+        events to the trace.
+        """
+        uses_opu = environment.costs.service is not None
+        return 2 + 2 * uses_opu + 2 * self.message_rate(environment)
+
+
+def _check_links_back(topology: DirectedTopology) -> None:
+    arcs = {tuple(arc) for arc in topology.arcs.tolist()}
+    for source, target in topology.arcs.tolist():
+        if (target, source) not in arcs:
+            raise Conflict(
+                "topology",
+                "Every message needs a reply in this run, but the directed graph has a link from "
+                f"worker {source} to worker {target} and none back. Use an undirected graph, or "
+                "set protocol.reply = false.",
+            )

@@ -1,0 +1,1 @@
+"""The protocol in which each worker holds one stage of a model."""
