@@ -312,7 +312,6 @@ class TensorBoardLogger(Logger):
         self._last_record[name] = step
 
     def close(self) -> None:
-        """Close the TensorBoard event files."""
         while self._writers:
             self._writers.popitem()[1].close()
 

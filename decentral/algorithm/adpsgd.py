@@ -51,6 +51,7 @@ class ADPSGD(Averaging[State]):
 
     @property
     def alpha(self) -> float:
+        """The weight of the partner's model in an average."""
         return 0.5
 
     def default_protocol(self, n_workers: int, cluster: Cluster | None = None) -> Protocol:
@@ -65,9 +66,5 @@ class ADPSGD(Averaging[State]):
         - One-sided: a worker sends its model to a neighbor. If ``reply`` is True, the neighbor
           sends its own model back.
         - Two-sided: two workers exchange their models at the same time.
-
-        Args:
-            environment: The run's communication graph, rates and delays. The result does
-                not depend on them.
         """
         return Requirements(patterns=("push", "exchange"), reply=self.reply)

@@ -123,16 +123,10 @@ class CHOCO(WithOptimizer[CHOCOState]):
         check_flag("algorithm.warm_start", self.warm_start)
 
     def requirements(self, environment: Environment) -> Requirements:
-        """Ask for synchronous mixing with the same matrix in every round.
-
-        Args:
-            environment: The run's communication graph, rates and delays. The result does
-                not depend on them.
-        """
+        """Ask for synchronous mixing with the same matrix in every round."""
         return Requirements(patterns=("mix",), fixed_weights=True)
 
     def search_space(self, gradients: float) -> SearchSpace:
-        """Return the default search space, together with the consensus step ``gamma``."""
         start = self.gamma or (0.125 if is_coarse(self.compressor) else 1.0)
         return super().search_space(gradients) | {"gamma": powers_of_two(-9, 0, start)}
 
@@ -140,10 +134,6 @@ class CHOCO(WithOptimizer[CHOCOState]):
         """Return a copy in which an unset ``gamma`` has its theoretical value.
 
         The value depends on the topology, the compressor and the shapes of the parameters.
-
-        Args:
-            problem: The optimization problem of the run.
-            environment: The run's communication graph and rates, or None if they are unknown.
         """
         topology = undirected(environment)
         gamma = (

@@ -49,7 +49,6 @@ class ClippedGossip(WithOptimizer[State]):
         return Requirements(patterns=("mix", "exchange", "push"), per_neighbor=True)
 
     def search_space(self, gradients: float) -> SearchSpace:
-        """Return the default search space, together with the clipping radius."""
         return super().search_space(gradients) | {"radius": powers_of_two(-7, 5, self.radius)}
 
     def resolve(self, problem: Problem | None, environment: Environment | None) -> ClippedGossip:

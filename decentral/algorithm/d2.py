@@ -80,10 +80,6 @@ class D2(Corrected[D2State]):
         The method also checks that all eigenvalues of the mixing matrix are above
         -1/3, as D² requires.
 
-        Args:
-            problem: The optimization problem, which provides the smoothness constant ``L``.
-            environment: The run's communication graph and rates, or None if they are unknown.
-
         Raises:
             InvalidInput: The default needs a constant that is unknown, or the mixing matrix has an
                 eigenvalue of -1/3 or below.

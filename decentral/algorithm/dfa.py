@@ -80,10 +80,6 @@ class DFA(StageAlgorithm):
 
         There is no backward pass. The last stage instead sends the error at the neural network's
         output to all other stages.
-
-        Args:
-            environment: The run's communication graph, rates and delays. The result does
-                not depend on them.
         """
         return Requirements(patterns=("feedback",), local_steps=self.accumulate)
 

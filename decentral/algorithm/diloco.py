@@ -154,12 +154,6 @@ class DiLoCo(Averaging[DiLoCoState]):
         check_integer("algorithm.local_steps", self.local_steps)
 
     def requirements(self, environment: Environment) -> Requirements:
-        """Ask for an average over all workers every ``local_steps`` gradients.
-
-        Args:
-            environment: The run's communication graph, rates and delays. The result does
-                not depend on them.
-        """
         return Requirements(
             patterns=("average",),
             local_steps=self.local_steps,
@@ -168,7 +162,6 @@ class DiLoCo(Averaging[DiLoCoState]):
         )
 
     def search_space(self, gradients: float) -> SearchSpace:
-        """Return the inner learning rate, the local steps, and the settings of the outer step."""
         inner = super().search_space(gradients)
         if self.outer_optimizer is None:
             outer = with_defaults(self, **self.outer_defaults)

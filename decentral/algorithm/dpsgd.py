@@ -51,9 +51,5 @@ class DPSGD(Averaging[State]):
         Pairwise exchanges are not supported. In D-PSGD, a worker replaces its model by the weighted
         mean that it receives. In a pairwise exchange, it would receive only its partner's model, so
         the two workers would swap models instead of averaging them.
-
-        Args:
-            environment: The run's communication graph, rates and delays. The result does
-                not depend on them.
         """
         return Requirements(patterns=("mix",))

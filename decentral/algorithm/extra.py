@@ -90,10 +90,6 @@ class EXTRA(Corrected[EXTRAState]):
 
         The default rate is computed from the smoothness constant and the mixing matrix.
 
-        Args:
-            problem: The optimization problem, which provides the smoothness constant ``L``.
-            environment: The run's communication graph and rates, or None if they are unknown.
-
         Raises:
             InvalidInput: The learning rate is unset, and the smoothness constant or the
                 graph is unknown.

@@ -90,16 +90,9 @@ class GASLoC(LocalOptimizers[GASLoCState]):
         check_integer("algorithm.local_steps", self.local_steps)
 
     def requirements(self, environment: Environment) -> Requirements:
-        """Ask for mixing with all neighbors every ``local_steps`` gradients.
-
-        Args:
-            environment: The run's communication graph, rates and delays. The result does
-                not depend on them.
-        """
         return Requirements(patterns=("mix",), local_steps=self.local_steps)
 
     def search_space(self, gradients: float) -> SearchSpace:
-        """Return the inner learning rate, the local steps, and the settings of the outer step."""
         space = with_outer_step(
             super().search_space(gradients),
             gradients,
@@ -114,12 +107,6 @@ class GASLoC(LocalOptimizers[GASLoCState]):
         }
 
     def resolve(self, problem: Problem | None, environment: Environment | None) -> GASLoC:
-        """Return a copy with the defaults that follow from the mixing matrix.
-
-        Args:
-            problem: The optimization problem of the run.
-            environment: The run's communication graph and rates, or None if they are unknown.
-        """
         return super().resolve(problem, environment).with_gossip_defaults(environment)
 
     def with_gossip_defaults(self, environment: Environment | None) -> GASLoC:

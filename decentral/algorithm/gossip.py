@@ -98,7 +98,6 @@ class Gossip(Averaging[State]):
                 )
 
     def search_space(self, gradients: float) -> SearchSpace:
-        """Return the default search space, together with the averaging step ``alpha``."""
         alphas = Choices((0.3, 0.5, 0.65, 0.8, 0.9, 0.95), self.alpha)
         return super().search_space(gradients) | {"alpha": alphas}
 
@@ -107,10 +106,6 @@ class Gossip(Averaging[State]):
 
         L is the problem's smoothness constant, and chi_1 is the inverse of the graph's
         algebraic connectivity.
-
-        Args:
-            problem: The optimization problem, which provides the smoothness constant ``L``.
-            environment: The run's communication graph and rates, or None if they are unknown.
         """
         optimizer = as_optimizer(self.optimizer)
         # Computing chi_1 takes seconds on a large graph, so it is done only when needed.

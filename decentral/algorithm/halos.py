@@ -109,17 +109,12 @@ class HALoS(AsyncLocalSGD):
         A worker sends its next message ``local_steps`` gradients after the server's last reply. The
         protocol may reduce this number of steps for a slow worker, in proportion to the worker's
         speed. HALoS asks the protocol to round the reduced number up to an integer.
-
-        Args:
-            environment: The run's communication graph, rates and delays. The result does
-                not depend on them.
         """
         return dataclasses.replace(
             super().requirements(environment), restarts=True, steps_rounding="up"
         )
 
     def search_space(self, gradients: float) -> SearchSpace:
-        """Return the space of the regional servers, together with the global learning rate."""
         rates = Choices((0.075, 0.15, 0.3, 0.6, 1.2), self.global_learning_rate)
         return super().search_space(gradients) | {"global_learning_rate": rates}
 

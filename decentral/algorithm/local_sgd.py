@@ -96,16 +96,9 @@ class LocalSGD(Averaging[LocalSGDState]):
             )
 
     def requirements(self, environment: Environment) -> Requirements:
-        """Ask for an average over all workers every ``local_steps`` gradients.
-
-        Args:
-            environment: The run's communication graph, rates and delays. The result does
-                not depend on them.
-        """
         return Requirements(patterns=("average",), local_steps=self.local_steps, on_return="copy")
 
     def search_space(self, gradients: float) -> SearchSpace:
-        """Return the default search space, together with the number of local steps."""
         local_steps = steps_per_round(gradients, self.local_steps)
         return super().search_space(gradients) | {"local_steps": local_steps}
 

@@ -77,7 +77,6 @@ class LTADMM(Corrected[LTADMMState]):
         return Requirements(patterns=("mix",), local_steps=self.local_steps, per_neighbor=True)
 
     def search_space(self, gradients: float) -> SearchSpace:
-        """Return the learning rate, the local steps and the penalty."""
         return super().search_space(gradients) | {
             "local_steps": steps_per_round(gradients, self.local_steps),
             "penalty": powers_of_two(-7, 4, self.penalty),

@@ -88,12 +88,6 @@ class NoLoCo(LocalOptimizers[NoLoCoState]):
         check_integer("algorithm.local_steps", self.local_steps)
 
     def requirements(self, environment: Environment) -> Requirements:
-        """Ask for an exchange in random pairs every ``local_steps`` gradients.
-
-        Args:
-            environment: The run's communication graph, rates and delays. The result does
-                not depend on them.
-        """
         return Requirements(
             exchanges_per_time_unit=1 / self.local_steps,
             patterns=("pairs", "exchange"),
@@ -101,7 +95,6 @@ class NoLoCo(LocalOptimizers[NoLoCoState]):
         )
 
     def search_space(self, gradients: float) -> SearchSpace:
-        """Return the inner learning rate, the local steps, and the settings of the outer step."""
         return with_outer_step(
             super().search_space(gradients),
             gradients,
@@ -111,12 +104,7 @@ class NoLoCo(LocalOptimizers[NoLoCoState]):
         )
 
     def resolve(self, problem: Problem | None, environment: Environment | None) -> NoLoCo:
-        """Return a copy in which an unset ``coupling`` equals ``outer_learning_rate``.
-
-        Args:
-            problem: The optimization problem of the run.
-            environment: The run's communication graph and rates, or None if they are unknown.
-        """
+        """Return a copy in which an unset ``coupling`` equals ``outer_learning_rate``."""
         return with_defaults(
             super().resolve(problem, environment), coupling=self.outer_learning_rate
         )

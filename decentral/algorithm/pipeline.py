@@ -88,7 +88,6 @@ class StageAlgorithm(WithOptimizer[StageState]):
         return self.accumulate
 
     def search_space(self, gradients: float) -> SearchSpace:
-        """Return the default search space, together with the gradients per update."""
         counts = Choices((1, 2, 4, 8, 16, 32), self.accumulate)
         return super().search_space(gradients) | {"accumulate": counts}
 
@@ -122,10 +121,6 @@ class StageAlgorithm(WithOptimizer[StageState]):
         return algorithm
 
     def init(self, params: PyTree, key: jax.Array) -> StageState:
-        """Return the initial state of the stage that has the parameters ``params``.
-
-        The random ``key`` is not used.
-        """
         leaves = jax.tree.leaves(params)
         if not leaves:  # The stage is frozen.
             return StageState(params, None)
@@ -141,7 +136,6 @@ class StageAlgorithm(WithOptimizer[StageState]):
         return self.accumulate == 1 and not self.steps_jointly
 
     def eval_params(self, state: StageState) -> PyTree:
-        """Return the parameters of the stage whose state is ``state``."""
         return self.optimizer.eval_params(state.x, state.optimizer)
 
     def forward(self, stage: StagePass, state: StageState, inputs: PyTree) -> tuple[PyTree, PyTree]:

@@ -73,7 +73,6 @@ class QuasiGlobalMomentum(Corrected[QuasiGlobalMomentumState]):
         return Requirements(patterns=("mix",), exact_rounds=True)
 
     def search_space(self, gradients: float) -> SearchSpace:
-        """Return the learning rate and the two coefficients of the momentum."""
         return super().search_space(gradients) | {
             "beta": momenta(self.beta, lengthens_step=True),
             "mu": momenta(self.mu, lengthens_step=False),

@@ -107,12 +107,6 @@ class Ringleader(WithOptimizer[PulledState], ServerAlgorithm[PulledState]):  # t
     workers: int | None = static(default=None)
 
     def requirements(self, environment: Environment) -> Requirements:
-        """Ask for a round trip to a single server after every gradient.
-
-        Args:
-            environment: The run's communication graph, rates and delays. The result does
-                not depend on them.
-        """
         return Requirements(patterns=("sync",), one_server=True)
 
     def resolve(self, problem: Problem | None, environment: Environment | None) -> Ringleader:

@@ -53,10 +53,4 @@ class SGD(WithOptimizer[State]):
         }
 
     def requirements(self, environment: Environment) -> Requirements:
-        """Ask for a single global model to which the workers' gradients are applied.
-
-        Args:
-            environment: The run's communication graph, rates and delays. The result does
-                not depend on them.
-        """
         return Requirements(patterns=("gradient",))

@@ -104,10 +104,6 @@ class SGP(WithOptimizer[SGPState]):
 
         - Asynchronous: a worker sends a message to one neighbor and gets no reply.
         - Synchronous: all workers mix their values with a column-stochastic matrix.
-
-        Args:
-            environment: The run's communication graph, rates and delays. The result does
-                not depend on them.
         """
         return Requirements(patterns=("push", "push_sum", "mix"), returns_lost=True)
 
@@ -117,10 +113,6 @@ class SGP(WithOptimizer[SGPState]):
         In SGP, each worker holds a vector and a scalar weight, whose ratio is its model. ``share``
         is the fraction of both that the worker sends. The default is 1 if all workers mix in
         synchronous rounds, and 1/2 if each message goes to a single neighbor.
-
-        Args:
-            problem: The optimization problem of the run.
-            environment: The run's communication graph and rates, or None if they are unknown.
         """
         share = self.share
         if share is None:

@@ -134,10 +134,6 @@ class StreamingDiLoCo(LocalOptimizers[StreamingState]):
 
         There is one all-reduce every ``local_steps / fragments`` steps, and its result is applied
         ``delay`` steps after it starts.
-
-        Args:
-            environment: The run's communication graph, rates and delays. The result does
-                not depend on them.
         """
         return Requirements(
             patterns=("average",),
@@ -148,7 +144,6 @@ class StreamingDiLoCo(LocalOptimizers[StreamingState]):
         )
 
     def search_space(self, gradients: float) -> SearchSpace:
-        """Return the inner learning rate, the local steps, and the settings of the outer step."""
         space = with_outer_step(
             super().search_space(gradients),
             gradients,

@@ -153,10 +153,6 @@ class IndependentTimes(ComputeModel):
         draws: np.ndarray | int,
         n: int,
     ) -> np.ndarray:
-        """Return independent times in seconds for consecutive gradients of some workers.
-
-        :meth:`ComputeModel.draw` describes the arguments and the shape of the result.
-        """
         workers, first, draws = _runs(workers, first, draws)
         return self.quantile(uniform_runs(seed, _COMPUTE, workers, workers, first, draws))
 
@@ -186,14 +182,6 @@ class Exponential(IndependentTimes):
     mean_s: float = 1.0
 
     def quantile(self, uniform: np.ndarray) -> np.ndarray:
-        """Convert uniform draws to compute times with the inverse of the CDF.
-
-        Args:
-            uniform: An array of probabilities in [0, 1).
-
-        Returns:
-            The compute times in seconds, with the shape of ``uniform``.
-        """
         return -self.mean_s * np.log1p(-uniform)
 
 
@@ -226,14 +214,6 @@ class ShiftedExponential(IndependentTimes):
             raise InvalidInput("cluster.compute.mean_s", self.mean_s, allowed, advice)
 
     def quantile(self, uniform: np.ndarray) -> np.ndarray:
-        """Convert uniform draws to compute times with the inverse of the CDF.
-
-        Args:
-            uniform: An array of probabilities in [0, 1).
-
-        Returns:
-            The compute times in seconds, with the shape of ``uniform``.
-        """
         return self.shift_s - (self.mean_s - self.shift_s) * np.log1p(-uniform)
 
 
@@ -253,14 +233,6 @@ class LogNormal(IndependentTimes):
     sigma: float = 0.3
 
     def quantile(self, uniform: np.ndarray) -> np.ndarray:
-        """Convert uniform draws to compute times with the inverse of the CDF.
-
-        Args:
-            uniform: An array of probabilities in [0, 1).
-
-        Returns:
-            The compute times in seconds, with the shape of ``uniform``.
-        """
         return self.mean_s * log_normal(uniform, self.sigma)
 
 
@@ -280,14 +252,6 @@ class Gamma(IndependentTimes):
     shape: float
 
     def quantile(self, uniform: np.ndarray) -> np.ndarray:
-        """Convert uniform draws to compute times with the inverse of the CDF.
-
-        Args:
-            uniform: An array of probabilities in [0, 1).
-
-        Returns:
-            The compute times in seconds, with the shape of ``uniform``.
-        """
         return self.mean_s / self.shape * gammaincinv(self.shape, uniform)
 
 
@@ -319,14 +283,6 @@ class Normal(IndependentTimes):
             raise InvalidInput("cluster.compute.std_s", self.std_s, allowed, advice)
 
     def quantile(self, uniform: np.ndarray) -> np.ndarray:
-        """Convert uniform draws to compute times with the inverse of the CDF.
-
-        Args:
-            uniform: An array of probabilities in [0, 1).
-
-        Returns:
-            The compute times in seconds, with the shape of ``uniform``.
-        """
         return np.maximum(
             self.mean_s + self.std_s * standard_normal(uniform), NORMAL_FLOOR * self.mean_s
         )
@@ -350,14 +306,6 @@ class Pareto(IndependentTimes):
     alpha: float
 
     def quantile(self, uniform: np.ndarray) -> np.ndarray:
-        """Convert uniform draws to compute times with the inverse of the CDF.
-
-        Args:
-            uniform: An array of probabilities in [0, 1).
-
-        Returns:
-            The compute times in seconds, with the shape of ``uniform``.
-        """
         shortest = self.mean_s * (self.alpha - 1) / self.alpha
         return shortest * np.exp(np.log1p(-uniform) / -self.alpha)
 
@@ -413,21 +361,6 @@ class Markov(ComputeModel):
         draws: np.ndarray | int,
         n: int,
     ) -> np.ndarray:
-        """Return the compute times of consecutive gradients of one or more workers.
-
-        Each worker switches at random between a fast and a slow state. A gradient takes ``fast_s``
-        seconds in the fast state, and ``slow_s`` seconds in the slow state.
-
-        Args:
-            seed: The seed of the run.
-            workers: The index of one worker, or an array of indices.
-            first: The index of the first requested gradient, either one integer or one per worker.
-            draws: The number of requested gradients, either one integer or one per worker.
-            n: The number of workers in the cluster.
-
-        Returns:
-            The times in seconds, concatenated worker by worker, shape ``(sum of draws,)``.
-        """
         workers, first, draws = _runs(workers, first, draws)
         # Remember how far each worker's chain has advanced and its state there, to
         # avoid replaying it.
@@ -534,7 +467,6 @@ class RecordedTimes(ComputeModel):
         return float(self.log.mean())
 
     def with_mean(self, mean_s: float) -> ComputeModel:
-        """Return a model that replays the same times, scaled to another mean."""
         return RecordedTimes(values=(self.log * (mean_s / self.mean_s)).tolist())
 
     def draw(
@@ -545,18 +477,6 @@ class RecordedTimes(ComputeModel):
         draws: np.ndarray | int,
         n: int,
     ) -> np.ndarray:
-        """Return the logged times of consecutive gradients of some workers.
-
-        Args:
-            seed: The seed of the run, which this model ignores.
-            workers: The index of one worker, or an array of indices.
-            first: The index of the first requested gradient, either one integer or one per worker.
-            draws: The number of requested gradients, either one integer or one per worker.
-            n: The number of workers in the cluster.
-
-        Returns:
-            The times in seconds, concatenated worker by worker, shape ``(sum of draws,)``.
-        """
         workers, first, draws = _runs(workers, first, draws)
         rows, columns = self.log.shape
         if 1 < columns < n:

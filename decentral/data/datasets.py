@@ -199,7 +199,7 @@ class Arrays(Dataset):
                 checksum = zlib.crc32(leaf.tobytes(), checksum)
         return checksum
 
-    def require_unchanged(self) -> None:  # noqa: D102
+    def require_unchanged(self) -> None:
         if self.array_bytes is not None and self._checksum() != self._initial_checksum:
             message = (
                 "The arrays were modified after the problem was created, so a run would mix old "
@@ -210,7 +210,7 @@ class Arrays(Dataset):
     def __len__(self) -> int:
         return self._length
 
-    def read(self, indices: np.ndarray, seed: int = 0) -> PyTree:  # noqa: D102
+    def read(self, indices: np.ndarray, seed: int = 0) -> PyTree:
         def rows(where: str, column: Any) -> np.ndarray:
             if isinstance(column, np.ndarray):
                 return column[indices]
@@ -220,7 +220,7 @@ class Arrays(Dataset):
         return _checked(self.name, map_columns(rows, self.name, self.columns), indices)
 
     @cached_property
-    def array_bytes(self) -> int | None:  # type: ignore[override]  # noqa: D102
+    def array_bytes(self) -> int | None:  # type: ignore[override]
         leaves = jax.tree.leaves(self.columns)
         if not all(isinstance(leaf, np.ndarray) for leaf in leaves):
             return None
@@ -265,7 +265,7 @@ class Indexable(Dataset):
     def __len__(self) -> int:
         return len(self.source)
 
-    def read(self, indices: np.ndarray, seed: int = 0) -> PyTree:  # noqa: D102
+    def read(self, indices: np.ndarray, seed: int = 0) -> PyTree:
         # The user's augmentations draw from the global generators, so seeding them makes a batch
         # reproducible.
         with seeded_globally(seed):

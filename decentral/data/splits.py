@@ -21,11 +21,11 @@ class Subset(Dataset):
     def __len__(self) -> int:
         return len(self._shard)
 
-    def read(self, indices: np.ndarray, seed: int = 0) -> PyTree:  # noqa: D102
+    def read(self, indices: np.ndarray, seed: int = 0) -> PyTree:
         return self._shard.read(indices, seed)
 
     @property
-    def array_bytes(self) -> int | None:  # noqa: D102
+    def array_bytes(self) -> int | None:
         whole = self._shard.dataset
         return None if whole.array_bytes is None else whole.array_bytes * len(self) // len(whole)
 

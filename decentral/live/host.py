@@ -87,7 +87,6 @@ class ServerHost(Host, Holder):
     """The process of the parameter server."""
 
     def begin(self, late: bool) -> None:
-        """Start the server's part of the protocol at the beginning of the run."""
         self.ctx._start()
 
 
@@ -124,7 +123,6 @@ class WorkerHost(Host, Worker):
             super().come_back("keep")
 
     def proceed(self) -> None:
-        """Start this worker's part of the protocol, or resume it after an outage."""
         if self._has_started:
             self.ctx._recover()
         else:
@@ -132,7 +130,6 @@ class WorkerHost(Host, Worker):
             self.ctx._start()
 
     def interrupt(self) -> None:
-        """Notify the protocol that an outage of this worker has begun."""
         if self.ctx.is_up:
             self.ctx.crash()
 

@@ -40,7 +40,6 @@ class PairwiseExchanges(NodeProtocol):
     """An internal protocol that gives synchronous runs their links and pairwise exchanges."""
 
     def nodes(self, environment: Environment, seed: int) -> Mapping[int, Callable[[Context], Node]]:
-        """Return the class of each node, by rank."""
         return {
             **dict.fromkeys(range(environment.topology.n), ExchangeWorker),
             COORDINATOR: ExchangeCoordinator,
@@ -58,7 +57,6 @@ class PairwiseExchanges(NodeProtocol):
         )
 
     def ops(self, environment: Environment) -> tuple[Op, ...]:
-        """Return the ops of gradients and pairwise exchanges."""
         return (*GRADIENT_OPS, EXCHANGE_START, EXCHANGE_COMMIT, CANCEL)
 
 

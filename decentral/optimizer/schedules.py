@@ -251,7 +251,7 @@ class LearningRateSchedule(Recipe):
         schedule.arguments = self.arguments | {_ADDED: True}
         return schedule
 
-    def as_dict(self) -> dict[str, Any]:  # noqa: D102
+    def as_dict(self) -> dict[str, Any]:
         return {name: value for name, value in super().as_dict().items() if name != _ADDED}
 
     def __call__(self, count: int | jax.Array | np.ndarray) -> Any:

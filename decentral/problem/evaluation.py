@@ -103,11 +103,11 @@ class ObjectiveEvaluator(Evaluator):
         self._of_mean = _model_program(problems[0], gradient_norm)
         self._of_worker = _model_program(problems[0], False)
 
-    def of_seeds(self, models, shards, *, is_traced=False):  # noqa: D102
+    def of_seeds(self, models, shards, *, is_traced=False):
         metrics = self._of_seeds(models, shards, self._held_out, self._optimal_value)
         return metrics.traced() if is_traced else metrics.as_dict()
 
-    def of_model(self, seed, params, state, device, *, is_worker):  # noqa: D102
+    def of_model(self, seed, params, state, device, *, is_worker):
         problem = self.problems[seed]
         evaluate = self._of_worker if is_worker else self._of_mean
         held_out = problem.held_out(with_test=self.with_test)

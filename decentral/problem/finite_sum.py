@@ -129,7 +129,6 @@ class FiniteSum(Problem):
 
     @property
     def shard_sizes(self) -> np.ndarray:
-        """The number of training samples of each worker, shape ``(n_workers,)``."""
         return np.broadcast_to(self.shards["count"], self.n_workers)
 
     @property
@@ -156,9 +155,6 @@ class FiniteSum(Problem):
 
         With ``weights="samples"``, a worker's weight is its number of samples divided by the mean
         number over the workers.
-
-        Args:
-            shards: The data of all workers, as in the problem's attribute ``shards``.
         """
         if self.weights == "workers":
             return None
@@ -185,13 +181,7 @@ class FiniteSum(Problem):
         return self.start(key)
 
     def loss(self, params: PyTree, shard: PyTree) -> jax.Array:
-        """Return the mean loss over all training samples of one worker, plus the L1 term.
-
-        Args:
-            params: The model parameters.
-            shard: The data of one worker, that is, its slice of every array in the problem's
-                attribute ``shards``.
-        """
+        """Return the mean loss over all training samples of one worker, plus the L1 term."""
         losses = self._per_sample(self._current_loss, params, shard["samples"])
         total = jnp.vdot(present(losses, shard["count"]), losses, precision="highest")
         mean = total / shard["count"].astype(losses.dtype)
@@ -203,29 +193,11 @@ class FiniteSum(Problem):
     def gradient(
         self, params: PyTree, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array
     ) -> PyTree:
-        """Return the gradient on a worker's mini-batch, or on all its samples without one.
-
-        Args:
-            params: The worker's parameters.
-            shards: The data of all workers, as in the problem's attribute ``shards``.
-            worker: The index of the worker.
-            key: The worker's JAX random key, which is the same for all its gradients.
-            count: The number of gradients that the worker has computed before.
-        """
         return jax.grad(self._batch_loss(shards, worker, key, count))(params)
 
     def value_and_gradient(
         self, params: PyTree, shards: PyTree, worker: jax.Array, key: jax.Array, count: jax.Array
     ) -> tuple[jax.Array, PyTree]:
-        """Return the loss and the gradient on a worker's mini-batch, or on all its samples.
-
-        Args:
-            params: The worker's parameters.
-            shards: The data of all workers, as in the problem's attribute ``shards``.
-            worker: The index of the worker.
-            key: The worker's JAX random key, which is the same for all its gradients.
-            count: The number of gradients that the worker has computed before.
-        """
         return jax.value_and_grad(self._batch_loss(shards, worker, key, count))(params)
 
     def _batch_loss(
@@ -352,11 +324,6 @@ class FiniteSum(Problem):
 
     def weighted_optimum(self, rates: np.ndarray) -> PyTree | None:
         """Return the minimizer of the objective with each ``f_i`` multiplied by ``rates[i]``.
-
-        Args:
-            rates: One nonnegative factor per worker, of shape ``(n,)``, by which the worker's
-                objective is multiplied. An example is how often each worker computes gradients,
-                relative to the others.
 
         Returns:
             The minimizer, or None if the loss is not declared convex, the model has more than 2,000

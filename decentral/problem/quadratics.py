@@ -154,11 +154,6 @@ class Quadratic(Problem):
         """Return the gradient of the convex conjugate of one worker's quadratic objective.
 
         For the objective ``1/2 (x - c)^T A (x - c)``, this gradient is ``c + A^-1 dual``.
-
-        Args:
-            dual: The dual variable, of shape ``(d,)``.
-            shard: The data of one worker, that is, its slice of every array in the problem's
-                attribute ``shards``.
         """
         matrix = shard["matrix"]
         step = jnp.linalg.solve(matrix, dual) if matrix.ndim == 2 else dual / matrix
@@ -172,13 +167,6 @@ class Quadratic(Problem):
         The exact gradient is ``A (params - c)`` for the worker's matrix ``A`` and center ``c``. The
         noise is Gaussian by default. If the problem was created with a ``noise_table``, the noise
         is ``noise_table[worker, count]`` instead.
-
-        Args:
-            params: The worker's parameters.
-            shards: The data of all workers, as in the problem's attribute ``shards``.
-            worker: The index of the worker.
-            key: The worker's JAX random key, which is the same for all its gradients.
-            count: The number of gradients that the worker has computed before.
         """
         exact = self.full_gradient(
             params, take({k: shards[k] for k in ("matrix", "center")}, worker)
@@ -210,11 +198,6 @@ class Quadratic(Problem):
 
     def weighted_optimum(self, rates: np.ndarray) -> np.ndarray | None:
         """Return the minimizer of a weighted sum of the workers' quadratic objectives.
-
-        Args:
-            rates: One nonnegative factor per worker, of shape ``(n,)``, by which the worker's
-                objective is multiplied. An example is how often each worker computes gradients,
-                relative to the others.
 
         Returns:
             The minimizer of shape ``(d,)``, or None if the Hessian of the weighted sum is not

@@ -367,7 +367,7 @@ class WholePipeline:
         """Return the algorithm whose optimizer trains the stages of one kind."""
         return self.inner.for_part(partial(self.stages.params.part, self.stages.kinds.index(kind)))
 
-    def init(self, params, key):  # noqa: D102
+    def init(self, params, key):
         stages = self.stages
         parts = stages.params.split(params)
         return _by_kind(
@@ -378,16 +378,16 @@ class WholePipeline:
             ],
         )
 
-    def eval_params(self, state):  # noqa: D102
+    def eval_params(self, state):
         pairs = zip(self.stages.kinds, in_order(self.stages, state), strict=True)
         return self.stages.params.join(
             [self.of_kind(kind).eval_params(stage_state) for kind, stage_state in pairs]
         )
 
-    def query_point(self, state):  # noqa: D102
+    def query_point(self, state):
         return self.eval_params(state)
 
-    def message(self, state, local, key):  # noqa: D102
+    def message(self, state, local, key):
         return self.eval_params(state), state
 
 

@@ -58,7 +58,7 @@ class SequentialExecutor(Executor):
                 f"torchrun --nproc-per-node {len(self.devices)}."
             )
 
-    def plan_window(  # noqa: D102
+    def plan_window(
         self, window: Window, trace: Trace, events: np.ndarray, is_first: bool
     ) -> list[Piece]:
         self._trace = trace
@@ -72,7 +72,7 @@ class SequentialExecutor(Executor):
         self._stops = set(waves.tolist())
         return cut_into_pieces(window, waves, range(len(waves)), STEP_EVENTS, STEP_EVENTS)
 
-    def allocate(self) -> None:  # noqa: D102
+    def allocate(self) -> None:
         plan = plan_memory(self.layout, self._trace, self.slots, self.devices)
         self.estimated_bytes = (
             plan.peak_bytes
@@ -106,55 +106,55 @@ class SequentialExecutor(Executor):
         run was estimated.
         """
 
-    def advance(self, first: int, last: int, section: int, end: int) -> None:  # noqa: D102
+    def advance(self, first: int, last: int, section: int, end: int) -> None:
         self.interpreter.advance(first, last)
         if last in self._stops:
             # An evaluation would wait anyway, and the time of the queued events would then
             # count as its own.
             self.interpreter.runner.wait()
 
-    def last_write_s(self, record: int | None) -> np.ndarray:  # noqa: D102
+    def last_write_s(self, record: int | None) -> np.ndarray:
         return self.interpreter.clock.last_write_s
 
-    def measure(  # noqa: D102
+    def measure(
         self, elapsed: np.ndarray, members: np.ndarray | None, *, is_last: bool = False
     ) -> dict[str, np.ndarray]:
         return Measurement(self._reader, elapsed, members, is_last=is_last).metrics()
 
-    def states(self, select: Callable[[Any], Any] = whole_state, bank: str | None = None) -> Any:  # noqa: D102
+    def states(self, select: Callable[[Any], Any] = whole_state, bank: str | None = None) -> Any:
         views = (
             self._reader.part(select, index, bank) for index in range(self._reader.count(bank))
         )
         return stack(gather(self.interpreter.store, views))
 
-    def priorities(self) -> np.ndarray:  # noqa: D102
+    def priorities(self) -> np.ndarray:
         views = (self._reader.priority(index) for index in range(self._reader.count(None)))
         return stack(gather(self.interpreter.store, views))
 
-    def magnitudes(self) -> np.ndarray:  # noqa: D102
+    def magnitudes(self) -> np.ndarray:
         return model_magnitudes(self._reader)
 
-    def final(  # noqa: D102
+    def final(
         self, models: slice, elapsed: np.ndarray, members: np.ndarray | None
     ) -> tuple[Callable[[], Any] | None, Callable[[], FinalModels]]:
         indices = range(models.start, models.stop)
         parameters = final_models(self._reader, indices, elapsed, members)
         return final_states(self._reader, indices), lambda: parameters
 
-    def arrays(self) -> Mapping[str, np.ndarray]:  # noqa: D102
+    def arrays(self) -> Mapping[str, np.ndarray]:
         order = {"is_reordered": np.array(self._is_reordered)}
         return LazyArrays.merge(checkpoint_arrays(self.layout, self.interpreter), order)
 
-    def load(self, arrays: Mapping[str, np.ndarray], *, grow: bool) -> None:  # noqa: D102
+    def load(self, arrays: Mapping[str, np.ndarray], *, grow: bool) -> None:
         # The checkpoint's position and slots refer to the order of the run that wrote it.
         self._choose_order(is_reordered=bool(arrays.get("is_reordered", False)))
         load_checkpoint(self.layout, self.interpreter, arrays)
 
     @property
-    def rounding(self) -> str:  # noqa: D102
+    def rounding(self) -> str:
         return self.name
 
-    def info(self) -> dict[str, Any]:  # noqa: D102
+    def info(self) -> dict[str, Any]:
         entries: dict[str, Any] = {"estimated_peak_bytes": round(self.estimated_bytes)}
         if len(self.devices) > 1:
             entries["devices"] = {"count": len(self.devices), "platform": self.devices[0].platform}

@@ -72,14 +72,14 @@ class JaxStage(AbstractStage):
         self.is_reversible = inverse is not None
         self.name = name
 
-    def forward(self, params, state, x, key, **mode) -> StageOutput:  # noqa: D102
+    def forward(self, params, state, x, key, **mode) -> StageOutput:
         with fresh_traces():
             y, auxiliary_loss, new_state = self._forward(params, state, x, key, **mode)
         pairs = zip(jax.tree.leaves(new_state), jax.tree.leaves(state), strict=True)
         stored = [jnp.asarray(new, old.dtype) if is_float(old) else new for new, old in pairs]
         return StageOutput(y, auxiliary_loss, jax.tree.structure(state).unflatten(stored))
 
-    def backward(self, params, state, x, key, cotangent, auxiliary_weight) -> StageGradient:  # noqa: D102
+    def backward(self, params, state, x, key, cotangent, auxiliary_weight) -> StageGradient:
         def differentiable(params, floating):
             inputs = jax.tree.map(
                 lambda fixed, varied: fixed if varied is None else varied, x, floating
@@ -93,11 +93,11 @@ class JaxStage(AbstractStage):
         gradient, input_gradient = pull_back((cotangent, jnp.ones_like(auxiliary_loss)))
         return StageGradient(gradient, input_gradient, new_state)
 
-    def inverse(self, params, state, y, key):  # noqa: D102
+    def inverse(self, params, state, y, key):
         with fresh_traces():
             return self._inverse(params, state, y, key)
 
-    def operations(self, params, state, x, input_gradient=True) -> Operations:  # noqa: D102
+    def operations(self, params, state, x, input_gradient=True) -> Operations:
         def backward(params, state, x, key, cotangent):
             return self.backward(params, state, x, key, cotangent, 1.0)
 
@@ -118,7 +118,7 @@ class JaxStage(AbstractStage):
             operations.flops = max(operations.flops - omitted_flops, forward_flops)
         return operations
 
-    def program(self, params, state, x) -> Hashable:  # noqa: D102
+    def program(self, params, state, x) -> Hashable:
         if self.name or self.has_frozen_parameters:
             return self.name or id(self)
 

@@ -217,7 +217,7 @@ class StagedTorchModel(TorchModel):
                 "stages", f"The stages do not give the model's gradient on a batch. {_ONE_PATH}"
             )
 
-    def digest(self, batch: PyTree) -> str:  # noqa: D102
+    def digest(self, batch: PyTree) -> str:
         digest = super().digest(batch)
         stages = self.stages(batch) if self.declares_stages else None
         if stages is None:

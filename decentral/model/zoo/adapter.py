@@ -40,7 +40,7 @@ class NetworkModel(JaxModel):
         self.network = network
         self.roles = network.roles()
 
-    def stages(self, batch: PyTree) -> Stages:  # noqa: D102
+    def stages(self, batch: PyTree) -> Stages:
         blocks = self.network.blocks()
         params = jax.eval_shape(self.initial_params, key_shape())
         return Stages(
@@ -72,7 +72,7 @@ class NetworkModel(JaxModel):
         evaluated._evaluate = evaluate
         return evaluated
 
-    def named_activations(self, params: PyTree, batch: PyTree) -> Mapping[str, jax.Array]:  # noqa: D102
+    def named_activations(self, params: PyTree, batch: PyTree) -> Mapping[str, jax.Array]:
         params, inputs = self._in_compute_dtype((params, batch[0]))
         intermediates = self.network.apply(params, self.initial_state(), inputs).intermediates
         return intermediates or super().named_activations(params, batch)

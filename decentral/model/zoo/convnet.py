@@ -73,7 +73,6 @@ class ConvNet(Network):
         check_number("problem.network.dropout", self.dropout, high=1.0, below=True)
 
     def init(self, key: jax.Array) -> PyTree:
-        """Return random initial parameters in float32, drawn with the random key ``key``."""
         height, width, in_channels = self.image_shape
         kernel_shapes = []
         for out_channels in self.channels:
@@ -97,7 +96,7 @@ class ConvNet(Network):
         }
         return [*blocks, head]
 
-    def blocks(self) -> list[Block]:  # noqa: D102
+    def blocks(self) -> list[Block]:
         first, *others = map(initial_statistics, self.channels)
         return [
             Block("stem", _layer, state=first),

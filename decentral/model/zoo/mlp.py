@@ -81,14 +81,14 @@ class MLP(Network):
             raise Conflict("problem.blocks", message, got=0)
 
     @property
-    def is_mup(self) -> bool:  # noqa: D102
+    def is_mup(self) -> bool:
         return self.linear.is_mup
 
     @property
-    def has_independent_samples(self) -> bool:  # noqa: D102
+    def has_independent_samples(self) -> bool:
         return self.linear.has_independent_samples
 
-    def blocks(self) -> list[Block]:  # noqa: D102
+    def blocks(self) -> list[Block]:
         blocks = [Block("stem", self._stem)] if self.hidden else []
         for inputs, outputs in itertools.pairwise(self.hidden):
             blocks.append(Block(f"layer_{inputs}_{outputs}", self._layer))
@@ -97,7 +97,7 @@ class MLP(Network):
         ] * self.residual_blocks
         return [*blocks, Block("head", self._head)]
 
-    def init(self, key: jax.Array) -> list[PyTree]:  # noqa: D102
+    def init(self, key: jax.Array) -> list[PyTree]:
         streams = 2 if self.reversible else 1
         widths = (self.inputs, *self.hidden)
         shapes = [(inputs, streams * outputs) for inputs, outputs in itertools.pairwise(widths)]

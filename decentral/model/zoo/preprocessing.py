@@ -31,13 +31,13 @@ class Preprocessed(Network):
     flip: bool
 
     @property
-    def is_mup(self) -> bool:  # noqa: D102
+    def is_mup(self) -> bool:
         return self.network.is_mup
 
-    def init(self, key: jax.Array) -> list[PyTree]:  # noqa: D102
+    def init(self, key: jax.Array) -> list[PyTree]:
         return self.network.init(key)
 
-    def blocks(self) -> list[Block]:  # noqa: D102
+    def blocks(self) -> list[Block]:
         first, *others = self.network.blocks()
 
         def forward(

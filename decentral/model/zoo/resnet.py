@@ -56,7 +56,7 @@ class ResNet(Network):
     def _streams(self) -> int:
         return 2 if self.reversible else 1
 
-    def blocks(self) -> list[Block]:  # noqa: D102
+    def blocks(self) -> list[Block]:
         blocks = [
             Block("stem", self._stem, state=initial_statistics(self._streams * self.widths[0]))
         ]
@@ -75,7 +75,7 @@ class ResNet(Network):
             blocks += members
         return [*blocks, Block("head", _head)]
 
-    def init(self, key: jax.Array) -> list[PyTree]:  # noqa: D102
+    def init(self, key: jax.Array) -> list[PyTree]:
         channels = self._streams * self.widths[0]
         blocks = [
             {"conv": self._kernel(3, self.image_shape[-1], channels), "norm": neutral(channels)}

@@ -163,11 +163,11 @@ class CausalTransformer(Network):
             )
 
     @property
-    def is_mup(self) -> bool:  # noqa: D102
+    def is_mup(self) -> bool:
         return self._linear.is_mup
 
     @property
-    def has_independent_samples(self) -> bool:  # noqa: D102
+    def has_independent_samples(self) -> bool:
         return self._linear.has_independent_samples
 
     @property
@@ -178,11 +178,11 @@ class CausalTransformer(Network):
     def _embedding_width(self) -> int:
         return 2 * self.width if self.reversible else self.width
 
-    def blocks(self) -> list[Block]:  # noqa: D102
+    def blocks(self) -> list[Block]:
         block = residual("block", self._branch, reversible=self.reversible)
         return [Block("stem", self._stem), *[block] * self.layers, Block("head", self._head)]
 
-    def params_of_blocks(self, params: list[PyTree]) -> list[PyTree]:  # noqa: D102
+    def params_of_blocks(self, params: list[PyTree]) -> list[PyTree]:
         if not self.tie_embeddings:
             return params
         return [*params[:-1], params[-1] | {"tokens": params[0]["tokens"]}]
@@ -260,7 +260,7 @@ class CausalTransformer(Network):
         logits = at_least_float32(self._linear.apply_output(layer, rows)).reshape(*x.shape[:-1], -1)
         return Output(logits, intermediates={"logits": logits})
 
-    def init(self, key: jax.Array) -> list[PyTree]:  # noqa: D102
+    def init(self, key: jax.Array) -> list[PyTree]:
         if self.linear is None:
             return self._init_like_gpt2(key)
         return draw_blocks(

@@ -253,13 +253,6 @@ class NodeProtocol(ClusterProtocol):
         This base class cannot know how often the nodes use each edge, so it marks the edge rates as
         unknown. A subclass can override this method to set them.
 
-        Args:
-            topology: The communication graph.
-            requirements: The communication that the algorithm needs, such as gossip or all-reduce.
-            cluster: The compute times, links and faults, or None for the default cluster. There, a
-                gradient takes one second, messages are instant and nothing fails.
-            costs: The message sizes and the additional durations of the algorithm's steps.
-
         Raises:
             InvalidInput: The algorithm does not support this protocol's communication pattern.
             ProtocolError: A subclass changes the default of a field but lacks the ``@dataclass``
@@ -389,14 +382,7 @@ class NodeProtocol(ClusterProtocol):
     def run(
         self, environment: Environment, seed: int, horizon_s: float, events: int
     ) -> Generator[Trace, None, str | None]:
-        """Simulate one run up to ``horizon_s``, and yield its trace in consecutive parts.
-
-        Args:
-            environment: The run's topology, cluster and algorithm requirements, from the protocol's
-                ``environment`` method.
-            seed: The seed of the run's random streams.
-            horizon_s: The simulated time in seconds at which the run ends.
-            events: The approximate number of events in each yielded part of the trace.
+        """Simulate one run up to ``horizon_s``, and yield its trace in consecutive pieces.
 
         Raises:
             ProtocolError: A handler raised an exception or misused its context.

@@ -145,13 +145,6 @@ class Mailbox(NodeProtocol):
         edge is used. Edge rates count two-way exchanges. A message without a reply therefore counts
         as half an exchange, and a message with its reply as a whole one.
 
-        Args:
-            topology: The communication graph.
-            requirements: The communication that the algorithm needs, such as gossip or all-reduce.
-            cluster: The compute times, links and faults, or None for the default cluster. There, a
-                gradient takes one second, messages are instant and nothing fails.
-            costs: The message sizes and the additional durations of the algorithm's steps.
-
         Raises:
             InvalidInput: The algorithm does not support one-sided messages, or messages need
                 replies but a directed edge has no edge in the opposite direction.

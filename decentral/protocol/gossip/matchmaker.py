@@ -106,7 +106,6 @@ class Matchmaker(ExchangeCoordinator):
         self._after(self._inbound_ns[worker], self._make_available, worker)
 
     def report(self, worker: int, number: int, lost: bool, took_ns: int) -> None:
-        """Record that a worker has finished its side of an exchange."""
         super().report(worker, number, lost, took_ns)
         if self._frees_on_report:
             self._free(worker)

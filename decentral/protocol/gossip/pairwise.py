@@ -67,7 +67,6 @@ class PairwiseProtocol(NodeProtocol):
         return dataclasses.replace(environment, rates_are_known=False, exchanges_overlap=False)
 
     def ops(self, environment: Environment) -> tuple[Op, ...]:
-        """Return the ops of gradients and exchanges."""
         return (*GRADIENT_OPS, EXCHANGE_START, EXCHANGE_COMMIT, CANCEL)
 
     def diagnose(self, run: Simulator) -> str | None:

@@ -199,13 +199,7 @@ class Poisson(NodeProtocol):
 
         The edge rates of its topology are the rates of the edges' Poisson clocks.
 
-        Args:
-            topology: The communication graph.
-            requirements: The communication that the algorithm needs, such as gossip or all-reduce.
-            cluster: The compute times, links and faults, or None for ideal clocks, whose gradients
-                and exchanges take no time.
-            costs: The message sizes and the additional durations of the algorithm's steps.
-            schedule_seed: The seed of a random sequence of graphs.
+        ``schedule_seed`` is the seed of a random sequence of graphs.
 
         Raises:
             InvalidInput: The algorithm does not exchange in pairs, the graph is directed, or the
@@ -269,7 +263,6 @@ class Poisson(NodeProtocol):
         return self.schedule is None or topology.has_uniform_rates
 
     def has_random_schedule(self, requirements: Requirements) -> bool:
-        """Return whether the sequence of graphs is drawn at random."""
         return is_random_schedule(self.schedule)
 
     def _check_cluster(self, requirements: Requirements, cluster: Cluster, pattern: str) -> None:
@@ -338,7 +331,6 @@ class Poisson(NodeProtocol):
         return named_schedule(self.schedule, topology, seed, **arguments)
 
     def events_per_gradient(self, environment: Environment) -> float:
-        """Return the expected number of events per gradient, including the events of exchanges."""
         rate = environment.gradients_per_s * environment.time_unit_s * environment.undirected.n
         exchanges = environment.undirected.total_rate / rate if rate else 0.0
         if environment.cluster is None:
@@ -350,12 +342,6 @@ class Poisson(NodeProtocol):
 
         Times are rounded to nanoseconds. At the same nanosecond, gradients precede exchanges, and
         workers and edges with lower indices come first.
-
-        Args:
-            environment: The run's topology, cluster and algorithm requirements, from the protocol's
-                ``environment`` method.
-            stop: The simulated time or the number of gradients at which the run ends.
-            seed: The seed of the run's random streams.
         """
         if environment.cluster is None:
             return joined(list(self.stream(environment, stop, seed).pieces(PIECE_EVENTS)))
@@ -367,12 +353,6 @@ class Poisson(NodeProtocol):
         The events are the same as those of :meth:`timeline`. Memory still grows with the length of
         the run if the graph is time-varying, because each tick of an edge's Poisson clock is then
         stored (12 bytes per tick).
-
-        Args:
-            environment: The run's topology, cluster and algorithm requirements, from the protocol's
-                ``environment`` method.
-            stop: The simulated time or the number of gradients at which the run ends.
-            seed: The seed of the run's random streams.
         """
         if environment.cluster is None:
             return _IdealTrace(self, environment, stop, int(seed))
@@ -381,15 +361,6 @@ class Poisson(NodeProtocol):
     def run(
         self, environment: Environment, seed: int, horizon_s: float, events: int
     ) -> Generator[Trace, None, str | None]:
-        """Simulate one run on a cluster up to ``horizon_s``, and yield its trace in parts.
-
-        Args:
-            environment: The run's topology, cluster and algorithm requirements, from the protocol's
-                ``environment`` method.
-            seed: The seed of the run's random streams.
-            horizon_s: The simulated time in seconds at which the run ends.
-            events: The approximate number of events in each yielded part of the trace.
-        """
         if not self._has_own_nodes and can_generate_in_bulk(environment):
             clocks = self.edge_clocks(environment, seed)
             warning = yield from bulk_pieces(self, environment, seed, clocks, horizon_s, events)
@@ -408,7 +379,6 @@ class Poisson(NodeProtocol):
         }
 
     def ops(self, environment: Environment) -> tuple[Op, ...]:
-        """Return the ops of gradients and exchanges in a run on a cluster."""
         return (*GRADIENT_OPS, EXCHANGE_START, EXCHANGE_COMMIT, CANCEL)
 
     def diagnose(self, run: Simulator) -> str | None:

@@ -364,13 +364,6 @@ class Rendezvous(NodeProtocol):
         Its time unit is the mean time of a gradient. With n workers, the topology's edge rates are
         scaled to a total of ``exchanges_per_gradient * n / 2`` exchanges per time unit.
 
-        Args:
-            topology: The communication graph.
-            requirements: The communication that the algorithm needs, such as gossip or all-reduce.
-            cluster: The compute times, links and faults, or None for the default cluster. There, a
-                gradient takes one second, messages are instant and nothing fails.
-            costs: The message sizes and the additional durations of the algorithm's steps.
-
         Raises:
             InvalidInput: The algorithm does not exchange in pairs or needs an independent Poisson
                 clock on every edge, or the topology is directed.
@@ -407,7 +400,6 @@ class Rendezvous(NodeProtocol):
         return is_same_total and topology.has_uniform_rates and len(set(topology.degrees)) == 1
 
     def events_per_gradient(self, environment: Environment) -> float:
-        """Return the expected number of trace events per gradient, including exchanges."""
         gradient_events = 2 if environment.costs.service is None else 4
         exchange_events = {"paired": 3, "atomic": 1, "stale": 4}[self.messages]
         return gradient_events + exchange_events * self.exchange_rate(environment.requirements) / 2
@@ -430,9 +422,6 @@ class Rendezvous(NodeProtocol):
 
     def diagnose(self, run: Simulator) -> str | None:
         """Check a finished simulation for workers that found no partner.
-
-        Args:
-            run: The simulator after it has reached the end of the run.
 
         Returns:
             The text of a warning if pending exchanges have kept workers from computing for more

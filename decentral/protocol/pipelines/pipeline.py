@@ -414,13 +414,6 @@ class Pipeline(NodeProtocol):
         * The number of workers is a multiple of the number of stages.
         * The graph is undirected, and has an edge between any two stages that communicate.
 
-        Args:
-            topology: The communication graph.
-            requirements: The communication that the algorithm needs, such as gossip or all-reduce.
-            cluster: The compute times, links and faults, or None for the default cluster. There, a
-                gradient takes one second, messages are instant and nothing fails.
-            costs: The message sizes and the additional durations of the algorithm's steps.
-
         Raises:
             InvalidInput: One of these conditions is not met, or the cluster has faults, which would
                 stall a pipeline permanently.
@@ -553,7 +546,6 @@ class Pipeline(NodeProtocol):
         )
 
     def events_per_gradient(self, environment: Environment) -> float:
-        """Return the expected events per batch, from which a run's memory is estimated."""
         stages = len(environment.costs.stages)
         synchronizations = (
             len(self._instructions(environment)) / environment.requirements.local_steps
@@ -646,7 +638,6 @@ class Pipeline(NodeProtocol):
         return [before_update, *gossip]
 
     def nodes(self, environment: Environment, seed: int) -> Mapping[int, Callable[[Context], Node]]:
-        """Return the functions that create the nodes of the stages, by rank."""
         pipeline = self.completed(environment.requirements)
         n = environment.topology.n
         before_update, *gossip = self._meetings(environment)

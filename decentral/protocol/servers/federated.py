@@ -264,20 +264,14 @@ class Federated(NodeProtocol):
 
     @property
     def buffers_message(self) -> bool:
-        """Whether a worker keeps a copy of its message while it computes, as with ``overlap``."""
         return self.overlap
 
     @property
     def completes_rounds(self) -> bool:
-        """Whether a run that stops at a number of gradients delivers its pending messages.
-
-        It is always True.
-        """
         return True
 
     @property
     def has_independent_clients(self) -> bool:
-        """Whether workers wait for a server's reply, but never for each other."""
         return not (self.overlap or self._holds_replies)
 
     @property
@@ -312,18 +306,6 @@ class Federated(NodeProtocol):
         cluster: Cluster | None = None,
         costs: StepCosts = StepCosts(),
     ) -> Environment:
-        """Check the settings against the graph and algorithm, and return the environment.
-
-        The environment holds the given graph, requirements and cluster, plus the
-        expected gradient rate.
-
-        Args:
-            topology: The communication graph.
-            requirements: The communication that the algorithm needs, such as gossip or all-reduce.
-            cluster: The compute times, links and faults, or None for the default cluster. There, a
-                gradient takes one second, messages are instant and nothing fails.
-            costs: The message sizes and the additional durations of the algorithm's steps.
-        """
         check_integer("protocol.regions", self.regions, 1, topology.n)
         check_integer("protocol.quorum", self.quorum, 1, topology.n)
         requirements = requirements.with_period(self.local_steps)
@@ -362,13 +344,11 @@ class Federated(NodeProtocol):
         return 1 / environment.requirements.local_steps
 
     def events_per_gradient(self, environment: Environment) -> float:
-        """Return the expected events per gradient, including uploads and replies."""
         gradient_events = 2 if environment.costs.service is None else 4
         upload_events = 4 if self._holds_replies or self.concurrency is not None else 3
         return gradient_events + upload_events / environment.requirements.local_steps
 
     def ops(self, environment: Environment) -> tuple[Op, ...]:
-        """Return the ops of local gradients, and of messages to and from servers."""
         if self.concurrency is not None:
             return (*_OPS, DELIVER, DOWNLOAD, DISCARD)
         ops = (*_OPS, COLLECT, RESPOND) if self._holds_replies else _OPS

@@ -310,7 +310,6 @@ class Server(NodeProtocol):
 
     @property
     def has_independent_clients(self) -> bool:
-        """Whether workers wait for the server's reply but not for each other. It is always True."""
         return True
 
     def events_per_gradient(self, environment: Environment) -> float:
@@ -337,7 +336,6 @@ class Server(NodeProtocol):
         return (server_place(environment),)
 
     def links(self, environment: Environment, seed: int) -> LinkTable:
-        """Return the links between the workers and the server."""
         n = environment.topology.n
         size = environment.costs.model_bytes
         return star_links(
@@ -366,9 +364,6 @@ class Server(NodeProtocol):
 
     def diagnose(self, run: Simulator) -> None:
         """Check a finished simulation for a deadlock.
-
-        Args:
-            run: The simulator after it has reached the end of the run.
 
         Raises:
             RunFailed: No worker can ever compute a gradient again.

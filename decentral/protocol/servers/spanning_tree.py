@@ -336,7 +336,6 @@ class SpanningTree(NodeProtocol):
                 check_integer(f"protocol.{name}", getattr(self, name), least)
 
     def resolve(self, n_workers: int) -> Self:
-        """Return a copy whose default batch is written out."""
         return replace(self, batch=self.batch or n_workers)
 
     def environment(
@@ -346,20 +345,6 @@ class SpanningTree(NodeProtocol):
         cluster: Cluster | None = None,
         costs: StepCosts = StepCosts(),
     ) -> Environment:
-        """Return the run's ``Environment``.
-
-        The graph must be undirected, and ``root`` must be one of its workers.
-
-        The environment holds the given graph, requirements and cluster, plus the
-        expected gradient rate.
-
-        Args:
-            topology: The communication graph.
-            requirements: The communication that the algorithm needs, such as gossip or all-reduce.
-            cluster: The compute times, links and faults, or None for the default cluster. There, a
-                gradient takes one second, messages are instant and nothing fails.
-            costs: The message sizes and the additional durations of the algorithm's steps.
-        """
         if isinstance(topology, DirectedTopology):
             raise Conflict(
                 "topology",
@@ -396,10 +381,6 @@ class SpanningTree(NodeProtocol):
         return parent
 
     def nodes(self, environment: Environment, seed: int) -> Mapping[int, Callable[[Context], Node]]:
-        """Return the constructors of the workers' nodes, keyed by rank.
-
-        Each node knows its parent and children.
-        """
         parents = self.parents(environment, seed).tolist()
         children: list[list[int]] = [[] for _ in parents]
         for child, parent in enumerate(parents):

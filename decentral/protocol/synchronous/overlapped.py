@@ -119,7 +119,6 @@ class Overlapped(ClusterProtocol):
 
     @property
     def buffers_message(self) -> bool:
-        """Whether a worker keeps a copy of its message while it computes (always true)."""
         return True
 
     def background_s(self, environment: Environment) -> float:
@@ -169,14 +168,7 @@ class Overlapped(ClusterProtocol):
     def run(
         self, environment: Environment, seed: int, horizon_s: float, events: int
     ) -> Generator[Trace, None, None]:
-        """Simulate one run up to ``horizon_s``, and yield its trace in consecutive parts.
-
-        Args:
-            environment: The run's topology, cluster and algorithm requirements, from the protocol's
-                ``environment`` method.
-            seed: The seed of the run's random streams.
-            horizon_s: The simulated time in seconds at which the run ends.
-            events: The approximate number of events in each yielded part of the trace.
+        """Simulate one run up to ``horizon_s``, and yield its trace in consecutive pieces.
 
         Raises:
             RunFailed: A network partition that never ends blocks an all-reduce.

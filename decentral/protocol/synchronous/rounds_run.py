@@ -148,7 +148,6 @@ class RoundsRun(SynchronousRun):
             )
 
     def rounds(self) -> Iterator[int]:
-        """Simulate the rounds, as :meth:`SynchronousRun.rounds` describes."""
         now_ns = 0
         while True:
             yield now_ns

@@ -80,7 +80,6 @@ class SlowestReplica(IndependentTimes):
         return float(expected_max(self.replica, self.replicas))
 
     def with_mean(self, mean_s: float) -> ComputeModel:
-        """Return the same distribution, scaled to another mean."""
         return replace(
             self, replica=self.replica.with_mean(self.replica.mean_s * mean_s / self.mean_s)
         )
