@@ -105,19 +105,6 @@ class ACCO(Overlapping[ACCOState]):
 
     released: bool = static(default=False)
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        check_flag("algorithm.released", self.released)
-
-    @property
-    def events_per_update(self) -> int:
-        """The number of all-reduces per parameter update, which is 2.
-
-        ACCO uses the first all-reduce to estimate the next parameters, and the second to compute
-        the actual update.
-        """
-        return 2
-
     def init(self, params: PyTree, key: jax.Array) -> ACCOState:
         zeros = jax.tree.map(jnp.zeros_like, params)
         zero = jnp.zeros((), jnp.int32)
@@ -144,3 +131,16 @@ class ACCO(Overlapping[ACCOState]):
 
     def query_point(self, state: ACCOState) -> PyTree:
         return state.ahead
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_flag("algorithm.released", self.released)
+
+    @property
+    def events_per_update(self) -> int:
+        """The number of all-reduces per parameter update, which is 2.
+
+        ACCO uses the first all-reduce to estimate the next parameters, and the second to compute
+        the actual update.
+        """
+        return 2

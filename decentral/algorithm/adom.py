@@ -135,59 +135,6 @@ class ADOM(Accelerated[ADOMState]):
     zeta: float | None = None
     chi: float | None = None
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        if self.mixings is not None:
-            check_integer("algorithm.mixings", self.mixings)
-
-    def requirements(self, environment: Environment) -> Requirements:
-        steps = self._steps(environment)
-        return Requirements(patterns=("mix",), mixing="laplacian", mixings=steps, exact_rounds=True)
-
-    def _steps(self, environment: Environment) -> int:
-        if self.mixings is not None:
-            return self.mixings
-        low, high = environment.gossip_spectrum
-        return max(1, math.ceil(high / low * math.log(2))) if self.multi_consensus else 1
-
-    def constants(self, mu: float, smooth: float, environment: Environment) -> dict[str, float]:
-        # The smallest positive and the largest eigenvalue of I - W.
-        lambda_min, lambda_max = environment.gossip_spectrum
-        mixings = self._steps(environment)
-        if self.chi is not None:
-            chi = require_positive("chi", self.chi, "Leave chi unset to compute it from the graph.")
-        elif mixings > 1 and lambda_min >= lambda_max:
-            # On a complete graph, one step removes all disagreement, and the logarithm
-            # below is undefined.
-            chi = 2.0
-        elif mixings > 1:
-            # With r = lambda_max / lambda_min, T steps multiply the disagreement by at
-            # most (1 - 1/r)^T.
-            log_contraction = mixings * math.log1p(-lambda_min / lambda_max)
-            chi = max(2.0, 1 / -math.expm1(log_contraction))
-        else:
-            chi = lambda_max / lambda_min
-        tau_2 = math.sqrt(mu / smooth)
-        nu = mu / 2 if self.nu is None else self.nu
-        sigma_2 = tau_2 / (16 * chi)
-        return {
-            "chi": chi,
-            "mixings": mixings,
-            "scale": 1 / lambda_max,
-            "tau_1": 1 / (1 / tau_2 + 0.5),
-            "tau_2": tau_2,
-            "sigma_1": 1 / (1 / sigma_2 + 0.5),
-            "sigma_2": sigma_2,
-            "eta": 1 / (smooth * tau_2),
-            "alpha": mu / 2,
-            "beta": 1 / (2 * smooth),
-            "delta": 1 / (17 * smooth),
-            "nu": nu,
-            "gamma": nu / (14 * sigma_2 * chi**2),
-            "theta": nu / (4 * sigma_2),
-            "zeta": 0.5,
-        }
-
     def init(self, params: PyTree, key: jax.Array) -> ADOMState:
         zero = jax.tree.map(jnp.zeros_like, params)
         pair = (zero, zero)
@@ -266,6 +213,59 @@ class ADOM(Accelerated[ADOMState]):
 
     def eval_params(self, state: ADOMState) -> PyTree:
         return state.x
+
+    def constants(self, mu: float, smooth: float, environment: Environment) -> dict[str, float]:
+        # The smallest positive and the largest eigenvalue of I - W.
+        lambda_min, lambda_max = environment.gossip_spectrum
+        mixings = self._steps(environment)
+        if self.chi is not None:
+            chi = require_positive("chi", self.chi, "Leave chi unset to compute it from the graph.")
+        elif mixings > 1 and lambda_min >= lambda_max:
+            # On a complete graph, one step removes all disagreement, and the logarithm
+            # below is undefined.
+            chi = 2.0
+        elif mixings > 1:
+            # With r = lambda_max / lambda_min, T steps multiply the disagreement by at
+            # most (1 - 1/r)^T.
+            log_contraction = mixings * math.log1p(-lambda_min / lambda_max)
+            chi = max(2.0, 1 / -math.expm1(log_contraction))
+        else:
+            chi = lambda_max / lambda_min
+        tau_2 = math.sqrt(mu / smooth)
+        nu = mu / 2 if self.nu is None else self.nu
+        sigma_2 = tau_2 / (16 * chi)
+        return {
+            "chi": chi,
+            "mixings": mixings,
+            "scale": 1 / lambda_max,
+            "tau_1": 1 / (1 / tau_2 + 0.5),
+            "tau_2": tau_2,
+            "sigma_1": 1 / (1 / sigma_2 + 0.5),
+            "sigma_2": sigma_2,
+            "eta": 1 / (smooth * tau_2),
+            "alpha": mu / 2,
+            "beta": 1 / (2 * smooth),
+            "delta": 1 / (17 * smooth),
+            "nu": nu,
+            "gamma": nu / (14 * sigma_2 * chi**2),
+            "theta": nu / (4 * sigma_2),
+            "zeta": 0.5,
+        }
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.mixings is not None:
+            check_integer("algorithm.mixings", self.mixings)
+
+    def requirements(self, environment: Environment) -> Requirements:
+        steps = self._steps(environment)
+        return Requirements(patterns=("mix",), mixing="laplacian", mixings=steps, exact_rounds=True)
+
+    def _steps(self, environment: Environment) -> int:
+        if self.mixings is not None:
+            return self.mixings
+        low, high = environment.gossip_spectrum
+        return max(1, math.ceil(high / low * math.log(2))) if self.multi_consensus else 1
 
     def conserved(self, state: ADOMState) -> PyTree:
         return state.now

@@ -80,10 +80,6 @@ class AsyncLocalSGD(Buffered):
 
     activation: float = 0.0
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        check_number("algorithm.activation", self.activation, 0.0, 1.0, below=True)
-
     def collect(self, server: ServerState, message: PyTree, key: jax.Array) -> ServerState:
         return self._delayed(
             server, message, self.outer_learning_rate, self.outer_momentum, self.buffer
@@ -117,3 +113,7 @@ class AsyncLocalSGD(Buffered):
             updates_momentum, optax.tree.zeros_like(pseudo_gradient_sum), pseudo_gradient_sum
         )
         return ServerState(x, server.start, version, momentum, buffer)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_number("algorithm.activation", self.activation, 0.0, 1.0, below=True)

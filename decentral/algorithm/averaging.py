@@ -118,14 +118,6 @@ class Averaging(LocalOptimizers[OptimizedT]):
     alpha = 1.0
     """The fraction of the distance to the received model that a worker moves."""
 
-    @property
-    def averaging_step(self) -> float:
-        return self.alpha
-
-    def _bypasses_optimizer(self, problem: Problem) -> bool:
-        is_alone = problem.n_workers == 1 and self.accumulators == "local"
-        return self.accumulators != "average" and not is_alone
-
     def message(self, state: OptimizedT, local: Local, key: jax.Array) -> tuple[PyTree, OptimizedT]:
         return Sent(state.x, self._sent_accumulators(state)), state
 
@@ -139,6 +131,14 @@ class Averaging(LocalOptimizers[OptimizedT]):
             lambda x, theirs, ours: x + rate * (theirs - ours), state.x, message.x, mine.x
         )
         return self._next_round(State(x, state.optimizer), message.accumulators, rate)  # type: ignore[arg-type]
+
+    @property
+    def averaging_step(self) -> float:
+        return self.alpha
+
+    def _bypasses_optimizer(self, problem: Problem) -> bool:
+        is_alone = problem.n_workers == 1 and self.accumulators == "local"
+        return self.accumulators != "average" and not is_alone
 
     def conserved(self, state: OptimizedT) -> PyTree:
         return state.x, self._sent_accumulators(state)

@@ -52,20 +52,6 @@ class Backpropagation(StageAlgorithm):
     schedule: ClassVar[str | None] = None
     """The pipeline schedule that defines the method, or None if any will do."""
 
-    @property
-    def stash_policy(self) -> StashPolicy:
-        """What a stage keeps from the forward pass of a batch."""
-        return StashPolicy("kept", "none")
-
-    @property
-    def oracle(self) -> str:
-        return "gradient"
-
-    def requirements(self, environment: Environment) -> Requirements:
-        return Requirements(
-            patterns=("stages",), local_steps=self.accumulate, schedule=self.schedule
-        )
-
     def forward(self, stage: StagePass, state: StageState, inputs: PyTree) -> tuple[PyTree, Stash]:
         policy = self.stash_policy
         kept = inputs if policy.inputs == "kept" or not stage.is_reversible else None
@@ -104,6 +90,20 @@ class Backpropagation(StageAlgorithm):
     ) -> ActivationGradient:
         is_needed = self.stash_policy.inputs == "rebuilt" and stage.has_reversible_stages
         return ActivationGradient(inputs if is_needed else None, gradient)
+
+    @property
+    def stash_policy(self) -> StashPolicy:
+        """What a stage keeps from the forward pass of a batch."""
+        return StashPolicy("kept", "none")
+
+    @property
+    def oracle(self) -> str:
+        return "gradient"
+
+    def requirements(self, environment: Environment) -> Requirements:
+        return Requirements(
+            patterns=("stages",), local_steps=self.accumulate, schedule=self.schedule
+        )
 
 
 @pytree

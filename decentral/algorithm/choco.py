@@ -117,30 +117,6 @@ class CHOCO(WithOptimizer[CHOCOState]):
     order: Order = static(default="send_first", kw_only=True)
     warm_start: bool = static(default=True, kw_only=True)
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        check_choice("algorithm.order", self.order, ORDERS)
-        check_flag("algorithm.warm_start", self.warm_start)
-
-    def requirements(self, environment: Environment) -> Requirements:
-        """Ask for synchronous mixing with the same matrix in every round."""
-        return Requirements(patterns=("mix",), fixed_weights=True)
-
-    def search_space(self, gradients: float) -> SearchSpace:
-        start = self.gamma or (0.125 if is_coarse(self.compressor) else 1.0)
-        return super().search_space(gradients) | {"gamma": powers_of_two(-9, 0, start)}
-
-    def resolve(self, problem: Problem | None, environment: Environment | None) -> Self:
-        """Return a copy in which an unset ``gamma`` has its theoretical value.
-
-        The value depends on the topology, the compressor and the shapes of the parameters.
-        """
-        topology = undirected(environment)
-        gamma = (
-            theory_gamma(self.compressor, problem, topology) if self.gamma is None else self.gamma
-        )
-        return dataclasses.replace(super().resolve(problem, environment), gamma=gamma)
-
     def init(self, params: PyTree, key: jax.Array) -> CHOCOState:
         public = params if self.warm_start else jax.tree.map(jnp.zeros_like, params)
         return CHOCOState(params, public, public, self.optimizer.transformation().init(params))
@@ -171,6 +147,30 @@ class CHOCO(WithOptimizer[CHOCOState]):
         return self._consensus_step(
             state._replace(s=jax.tree.map(jnp.add, state.s, message)), "send_first"
         )
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_choice("algorithm.order", self.order, ORDERS)
+        check_flag("algorithm.warm_start", self.warm_start)
+
+    def requirements(self, environment: Environment) -> Requirements:
+        """Ask for synchronous mixing with the same matrix in every round."""
+        return Requirements(patterns=("mix",), fixed_weights=True)
+
+    def search_space(self, gradients: float) -> SearchSpace:
+        start = self.gamma or (0.125 if is_coarse(self.compressor) else 1.0)
+        return super().search_space(gradients) | {"gamma": powers_of_two(-9, 0, start)}
+
+    def resolve(self, problem: Problem | None, environment: Environment | None) -> Self:
+        """Return a copy in which an unset ``gamma`` has its theoretical value.
+
+        The value depends on the topology, the compressor and the shapes of the parameters.
+        """
+        topology = undirected(environment)
+        gamma = (
+            theory_gamma(self.compressor, problem, topology) if self.gamma is None else self.gamma
+        )
+        return dataclasses.replace(super().resolve(problem, environment), gamma=gamma)
 
     def conserved(self, state: CHOCOState) -> PyTree:
         return state.x

@@ -41,6 +41,19 @@ class ClippedGossip(WithOptimizer[State]):
 
     radius: float = 1.0
 
+    def message(self, state: State, local: Local, key: jax.Array) -> tuple[PyTree, State]:
+        return state.x, state
+
+    def receive(self, state: State, message: PyTree, mine: PyTree, weight: jax.Array) -> State:
+        def step(theirs, ours, weight):
+            gap = optax.tree.sub(theirs, ours)
+            norm = optax.tree.norm(gap)
+            clipped = optax.tree.scale(weight * self.radius / jnp.maximum(norm, self.radius), gap)
+            return choose(jnp.isfinite(norm), clipped, optax.tree.zeros_like(gap))
+
+        steps = jax.vmap(step)(message, mine, weight)
+        return state._replace(x=jax.tree.map(lambda x, rows: x + rows.sum(0), state.x, steps))
+
     def __post_init__(self) -> None:
         super().__post_init__()
         check_number("algorithm.radius", self.radius, above=True)
@@ -58,16 +71,3 @@ class ClippedGossip(WithOptimizer[State]):
                 "problem.model_state to 'local'."
             )
         return super().resolve(problem, environment)
-
-    def message(self, state: State, local: Local, key: jax.Array) -> tuple[PyTree, State]:
-        return state.x, state
-
-    def receive(self, state: State, message: PyTree, mine: PyTree, weight: jax.Array) -> State:
-        def step(theirs, ours, weight):
-            gap = optax.tree.sub(theirs, ours)
-            norm = optax.tree.norm(gap)
-            clipped = optax.tree.scale(weight * self.radius / jnp.maximum(norm, self.radius), gap)
-            return choose(jnp.isfinite(norm), clipped, optax.tree.zeros_like(gap))
-
-        steps = jax.vmap(step)(message, mine, weight)
-        return state._replace(x=jax.tree.map(lambda x, rows: x + rows.sum(0), state.x, steps))

@@ -88,37 +88,6 @@ class Continuized(Accelerated[ContinuizedState]):
     gamma: Any = None
     gamma_tilde: float | None = None
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        for name in ("eta", "gamma", "gamma_tilde"):
-            value = getattr(self, name)
-            if value is not None:
-                _check_step_size(name, value)
-            object.__setattr__(self, name, as_tuples(value))
-
-    @property
-    def oracle(self) -> str:
-        return "dual"
-
-    def requirements(self, environment: Environment) -> Requirements:
-        return Requirements(
-            exchanges_per_time_unit=2 / environment.topology.n, patterns=("dual_exchange",)
-        )
-
-    def constants(self, mu: float, smooth: float, environment: Environment) -> dict[str, Any]:
-        topology = environment.undirected
-        shares = topology.effective_resistances() / (2 * topology.chi_2)
-        gamma: Any = mu / 2
-        if np.ptp(shares) > 1e-9:
-            gamma = np.zeros((topology.n, topology.n))
-            i, j = topology.edges.T
-            gamma[i, j] = gamma[j, i] = mu / 2 * shares
-        return {
-            "eta": math.sqrt(mu / (2 * environment.chi_1 * environment.chi_2 * smooth)),
-            "gamma": gamma,
-            "gamma_tilde": math.sqrt(smooth * mu * environment.chi_1 / environment.chi_2) / 2,
-        }
-
     def init(self, params: PyTree, key: jax.Array) -> ContinuizedState:
         zero = jax.tree.map(jnp.zeros_like, params)
         return ContinuizedState(zero, zero, params)
@@ -164,6 +133,37 @@ class Continuized(Accelerated[ContinuizedState]):
 
     def eval_params(self, state: ContinuizedState) -> PyTree:
         return state.primal
+
+    def constants(self, mu: float, smooth: float, environment: Environment) -> dict[str, Any]:
+        topology = environment.undirected
+        shares = topology.effective_resistances() / (2 * topology.chi_2)
+        gamma: Any = mu / 2
+        if np.ptp(shares) > 1e-9:
+            gamma = np.zeros((topology.n, topology.n))
+            i, j = topology.edges.T
+            gamma[i, j] = gamma[j, i] = mu / 2 * shares
+        return {
+            "eta": math.sqrt(mu / (2 * environment.chi_1 * environment.chi_2 * smooth)),
+            "gamma": gamma,
+            "gamma_tilde": math.sqrt(smooth * mu * environment.chi_1 / environment.chi_2) / 2,
+        }
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        for name in ("eta", "gamma", "gamma_tilde"):
+            value = getattr(self, name)
+            if value is not None:
+                _check_step_size(name, value)
+            object.__setattr__(self, name, as_tuples(value))
+
+    @property
+    def oracle(self) -> str:
+        return "dual"
+
+    def requirements(self, environment: Environment) -> Requirements:
+        return Requirements(
+            exchanges_per_time_unit=2 / environment.topology.n, patterns=("dual_exchange",)
+        )
 
     def conserved(self, state: ContinuizedState) -> PyTree:
         return state.y, state.z

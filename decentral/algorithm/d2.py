@@ -69,6 +69,26 @@ class D2(Corrected[D2State]):
     needs = EXTRA.needs
     L: float | None = None
 
+    def init(self, params: PyTree, key: jax.Array) -> D2State:
+        return D2State(params, params, jax.tree.map(jnp.zeros_like, params), params)
+
+    def update(self, state: D2State, gradient: PyTree, key: jax.Array) -> D2State:
+        def step(x, before, new, old):
+            return 2 * x - before - self.learning_rate * (new - old)
+
+        gradient = self._scheduled(gradient)
+        half = jax.tree.map(step, state.x, state.previous, gradient, state.gradient)
+        return state._replace(gradient=gradient, half=half)
+
+    def message(self, state: D2State, local: Local, key: jax.Array) -> tuple[PyTree, D2State]:
+        return state.half, state
+
+    def receive(self, state: D2State, message: PyTree, mine: PyTree, weight: jax.Array) -> D2State:
+        x = jax.tree.map(
+            lambda h, mean, ours: h + weight * (mean - ours), state.half, message, mine
+        )
+        return D2State(x, state.x, state.gradient, x)
+
     def requirements(self, environment: Environment) -> Requirements:
         return Requirements(
             patterns=("mix",), mixing="laplacian", fixed_weights=True, exact_rounds=True
@@ -98,29 +118,9 @@ class D2(Corrected[D2State]):
             return super().resolve(problem, environment)
         return with_rate(self, self.L, problem, 1.0)
 
-    def init(self, params: PyTree, key: jax.Array) -> D2State:
-        return D2State(params, params, jax.tree.map(jnp.zeros_like, params), params)
-
-    def update(self, state: D2State, gradient: PyTree, key: jax.Array) -> D2State:
-        def step(x, before, new, old):
-            return 2 * x - before - self.learning_rate * (new - old)
-
-        gradient = self._scheduled(gradient)
-        half = jax.tree.map(step, state.x, state.previous, gradient, state.gradient)
-        return state._replace(gradient=gradient, half=half)
-
-    def message(self, state: D2State, local: Local, key: jax.Array) -> tuple[PyTree, D2State]:
-        return state.half, state
-
     @property
     def averaging_step(self) -> float:
         return 1.0
-
-    def receive(self, state: D2State, message: PyTree, mine: PyTree, weight: jax.Array) -> D2State:
-        x = jax.tree.map(
-            lambda h, mean, ours: h + weight * (mean - ours), state.half, message, mine
-        )
-        return D2State(x, state.x, state.gradient, x)
 
     def conserved(self, state: D2State) -> PyTree:
         return state.half

@@ -71,6 +71,13 @@ class DeMo(SparseLoCo):
     compressor: Any = converted(converter=as_compressor, default=BlockTopK(k=32, transform="dct"))
     error_feedback: float | None = 0.999
 
+    def query_point(self, state: DiLoCoState) -> PyTree:
+        # Until the outer step, x differs from the global parameters by an unscaled gradient.
+        return state.anchor
+
+    def eval_params(self, state: DiLoCoState) -> PyTree:
+        return self._outer.eval_params(state.anchor, state.outer)
+
     def search_space(self, gradients: float) -> SearchSpace:
         """Return the outer learning rate and the decay. The sign cancels the inner rate."""
         rate = as_optimizer(self.outer_optimizer).arguments.get("learning_rate")
@@ -80,10 +87,3 @@ class DeMo(SparseLoCo):
             if key == "error_feedback"
         }
         return {"outer_optimizer.learning_rate": StepSize(rate or 0.001), **decay}
-
-    def query_point(self, state: DiLoCoState) -> PyTree:
-        # Until the outer step, x differs from the global parameters by an unscaled gradient.
-        return state.anchor
-
-    def eval_params(self, state: DiLoCoState) -> PyTree:
-        return self._outer.eval_params(state.anchor, state.outer)

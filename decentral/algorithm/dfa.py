@@ -70,6 +70,26 @@ class DFA(StageAlgorithm):
     feedback: Any = static(default=None, kw_only=True)
     keep_weights: bool = static(default=True)
 
+    def forward(self, stage: StagePass, state: StageState, inputs: PyTree) -> tuple[PyTree, Stash]:
+        weights = state.x if self.keep_weights else None
+        return stage.forward(state.x, inputs), Stash(inputs, weights)
+
+    def forward_error(
+        self, stage: StagePass, state: StageState, inputs: PyTree
+    ) -> tuple[PyTree, Stash]:
+        scores, stash = self.forward(stage, state, inputs)
+        return stage.error(scores), stash
+
+    def feedback_update(
+        self, stage: StagePass, state: StageState, error: PyTree, stash: Stash
+    ) -> StageState:
+        weights = state.x if stash.weights is None else stash.weights
+        cotangent = stage.project(self.feedback, error)
+        gradient, _ = stage.backward(
+            weights, stash.inputs, cotangent, self.feedback.auxiliary_weight
+        )
+        return self.descend(stage, state, gradient)
+
     def __post_init__(self) -> None:
         super().__post_init__()
         check_flag("algorithm.keep_weights", self.keep_weights)
@@ -92,23 +112,3 @@ class DFA(StageAlgorithm):
                 "backprop",
             )
         return super().resolve(problem, environment)
-
-    def forward(self, stage: StagePass, state: StageState, inputs: PyTree) -> tuple[PyTree, Stash]:
-        weights = state.x if self.keep_weights else None
-        return stage.forward(state.x, inputs), Stash(inputs, weights)
-
-    def forward_error(
-        self, stage: StagePass, state: StageState, inputs: PyTree
-    ) -> tuple[PyTree, Stash]:
-        scores, stash = self.forward(stage, state, inputs)
-        return stage.error(scores), stash
-
-    def feedback_update(
-        self, stage: StagePass, state: StageState, error: PyTree, stash: Stash
-    ) -> StageState:
-        weights = state.x if stash.weights is None else stash.weights
-        cotangent = stage.project(self.feedback, error)
-        gradient, _ = stage.backward(
-            weights, stash.inputs, cotangent, self.feedback.auxiliary_weight
-        )
-        return self.descend(stage, state, gradient)

@@ -135,6 +135,54 @@ class DiLoCo(Averaging[DiLoCoState]):
     compressor: Compressor | None = converted(converter=as_compressor, default=None)
     error_feedback: float | None = None
 
+    @property
+    def _outer(self) -> Optimizer:
+        if self.outer_optimizer is not None:
+            return self.outer_optimizer
+        return Optimizer(
+            "sgd",
+            learning_rate=self.outer_learning_rate,
+            momentum=self.outer_momentum,
+            nesterov=True,
+        )
+
+    def init(self, params: PyTree, key: jax.Array) -> DiLoCoState:
+        outer = self._outer.transformation().init(params)
+        inner = self.optimizer.transformation().init(params)
+        unsent = () if self.error_feedback is None else jax.tree.map(jnp.zeros_like, params)
+        return DiLoCoState(params, params, outer, inner, unsent)
+
+    def message(
+        self, state: DiLoCoState, local: Local, key: jax.Array
+    ) -> tuple[PyTree, DiLoCoState]:
+        sent, state = super().message(state, local, key)
+        change = jax.tree.map(jnp.subtract, state.anchor, state.x)
+        if self.error_feedback is not None:
+            change = jax.tree.map(lambda e, c: self.error_feedback * e + c, state.unsent, change)
+        payload = compress(self.compressor, change, key)
+        if self.error_feedback is not None:
+            state = state._replace(unsent=jax.tree.map(jnp.subtract, change, decompress(payload)))
+        return sent._replace(x=payload), state
+
+    def decode(self, message: PyTree) -> PyTree:
+        return decompress(message)
+
+    def receive(
+        self, state: DiLoCoState, message: PyTree, mine: PyTree, weight: jax.Array
+    ) -> DiLoCoState:
+        anchor, outer = self._outer.descend(state.anchor, message.x, state.outer)
+        return self._next_round(
+            state._replace(x=anchor, anchor=anchor, outer=outer), message.accumulators
+        )
+
+    def eval_params(self, state: DiLoCoState) -> PyTree:
+        if is_evaluated_elsewhere(state.outer):
+            return self._outer.eval_params(state.anchor, state.outer)
+        return state.x
+
+    def global_params(self, state: DiLoCoState) -> PyTree:
+        return self._outer.eval_params(state.anchor, state.outer)
+
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.error_feedback is not None:
@@ -186,54 +234,6 @@ class DiLoCo(Averaging[DiLoCoState]):
 
     def _bypasses_optimizer(self, problem: Problem) -> bool:
         return True
-
-    @property
-    def _outer(self) -> Optimizer:
-        if self.outer_optimizer is not None:
-            return self.outer_optimizer
-        return Optimizer(
-            "sgd",
-            learning_rate=self.outer_learning_rate,
-            momentum=self.outer_momentum,
-            nesterov=True,
-        )
-
-    def init(self, params: PyTree, key: jax.Array) -> DiLoCoState:
-        outer = self._outer.transformation().init(params)
-        inner = self.optimizer.transformation().init(params)
-        unsent = () if self.error_feedback is None else jax.tree.map(jnp.zeros_like, params)
-        return DiLoCoState(params, params, outer, inner, unsent)
-
-    def message(
-        self, state: DiLoCoState, local: Local, key: jax.Array
-    ) -> tuple[PyTree, DiLoCoState]:
-        sent, state = super().message(state, local, key)
-        change = jax.tree.map(jnp.subtract, state.anchor, state.x)
-        if self.error_feedback is not None:
-            change = jax.tree.map(lambda e, c: self.error_feedback * e + c, state.unsent, change)
-        payload = compress(self.compressor, change, key)
-        if self.error_feedback is not None:
-            state = state._replace(unsent=jax.tree.map(jnp.subtract, change, decompress(payload)))
-        return sent._replace(x=payload), state
-
-    def decode(self, message: PyTree) -> PyTree:
-        return decompress(message)
-
-    def receive(
-        self, state: DiLoCoState, message: PyTree, mine: PyTree, weight: jax.Array
-    ) -> DiLoCoState:
-        anchor, outer = self._outer.descend(state.anchor, message.x, state.outer)
-        return self._next_round(
-            state._replace(x=anchor, anchor=anchor, outer=outer), message.accumulators
-        )
-
-    def eval_params(self, state: DiLoCoState) -> PyTree:
-        if is_evaluated_elsewhere(state.outer):
-            return self._outer.eval_params(state.anchor, state.outer)
-        return state.x
-
-    def global_params(self, state: DiLoCoState) -> PyTree:
-        return self._outer.eval_params(state.anchor, state.outer)
 
     def recovery_state(self, state: DiLoCoState) -> PyTree:
         # Between two rounds, x equals the global parameters.

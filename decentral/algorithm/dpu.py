@@ -70,11 +70,6 @@ class DPU(Overlapping[DPUState]):
     released: bool = static(default=False)
     first_twice: bool = static(default=False)
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        check_flag("algorithm.released", self.released)
-        check_flag("algorithm.first_twice", self.first_twice)
-
     def init(self, params: PyTree, key: jax.Array) -> DPUState:
         zero = jnp.zeros((), jnp.int32)
         mean = jax.tree.map(jnp.zeros_like, params) if self.released or self.first_twice else ()
@@ -94,3 +89,8 @@ class DPU(Overlapping[DPUState]):
             stored_mean = mean
         x, optimizer = self.optimizer.descend(state.x, mean, state.optimizer)
         return DPUState(x, stored_mean, total, state.rounds + 1, optimizer)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_flag("algorithm.released", self.released)
+        check_flag("algorithm.first_twice", self.first_twice)

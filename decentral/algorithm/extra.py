@@ -75,6 +75,30 @@ class EXTRA(Corrected[EXTRAState]):
     L: float | None = None
     proximal: Proximal | None = None
 
+    def init(self, params: PyTree, key: jax.Array) -> EXTRAState:
+        zero = jax.tree.map(jnp.zeros_like, params)
+        return EXTRAState(params, zero, zero)
+
+    def update(self, state: EXTRAState, gradient: PyTree, key: jax.Array) -> EXTRAState:
+        return state._replace(gradient=gradient)
+
+    def message(self, state: EXTRAState, local: Local, key: jax.Array) -> tuple[PyTree, EXTRAState]:
+        return state.x, state
+
+    def receive(
+        self, state: EXTRAState, message: PyTree, mine: PyTree, weight: jax.Array
+    ) -> EXTRAState:
+        def leaf(x, gradient, correction, ours, mean):
+            gap = weight * (ours - mean)
+            return x - gap - self.learning_rate * gradient - correction, correction + gap / 2
+
+        x, correction = leafwise(
+            leaf, state.x, self._scheduled(state.gradient), state.correction, mine, message
+        )
+        if self.proximal is not None:
+            x = self.proximal(x, self._scheduled(self.learning_rate))
+        return state._replace(x=x, correction=correction)
+
     def __post_init__(self) -> None:
         super().__post_init__()
         if not isinstance(self.proximal, Proximal | None):
@@ -100,33 +124,9 @@ class EXTRA(Corrected[EXTRAState]):
             resolved = with_rate(self, self.L, problem, (2 - environment.gossip_spectrum[1]) / 2)
         return replace(resolved, proximal=problem.proximal if problem and problem.l1 else None)
 
-    def init(self, params: PyTree, key: jax.Array) -> EXTRAState:
-        zero = jax.tree.map(jnp.zeros_like, params)
-        return EXTRAState(params, zero, zero)
-
-    def update(self, state: EXTRAState, gradient: PyTree, key: jax.Array) -> EXTRAState:
-        return state._replace(gradient=gradient)
-
-    def message(self, state: EXTRAState, local: Local, key: jax.Array) -> tuple[PyTree, EXTRAState]:
-        return state.x, state
-
     @property
     def averaging_step(self) -> float:
         return 1.0
-
-    def receive(
-        self, state: EXTRAState, message: PyTree, mine: PyTree, weight: jax.Array
-    ) -> EXTRAState:
-        def leaf(x, gradient, correction, ours, mean):
-            gap = weight * (ours - mean)
-            return x - gap - self.learning_rate * gradient - correction, correction + gap / 2
-
-        x, correction = leafwise(
-            leaf, state.x, self._scheduled(state.gradient), state.correction, mine, message
-        )
-        if self.proximal is not None:
-            x = self.proximal(x, self._scheduled(self.learning_rate))
-        return state._replace(x=x, correction=correction)
 
     def conserved(self, state: EXTRAState) -> PyTree:
         return state.correction

@@ -79,13 +79,6 @@ class FedBuff(Buffered):
     discount: float = dataclasses.field(default=0.5, kw_only=True)
     nesterov: bool = static(default=True, kw_only=True)
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        check_flag("algorithm.nesterov", self.nesterov)
-
-    def _default_buffer(self, n_workers: int) -> int:
-        return min(10, n_workers)
-
     def collect(self, server: ServerState, message: PyTree, key: jax.Array) -> ServerState:
         n = self.buffer
         change = self._discounted(message.value, server.version // n - message.version // n)
@@ -98,3 +91,10 @@ class FedBuff(Buffered):
             )
             stepped = stepped._replace(x=x)
         return choose(server.version % n == 0, stepped, server)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_flag("algorithm.nesterov", self.nesterov)
+
+    def _default_buffer(self, n_workers: int) -> int:
+        return min(10, n_workers)

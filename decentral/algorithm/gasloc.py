@@ -80,6 +80,28 @@ class GASLoC(LocalOptimizers[GASLoCState]):
     momentum: float | None = None
     local_steps: int = static(default=8)
 
+    def init(self, params: PyTree, key: jax.Array) -> GASLoCState:
+        return GASLoCState(params, params, params, self.optimizer.transformation().init(params))
+
+    def message(
+        self, state: GASLoCState, local: Local, key: jax.Array
+    ) -> tuple[PyTree, GASLoCState]:
+        def scaled_step(start, x):
+            return start + self.outer_learning_rate * (x - start)
+
+        return Sent(
+            jax.tree.map(scaled_step, state.start, state.x), self._sent_accumulators(state)
+        ), state
+
+    def receive(
+        self, state: GASLoCState, message: PyTree, mine: PyTree, weight: jax.Array
+    ) -> GASLoCState:
+        def leaf(mean, ours, before):
+            return ours + self.gossip_step * (mean - ours) + self.momentum * (ours - before)
+
+        x = jax.tree.map(leaf, message.x, mine.x, state.before)
+        return self._next_round(GASLoCState(x, x, mine.x, state.optimizer), message.accumulators)
+
     def __post_init__(self) -> None:
         super().__post_init__()
         check_number("algorithm.outer_learning_rate", self.outer_learning_rate)
@@ -121,25 +143,3 @@ class GASLoC(LocalOptimizers[GASLoCState]):
         # On a complete graph the two eigenvalues differ only by rounding, and the momentum is 0.
         ratio = 0.0 if math.isclose(low, high) else (high - low) / (high + low)
         return with_defaults(self, gossip_step=4 / (low + high) ** 2, momentum=min(ratio**2, 0.9))
-
-    def init(self, params: PyTree, key: jax.Array) -> GASLoCState:
-        return GASLoCState(params, params, params, self.optimizer.transformation().init(params))
-
-    def message(
-        self, state: GASLoCState, local: Local, key: jax.Array
-    ) -> tuple[PyTree, GASLoCState]:
-        def scaled_step(start, x):
-            return start + self.outer_learning_rate * (x - start)
-
-        return Sent(
-            jax.tree.map(scaled_step, state.start, state.x), self._sent_accumulators(state)
-        ), state
-
-    def receive(
-        self, state: GASLoCState, message: PyTree, mine: PyTree, weight: jax.Array
-    ) -> GASLoCState:
-        def leaf(mean, ours, before):
-            return ours + self.gossip_step * (mean - ours) + self.momentum * (ours - before)
-
-        x = jax.tree.map(leaf, message.x, mine.x, state.before)
-        return self._next_round(GASLoCState(x, x, mine.x, state.optimizer), message.accumulators)

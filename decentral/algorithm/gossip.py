@@ -82,6 +82,13 @@ class Gossip(Averaging[State]):
     compressor: Compressor | None = converted(converter=as_compressor, default=None)
     step_sizes: StepSizes = static(default="cluster", kw_only=True)
 
+    def message(self, state: State, local: Local, key: jax.Array) -> tuple[PyTree, State]:
+        sent, state = super().message(state, local, key)
+        return sent._replace(x=compress(self.compressor, sent.x, key)), state
+
+    def decode(self, message: PyTree) -> PyTree:
+        return decompress(message)
+
     def __post_init__(self) -> None:
         super().__post_init__()
         check_choice("algorithm.step_sizes", self.step_sizes, STEP_SIZES)
@@ -117,10 +124,3 @@ class Gossip(Averaging[State]):
                 optimizer, problem, None if graph is None else graph.chi_1
             )
         return self._with_optimizer(optimizer, problem)
-
-    def message(self, state: State, local: Local, key: jax.Array) -> tuple[PyTree, State]:
-        sent, state = super().message(state, local, key)
-        return sent._replace(x=compress(self.compressor, sent.x, key)), state
-
-    def decode(self, message: PyTree) -> PyTree:
-        return decompress(message)

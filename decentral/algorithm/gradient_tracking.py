@@ -88,6 +88,42 @@ class GradientTracking(WithOptimizer[GradientTrackingState]):
     local_steps: int = 1
     is_directed: bool | None = None
 
+    def init(self, params: PyTree, key: jax.Array) -> GradientTrackingState:
+        zero = jax.tree.map(jnp.zeros_like, params)
+        return GradientTrackingState(
+            params, zero, zero, params, self.optimizer.transformation().init(params)
+        )
+
+    def query_point(self, state: GradientTrackingState) -> PyTree:
+        return state.half
+
+    def update(
+        self, state: GradientTrackingState, gradient: PyTree, key: jax.Array
+    ) -> GradientTrackingState:
+        # Coupled weight decay is a part of the gradient, and so must be tracked with it.
+        without_decay, decay = self.optimizer.split_decay(state.half)
+        gradient = jax.tree.map(jnp.add, gradient, decay)
+        tracker = jax.tree.map(
+            lambda y, new, old: y + new - old, state.tracker, gradient, state.gradient
+        )
+        half, optimizer = without_decay.descend(state.half, tracker, state.optimizer)
+        return GradientTrackingState(state.x, tracker, gradient, half, optimizer)
+
+    def message(
+        self, state: GradientTrackingState, local: Local, key: jax.Array
+    ) -> tuple[PyTree, GradientTrackingState]:
+        # The weighted sum of these ones is the sum of the receiver's row of the matrix.
+        one = jnp.ones((), jax.tree.leaves(state.x)[0].dtype) if self.is_directed else None
+        return (state.half, state.tracker, one), state
+
+    def receive(
+        self, state: GradientTrackingState, message: PyTree, mine: PyTree, weight: jax.Array
+    ) -> GradientTrackingState:
+        x, tracker, row_sum = message
+        if self.is_directed:
+            x = jax.tree.map(lambda leaf: leaf / row_sum, x)
+        return state._replace(x=x, tracker=tracker, half=x)
+
     def __post_init__(self) -> None:
         super().__post_init__()
         check_integer("algorithm.local_steps", self.local_steps)
@@ -122,45 +158,9 @@ class GradientTracking(WithOptimizer[GradientTrackingState]):
             )
         return replace(resolved, is_directed=True) if is_directed else resolved
 
-    def init(self, params: PyTree, key: jax.Array) -> GradientTrackingState:
-        zero = jax.tree.map(jnp.zeros_like, params)
-        return GradientTrackingState(
-            params, zero, zero, params, self.optimizer.transformation().init(params)
-        )
-
-    def query_point(self, state: GradientTrackingState) -> PyTree:
-        return state.half
-
-    def update(
-        self, state: GradientTrackingState, gradient: PyTree, key: jax.Array
-    ) -> GradientTrackingState:
-        # Coupled weight decay is a part of the gradient, and so must be tracked with it.
-        without_decay, decay = self.optimizer.split_decay(state.half)
-        gradient = jax.tree.map(jnp.add, gradient, decay)
-        tracker = jax.tree.map(
-            lambda y, new, old: y + new - old, state.tracker, gradient, state.gradient
-        )
-        half, optimizer = without_decay.descend(state.half, tracker, state.optimizer)
-        return GradientTrackingState(state.x, tracker, gradient, half, optimizer)
-
-    def message(
-        self, state: GradientTrackingState, local: Local, key: jax.Array
-    ) -> tuple[PyTree, GradientTrackingState]:
-        # The weighted sum of these ones is the sum of the receiver's row of the matrix.
-        one = jnp.ones((), jax.tree.leaves(state.x)[0].dtype) if self.is_directed else None
-        return (state.half, state.tracker, one), state
-
     @property
     def averaging_step(self) -> float:
         return 1.0
-
-    def receive(
-        self, state: GradientTrackingState, message: PyTree, mine: PyTree, weight: jax.Array
-    ) -> GradientTrackingState:
-        x, tracker, row_sum = message
-        if self.is_directed:
-            x = jax.tree.map(lambda leaf: leaf / row_sum, x)
-        return state._replace(x=x, tracker=tracker, half=x)
 
     def conserved(self, state: GradientTrackingState) -> PyTree:
         return state.tracker if self.is_directed else (state.half, state.tracker)

@@ -84,6 +84,26 @@ class HALoS(AsyncLocalSGD):
     global_buffer: int = static(default=2)
     merge: float = 0.25
 
+    def message(self, state: LocalState, local: Local, key: jax.Array) -> tuple[PyTree, LocalState]:
+        change, _ = super().message(state, local, key)
+        of_region = jnp.asarray(isinstance(state, ServerState))
+        return (change, of_region), state
+
+    def collect(self, server: ServerState, message: PyTree, key: jax.Array) -> ServerState:
+        change, of_region = message
+        as_global = self._delayed(
+            server, change, self.global_learning_rate, self.global_momentum, self.global_buffer
+        )
+        as_regional = super().collect(server, change, key)
+        return choose(of_region, as_global, as_regional)
+
+    def receive(
+        self, state: LocalState, message: PyTree, mine: PyTree, weight: jax.Array
+    ) -> LocalState:
+        share = self.merge if isinstance(state, ServerState) else 1.0
+        x = jax.tree.map(lambda own, new: (1 - share) * own + share * new, state.x, message.value)
+        return self._next_round(state._replace(x=x, start=message._replace(value=x)))
+
     def __post_init__(self) -> None:
         super().__post_init__()
         check_number("algorithm.global_learning_rate", self.global_learning_rate)
@@ -117,23 +137,3 @@ class HALoS(AsyncLocalSGD):
     def search_space(self, gradients: float) -> SearchSpace:
         rates = Choices((0.075, 0.15, 0.3, 0.6, 1.2), self.global_learning_rate)
         return super().search_space(gradients) | {"global_learning_rate": rates}
-
-    def message(self, state: LocalState, local: Local, key: jax.Array) -> tuple[PyTree, LocalState]:
-        change, _ = super().message(state, local, key)
-        of_region = jnp.asarray(isinstance(state, ServerState))
-        return (change, of_region), state
-
-    def collect(self, server: ServerState, message: PyTree, key: jax.Array) -> ServerState:
-        change, of_region = message
-        as_global = self._delayed(
-            server, change, self.global_learning_rate, self.global_momentum, self.global_buffer
-        )
-        as_regional = super().collect(server, change, key)
-        return choose(of_region, as_global, as_regional)
-
-    def receive(
-        self, state: LocalState, message: PyTree, mine: PyTree, weight: jax.Array
-    ) -> LocalState:
-        share = self.merge if isinstance(state, ServerState) else 1.0
-        x = jax.tree.map(lambda own, new: (1 - share) * own + share * new, state.x, message.value)
-        return self._next_round(state._replace(x=x, start=message._replace(value=x)))

@@ -83,25 +83,6 @@ class LocalSGD(Averaging[LocalSGDState]):
     local_steps: int = static(default=8)
     compressor: Compressor | None = converted(converter=as_compressor, default=None, kw_only=True)
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        check_integer("algorithm.local_steps", self.local_steps)
-        if not isinstance(self.compressor, Float16 | BFloat16 | None):
-            raise Conflict(
-                "algorithm.compressor",
-                "Local SGD sends whole models, so its compressor must be 'fp16' or 'bf16'. For "
-                "other compressors, use diloco with outer_learning_rate = 1 and "
-                "outer_momentum = 0.",
-                self.compressor,
-            )
-
-    def requirements(self, environment: Environment) -> Requirements:
-        return Requirements(patterns=("average",), local_steps=self.local_steps, on_return="copy")
-
-    def search_space(self, gradients: float) -> SearchSpace:
-        local_steps = steps_per_round(gradients, self.local_steps)
-        return super().search_space(gradients) | {"local_steps": local_steps}
-
     def init(self, params: PyTree, key: jax.Array) -> LocalSGDState:
         optimizer = self.optimizer.transformation().init(params)
         return LocalSGDState(params, optimizer, ForEvaluation(params))
@@ -127,3 +108,22 @@ class LocalSGD(Averaging[LocalSGDState]):
 
     def global_params(self, state: LocalSGDState) -> PyTree:
         return state.average.value
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_integer("algorithm.local_steps", self.local_steps)
+        if not isinstance(self.compressor, Float16 | BFloat16 | None):
+            raise Conflict(
+                "algorithm.compressor",
+                "Local SGD sends whole models, so its compressor must be 'fp16' or 'bf16'. For "
+                "other compressors, use diloco with outer_learning_rate = 1 and "
+                "outer_momentum = 0.",
+                self.compressor,
+            )
+
+    def requirements(self, environment: Environment) -> Requirements:
+        return Requirements(patterns=("average",), local_steps=self.local_steps, on_return="copy")
+
+    def search_space(self, gradients: float) -> SearchSpace:
+        local_steps = steps_per_round(gradients, self.local_steps)
+        return super().search_space(gradients) | {"local_steps": local_steps}

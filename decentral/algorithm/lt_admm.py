@@ -66,33 +66,6 @@ class LTADMM(Corrected[LTADMMState]):
     relaxation: float = 0.5
     is_neighbor: Any = None
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        check_integer("algorithm.local_steps", self.local_steps)
-        check_number("algorithm.penalty", self.penalty, above=True)
-        check_number("algorithm.penalty_step", self.penalty_step or 0)
-        check_number("algorithm.relaxation", self.relaxation, 0, 1, above=True)
-
-    def requirements(self, environment: Environment) -> Requirements:
-        return Requirements(patterns=("mix",), local_steps=self.local_steps, per_neighbor=True)
-
-    def search_space(self, gradients: float) -> SearchSpace:
-        return super().search_space(gradients) | {
-            "local_steps": steps_per_round(gradients, self.local_steps),
-            "penalty": powers_of_two(-7, 4, self.penalty),
-        }
-
-    def resolve(self, problem: Problem | None, environment: Environment | None) -> LTADMM:
-        if environment and environment.schedule and not environment.schedule.symmetric:
-            raise Conflict(
-                "protocol.mixing",
-                "LTADMM needs messages in both directions of an edge. Use a symmetric matrix.",
-            )
-        resolved = with_defaults(
-            super().resolve(problem, environment), penalty_step=self.learning_rate
-        )
-        return replace(resolved, is_neighbor=neighbor_mask(self, environment))
-
     def init(self, params: PyTree, key: jax.Array) -> LTADMMState:
         z = jax.tree.map(lambda x: jax.vmap(jnp.multiply, (0, None))(self.is_neighbor, x), params)
         return LTADMMState(params, params, z)
@@ -121,3 +94,30 @@ class LTADMM(Corrected[LTADMMState]):
             lambda z, theirs: z - self.relaxation * (z + theirs), state.z, message
         )
         return LTADMMState(state.h, state.h, jax.vmap(choose)(weight != 0, relaxed, state.z))
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_integer("algorithm.local_steps", self.local_steps)
+        check_number("algorithm.penalty", self.penalty, above=True)
+        check_number("algorithm.penalty_step", self.penalty_step or 0)
+        check_number("algorithm.relaxation", self.relaxation, 0, 1, above=True)
+
+    def requirements(self, environment: Environment) -> Requirements:
+        return Requirements(patterns=("mix",), local_steps=self.local_steps, per_neighbor=True)
+
+    def search_space(self, gradients: float) -> SearchSpace:
+        return super().search_space(gradients) | {
+            "local_steps": steps_per_round(gradients, self.local_steps),
+            "penalty": powers_of_two(-7, 4, self.penalty),
+        }
+
+    def resolve(self, problem: Problem | None, environment: Environment | None) -> LTADMM:
+        if environment and environment.schedule and not environment.schedule.symmetric:
+            raise Conflict(
+                "protocol.mixing",
+                "LTADMM needs messages in both directions of an edge. Use a symmetric matrix.",
+            )
+        resolved = with_defaults(
+            super().resolve(problem, environment), penalty_step=self.learning_rate
+        )
+        return replace(resolved, is_neighbor=neighbor_mask(self, environment))

@@ -95,41 +95,6 @@ class MSDA(Accelerated[MSDAState]):
     eta: float | None = None
     momentum: float | None = None
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        if self.mixings is not None:
-            check_integer("algorithm.mixings", self.mixings)
-
-    @property
-    def oracle(self) -> str:
-        return "dual"
-
-    def requirements(self, environment: Environment) -> Requirements:
-        low, high = environment.gossip_spectrum
-        return Requirements(
-            patterns=("mix",),
-            mixing="laplacian",
-            mixings=self.mixings or chebyshev_steps(low / high),
-            fixed_weights=True,
-            exact_rounds=True,
-        )
-
-    def constants(self, mu: float, smooth: float, environment: Environment) -> dict[str, float]:
-        low, high = environment.gossip_spectrum
-        gamma = min(low / high, 1.0)
-        steps = self.mixings or chebyshev_steps(gamma)
-        power = ((1 - math.sqrt(gamma)) / (1 + math.sqrt(gamma))) ** steps
-        root = (1 + power) * math.sqrt(smooth / mu)
-        return {
-            "mixings": steps,
-            # If the eigenvalues are equal up to rounding, c_2 is infinite, and any very large value
-            # gives the same result.
-            "c_2": (1 + gamma) / max(1 - gamma, 1e-12),
-            "c_3": 2 / (low + high),
-            "eta": mu * (1 + power**2) / (1 + power) ** 2,
-            "momentum": (root - (1 - power)) / (root + (1 - power)),
-        }
-
     def init(self, params: PyTree, key: jax.Array) -> MSDAState:
         zero = jax.tree.map(jnp.zeros_like, params)
         one = jnp.ones((), jax.tree.leaves(params)[0].dtype)
@@ -181,6 +146,41 @@ class MSDA(Accelerated[MSDAState]):
 
     def eval_params(self, state: MSDAState) -> PyTree:
         return state.primal
+
+    def constants(self, mu: float, smooth: float, environment: Environment) -> dict[str, float]:
+        low, high = environment.gossip_spectrum
+        gamma = min(low / high, 1.0)
+        steps = self.mixings or chebyshev_steps(gamma)
+        power = ((1 - math.sqrt(gamma)) / (1 + math.sqrt(gamma))) ** steps
+        root = (1 + power) * math.sqrt(smooth / mu)
+        return {
+            "mixings": steps,
+            # If the eigenvalues are equal up to rounding, c_2 is infinite, and any very large value
+            # gives the same result.
+            "c_2": (1 + gamma) / max(1 - gamma, 1e-12),
+            "c_3": 2 / (low + high),
+            "eta": mu * (1 + power**2) / (1 + power) ** 2,
+            "momentum": (root - (1 - power)) / (root + (1 - power)),
+        }
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.mixings is not None:
+            check_integer("algorithm.mixings", self.mixings)
+
+    @property
+    def oracle(self) -> str:
+        return "dual"
+
+    def requirements(self, environment: Environment) -> Requirements:
+        low, high = environment.gossip_spectrum
+        return Requirements(
+            patterns=("mix",),
+            mixing="laplacian",
+            mixings=self.mixings or chebyshev_steps(low / high),
+            fixed_weights=True,
+            exact_rounds=True,
+        )
 
 
 def chebyshev_steps(gamma: float) -> int:

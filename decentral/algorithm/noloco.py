@@ -79,6 +79,33 @@ class NoLoCo(LocalOptimizers[NoLoCoState]):
     coupling: float | None = None
     local_steps: int = static(default=50)
 
+    def init(self, params: PyTree, key: jax.Array) -> NoLoCoState:
+        zeros = jax.tree.map(jnp.zeros_like, params)
+        return NoLoCoState(params, params, zeros, self.optimizer.transformation().init(params))
+
+    def message(
+        self, state: NoLoCoState, local: Local, key: jax.Array
+    ) -> tuple[PyTree, NoLoCoState]:
+        change = jax.tree.map(jnp.subtract, state.x, state.anchor)
+        return Sent((state.anchor, change), self._sent_accumulators(state)), state
+
+    def receive(
+        self, state: NoLoCoState, message: PyTree, mine: PyTree, weight: jax.Array
+    ) -> NoLoCoState:
+        def leaf(x, anchor, momentum, their_anchor, their_change, my_anchor, my_change):
+            change = (my_change + their_change) / 2
+            disagreement = (my_anchor - their_anchor) / 2
+            step = (
+                self.outer_momentum * momentum
+                + self.outer_learning_rate * change
+                - self.coupling * disagreement
+            )
+            return anchor + step + (x - (my_anchor + my_change)), anchor + step, step
+
+        x, anchor, momentum = leafwise(leaf, *state[:3], *message.x, *mine.x)
+        state = state._replace(x=x, anchor=anchor, momentum=momentum)
+        return self._next_round(state, message.accumulators, 0.5)
+
     def __post_init__(self) -> None:
         super().__post_init__()
         check_number("algorithm.outer_learning_rate", self.outer_learning_rate)
@@ -108,30 +135,3 @@ class NoLoCo(LocalOptimizers[NoLoCoState]):
         return with_defaults(
             super().resolve(problem, environment), coupling=self.outer_learning_rate
         )
-
-    def init(self, params: PyTree, key: jax.Array) -> NoLoCoState:
-        zeros = jax.tree.map(jnp.zeros_like, params)
-        return NoLoCoState(params, params, zeros, self.optimizer.transformation().init(params))
-
-    def message(
-        self, state: NoLoCoState, local: Local, key: jax.Array
-    ) -> tuple[PyTree, NoLoCoState]:
-        change = jax.tree.map(jnp.subtract, state.x, state.anchor)
-        return Sent((state.anchor, change), self._sent_accumulators(state)), state
-
-    def receive(
-        self, state: NoLoCoState, message: PyTree, mine: PyTree, weight: jax.Array
-    ) -> NoLoCoState:
-        def leaf(x, anchor, momentum, their_anchor, their_change, my_anchor, my_change):
-            change = (my_change + their_change) / 2
-            disagreement = (my_anchor - their_anchor) / 2
-            step = (
-                self.outer_momentum * momentum
-                + self.outer_learning_rate * change
-                - self.coupling * disagreement
-            )
-            return anchor + step + (x - (my_anchor + my_change)), anchor + step, step
-
-        x, anchor, momentum = leafwise(leaf, *state[:3], *message.x, *mine.x)
-        state = state._replace(x=x, anchor=anchor, momentum=momentum)
-        return self._next_round(state, message.accumulators, 0.5)

@@ -18,6 +18,9 @@ class Overlapping(WithOptimizer[OptimizedT]):
     global model with one optimizer state, which is sharded over the workers.
     """
 
+    def update(self, state: OptimizedT, gradient: PyTree, key: jax.Array) -> OptimizedT:
+        return self.reduce(state, gradient, jnp.asarray(1), key)
+
     def requirements(self, environment: Environment) -> Requirements:
         """Ask for all-reduces that overlap with computation.
 
@@ -25,9 +28,6 @@ class Overlapping(WithOptimizer[OptimizedT]):
         ones are computed.
         """
         return Requirements(patterns=("batches",), reductions_per_update=self.events_per_update)
-
-    def update(self, state: OptimizedT, gradient: PyTree, key: jax.Array) -> OptimizedT:
-        return self.reduce(state, gradient, jnp.asarray(1), key)
 
 
 def together(mean, count, other_mean, other_count):

@@ -79,46 +79,10 @@ class StageAlgorithm(WithOptimizer[StageState]):
     accumulate: int = static(default=1)
     steps_jointly: bool = static(default=False, kw_only=True)
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        check_integer("algorithm.accumulate", self.accumulate)
-
-    @property
-    def events_per_update(self) -> int:
-        return self.accumulate
-
-    def search_space(self, gradients: float) -> SearchSpace:
-        counts = Choices((1, 2, 4, 8, 16, 32), self.accumulate)
-        return super().search_space(gradients) | {"accumulate": counts}
-
-    def resolve(self: Own, problem: Problem | None, environment: Environment | None) -> Own:
-        resolved = super().resolve(problem, environment)
-        if problem is None or problem.workers_per_model == 1:
-            return resolved
-        if resolved.optimizer.clips and self.clip is None:
-            warn(
-                "optax.clip_by_global_norm limits the norm of each stage's gradient, because the "
-                "stages of a pipeline have separate optimizers. For the whole model's norm, name "
-                "the optimizer and set optimizer.clip."
-            )
-        has_replicas = problem.n_workers > problem.workers_per_model
-        is_coupled = bool(problem.stages.params.tied) or self.clip is not None
-        return replace(resolved, steps_jointly=has_replicas or is_coupled)
-
     @property
     def clip(self) -> float | None:
         """The limit on the norm of the whole model's gradient, if there is one."""
         return as_optimizer(self.optimizer).arguments.get("clip")
-
-    def _bypasses_optimizer(self, problem: Problem) -> bool:
-        # Several pipelines average their stages.
-        return problem.n_workers > problem.workers_per_model
-
-    def for_part(self: Own, select: Callable[[Any], Any]) -> Own:
-        """Return the algorithm of the stage whose tensors ``select`` extracts."""
-        algorithm = copy.copy(self)
-        object.__setattr__(algorithm, "optimizer", self.optimizer.for_part(select))
-        return algorithm
 
     def init(self, params: PyTree, key: jax.Array) -> StageState:
         leaves = jax.tree.leaves(params)
@@ -271,6 +235,42 @@ class StageAlgorithm(WithOptimizer[StageState]):
             lambda a, theirs, ours: a + 0.5 * weight * (theirs - ours), state.x, message, mine
         )
         return state._replace(x=x)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_integer("algorithm.accumulate", self.accumulate)
+
+    @property
+    def events_per_update(self) -> int:
+        return self.accumulate
+
+    def search_space(self, gradients: float) -> SearchSpace:
+        counts = Choices((1, 2, 4, 8, 16, 32), self.accumulate)
+        return super().search_space(gradients) | {"accumulate": counts}
+
+    def resolve(self: Own, problem: Problem | None, environment: Environment | None) -> Own:
+        resolved = super().resolve(problem, environment)
+        if problem is None or problem.workers_per_model == 1:
+            return resolved
+        if resolved.optimizer.clips and self.clip is None:
+            warn(
+                "optax.clip_by_global_norm limits the norm of each stage's gradient, because the "
+                "stages of a pipeline have separate optimizers. For the whole model's norm, name "
+                "the optimizer and set optimizer.clip."
+            )
+        has_replicas = problem.n_workers > problem.workers_per_model
+        is_coupled = bool(problem.stages.params.tied) or self.clip is not None
+        return replace(resolved, steps_jointly=has_replicas or is_coupled)
+
+    def _bypasses_optimizer(self, problem: Problem) -> bool:
+        # Several pipelines average their stages.
+        return problem.n_workers > problem.workers_per_model
+
+    def for_part(self: Own, select: Callable[[Any], Any]) -> Own:
+        """Return the algorithm of the stage whose tensors ``select`` extracts."""
+        algorithm = copy.copy(self)
+        object.__setattr__(algorithm, "optimizer", self.optimizer.for_part(select))
+        return algorithm
 
     def conserved(self, state: StageState) -> PyTree:
         return state.x

@@ -61,23 +61,6 @@ class QuasiGlobalMomentum(Corrected[QuasiGlobalMomentumState]):
     mu: float = 0.9
     nesterov: bool = False
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        if self.learning_rate is not None:  # The momentum is divided by it.
-            check_number("learning_rate", self.learning_rate, above=True)
-        check_number("algorithm.beta", self.beta, 0, 1)
-        check_number("algorithm.mu", self.mu, 0, 1)
-        check_flag("algorithm.nesterov", self.nesterov)
-
-    def requirements(self, environment: Environment) -> Requirements:
-        return Requirements(patterns=("mix",), exact_rounds=True)
-
-    def search_space(self, gradients: float) -> SearchSpace:
-        return super().search_space(gradients) | {
-            "beta": momenta(self.beta, lengthens_step=True),
-            "mu": momenta(self.mu, lengthens_step=False),
-        }
-
     def init(self, params: PyTree, key: jax.Array) -> QuasiGlobalMomentumState:
         factor = () if self.schedule is None else jnp.zeros((), jax.tree.leaves(params)[0].dtype)
         return QuasiGlobalMomentumState(
@@ -101,10 +84,6 @@ class QuasiGlobalMomentum(Corrected[QuasiGlobalMomentumState]):
     ) -> tuple[PyTree, QuasiGlobalMomentumState]:
         return state.half, state
 
-    @property
-    def averaging_step(self) -> float:
-        return 1.0
-
     def receive(
         self, state: QuasiGlobalMomentumState, message: PyTree, mine: PyTree, weight: jax.Array
     ) -> QuasiGlobalMomentumState:
@@ -118,6 +97,27 @@ class QuasiGlobalMomentum(Corrected[QuasiGlobalMomentumState]):
         return state._replace(
             x=message, half=message, momentum=jax.tree.map(leaf, state.momentum, state.x, message)
         )
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.learning_rate is not None:  # The momentum is divided by it.
+            check_number("learning_rate", self.learning_rate, above=True)
+        check_number("algorithm.beta", self.beta, 0, 1)
+        check_number("algorithm.mu", self.mu, 0, 1)
+        check_flag("algorithm.nesterov", self.nesterov)
+
+    def requirements(self, environment: Environment) -> Requirements:
+        return Requirements(patterns=("mix",), exact_rounds=True)
+
+    def search_space(self, gradients: float) -> SearchSpace:
+        return super().search_space(gradients) | {
+            "beta": momenta(self.beta, lengthens_step=True),
+            "mu": momenta(self.mu, lengthens_step=False),
+        }
+
+    @property
+    def averaging_step(self) -> float:
+        return 1.0
 
     def conserved(self, state: QuasiGlobalMomentumState) -> PyTree:
         return state.half

@@ -71,34 +71,6 @@ class RelaySGD(WithOptimizer[RelaySGDState]):
     is_neighbor: Any = None
     n_workers: int = 1
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        check_choice("algorithm.normalization", self.normalization, get_args(Normalization))
-
-    def requirements(self, environment: Environment) -> Requirements:
-        return Requirements(patterns=("mix",), per_neighbor=True)
-
-    def resolve(self, problem: Problem | None, environment: Environment | None) -> RelaySGD:
-        is_neighbor = neighbor_mask(self, environment)
-        n_workers = len(is_neighbor.values)
-        if is_neighbor.values.sum() != 2 * (n_workers - 1):
-            message = "RelaySGD needs a tree, because a cycle would relay a model twice."
-            raise Conflict(
-                "topology", f"{message} Use 'binary_tree' or networkx.minimum_spanning_tree(graph)."
-            )
-        if (
-            self.normalization == "initial"
-            and environment
-            and environment.cluster_or_default.faults != Faults()
-        ):
-            warn(
-                "RelaySGD replaces each missing model by the initial one, which stalls it. Set "
-                "normalization to 'counts'."
-            )
-        return replace(
-            super().resolve(problem, environment), is_neighbor=is_neighbor, n_workers=n_workers
-        )
-
     def init(self, params: PyTree, key: jax.Array) -> RelaySGDState:
         ports = len(self.is_neighbor)
         sums = jax.tree.map(lambda x: jnp.zeros((ports, *x.shape), x.dtype), params)
@@ -127,4 +99,32 @@ class RelaySGD(WithOptimizer[RelaySGDState]):
             count = self.n_workers
         return state._replace(
             x=jax.tree.map(lambda leaf: leaf / count, total), sums=sums, counts=counts
+        )
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_choice("algorithm.normalization", self.normalization, get_args(Normalization))
+
+    def requirements(self, environment: Environment) -> Requirements:
+        return Requirements(patterns=("mix",), per_neighbor=True)
+
+    def resolve(self, problem: Problem | None, environment: Environment | None) -> RelaySGD:
+        is_neighbor = neighbor_mask(self, environment)
+        n_workers = len(is_neighbor.values)
+        if is_neighbor.values.sum() != 2 * (n_workers - 1):
+            message = "RelaySGD needs a tree, because a cycle would relay a model twice."
+            raise Conflict(
+                "topology", f"{message} Use 'binary_tree' or networkx.minimum_spanning_tree(graph)."
+            )
+        if (
+            self.normalization == "initial"
+            and environment
+            and environment.cluster_or_default.faults != Faults()
+        ):
+            warn(
+                "RelaySGD replaces each missing model by the initial one, which stalls it. Set "
+                "normalization to 'counts'."
+            )
+        return replace(
+            super().resolve(problem, environment), is_neighbor=is_neighbor, n_workers=n_workers
         )

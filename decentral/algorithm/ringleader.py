@@ -106,23 +106,6 @@ class Ringleader(WithOptimizer[PulledState], ServerAlgorithm[PulledState]):  # t
     _supports_rescale: ClassVar[bool] = False
     workers: int | None = static(default=None)
 
-    def requirements(self, environment: Environment) -> Requirements:
-        return Requirements(patterns=("sync",), one_server=True)
-
-    def resolve(self, problem: Problem | None, environment: Environment | None) -> Ringleader:
-        assert problem is not None
-        if self.workers not in (None, problem.n_workers):
-            raise Conflict(
-                "algorithm.workers",
-                f"Ringleader has workers = {self.workers}, but the problem has {problem.n_workers} "
-                "workers. Leave algorithm.workers unset.",
-                self.workers,
-            )
-        return with_defaults(super().resolve(problem, environment), workers=problem.n_workers)
-
-    def _bypasses_optimizer(self, problem: Problem) -> bool:
-        return False  # Only the server has an optimizer.
-
     def init(self, params: PyTree, key: jax.Array) -> PulledState:
         return PulledState(params, jax.tree.map(jnp.zeros_like, params), jnp.zeros((), jnp.int32))
 
@@ -190,3 +173,20 @@ class Ringleader(WithOptimizer[PulledState], ServerAlgorithm[PulledState]):  # t
         )
         # The worker adopts the parameters of the reply only if the server has taken a step for it.
         return LeaderState(x, optimizer, this_round, next_round, awaits_step), (x, takes_step)
+
+    def requirements(self, environment: Environment) -> Requirements:
+        return Requirements(patterns=("sync",), one_server=True)
+
+    def resolve(self, problem: Problem | None, environment: Environment | None) -> Ringleader:
+        assert problem is not None
+        if self.workers not in (None, problem.n_workers):
+            raise Conflict(
+                "algorithm.workers",
+                f"Ringleader has workers = {self.workers}, but the problem has {problem.n_workers} "
+                "workers. Leave algorithm.workers unset.",
+                self.workers,
+            )
+        return with_defaults(super().resolve(problem, environment), workers=problem.n_workers)
+
+    def _bypasses_optimizer(self, problem: Problem) -> bool:
+        return False  # Only the server has an optimizer.

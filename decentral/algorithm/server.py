@@ -20,9 +20,6 @@ class ServerAlgorithm(Algorithm[StateT]):
         feedback: An alternative to backpropagation, as in :class:`~decentral.Algorithm`.
     """
 
-    def requirements(self, environment: Environment) -> Requirements:
-        return Requirements(patterns=("sync",))
-
     def init_server(self, params: PyTree, key: jax.Array) -> PyTree:
         """Return the initial state of the server, whose model starts at ``params``.
 
@@ -57,6 +54,9 @@ class ServerAlgorithm(Algorithm[StateT]):
         """
         raise self._lacks("serve(server, message, key)")
 
+    def requirements(self, environment: Environment) -> Requirements:
+        return Requirements(patterns=("sync",))
+
 
 @pytree
 class QuorumAlgorithm(ServerAlgorithm[StateT]):
@@ -68,9 +68,6 @@ class QuorumAlgorithm(ServerAlgorithm[StateT]):
     Args:
         feedback: An alternative to backpropagation, as in :class:`~decentral.Algorithm`.
     """
-
-    def requirements(self, environment: Environment) -> Requirements:
-        return Requirements(patterns=("sync", "quorum"))
 
     def serve(self, server: PyTree, message: PyTree, key: jax.Array) -> tuple[PyTree, PyTree]:
         return self.respond(self.collect(server, message, key), message)
@@ -110,3 +107,6 @@ class QuorumAlgorithm(ServerAlgorithm[StateT]):
             server: The server's state, which the download does not change.
         """
         return server
+
+    def requirements(self, environment: Environment) -> Requirements:
+        return Requirements(patterns=("sync", "quorum"))

@@ -86,6 +86,35 @@ class SGP(WithOptimizer[SGPState]):
 
     share: float | None = None
 
+    def init(self, params: PyTree, key: jax.Array) -> SGPState:
+        one = jnp.ones((), jnp.result_type(*jax.tree.leaves(params)))
+        return SGPState(params, one, self.optimizer.transformation().init(params))
+
+    def update(self, state: SGPState, gradient: PyTree, key: jax.Array) -> SGPState:
+        # Weight decay acts on the model, at which the gradient was computed, and not
+        # on its numerator.
+        model = self.eval_params(state)
+        step, optimizer = self.optimizer.transformation().update(gradient, state.optimizer, model)
+        size = jnp.where(self.share < 1, jnp.minimum(1.0, state.w / SMALL_WEIGHT), 1.0)
+        step = jax.tree.map(lambda leaf: size.astype(leaf.dtype) * leaf, step)
+        return SGPState(optax.apply_updates(state.x, step), state.w, optimizer)
+
+    def message(self, state: SGPState, local: Local, key: jax.Array) -> tuple[PyTree, SGPState]:
+        sent = jax.tree.map(lambda leaf: self.share * leaf, (state.x, state.w))
+        x, w = jax.tree.map(jnp.subtract, (state.x, state.w), sent)
+        return sent, state._replace(x=x, w=w)
+
+    def receive(
+        self, state: SGPState, message: PyTree, mine: PyTree, weight: jax.Array
+    ) -> SGPState:
+        x, w = jax.tree.map(
+            lambda own, received: own + weight * received, (state.x, state.w), message
+        )
+        return state._replace(x=x, w=w)
+
+    def eval_params(self, state: SGPState) -> PyTree:
+        return jax.tree.map(lambda leaf: leaf / state.w.astype(leaf.dtype), state.x)
+
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.share is not None:
@@ -119,35 +148,6 @@ class SGP(WithOptimizer[SGPState]):
             pattern = None if environment is None else environment.requirements.patterns[0]
             share = 1.0 if pattern in ("push_sum", "mix") else 0.5
         return dataclasses.replace(super().resolve(problem, environment), share=float(share))
-
-    def init(self, params: PyTree, key: jax.Array) -> SGPState:
-        one = jnp.ones((), jnp.result_type(*jax.tree.leaves(params)))
-        return SGPState(params, one, self.optimizer.transformation().init(params))
-
-    def update(self, state: SGPState, gradient: PyTree, key: jax.Array) -> SGPState:
-        # Weight decay acts on the model, at which the gradient was computed, and not
-        # on its numerator.
-        model = self.eval_params(state)
-        step, optimizer = self.optimizer.transformation().update(gradient, state.optimizer, model)
-        size = jnp.where(self.share < 1, jnp.minimum(1.0, state.w / SMALL_WEIGHT), 1.0)
-        step = jax.tree.map(lambda leaf: size.astype(leaf.dtype) * leaf, step)
-        return SGPState(optax.apply_updates(state.x, step), state.w, optimizer)
-
-    def message(self, state: SGPState, local: Local, key: jax.Array) -> tuple[PyTree, SGPState]:
-        sent = jax.tree.map(lambda leaf: self.share * leaf, (state.x, state.w))
-        x, w = jax.tree.map(jnp.subtract, (state.x, state.w), sent)
-        return sent, state._replace(x=x, w=w)
-
-    def receive(
-        self, state: SGPState, message: PyTree, mine: PyTree, weight: jax.Array
-    ) -> SGPState:
-        x, w = jax.tree.map(
-            lambda own, received: own + weight * received, (state.x, state.w), message
-        )
-        return state._replace(x=x, w=w)
-
-    def eval_params(self, state: SGPState) -> PyTree:
-        return jax.tree.map(lambda leaf: leaf / state.w.astype(leaf.dtype), state.x)
 
     def conserved(self, state: SGPState) -> PyTree:
         return state.x, state.w

@@ -70,26 +70,6 @@ class SparseLoCo(DiLoCo):
     compressor: Any = converted(converter=as_compressor, default=BlockTopK(1 / 32, bits=2))
     error_feedback: float | None = 0.95
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        if not isinstance(self.compressor, BlockTopK):
-            raise InvalidInput(
-                "algorithm.compressor",
-                self.compressor,
-                "a compressor of kind block_top_k",
-                "For other compressors, use the algorithm diloco.",
-            )
-
-    def search_space(self, gradients: float) -> SearchSpace:
-        """Return DiLoCo's space, with the decay of the error in place of the outer momentum."""
-        space = super().search_space(gradients)
-        if self.error_feedback is None:
-            return space
-        space.pop("outer_momentum", None)
-        return space | {
-            "error_feedback": Choices((0.8, 0.9, 0.95, 0.99, 0.999), self.error_feedback)
-        }
-
     def decode(self, message: PyTree) -> PyTree:
         def blocks(leaf):
             if not isinstance(leaf, Encoded):  # An empty tensor.
@@ -115,3 +95,23 @@ class SparseLoCo(DiLoCo):
             over_senders, message.x, layouts_like(self.compressor.layouts, state.anchor)
         )
         return super().receive(state, message._replace(x=change), mine, weight)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if not isinstance(self.compressor, BlockTopK):
+            raise InvalidInput(
+                "algorithm.compressor",
+                self.compressor,
+                "a compressor of kind block_top_k",
+                "For other compressors, use the algorithm diloco.",
+            )
+
+    def search_space(self, gradients: float) -> SearchSpace:
+        """Return DiLoCo's space, with the decay of the error in place of the outer momentum."""
+        space = super().search_space(gradients)
+        if self.error_feedback is None:
+            return space
+        space.pop("outer_momentum", None)
+        return space | {
+            "error_feedback": Choices((0.8, 0.9, 0.95, 0.99, 0.999), self.error_feedback)
+        }

@@ -50,13 +50,6 @@ class SPARTA(WithOptimizer[SPARTAState]):
 
     fraction: float = static(default=0.005)
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        check_number("algorithm.fraction", self.fraction, 0, 1, above=True)
-
-    def requirements(self, environment: Environment) -> Requirements:
-        return Requirements(patterns=("average",), keeps_message_state=True)
-
     def init(self, params: PyTree, key: jax.Array) -> SPARTAState:
         indices = jax.tree.map(
             lambda x: jnp.arange(math.ceil(self.fraction * x.size), dtype=jnp.int32), params
@@ -83,6 +76,13 @@ class SPARTA(WithOptimizer[SPARTAState]):
             return x.ravel().at[indices].set(mean).reshape(x.shape)
 
         return state._replace(x=jax.tree.map(leaf, state.x, state.indices, message))
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_number("algorithm.fraction", self.fraction, 0, 1, above=True)
+
+    def requirements(self, environment: Environment) -> Requirements:
+        return Requirements(patterns=("average",), keeps_message_state=True)
 
     def conserved(self, state: SPARTAState) -> PyTree:
         return state.x

@@ -111,58 +111,6 @@ class StreamingDiLoCo(LocalOptimizers[StreamingState]):
     delay: int = static(default=1)
     fragment_by: FragmentBy = static(default="size")
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        check_number("algorithm.outer_learning_rate", self.outer_learning_rate)
-        check_number("algorithm.outer_momentum", self.outer_momentum, 0.0, 1.0, below=True)
-        check_number("algorithm.keep", self.keep, 0.0, 1.0, below=True)
-        check_fragments(self.fragments, self.fragment_by, self.local_steps)
-        if check_integer("algorithm.delay", self.delay, 0) > self.local_steps:
-            allowed = f"at most local_steps = {self.local_steps}"
-            advice = (
-                "Each model fragment is sent every local_steps steps, and its previous average "
-                "must be applied by then."
-            )
-            raise InvalidInput("algorithm.delay", self.delay, allowed, advice)
-
-    @property
-    def _round_steps(self) -> int:
-        return self.local_steps // self.fragments
-
-    def requirements(self, environment: Environment) -> Requirements:
-        """Ask for an all-reduce that overlaps with the local steps.
-
-        There is one all-reduce every ``local_steps / fragments`` steps, and its result is applied
-        ``delay`` steps after it starts.
-        """
-        return Requirements(
-            patterns=("average",),
-            local_steps=self._round_steps,
-            common_state=True,
-            delay_steps=self.delay,
-            gathered=self.compressor is not None and not self.compressor.reducible,
-        )
-
-    def search_space(self, gradients: float) -> SearchSpace:
-        space = with_outer_step(
-            super().search_space(gradients),
-            gradients,
-            self.local_steps,
-            self.outer_learning_rate,
-            self.outer_momentum,
-        )
-        # Each period needs a compiled program of its own, so the search has only a few.
-        shortest = self.fragments * max(math.ceil(self.delay / self.fragments), 1)
-        counts = steps_per_round(gradients / shortest, 1).values
-        periods = tuple(shortest * count for count in counts if count in (1, 4, 16, 64))
-        return space | {
-            "local_steps": Choices(periods, space["local_steps"].start),
-            "keep": Choices((0.0, 0.25, 0.5), self.keep),
-        }
-
-    def _layout(self, params: PyTree) -> Fragments:
-        return Fragments(params, self.fragments, self.fragment_by)
-
     def init(self, params: PyTree, key: jax.Array) -> StreamingState:
         if self.compressor is not None:
             check_unpadded(params, self.fragments, self.fragment_by)
@@ -177,12 +125,6 @@ class StreamingDiLoCo(LocalOptimizers[StreamingState]):
     def global_params(self, state: StreamingState) -> PyTree:
         """Return the model that consists of the last finished average of each fragment."""
         return self._layout(state.x).join(state.anchor)
-
-    def recovery_state(self, state: StreamingState) -> PyTree:
-        if self.fragments == 1 and self.keep == 0:
-            # Between two rounds, x then equals the global parameters.
-            state = state._replace(x=())
-        return state._replace(momentum=()) if self.outer_momentum == 0 else state
 
     def _pseudo_gradient(self, state: StreamingState) -> jax.Array:
         """Return the global minus the local parameters of this round's fragment."""
@@ -248,3 +190,61 @@ class StreamingDiLoCo(LocalOptimizers[StreamingState]):
         state = state._replace(round=state.round + 1, steps=jnp.zeros_like(state.steps))
         # After a cycle through all fragments, the inner optimizer may be reset.
         return self._next_cycle(state, state.round % self.fragments == 0)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_number("algorithm.outer_learning_rate", self.outer_learning_rate)
+        check_number("algorithm.outer_momentum", self.outer_momentum, 0.0, 1.0, below=True)
+        check_number("algorithm.keep", self.keep, 0.0, 1.0, below=True)
+        check_fragments(self.fragments, self.fragment_by, self.local_steps)
+        if check_integer("algorithm.delay", self.delay, 0) > self.local_steps:
+            allowed = f"at most local_steps = {self.local_steps}"
+            advice = (
+                "Each model fragment is sent every local_steps steps, and its previous average "
+                "must be applied by then."
+            )
+            raise InvalidInput("algorithm.delay", self.delay, allowed, advice)
+
+    @property
+    def _round_steps(self) -> int:
+        return self.local_steps // self.fragments
+
+    def requirements(self, environment: Environment) -> Requirements:
+        """Ask for an all-reduce that overlaps with the local steps.
+
+        There is one all-reduce every ``local_steps / fragments`` steps, and its result is applied
+        ``delay`` steps after it starts.
+        """
+        return Requirements(
+            patterns=("average",),
+            local_steps=self._round_steps,
+            common_state=True,
+            delay_steps=self.delay,
+            gathered=self.compressor is not None and not self.compressor.reducible,
+        )
+
+    def search_space(self, gradients: float) -> SearchSpace:
+        space = with_outer_step(
+            super().search_space(gradients),
+            gradients,
+            self.local_steps,
+            self.outer_learning_rate,
+            self.outer_momentum,
+        )
+        # Each period needs a compiled program of its own, so the search has only a few.
+        shortest = self.fragments * max(math.ceil(self.delay / self.fragments), 1)
+        counts = steps_per_round(gradients / shortest, 1).values
+        periods = tuple(shortest * count for count in counts if count in (1, 4, 16, 64))
+        return space | {
+            "local_steps": Choices(periods, space["local_steps"].start),
+            "keep": Choices((0.0, 0.25, 0.5), self.keep),
+        }
+
+    def _layout(self, params: PyTree) -> Fragments:
+        return Fragments(params, self.fragments, self.fragment_by)
+
+    def recovery_state(self, state: StreamingState) -> PyTree:
+        if self.fragments == 1 and self.keep == 0:
+            # Between two rounds, x then equals the global parameters.
+            state = state._replace(x=())
+        return state._replace(momentum=()) if self.outer_momentum == 0 else state

@@ -57,14 +57,6 @@ class WP(Overlapping[WPState]):
         https://arxiv.org/abs/2406.02613. It is not checked against the paper of Chen et al.
     """
 
-    @property
-    def optimizer_steps(self) -> int:
-        """The number of optimizer steps per all-reduce, which is 2.
-
-        The first step updates the parameters, and the second predicts their next value.
-        """
-        return 2
-
     def init(self, params: PyTree, key: jax.Array) -> WPState:
         return WPState(params, params, self.optimizer.transformation().init(params))
 
@@ -75,3 +67,11 @@ class WP(Overlapping[WPState]):
 
     def query_point(self, state: WPState) -> PyTree:
         return state.ahead
+
+    @property
+    def optimizer_steps(self) -> int:
+        """The number of optimizer steps per all-reduce, which is 2.
+
+        The first step updates the parameters, and the second predicts their next value.
+        """
+        return 2
