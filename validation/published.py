@@ -42,6 +42,8 @@ from decentral.workload.step.estimate import estimate
 from decentral.workload.step.kernels import Constants
 from decentral.workload.step.layout import Layout
 from decentral.workload.step.machine import Machine, of_device
+from decentral.workload.step.memory import Memory, memory
+from decentral.workload.step.method import MethodCosts
 from decentral.workload.step.mfu import flops_per_token
 from decentral.workload.step.model import CONSTANTS, step
 from decentral.workload.step.moe import all_to_all_bytes
@@ -126,12 +128,26 @@ class Measurement:
         assert self.model is not None
         assert self.layout is not None
         if self.regime == "memory":
-            return published_memory.predict(self, constants)
+            assert self.extra is not None
+            used = self.estimate_memory(self.extra["optimizer_bytes"], constants)
+            kinds = {
+                "allocated": used.allocated_bytes,
+                "reserved": used.reserved_bytes,
+                "device": used.total_bytes,
+            }
+            return float(kinds[self.quantity])
         if self.layout.n_workers > 1:
             seconds = estimate(self.model, self.layout, self.cluster, constants=constants).step_s
         else:  # The fits call this often, and need no memory estimate.
             seconds = step(self.model, self.layout, self.cluster, constants).total_s
         return float(self.layout.global_batch * self.model.sequence / seconds)
+
+    def estimate_memory(self, optimizer_bytes: float, constants: Constants = CONSTANTS) -> Memory:
+        """Return the memory estimate of the measured run."""
+        assert self.model is not None
+        assert self.layout is not None
+        method = MethodCosts(optimizer_bytes=optimizer_bytes)
+        return memory(self.model, self.layout, self.cluster, method, constants)
 
 
 @cache

@@ -28,17 +28,12 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from decentral.workload.models import Transformer
-from decentral.workload.step.kernels import Constants
 from decentral.workload.step.layout import Layout
-from decentral.workload.step.memory import LOGIT_BYTES, Memory, memory
-from decentral.workload.step.method import OPTIMIZER_BYTES, MethodCosts
-from decentral.workload.step.model import CONSTANTS
-
-if TYPE_CHECKING:
-    from published import Measurement
+from decentral.workload.step.memory import LOGIT_BYTES
+from decentral.workload.step.method import OPTIMIZER_BYTES
 
 UNITS = {"gb": 1e9, "gib": 2.0**30, "mb": 1e6, "mib": 2.0**20, "bytes": 1.0}
 LOGGED = {"KempnerForge": "allocated", "BigScience": "device"}
@@ -103,26 +98,3 @@ def implementation(
         else:
             layout = replace(layout, gradient_bytes=4)
     return layout, optimizer_bytes
-
-
-def estimate_memory(
-    one: Measurement, optimizer_bytes: float, constants: Constants = CONSTANTS
-) -> Memory:
-    """Return the memory estimate of a measurement's run."""
-    assert one.model is not None
-    assert one.layout is not None
-    return memory(
-        one.model, one.layout, one.cluster, MethodCosts(optimizer_bytes=optimizer_bytes), constants
-    )
-
-
-def predict(one: Measurement, constants: Constants) -> float:
-    """Return the predicted bytes of the kind of memory that was measured."""
-    assert one.extra is not None
-    used = estimate_memory(one, one.extra["optimizer_bytes"], constants)
-    kinds = {
-        "allocated": used.allocated_bytes,
-        "reserved": used.reserved_bytes,
-        "device": used.total_bytes,
-    }
-    return float(kinds[one.quantity])

@@ -31,7 +31,7 @@ from between_workers import (
     transport_section,
 )
 from published import FIT_SCALE, REGIMES, Measurement, measurements, read
-from published_memory import estimate_memory, implementation
+from published_memory import implementation
 
 from decentral.cost.trust import MEASURED_BY, gossip, known_errors, trust
 from decentral.workload.step.calibration import calibrated_speed
@@ -468,7 +468,7 @@ def _constants_section(found: Sequence[tuple[str, Measurement]]) -> list[str]:
             "in `decentral/workload/step/kernels.py`,"
         ),
         (
-            "`cluster.py` and `network.py`. The *initial sources* are those that were available "
+            "`machine.py` and `network.py`. The *initial sources* are those that were available "
             "when the model was first written."
         ),
         "",
@@ -659,7 +659,7 @@ def verdicts(rows: Iterable[Mapping[str, Any]]) -> dict[str, Memory]:
         for one in [] if isinstance(what, str) else what:
             if one.quantity == "tokens/s" and one.model is not None and one.layout is not None:
                 layout, optimizer_bytes = implementation(row, one.model, one.layout)
-                found[one.name] = estimate_memory(replace(one, layout=layout), optimizer_bytes)
+                found[one.name] = replace(one, layout=layout).estimate_memory(optimizer_bytes)
     return found
 
 

@@ -6,7 +6,7 @@ import hashlib
 import math
 import re
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -204,3 +204,20 @@ def zero_if_weightless(tree: PyTree, weight: Any) -> PyTree:
 def size_in_bytes(leaf: jax.Array | jax.ShapeDtypeStruct | ShapedArray) -> int:
     """Return the size in bytes of an array or a ``jax.ShapeDtypeStruct``."""
     return leaf.size * leaf.dtype.itemsize
+
+
+class WithLoss(NamedTuple):
+    """A gradient or error on its way to earlier stages, with the batch's loss and weights.
+
+    These numbers are part of the message's header, whose size is not counted.
+    """
+
+    message: Any
+    weights: jax.Array
+    loss: jax.Array
+
+
+def size_of(tree: PyTree) -> int:
+    """Return the total size in bytes of a tree of arrays or shapes."""
+    tree = tree.message if isinstance(tree, WithLoss) else tree
+    return int(sum(map(size_in_bytes, jax.tree.leaves(tree))))

@@ -11,9 +11,9 @@ from typing import NamedTuple
 import jax
 import numpy as np
 
+from decentral._internal.arrays import size_of
 from decentral._internal.pytrees import PyTree
 from decentral.data.datasets import Dataset
-from decentral.executor.memory import size_of
 
 CAPACITY_BYTES = 2**29
 """The limit on the host memory of one problem's prefetched batches."""

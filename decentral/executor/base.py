@@ -15,6 +15,7 @@ from typing import Any, ClassVar, NamedTuple, Protocol
 import jax
 import numpy as np
 
+from decentral._internal.arrays import size_of
 from decentral._internal.jaxpr.kernel import shapes_like
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import Algorithm
@@ -22,7 +23,6 @@ from decentral.errors import Conflict, InvalidInput
 from decentral.executor.batched.schedule import BatchShapes
 from decentral.executor.devices import Devices, as_devices
 from decentral.executor.holders import Holders
-from decentral.executor.memory import size_of
 from decentral.executor.program import ExecutionContext, Program
 from decentral.executor.start import Start
 from decentral.executor.targets import Targets

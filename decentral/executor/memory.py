@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
 
 import jax
 
@@ -12,7 +11,6 @@ from decentral._internal.host_memory import require_memory
 from decentral.errors import Conflict
 from decentral.executor.devices import free_device_bytes
 from decentral.problem.base import Problem
-from decentral.problem.stage_pass import WithLoss
 
 COPIES = 3
 """The copies of each stored array, which are the array, a temporary and a checkpoint."""
@@ -46,12 +44,6 @@ def require_device_memory(needed_bytes: float) -> None:
             "executor to 'sequential', which keeps states in host memory if they do not fit."
         )
         raise Conflict("memory", message)
-
-
-def size_of(tree: Any) -> int:
-    """Return the total size in bytes of a tree of arrays or shapes."""
-    tree = tree.message if isinstance(tree, WithLoss) else tree
-    return int(sum(leaf.size * leaf.dtype.itemsize for leaf in jax.tree.leaves(tree)))
 
 
 def parameters_of(problem: Problem) -> int:

@@ -391,7 +391,10 @@ class Coordinator(Process):
         self.admit({worker})
 
     def admit(self, workers: set[int]) -> None:
-        """Log that those of ``workers`` that had left count in the run's model again."""
+        """Log a ``join`` event for each of these workers that is back after an absence.
+
+        From that event on, the worker's model is again part of the average that is evaluated.
+        """
         for worker in sorted(workers & self._absent):
             self.log(self.stamp(), JOIN.name, worker)
         self._absent -= workers

@@ -15,7 +15,7 @@ import jax.core
 import jax.numpy as jnp
 import numpy as np
 
-from decentral._internal.arrays import data_capacity_bytes
+from decentral._internal.arrays import data_capacity_bytes, size_of
 from decentral._internal.jaxpr.external import external_call
 from decentral._internal.jaxpr.packing import Packed
 from decentral._internal.pytrees import PyTree
@@ -24,7 +24,6 @@ from decentral.data.batches import BatchReader
 from decentral.data.device_copy import copy_to_device
 from decentral.data.shards import Shard
 from decentral.errors import Conflict
-from decentral.executor.memory import size_of
 from decentral.model.base import Model
 from decentral.model.jax_models.adapter import JaxModel
 from decentral.problem.base import ALL_SAMPLES, TOO_MUCH_DATA, take

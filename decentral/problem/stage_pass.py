@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from decentral._internal.arrays import share_of, zero_if_weightless
+from decentral._internal.arrays import WithLoss, share_of, zero_if_weightless
 from decentral._internal.jaxpr.external import external_call
 from decentral._internal.pytrees import PyTree
 from decentral._internal.random_keys import micro_batch_key, stage_key
@@ -25,17 +25,6 @@ from decentral.problem.sampling import model_key
 
 MOST_UNROLLED = 16
 """The most micro-batches of a convolutional network that are unrolled in a program."""
-
-
-class WithLoss(NamedTuple):
-    """A gradient or error on its way to earlier stages, with the batch's loss and weights.
-
-    These numbers are part of the message's header, whose size is not counted.
-    """
-
-    message: Any
-    weights: jax.Array
-    loss: jax.Array
 
 
 class JointGradient(NamedTuple):

@@ -53,7 +53,7 @@ class ClusterProtocol(ProtocolTraits):
 
     A subclass is a frozen dataclass of settings. It only has to implement :meth:`run`, which
     simulates up to a given time. From that method, this base class builds a run's trace of events,
-    either whole or in consecutive parts. The base class also handles runs that stop after a number
+    either whole or in consecutive pieces. The base class also handles runs that stop after a number
     of gradients instead of at a given time.
 
     Attributes:
@@ -121,16 +121,16 @@ class ClusterProtocol(ProtocolTraits):
     def run(
         self, environment: Environment, seed: int, horizon_s: float, events: int
     ) -> Generator[Trace, None, str | None]:
-        """Simulate one run up to ``horizon_s``, and yield its trace in consecutive parts.
+        """Simulate one run up to ``horizon_s``, and yield its trace in consecutive pieces.
 
         Args:
             environment: The topology, the cluster and the algorithm's requirements.
             seed: The seed of all random streams.
             horizon_s: The end of the run in simulated seconds. A later horizon only appends events.
-            events: The approximate number of events in each part.
+            events: The approximate number of events in each piece.
 
         Yields:
-            Consecutive parts of the trace, at least one. The generator's return value is the text
+            Consecutive pieces of the trace, at least one. The generator's return value is the text
             of a warning, or None.
         """
         raise NotImplementedError
@@ -140,7 +140,7 @@ class ClusterProtocol(ProtocolTraits):
         return self._source(environment, stop, seed, keeps=True).whole()
 
     def stream(self, environment: Environment, stop: Stop, seed: int) -> Pieces:
-        """Return an object that generates the trace in parts, so that it needs little memory.
+        """Return an object that generates the trace in pieces, so that it needs little memory.
 
         The events are the same as those of :meth:`timeline`. If the run stops after a number of
         gradients, one extra simulation is needed to find the last event.
@@ -326,7 +326,7 @@ class Pieces:
         kept = []
         for piece in pieces:
             if events_left > 0:
-                kept.append(piece.part(0, events_left))
+                kept.append(piece.piece(0, events_left))
             events_left -= len(piece)
         return dataclasses.replace(self, held=self._labeled(joined(kept)))
 
@@ -344,7 +344,7 @@ class Pieces:
         digest = _Digest()
         for piece in self._run(events):
             events_left = None if self.events is None else self.events - digest.events
-            piece = piece.part(0, events_left)
+            piece = piece.piece(0, events_left)
             digest = digest.extended(piece)
             # A reader stops at the number of events that it expects, so the check cannot wait for
             # the end of the run.

@@ -115,7 +115,12 @@ def extended(setup: Setup, earlier_times_s: ArrayLike, earlier: Mapping[str, Any
 
 
 def with_added_schedules(algorithm: Algorithm, earlier: Result) -> Algorithm:
-    """Mark the schedules of an algorithm for which the state of an earlier run has no counter."""
+    """Return an algorithm whose new learning-rate schedules can use an earlier run's states.
+
+    For example, a user continues a run that had a constant learning rate, and adds a decay. The
+    stored optimizer state then lacks the step counter of a schedule. The new schedule is therefore
+    marked as added, which makes it take its position from the run's events.
+    """
     first_segment = [*earlier.info.get("earlier_segments", ()), earlier.info][0]
     settings = first_segment.get("hyper_parameters") or {}
     if not isinstance(settings, Mapping):  # Each seed has its own.

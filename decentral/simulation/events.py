@@ -172,7 +172,7 @@ def _events_of(setup: Setup) -> Trace | Stream:
 
 
 def _stream_of(setup: Setup) -> Stream:
-    """Return the events of all seeds as a stream, which generates them in parts."""
+    """Return the events of all seeds as a stream, which generates them in pieces."""
     protocol = cast("ClusterProtocol | Recorded", setup.protocol)  # `can_stream` has checked it.
     sources = []
     seed_runs = []

@@ -83,7 +83,7 @@ class SlotBook:
         self._banks: dict[str, _Tables] = {}
 
     def assign(self, window: Trace) -> np.ndarray:
-        """Return the operands of the next part of the trace, with slots in place of IDs."""
+        """Return the operands of the next piece of the trace, with slots in place of IDs."""
         operands = window.operands.copy()
         n_seeds = len(window.seed_runs)
         # With group ops, one seed's events can be scheduled ahead of another's, so seeds must

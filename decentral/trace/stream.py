@@ -66,7 +66,7 @@ class Marks(NamedTuple):
     kind: str
 
     def before(self, trace: Trace, first: int) -> np.ndarray:
-        """Count the events before each mark, in the part that starts at the event ``first``."""
+        """Count the events before each mark, in the piece that starts at the event ``first``."""
         if self.kind == "events":
             return np.clip(self.values - first, 0, len(trace))
         if self.kind == "time":
@@ -77,7 +77,7 @@ class Marks(NamedTuple):
 
 
 class Window(NamedTuple):
-    """A chunk of consecutive events of a trace that is too long to store.
+    """The events that are in memory, out of a trace that is too long to store.
 
     Its events are batched and executed together.
 
@@ -248,7 +248,7 @@ class Stream:
 
     @property
     def sections(self) -> int:
-        """The largest number of parts into which all-reduces and mixing steps cut a segment."""
+        """The largest number of sections in a segment."""
         groups = [op.is_group for op in self.ops]
         return int(self.totals["ops"][groups].sum(0).max(initial=0)) + 1
 
@@ -295,7 +295,7 @@ class Stream:
             available = joined(pending)
             # Events beyond this window's end are kept for the next one.
             pending = (
-                [available.part(end_event - first_event, None)] if n_generated > end_event else []
+                [available.piece(end_event - first_event, None)] if n_generated > end_event else []
             )
             points = np.flatnonzero(window_of_point == window_index)
             first_point = (
@@ -303,7 +303,7 @@ class Stream:
             )
             events_before_points = self.events[points] - first_event
             yield Window(
-                available.part(0, end_event - first_event),
+                available.piece(0, end_event - first_event),
                 first_event,
                 events_before_points,
                 first_point,
@@ -321,7 +321,7 @@ def _interleaved(sources: Sequence[Source], seed_runs: tuple[SeedRun, ...]) -> I
     while unfinished:
         # Events are ordered by time or, if the seeds end at different times, by the
         # share of their run.
-        keys = [part.time_s if part.one_horizon else part.progress for part in pending]
+        keys = [piece.time_s if piece.one_horizon else piece.progress for piece in pending]
         # An unfinished seed may have more events from its last key on, so only earlier
         # events are ready.
         last_keys = {
@@ -330,11 +330,11 @@ def _interleaved(sources: Sequence[Source], seed_runs: tuple[SeedRun, ...]) -> I
         earliest_last_key = min(last_keys.values())
         ready_counts = [int(np.searchsorted(key, earliest_last_key, side="left")) for key in keys]
         yield in_order(
-            [part.part(0, count) for part, count in zip(pending, ready_counts, strict=True)]
+            [piece.piece(0, count) for piece, count in zip(pending, ready_counts, strict=True)]
         )
 
         pending = [
-            part.part(count, None) for part, count in zip(pending, ready_counts, strict=True)
+            piece.piece(count, None) for piece, count in zip(pending, ready_counts, strict=True)
         ]
         # Generate more events of the seeds that hold the others back.
         for index, last_key in last_keys.items():
@@ -460,10 +460,10 @@ def sampled_events(total_workers: int) -> int:
 
 
 class Source(TypingProtocol):
-    """The interface of objects that generate the trace of one seed in consecutive parts.
+    """The interface of objects that generate the trace of one seed in consecutive pieces.
 
     A source can be read any number of times. A protocol provides one through a method
-    ``stream(environment, stop, seed)``, and the parts together equal the trace that its method
+    ``stream(environment, stop, seed)``, and the pieces together equal the trace that its method
     ``timeline`` returns. A :class:`~decentral.Trace` is also a source.
     """
 
@@ -473,8 +473,8 @@ class Source(TypingProtocol):
         ...
 
     def pieces(self, events: int) -> Iterator[Trace]:
-        """Yield the trace in consecutive parts of about ``events`` events each.
+        """Yield the trace in consecutive pieces of about ``events`` events each.
 
-        At least one part is yielded.
+        At least one piece is yielded.
         """
         ...

@@ -510,7 +510,7 @@ class Trace:
         """The number of applied gradients of each worker, int64 ``(total_workers,)``."""
         return np.bincount(self.applied[1], minlength=self.total_workers)
 
-    def part(self, first: int, last: int | None) -> Trace:
+    def piece(self, first: int, last: int | None) -> Trace:
         """Return a trace that contains only a range of consecutive events of this one.
 
         Only the events are selected. The seeds, the end time of each seed and the lists of workers
@@ -533,7 +533,7 @@ class Trace:
             An iterator over the pieces, in order. An empty trace gives one empty piece.
         """
         for first in range(0, max(1, len(self)), events):
-            yield self.part(first, first + events)
+            yield self.piece(first, first + events)
 
     def cut(self, events: int, horizons_s: Sequence[float] | None = None) -> Trace:
         """Return the beginning of a trace.
@@ -549,7 +549,7 @@ class Trace:
             dataclasses.replace(seed_run, horizon_s=float(horizon_s))
             for seed_run, horizon_s in zip(self.seed_runs, horizons_s, strict=True)
         )
-        return dataclasses.replace(self.part(0, events), seed_runs=seed_runs)
+        return dataclasses.replace(self.piece(0, events), seed_runs=seed_runs)
 
     def up_to(self, gradients: int, *, completes_round: bool = False) -> tuple[int, Trace]:
         """Cut a trace of one seed after a number of gradients has been applied.

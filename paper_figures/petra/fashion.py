@@ -6,8 +6,8 @@ from functools import cache
 
 import numpy as np
 
+from decentral._internal.arrays import size_of
 from decentral._internal.config.overrides import read_tables
-from decentral.executor.memory import size_of
 from decentral.plotting.canvas import canvas, curve
 from decentral.plotting.style import SILVER
 from decentral.problem import image_classifier

@@ -5,8 +5,8 @@ of real clusters.
 import numpy as np
 import pytest
 
+from decentral._internal.arrays import size_of
 from decentral.cluster.traffic.transport import LinkTable
-from decentral.executor.memory import size_of
 from decentral.simulation.shapes import shapes_of
 from paper_figures.methods import regime_map
 

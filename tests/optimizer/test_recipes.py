@@ -14,10 +14,10 @@ import pytest
 
 import decentral
 from decentral import Cluster, Federated, Links, Problem, Record, Rounds, StopAtGradients, simulate
+from decentral._internal.arrays import size_of
 from decentral.algorithm import COMPRESSORS, GASLoC, NoLoCo
 from decentral.algorithm.compression.registry import decompress
 from decentral.cost import price
-from decentral.executor.memory import size_of
 from decentral.optimizer import LearningRateSchedule, Optimizer, optimizers
 from decentral.optimizer.catalog import CONTRIBUTED
 from decentral.simulation.shapes import bytes_per_parameter

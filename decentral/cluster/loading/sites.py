@@ -81,7 +81,11 @@ def sites_and_links(
     if sites is not None and len(set(sites)) < len(sites):
         raise InvalidInput("graph.sites", sites, "a list of site names without duplicates")
     if links["kind"] == "sites":
-        sites, links = _between_sites(links, graph, sites, list(tables["sites"]))
+        sites = _read_measurements(links, sites)
+        if sites is None:
+            sites = _inferred_sites(links, graph, list(tables["sites"]))
+        _convert_latencies(links, graph, sites)
+        _convert_rates(links, graph, len(sites))
         is_users = any(
             key.startswith(("links.latency_s", "links.bandwidth_bytes_per_s")) for key in user_keys
         )
@@ -197,57 +201,65 @@ def _check_sites(tables: Table, links: Table, sites: Sequence[str]) -> None:
         )
 
 
-def _between_sites(
-    links: Table, graph: Table, sites: Sequence[str] | None, described: Sequence[str]
-) -> tuple[Sequence[str], Table]:
-    """Convert ``links`` to latencies and rates in place, and infer the sites if None.
+def _inferred_sites(links: Table, graph: Table, described: Sequence[str]) -> Sequence[str]:
+    """Name the sites of a file that does not list them.
 
-    ``described`` names the sites that have their own table in the file.
+    ``described`` names the sites that have a table of their own. If a matrix of the links has
+    another size, the sites are numbered instead.
     """
-    # This replaces CSV files in `links` by matrices. The files may also supply the
-    # names of the sites.
-    sites = _read_measurements(links, sites)
-    if "km" in links and "latency_s" in links:
+    matrices = [links[key] for key in _READERS if isinstance(links.get(key), list)]
+    # On a graph, a list may have one value per edge, and so does not count the sites.
+    if "edges" in graph or not matrices or len(matrices[0]) == len(described):
+        return described
+    return [str(number) for number in range(len(matrices[0]))]
+
+
+def _convert_lengths(links: Table, graph: Table) -> None:
+    """Replace the lengths of the edges by their latencies in fiber, in place."""
+    if "latency_s" in links:
         message = (
             "The latencies between sites must be given either directly (latency_s) or as the "
             f"length of each edge (km), but the section [links] has the keys {sorted(links)}. Set "
             "only one of latency_s and km."
         )
         raise Conflict("links", message, sorted(links))
-    if sites is None:
-        # A matrix gives the number of sites. They are numbered unless all of them are described.
-        matrices = [links[key] for key in _READERS if isinstance(links.get(key), list)]
-        n_sites = len(matrices[0]) if matrices and "edges" not in graph else len(described)
-        sites = described if n_sites == len(described) else [str(k) for k in range(n_sites)]
-    n = len(sites)
-    if "km" in links and "edges" not in graph:
+    if "edges" not in graph:
         message = (
             "links.km gives a length for each edge, but graph.edges is missing. List the edges "
             "as pairs of sites."
         )
         raise Conflict("graph.edges", message)
-    per_edge = (len(graph.get("edges", ())),)
+    lengths_km = link_numbers("links.km", links.pop("km"), (), (len(graph["edges"]),))
+    links["latency_s"] = lengths_km / FIBER_KM_PER_S
+
+
+def _convert_latencies(links: Table, graph: Table, sites: Sequence[str]) -> None:
+    """Convert the latencies to those of the edges, or else to a matrix of sites, in place."""
     if "km" in links:
-        links["latency_s"] = (
-            link_numbers("links.km", links.pop("km"), (), per_edge) / FIBER_KM_PER_S
-        )
-    shapes = [(), (n, n), per_edge] if "edges" in graph else [(), (n, n)]
-    latency = link_numbers("links.latency_s", links.pop("latency_s", 0.0), *shapes)
-    if graph.get("edges") and latency.ndim < 2:
-        links["line_latency_s"] = latency
+        _convert_lengths(links, graph)
+    shapes: list[tuple[int, ...]] = [(), (len(sites), len(sites))]
+    if "edges" in graph:
+        shapes.append((len(graph["edges"]),))
+    latency_s = link_numbers("links.latency_s", links.pop("latency_s", 0.0), *shapes)
+    if graph.get("edges") and latency_s.ndim < 2:
+        links["line_latency_s"] = latency_s
     else:
-        links["latency_s"] = _latency_matrix(latency, sites)
-    bandwidth = link_numbers(
-        "links.bandwidth_bytes_per_s", links.get("bandwidth_bytes_per_s", math.inf), (), (n, n)
+        links["latency_s"] = _latency_matrix(latency_s, sites)
+
+
+def _convert_rates(links: Table, graph: Table, n_sites: int) -> None:
+    """Convert the bandwidths between sites, and the rates of their NICs, to arrays in place."""
+    bandwidths = links.get("bandwidth_bytes_per_s", math.inf)
+    links["bandwidth_bytes_per_s"] = link_numbers(
+        "links.bandwidth_bytes_per_s", bandwidths, (), (n_sites, n_sites)
     )
-    links["bandwidth_bytes_per_s"] = bandwidth
     nics = link_numbers("links.nic_bytes_per_s", links.get("nic_bytes_per_s", math.inf))
     # On a graph, a list of another length is cycled over the workers, as it is without the graph.
-    if nics.ndim and (nics.shape == (n,) or "edges" not in graph):
+    is_per_site = nics.ndim and (nics.shape == (n_sites,) or "edges" not in graph)
+    if is_per_site:
         links["site_nic_bytes_per_s"] = link_numbers(
-            "links.nic_bytes_per_s", links.pop("nic_bytes_per_s"), (), (n,)
+            "links.nic_bytes_per_s", links.pop("nic_bytes_per_s"), (), (n_sites,)
         )
-    return sites, links
 
 
 def _latency_matrix(latency: np.ndarray, sites: Sequence[str]) -> np.ndarray:

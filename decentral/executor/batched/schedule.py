@@ -362,7 +362,7 @@ class Carry:
 
     @classmethod
     def start(cls, trace: Trace, slots: dict[str, int], group_entries: dict[str, int]) -> Carry:
-        """Return the counters at the start of a run, given any part of its trace."""
+        """Return the counters at the start of a run, given any piece of its trace."""
         elements = sum(persistent_banks(trace).values()) + sum(slots.values())
         seen = np.zeros((len(trace.ops), elements), np.uint32)
         gradients = np.zeros(trace.total_workers, np.uint32)
@@ -610,7 +610,7 @@ def _choose(
 def _parallelism(trace: Trace, accesses: _Accesses, evaluations: np.ndarray) -> float:
     """Return how many events a wave should hold, by scheduling the first ones without a limit."""
     stop = min(len(trace), sampled_events(trace.total_workers))
-    beginning = trace.part(0, stop)
+    beginning = trace.piece(0, stop)
     sections = _sections(beginning, evaluations[evaluations <= stop])
     waves = _pack(accesses.until(stop), sections, (stop,) * len(trace.ops))
     filled = np.bincount(waves.of_event[waves.of_event >= 0], minlength=1)

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 
 from decentral._internal import ranks
+from decentral._internal.arrays import size_of
 from decentral._internal.files import LazyArrays
 from decentral.errors import warn
 from decentral.executor.base import (
@@ -18,7 +19,6 @@ from decentral.executor.base import (
     whole_state,
 )
 from decentral.executor.devices import devices_of_run
-from decentral.executor.memory import size_of
 from decentral.executor.sequential.checkpoint import checkpoint_arrays, load_checkpoint
 from decentral.executor.sequential.clock import EventClock
 from decentral.executor.sequential.final import final_models, final_states

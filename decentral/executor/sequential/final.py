@@ -10,11 +10,11 @@ import jax
 import numpy as np
 
 from decentral._internal import host_memory, ranks
+from decentral._internal.arrays import size_of
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm.base import defines_global_params
 from decentral.errors import warn
 from decentral.executor.base import whole_state
-from decentral.executor.memory import size_of
 from decentral.executor.sequential.gathering import gather, stack
 from decentral.executor.sequential.statistics import Moments
 from decentral.executor.sequential.store import Store

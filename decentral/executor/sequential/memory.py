@@ -16,12 +16,13 @@ import jax
 import numpy as np
 
 from decentral._internal import ranks
+from decentral._internal.arrays import size_of
 from decentral._internal.host_memory import require_memory
 from decentral._internal.jaxpr.kernel import Call, Kernel
 from decentral.errors import Conflict
 from decentral.executor.base import RunLayout
 from decentral.executor.devices import free_device_bytes
-from decentral.executor.memory import COPIES, size_of
+from decentral.executor.memory import COPIES
 from decentral.executor.sequential.initial import start_interpreter
 from decentral.executor.sequential.measurement import Measurement
 from decentral.executor.sequential.store import Store
@@ -274,7 +275,7 @@ class _Planner:
 
     def _later_bytes(self) -> float:
         """Return the bytes of the gradients and messages in flight only after the dry run."""
-        _, early_slots = assign_slots(self._trace.part(0, self._dry_run_events))
+        _, early_slots = assign_slots(self._trace.piece(0, self._dry_run_events))
         total_bytes = 0.0
         for bank, count in self._slots.items():
             # A slot of a pairwise exchange shares both of its messages with the slot

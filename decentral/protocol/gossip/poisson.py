@@ -348,7 +348,7 @@ class Poisson(NodeProtocol):
         return super().timeline(environment, stop, seed)
 
     def stream(self, environment: Environment, stop: Stop, seed: int) -> Any:
-        """Return an object that generates the trace in parts, so that it needs little memory.
+        """Return an object that generates the trace in pieces, so that it needs little memory.
 
         The events are the same as those of :meth:`timeline`. Memory still grows with the length of
         the run if the graph is time-varying, because each tick of an edge's Poisson clock is then

@@ -278,8 +278,12 @@ class BackpropagationStage(StageNode):
     """A stage that sends gradients back. The last one fuses its two passes into a ``turn``."""
 
     def costs(self) -> tuple[float, ...]:
-        """Return the relative durations of the passes, of which the last stage has only one."""
-        return self.plan.costs[self.index][2:] if self.is_last else super().costs()
+        """Return the durations of this stage's passes, as multiples of a batch's compute time.
+
+        The last stage runs its forward and its backward pass as one, and so has only one duration.
+        """
+        _, _, both_passes = self.plan.costs[self.index]
+        return (both_passes,) if self.is_last else super().costs()
 
     def finish_backward(self, slot: int, took_ns: int) -> None:
         """Record a backward pass, and send the gradient of the inputs to the previous stage."""

@@ -29,6 +29,10 @@ from decentral.trace.ops import (
     Op,
 )
 
+# At one instant, the uploads that a partition has held back are sent first, and then the replies
+# that it has held back. A server that waits for a quorum replies last.
+_HELD_UPLOADS, _HELD_REPLIES, _QUORUM_REPLIES = range(3)
+
 
 class Endpoint(Node):
     """Base class of clients and servers, which retransmit messages until they arrive."""
@@ -43,23 +47,25 @@ class Endpoint(Node):
         return self.ctx.shared.gradients_left == 0
 
     def send_reliably(self, to: int, slot: Slot | None, client: int) -> None:
-        """Send an upload or a reply as soon as no partition blocks it."""
+        """Send a client's upload, or the reply to it, as soon as no partition blocks the way."""
         ctx = self.ctx
         tag = (client, ctx.now_ns)
-        flight = (to, slot, tag)
-        healed_ns = ctx.healed_ns(ctx.rank, to)
-        if healed_ns > ctx.now_ns:
-            # When the partition ends, the held uploads go before the held replies, each in
-            # order of the clients.
-            is_reply = client == to
-            first_order = 2 * (ctx.n_workers + 1) if is_reply else 0
-            ctx.call_at(healed_ns, self._transmit, flight, order=first_order + client)
-        else:
-            self._transmit(flight)
 
-    def _transmit(self, flight: tuple[int, Slot | None, tuple[int, int]]) -> None:
-        to, slot, tag = flight
-        self.ctx.transmit(self.ctx.link(to), slot, tag)
+        def transmit(receiver: int) -> None:
+            ctx.transmit(ctx.link(receiver), slot, tag)
+
+        reachable_ns = ctx.healed_ns(ctx.rank, to)
+        if reachable_ns <= ctx.now_ns:
+            transmit(to)
+            return
+        phase = _HELD_REPLIES if to == client else _HELD_UPLOADS
+        ctx.call_at(reachable_ns, transmit, to, order=self.order_of(phase, client))
+
+    def order_of(self, phase: int, client: int = 0) -> int:
+        """Return a number that sorts simultaneous calls by their phase, and then by client."""
+        # There are n workers, one global server, and at most n regional servers.
+        most_ranks = 2 * (self.ctx.n_workers + 1)
+        return phase * most_ranks + client
 
     def retransmit(self, message: Message, to: int, op: Op) -> None:
         """Send an undelivered message again, and record this as ``op``."""
@@ -240,9 +246,7 @@ class QuorumServer(FederatedServer):
         deadline_ns = self._deadline_ns
         if deadline_ns is None:  # This upload completes the quorum, which opens the grace window.
             deadline_ns = ctx.now_ns + round(self.protocol.grace_s * 1e9)
-        # Simultaneous calls run by ascending order. This one exceeds those of send_reliably, so the
-        # replies follow all messages that a partition has held back.
-        order = 4 * (ctx.n_workers + 1)
+        order = self.order_of(_QUORUM_REPLIES)
         if not self._expects_more(deadline_ns):
             # Close the window early. _respond ignores a later call for the same uploads.
             ctx.call_at(ctx.now_ns, self._respond, self._held, order=order)

@@ -2,7 +2,8 @@
 
 The mixing steps either repeat the *cycle* of a schedule, or pair the workers at random, in which
 case the cycle is empty. A *link set* holds the links of a whole schedule, or those of one step
-of random pairs.
+of random pairs. A worker has one *port* for each message that it sends or receives in a step, and
+the port tracks whether that message has arrived.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import numpy as np
 
 from decentral._internal.compiling import enlarged
 from decentral.cluster.links import LinkModel
-from decentral.cluster.traffic.sharing import network_of
+from decentral.cluster.traffic.sharing import Network, network_of
 from decentral.cluster.traffic.transport import LinkTable
 from decentral.protocol.synchronous import drifting_events as events
 from decentral.protocol.synchronous.mixing import MixingLinks, MixingStep, MixingSteps
@@ -48,6 +49,11 @@ def _most_ports(cycle: list[MixingStep], n: int) -> np.ndarray:
     return counts
 
 
+def _empty_network() -> Network:
+    resources_per_link = 3  # A transmission uses its link and two NICs.
+    return network_of(np.empty((0, resources_per_link), np.int64), np.empty(0))
+
+
 class Traffic:
     """The links that unfinished rounds use, and the messages that are in flight.
 
@@ -59,20 +65,23 @@ class Traffic:
         network: The state of the transmissions.
     """
 
-    def __init__(self, steps: MixingSteps, link_model: LinkModel, n: int, seed: int) -> None:
+    def __init__(
+        self, steps: MixingSteps, link_model: LinkModel, n_workers: int, seed: int
+    ) -> None:
         self._steps = steps
         self._link_model = link_model
-        self._n = n
+        self._n_workers = n_workers
         self._seed = seed
-        self.port_counts = _most_ports(steps.cycle, n)
-        self._cycle_wirings = [self._wire(plan) for plan in steps.cycle]
+        # A schedule repeats its mixing steps, so their ports are connected only once.
+        self.port_counts = _most_ports(steps.cycle, n_workers)
+        self._cycle_wirings = [self._wire(step) for step in steps.cycle]
 
-        # These start empty. use_links adds links, and make_room adds records for messages.
+        # The compiled loop cannot allocate memory, and pauses when it needs more. There are thus no
+        # links until `use_links` is called, and no room for messages until `make_room` is.
         self.links = np.zeros(0, events.LINK)
         self.first_link: dict[MixingLinks, int] = {}
         self.messages = np.zeros(0, events.MESSAGE)
-        no_resources = np.empty((0, 3), np.int64)  # A transmission uses its link and two NICs.
-        self.network = network_of(resources=no_resources, capacity_bytes_per_s=np.empty(0))
+        self.network = _empty_network()
 
     def wiring(self, number: int) -> Wiring:
         """Return the mixing step with the given index."""
@@ -86,7 +95,7 @@ class Traffic:
         """Create the two ports of each message of a step, and connect them to each other."""
         # Entries 2k and 2k + 1 are the sender and the receiver of message k.
         owners = _port_owners(plan)
-        n_used = np.bincount(owners, minlength=self._n)
+        n_used = np.bincount(owners, minlength=self._n_workers)
         # Each worker has a block of port_counts[worker] ports, and this step may use only the first
         # ones. A port's index is thus its position when sorted by worker, plus the unused ports of
         # all lower ranks.
@@ -133,7 +142,7 @@ class Traffic:
     def make_room(self, state: events.State) -> events.State:
         """Return the state with room for twice as many messages in flight."""
         before = len(self.messages)
-        added = max(before, self._n)
+        added = max(before, self._n_workers)
         self.messages = enlarged(self.messages, before + added)
         self.network = self.network._replace(
             messages=enlarged(self.network.messages, before + added)
@@ -200,10 +209,11 @@ class Traffic:
     def _rebuild_network(self, now_ns: int) -> None:
         """Move the transmissions to a network with one flow for each pair of workers."""
         keys = [
-            link_set.table.source * self._n + link_set.table.target for link_set in self.first_link
+            link_set.table.source * self._n_workers + link_set.table.target
+            for link_set in self.first_link
         ]
         pairs, self.links["flow"] = np.unique(np.concatenate(keys), return_inverse=True)
-        source, target = np.divmod(pairs, self._n)
+        source, target = np.divmod(pairs, self._n_workers)
         table = LinkTable.between(
             self._link_model, source, target, self._steps.message_bytes, self._seed
         )

@@ -11,6 +11,7 @@ import pytest
 import scipy.fft
 
 from decentral import Record, StopAtGradients, Trace, replay, simulate
+from decentral._internal.arrays import size_of
 from decentral.algorithm import CHOCO, COMPRESSORS, A2CiD2, Gossip
 from decentral.algorithm.compression.registry import (
     as_compressor,
@@ -20,7 +21,6 @@ from decentral.algorithm.compression.registry import (
     decompress,
 )
 from decentral.errors import DivergenceWarning
-from decentral.executor.memory import size_of
 from decentral.optical import NotCalibrated
 from decentral.problem import Quadratic
 from decentral.protocol import Rounds
