@@ -21,6 +21,7 @@ extensions = [
     "myst_nb",
     "sphinxcontrib.bibtex",
     "reference",
+    "members",
     "spec_keys",
     "notebook_pages",
 ]
@@ -43,7 +44,7 @@ bibtex_default_style = "plain"
 # -- API -------------------------------------------------------------------------------------------
 autosummary_generate = ["api.rst"]
 autodoc_default_options = {"members": True, "member-order": "bysource", "show-inheritance": False}
-autodoc_inherit_docstrings = False  # The methods of algorithms are described once, in Algorithm.
+autodoc_inherit_docstrings = False  # A method is described once, in its base class.
 autodoc_preserve_defaults = True
 autodoc_typehints = "signature"
 autodoc_class_signature = "mixed"
