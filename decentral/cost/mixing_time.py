@@ -21,7 +21,7 @@ from decentral.algorithm.base import settings_of
 from decentral.algorithm.compression.sparsifiers import BlockTopK
 from decentral.cost.throughput import Rates
 from decentral.protocol import Environment, Protocol, Rounds
-from decentral.protocol.delays import DelayedGossip
+from decentral.protocol.exchange_weights import DelayedGossip
 from decentral.topology import Schedule, spectra
 
 AlgorithmT = TypeVar("AlgorithmT")

@@ -20,9 +20,9 @@ from decentral.problem import Problem
 from decentral.protocol import Protocol
 from decentral.protocol.stop import AnyStop
 from decentral.results.record import Record
-from decentral.simulation.events import with_events
 from decentral.simulation.inputs import setup_of
 from decentral.simulation.simulation import Simulation
+from decentral.simulation.traces import with_events
 from decentral.simulation.unroll import Chunk, Moment, Unroll
 from decentral.topology import Topology
 

@@ -26,10 +26,10 @@ from decentral.simulation.continuation import continue_from, extended, with_adde
 from decentral.simulation.diagnostics.after_events import REPLAY_CHECKS, missing_time_unit
 from decentral.simulation.diagnostics.findings import findings_of, warnings_for_run
 from decentral.simulation.driver import run_all, run_interruptibly
-from decentral.simulation.events import with_events
 from decentral.simulation.inputs import GraphConstants, setup_of
 from decentral.simulation.setup import Setup, replay_setup
 from decentral.simulation.simulation import Simulation
+from decentral.simulation.traces import with_events
 from decentral.topology import Topology
 from decentral.topology.directed import DirectedTopology
 from decentral.trace.trace import Trace

@@ -23,7 +23,7 @@ from decentral.optimizer.meta_parameters import provenance
 from decentral.plotting.canvas import canvas
 from decentral.protocol import AllReduce, Pipeline, StopAtGradients, StopAtTime
 from decentral.results.provenance import code_hash
-from decentral.simulation.events import with_events
+from decentral.simulation.traces import with_events
 from decentral.workload.of_problem import stage_workloads
 from paper_figures._lib import runs as run_folders
 from paper_figures._lib.build import (
