@@ -1,4 +1,7 @@
-"""Generation of a run's events, and the checks that need these events."""
+"""The request to a protocol for a run's trace, and the checks that need this trace.
+
+The discrete-event simulation itself is in :mod:`decentral.protocol.engine.event_loop`.
+"""
 
 from __future__ import annotations
 

@@ -303,11 +303,25 @@ def add_inherited_arguments(
     if what != "class" or not dataclasses.is_dataclass(thing):
         return
     own = "\n".join(lines)
-    for argument, description in reversed(arguments_of(thing).items()):
-        if not re.search(rf"^ {{4}}[\w, ]*\b{argument}\b[\w, ]*:", own, re.MULTILINE):
-            lines += [] if "Args:" in lines else ["", "Args:"]
-            place = lines.index("Args:") + 1
-            lines[place:place] = f"    {argument}: {description}".rstrip().splitlines()
+    descriptions = arguments_of(thing)
+    # Optional keywords such as `feedback` follow the class's own arguments, as in the signature.
+    inherited = [
+        field
+        for field in dataclasses.fields(thing)
+        if field.init and field.name in descriptions
+        if not re.search(rf"^ {{4}}[\w, ]*\b{field.name}\b[\w, ]*:", own, re.MULTILINE)
+    ]
+    if not inherited:
+        return
+    if "Args:" not in lines:
+        lines += ["", "Args:"]
+    start = lines.index("Args:") + 1
+    end = next((k for k in range(start, len(lines)) if lines[k][:1].strip()), len(lines))
+    for place, is_keyword in ((end, True), (start, False)):
+        for field in reversed(inherited):
+            if field.kw_only == is_keyword:
+                text = f"    {field.name}: {descriptions[field.name].rstrip()}"
+                lines[place:place] = [*text.splitlines(), ""]
 
 
 def escape_markup(

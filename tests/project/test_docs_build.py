@@ -55,6 +55,8 @@ def test_build(tmp_path):
     assert {f"decentral.{name}" for name in hooks} <= known
     internal = "DADAO.resolve", "Poisson.nodes", "Problem.without_caches", "Record.marks"
     assert known.isdisjoint(f"decentral.{name}" for name in internal)
+    poisson = (tmp_path / "api" / "protocol.html").read_text().split('id="decentral.Poisson"')[1]
+    assert "runs_live" not in poisson.split('class="py class"')[0]  # It is no argument.
     pages = sorted(tmp_path.rglob("*.html"))
     assert len(pages) > 30
     for page in pages:

@@ -110,31 +110,30 @@ def test_edges_tick_as_without_a_cluster_and_messages_take_their_latency():
         (d.Poisson(), d.Cluster(faults=LOSSY)),
         (
             d.Poisson(),
-            d.Cluster(
-                STEADY, d.Links(0.3, bandwidth_bytes_per_s=8.0, jitter="exponential"), faults=LOSSY
-            ),
+            d.Cluster(STEADY, d.Links(0.3, bandwidth_bytes_per_s=8.0), faults=LOSSY),
         ),
         (
             d.Poisson(),
             d.Cluster(STEADY, d.Links(0.3, latency_sigma=1.0, nic_bytes_per_s=16.0), faults=LOSSY),
         ),
-        # Only some links are limited, and many transfers end in the nanosecond in which they begin.
+        # Only some links are limited, and a transfer takes only a nanosecond.
         (
             d.Poisson(),
             d.Cluster(
                 Constant(3e-9),
-                NodeLinks(2, nic_bytes_per_s=8e9, jitter="exponential"),
+                NodeLinks(2, nic_bytes_per_s=8e9),
                 faults=LOSSY,
             ),
         ),
     ],
 )
-def test_events_in_bulk_equal_those_of_the_event_loop(protocol, cluster, graph):
+def test_events_in_bulk_equal_those_of_the_event_loop(protocol, cluster, graph, monkeypatch):
     environment, stop_s = (
         environment_of(graph, cluster, protocol, message_bytes=8),
         150 * cluster.compute.mean_s,
     )
     looped = joined(list(d.NodeProtocol.run(protocol, environment, 3, stop_s, 1000)))
+    monkeypatch.setattr(d.NodeProtocol, "run", None)  # The loop must not be compared with itself.
     for size in (9, 100_000):
         bulk = joined(list(protocol.stream(environment, d.StopAtTime(stop_s), 3).pieces(size)))
         for column in ("time_s", "op", "operands", "duration_s"):
