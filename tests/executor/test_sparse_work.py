@@ -23,17 +23,16 @@ def assert_executors_agree(*arguments, **options):
 def test_the_number_of_computed_gradients_does_not_follow_the_exchanges():
     calls = []
 
-    def loss(params, batch):
-        jax.debug.callback(lambda: calls.append(None))  # It is called once per wave.
-        return ((params - batch) ** 2).mean()
+    @decentral.pytree
+    class Counting(decentral.Gossip):
+        def update(self, state, gradient, key):
+            jax.debug.callback(lambda: calls.append(None))  # It is called once per wave.
+            return super().update(state, gradient, key)
 
     protocol = decentral.Poisson(exchanges_per_time_unit=30)
-    problem = decentral.Problem.from_loss(loss, np.ones(2), np.zeros((16, 2)), n=4, batch_size=2)
-    record = {"count": 1, "workers": 0}
-    gossip = decentral.Gossip(0.1)
-    result = decentral.simulate(problem, "ring", gossip, protocol, stop=30.0, record=record)
-    # The evaluations call the loss too. Without skipping, there are over 7 calls per gradient.
-    assert 0 < len(calls) <= 1.5 * result.metrics["gradients"][0, -1]
+    problem = decentral.problem.quadratic(n=4, d=2)
+    result = decentral.simulate(problem, "ring", Counting(0.1), protocol, stop=10.0)
+    assert 0 < len(calls) <= result.metrics["gradients"][0, -1]
 
 
 def test_skipping_empty_waves_changes_dadao_only_by_rounding():
