@@ -39,6 +39,8 @@ class HALoS(AsyncLocalSGD):
 
     The regional server measures its next pseudo-gradient from this merged model.
 
+    Unless you pass a protocol, each site is a region, and a single site has up to four regions.
+
     The defaults are those of the authors' example with 4 regions of 4 workers each, which
     corresponds to ``Federated(regions=4, region_steps=32, steps="speed")``. Our default learning
     rates are rescaled, because our servers divide each pseudo-gradient by the buffer size and the

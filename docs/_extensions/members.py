@@ -21,7 +21,7 @@ logger = logging.getLogger(__name__)
 SHOWN = {
     # Algorithms and optimizers.
     "Cuts": "",
-    "Feedback": "signal projection gradients alignment",
+    "Feedback": "signal projection gradients cotangent alignment",
     "LearningRateSchedule": "unit",
     "Optimizer": "parametrization with_learning_rate with_meta_parameters transformation descend "
     "eval_params reset",
@@ -29,8 +29,7 @@ SHOWN = {
     "Dataset": "read",
     "FiniteSum": "optimum",
     "Model": "initial_params initial_state gradient evaluate operations stages",
-    "ModelProblem": "batches batch layouts stages n_parameters gradient_flops operations "
-    "evaluate_model",
+    "ModelProblem": "batch layouts stages n_parameters gradient_flops operations evaluate_model",
     "Operations": "",
     "Problem": "from_loss from_torch from_flax from_equinox proximal refresh shard_sizes "
     "samples_of_workers samples_per_gradient samples_per_epoch initial stochastic_gradient "
@@ -47,7 +46,7 @@ SHOWN = {
     "StepCosts": "",
     "Trace": "actual_time_s horizon_s names from_arrays validate counts gradients_of_events "
     "messages_of_events gradients_of_workers piece total_workers of_seed seed_of_event hash hashes "
-    "realized_rates realized_topology save load",
+    "progress up_to realized_rates realized_topology save load",
     # Clusters.
     "Cluster": "nodes faster speed_of gradient_s gradient_rate",
     "ClusterSpec": "total_devices worker_counts cluster graph topology",
@@ -79,6 +78,8 @@ _METHOD_TYPES = (property, cached_property, classmethod, staticmethod)
 
 def is_shown(cls: type, name: str) -> bool:
     """Return whether the page of a class shows one of the methods that the class defines."""
+    if name in getattr(cls, "__abstractmethods__", ()):
+        return True
     if cls.__name__ in SHOWN:
         return name in SHOWN[cls.__name__].split()
     if any(cls in registry.values() for registry in _REGISTRIES):

@@ -51,7 +51,7 @@ def test_build(tmp_path):
         inventory = InventoryFile.load(file, "", lambda base, uri: uri)
     known = {name for kind, names in inventory.items() if kind.startswith("py:") for name in names}
     assert {f"decentral.{name}" for name in decentral.__all__} <= known
-    hooks = "Algorithm.resolve", "NodeProtocol.nodes", "Problem.from_loss", "Problem.loss"
+    hooks = "Algorithm.resolve", "NodeProtocol.nodes", "Problem.from_loss", "problem.Model.check"
     assert {f"decentral.{name}" for name in hooks} <= known
     internal = "DADAO.resolve", "Poisson.nodes", "Problem.without_caches", "Record.marks"
     assert known.isdisjoint(f"decentral.{name}" for name in internal)

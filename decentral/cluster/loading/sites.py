@@ -75,7 +75,7 @@ def sites_and_links(
     has_network = links or tables["sites"] or graph or "devices_per_worker" in tables["hardware"]
     if "devices" in tables and not has_network:
         links = {"node_size": tables["devices"]}  # Devices without a network are in one node.
-    links = {"kind": _kind_of(links, tables)} | links
+    links = Table(kind=_kind_of(links, tables)) | links
     check_choice("links.kind", links["kind"], (*LINKS, "sites"))
     sites = graph.get("sites")
     if sites is not None and len(set(sites)) < len(sites):

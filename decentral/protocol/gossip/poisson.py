@@ -72,6 +72,9 @@ class Poisson(NodeProtocol):
     separates the two. An exchange that has begun is finished even if a worker crashes. If either
     message is lost, both workers cancel the exchange.
 
+    Times are rounded to nanoseconds. At the same nanosecond, gradients precede exchanges, and
+    workers and edges with lower indices come first.
+
     Args:
         gradients_per_s: The rate of each worker's gradient clock, or 0 for gossip without
             gradients. On a cluster, the rate follows from the cluster's compute times, so this
@@ -338,11 +341,6 @@ class Poisson(NodeProtocol):
         return 2 + 2 * (environment.costs.service is not None) + 3 * exchanges
 
     def timeline(self, environment: Environment, stop: Stop, seed: int) -> Trace:
-        """Simulate one run, and return its gradients and exchanges as a trace in order of time.
-
-        Times are rounded to nanoseconds. At the same nanosecond, gradients precede exchanges, and
-        workers and edges with lower indices come first.
-        """
         if environment.cluster is None:
             return joined(list(self.stream(environment, stop, seed).pieces(PIECE_EVENTS)))
         return super().timeline(environment, stop, seed)

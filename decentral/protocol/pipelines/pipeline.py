@@ -169,7 +169,8 @@ class Pipeline(NodeProtocol):
 
     Raises:
         InvalidInput: An argument is out of range or does not apply to the schedule.
-            :meth:`environment` makes further checks.
+            A run also rejects faults, a number of workers that is no multiple of the stages, and a
+            graph without an edge between two stages that communicate.
 
     References:
         Rivaud, Fournier, Pumir, Belilovsky, Eickenberg, Oyallon: PETRA (ICLR 2025),
