@@ -314,7 +314,7 @@ def test_behind_routers_a_narrow_site_sends_its_gradient_only_once(draw):
     assert row.step_s - row.compute_s == pytest.approx(2e9 / 1e8, rel=0.03)
 
 
-@pytest.mark.law({"sgd"})
+@pytest.mark.law({"sgd"}, kept=[("sgd", 125)])
 def test_a_run_with_the_settings_of_a_balanced_row_takes_its_time(draw):
     graph = unequal_sites(draw.seed)
     graph.nodes[0]["speed"] = 0.3
@@ -326,7 +326,7 @@ def test_a_run_with_the_settings_of_a_balanced_row_takes_its_time(draw):
         decentral.SGD(0.01),
         row.protocol,
         cluster={"model": DENSE, **settings},
-        stop=20.02 * row.update_s,
+        stop=400 * row.update_s,  # An unfinished last update then costs at most 0.25%.
     )
     assert result.performance.tokens_per_s == pytest.approx(row.performance.tokens_per_s, rel=0.01)
     assert result.performance.overhead == pytest.approx(row.performance.overhead, abs=0.01)
