@@ -93,13 +93,12 @@ def search(
     smallest: list[_Scored] = []
     grid = _valid_grid(model, machine, batch, fixed, pads)
     best_s = np.inf
-    zero_1_s = {}
+    least_s = {}
     for variants in _candidates(model, machine, grid, method, fixed):
         lower_bounds_s = np.zeros(())
         for layouts in variants:
             variant = layouts.schedule, layouts.recompute, layouts.offload_state
-            if layouts.sharding == "zero_2":  # It saves memory, but is never faster than ZeRO-1.
-                lower_bounds_s = np.maximum(lower_bounds_s, zero_1_s.get(variant, 0.0))
+            lower_bounds_s = np.maximum(lower_bounds_s, least_s.get((layouts.sharding, variant), 0))
             may_win = lower_bounds_s < best_s
             if not may_win.any():
                 break
@@ -112,7 +111,12 @@ def search(
             # The remaining variants recompute at least as much, and so cannot compute faster.
             lower_bounds_s = total_s - estimates.parts.get("offloading", 0.0)
             if layouts.sharding == "zero_1":
-                zero_1_s[variant] = lower_bounds_s
+                # ZeRO-2 is never faster than ZeRO-1, and FSDP can only hide more communication.
+                least_s["zero_2", variant] = lower_bounds_s
+                least_s["zero_3", variant] = estimates.step_s - sum(
+                    estimates.parts.get(name, 0)
+                    for name in ("data parallel", "sends", "offloading")
+                )
             if used.surely_fits.any():
                 safe.append(_Scored(layouts, np.where(used.surely_fits, total_s, np.inf)))
                 best_s = min(best_s, safe[-1].scores.min())
