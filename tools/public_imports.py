@@ -16,6 +16,7 @@ import decentral
 
 ROOT = Path(__file__).resolve().parents[1]
 CHECKED = (
+    "paper_figures/methods/latency.py",
     "paper_figures/optical/_maps.py",
     "paper_figures/optical/_splits.py",
     "paper_figures/optical/_toy_networks.py",

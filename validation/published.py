@@ -77,7 +77,7 @@ REGIMES = {
     "4 bit": "transformers whose layers are in NVFP4",
     "dense, TPU": "dense transformers on TPU",
     "sparse": "mixtures of experts",
-    "memory": "the peak memory of a device, where a positive error is an estimate that is too high",
+    "memory": "the peak memory of a device",
     "low communication": "the share of the time that local SGD and DiLoCo spend computing",
     "gossip": "the time per iteration of gossip and one-peer averaging",
     "data parallel over TCP": "the samples per second of BAGUA's all-reduces and parameter server",
@@ -181,16 +181,17 @@ def read(
         return found if not wrong else f"positive, finite values in {wrong[0]}"
     except MissingField as missing:
         return str(missing)
+    except KeyError as error:
+        return f"the field {error}"
     except (
         InvalidInput,
-        KeyError,
         TypeError,
         ValueError,
         AttributeError,
         ZeroDivisionError,
         OverflowError,
     ) as error:
-        return f"fields that match the schema: {error!r}"
+        return f"fields that match the schema: {error}"
 
 
 KEYS = {
@@ -341,7 +342,9 @@ def _cluster(row: Mapping[str, Any], device: Device, precision: str, count: floa
             device, count, node_size, rate, precision=_dtype(device, precision), measured=measured
         )
     except InvalidInput as error:
-        raise MissingField(str(error)) from None
+        is_rate_unknown = str(error).startswith("device.dtype")
+        missing = f"the peak rate of {device.name}" if is_rate_unknown else str(error)
+        raise MissingField(missing) from None
 
 
 def _transformer(row: Mapping[str, Any], old: bool) -> Transformer:

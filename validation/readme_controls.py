@@ -12,7 +12,7 @@ import decentral
 from decentral import cost
 from decentral._internal.config.overrides import read_tables
 
-GOSSIP_METHODS = ["gossip", "a2cid2", "a2cid2_tuned_momentum"]
+GOSSIP_METHODS = ["gossip", "a2cid2"]
 RATE = "protocol.exchanges_per_time_unit"
 
 
@@ -36,18 +36,12 @@ def retuned_demo(title, names, *overrides):
 
 
 def demo():
-    # Gossip's tuned optimizer suits the demo, so the other settings also try plain SGD.
-    plain = [
-        "algorithm.gossip.optimizer.momentum=0.0",
-        "algorithm.gossip.optimizer.learning_rate=0.566",
-    ]
-    overshoot = [*plain, "algorithm.gossip.alpha=0.95"]
-    retuned_demo("Gossip with its best alpha", ["gossip"], *overshoot)
-    retuned_demo("Gossip with twice the exchanges", ["gossip"], f"algorithm.gossip.{RATE}=12.0")
+    damped = ["algorithm.gossip.step_sizes=cluster"]
+    retuned_demo("Gossip with the default exchange weights", ["gossip"], *damped)
+    longer = ["algorithm.a2cid2.momentum_time_factor=128.0"]
+    retuned_demo("A2CiD2 with a longer gossip momentum", ["a2cid2"], *longer)
     fewer = [f"algorithm.{name}.{RATE}=1.0" for name in GOSSIP_METHODS]
     retuned_demo("One exchange per gradient", GOSSIP_METHODS, *fewer)
-    retuned_demo("One exchange per gradient, best alpha", ["gossip"], *fewer, *overshoot)
-    retuned_demo("IID data, plain SGD", ["gossip"], "problem.partition=iid", *plain)
     retuned_demo("IID data", [*GOSSIP_METHODS, "all_reduce", "diloco"], "problem.partition=iid")
     synchronous = ["all_reduce", "diloco"]
     rings = [f"algorithm.{name}.protocol.collective=ring_by_rank" for name in synchronous]
@@ -71,6 +65,7 @@ def print_prices(spec, algorithms, *overrides):
 def throughput():
     methods = ["gossip", "all_reduce", "acco", "diloco"]
     print_prices("eight_regions", methods)
+    print(cost.compare_methods("eight_regions", overrides=["topology=complete"]))
     for steps in (10, 500):
         print_prices("eight_regions", ["diloco"], f"algorithm.diloco.local_steps={steps}")
     for batch in (2048, 8192):

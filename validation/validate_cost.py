@@ -56,6 +56,8 @@ SIMULATED = (
     "unverified",
 )
 """The regimes that the simulator predicts."""
+SUMMARIZED = (DENSE, "dense, 16 bit, V100", "sparse", "memory", WIDE_AREA, "gossip", "unverified")
+"""The regimes in the summary of the report."""
 LARGE_BYTES = 64 * 2**20
 """The smallest all-reduce payload that is scored.
 
@@ -369,6 +371,9 @@ def report(rows: Iterable[Mapping[str, Any]] | None = None) -> str:
             "`make validate-cost`; do not edit it."
         ),
         "",
+        *(_summary_section(found) if own else ()),
+        "## How to read the tables",
+        "",
         (
             "A *row* is one published measurement, and a *source* is the paper or repository that "
             "published it. An error is"
@@ -435,6 +440,36 @@ def report(rows: Iterable[Mapping[str, Any]] | None = None) -> str:
 
 def _percent(value: float) -> str:
     return f"{100 * value:.1f}"
+
+
+def _summary_section(found: Sequence[tuple[str, Measurement]]) -> list[str]:
+    lines = [
+        "## Summary",
+        "",
+        "The cost model is most accurate for dense transformers on A100 and H100, and least "
+        "accurate for gossip and for older GPUs. No verified measurement covers asynchronous "
+        "gossip or OPUs on a large cluster. The table gives the factor by which a prediction is "
+        "off on average. Where constants are fitted, each source is predicted without its own "
+        "measurements.",
+        "",
+        "| measurements of | number | sources | mean factor |",
+        "|---|---:|---:|---:|",
+    ]
+    for regime in SUMMARIZED:
+        errors = list(known_errors().get(regime, {}).values())
+        errors = errors or [score.errors for score in scores(found, regime)]
+        factor = math.exp(np.mean([np.abs(of_source).mean() for of_source in errors]))
+        link = f"[{REGIMES[regime]}](#{regime.replace(',', '').replace(' ', '-').lower()})"
+        lines.append(f"| {link} | {sum(map(len, errors))} | {len(errors)} | {factor:.2f} |")
+    return [
+        *lines,
+        "",
+        "The last two sections compare the simulator with real programs that we ran ourselves. "
+        "It predicts [most of their step times](#step-times-of-real-programs) well with settings "
+        "that imitate each program. Its defaults are [faster than these programs]"
+        "(#real-programs-on-delayed-links).",
+        "",
+    ]
 
 
 def _constants_section(found: Sequence[tuple[str, Measurement]]) -> list[str]:

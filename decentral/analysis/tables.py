@@ -1,8 +1,9 @@
 """Tables of results as text, LaTeX, Markdown, HTML, CSV or JSON.
 
-In the first four, all numbers of a column share one format and one unit. CSV and JSON keep the raw
-values. This module does not decide which value is best. A mean that the caller has marked with
-``"best": True`` is bold in LaTeX and HTML.
+In the first four, all numbers of a column share one format and one unit, but text omits the digits
+that an interval does not support. CSV and JSON keep the raw values. This module does not decide
+which value is best. A mean that the caller has marked with ``"best": True`` is bold in LaTeX
+and HTML.
 """
 
 from __future__ import annotations
@@ -68,6 +69,8 @@ _CHARACTER_PT = {
     "mMW%": 9.0,
 }
 """The widths of characters in Computer Modern at 10 pt. Capitals and symbols take about 7.5 pt."""
+_HEADING_CHARACTERS = 12
+"""The length up to which a heading stays on one line."""
 _COUNTS = ("gradients", "exchanges", "messages", "samples", "tokens", "updates", "rounds")
 _QUANTITIES = {"bytes": "bytes", "time_s": "seconds", "last_average_s": "seconds"}
 _QUANTITIES |= dict.fromkeys(_COUNTS, "count")
@@ -176,9 +179,9 @@ def comparison_table(
               print "<" before it.
         format: One of ``"text"``, ``"latex"`` (which needs booktabs), ``"markdown"``, ``"html"``,
             ``"csv"`` and ``"json"`` (a list of rows). CSV and JSON keep the column keys and every
-            digit. The other formats round all numbers of a column in the same way. They also give
-            standard metrics a descriptive heading and a readable unit, such as "sent (MB)"
-            for ``"bytes"``.
+            digit. The other formats give standard metrics a descriptive heading and a readable
+            unit, such as "sent (MB)" for ``"bytes"``. Text rounds each mean to the precision of
+            its interval, whereas the others round all numbers of a column in the same way.
         first: The heading of the first column, which holds the names of the rows.
         columns: Custom headings and units for text, LaTeX and HTML, as a dictionary from column
             keys to ``Column(heading, quantity)`` objects. The quantity, such as ``"bytes"`` or
@@ -209,11 +212,12 @@ def comparison_table(
     if format in _RAW_FORMATS:
         raw_rows = [{first: row["algorithm"]} | {key: row.get(key) for key in keys} for row in rows]
         return _RAW_FORMATS[format]([first, *keys], raw_rows)
-    printed = _printed_rows(summaries, columns or {}, first)
+    printed = _printed_rows(summaries, columns or {}, format, first)
     if title is None:
         return _PRINTED_FORMATS[format](printed)
     # The cells are formatted as one column, so that they share their unit and their decimals.
-    title_cell, *cells = _printed_column(title, [row.get(key) for row in rows for key in keys])
+    values = [row.get(key) for row in rows for key in keys]
+    title_cell, *cells = _printed_column(title, values, format)
     heading = title_cell.text
     remaining = iter(cells)
     printed[1:] = [[row[0], *itertools.islice(remaining, len(keys))] for row in printed[1:]]
@@ -224,9 +228,14 @@ def comparison_table(
     return f"{heading}\n\n{_PRINTED_FORMATS[format](printed)}"
 
 
-def fits_page(summaries: Mapping[str, Mapping[str, Value]], columns: Mapping[str, Column]) -> bool:
-    """Return whether a LaTeX table with one line per row fits the class ``article``."""
-    return _width_pt(_with_wrapped_headings(_printed_rows(summaries, columns))) <= _PAGE_PT
+def fits(
+    summaries: Mapping[str, Mapping[str, Value]], columns: Mapping[str, Column], format: TableFormat
+) -> bool:
+    """Return whether a table with one line per row fits the terminal, or a page of LaTeX."""
+    rows = _printed_rows(summaries, columns, format)
+    if format == "latex":
+        return _width_pt(_with_wrapped_headings(rows)) <= _PAGE_PT
+    return format != "text" or "\n\n" not in _text(rows)
 
 
 class _Cell(NamedTuple):
@@ -241,6 +250,7 @@ class _Cell(NamedTuple):
 def _printed_rows(
     summaries: Mapping[str, Mapping[str, Value]],
     columns: Mapping[str, Column],
+    format: TableFormat,
     first: str = "algorithm",
 ) -> list[Sequence[_Cell]]:
     """Return the headings and the rows."""
@@ -249,7 +259,7 @@ def _printed_rows(
     printed = []
     for key in dict.fromkeys(["algorithm", *(key for row in rows for key in row)]):
         column = columns.get(key) or column_of(key)
-        printed.append(_printed_column(column, [row.get(key) for row in rows]))
+        printed.append(_printed_column(column, [row.get(key) for row in rows], format))
     return list(zip(*printed, strict=True))
 
 
@@ -266,7 +276,7 @@ def heading_with_unit(column: Column, unit: Unit) -> str:
     return format_value(column.heading.removesuffix(suffix) + suffix)
 
 
-def _printed_column(column: Column, values: Sequence[Value]) -> list[_Cell]:
+def _printed_column(column: Column, values: Sequence[Value], format: TableFormat) -> list[_Cell]:
     """Return the heading and the cells of a column, with one unit and one number format."""
     # Cells with a finite number become pairs (mean, half-width or None), and are
     # formatted together.
@@ -277,7 +287,10 @@ def _printed_column(column: Column, values: Sequence[Value]) -> list[_Cell]:
         (mean / unit.size, half_width and half_width / unit.size)
         for mean, half_width in interval_of_row.values()
     ]
-    text_of_row = dict(zip(interval_of_row, _common_format(scaled), strict=True))
+    notation, decimals = _common_format(scaled)
+    write = _supported_digits if format == "text" else _with_decimals
+    texts = [write(mean, half_width, notation, decimals) for mean, half_width in scaled]
+    text_of_row = dict(zip(interval_of_row, texts, strict=True))
     cells = [_Cell(heading_with_unit(column, unit), names_row=column.names_row)]
     for row, value in enumerate(values):
         is_best = isinstance(value, Mapping) and bool(value.get("best"))
@@ -305,33 +318,44 @@ def finite_mean(value: Value) -> tuple[float, float | None] | None:
     return float(mean), half_width
 
 
-def _common_format(pairs: Sequence[tuple[float, float | None]]) -> list[str]:
-    """Format the pairs of a column as ``mean ± half-width``, all with the same decimals."""
+def _common_format(pairs: Sequence[tuple[float, float | None]]) -> tuple[str, int]:
+    """Return the notation, "f" or "e", and the decimals for a column's means and half-widths."""
     magnitudes = [
         max(abs(mean), half_width or 0.0) for mean, half_width in pairs if mean or half_width
     ]
     smallest = min(magnitudes, default=1.0)
     largest = max(magnitudes, default=1.0)
-    # Integers are written in full while float64 holds them exactly. The flag "z" prints -0 as 0.
+    # Integers are written in full while float64 holds them exactly.
     if largest < 1e15 and all(mean.is_integer() and not half_width for mean, half_width in pairs):
-        mean_format = half_width_format = "z.0f"
-    elif smallest < 1e-4 or not 1e-3 <= largest < 1e7 or largest > 1e6 * smallest:
-        # Very small, very large or widely spread values need scientific notation.
-        mean_format = "z.3e"
-        half_width_format = ".1e"
-    else:
-        # The largest value gets at most six significant digits, unless the smallest would then
-        # have fewer than two.
-        max_decimals = max(_decimals(largest, 6), _decimals(smallest, 2))
-        useful_decimals = max(_useful_decimals(mean, half_width) for mean, half_width in pairs)
-        mean_format = half_width_format = f"z.{min(max_decimals, useful_decimals)}f"
-    texts = []
-    for mean, half_width in pairs:
-        text = format(mean, mean_format)
-        if half_width is not None:
-            text += f" ± {half_width:{half_width_format}}"
-        texts.append(text)
-    return texts
+        return "f", 0
+    # Very small, very large or widely spread values need scientific notation.
+    if smallest < 1e-4 or not 1e-3 <= largest < 1e7 or largest > 1e6 * smallest:
+        return "e", 3
+    # The largest value gets at most six significant digits, unless the smallest would then
+    # have fewer than two.
+    max_decimals = max(_decimals(largest, 6), _decimals(smallest, 2))
+    useful_decimals = max(_useful_decimals(mean, half_width) for mean, half_width in pairs)
+    return "f", min(max_decimals, useful_decimals)
+
+
+def _with_decimals(mean: float, half_width: float | None, notation: str, decimals: int) -> str:
+    text = f"{mean:z.{decimals}{notation}}"  # The flag "z" prints -0 as 0.
+    if half_width is None:
+        return text
+    return f"{text} ± {half_width:.{1 if notation == 'e' else decimals}{notation}}"
+
+
+def _supported_digits(mean: float, half_width: float | None, notation: str, decimals: int) -> str:
+    """Round a mean to the first digit of its half-width, but keep two significant digits."""
+    if half_width:
+        # A half-width that starts with 1 keeps two digits, because 1.4 is much more than 1.
+        last_digit = _exponent(half_width / 2, 2)
+        first_digit = _exponent(mean or half_width, 2)
+        supported = max(first_digit - last_digit, 1)
+        if notation == "f":
+            supported = max(supported - first_digit, 0)
+        decimals = min(decimals, supported)
+    return _with_decimals(mean, half_width or None, notation, decimals)
 
 
 def _useful_decimals(mean: float, half_width: float | None) -> int:
@@ -378,16 +402,52 @@ def wrapped(text: str, prefix: str = "", indent: str = "  ") -> str:
     )
 
 
+def _aligned(cells: Sequence[_Cell]) -> list[str]:
+    """Pad the numbers of a column, so that their decimal points and their signs ± line up."""
+    texts = [cell.text or "-" for cell in cells]
+    parts = {
+        row: re.findall(r"(.*?\d+)(\S*)(.*)", cell.text)[0]
+        for row, cell in enumerate(cells)
+        if cell.is_number
+    }
+    widths = [max(map(len, part)) for part in zip(*parts.values(), strict=True)]
+    for row, (whole, fraction, interval) in parts.items():
+        texts[row] = whole + fraction.ljust(widths[1]) + interval.ljust(widths[2])
+    return texts
+
+
+def _heading_lines(headings: Sequence[str], widths: Sequence[int]) -> list[list[str]]:
+    """Break the longest headings if columns of these ``widths`` then fit the terminal."""
+    # A key such as "optimizer.momentum" may break after a dot.
+    spaced = [re.sub(r"(?<=\w)\.(?=[a-z])", ".\t", heading) for heading in headings]
+    wrapper = textwrap.TextWrapper(
+        break_long_words=False, expand_tabs=False, replace_whitespace=False
+    )
+    for limit in range(text_width(), _HEADING_CHARACTERS - 1, -1):
+        broken = []
+        total = 2 * (len(widths) - 1)
+        for heading, width in zip(spaced, widths, strict=True):
+            wrapper.width = max(limit, width)
+            broken.append([line.replace("\t", "") for line in wrapper.wrap(heading)])
+            total += max([width, *map(len, broken[-1])])
+        if total <= text_width():
+            return broken
+    return [[heading] for heading in headings]
+
+
 def _text(rows: Sequence[Sequence[_Cell]]) -> str:
     """Align the columns.
 
     Those that do not fit the terminal follow in further blocks, which repeat the names.
     """
+    bodies = [_aligned(cells) for _, *cells in zip(*rows, strict=True)]
+    widths = [max(map(len, body), default=0) for body in bodies]
+    headings = _heading_lines([cell.text for cell in rows[0]], widths)
+    height = max(map(len, headings))
     columns = []
-    for heading, *cells in zip(*rows, strict=True):
-        texts = [heading.text, *(cell.text or "-" for cell in cells)]
-        width = max(map(len, texts))
-        texts.insert(1, "-" * width)
+    for heading, body in zip(headings, bodies, strict=True):
+        width = max(map(len, heading + body), default=0)
+        texts = [""] * (height - len(heading)) + [*heading, "-" * width, *body]
         columns.append([text.rjust(width) if columns else text.ljust(width) for text in texts])
     names = columns.pop(0)
     blocks = [names]
@@ -420,7 +480,7 @@ def _with_wrapped_headings(rows: Sequence[Sequence[_Cell]]) -> list[Sequence[_Ce
     """Break the headings into rows that are about as wide as the cells below them."""
     wrapped_headings = []
     for heading, *cells in zip(*rows, strict=True):
-        width = max(12, int(max(map(_cell_width_pt, cells), default=0) / 5))
+        width = max(_HEADING_CHARACTERS, int(max(map(_cell_width_pt, cells), default=0) / 5))
         wrapped_headings.append(textwrap.wrap(heading.text, width, break_long_words=False)[::-1])
     from_bottom = itertools.zip_longest(*wrapped_headings, fillvalue=" ")
     return [*reversed([list(map(_Cell, line)) for line in from_bottom]), *rows[1:]]

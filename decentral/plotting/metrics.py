@@ -177,6 +177,7 @@ def panels_figure(
     with panels_on(ax, len(panels), size, columns, settings) as (figure, row):
         notes = [_seeds_note(results)]
         shows_worst = False
+        headings = set()
         for axes, panel in zip(row, panels, strict=True):
             if callable(panel):
                 notes.append(panel(axes))
@@ -185,6 +186,10 @@ def panels_figure(
             shows_worst |= len(metrics) > 1
             _draw_panel(axes, results, metrics, axis, line_styles, log, notes)
             _label_panel(axes, axis, metrics[0], sampled_workers, for_paper=is_for_paper)
+            heading = axes.get_title("left")
+            if heading in headings and not is_for_paper:
+                axes.set_title(f"{heading} against {_LABELS[axis]}")
+            headings.add(heading)
             if targets and metrics[0] in targets:
                 _draw_target(axes, metrics[0], targets[metrics[0]])
         handles = _legend_handles(results, names or {}, line_styles)
@@ -515,6 +520,9 @@ def _draw_panel(
     # This is the bottom of a logarithmic axis, or None for a linear one.
     log_floor = _log_floor(main_metric, values, curves, log)
     if log_floor is not None:
+        if "consensus" in main_metric:
+            curves = [_between_averages(curve, log_floor, notes) for curve in curves]
+            log_floor = _log_floor(main_metric, values, curves, log=True)
         axes.set_yscale("log")
         if (values <= 0).any():
             notes.append("Zero and negative values are omitted from log axes.")
@@ -559,6 +567,16 @@ def _draw_panel(
         notes.append("A lower consensus distance means closer workers, not a better model.")
     if "accuracy" in main_metric:
         _format_accuracy_axis(axes, curves, notes)
+
+
+def _between_averages(curve: _Curve, floor: float, notes: list[str]) -> _Curve:
+    """Omit the points at which most seeds have a consensus distance of zero, up to rounding."""
+    # The floor is set by the means, so a single seed may well lie somewhat below it.
+    kept = (curve.mean >= floor) & (np.median(curve.values, axis=0) >= 1e-4 * floor)
+    if not kept[curve.x > 0].all():
+        notes.append("The consensus distance is omitted where all workers agree.")
+    algorithm, metric, *arrays = curve
+    return _Curve(algorithm, metric, *(array[..., kept] for array in arrays))
 
 
 def _log_floor(

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import json
 import re
-import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from html import escape
 from typing import Any, NamedTuple
@@ -27,8 +26,6 @@ from decentral._internal import ties
 from decentral._internal.metrics import (
     REPORTED,
     better_direction,
-    is_of_workers,
-    is_percentage,
     metric_name,
     require_direction,
     target_name,
@@ -48,9 +45,8 @@ from decentral.analysis.tables import (
     TableFormat,
     column_of,
     comparison_table,
-    fits_page,
+    fits,
     format_value,
-    text_width,
     wrapped,
 )
 from decentral.errors import Conflict, InvalidInput, printable, suggest
@@ -58,7 +54,7 @@ from decentral.results.folder import SAVED
 from decentral.results.result import Result
 
 MAX_COLUMNS = 6
-"""The default number of columns of a printed table, including that of the names."""
+"""The largest default number of columns of a printed table, including that of the names."""
 PREFERRED = (
     "time_s",
     "goodput",
@@ -182,14 +178,7 @@ def table(
             )
         )
     else:
-        choices = default_columns(rows)
-        shown_keys = _widest_for_page(rows, choices, names) if format == "latex" else choices[0]
-        target = results[0].info.get("to_target")
-        # A terminal is narrow, so the heading omits a metric that an earlier column names.
-        is_named = target and target["metric"] in shown_keys and not is_percentage(target["metric"])
-        if format == "text" and target and is_named and not is_of_workers(target["metric"]):
-            heading = rows[0].cells["time_s_to_target"].column.heading
-            names.setdefault(heading, f"time to {target['target']:.3g}")
+        shown_keys = _widest_that_fits(rows, names, format)
 
     entries, column_of_heading = entries_of(
         rows, shown_keys, names, is_raw=is_raw, differences=is_raw and columns is None
@@ -205,20 +194,19 @@ def table(
         notes += _protocol_notes(results, names)
     notes += result_notes(rows, names, shown_keys)
     notes += _traffic_notes(rows, names)
-    available = {key for row in rows for key in row.cells} - {*shown_keys}
-    not_shown = [name for name in (*DEVICE_DETAILS, *COLUMNS) if name in available]
-    if not_shown and columns is None and format != "html":
-        note = f"more columns (decentral compare --columns): {', '.join(not_shown)}"
-        notes.append(textwrap.shorten(note, text_width(), placeholder=" ..."))
     return with_notes(text, notes, format, results if hours else ())
 
 
-def _widest_for_page(
-    rows: Sequence[Row], choices: Sequence[list[str]], names: Mapping[str, str]
+def _widest_that_fits(
+    rows: Sequence[Row], names: Mapping[str, str], format: TableFormat
 ) -> list[str]:
-    """Return the first choice of columns that fits a page of LaTeX, or else the last."""
+    """Return the first choice of columns that fits the terminal or the page, or else the last."""
+    choices = default_columns(rows)
+    if format == "latex":  # A page cannot continue a table in a second block.
+        optional = (TUNED, *PERFORMANCE)
+        choices.append([key for key in choices[-1] if not key.startswith(optional)])
     for keys in choices:
-        if fits_page(*entries_of(rows, keys, names, is_raw=False, differences=False)):
+        if fits(*entries_of(rows, keys, names, is_raw=False, differences=False), format):
             return keys
     return choices[-1]
 
@@ -628,7 +616,7 @@ def default_columns(rows: Sequence[Row]) -> list[list[str]]:
     preferred = dict.fromkeys(of_workers(reported(name), rows) for name in PREFERRED)
     others = [name for name in preferred if useful(name) and name not in required]
     differing = [name for name in others if differs[name]]
-    constant = [name for name in others if not differs[name]]
+    constant = [name for name in others if not differs[name] and not _is_stop(name, rows)]
     by_priority = [*swept_settings, *required, *differing, *constant]
     performance = [name for name in PERFORMANCE if name in cells_by_column]
     # One column holds the names. The settings and one more column are always shown.
@@ -638,7 +626,15 @@ def default_columns(rows: Sequence[Row]) -> list[list[str]]:
         [*by_priority[:count], *performance, *tuned, *step_size_columns]
         for count in range(max(most, fewest), fewest - 1, -1)
     ]
-    return [*choices, by_priority[:fewest]]
+    essential = [*by_priority[:fewest], *performance, *tuned]
+    without_mean_model = [key for key in essential if f"{key}_workers" not in essential]
+    return [*choices, essential, without_mean_model]
+
+
+def _is_stop(metric: str, rows: Sequence[Row]) -> bool:
+    """Return whether all runs ended when this counter reached the value that the user set."""
+    infos = [row.result.info for row in rows]
+    return all(metric in info.get("stop", ()) and "stopped" not in info for info in infos)
 
 
 def _mark_best(

@@ -50,7 +50,7 @@ def find_scripts(paper: str | None = None, package: Path = SCRIPTS) -> list[Path
     """Return the sorted files of the scripts that match ``paper``, or of all scripts.
 
     ``paper`` is a paper (``"a2cid2"``), one of its scripts (``"a2cid2/order"``), or the name of a
-    script alone (``"slow_links"``). The first words of a name are enough. ``"gallery"``
+    script alone (``"latency"``). The first words of a name are enough. ``"gallery"``
     selects :data:`GALLERY`.
     """
     scripts = sorted(package.glob("[!_]*/[!_]*.py"))

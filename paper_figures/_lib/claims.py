@@ -360,6 +360,8 @@ def format_range(accepted: tuple[float | None, float | None]) -> str:
     low, high = accepted
     if low is None:
         return "any value" if high is None else f"at most {high:.6g}"
+    if low == high:
+        return f"equal to {low:.6g}"
     return f"at least {low:.6g}" if high is None else f"{low:.6g} to {high:.6g}"
 
 

@@ -20,6 +20,7 @@ TABLE = Path(__file__).parent / "../results/methods-latency.jsonl"
 LATENCY_FACTORS = (0.3, 1, 3, 10, 30)
 PARTITIONS = {"iid": "Shuffled digits (IID)", "label": "Digits sorted around the ring"}
 ERROR = "suboptimality_workers"
+EXPERIMENTS = ()  # `decentral figures` has nothing to run.
 
 DIGITS = {"kind": "digits", "l2": 0.01, "batch_size": 8, "seed": 0, "dtype": "float32"}
 DECAY = {"kind": "linear", "unit": "budget", "steps": 1.0, "final": 0.0}

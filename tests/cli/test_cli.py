@@ -110,11 +110,12 @@ def test_run_prints_a_table_and_where_everything_is(decentral):
     assert lines[0].split()[:2] == ["algorithm", "suboptimality"]
     assert [line.split()[0] for line in lines[2:4]] == ["Gossip", "A2CiD2"]
     assert [line.split()[-1] for line in lines[2:4]] == ["given", "theory"]
+    assert "simulated time" not in lines[0]
     assert lines[4] == "one seed, on the same events"
     assert lines[-3:] == [
         "run folder  runs/tiny-001",
-        "plot        runs/tiny-001/overview.png",
         "report      decentral report runs/tiny-001 --open",
+        "plot        runs/tiny-001/overview.png",
     ]
     manifest = json.loads(Path("runs/tiny-001/manifest.json").read_text())
     assert manifest["command_line"] == ["decentral", "run", "tiny.toml", "--smoke"]

@@ -323,8 +323,8 @@ def test_different_overrides_have_different_folders():
         ("mulo", ["mulo_coordinates", "mulo_fashion"]),
         ("dadao/rate", ["dadao_rate"]),
         ("a2cid2_table_chi", ["a2cid2_table_chi"]),
-        ("slow_links", ["methods_slow_links"]),
-        ("regime", ["methods_regime_map"]),
+        ("latency", ["methods_latency"]),
+        ("changing", ["dadao_changing_graphs"]),
     ],
 )
 def test_selection_of_scripts(paper, expected):
@@ -561,7 +561,6 @@ def test_figures_from_nothing_and_again(root, capsys):
         "dadao/changing_graphs",
         "optical/families",
         "petra/throughput",
-        "methods/slow_links",
     ],
 )
 def test_a_figure_of_each_paper_in_its_small_version(script, tmp_path):

@@ -155,7 +155,7 @@ def demo_commands() -> list[str]:
     (recipe,) = re.findall(
         r"^demo:.*\n((?:\t.*\n)+)", (ROOT / "Makefile").read_text(), re.MULTILINE
     )
-    return [line.removeprefix("\t$(BIN)/") for line in recipe.splitlines()]
+    return re.findall(r"\$\(BIN\)/(.*)", recipe)
 
 
 def run_page(page: str, *, python: bool = True, omitted: Container[str] = ()) -> int:

@@ -1,7 +1,7 @@
 """Tests of live runs: the replay is bitwise equal to the processes, and after a failure a run
 continues or reports an error.
 
-No test depends on the speed of the machine. validation/live.py compares times.
+No test depends on the speed of the machine. validation/delayed_links.py compares times.
 """
 
 import contextlib

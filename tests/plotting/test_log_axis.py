@@ -28,3 +28,13 @@ def test_rounding_errors_are_recognized_although_a_decaying_step_size_closes_the
     distances = np.logspace(-2, -9, 30)
     distances[::4] = 1e-13
     assert log_axis("consensus_distance", distances)[1] == distances[-1]
+
+
+def test_a_curve_skips_the_evaluations_that_follow_an_average():
+    values = np.tile(np.logspace(0, -2, 6), (3, 1))
+    values[:, 2] = 1e-13
+    values[:, 4] = 1e-13, 1e-13, 1e-5  # One seed has already taken a step.
+    curves = {"diloco": {"time_s": np.tile(np.arange(6.0), (3, 1)), "consensus_distance": values}}
+    (axes,) = plot_metric(curves, "consensus_distance").axes
+    assert axes.lines[0].get_xdata().tolist() == [0, 1, 3, 5]
+    assert 1e-3 < axes.get_ylim()[0] < 1e-2

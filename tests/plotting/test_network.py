@@ -109,6 +109,7 @@ def test_a_run_fits_a_terminal_and_can_be_plotted_from_its_folder(tmp_path, monk
     output = capsys.readouterr()
     assert "warning" not in output.err
     assert max(map(len, output.out.splitlines())) <= 80
+    assert output.out.count("\n---") == 1
     for phrase in ("not validated", "650-parameter", "1B model", "decentral report regions"):
         assert phrase in output.out
     result = decentral.load("regions")["gossip"]

@@ -82,7 +82,7 @@ def bold(table: str) -> list[str]:
 
 def cells(line: str) -> list[str]:
     """Split a line of a text table into its cells."""
-    return re.split(r"  +", line)
+    return re.split(r"  +(?![ ±])", line)
 
 
 JITTER = np.array([0.1, -0.1, 0.05, -0.05])
@@ -250,10 +250,6 @@ def test_the_default_is_at_most_six_columns_starting_with_those_in_which_the_row
     table = compare([folder(tmp_path / "few", losses, recorded=few)]).splitlines()
     assert table[0].split("  ")[0] == "algorithm"
     assert cells(table[0])[1:] == ["loss", "updates", "simulated time (s)", "sent (B)", "gradients"]
-    assert (
-        table[-1]
-        == "more columns (decentral compare --columns): consensus_distance, exchanges, samples"
-    )
     faster = folder(
         tmp_path / "faster", losses, recorded=same | {"time_s": (4, 5), "bytes": (48, 0)}
     )
@@ -264,13 +260,55 @@ def test_the_default_is_at_most_six_columns_starting_with_those_in_which_the_row
     ]
 
 
+def result_of(name: str, scale: float, main: str, **info) -> decentral.Result:
+    """Return a result with the metrics of a classifier, without running anything."""
+    values = np.array([[4.0, 1.0], [4.0, 1.1], [4.0, 1.3]])
+    metrics = {"time_s": np.tile([0.0, 40.0], (3, 1)), "gradients": 900 * scale * values}
+    for key in (main, f"{main}_workers", "consensus_distance"):
+        metrics[key] = 0.0123 * scale * values
+    for suffix in ("", "_workers", "_worst"):
+        metrics[f"validation_accuracy{suffix}"] = 0.9 / values
+    return decentral.Result(name, (0, 1, 2), metrics, info | {"sampled_workers": 16}, {})
+
+
+@pytest.mark.parametrize("main", ["suboptimality", "validation_loss"])
+@pytest.mark.parametrize("scale", [0.1, 1e-6])
+@pytest.mark.parametrize("kind", ["one row", "run", "tuned", "sweep"])
+def test_a_default_table_is_one_block_of_80_columns(kind, scale, main, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")
+    tuned = {"optimizer.learning_rate": 0.0177, "local_steps": 123} if kind == "tuned" else {}
+    results = [result_of("all_reduce", scale, main), result_of("local_sgd", 1, main, tuned=tuned)]
+    runs = decentral.Comparison(results[:1] if kind == "one row" else results)
+    if kind == "sweep":
+        for setting in ("topology.n", "algorithm.optimizer.learning_rate"):
+            runs = decentral.concat({8: runs, 16: runs}, name=setting)
+    table = runs.table()
+    assert table.count("\n---") == 1
+    assert max(map(len, table.splitlines())) <= 80
+    assert "workers'" in table
+    assert all(f" {value}" in table for value in tuned.values())
+
+
+@pytest.mark.parametrize(
+    ("info", "is_shown"),
+    [
+        ({"stop": {"time_s": 40.0}}, False),
+        ({"stop": {"gradients": 900}}, True),
+        ({"stop": {"time_s": 90.0}, "stopped": True}, True),
+    ],
+)
+def test_a_column_that_only_repeats_the_stop_is_omitted(info, is_shown):
+    table = decentral.Comparison([result_of("gossip", 1, "loss", **info)]).table()
+    assert ("simulated time" in table) == is_shown
+
+
 def test_printed_tables_have_readable_units_and_files_have_raw_values(tmp_path):
     recorded = {"bytes": (23_889_300, 1_500_000), "time_s": (72_000, 5_400), "tokens": (2.5e9, 3e9)}
     runs = decentral.load(folder(tmp_path / "run", {"a": SEEDS, "b": SEEDS + 1}, recorded=recorded))
     header, _, first, second, *_ = map(cells, runs.table(list(recorded)).splitlines())
     assert header == ["algorithm", "sent (MB)", "simulated time (h)", "tokens (billions)"]
-    assert first == ["a", "23.89 ± 0.00", "20.0 ± 0.0", "2.5 ± 0.0"]
-    assert second == ["b", "1.50 ± 0.00", "1.5 ± 0.0", "3.0 ± 0.0"]
+    assert first == ["a", "23.89", "20.0", "2.5"]
+    assert second == ["b", "1.50", "1.5", "3.0"]
     for format in ("latex", "html"):
         assert all(text in runs.table(list(recorded), format=format) for text in (*header, "23.89"))
     assert cells(runs.table("bytes", {"bytes": "Traffic"}).splitlines()[0]) == [

@@ -52,9 +52,19 @@ def printed(key: str, *values, format: str = "text") -> str:
     ],
 )
 def test_a_column_has_one_format_and_one_unit(key, values, expected):
-    header, _, *rows = (re.split(r"  +", line)[1] for line in printed(key, *values).splitlines())
-    assert [header, *rows] == expected
     assert re.findall(r'right;[^>]*">([^<]*)<', printed(key, *values, format="html")) == expected
+
+
+def test_text_prints_the_digits_that_each_interval_supports_and_aligns_them():
+    values = (187.262, 1.539), (5.8032, 0), (0.4207, 0.0069), (0.0234, 0.31), "diverged"
+    assert printed("loss", *values).splitlines()[2:] == [
+        "r0         187.3   ± 1.5",
+        "r1           5.803",
+        "r2           0.421 ± 0.007",
+        "r3           0.023 ± 0.310",
+        "r4                diverged",
+    ]
+    assert " 1.5e-09 ± 3.0e-10" in printed("loss", (1.4567e-9, 3e-10))
 
 
 def test_latex_converts_both_exponents():
