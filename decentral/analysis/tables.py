@@ -355,6 +355,8 @@ def _supported_digits(mean: float, half_width: float | None, notation: str, deci
         if notation == "f":
             supported = max(supported - first_digit, 0)
         decimals = min(decimals, supported)
+    elif mean == 0 and notation == "e":
+        return "0"
     return _with_decimals(mean, half_width or None, notation, decimals)
 
 

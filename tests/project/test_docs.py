@@ -122,13 +122,13 @@ def test_an_algorithm_takes_twenty_lines_as_the_readme_says():
 def test_getting_started_shows_the_output_of_the_quickstart(tmp_path, monkeypatch):
     # The demo runs with the compiler's optimizations.
     monkeypatch.delenv("XLA_FLAGS", raising=False)
+    monkeypatch.setenv("COLUMNS", "80")
     command = [sys.executable, "-m", "decentral", "run", "quickstart"]
     printed = subprocess.check_output(command, cwd=tmp_path, text=True)
     shown = next(
         block.text for block in blocks("docs/getting_started.md") if block.language == "text"
     )
-    for cell in re.split(r"\s{2,}|\n", shown.strip()):  # The page shows only some of the columns.
-        assert cell in printed
+    assert shown in printed
 
 
 def test_every_reference_has_a_link():

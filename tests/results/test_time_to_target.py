@@ -305,7 +305,7 @@ def test_a_missed_target_is_shown_and_loses(race):
     _, compared = race
     runs = compared().only("adpsgd", "never")
     header, _, winner, loser, *_ = runs.table().splitlines()
-    assert "time to 0.05" in header
+    assert "time to suboptimality 0.05" in header
     assert winner.startswith("AD-PSGD")
     assert "not reached" in loser
     assert "mathbf" in runs.table(["time_s_to_target"], format="latex")
