@@ -1,8 +1,8 @@
 """Try to overturn the comparisons of the README, by changing the settings on which they depend.
 
-    python validation/readme_controls.py [demo] [throughput] [optical]
+    python -m validation.readme_controls [demo] [latency] [throughput] [optical]
 
-``demo`` takes about five CPU minutes, and the other two take less than one.
+Each part takes at most five CPU minutes.
 """
 
 import sys
@@ -11,6 +11,7 @@ import tempfile
 import decentral
 from decentral import cost
 from decentral._internal.config.overrides import read_tables
+from paper_figures.methods.latency import ERROR, SGD, rows_at
 
 GOSSIP_METHODS = ["gossip", "a2cid2"]
 RATE = "protocol.exchanges_per_time_unit"
@@ -55,6 +56,25 @@ def demo():
         print(error)
 
 
+def latency():
+    """Give DiLoCo further trials on slow links, with rounds that end just before the stop."""
+    grid = {
+        "learning_rate": [0.1, 0.3, 0.9],
+        "outer_learning_rate": [1.0, 1.4, 2.0, 4.0],
+        "outer_momentum": [0.0, 0.5],
+    }
+    diloco = decentral.DiLoCo(SGD, rescale="realized_rate")
+    rounds_s = {("iid", 30): (3.3, 10.0, 30.0), ("iid", 10): (3.2, 6.6), ("label", 10): (1.0,)}
+    for point, lengths_s in rounds_s.items():
+        methods = {
+            f"rounds of {round_s} s": (diloco, decentral.Rounds(round_s=round_s))
+            for round_s in lengths_s
+        }
+        with tempfile.TemporaryDirectory() as folder:
+            for row in rows_at(*point, methods, grid, folder):
+                print(*point, row["algorithm"], row[ERROR], flush=True)
+
+
 def print_prices(spec, algorithms, *overrides):
     print(f"\n{spec}", *overrides)
     report = cost.compare_methods(spec, algorithms=algorithms, overrides=overrides)
@@ -83,6 +103,6 @@ def optical():
 
 
 if __name__ == "__main__":
-    controls = {control.__name__: control for control in (demo, throughput, optical)}
+    controls = {control.__name__: control for control in (demo, latency, throughput, optical)}
     for name in sys.argv[1:] or controls:
         controls[name]()

@@ -464,6 +464,16 @@ def test_the_gallery_quotes_the_recorded_measurements():
             )
 
 
+def test_the_figure_on_latency_shows_what_the_readme_says():
+    panels = import_script(*find_scripts("latency")).draw().axes
+    iid, by_label = ({line.get_label(): line.get_ydata() for line in axes.lines} for axes in panels)
+    is_slow = panels[0].lines[0].get_xdata() > 80
+    a2cid2 = iid.pop("A2CiD2")
+    assert len(iid) == 4
+    assert np.array_equal(1.5 * a2cid2 < np.min(list(iid.values()), axis=0), is_slow)
+    assert np.all(by_label["DiLoCo"] < 1.5 * np.min(list(by_label.values()), axis=0))
+
+
 def test_command_line_rejects_invalid_input(root, monkeypatch, capsys):
     assert cli.main(["figures", "--paper", "dadoa"]) == 2
     assert "'dadao'" in capsys.readouterr().err
