@@ -56,23 +56,32 @@ def demo():
         print(error)
 
 
+def print_errors(point, methods, grid):
+    with tempfile.TemporaryDirectory() as folder:
+        for row in rows_at(*point, methods, grid, folder):
+            print(*point, row["algorithm"], row[ERROR], flush=True)
+
+
 def latency():
-    """Give DiLoCo further trials on slow links, with rounds that end just before the stop."""
+    """Give A2CiD2 other protocols on slow links, and give DiLoCo further trials."""
+    a2cid2 = decentral.A2CiD2(SGD, rescale="realized_rate")
+    blocking = {rule: (a2cid2, decentral.Rendezvous(pairing=rule)) for rule in ("fair", "released")}
+    grid = {"learning_rate": [0.1, 0.3, 0.9, 2.7], "momentum_time_factor": [1.0, 2.0, 4.0]}
+    print_errors(("iid", 10), blocking, grid)
     grid = {
         "learning_rate": [0.1, 0.3, 0.9],
         "outer_learning_rate": [1.0, 1.4, 2.0, 4.0],
         "outer_momentum": [0.0, 0.5],
     }
     diloco = decentral.DiLoCo(SGD, rescale="realized_rate")
+    # With these lengths, the last round ends just before the stop.
     rounds_s = {("iid", 30): (3.3, 10.0, 30.0), ("iid", 10): (3.2, 6.6), ("label", 10): (1.0,)}
     for point, lengths_s in rounds_s.items():
         methods = {
             f"rounds of {round_s} s": (diloco, decentral.Rounds(round_s=round_s))
             for round_s in lengths_s
         }
-        with tempfile.TemporaryDirectory() as folder:
-            for row in rows_at(*point, methods, grid, folder):
-                print(*point, row["algorithm"], row[ERROR], flush=True)
+        print_errors(point, methods, grid)
 
 
 def print_prices(spec, algorithms, *overrides):

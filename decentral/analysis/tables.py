@@ -353,8 +353,10 @@ def _supported_digits(mean: float, half_width: float | None, notation: str, deci
         first_digit = _exponent(mean or half_width, 2)
         supported = max(first_digit - last_digit, 1)
         if notation == "f":
-            supported = max(supported - first_digit, 0)
-        decimals = min(decimals, supported)
+            supported -= first_digit
+        if supported < 0:
+            mean, half_width = round(mean, supported), round(half_width, supported)
+        decimals = min(decimals, max(supported, 0))
     elif mean == 0 and notation == "e":
         return "0"
     return _with_decimals(mean, half_width or None, notation, decimals)

@@ -163,6 +163,7 @@ def figures(options: argparse.Namespace) -> int:
 
 def _print_sweep(completed: Sweep, requested: Container[str]) -> int:
     """Print the outcome of the runs with the ``requested`` ids, and return 1 if all failed."""
+    from decentral.analysis.tables import wrapped
     from decentral.results.comparison import load
 
     runs = [run for run in completed.runs if run.id in requested]
@@ -185,7 +186,7 @@ def _print_sweep(completed: Sweep, requested: Container[str]) -> int:
     # An edge describes a setting whose best value is the smallest or the largest that was tried.
     edges = [edge for best in completed.best() for edge in best.edges]
     for edge in edges[:MOST_LISTED]:
-        print(f"grid edge     {edge}: extend the grid in this direction")
+        print(wrapped(f"grid edge     {edge}: extend the grid in this direction", indent=14 * " "))
     print(f"sweep folder  {completed.folder}")
     print(f"report        decentral report {quoted(completed.folder)} --open")
     if n_finished and runs[0].varied.keys() - {"algorithm.kind"}:

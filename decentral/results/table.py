@@ -192,6 +192,7 @@ def table(
     notes = list(seed_notes(rows))
     if columns is None:
         notes += _protocol_notes(results, names)
+        notes += _tuned_notes(rows, names, shown_keys)
     notes += result_notes(rows, names, shown_keys)
     notes += _traffic_notes(rows, names)
     return with_notes(text, notes, format, results if hours else ())
@@ -203,8 +204,7 @@ def _widest_that_fits(
     """Return the first choice of columns that fits the terminal or the page, or else the last."""
     choices = default_columns(rows)
     if format == "latex":  # A page cannot continue a table in a second block.
-        optional = (TUNED, *PERFORMANCE)
-        choices.append([key for key in choices[-1] if not key.startswith(optional)])
+        choices.append([key for key in choices[-1] if key not in PERFORMANCE])
     for keys in choices:
         if fits(*entries_of(rows, keys, names, is_raw=False, differences=False), format):
             return keys
@@ -626,9 +626,14 @@ def default_columns(rows: Sequence[Row]) -> list[list[str]]:
         [*by_priority[:count], *performance, *tuned, *step_size_columns]
         for count in range(max(most, fewest), fewest - 1, -1)
     ]
-    essential = [*by_priority[:fewest], *performance, *tuned]
-    without_mean_model = [key for key in essential if f"{key}_workers" not in essential]
-    return [*choices, essential, without_mean_model]
+    essential = [*by_priority[:fewest], *performance]
+    # Of a metric of the mean model and that of the workers, the one with the target stays last.
+    twins = [
+        f"{key}_workers" if key in map(reported, target_metrics) else key
+        for key in essential
+        if f"{key}_workers" in essential
+    ]
+    return [*choices, essential + tuned, essential, [key for key in essential if key not in twins]]
 
 
 def _is_stop(metric: str, rows: Sequence[Row]) -> bool:
@@ -769,6 +774,20 @@ def result_notes(
         if note not in common
     ]
     return common + others
+
+
+def _tuned_notes(
+    rows: Sequence[Row], names: Mapping[str, str], shown_keys: Sequence[str]
+) -> Iterator[str]:
+    """Yield the tuned values for whose columns the table has no room."""
+    for row in rows:
+        values = [
+            f"{key.removeprefix(TUNED)} = {cell.value}"
+            for key, cell in row.cells.items()
+            if key.startswith(TUNED) and key not in shown_keys and not cell.on_request
+        ]
+        if values:
+            yield f"{displayed(row.result.name, row.result, names)}: {', '.join(values)}"
 
 
 def _protocol_notes(results: Sequence[Result], names: Mapping[str, str]) -> list[str]:

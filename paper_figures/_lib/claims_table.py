@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
@@ -131,9 +132,10 @@ def _entry(claim: Claim, script: str) -> list[str]:
     remarks = "; ".join(text for text in (claim.reason, claim.note) if text)
     if remarks:
         verdict += f" ({remarks})"
+    measured = claim.measured_text if math.isfinite(claim.measured) else "no finite value"
     lines = [
         f"* **{claim.paper}.** {claim.statement}",
-        f"  * Measured: {claim.measured_text}. Accepted: {format_range(claim.accepted)}. "
+        f"  * Measured: {measured}. Accepted: {format_range(claim.accepted)}. "
         f"Script: {_link(script)}.",
         f"  * Verdict: {verdict}.",
     ]

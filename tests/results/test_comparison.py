@@ -276,7 +276,9 @@ def result_of(name: str, scale: float, main: str, **info) -> decentral.Result:
 @pytest.mark.parametrize("kind", ["one row", "run", "tuned", "sweep"])
 def test_a_default_table_is_one_block_of_80_columns(kind, scale, main, monkeypatch):
     monkeypatch.setenv("COLUMNS", "80")
-    tuned = {"optimizer.learning_rate": 0.0177, "local_steps": 123} if kind == "tuned" else {}
+    tuned = {}
+    if kind == "tuned":
+        tuned = {"optimizer.learning_rate": 0.0177, "local_steps": 123, "outer_learning_rate": 1.4}
     results = [result_of("all_reduce", scale, main), result_of("local_sgd", 1, main, tuned=tuned)]
     runs = decentral.Comparison(results[:1] if kind == "one row" else results)
     if kind == "sweep":

@@ -64,6 +64,7 @@ def test_text_prints_the_digits_that_each_interval_supports_and_aligns_them():
         "r3           0.023 ± 0.310",
         "r4                diverged",
     ]
+    assert " 12350 ± 40" in printed("gradients", (12_346, 43))
     assert " 1.5e-09 ± 3.0e-10" in printed("loss", (1.4567e-9, 3e-10))
 
 
