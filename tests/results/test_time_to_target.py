@@ -319,7 +319,8 @@ def test_another_target_needs_no_new_run(race, capsys):
     table = runs.table("time_s_to_target", target=0.5, target_metric="distance_to_optimum")
     time_s = runs["adpsgd"].time_to_target("distance_to_optimum", 0.5).mean()
     assert "time to squared distance to the optimum 0.5" in table
-    assert f"{time_s:.1f}"[:-1] in table
+    (row,) = (line for line in table.splitlines() if line.startswith("AD-PSGD "))
+    assert float(row.split()[1]) == pytest.approx(time_s, abs=0.5)
     options = ["--target", "0.5", "--target-metric", "distance_to_optimum"]
     main(["compare", str(runs.folder), "--columns", "time_s_to_target", *options])
     assert capsys.readouterr().out == table
