@@ -504,7 +504,7 @@ def test_perfetto_of_a_run(finished, decentral, tmp_path):
 
 
 @pytest.mark.xslow
-def test_gantt_charts_are_drawn_on_request_by_the_command_that_a_run_suggests(decentral):
+def test_gantt_charts_are_drawn_on_request(decentral):
     algorithms = (
         "[{kind='gossip'}, {kind='a2cid2'}, {kind='sgd', "
         "optimizer={learning_rate=0.1}, protocol={kind='all_reduce'}}]"
@@ -522,8 +522,9 @@ def test_gantt_charts_are_drawn_on_request_by_the_command_that_a_run_suggests(de
     )
     assert output.status == 0, output.err
     assert not list(Path().rglob("gantt*"))
-    suggested = shlex.split(output.out.splitlines()[-1].partition("decentral ")[2])
-    assert decentral(*suggested).status == 0
+    suggested = shlex.split(output.out.splitlines()[-2].partition("decentral ")[2])
+    assert suggested == ["report", "my run", "--open"]
+    assert decentral("trace", "my run", "--gantt", "gantt.png").status == 0
     assert {path.name for path in Path().glob("*.png")} == {"gantt_gossip.png", "gantt_sgd.png"}
     # This algorithm shares its trace with gossip, so no file has its name.
     assert decentral("trace", "my run", "--only", "a2cid2", "--gantt", "one.svg").out == "one.svg\n"

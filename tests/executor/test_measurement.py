@@ -104,7 +104,9 @@ def check_shared_evaluation(problem, result):
     assert evaluator.batchwise_metrics(*arguments, is_shared=True) == evaluator.batchwise_metrics(
         *arguments
     )
+    (source,) = evaluator.sources["validation"]
     with (
+        mock.patch.object(evaluator, "batch_size", -(-source.samples // 4)),
         mock.patch.object(evaluator, "is_compiled", False),
         mock.patch.object(evaluator.model, "evaluate", wraps=evaluator.model.evaluate) as evaluate,
     ):

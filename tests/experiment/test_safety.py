@@ -200,7 +200,7 @@ def test_a_disk_that_fills_at_any_file_gives_one_message_and_loses_nothing(
 ):
     spec = tmp_path / "spec.toml"
     spec.write_text(tomli_w.dumps(SPEC))
-    monkeypatch.setattr("decentral.experiment.run.write_figures", lambda results: [])
+    monkeypatch.setattr("decentral.experiment.output.write_figures", lambda results: [])
     sync = os.fsync
     room = 0
 

@@ -318,6 +318,7 @@ def folder_of(tmp_path, monkeypatch):
 
 @pytest.mark.xslow
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")  # The test itself inserts NaN and infinity.
+@pytest.mark.filterwarnings("default:.* has not finished")  # The status may be what is damaged.
 @pytest.mark.parametrize(("which", "times"), [("finished", 200), ("begun", 60)])
 def test_damaged_folders_are_reported_in_one_message(which, times, folder_of, tmp_path, capsys):
     """After a small corruption, every command either reads the folder or rejects it."""

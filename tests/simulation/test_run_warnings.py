@@ -32,7 +32,7 @@ from decentral.simulation.api import prepare
 from decentral.simulation.driver import run_to_end
 from decentral.trace import stream
 from paper_figures._lib.runs import Experiment
-from tests.helpers.errors import mentions, raises_with
+from tests.helpers.errors import mentions
 
 GREEDY_PAIRING = Rendezvous(pairing="greedy")
 """The pairing of the A2CiD2 authors' code, which starves fast edges."""
@@ -376,8 +376,9 @@ def test_tuning_is_silent_and_gives_a_diverged_trial_no_score(tmp_path):
     ]
     assert [trial["score"] is None for trial in trials] == [False, False, True]
     tables["tune"]["algorithm"]["optimizer"]["learning_rate"] = [4.0, 5.0]
-    with raises_with(decentral.RunFailed, "all 2"):
+    with pytest.warns(decentral.errors.RunWarning) as caught:
         decentral.run(tables, out=tmp_path / "wild")
+    assert "every tried point of the tuning grid diverged" in str(caught[0].message)
 
 
 @pytest.mark.slow
