@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+import scipy.sparse as sp
 
 from decentral._internal.arrays import to_device
 
@@ -37,21 +39,13 @@ class EdgeWeights(NamedTuple):
         cls, n: int, edges: Sequence[np.ndarray], weights: Sequence[np.ndarray | None], dtype
     ) -> EdgeWeights:
         """Build the table from each seed's edges ``(edges, 2)`` and weights, where None means 1."""
-        worker = np.concatenate(
-            [ends.ravel() + seed_index * n for seed_index, ends in enumerate(edges)]
-        )
-        neighbor = np.concatenate([ends[:, ::-1].ravel() for ends in edges])
-        values = [
-            np.broadcast_to(1.0 if of_seed is None else of_seed, len(ends))
-            for ends, of_seed in zip(edges, weights, strict=True)
-        ]
-        order = np.lexsort((neighbor, worker))
-        degrees = np.bincount(worker, minlength=n * len(edges))
-        strides = 2 ** np.arange(int(degrees.max() - 1).bit_length())[::-1]
+        matrix = sp.csr_matrix(sp.vstack(list(map(partial(_symmetric, n), edges, weights))))
+        largest_degree = int(np.diff(matrix.indptr).max())
+        strides = 2 ** np.arange((largest_degree - 1).bit_length())[::-1]
         return cls(
-            to_device(np.append(0, np.cumsum(degrees)), jnp.int32),
-            to_device(neighbor[order], jnp.int32),
-            to_device(np.repeat(np.concatenate(values), 2)[order], dtype),
+            to_device(matrix.indptr, jnp.int32),
+            to_device(matrix.indices, jnp.int32),
+            to_device(matrix.data, dtype),
             to_device(strides, jnp.int32),
         )
 
@@ -70,3 +64,9 @@ class EdgeWeights(NamedTuple):
                 (probe < end) & (self.neighbor[probe] <= neighbor), probe, position
             )
         return jnp.where(self.neighbor[position] == neighbor, self.weight[position], 1)
+
+
+def _symmetric(n: int, edges: np.ndarray, weights: np.ndarray | None) -> sp.csr_matrix:
+    values = np.ones(len(edges)) if weights is None else weights
+    upper = sp.csr_matrix((values, tuple(edges.T)), shape=(n, n))
+    return upper + upper.T

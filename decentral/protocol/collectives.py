@@ -17,7 +17,7 @@ import numpy as np
 
 from decentral._internal import ties
 from decentral._internal.cache import cached_per_call
-from decentral.cluster import LinkModel, Links, TableLinks
+from decentral.cluster import LinkModel, TableLinks
 from decentral.cluster.communicator import Communicator
 from decentral.cluster.limits import LONGEST_NS
 from decentral.cluster.traffic.sharing import NO_RESOURCE
@@ -60,12 +60,6 @@ def check_times(collective_s: float | None, optimizer_s: float) -> None:
     if collective_s is not None:
         check_number("protocol.collective_s", collective_s, 0, LONGEST_NS / 2e9)
     check_number("protocol.optimizer_s", optimizer_s, 0, LONGEST_NS / 2e9)
-
-
-def has_identical_links(links: LinkModel) -> bool:
-    """Return whether all pairs of workers have the same latency and capacities."""
-    has_lists = any(isinstance(value, tuple) for value in vars(links).values())
-    return isinstance(links, Links) and not links.latency_sigma and not has_lists
 
 
 def _busy_ns(table: LinkTable, links: np.ndarray) -> np.ndarray:
@@ -489,7 +483,7 @@ class Collective:
         self._replicas = environment.costs.replicas  # the data-parallel devices within one worker
         self._attempts = cluster.faults.mean_attempts
         self._fixed_ns = None if collective_s is None else round(collective_s * 1e9)
-        self._identical_links = has_identical_links(cluster.links)
+        self._identical_links = cluster.links.are_identical
         self._cache: dict[int | bytes, int] = {}  # durations in nanoseconds, by set of workers
 
     def ns(self, members: np.ndarray) -> int:

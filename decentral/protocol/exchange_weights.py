@@ -340,6 +340,8 @@ def _overlapping(topology: Topology, rates: np.ndarray, delays: np.ndarray) -> n
     A shorter exchange counts as the ratio of the two durations. All arrays have the
     shape ``(edges,)``.
     """
+    if np.ptp(delays) == 0:  # Equal delays need no sorting, which is costly on a dense graph.
+        return _sums_at_ends(topology, rates).sum(axis=1) * delays
     # For the edge e, sum rates[f] * min(delays[f], delays[e]) over the edges f at each of its two
     # workers. Each edge has one entry per worker. The entries are sorted by worker,
     # and then by delay.

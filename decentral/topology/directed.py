@@ -186,8 +186,12 @@ def arcs_of(topology: Topology | DirectedTopology) -> np.ndarray:
     """Return the sorted pairs ``(sender, receiver)``, two for each undirected edge in use."""
     if isinstance(topology, DirectedTopology):
         return topology.arcs
-    arcs = np.concatenate([topology.edges_in_use, topology.edges_in_use[:, ::-1]])
-    return arcs[np.lexsort((arcs[:, 1], arcs[:, 0]))]
+    # One number per arc sorts faster than a pair, and in place.
+    keys = (topology.edges_in_use @ [[topology.n, 1], [1, topology.n]]).ravel()
+    keys.sort()
+    ends = np.empty((2, len(keys)), np.int64)
+    np.divmod(keys, topology.n, out=(ends[0], ends[1]))
+    return ends.T
 
 
 def neighbors(topology: Topology | DirectedTopology) -> tuple[np.ndarray, np.ndarray]:

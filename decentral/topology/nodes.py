@@ -43,7 +43,10 @@ class Workers:
         """Check and freeze ``n``, ``labels`` and the field ``name`` ("edges" or "arcs")."""
         n = check_integer("topology.n", self.n, 1)
         labels = tuple(self.labels)
-        pairs = np.array(getattr(self, name))
+        pairs = np.asarray(getattr(self, name))
+        # Copies of a topology share its frozen array, which is large on a dense graph.
+        if pairs.flags.writeable or not pairs.flags.owndata:
+            pairs = pairs.copy()
         if labels and (len(labels) != n or len(set(labels)) != n):
             raise InvalidInput(
                 "labels", labels[:5], f"{n} different names, one for each worker, or an empty tuple"

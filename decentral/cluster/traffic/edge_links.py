@@ -28,9 +28,11 @@ class EdgeLinks:
     def __init__(
         self, links: LinkModel, topology: Topology, message_bytes: float, seed: int
     ) -> None:
-        ends = topology.edges.T
-        self.table = LinkTable.between(links, ends.ravel(), ends[::-1].ravel(), message_bytes, seed)
-        self._n_edges = len(topology.edges)
+        self._n_edges = n_edges = len(topology.edges)
+        low, high = topology.edges.T
+        ends = np.concatenate([low, high, low])
+        source, target = ends[: 2 * n_edges], ends[n_edges:]
+        self.table = LinkTable.between(links, source, target, message_bytes, seed)
         self._message_bytes = message_bytes
 
     @cached_property
@@ -89,10 +91,9 @@ class EdgeLinks:
 
         With rates, each resource adds the mean wait of a processor-sharing queue.
         """
-        delays_s = (self.table.latency_ns + self.table.transmission_ns).reshape(
-            2, self._n_edges
-        ) / 1e9
-        if rates_per_s is not None:
+        delays_s = (self.table.latency_ns + self.table.transmission_ns).reshape(2, self._n_edges)
+        delays_s /= 1e9
+        if rates_per_s is not None and self.table.is_limited:
             load = np.minimum(self.busy_s @ rates_per_s, _HIGHEST_UTILIZATION)
             waits_s = self._of_links(self._service_s * load / (1 - load))
             # Consecutive lines carry mostly the same messages at the same time, so only the

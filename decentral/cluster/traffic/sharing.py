@@ -35,6 +35,8 @@ def _contended(resources: np.ndarray, capacity_bytes_per_s: np.ndarray) -> np.nd
     """
     shared = resources[:, 1:]
     n_resources = len(capacity_bytes_per_s)
+    if shared.max(initial=NO_RESOURCE) == NO_RESOURCE:
+        return shared
 
     # These arrays have one entry for each use of a resource. Column 0 sends, and column 1 receives.
     link, column = np.nonzero(shared != NO_RESOURCE)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -45,6 +45,9 @@ class LinkTable:
     - A line between two sites. A line that only one link crosses counts as a limit of
       that link instead.
 
+    If all links are equal and unlimited, each array other than ``source`` and ``target`` is a
+    read-only view of a single row.
+
     Attributes:
         source: The index of the sending worker or server, shape ``(links,)``. The pair
             ``(source, target)`` also selects the random streams for the link's latency,
@@ -78,6 +81,11 @@ class LinkTable:
 
     def __len__(self) -> int:
         return len(self.source)
+
+    @property
+    def is_limited(self) -> bool:
+        """Whether any link has a finite capacity."""
+        return len(self.capacity_bytes_per_s) > 0
 
     def sum_by_resource(self, per_link: np.ndarray) -> np.ndarray:
         """Sum a quantity of shape ``(links,)`` by resource, to the shape ``(resources,)``."""
@@ -117,6 +125,11 @@ class LinkTable:
         """
         source = np.asarray(source, np.int64)
         target = np.asarray(target, np.int64)
+        are_equal = links.are_identical and np.ndim(message_bytes) == 0 and not dedicated_nics
+        if are_equal and len(source) > 1:
+            one_link = cls.between(links, np.array([0]), np.array([1]), message_bytes, seed)
+            if not one_link.is_limited:
+                return one_link._repeated(source, target)
         origin = source if places is None else places[source]
         destination = target if places is None else places[target]
         sizes = np.broadcast_to(np.asarray(message_bytes, np.float64), source.shape)
@@ -164,6 +177,15 @@ class LinkTable:
             capacity_bytes_per_s=capacities,
             line_of_resource=lines[is_limited][first_use],
         )
+
+    def _repeated(self, source: np.ndarray, target: np.ndarray) -> LinkTable:
+        """Return a table whose links all share this table's only row."""
+        columns = {
+            name: np.broadcast_to(column, (len(source), *column.shape[1:]))
+            for name, column in vars(self).items()
+            if len(column) == 1
+        }
+        return replace(self, **columns | {"source": source, "target": target})
 
     @classmethod
     def of_graph(
@@ -376,9 +398,12 @@ class Transport:
         self.sharing = FairSharing(table.resources, table.capacity_bytes_per_s)
         self.cluster = cluster
         self._seed = seed
-        keys = table.source << 32 | table.target
-        self._rows = np.argsort(keys, kind="stable")
-        self._keys = keys[self._rows]
+        self._keys = table.source << 32 | table.target
+        self._rows = range(len(table))
+        # The large table of a dense graph is already sorted, and needs no second copy.
+        if (self._keys[1:] < self._keys[:-1]).any():
+            self._rows = np.argsort(self._keys, kind="stable")
+            self._keys = self._keys[self._rows]
         self._stateful: dict[int, Link] = {}
 
     def open(self, source: int, target: int, channel: int = 0) -> Link | None:

@@ -136,6 +136,8 @@ class SharedContext:
         self.places = [*range(self.n_workers), *protocol.server_places(environment)]
         self.gradients_left = environment.gradient_budget
         self._first, self._neighbors = neighbors(environment.topology)
+        # All lists of neighbors share these integers, each of which takes 32 bytes.
+        self._ranks = np.arange(self.n_workers).astype(object)
 
     @cached_property
     def transport(self) -> Transport:
@@ -161,7 +163,7 @@ class SharedContext:
         """Return the workers that ``rank`` can send to, in ascending order. A server has none."""
         if not 0 <= rank < self.n_workers:
             return ()
-        return tuple(self._neighbors[self._first[rank] : self._first[rank + 1]].tolist())
+        return tuple(self._ranks[self._neighbors[self._first[rank] : self._first[rank + 1]]])
 
 
 class Context(ABC):
