@@ -28,9 +28,14 @@ from decentral.problem.stage_pass import pipeline_state
 
 
 class ModelStatistics(Protocol):
-    """What both executors can tell about the models of one seed, whose average is ``mean``."""
+    """What both executors can tell about the models of one seed."""
 
-    mean: PyTree
+    @property
+    def mean(self) -> PyTree:
+        """The parameters of the average model."""
+
+    def variance(self) -> Any:
+        """Return the mean squared distance of the models from their average."""
 
     def distance_to(self, center: PyTree) -> Any:
         """Return the mean squared distance of the models from ``center``."""
@@ -47,12 +52,15 @@ class _Stacked:
         self.members = members
         self.mean = _mean(models, members)
 
-    def distance_to(self, center: PyTree) -> Any:
+    def variance(self) -> Any:
         first = jax.tree.leaves(self.models)[0]
-        if center is self.mean and len(first) == 1 and self.members is None:
+        if len(first) == 1 and self.members is None:
             # A single model is its own mean. For a deep pipeline, the sums over all tensors would
             # take seconds to compile.
             return jnp.zeros((), first.dtype)
+        return self.distance_to(self.mean)
+
+    def distance_to(self, center: PyTree) -> Any:
         return _spread(self.models, center, self.members)
 
     def mean_distance_to(self, center: PyTree) -> Any:
@@ -72,8 +80,8 @@ def distance_metrics(
     of the evaluation. ``shared`` has the workers' copies of the global model, if there is one.
     """
     metrics = {
-        "consensus_distance": flowed.distance_to(flowed.mean),
-        "consensus_distance_stored": stored.distance_to(stored.mean),
+        "consensus_distance": flowed.variance(),
+        "consensus_distance_stored": stored.variance(),
     }
     if shared is not None:
         stored = flowed = shared

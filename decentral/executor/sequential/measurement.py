@@ -121,7 +121,7 @@ class Measurement:
                 else:
                     self._store.release(view.buffers)
         for other in moments.values():
-            other.move_to(moments["flowed"].mean.device)
+            other.move_to(moments["flowed"].view.device)
         distances = self._distances(seed_index, **moments)
         judged = moments.pop("shared", None) or moments.pop("flowed")
         for other in moments.values():
@@ -135,7 +135,7 @@ class Measurement:
         stored: Moments | None = None,
         shared: Moments | None = None,
     ) -> dict[str, float]:
-        if not self._store.computes_on(flowed.mean.device):
+        if not self._store.computes_on(flowed.view.device):
             return {}
         targets = self._targets
         optimum = (

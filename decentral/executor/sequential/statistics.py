@@ -31,10 +31,11 @@ class Moments:
 
     Attributes:
         count: The number of terms.
-        mean: Their mean, once there is one. Only the rank of its device can compute distances.
+        view: The buffers of their mean, once there is one. Only the rank of their device can
+            read the mean and compute distances.
     """
 
-    mean: View
+    view: View
 
     def __init__(self, runner: Runner, dtype: np.dtype) -> None:
         self.count = 0
@@ -47,11 +48,11 @@ class Moments:
         """Include one more pytree, and release it."""
         self.count += 1
         if self.count == 1:
-            self.mean = term
+            self.view = term
             return
         # A term that consists of the buffers of the mean, or of their copies, changes
         # nothing but the count.
-        pairs = zip(term.buffers, self.mean.buffers, strict=True)
+        pairs = zip(term.buffers, self.view.buffers, strict=True)
         if all(new.original is mean.original for new, mean in pairs):
             self._store.release(term.buffers)
             return
@@ -59,36 +60,43 @@ class Moments:
         shapes = tuple(term.packing.buffer_shapes)
         routine = _welford_routine(shapes, self._dtype, jax.config.read("jax_enable_x64"))
         arguments = [
-            self.mean.buffers,
+            self.view.buffers,
             self._squares,
             term.buffers,
             scalars([self.count], self._dtype),
         ]
         mean, self._squares = self._runner.run(routine, arguments, term.device)
-        self.mean = term._replace(buffers=mean)
+        self.view = term._replace(buffers=mean)
 
     def move_to(self, device: int) -> None:
         """Move the statistics to another device."""
-        *mean, squares = self._store.move_to(self.mean.buffers + self._squares, device)
-        self.mean = View(mean, self.mean.packing, device)
+        *mean, squares = self._store.move_to(self.view.buffers + self._squares, device)
+        self.view = View(mean, self.view.packing, device)
         self._squares = [squares]
 
     def finish(self) -> View:
         """Hand the mean over to the caller, who must release it."""
         self._store.release(self._squares)
-        return self.mean
+        return self.view
+
+    @property
+    def mean(self) -> PyTree:
+        """A copy of the mean on the host."""
+        return self.view.packing.unpack([np.array(buffer.value) for buffer in self.view.buffers])
+
+    def variance(self) -> float:
+        """Return the mean squared distance of the terms from their mean."""
+        return float(self._squares[0].value) / self.count
 
     def mean_distance_to(self, center: PyTree) -> float:
         """Return the squared distance between the mean and the point ``center``."""
-        if center is self.mean:
-            return 0.0
-        values, center = jax.device_get(([buffer.value for buffer in self.mean.buffers], center))
-        differences = map(np.subtract, values, self.mean.packing.pack(center))
+        values, center = jax.device_get(([buffer.value for buffer in self.view.buffers], center))
+        differences = map(np.subtract, values, self.view.packing.pack(center))
         return sum(float(np.sum(np.abs(difference) ** 2)) for difference in differences)
 
     def distance_to(self, center: PyTree) -> float:
         """Return the mean squared distance of the terms from the point ``center``."""
-        return float(self._squares[0].value) / self.count + self.mean_distance_to(center)
+        return self.variance() + self.mean_distance_to(center)
 
 
 @lru_cache(maxsize=KEPT_PROGRAMS)
