@@ -164,14 +164,14 @@ class GradientTracking(WithOptimizer[GradientTrackingState]):
             warn_of_untracked_decay("Push-Pull", resolved.optimizer, problem)
         # Rounds lists only the pattern that it has chosen.
         resolved = resolved._for_patterns(environment.requirements.patterns)
-        faults = environment.cluster_or_default.faults
-        if faults.mean_loss and not is_directed and not resolved.is_pairwise:
+        cluster = environment.cluster_or_default
+        if cluster.loses_messages and not is_directed and not resolved.is_pairwise:
             warn(
                 "GradientTracking loses a part of its trackers with each lost message, so it "
                 "converges to a biased point. Rounds(mixing='push_sum') returns that "
                 "part to the sender."
             )
-        if faults.outage and environment.on_return != "keep":
+        if cluster.faults.outage and environment.on_return != "keep":
             warn(
                 "GradientTracking replaces a tracker after each crash, so it converges to a biased "
                 "point. Set faults.on_return to 'keep'."

@@ -10,7 +10,6 @@ import jax.numpy as jnp
 
 from decentral._internal.pytrees import PyTree, static
 from decentral.algorithm.base import Local, WithOptimizer, choose, neighbor_mask, pytree
-from decentral.cluster import Faults
 from decentral.errors import Conflict, check_choice, warn
 from decentral.problem.base import Problem
 from decentral.protocol.base import Environment, Requirements
@@ -119,7 +118,7 @@ class RelaySGD(WithOptimizer[RelaySGDState]):
         if (
             self.normalization == "initial"
             and environment
-            and environment.cluster_or_default.faults != Faults()
+            and environment.cluster_or_default.has_faults
         ):
             warn(
                 "RelaySGD replaces each missing model by the initial one, which stalls it. Set "

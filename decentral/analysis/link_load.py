@@ -20,9 +20,10 @@ from decentral.cluster.traffic.sharing import NO_RESOURCE
 from decentral.cluster.traffic.transport import LinkTable
 from decentral.protocol import Environment, NodeProtocol, Poisson, Protocol
 from decentral.protocol.base import StepCosts
-from decentral.protocol.collectives import collective_of
+from decentral.protocol.collectives import attempts_per_message, collective_of
 from decentral.topology.directed import arcs_of
 from decentral.trace.ops import EXCHANGE, FETCH, MIX, RELAY, SERVER, UNKNOWN, Op, has_collectives
+from decentral.trace.stream import downloads_of_events
 from decentral.trace.trace import Trace
 
 # Networks with more nodes or links are drawn as a matrix instead of a graph.
@@ -258,16 +259,15 @@ def _relay_events(trace: Trace) -> np.ndarray:
     return np.append(slots.put, slots.used)
 
 
-def bytes_of_events(trace: Trace, environment: Environment) -> np.ndarray:
+def bytes_of_events(trace: Trace, protocol: Protocol, environment: Environment) -> np.ndarray:
     """Return the bytes of each event, without those within a worker."""
     costs = environment.costs
-    attempts = environment.cluster_or_default.faults.mean_attempts
-    messages = trace.messages_of_events * (attempts if has_collectives(trace.ops) else 1)
     if costs.stages:
         return np.array([costs.pipeline_bytes(op) for op in trace.ops])[trace.op]
     message_bytes = np.array([_mean_message_bytes(op, costs) for op in trace.ops])
-    state_bytes = np.array([costs.state_bytes * (op == FETCH) for op in trace.ops], float)
-    return messages * message_bytes[trace.op] + attempts * state_bytes[trace.op]
+    messages = trace.messages_of_events * attempts_per_message(protocol, environment, trace.ops)
+    downloads = downloads_of_events(trace, environment.cluster_or_default.mean_attempts)
+    return messages * message_bytes[trace.op] + downloads * costs.state_bytes
 
 
 def _mean_message_bytes(op: Op, costs: StepCosts) -> float:

@@ -97,6 +97,7 @@ class Faults:
 
     Args:
         loss: The probability that a message is lost outside of bursts. It must be below 1.
+            An edge's attribute ``loss`` replaces it on that edge.
         burst_start: The probability per message that a burst starts.
         burst_end: The probability per message that a burst ends.
         burst_loss: The probability that a message is lost during a burst.
@@ -214,7 +215,7 @@ class Faults:
         object.__setattr__(self, field, rows)
         return rows
 
-    def step_losses(self, draws, is_first, in_burst):
+    def step_losses(self, draws, is_first, in_burst, loss=None):
         """Decide whether a link's next message is lost, and whether a burst goes on.
 
         Each link follows a Markov chain (the Gilbert-Elliott model) with two states: inside and
@@ -229,6 +230,7 @@ class Faults:
                 stationary distribution.
             in_burst: Whether the link was in a burst after the previous message. Pass False for
                 the first message.
+            loss: The link's loss outside of bursts, if it differs from the setting ``loss``.
 
         Returns:
             A pair ``(lost, in_burst)`` that tells whether the message is lost, and whether the link
@@ -239,7 +241,8 @@ class Faults:
         stationary = self.burst_start / (self.burst_start + self.burst_end)
         starts = draws[0] < is_first * stationary + (1 - is_first) * self.burst_start
         in_burst = (in_burst & (draws[0] >= self.burst_end)) | ((in_burst ^ True) & starts)
-        return draws[1] < in_burst * self.burst_loss + (1 - in_burst) * self.loss, in_burst
+        loss = self.loss if loss is None else loss
+        return draws[1] < in_burst * self.burst_loss + (1 - in_burst) * loss, in_burst
 
     @property
     def outage(self) -> bool:
@@ -247,15 +250,14 @@ class Faults:
         return bool(self.down) or self.crash_every_s < math.inf
 
     @property
-    def mean_attempts(self) -> float:
-        """How often a collective or a download sends each byte on average, due to losses."""
-        return 1 / (1 - self.mean_loss)
-
-    @property
     def mean_loss(self) -> float:
         """The long-run fraction of lost messages, including those lost in bursts."""
+        return self.with_bursts(self.loss)
+
+    def with_bursts(self, loss):
+        """Return the long-run fraction of lost messages, given the loss outside of bursts."""
         burst_share = self.burst_start / (self.burst_start + self.burst_end)
-        return burst_share * self.burst_loss + (1 - burst_share) * self.loss
+        return burst_share * self.burst_loss + (1 - burst_share) * loss
 
     def _scheduled_ns(self, n: int, horizon_ns: int) -> list[np.ndarray]:
         """Return each worker's merged outages in ``down`` that start before the horizon."""

@@ -113,6 +113,15 @@ def uniform_runs(seed, purpose, entity_0, entity_1, first, draws):
     return out
 
 
+def four_uniforms_of_streams(seed, purpose, entity_0, entity_1, block):
+    """Return ``four_uniforms`` for arrays of entities and blocks, shape ``(4, streams)``."""
+    runs = np.empty((len(block), 4), np.int64)
+    runs[:, 0], runs[:, 1], runs[:, 2], runs[:, 3] = entity_0, entity_1, 4 * block, 4
+    out = np.empty(runs.size)
+    _draw(seed, purpose, runs, out)
+    return out.reshape(-1, 4).T
+
+
 @kernel
 def _draw(seed, purpose, runs, out):
     """Fill ``out`` with the draws of each row (entity_0, entity_1, first, draws) of ``runs``."""

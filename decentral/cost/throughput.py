@@ -195,7 +195,7 @@ def measure(
     cluster = environment.cluster_or_default
     needs_routes = cluster.links.n_sites > 1 or cluster.prices.traffic_gb is not None
     routes = traffic_routes(trace, protocol, environment) if needs_routes else None
-    sent_bytes = float(weights @ bytes_of_events(trace, environment))
+    sent_bytes = float(weights @ bytes_of_events(trace, protocol, environment))
     network_notes = ()
     if cluster.hardware and sent_bytes:  # Only the tables of real devices show these notes.
         table, traffic = expected_traffic_table(trace, protocol, environment)
@@ -294,7 +294,8 @@ def _with_rescaled_faults(
     # and of the traffic.
     state_bytes = round(environment.costs.state_bytes / rescaled.factor)
     costs = dataclasses.replace(environment.costs, state_bytes=state_bytes)
-    environment = dataclasses.replace(with_faults(environment, rescaled.faults), costs=costs)
+    cluster = dataclasses.replace(environment.cluster_or_default, faults=rescaled.faults)
+    environment = dataclasses.replace(environment, cluster=cluster, costs=costs)
     return environment, horizon_s, rescaled
 
 
@@ -397,12 +398,6 @@ def _event_weights(
     return window / (trace.n_workers * duration_s) * correction
 
 
-def with_faults(environment: Environment, faults: Faults) -> Environment:
-    """Return a copy of an environment whose cluster has the given faults."""
-    cluster = dataclasses.replace(environment.cluster_or_default, faults=faults)
-    return dataclasses.replace(environment, cluster=cluster)
-
-
 def _hann(progress: np.ndarray) -> np.ndarray:
     """Return the Hann window at positions ``progress`` in [0, 1], scaled to mean 1.
 
@@ -436,7 +431,7 @@ def _is_noisy(environment: Environment, seed: int) -> bool:
     n = environment.topology.n
     seconds = cluster.compute.draw(seed, np.array([0]), np.array([0]), np.array([1024]), n)
     has_noisy_compute = seconds.std() > 0.05 * seconds.mean()
-    return cluster.faults != Faults() or cluster.links.jitter != "none" or has_noisy_compute
+    return cluster.has_faults or bool(cluster.link_features) or has_noisy_compute
 
 
 def _with_merged_steps(

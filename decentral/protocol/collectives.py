@@ -10,7 +10,6 @@ from __future__ import annotations
 import itertools
 from collections import deque
 from collections.abc import Iterator, Sequence
-from operator import attrgetter
 from typing import Literal, NamedTuple, get_args
 
 import numpy as np
@@ -32,12 +31,13 @@ _SWITCH_TIERS = 3
 """The tiers of switches (edge, aggregation and core) behind which machines can act as one site."""
 _CACHED_RANKS = 2**18
 """The size limit of the cache of all-reduce durations, in entries times workers."""
-JITTER_NEEDS: Needs = {
-    "cluster.links.jitter": (
+JITTER_NEEDS: Needs = dict.fromkeys(
+    ("cluster.links.jitter", "cluster.links.line_jitter_sigma"),
+    (
         "the duration of an all-reduce is computed from mean delays, without jitter",
         lambda self, environment: False,
     ),
-}
+)
 """The ``needs`` entry that warns that link jitter has no effect on an all-reduce."""
 GLOBAL_MODEL_NEEDS: Needs = {
     "cluster.faults.on_return": (
@@ -136,9 +136,17 @@ def spans_sites(links: LinkModel, members: np.ndarray) -> bool:
 
 
 def fastest_schedule(
-    links: LinkModel, members: np.ndarray, message_bytes: float, seed: int, kind: str
+    links: LinkModel,
+    members: np.ndarray,
+    message_bytes: float,
+    seed: int,
+    kind: str,
+    general_loss: float = 0.0,
 ) -> CollectiveSchedule:
-    """Return the fastest schedule of a kind among k workers, without losses and jitter.
+    """Return the fastest schedule of a kind among k workers.
+
+    The duration excludes jitter and retransmissions. Retransmissions do count in the choice, for
+    which ``general_loss`` is the loss of the lines that lack their own.
 
     * ``ring`` is a reduce-scatter and an all-gather. Every member sends 1/k of the bytes to the
       next one 2 (k - 1) times, each time as soon as the previous piece has arrived. The ring
@@ -162,19 +170,32 @@ def fastest_schedule(
     # The layout, the events and the notes of one estimate all ask for the same schedule. A link
     # model of the user's need not be hashable.
     search = cached_per_call(_search) if type(links) is TableLinks else _search
-    return search(links, tuple(members.tolist()), message_bytes, seed, kind)
+    return search(links, tuple(members.tolist()), message_bytes, seed, kind, general_loss)
 
 
 def _search(
-    links: LinkModel, ranks: tuple[int, ...], message_bytes: float, seed: int, kind: str
+    links: LinkModel,
+    ranks: tuple[int, ...],
+    message_bytes: float,
+    seed: int,
+    kind: str,
+    general_loss: float,
 ) -> CollectiveSchedule:
     members = np.array(ranks, np.int64)
     k = len(members)
     if k < 2:
         return CollectiveSchedule("ring", 0.0, members, members, np.ones(k))
+
+    def duration_and_loss(schedule: CollectiveSchedule) -> tuple[float, ...]:
+        losses = links.route_losses(schedule.source, schedule.target)
+        if losses is None:
+            return (schedule.duration_ns,)
+        loss = losses.with_general(general_loss).max()
+        return schedule.duration_ns / (1 - loss), loss
+
     candidates = _candidates(links, members, message_bytes, seed, kind)
     # Of equally fast schedules, the first is taken. That is the ring, which most libraries use.
-    fastest = ties.smallest(candidates, key=attrgetter("duration_ns"))
+    fastest = ties.smallest(candidates, key=duration_and_loss)
     is_within_node = np.ptp(links.nic_of(members, members)) == 0
     if is_within_node:
         return fastest
@@ -458,8 +479,8 @@ class Collective:
     """A calculator for the duration of an all-reduce, which depends on who takes part.
 
     Lost messages are retransmitted. To model this, the duration of an all-reduce is multiplied by
-    the mean number of attempts per message, 1 / (1 - p), where p is the mean loss probability.
-    Random variations of the link delays (jitter) are ignored, and their means are used.
+    the mean number of attempts per message, 1 / (1 - p), where p is the mean loss of the worst
+    link that it uses. Jitter is ignored, and the mean delays are used.
 
     The duration is that of :func:`fastest_schedule`. The exception are real devices in one data
     center, where the kinds ``"auto"`` and ``"gather"`` follow NCCL (see
@@ -481,7 +502,7 @@ class Collective:
         self._bytes = message_bytes
         self._seed = seed
         self._replicas = environment.costs.replicas  # the data-parallel devices within one worker
-        self._attempts = cluster.faults.mean_attempts
+        self._cluster = cluster
         self._fixed_ns = None if collective_s is None else round(collective_s * 1e9)
         self._identical_links = cluster.links.are_identical
         self._cache: dict[int | bytes, int] = {}  # durations in nanoseconds, by set of workers
@@ -504,7 +525,8 @@ class Collective:
         if key not in self._cache:
             if len(self._cache) * self._n > _CACHED_RANKS:
                 self._cache.clear()
-            self._cache[key] = round(min(self._attempts * self._lossless_ns(workers), LONGEST_NS))
+            duration_ns = self.attempts(workers) * self._lossless_ns(workers)
+            self._cache[key] = round(min(duration_ns, LONGEST_NS))
         return self._cache[key]
 
     def schedule(self) -> CollectiveSchedule:
@@ -514,15 +536,26 @@ class Collective:
         if kind == "auto" and self._replicas and follows_nccl(self._links, workers, kind):
             communicator = communicator_of(self._links, workers, self._seed)
             kind = communicator.joined_with(self._replicas).algorithm(self._bytes)
-        schedule = fastest_schedule(self._links, workers, self._bytes, self._seed, kind)
+        schedule = self._fastest(workers, kind)
         return schedule._replace(duration_ns=self.ns_among(workers))
+
+    def attempts(self, workers: np.ndarray) -> float:
+        """Return how often an all-reduce among ``workers`` sends each byte on average."""
+        if not self._links.own_loss_range:  # Equal losses need no schedule, which is slow to find.
+            return 1 / (1 - self._cluster.faults.mean_loss)
+        schedule = self._fastest(workers, self._kind)
+        return float(self._cluster.mean_attempts(schedule.source, schedule.target).max())
+
+    def _fastest(self, workers: np.ndarray, kind: str) -> CollectiveSchedule:
+        general_loss = self._cluster.faults.loss
+        return fastest_schedule(self._links, workers, self._bytes, self._seed, kind, general_loss)
 
     def _lossless_ns(self, members: np.ndarray) -> float:
         links = self._links
         if len(members) == 1:
             return 0.0
         if self._replicas is None or not follows_nccl(links, members, self._kind):
-            return fastest_schedule(links, members, self._bytes, self._seed, self._kind).duration_ns
+            return self._fastest(members, self._kind).duration_ns
         workers = communicator_of(links, members, self._seed)
         if self._kind == "gather":
             return 1e9 * float(workers.ring_s(len(members) * self._bytes, 1))
@@ -539,6 +572,13 @@ def collective_of(protocol: Protocol, environment: Environment, ops: Sequence[Op
     if any(op.pattern == AVERAGE.pattern for op in ops):
         size_bytes = costs.message_bytes * max(costs.message_shares)
     return Collective(environment, kind, size_bytes, environment.seed)
+
+
+def attempts_per_message(protocol: Protocol, environment: Environment, ops: Sequence[Op]) -> float:
+    """Return the factor by which the retransmissions of collectives raise a run's traffic."""
+    if not has_collectives(ops):
+        return 1.0
+    return collective_of(protocol, environment, ops).attempts(np.arange(environment.topology.n))
 
 
 def chosen_schedule(

@@ -22,7 +22,6 @@ import numpy as np
 from decentral._internal.cache import cached_per_call
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.faults import Faults
-from decentral.cluster.links import Links
 from decentral.cluster.traffic.edge_links import EdgeLinks
 from decentral.cluster.traffic.transport import coordinator_latencies_ns
 from decentral.topology import DirectedTopology, Topology, spectra
@@ -111,7 +110,7 @@ class DelayedGossip:
     def delays(self) -> np.ndarray | None:
         """The expected duration of an exchange, shape ``(edges,)``, or None if it is zero."""
         environment = self._environment
-        if not self._is_modeled or self._cluster.links == Links():
+        if not self._is_modeled or self._cluster.links.are_instant:
             return None
         topology = environment.undirected
         unit_s = environment.time_unit_s
@@ -169,7 +168,12 @@ class DelayedGossip:
                 busy_share_of_edges = topology.edge_rates * share * self.busy_times
                 busy_share = _sums_at_ends(topology, busy_share_of_edges).max(axis=1)
                 share = share / np.maximum(busy_share, 1.0)
-        return share * (1 - faults.mean_loss) ** 2  # Both messages must arrive.
+        if not self._cluster.loses_messages:
+            return share
+        low, high = environment.undirected.edges.T
+        mean_loss = self._cluster.mean_loss
+        both_arrive = (1 - mean_loss(low, high)) * (1 - mean_loss(high, low))
+        return share * both_arrive
 
     @cached_property
     def expected_topology(self) -> Topology:

@@ -13,7 +13,7 @@ from decentral.cluster.cluster import Cluster
 from decentral.cluster.links import TableLinks
 from decentral.cluster.optical_units import OpticalUnitNode
 from decentral.cluster.traffic.transport import LinkTable
-from decentral.errors import Conflict, check_number
+from decentral.errors import Conflict, check_number, warn
 from decentral.topology import DirectedTopology, Topology
 
 OpticalTask = Any
@@ -194,6 +194,12 @@ def _add_routes(
     sizes_bytes += [loads[unit - n].cost.reply_bytes for _, unit in remote]
     links = dataclasses.replace(links, placement=tuple(sites), latency_sigma=0.0)
     table = LinkTable.between(links, ends.ravel(), ends[::-1].ravel(), np.array(sizes_bytes), 0)
+    is_lossy = table.losses is not None and table.losses.own.any()
+    if is_lossy or (table.jitter is not None and (table.jitter.latency_sigma > 0).any()):
+        warn(
+            "The route to an OPU crosses an edge with a loss or with jitter, but requests to an "
+            "OPU are never lost and always take their mean time."
+        )
     request_s, reply_s = table.transmission_ns.reshape(2, -1) / 1e9
     latency_s = table.latency_ns.reshape(2, -1).mean(axis=0) / 1e9
     # The OPUs that a site uses at another site each get an equal part of the route.

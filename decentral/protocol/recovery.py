@@ -18,17 +18,13 @@ class StateDownloads:
 
     As in an all-reduce, lost packets are sent again and jitter averages out. An empty
     state takes no time.
-
-    Attributes:
-        wire_bytes: The bytes that one download transmits, including retransmissions.
     """
 
     def __init__(self, environment: Environment, seed: int) -> None:
-        cluster = environment.cluster_or_default
+        self._cluster = environment.cluster_or_default
         self._topology = environment.topology
-        self._links = cluster.links
         self._seed = seed
-        self.wire_bytes = environment.costs.state_bytes * cluster.faults.mean_attempts
+        self._state_bytes = environment.costs.state_bytes
 
     @cached_property
     def _edges(self) -> tuple[np.ndarray, np.ndarray]:
@@ -42,20 +38,20 @@ class StateDownloads:
 
     def links(self, sources: ArrayLike, workers: ArrayLike) -> LinkTable:
         """Return the links that carry a state from each source to the corresponding worker."""
-        return LinkTable.between(
-            self._links, np.asarray(sources), np.asarray(workers), self.wire_bytes, self._seed
-        )
+        ends = np.asarray(sources), np.asarray(workers)
+        size_bytes = self._state_bytes * self._cluster.mean_attempts(*ends)
+        return LinkTable.between(self._cluster.links, *ends, size_bytes, self._seed)
 
     def uncontended_ns(self, source: int, worker: int) -> int:
         """Return the duration of one download on an idle network."""
-        if not self.wire_bytes:
+        if not self._state_bytes:
             return 0
         table = self.links([source], [worker])
         return round(min(table.transmission_ns[0] + table.latency_ns[0], LONGEST_NS))
 
     def arrivals_ns(self, sources: list[int], workers: list[int], start_ns: int) -> list[int]:
         """Return when simultaneous downloads arrive if they have the network to themselves."""
-        if not self.wire_bytes or not workers:
+        if not self._state_bytes or not workers:
             return [start_ns] * len(workers)
         table = self.links(sources, workers)
         sent_ns = finish_times_ns(table, np.arange(len(table)), start_ns)

@@ -97,7 +97,7 @@ def _traffic(
     with collected_warnings():
         trace = protocol.timeline(environment, StopAtTime(horizon_s), seed)
     within_workers = environment.costs.cut_bytes * trace.gradients_of_events
-    return trace, np.cumsum(bytes_of_events(trace, environment) + within_workers)
+    return trace, np.cumsum(bytes_of_events(trace, protocol, environment) + within_workers)
 
 
 def _in_gradients(

@@ -187,7 +187,9 @@ def _stream_of(setup: Setup) -> Stream:
     record = setup.record
     # Creating the stream runs through all events once, to count them and to locate the evaluations.
     with naming(setup.known_environments[0].topology.labels):
-        stream = Stream(sources, tuple(seed_runs), record.marks, unequal_samples(setup.problems))
+        samples = unequal_samples(setup.problems)
+        attempts = setup.known_environments[0].cluster_or_default.mean_attempts
+        stream = Stream(sources, tuple(seed_runs), record.marks, samples, attempts)
     # Evaluations may be requested after given numbers of events, which the run must reach.
     if record.events is not None and record.events[-1] > len(stream):
         raise record.beyond(len(stream))

@@ -25,7 +25,7 @@ import numpy as np
 
 from decentral.topology.base import Topology
 from decentral.trace.merging import among, in_order, joined
-from decentral.trace.ops import EXCHANGE, group_position
+from decentral.trace.ops import EXCHANGE, FETCH, group_position
 from decentral.trace.slots import SlotBook
 from decentral.trace.trace import ColumnHash, PairCounts, SeedRun, Trace
 
@@ -48,6 +48,10 @@ PIECE_EVENTS = 2**18
 def window_events(total_workers: int) -> int:
     """Return the largest number of events in one window."""
     return max(WINDOW_EVENTS, 8 * total_workers)
+
+
+Attempts = Callable[[np.ndarray, np.ndarray], np.ndarray]
+"""A function that returns how often a byte is sent from each source to its target."""
 
 
 class Marks(NamedTuple):
@@ -129,10 +133,12 @@ class Stream:
         seed_runs: tuple[SeedRun, ...],
         marks: Callable[[np.ndarray, bool], Marks],
         samples: np.ndarray | None = None,
+        attempts: Attempts | None = None,
     ) -> None:
         self._sources = tuple(sources)
         self.seed_runs = seed_runs
         self._samples = samples
+        self._attempts = attempts
         horizons_s = np.array([seed_run.horizon_s for seed_run in seed_runs])
         points = marks(horizons_s, self.one_horizon)
 
@@ -198,7 +204,7 @@ class Stream:
         """Add the next piece of the trace to all totals."""
         events_before = marks.before(piece, self._length)
         segment = np.searchsorted(events_before, np.arange(len(piece)), side="right")
-        counts = count_events(piece, segment, len(events_before) + 1, self._samples)
+        counts = count_events(piece, segment, len(events_before) + 1, self._samples, self._attempts)
         self.totals = {name: self.totals.get(name, 0) + values for name, values in counts.items()}
         self.last_collectives.add(piece, segment)
         self.events += events_before
@@ -356,8 +362,22 @@ def _seed_pieces(source: Source, index: int, seed_runs: tuple[SeedRun, ...]) -> 
         )
 
 
+def downloads_of_events(trace: Trace, attempts: Attempts | None) -> np.ndarray:
+    """Return how often each event sends a state to a worker that returns after an outage."""
+    is_download = np.array([op == FETCH for op in trace.ops])[trace.op]
+    downloads = is_download.astype(float)
+    if attempts is not None and is_download.any():
+        worker, source = trace.operands[is_download, :2].T % trace.n_workers
+        downloads[is_download] = attempts(source, worker)
+    return downloads
+
+
 def count_events(
-    trace: Trace, segment: np.ndarray, segments: int, samples: np.ndarray | None = None
+    trace: Trace,
+    segment: np.ndarray,
+    segments: int,
+    samples: np.ndarray | None = None,
+    attempts: Attempts | None = None,
 ) -> dict[str, np.ndarray]:
     """Return float64 counts of shape ``(seeds, segments)``, given the segment of each event.
 
@@ -366,6 +386,7 @@ def count_events(
     * ``ops``: the events of each type, shape ``(ops, seeds, segments)``.
     * ``updates``: the events that apply gradients. In a pipeline, the shape
       is ``(total_workers, segments)``.
+    * ``downloads``: the states sent after outages, including their repeated ``attempts``.
     * ``samples`` and ``sent_samples``: the samples in applied and in exchanged gradients. They are
       present if the argument ``samples`` gives the samples per gradient of each worker.
     """
@@ -398,6 +419,8 @@ def count_events(
         "exchanges": np.tensordot([op.exchanges for op in trace.ops], op_counts, 1),
         "messages": summed(seed_index, n_seeds, trace.messages_of_events),
     }
+    if FETCH in trace.ops:
+        totals["downloads"] = summed(seed_index, n_seeds, downloads_of_events(trace, attempts))
     if samples is None:
         return totals
     event, worker = trace.applied  # Both have one entry per applied gradient.

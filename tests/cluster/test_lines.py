@@ -157,7 +157,9 @@ def test_no_line_carries_more_than_its_capacity(name, sites):
     trace = protocol.timeline(environment, StopAtTime(stop_s), 0)
     sources, targets, traffic = traffic_routes(trace, protocol, environment)
     if has_collectives(trace.ops):
-        traffic = traffic / traffic.sum() * bytes_of_events(trace, environment).sum() / stop_s
+        traffic = (
+            traffic / traffic.sum() * bytes_of_events(trace, protocol, environment).sum() / stop_s
+        )
     places = [*sites, cluster.links.sites[environment.server_site]]
     bytes_per_s = Counter()
     for source, target, rate in zip(sources, targets, traffic, strict=True):

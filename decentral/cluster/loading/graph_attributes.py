@@ -19,7 +19,7 @@ import networkx as nx
 import numpy as np
 
 from decentral.cluster.lines import lines_of_edges
-from decentral.cluster.links import LinkModel, TableLinks, check_rate
+from decentral.cluster.links import LINE_NOISE, LinkModel, TableLinks, check_noise, check_rate
 from decentral.cluster.loading.graph_files import (
     NUMBER_WITH_UNIT,
     TEXT_ATTRIBUTES,
@@ -55,7 +55,11 @@ _EDGE_LOOKALIKES = {
     "latency": r"laten|delay|\b(lat|rtt|ping|ms|km|dist|distance|length)\b",
     "bandwidth": r"band ?wi|throughput|capacity|speed|bit ?rate|bps|(bit|byte)s? per|\bbw\b",
 }
-_FOR_ALL_EDGES = {r"\b(loss|drop)": "cluster.faults.loss", "jitter": "cluster.links.jitter"}
+_NOISE_LOOKALIKES = {"loss": r"\b(loss|drop)", "jitter_sigma": "jitter"}
+_NOISE_MEANINGS = {
+    "loss": "the probability that a message is lost",
+    "jitter_sigma": "the standard deviation of the logarithm of a delay",
+}
 _NODE_LOOKALIKES = {
     "speed": r"speed|compute|flops|slow|(step|gradient) (s|time)\b",
     "devices_per_worker": r"\b(gpus|devices)\b",
@@ -85,7 +89,7 @@ class GraphAttributes:
     @property
     def describe_cluster(self) -> bool:
         """Whether any node or edge has an attribute of a cluster."""
-        return bool(self.sites or self._edge_quantities)
+        return bool(self.sites or self._edge_quantities or self._edge_noise)
 
     def own_keys(self, tables: Table) -> set[str]:
         """Return the attributes in which any node or edge differs from a cluster's defaults."""
@@ -96,7 +100,7 @@ class GraphAttributes:
             for key, value in site.items()
             if not np.array_equal(value, defaults.get(key, ()))
         }
-        return of_nodes | self._edge_quantities
+        return of_nodes | self._edge_quantities | self._edge_noise.keys()
 
     @cached_property
     def sites(self) -> dict[str, Table]:
@@ -150,6 +154,20 @@ class GraphAttributes:
         return {
             quantity: numbers for quantity, numbers in values.items() if not np.isnan(numbers).all()
         }
+
+    @cached_property
+    def _edge_noise(self) -> dict[str, np.ndarray]:
+        """The losses and the jitter, if any edge has one. Missing values are NaN."""
+        noise = {}
+        for key in sorted(self._edge_keys & LINE_NOISE.keys()):
+            values = np.full(len(self._edges), math.nan)
+            for index, (*_, attributes) in enumerate(self._edges):
+                if attributes.get(key) is not None:
+                    values[index] = check_noise(
+                        key, attributes[key], f" of {self._edge_name(index)}"
+                    )
+                    noise[key] = values
+        return noise
 
     def _read(self, quantity: str) -> np.ndarray:
         values = np.full(len(self._edges), math.nan)
@@ -324,10 +342,9 @@ class GraphAttributes:
 
     def _with_lines(self, links: Table) -> Table:
         """Return ``[links]`` with a value for each edge in place of a general value."""
-        if (
-            self._edge_values
-            and links.get("kind", "nodes" if "node_size" in links else "") == "nodes"
-        ):
+        if (self._edge_values or self._edge_noise) and links.get(
+            "kind", "nodes" if "node_size" in links else ""
+        ) == "nodes":
             message = (
                 f"Both these nodes and the edges in {self._origin} describe the network. "
                 "Remove one of the two."
@@ -350,10 +367,13 @@ class GraphAttributes:
                 links[key] = np.where(np.isnan(values), links.get(key, 0.0), values).tolist()
             else:
                 self._has_given_lines = False
-        return links
+        return {
+            LINE_NOISE[key]: values.tolist() for key, values in self._edge_noise.items()
+        } | links
 
     def check_links(self, links: LinkModel) -> None:
         """Reject edges whose values differ from those of the resolved links."""
+        self._check_noise(links)
         if not self._edge_values:
             return
         if not isinstance(links, TableLinks):
@@ -384,6 +404,25 @@ class GraphAttributes:
                     f"in {self._origin} has {ours[line]:g}. Remove one of the two.",
                 )
 
+    def _check_noise(self, links: LinkModel) -> None:
+        """Reject a loss or a jitter of an edge that the line between its nodes does not have."""
+        for key, values in self._edge_noise.items():
+            of_line = {}
+            if isinstance(links, TableLinks):
+                names = [
+                    (links.sites[source], links.sites[target]) for source, target in links.lines
+                ]
+                of_line = dict(zip(names, getattr(links, LINE_NOISE[key]), strict=False))
+            for index in np.flatnonzero(~np.isnan(values)).tolist():
+                source, target, _ = self._edges[index]
+                if of_line.get((str(source), str(target))) != values[index]:
+                    raise Conflict(
+                        "cluster.links",
+                        f"The {key} of {self._edge_name(index)} is {values[index]:g}, but the "
+                        "cluster's network has no edge there with this value. Give the "
+                        f"{key} only on the edges of that network.",
+                    )
+
     def summary(self, links: Table) -> dict[str, object]:
         """Describe what was read, given the cluster's ``[links]`` with the edges' defaults."""
         summary: dict[str, object] = {}
@@ -398,9 +437,11 @@ class GraphAttributes:
             else:
                 summary[name] = spread_of(values[~is_missing])
                 summary[f"edges_without_{quantity}"] = int(is_missing.sum())
+        for key, values in self._edge_noise.items():
+            summary[key] = spread_of(values[~np.isnan(values)])
         parallel_edges = len(self._edges) - len({edge[:2] for edge in self._edges})
         summary["merged_edges"] = n_merged_edges(self._graph) + parallel_edges
-        used = {"id", "rate", "multiplicity", *TEXT_ATTRIBUTES}
+        used = {"id", "rate", "multiplicity", *LINE_NOISE, *TEXT_ATTRIBUTES}
         used = used.union(*map(self._factors, _UNITS))
         summary["unused_edge_attributes"] = sorted(map(str, self._edge_keys - used))
         used = {"pos", "Longitude", "Latitude", *TEXT_ATTRIBUTES}.union(*self.sites.values())
@@ -432,11 +473,12 @@ class GraphAttributes:
                     f"cluster.graph.{quantity}.attribute={similar[-1]} and "
                     f"cluster.graph.{quantity}.unit to its unit, such as {_USUAL_UNITS[quantity]}."
                 )
-        for pattern, setting in _FOR_ALL_EDGES.items():
-            for key in _matching(pattern, self._edge_keys)[:1]:
+        for own_key, pattern in _NOISE_LOOKALIKES.items():
+            unread = {key for *_, keys in self._edges if own_key not in keys for key in keys}
+            for key in _matching(pattern, unread)[:1]:
                 yield (
-                    f"The edge attribute {key!r} in {self._origin} has no effect. Set "
-                    f"{setting} for all links."
+                    f"The edge attribute {key!r} in {self._origin} has no effect. Convert it to "
+                    f"{own_key!r}, which is {_NOISE_MEANINGS[own_key]}."
                 )
         if "rate" not in self._edge_keys:
             for key in _matching("^(exchange |gossip )?rates?$", self._edge_keys, "rate")[:1]:

@@ -185,7 +185,10 @@ def _restore_underscores(graph: nx.Graph) -> None:
     """Rename attributes such as ``latencys``, because igraph writes GML without underscores."""
     from decentral.cluster.loading.keys import SITE_KEYS  # A plain run does not wait for pydantic.
 
-    names = {name.replace("_", ""): name for name in (*SITE_KEYS, "bandwidth_bytes_per_s")}
+    names = {
+        name.replace("_", ""): name
+        for name in (*SITE_KEYS, "bandwidth_bytes_per_s", "jitter_sigma")
+    }
     for attributes in (*graph.nodes.values(), *graph.edges.values()):
         for key in attributes.keys() & names.keys():
             attributes.setdefault(names[key], attributes.pop(key))

@@ -10,8 +10,15 @@ from typing import Literal
 import numpy as np
 
 from decentral._internal.labeled import is_labeled
-from decentral.cluster.lines import lines_of_edges
-from decentral.cluster.links import LINKS, LinkModel, link_numbers, with_matched_matrices
+from decentral.cluster.lines import lines_of_edges, noise_of_lines
+from decentral.cluster.links import (
+    LINE_NOISE,
+    LINKS,
+    LinkModel,
+    link_numbers,
+    noise_values,
+    with_matched_matrices,
+)
 from decentral.cluster.loading.inheritance import Table
 from decentral.cluster.loading.measurements import (
     MOST_SITES,
@@ -73,6 +80,7 @@ def sites_and_links(
         return tuple(graph.get("sites", tables["sites"])), links
     if not isinstance(links, dict):
         raise InvalidInput("links", links, "a table (dict) of network settings, such as latency_s")
+    links = _with_line_noise(links, graph)
     has_network = links or tables["sites"] or graph or "devices_per_worker" in tables["hardware"]
     if "devices" in tables and not has_network:
         links = {"node_size": tables["devices"]}  # Devices without a network are in one node.
@@ -110,10 +118,27 @@ def sites_and_links(
             or not all(map(str.isdecimal, sites))
         ):
             links["sites"] = sites
-        if links.keys() & {"line_latency_s", "line_bytes_per_s"} and "lines" not in links:
+        line_keys = {"line_latency_s", "line_bytes_per_s", *LINE_NOISE.values()}
+        if links.keys() & line_keys and "lines" not in links:
             links |= _lines(links, graph, sites)
         links |= _site_nics(links, tables["sites"], sites)
     return sites, links
+
+
+def _with_line_noise(links: Table, graph: Table) -> Table:
+    """Give the lists ``loss`` and ``jitter_sigma``, with one value per edge, the keys of lines."""
+    links = dict(links)
+    if "loss" in links and not isinstance(links["loss"], list):
+        advice = "For one loss on all links, set cluster.faults.loss."
+        raise InvalidInput("links.loss", links["loss"], "a list with one value per edge", advice)
+    for attribute, key in LINE_NOISE.items():
+        if not isinstance(links.get(attribute), list):
+            continue
+        if "edges" not in graph:
+            message = "This list has one value per edge. List the edges in graph.edges."
+            raise Conflict(f"links.{attribute}", message)
+        links[key] = links.pop(attribute)
+    return links
 
 
 def _lines(links: Table, graph: Table, sites: Sequence[str]) -> Table:
@@ -144,7 +169,13 @@ def _lines(links: Table, graph: Table, sites: Sequence[str]) -> Table:
     )
     if "latency_s" in links:
         latency_s = np.asarray(links["latency_s"])[tuple(ends.T)]
-    return {"lines": ends, "line_latency_s": latency_s, "line_bytes_per_s": rates}
+    lines = {"lines": ends, "line_latency_s": latency_s, "line_bytes_per_s": rates}
+    for attribute, key in LINE_NOISE.items():
+        if key in links:
+            name = f"links.{attribute}"
+            values = noise_values(name, links[key], len(edges))
+            lines[key] = noise_of_lines(name, edges, values, directed=directed)
+    return lines
 
 
 def _site_nics(links: Table, described: Table, sites: Sequence[str]) -> Table:

@@ -1,7 +1,7 @@
-"""The losses and transfer times of many messages whose send times do not depend on arrivals.
+"""The transfer times of many messages whose send times do not depend on arrivals.
 
-The results equal those of the discrete-event simulator, which uses the same random streams, queues
-and sharing model.
+The results equal those of the discrete-event simulator, which uses the same queues and sharing
+model.
 """
 
 from __future__ import annotations
@@ -11,39 +11,12 @@ from typing import NamedTuple
 import numpy as np
 
 from decentral.cluster.cluster import Cluster
-from decentral.cluster.faults import Faults
 from decentral.cluster.limits import LONGEST_NS
-from decentral.cluster.random_streams import Purpose, uniform_runs
 from decentral.cluster.traffic.saturation import SaturationMonitor
 from decentral.cluster.traffic.transport import Link, LinkTable, Transport
 
 AFTER_ANY_RUN_NS = LONGEST_NS + 1
 """A time that no run reaches, and that fits in 64 bits."""
-_DRAWS_PER_MESSAGE = 4
-
-
-class IndependentLosses:
-    """The message losses of some links, under faults that have no bursts."""
-
-    def __init__(self, faults: Faults, source: np.ndarray, target: np.ndarray, seed: int) -> None:
-        self._faults = faults
-        self._source = source
-        self._target = target
-        self._seed = seed
-        self._drawn = np.zeros(len(source), np.int64)
-
-    def draw(self, links: np.ndarray) -> np.ndarray:
-        """Return whether each message is lost, given the links in the order of sending."""
-        counts = _DRAWS_PER_MESSAGE * np.bincount(links, minlength=len(self._drawn))
-        draws = uniform_runs(
-            self._seed, Purpose.LOSS, self._source, self._target, self._drawn, counts
-        )
-        self._drawn += counts
-        draws = draws.reshape(-1, _DRAWS_PER_MESSAGE).T
-        is_lost_by_link, _ = self._faults.step_losses(draws, is_first=False, in_burst=False)
-        is_lost = np.empty(len(links), bool)
-        is_lost[np.argsort(links, kind="stable")] = is_lost_by_link
-        return is_lost
 
 
 class TransferEnds(NamedTuple):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import numpy as np
 
 from decentral.cluster.cluster import Cluster
-from decentral.cluster.faults import Faults
 from decentral.cluster.traffic.transport import Link, Transport
 
 _LOCKSTEP_CYCLES = 4
@@ -104,7 +103,7 @@ class LockstepMonitor:
     def _has_little_noise(self) -> bool:
         """Return whether the only randomness is a small variation of the compute times."""
         cluster = self._cluster
-        if cluster.faults != Faults() or cluster.links.jitter != "none":
+        if cluster.has_faults or cluster.link_features:
             return False
         times_s = cluster.compute.draw(
             0, np.array([0]), np.array([0]), np.array([256]), self._n_workers

@@ -8,15 +8,17 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 from numpy.typing import ArrayLike
 
 from decentral.cluster.cluster import Cluster
 from decentral.cluster.limits import LONGEST_NS
-from decentral.cluster.links import LinkModel
-from decentral.cluster.random_streams import Purpose, four_uniforms
+from decentral.cluster.links import LinkModel, log_normal_factor
+from decentral.cluster.random_streams import Purpose, four_uniforms, four_uniforms_of_streams
+from decentral.cluster.route_noise import RouteJitter, RouteLosses
 from decentral.cluster.traffic.sharing import NO_RESOURCE, FairSharing, uncontended_bytes_per_s
 from decentral.topology import DirectedTopology, Topology
 from decentral.topology.directed import arcs_of
@@ -32,7 +34,7 @@ Ports and NICs share one range of indices, and no NIC has an index this high.
 
 @dataclass(frozen=True, eq=False)
 class LinkTable:
-    """A table of directed links, with their latencies and the capacities that limit them.
+    """A table of directed links, with their latencies, capacities, losses and jitter.
 
     There are four kinds of resources:
 
@@ -67,6 +69,8 @@ class LinkTable:
         capacity_bytes_per_s: The capacity of each resource, float64 of shape ``(resources,)``.
         line_of_resource: The line that sets each capacity, or -1 if none does, int64 of
             shape ``(resources,)``.
+        losses: The losses along each link's route, or None if only ``cluster.faults`` has any.
+        jitter: The jitter along each link's route, or None if all links have the general jitter.
     """
 
     source: np.ndarray
@@ -78,6 +82,8 @@ class LinkTable:
     resources: np.ndarray
     capacity_bytes_per_s: np.ndarray
     line_of_resource: np.ndarray
+    losses: RouteLosses | None = None
+    jitter: RouteJitter | None = None
 
     def __len__(self) -> int:
         return len(self.source)
@@ -125,16 +131,13 @@ class LinkTable:
         """
         source = np.asarray(source, np.int64)
         target = np.asarray(target, np.int64)
-        are_equal = links.are_identical and np.ndim(message_bytes) == 0 and not dedicated_nics
-        if are_equal and len(source) > 1:
-            one_link = cls.between(links, np.array([0]), np.array([1]), message_bytes, seed)
-            if not one_link.is_limited:
-                return one_link._repeated(source, target)
+        if links.have_only_one_latency and np.ndim(message_bytes) == 0 and not dedicated_nics:
+            return cls._with_one_row(links, source, target, float(message_bytes))
         origin = source if places is None else places[source]
         destination = target if places is None else places[target]
         sizes = np.broadcast_to(np.asarray(message_bytes, np.float64), source.shape)
         latency_s, link_rates = links.latency_and_capacity(origin, destination, seed)
-        empty_latency_s = latency_s + links.host_s_per_message
+        latency_ns, empty_latency_ns = _with_host_times_ns(links, latency_s, sizes)
 
         sender_nic = links.nic_of(source, origin)
         receiver_nic = links.nic_of(target, destination)
@@ -170,22 +173,34 @@ class LinkTable:
             source,
             target,
             message_bytes=sizes,
-            latency_ns=_clipped_ns(empty_latency_s + links.host_s_per_byte * sizes),
-            empty_latency_ns=_clipped_ns(empty_latency_s),
+            latency_ns=latency_ns,
+            empty_latency_ns=empty_latency_ns,
             transmission_ns=1e9 / uncontended_bytes_per_s(resources, capacities) * sizes,
             resources=resources,
             capacity_bytes_per_s=capacities,
             line_of_resource=lines[is_limited][first_use],
+            losses=links.route_losses(origin, destination),
+            jitter=links.route_jitter(origin, destination),
         )
 
-    def _repeated(self, source: np.ndarray, target: np.ndarray) -> LinkTable:
-        """Return a table whose links all share this table's only row."""
-        columns = {
-            name: np.broadcast_to(column, (len(source), *column.shape[1:]))
-            for name, column in vars(self).items()
-            if len(column) == 1
-        }
-        return replace(self, **columns | {"source": source, "target": target})
+    @classmethod
+    def _with_one_row(
+        cls, links: LinkModel, source: np.ndarray, target: np.ndarray, message_bytes: float
+    ) -> LinkTable:
+        """Create a table of equal and unlimited links, whose values are stored once."""
+        latency_s, _ = links.latency_and_capacity(source[:1], target[:1], seed=0)
+        latency_ns, empty_latency_ns = _with_host_times_ns(links, latency_s, message_bytes)
+        return cls(
+            source,
+            target,
+            message_bytes=np.broadcast_to(message_bytes, source.shape),
+            latency_ns=np.broadcast_to(latency_ns, source.shape),
+            empty_latency_ns=np.broadcast_to(empty_latency_ns, source.shape),
+            transmission_ns=np.broadcast_to(0.0, source.shape),
+            resources=np.broadcast_to(NO_RESOURCE, (len(source), 3)),
+            capacity_bytes_per_s=np.empty(0),
+            line_of_resource=np.empty(0, np.int64),
+        )
 
     @classmethod
     def of_graph(
@@ -217,6 +232,14 @@ def coordinator_latencies_ns(links: LinkModel, n: int, host: int, seed: int) -> 
     for row, ends in enumerate([(others, hosts), (hosts, others)]):
         latencies_s[row, others] = links.one_way(*ends, seed)[0] + links.host_s_per_message
     return _clipped_ns(latencies_s)
+
+
+def _with_host_times_ns(
+    links: LinkModel, latency_s: np.ndarray, message_bytes: float | np.ndarray
+) -> tuple[np.ndarray, np.ndarray]:
+    """Return the latencies of a full and of an empty message, including the hosts' processing."""
+    empty_s = latency_s + links.host_s_per_message
+    return _clipped_ns(empty_s + links.host_s_per_byte * message_bytes), _clipped_ns(empty_s)
 
 
 def _clipped_ns(seconds: np.ndarray) -> np.ndarray:
@@ -263,6 +286,72 @@ def _number_resources(
     return resources, first_use
 
 
+class MessageDraws:
+    """The losses and the jitter of the messages on some ``rows`` of a link table.
+
+    A draw depends only on the seed, the two ends of the link, and the ``number`` of the earlier
+    messages on that link. If ``rows`` is an integer, all arguments and results are scalars.
+    Otherwise, they are arrays with one entry per row.
+    """
+
+    __slots__ = (
+        "_cluster",
+        "_latency_sigma",
+        "_loss",
+        "_seed",
+        "_source",
+        "_target",
+        "_transmission_sigma",
+        "_uniforms",
+        "_varying_ns",
+    )
+
+    def __init__(
+        self, table: LinkTable, rows: int | np.ndarray, cluster: Cluster, seed: int
+    ) -> None:
+        is_one_link = not isinstance(rows, np.ndarray)
+        # The event loop is much faster with Python's numbers than with NumPy's scalars.
+        select: Any = np.ndarray.item if is_one_link else np.ndarray.__getitem__
+        self._uniforms = four_uniforms if is_one_link else four_uniforms_of_streams
+        self._cluster = cluster
+        self._seed = int(seed)
+        self._source = select(table.source, rows)
+        self._target = select(table.target, rows)
+        self._loss = cluster.faults.loss
+        if table.losses is not None:
+            losses = RouteLosses(*(select(column, rows) for column in table.losses))
+            self._loss = losses.with_general(self._loss)
+        # The hosts' processing time does not vary.
+        host_ns = round(min(cluster.links.host_s_per_message * 1e9, LONGEST_NS))
+        self._varying_ns = select(table.empty_latency_ns, rows) - host_ns
+        self._latency_sigma = self._transmission_sigma = None
+        if table.jitter is not None:
+            self._varying_ns = self._varying_ns * select(table.jitter.varying_share, rows)
+            self._latency_sigma = select(table.jitter.latency_sigma, rows)
+            self._transmission_sigma = select(table.jitter.transmission_sigma, rows)
+
+    def loss(self, number, in_burst):
+        """Return whether a message is lost, and whether its link is in a burst of losses."""
+        uniforms = self._uniforms(self._seed, _LOSS, self._source, self._target, number)
+        return self._cluster.faults.step_losses(uniforms, number == 0, in_burst, self._loss)
+
+    def transmission_factor(self, number):
+        """Return the factor of mean 1 on a message's transmission time."""
+        uniforms = self._uniforms(self._seed, _JITTER, self._source, self._target, number)
+        return self._factor(uniforms, self._transmission_sigma)
+
+    def added_latency_ns(self, number):
+        """Return the difference between a message's latency and the mean latency."""
+        uniforms = self._uniforms(self._seed, _JITTER, self._source, self._target, number)
+        return self._varying_ns * (self._factor(uniforms[2:], self._latency_sigma) - 1)
+
+    def _factor(self, uniforms, sigma):
+        general = self._cluster.links.jitter_factor(uniforms)
+        if sigma is None:
+            return general
+        return np.where(np.isnan(sigma), general, log_normal_factor(uniforms, sigma))
+
+
 class Link:
     """One directed link during a run, which draws the time and the loss of each message.
 
@@ -286,14 +375,14 @@ class Link:
     """
 
     __slots__ = (
-        "_cluster",
+        "_draws",
         "_free_ns",
         "_in_burst",
         "_keeps_order",
         "_last_arrival_ns",
+        "_loses_messages",
         "_n_arrivals",
         "_n_draws",
-        "_seed",
         "can_contend",
         "empty_latency_ns",
         "fixed_draw",
@@ -329,15 +418,16 @@ class Link:
         self.can_contend = can_contend
         self.transmissions = 0
         self._free_ns = 0  # The time at which the last queued transmission ends.
-        self._cluster = cluster
-        self._seed = int(seed)
         self._n_draws = 0  # The position in the random streams of losses and jitter.
         self._in_burst = False  # Whether the link is in a burst of losses.
         self._keeps_order = keeps_order
         self._n_arrivals = 0
         self._last_arrival_ns = 0
-        self.has_jitter = cluster.links.jitter != "none"
-        is_random = cluster.faults.mean_loss > 0 or self.has_jitter
+        self.has_jitter = cluster.links.has_jitter
+        self._loses_messages = cluster.loses_messages
+        is_random = self._loses_messages or self.has_jitter
+        if is_random:
+            self._draws = MessageDraws(table, row, cluster, seed)
         self.steady_transmission_ns = round(min(self.transmission_ns, LONGEST_NS))
         # A draw is a pair (transmission time, is lost).
         self.fixed_draw = None if is_random else (self.steady_transmission_ns, False)
@@ -346,26 +436,22 @@ class Link:
         """Draw the next message's uncontended nanoseconds, and whether it is lost."""
         if self.fixed_draw is not None:
             return self.fixed_draw
-        links = self._cluster.links
-        index = self._n_draws
-        transmission_ns = self.transmission_ns
+        number = self._n_draws
         self._n_draws += 1
-        uniforms = four_uniforms(self._seed, _LOSS, self.source, self.target, index)
-        lost, self._in_burst = self._cluster.faults.step_losses(
-            uniforms, is_first=index == 0, in_burst=self._in_burst
-        )
+        lost = False
+        if self._loses_messages:
+            lost, self._in_burst = self._draws.loss(number, self._in_burst)
+        transmission_ns = self.transmission_ns
         if self.has_jitter and self.is_limited:
-            uniforms = four_uniforms(self._seed, _JITTER, self.source, self.target, index)
-            transmission_ns *= float(links.jitter_factor(uniforms))
+            transmission_ns *= float(self._draws.transmission_factor(number))
         return round(min(transmission_ns, LONGEST_NS)), lost
 
     def jittered_ns(self, arrival_ns: int) -> int:
         """Draw the next message's arrival time, given the time with the mean latency."""
         if not self.has_jitter:
             return arrival_ns
-        uniforms = four_uniforms(self._seed, _JITTER, self.source, self.target, self._n_arrivals)
+        arrival_ns += round(self._draws.added_latency_ns(self._n_arrivals))
         self._n_arrivals += 1
-        arrival_ns += round(self._cluster.links.latency_jitter_ns(self.empty_latency_ns, uniforms))
         if self._keeps_order:
             arrival_ns = self._last_arrival_ns = max(arrival_ns, self._last_arrival_ns)
         return arrival_ns

@@ -434,8 +434,8 @@ class Simulator(SharedContext):
 
         It shares the network with the protocol's messages. The result is None if it takes no time.
         """
-        size_bytes = self.downloads.wire_bytes
         table = self.downloads.links([source], [worker])  # a table with just this link
+        size_bytes = float(table.message_bytes[0])
         transmission_ns = round(min(table.transmission_ns[0], LONGEST_NS))
         download = _Download(worker, source, self.now_ns, int(table.latency_ns[0]))
         if not size_bytes or transmission_ns + download.latency_ns == 0:

@@ -19,7 +19,6 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any, TypeVar
 
-from decentral.cluster import Links
 from decentral.protocol.engine.context import Context
 from decentral.protocol.gossip.exchange import ExchangeCoordinator
 
@@ -55,12 +54,12 @@ class Matchmaker(ExchangeCoordinator):
         self._queued: set[int] = set()  # workers for which a call of _match is scheduled
         # The history of each worker with each neighbor.
         self._history: list[dict[int, tuple[int, ...]]] = [{} for _ in range(n)]
-        # Each worker's set of neighbors is built on first use.
-        self._neighbors = cache(lambda worker: frozenset(ctx.shared.neighbors_of(worker)))
+        self._everyone = frozenset(range(n))
+        self._neighbors = cache(self._neighbors_of)
         self._partitions = ctx.shared.partitions.intervals
-        # Waiting is needed only if exchanges take time, which they do not on the default Links().
+        # Waiting is needed only if exchanges take time.
         self._may_wait = protocol.pairing == "fair" and (
-            ctx.is_live or ctx.shared.cluster.links != Links()
+            ctx.is_live or not ctx.shared.cluster.links.are_instant
         )
         # Reserving is needed only if speeds differ. Blocking gossip (protocol.wait) cannot hold a
         # request back, because the worker would stop computing.
@@ -143,6 +142,11 @@ class Matchmaker(ExchangeCoordinator):
             self.waiting[worker] = self.ctx.now_ns
             self._enqueue(worker)
 
+    def _neighbors_of(self, worker: int) -> frozenset[int]:
+        """Return a worker's neighbors, and the worker too if that gives the shared set of all."""
+        neighbors = self.ctx.shared.neighbors_of(worker)
+        return self._everyone if len(neighbors) == self.ctx.n_workers - 1 else frozenset(neighbors)
+
     def _match_all(self, _: None) -> None:
         for worker in self.waiting:
             self._enqueue(worker)
@@ -166,7 +170,7 @@ class Matchmaker(ExchangeCoordinator):
         # Scanning the smaller collection keeps both sparse and dense graphs cheap.
         candidates = neighbors if len(neighbors) < len(waiting) else waiting
         for other in candidates:
-            if other not in waiting or other not in neighbors:
+            if other not in waiting or other not in neighbors or other == worker:
                 continue
             pair_history = history.get(other, _NEVER)
             # The longest wait wins, then the neighbor met least recently, then the lowest rank.
@@ -253,7 +257,7 @@ class Matchmaker(ExchangeCoordinator):
             return False
         history = self._history[worker]
         return any(
-            history.get(other, _NEVER)[0] < since and self.is_up[other]
+            history.get(other, _NEVER)[0] < since and self.is_up[other] and other != worker
             for other in self._neighbors(worker)
         )
 
@@ -262,7 +266,7 @@ class Matchmaker(ExchangeCoordinator):
 
     def describe(self, worker: int) -> str:
         """Return a phrase that states since when a worker has waited, and for whom."""
-        neighbors = sorted(self._neighbors(worker))
+        neighbors = self.ctx.shared.neighbors_of(worker)
         labels = []
         for other in neighbors[:3]:
             if not self.is_up[other]:

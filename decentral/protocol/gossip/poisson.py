@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
 import math
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
@@ -14,7 +15,7 @@ import networkx as nx
 import numpy as np
 
 from decentral._internal import ties
-from decentral.cluster import Cluster, Links, PoissonClocks, Purpose, poisson_ticks
+from decentral.cluster import Cluster, PoissonClocks, Purpose, poisson_ticks
 from decentral.cluster.traffic.edge_links import EdgeLinks
 from decentral.errors import (
     Conflict,
@@ -36,6 +37,7 @@ from decentral.protocol.gossip.poisson_nodes import ClockedWorker, EdgeClocks, b
 from decentral.protocol.optical_requests import gradient_rate
 from decentral.protocol.stop import Stop, StopAtGradients, StopAtTime
 from decentral.topology import SCHEDULES, DirectedTopology, Schedule, Topology
+from decentral.topology.directed import arcs_of
 from decentral.topology.rates import optimal_rates_within
 from decentral.topology.schedules import is_random_schedule, named_schedule
 from decentral.trace.merging import joined
@@ -129,7 +131,7 @@ class Poisson(NodeProtocol):
     needs: ClassVar[Needs] = {
         "max_utilization": (
             "it applies only to a cluster whose links have finite bandwidth",
-            lambda self, environment: environment.cluster_or_default.links != Links(),
+            lambda self, environment: not environment.cluster_or_default.links.are_instant,
         )
     }
     gradients_per_s: float = 1.0
@@ -234,10 +236,11 @@ class Poisson(NodeProtocol):
         if self.schedule is not None:
             schedule = self._graphs(topology, schedule_seed)
             topology = schedule.union()
+            _check_equal_losses(topology, cluster or Cluster())
             graphs = [graph.with_total_rate(total_rate) for graph in schedule.topologies()]
             worst = max(graph.chi_1 for graph in graphs), max(graph.chi_2 for graph in graphs)
         topology = requested = topology.with_total_rate(total_rate)
-        if rate and cluster is not None and cluster.links != Links() and costs.message_bytes:
+        if rate and cluster is not None and not cluster.links.are_instant and costs.message_bytes:
             topology = self._within_capacity(topology, costs.message_bytes, cluster, unit_s)
             if is_rate_given:
                 self._warn_of_lower_rates(requested, topology)
@@ -289,7 +292,7 @@ class Poisson(NodeProtocol):
                 "gossip without gradients.",
                 got=self.gradients_per_s,
             )
-        if self.schedule is not None and cluster.links != Links():
+        if self.schedule is not None and not cluster.links.are_instant:
             raise Conflict(
                 "protocol.schedule",
                 "A time-varying graph cannot be combined with cluster.links, "
@@ -459,6 +462,17 @@ class Poisson(NodeProtocol):
             start, stop = np.searchsorted(edges, [edge, edge + 1])  # The ticks are sorted by edge.
             ticks_ns[start:stop] = rescaled_ns(edge, ticks_ns[start:stop])
         return ticks_ns, edges
+
+
+def _check_equal_losses(topology: Topology, cluster: Cluster) -> None:
+    placed = dataclasses.replace(cluster, links=cluster.links.for_workers(topology.n))
+    if len(np.unique(placed.mean_loss(*arcs_of(topology).T))) > 1:
+        raise Conflict(
+            "protocol.schedule",
+            "A time-varying graph cannot have unequal losses on its edges, because step sizes that "
+            "account for them are known only for a fixed graph. Remove one of the two, or use a "
+            "synchronous method such as DPSGD with Rounds().",
+        )
 
 
 def _warning_of_long_delays(environment: Environment, horizon_s: float) -> str | None:

@@ -20,8 +20,8 @@ import numpy as np
 from decentral.cluster.compute import check_surprise, duration_ns
 from decentral.cluster.faults import Faults
 from decentral.cluster.limits import LONGEST_NS
-from decentral.cluster.links import Links
-from decentral.cluster.traffic.bulk import AFTER_ANY_RUN_NS, IndependentLosses, Transfers
+from decentral.cluster.traffic.bulk import AFTER_ANY_RUN_NS, Transfers
+from decentral.cluster.traffic.transport import LinkTable, MessageDraws
 from decentral.protocol.base import Environment
 from decentral.protocol.cluster_protocol import horizon_of
 from decentral.protocol.engine.context import ProtocolRules
@@ -48,7 +48,7 @@ class Clocks(Protocol):
 def can_generate_in_bulk(environment: Environment) -> bool:
     """Return whether a run has no OPUs, no jitter, and no faults other than independent losses."""
     cluster = environment.cluster_or_default
-    if cluster.links.jitter != "none":
+    if not cluster.link_features <= {"loss"}:
         return False
     other_faults = dataclasses.replace(cluster.faults, loss=0.0)
     return other_faults == Faults() and environment.costs.service is None
@@ -278,25 +278,22 @@ class _Exchanges:
         # An edge (low, high) gives the link from high to low, followed by the link
         # from low to high.
         source = topology.edges[:, ::-1].ravel()
-        self._target = topology.edges.ravel()
-        self._losses: IndependentLosses | None = None
-        if cluster.faults.loss:
-            self._losses = IndependentLosses(cluster.faults, source, self._target, seed)
-
+        target = topology.edges.ravel()
+        self._cluster = cluster
+        self._seed = seed
+        self._exchanges_of_edge = np.zeros(len(topology.edges), np.int64)
+        self._index_in_table = None
+        if cluster.links.have_only_one_latency:  # A sorted table would be large on a dense graph.
+            size_bytes = environment.costs.message_bytes
+            table = LinkTable.between(cluster.links, source, target, size_bytes, seed)
+        else:
+            # The order of the links decides ties between transfers, so it is the event loop's.
+            table = protocol.links(environment, seed)
+            keys = table.source << 32 | table.target
+            self._index_in_table = keys.searchsorted(source << 32 | target)
+        self._table = table
         self._transfers: Transfers | None = None
-        self._latency_ns = np.broadcast_to(np.int64(0), source.shape)
-        if cluster.links == Links():  # Instant links need no table, which is large on dense graphs.
-            return
-        table = protocol.links(environment, seed)
-        # The table lists the same links in another order. Sorting both by (source,
-        # target) matches them.
-        self._index_in_table = np.empty(len(table), np.int64)
-        self._index_in_table[np.lexsort((self._target, source))] = np.lexsort(
-            (table.target, table.source)
-        )
-        self._latency_ns = table.latency_ns[self._index_in_table]
-        self._is_limited = table.transmission_ns[self._index_in_table] > 0  # finite bandwidth
-        if self._is_limited.any():
+        if table.is_limited:
             self._transfers = Transfers(table, cluster, seed, topology.n, horizon_ns)
 
     def until(
@@ -312,7 +309,9 @@ class _Exchanges:
         first_new = len(self._in_flight)
         links = np.column_stack([2 * edge, 2 * edge + 1]).ravel()
         sent_ns = np.repeat(ticks_ns, 2)
-        starts = self._send(links, sent_ns)
+        if self._index_in_table is not None:
+            links = self._index_in_table[links]
+        starts = self._send(edge, links, sent_ns)
         substep = self._transfer(border_ns, links, sent_ns)
 
         arrivals = self._in_flight
@@ -336,17 +335,18 @@ class _Exchanges:
         last_indices = last_indices[np.argsort(substep[last_indices], kind="stable")]
         return arrivals.compress(is_first), starts, arrivals[last_indices]
 
-    def _send(self, links: np.ndarray, sent_ns: np.ndarray) -> np.ndarray:
+    def _send(self, edge: np.ndarray, links: np.ndarray, sent_ns: np.ndarray) -> np.ndarray:
         """Put two messages per exchange in flight, and return the exchanges' start events."""
         numbers = self._n_sent + np.arange(len(links))
         slots = _slots(self._n_sent, len(links))
         self._n_sent += len(links)
-        target = self._target[links]
-        latency_ns = self._latency_ns[links]
+        target = self._table.target[links]
+        latency_ns = self._table.latency_ns[links]
         # These times include only the latency. _transfer adds the transmission.
         arrivals = _events(self._commit_code, sent_ns + latency_ns, latency_ns, target, slots)
-        if self._losses is not None:
-            is_lost = self._losses.draw(links)
+        if self._cluster.loses_messages:
+            draws = MessageDraws(self._table, links, self._cluster, self._seed)
+            is_lost, _ = draws.loss(self._count_exchanges(edge).repeat(2), False)
             # Losing either of its two adjacent messages cancels both ends of an exchange.
             exchange_fails = is_lost[::2] | is_lost[1::2]
             arrivals["op"][np.repeat(exchange_fails, 2)] = self._cancel_code
@@ -359,6 +359,15 @@ class _Exchanges:
             self._start_code, sent_ns[::2], 0, target[::2], target[1::2], slots[::2], slots[1::2]
         )
 
+    def _count_exchanges(self, edges: np.ndarray) -> np.ndarray:
+        """Count new exchanges, and return how many precede each of them on its edge."""
+        order = np.argsort(edges, kind="stable")
+        earlier = self._exchanges_of_edge[edges]
+        sorted_edges = edges[order]
+        earlier[order] += np.arange(len(edges)) - sorted_edges.searchsorted(sorted_edges)
+        np.add.at(self._exchanges_of_edge, edges, 1)
+        return earlier
+
     def _transfer(self, border_ns: int, links: np.ndarray, sent_ns: np.ndarray) -> np.ndarray:
         """Add the transmission times to the arrivals in flight, and return the substep of each.
 
@@ -370,14 +379,13 @@ class _Exchanges:
             return substep
         # The new messages on links of limited bandwidth, as indices into links and into the
         # messages in flight.
-        limited_indices = np.flatnonzero(self._is_limited[links])
+        limited_indices = np.flatnonzero(self._table.transmission_ns[links])
         first_new = len(self._in_flight) - len(links)
         started_events = first_new + limited_indices
-        table_indices = self._index_in_table[links[limited_indices]]
         transfer_ends = self._transfers.until(
             border_ns,
             sent_ns[limited_indices],
-            table_indices,
+            links[limited_indices],
             self._in_flight_numbers[started_events],
         )
         # The end of a transfer can depend on later messages, so its arrival is put off
@@ -398,7 +406,7 @@ class _Exchanges:
 
         The workers learn of a loss only when both messages are due, which may be in a later piece.
         """
-        if self._losses is None:
+        if not self._cluster.loses_messages:
             return events
         events = np.concatenate([self._postponed, events])
         cancel_events = np.flatnonzero(events["op"] == self._cancel_code)

@@ -17,7 +17,7 @@ from typing import ClassVar, Literal, get_args
 import networkx as nx
 import numpy as np
 
-from decentral.cluster import Cluster, Faults
+from decentral.cluster import Cluster
 from decentral.cluster.durations import ComputeTimes
 from decentral.cluster.limits import to_ns
 from decentral.cluster.traffic.transport import LinkTable
@@ -437,11 +437,11 @@ class Pipeline(NodeProtocol):
                 "weights (in PyTorch, head.weight = nn.Parameter(head.weight.detach().clone())).",
             )
         cluster = cluster or Cluster()
-        if cluster.faults != Faults():
+        if cluster.has_faults:
             raise Conflict(
                 "cluster.faults",
                 "The protocol 'pipeline' does not support faults, because a lost batch would stall "
-                "its pipeline permanently. Remove cluster.faults.",
+                "its pipeline permanently. Remove cluster.faults and any loss of an edge.",
                 got=cluster.faults,
             )
         rate = pipeline._batches_per_s(cluster, costs, topology.n) / stages

@@ -427,12 +427,12 @@ class Federated(NodeProtocol):
     def _is_instant(self, environment: Environment, seed: int) -> bool:
         """Return whether the round trip between a worker and the server takes no time."""
         links = self.links(environment, seed)
-        faults = environment.cluster_or_default.faults
+        cluster = environment.cluster_or_default
         delayed = (
             links.latency_ns.any()
             or links.transmission_ns.any()
-            or faults.mean_loss
-            or faults.partitions
+            or cluster.loses_messages
+            or cluster.faults.partitions
         )
         return not (delayed or self._holds_replies)
 

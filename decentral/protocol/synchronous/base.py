@@ -16,7 +16,7 @@ import numpy as np
 
 from decentral.cluster.faults import Partitions
 from decentral.cluster.limits import LONGEST_NS
-from decentral.errors import RunFailed
+from decentral.errors import Conflict, RunFailed
 from decentral.protocol.base import Environment
 from decentral.protocol.cluster_protocol import horizon_of
 from decentral.protocol.optical_queue import optical_queues
@@ -198,6 +198,9 @@ class SynchronousRun:
         self.seed = seed
         self.cluster = environment.cluster_or_default
         self.horizon_ns = horizon_of(horizon_s)
+        if unsupported := self.cluster.link_features - {"loss", "bursts", "jitter"}:
+            message = f"Synchronous protocols cannot simulate links with {min(unsupported)}."
+            raise Conflict("cluster.links", f"{message} Use an asynchronous protocol.")
         self.outages = Outages(self.cluster.faults, self.n, seed, horizon_s)
         self.partitions = Partitions(self.cluster.faults, self.n)
         self.complete_ns = 0  # No event may be logged before this time.

@@ -65,7 +65,7 @@ def _ops(options: RoundOptions, environment: Environment, pattern: str) -> tuple
         return (*ops, GATHER if requirements.gathered else AVERAGE)
     if pattern not in ("exchange", "pairs"):
         return (*ops, MIX)
-    if faults.mean_loss:
+    if environment.cluster_or_default.loses_messages:
         ops.append(HOP)
     return (*ops, EXCHANGE)
 

@@ -14,7 +14,7 @@ from decentral._internal import ties
 from decentral._internal.pytrees import PyTree
 from decentral.algorithm import DADAO, Algorithm
 from decentral.algorithm.base import optimizers_of, settings_of
-from decentral.cluster import Cluster, Faults
+from decentral.cluster import Cluster
 from decentral.errors import RunFailed
 from decentral.executor.base import RunLayout
 from decentral.protocol import Environment
@@ -113,7 +113,7 @@ def _remedy_of_steps(algorithm: Algorithm, environment: Environment | None, hold
             "If ctx.exchange gets overlap=True, remove it, because overlapping exchanges can "
             f"overshoot. Otherwise try {advice}."
         )
-    causes = "delays" if environment.cluster.faults == Faults() else "delays and faults"
+    causes = "delays and faults" if environment.cluster.has_faults else "delays"
     return (
         f"The steps are probably too large for this problem, or for the {causes} of this "
         f"cluster. Try {advice}."

@@ -193,7 +193,7 @@ def test_workers_are_placed_by_name_and_numbers_by_value(load):
             ("edges", name, "bandwidth_bytes_per_s")
             for name in ("bandwidth", "LinkSpeed", "bw_gbps")
         ),
-        ("edges", "loss", "cluster.faults.loss"),
+        ("edges", "packet_loss", "Convert it to 'loss'"),
         ("nodes", "compute_s", "speed"),
         ("nodes", "n_gpus", "devices_per_worker"),
         ("nodes", "optical", "optical_units"),
