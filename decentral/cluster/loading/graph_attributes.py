@@ -169,6 +169,12 @@ class GraphAttributes:
                     noise[key] = values
         return noise
 
+    @property
+    def _noise_advice(self) -> str:
+        if not self._edge_noise:
+            return ""
+        return f" The edge attribute {min(self._edge_noise)!r} makes the graph a physical network."
+
     def _read(self, quantity: str) -> np.ndarray:
         values = np.full(len(self._edges), math.nan)
         for key, factor in self._factors(quantity).items():
@@ -281,6 +287,7 @@ class GraphAttributes:
         unknown = set(map(str, self._graph)).difference(graph["sites"])
         if unknown:
             message = f"The node {min(unknown)} in {self._origin} is not a site of the cluster."
+            message += self._noise_advice
             raise Conflict("graph", f"{message} {suggest(min(unknown), graph['sites'])}")
         links = tables.get("links", {})
         if "edges" not in graph and isinstance(links, dict):
@@ -347,7 +354,7 @@ class GraphAttributes:
         ) == "nodes":
             message = (
                 f"Both these nodes and the edges in {self._origin} describe the network. "
-                "Remove one of the two."
+                f"Remove one of the two.{self._noise_advice}"
             )
             raise Conflict("cluster.links", message)
         links = {key: value for key, value in links.items() if (key, value) != ("kind", "uniform")}
@@ -419,8 +426,8 @@ class GraphAttributes:
                     raise Conflict(
                         "cluster.links",
                         f"The {key} of {self._edge_name(index)} is {values[index]:g}, but the "
-                        "cluster's network has no edge there with this value. Give the "
-                        f"{key} only on the edges of that network.",
+                        "cluster's network has no edge there with this value. Remove the "
+                        "attribute, or let this graph alone describe the network.",
                     )
 
     def summary(self, links: Table) -> dict[str, object]:

@@ -15,7 +15,7 @@ from decentral._internal.config.overrides import read_tables
 from decentral._internal.labeled import order_warning
 from decentral.cluster.cluster import Cluster, Origin
 from decentral.cluster.faults import Faults
-from decentral.cluster.links import LINKS, MATRICES, LinkModel
+from decentral.cluster.links import LINE_NOISE, LINKS, MATRICES, LinkModel
 from decentral.cluster.loading.cluster_files import described_by, merged_settings
 from decentral.cluster.loading.graph_attributes import GraphAttributes, spread_of
 from decentral.cluster.loading.graph_files import as_graph, is_graph
@@ -185,6 +185,10 @@ def network_summary(
     return {
         "latency_s": spread_of(latency_s),
         "bandwidth_bytes_per_s": spread_of(bytes_per_s[np.isfinite(bytes_per_s)]),
+    } | {
+        attribute: spread_of(np.array([value for value in values if value is not None]))
+        for attribute, key in LINE_NOISE.items()
+        if (values := getattr(links, key, ()))
     }
 
 

@@ -274,7 +274,8 @@ def _convert_latencies(links: Table, graph: Table, sites: Sequence[str]) -> None
     shapes: list[tuple[int, ...]] = [(), (len(sites), len(sites))]
     if "edges" in graph:
         shapes.append((len(graph["edges"]),))
-    latency_s = link_numbers("links.latency_s", links.pop("latency_s", 0.0), *shapes)
+    of_lines = links.get("line_latency_s", 0.0) if graph.get("edges") else 0.0
+    latency_s = link_numbers("links.latency_s", links.pop("latency_s", of_lines), *shapes)
     if graph.get("edges") and latency_s.ndim < 2:
         links["line_latency_s"] = latency_s
     else:

@@ -423,9 +423,10 @@ class Link:
         self._keeps_order = keeps_order
         self._n_arrivals = 0
         self._last_arrival_ns = 0
-        self.has_jitter = cluster.links.has_jitter
-        self._loses_messages = cluster.loses_messages
-        is_random = self._loses_messages or self.has_jitter
+        features = cluster.link_features
+        self.has_jitter = "jitter" in features
+        self._loses_messages = "loss" in features
+        is_random = bool(features)
         if is_random:
             self._draws = MessageDraws(table, row, cluster, seed)
         self.steady_transmission_ns = round(min(self.transmission_ns, LONGEST_NS))
