@@ -33,7 +33,16 @@ from between_workers import (
 from published import FIT_SCALE, REGIMES, Measurement, measurements, read
 from published_memory import implementation
 
-from decentral.cost.trust import MEASURED_BY, gossip, known_errors, trust
+from decentral import cost
+from decentral.cost.trust import (
+    MEASURED_BY,
+    MEASURED_ON,
+    WHOLE_RUNS,
+    gossip,
+    known_errors,
+    trust,
+    whole_run_ratio,
+)
 from decentral.workload.step.calibration import calibrated_speed
 from decentral.workload.step.kernels import PRIORS, Constants
 from decentral.workload.step.memory import Memory
@@ -351,6 +360,47 @@ def left_out_errors(found: Sequence[tuple[str, Measurement]]) -> dict[str, dict[
     }
 
 
+def unfitted_rows() -> list[dict[str, Any]]:
+    """Return the rows of ``training_runs.json``, which no fit may read."""
+    return json.loads(Path(__file__).with_name("training_runs.json").read_text("utf-8"))["rows"]
+
+
+def whole_runs(rows: Iterable[Mapping[str, Any]]) -> list[tuple[str, Measurement]]:
+    """Return the throughputs of the rows that are whole training runs."""
+    runs, _ = cases(row for row in rows if row.get("kind") == "production")
+    return [(source, run) for source, run in runs if run.quantity == "tokens/s" and run.layout]
+
+
+def command_ratio(run: Measurement) -> float:
+    """Return the speed that ``decentral cost`` prints over the published speed.
+
+    The command gets the model, the GPUs, the network, the precision and the batch, but no layout.
+    """
+    assert run.layout is not None
+    machine = run.cluster
+    cluster = {
+        "model": run.model,
+        "devices": int(machine.devices),
+        "global_batch": int(run.layout.global_batch),
+        "hardware": {"device": machine.device.name},
+        "links": {"node_size": int(machine.node_size), "nic_bytes_per_s": machine.node_bytes_per_s},
+        "parallelism": {"precision": run.layout.precision},
+    }
+    price = cost.compare_methods({"cluster": cluster}, algorithms=["all_reduce"]).prices[
+        "all_reduce"
+    ]
+    assert price.performance is not None
+    return price.performance.tokens_per_s / run.published
+
+
+def whole_run_errors(rows: Iterable[Mapping[str, Any]]) -> dict[str, list[float]]:
+    """Return the logarithms of :func:`command_ratio` by source."""
+    errors: dict[str, list[float]] = {}
+    for source, run in whole_runs(rows):
+        errors.setdefault(source, []).append(round(math.log(command_ratio(run)), 4))
+    return errors
+
+
 # -- the report ------------------------------------------------------------------------------------
 
 
@@ -397,7 +447,9 @@ def report(rows: Iterable[Mapping[str, Any]] | None = None) -> str:
         "  device, taken from the other sources.",
         "",
     ]
+    lines += _whole_runs_section(unfitted_rows() if own else rows)
     if own:
+        lines += _unfitted_benchmarks_section()
         lines += _constants_section(found)
     for regime, description in REGIMES.items():
         lines += _regime_section(found, regime, description, own)
@@ -443,8 +495,26 @@ def _percent(value: float) -> str:
 
 
 def _summary_section(found: Sequence[tuple[str, Measurement]]) -> list[str]:
+    held_out = np.mean([np.abs(errors).mean() for errors in known_errors()[DENSE].values()])
+    on_same_gpus = [
+        (source, one)
+        for source, one in _unfitted_benchmarks()
+        if one.cluster.device.name in MEASURED_ON[DENSE]
+    ]
+    unfitted = mean_over_sources(scores(on_same_gpus, DENSE))
+    runs = known_errors()[WHOLE_RUNS]
+    ratios = np.exp(np.concatenate(list(runs.values())))
     lines = [
         "## Summary",
+        "",
+        "Two numbers describe the accuracy for dense 16-bit transformers on A100 to H200:",
+        "",
+        f"* **Benchmarks with a known layout** have a mean error of {held_out:.0%}, and of "
+        f"{unfitted:.0%} on [sources that were collected later](#benchmarks-that-were-never-fitted)"
+        ". The intervals of `decentral cost --why` hold only for such benchmarks.",
+        f"* **[Whole training runs](#whole-training-runs)** took {whole_run_ratio():.1f} times as "
+        f"long as `decentral cost` says. This is the median of only {len(runs)} sources, whose "
+        f"{len(ratios)} runs range from {ratios.min():.1f} to {ratios.max():.1f}.",
         "",
         "The cost model is most accurate for dense transformers on A100 and H100, and least "
         "accurate for gossip and for older GPUs. No verified measurement covers asynchronous "
@@ -468,6 +538,57 @@ def _summary_section(found: Sequence[tuple[str, Measurement]]) -> list[str]:
         "It predicts [most of their step times](#step-times-of-real-programs) well with settings "
         "that imitate each program. Its defaults are [faster than these programs]"
         "(#real-programs-on-delayed-links).",
+        "",
+    ]
+
+
+def _whole_runs_section(rows: Iterable[Mapping[str, Any]]) -> list[str]:
+    runs = [(source, run, command_ratio(run)) for source, run in whole_runs(rows)]
+    if not runs:
+        return []
+    outliers = [f"{run.name} ({ratio:.1f})" for _, run, ratio in runs if not 0.5 < ratio < 2]
+    return [
+        "## Whole training runs",
+        "",
+        "Here `decentral cost` gets only what a user would type, which is the model, the GPUs, the "
+        "network, the precision and the batch. The command assumes tuned code, and searches for "
+        "the best layout. The table gives the predicted speed over the published speed, so a run "
+        "with a ratio of 2 took twice as long as predicted. Published GPU hours may include "
+        "restarts. No constant is fitted to these rows.",
+        "",
+        "| source | run | GPUs | ratio of the command | ratio with the run's own layout |",
+        "|---|---|---:|---:|---:|",
+        *(
+            f"| {source} | {run.name} | {run.cluster.devices:g} | {ratio:.2f} | "
+            f"{run.predict() / run.published:.2f} |"
+            for source, run, ratio in runs
+        ),
+        "",
+        f"Outliers by more than a factor of 2: {', '.join(outliers) or 'none'}.",
+        "",
+    ]
+
+
+def _unfitted_benchmarks() -> list[tuple[str, Measurement]]:
+    return cases(row for row in unfitted_rows() if row["kind"] == "benchmark")[0]
+
+
+def _unfitted_benchmarks_section() -> list[str]:
+    benchmarks = _unfitted_benchmarks()
+    return [
+        "## Benchmarks that were never fitted",
+        "",
+        "These short measurements have a known layout. They were collected after the model and its "
+        "constants were fixed, and are in `validation/training_runs.json`. Errors are in %.",
+        "",
+        "| regime | source | rows | mean error | bias |",
+        "|---|---|---:|---:|---:|",
+        *(
+            f"| {regime} | {score.source} | {len(score.errors)} | {_percent(score.mean)} | "
+            f"{100 * score.errors.mean():+.1f} |"
+            for regime in sorted({one.regime for _, one in benchmarks})
+            for score in scores(benchmarks, regime)
+        ),
         "",
     ]
 
@@ -766,7 +887,8 @@ def write(folder: Path, rows_file: Path | None = None) -> str:
     if rows_file is not None:
         rows = json.loads(rows_file.read_text("utf-8"))
         return report(rows["rows"] if isinstance(rows, dict) else rows)
-    errors = json.dumps(left_out_errors(cases()[0]), indent=1)
+    of_whole_runs = {WHOLE_RUNS: whole_run_errors(unfitted_rows())}
+    errors = json.dumps(left_out_errors(cases()[0]) | of_whole_runs, indent=1)
     (folder / "decentral" / "cost" / "errors.json").write_text(errors + "\n", "utf-8")
     known_errors.cache_clear()
     trust.cache_clear()

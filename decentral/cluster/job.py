@@ -45,11 +45,13 @@ class MeasuredStep:
         model: The model, or None for the one that is priced.
         settings: Pairs of ``step_s`` or a field of :class:`~decentral.cost.Layout`, and its value.
             Later ones take precedence.
+        message_bits: The cluster's ``message_bits`` during the measurement.
     """
 
     hardware: Hardware
     model: Any
     settings: tuple[tuple[str, Any], ...]
+    message_bits: float | None = None
 
 
 @dataclasses.dataclass(frozen=True)

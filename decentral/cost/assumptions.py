@@ -53,13 +53,14 @@ class _Assumption(NamedTuple):
 def assumption_notes(result: MethodPrice) -> Iterator[str]:
     """Yield a sentence for each assumed value that accounts for over a fifth of a method's step."""
     assert result.own_time is not None
-    shares = result.own_time.by_cause()
+    shares = result.own_time.parts_of(result.own_time.step.estimates)
     for part, description in _PARTS.items():
         if shares.get(part, 0.0) > DECISIVE_SHARE:
             yield description
     # Unlike the waiting of other workers, that of the busiest one is not due to a slower worker.
     waiting = result.useful_share - result.own_time.of_workers.max()
-    of_links = _of_links(result, waiting + shares["between nodes"])
+    slower_steps = result.own_time.overhead - (1 - result.own_time.busy)
+    of_links = _of_links(result, waiting + slower_steps)
     for assumption in (*_of_hardware(result, result.own_time, waiting), *of_links):
         if assumption.share > DECISIVE_SHARE:
             yield f"The value of {assumption.key} is {assumption.description}."

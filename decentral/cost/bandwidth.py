@@ -18,8 +18,8 @@ from decentral.cost.methods import MethodPrice
 from decentral.cost.pricing import Price
 from decentral.cost.report import CostReport, Section
 from decentral.errors import check_number
+from decentral.workload.step.worker import UNLIMITED_BYTES_PER_S
 
-UNLIMITED_BYTES_PER_S = 1e15
 BYTES_PER_S = tuple(10 ** (exponent / 2) / 8 for exponent in range(26, 7, -1))
 """The bandwidths of a curve, from 10 Tb/s down to 10 kb/s."""
 LOWEST_UTILIZATION = 0.05

@@ -54,6 +54,7 @@ def search(report: CostReport) -> Section:
                 _, performance = on_devices(result)
                 table_rows[f"{result.label}, {workers}"] = {
                     **row_of(result),
+                    **report.further_cells(result),
                     "layout": performance.layout,
                 }
                 json_values[name].append({"workers": workers, **dataclasses.asdict(performance)})
@@ -80,6 +81,7 @@ def against(report: CostReport, overrides: Sequence[str]) -> Section:
     # An override may rename a method, and a balanced row may exist on only one side.
     old_names = dict(zip(methods.spec.algorithms, report.methods.spec.algorithms, strict=True))
     for name, after in changed_report.prices.items():
+        table_rows[changed_report.label(name)] |= changed_report.further_cells(after)
         old_name = old_names[after.name]
         suffix = name.removeprefix(after.name)
         if before := report.prices.get(old_name + suffix, report.prices.get(old_name)):
@@ -87,4 +89,19 @@ def against(report: CostReport, overrides: Sequence[str]) -> Section:
             table_rows[changed_report.label(name)]["speedup"] = (
                 f"{json_values[name]['speedup']:.2f}"
             )
-    return Section(f"With {' '.join(overrides)}:", table_rows, json_values, notes=new_notes)
+    if (
+        changed_report.totals_sentence()
+    ):  # The totals take the place of settings that are unchanged.
+        old_rows = {report.label(name): row_of(row) for name, row in report.results.items()}
+        for key in ("workers", "mixing time", "batch"):
+            if _column(table_rows, key) == _column(old_rows, key):
+                for row in table_rows.values():
+                    row.pop(key, None)
+    title = f"With {' '.join(overrides)}:"
+    if changed_report.totals_sentence() != report.totals_sentence():
+        title += changed_report.totals_sentence()
+    return Section(title, table_rows, json_values, notes=new_notes)
+
+
+def _column(rows: dict[str, dict[str, str]], key: str) -> dict[str, str | None]:
+    return {label: row.get(key) for label, row in rows.items()}

@@ -250,6 +250,7 @@ def test_prices(cluster, golden_output):
             "price": dataclasses.replace(
                 price, protocol=None, environment=None, own_time=None, on_free_network=None
             ),
+            "performance": price.performance,
             "shares": [price.useful_share, price.goodput, price.misses_exchanges],
             "totals": price.performance.totals(5000.0),
         }

@@ -667,6 +667,14 @@ def test_stored_errors_are_those_of_this_code(found):
             )
 
 
+@pytest.mark.slow
+def test_whole_runs_are_scored_by_the_command_and_never_fitted(found):
+    rows = validate_cost.unfitted_rows()
+    assert {row["id"] for row in rows}.isdisjoint(one.name for _, one in found)
+    for source, errors in validate_cost.whole_run_errors(rows).items():
+        assert trust.known_errors()[trust.WHOLE_RUNS][source] == pytest.approx(errors, abs=2e-3)
+
+
 def test_an_interval_needs_three_sources():
     assert trust.trust("dense, 16 bit").low is not None
     few = trust.trust("low communication")

@@ -8,6 +8,7 @@ import pytest
 
 import decentral
 from decentral import cost
+from decentral.cost import what_if
 
 pytestmark = pytest.mark.slow
 NODE = {"device": "H100-SXM5", "devices_per_worker": 8}
@@ -309,3 +310,48 @@ def test_communication_is_not_taken_for_idling_if_the_slowest_site_is_down():
         cost.price("all_reduce", cluster | {"bandwidth_factor": factor}) for factor in (1, 1e4)
     )
     assert slow.time_shares["between workers"] > 0.5 * (1 - fast.step_s / slow.step_s) > 0.1
+
+
+@pytest.mark.slow
+def test_against_and_plan_show_a_given_price_and_the_best_case():
+    overrides = ["cluster.model=1b", "cluster.tokens=1e11", "cluster.prices.device_hour=2"]
+    options = {"algorithms": ["all_reduce"], "overrides": overrides}
+    report = cost.compare_methods("nvlink_node", **options)
+    (row,) = what_if.against(report, ["cluster.prices.device_hour=3"]).rows.values()
+    hours = 1e11 / report.prices["all_reduce"].performance.tokens_per_s / 3600
+    assert float(row["price"].replace(",", "")) == pytest.approx(8 * 3 * hours, rel=0.01)
+    plan = cost.plan("nvlink_node", **options)
+    values = plan.data()["algorithms"]["all_reduce"]
+    assert values["highest_price"] == pytest.approx(8 * 2 * values["most_hours"])
+    assert "price" in plan.table()
+    for text in (report.table(), report.table(why=True), plan.table()):
+        assert " ".join(text.split()).count("The code is tuned") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("sharding", "factor"), [("none", 2), ("zero_1", 2), ("zero_3", 4 / 3)])
+def test_one_worker_sends_gradients_with_message_bits(sharding, factor):
+    def priced(bits, method="sgd"):
+        layout = {"dp": 16, "sharding": sharding, "micro_batch": 1}
+        cluster = {"file": "a40_25gbe", "model": "1b", "devices": 16, "workers": 1, "batch": 16}
+        cluster |= {"parallelism": layout, "message_bits": bits, "bandwidth_factor": 0.01}
+        return cost.price(method, cluster)
+
+    assert priced(32).step_s == pytest.approx(factor * priced(16).step_s, rel=0.02)
+    assert priced(32).between_sites_bytes == pytest.approx(factor * priced(16).between_sites_bytes)
+    assert priced(8, "diloco").step_s == priced(16, "diloco").step_s  # It sends no gradients.
+
+
+@pytest.mark.slow
+def test_a_balanced_all_reduce_relieves_the_straggler_of_each_seed():
+    def run(**speeds):
+        cluster = {"file": "a40_25gbe", "model": "1b", "batch": 16, **speeds}
+        protocol = decentral.AllReduce(batches="speed", per_round=32)
+        problem = decentral.problem.quadratic(n=4, d=3)
+        options = {"cluster": cluster, "stop": 600.0, "seeds": range(4), "record": {"count": 1}}
+        return decentral.simulate(problem, "ring", decentral.SGD(0.01), protocol, **options)
+
+    listed = run(speeds=[1, 1, 1, 0.4]).performance
+    drawn = run(slow_workers=1, slow_factor=2.5).performance
+    assert drawn.tokens_per_s == pytest.approx(listed.tokens_per_s, rel=0.01)
+    assert drawn.overhead == pytest.approx(listed.overhead, abs=0.01)

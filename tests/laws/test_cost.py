@@ -336,3 +336,73 @@ def test_a_run_with_the_settings_of_a_balanced_row_takes_its_time(draw):
     )
     assert result.performance.tokens_per_s == pytest.approx(row.performance.tokens_per_s, rel=0.01)
     assert result.performance.overhead == pytest.approx(row.performance.overhead, abs=0.01)
+
+
+def all_reduce_rows(cluster: dict, **changes) -> list[cost.Price]:
+    print(cluster, changes)  # pytest shows this if the test fails.
+    report = cost.compare_methods({"cluster": cluster | changes}, algorithms=["all_reduce"])
+    return list(report.prices.values())
+
+
+def draw_nodes(draw: Draw, factor: float = 1.0) -> dict:
+    """Return a data center in which ``cost`` chooses the number of workers."""
+    bytes_per_s = factor * 10 ** draw.uniform("bandwidth", 9.5, 11)
+    return {
+        "model": draw.choice("model", ["1b", "llama3_8b", EXPERTS]),
+        "hardware": H100,
+        "devices": draw.choice("devices", [16, 32, 64]),
+        "links": {"node_size": 8, "nic_bytes_per_s": bytes_per_s},
+    }
+
+
+def draw_sites(draw: Draw, factor: float = 1.0, **of_every_site) -> dict:
+    """Return random sites. ``factor`` speeds up their links, but not those within a node."""
+    graph = unequal_sites(draw.seed)
+    for site in graph.nodes.values():
+        site.update(of_every_site)
+    for link in graph.edges.values():
+        link["bandwidth_bytes_per_s"] *= factor
+        link["latency_s"] /= factor
+    batch = len(graph) * draw.choice("batch", [32, 192])
+    return {"file": graph, "model": DENSE, "global_batch": batch}
+
+
+@pytest.mark.law({"sgd"}, kept=ALL_REDUCES[:3])
+@pytest.mark.parametrize("kind", ["nodes", "equal sites", "unequal sites"])
+def test_the_overhead_of_an_all_reduce_is_what_the_network_costs(draw, kind):
+    cluster_of = {
+        "nodes": draw_nodes,
+        "equal sites": functools.partial(draw_sites, **H100, devices_per_worker=8),
+        "unequal sites": draw_sites,
+    }[kind]
+    factors = (1e5, 10, 3, 1, 0.3, 0.1)
+    rows = [all_reduce_rows(cluster_of(draw, factor))[0].performance for factor in factors]
+    overheads = np.array([row.overhead for row in rows])
+    # Each estimate averages the random times of another number of steps.
+    assert np.diff(overheads).min() > -0.003
+    if kind != "unequal sites":
+        losses = [1 - row.tokens_per_s / rows[0].tokens_per_s for row in rows]
+        np.testing.assert_allclose(overheads, losses, atol=0.03)
+
+
+@pytest.mark.law({"sgd"}, kept=ALL_REDUCES[:3])
+@pytest.mark.parametrize("cluster_of", [draw_nodes, draw_sites])
+def test_a_tiny_change_of_a_speed_changes_the_throughput_only_a_little(draw, cluster_of):
+    def throughputs(**changes):
+        rows = all_reduce_rows(cluster_of(draw), **changes)
+        return rows[0].performance.tokens_per_s, rows[-1].performance.tokens_per_s
+
+    expected = pytest.approx(throughputs(), rel=0.02)
+    assert throughputs(speed_sigma=1e-6) == expected
+    assert throughputs(speeds=[1, 1 - 1e-6]) == expected
+    assert throughputs(slow_workers=1, slow_factor=1 + 1e-6) == expected
+
+
+@pytest.mark.law({"sgd"}, kept=ALL_REDUCES[:3])
+def test_a_balanced_all_reduce_beats_a_schedule_without_overlap(draw):
+    *_, free = all_reduce_rows(draw_sites(draw, 1e5))
+    cluster = draw_sites(draw, 3)
+    *_, row = all_reduce_rows(cluster)
+    network = nx.Graph(cluster["file"].edges(data=True))
+    alone = cost.price("sgd", network, parameters=cost.model_from(DENSE).parameters)
+    assert row.update_s < 1.02 * (free.update_s + alone.step_s - alone.compute_s)

@@ -2,6 +2,7 @@
 throughput, MFU and memory.
 """
 
+import numpy as np
 import pytest
 
 import decentral
@@ -65,9 +66,7 @@ def test_projections_have_the_size_of_the_priced_model():
 def test_idle_devices_and_opus_cost_power_and_money():
     prices = {"device_hour": 2.0, "opu_hour": 5.0, "load_power_w": 1000.0, "pue": 1.5}
     environment = environment_on(TWO_NODES, OPTICAL, "rendezvous", prices=prices)
-    totals = environment.worker_step.performance(environment.cluster, {0: [0.0, 0.0]}, 1).totals(
-        3600.0
-    )
+    totals = environment.worker_step.performance([environment], np.zeros((1, 2)), 1).totals(3600.0)
     opu_w = environment.optical_units[0].hardware.power_w
     assert totals["kwh"] == pytest.approx(1.5 * (16 * 300 + 2 * opu_w) / 1000)
     assert totals["money"] == pytest.approx(16 * 2 + 2 * 5)

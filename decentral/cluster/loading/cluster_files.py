@@ -331,7 +331,8 @@ def _data_paths(tables: Table, compute: ComputeModel) -> list[str]:
     model = tables.get("model")
     model_name = model.get("name") if isinstance(model, dict) else model
     candidates = (model_name, getattr(compute, "path", None))
-    return paths + [path for path in candidates if path and os.path.exists(path)]
+    names = [os.fspath(name) for name in candidates if isinstance(name, str | os.PathLike)]
+    return paths + list(filter(os.path.exists, names))
 
 
 def _site(name: str, tables: Table, problems: list[str]) -> Site:

@@ -98,14 +98,14 @@ def _table_type(name: str) -> type:
         return schema.table_type(
             name,
             lazy_names.Layout,
-            types={"workers": None, "global_batch": None},
+            types={"sent_gradient_bits": None, "workers": None, "global_batch": None},
             number=NotNegative,
         )
     if name == "calibration":
         return schema.table_type(
             name,
             lazy_names.Layout,
-            types={"workers": None},
+            types={"sent_gradient_bits": None, "workers": None},
             more={"step_s": Positive, "cluster": str | Table},
             number=NotNegative,
         )

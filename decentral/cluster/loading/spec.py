@@ -316,7 +316,8 @@ class ClusterSpec:
             raise Conflict("cluster.calibration", message)
         site = (*source.sites, source.default_site)[0]
         settings = source.job.parallelism + self.job.calibration
-        return MeasuredStep(source._hardware_at(site, 1), source.job.model, settings)
+        hardware = source._hardware_at(site, 1)
+        return MeasuredStep(hardware, source.job.model, settings, source.job.message_bits)
 
     def graph(self, n: int | None = None) -> nx.Graph:
         """Return the communication graph of ``n`` workers, or of all ranks by default.

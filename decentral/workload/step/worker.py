@@ -6,8 +6,9 @@ import dataclasses
 import heapq
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from functools import cached_property, lru_cache
+from typing import NamedTuple
 
 import numpy as np
 
@@ -17,6 +18,7 @@ from decentral.cluster.hardware import Hardware
 from decentral.cluster.job import Job
 from decentral.cluster.prices import Prices
 from decentral.errors import Conflict
+from decentral.protocol import Environment
 from decentral.workload.models import Workload
 from decentral.workload.step.calibration import measured_speed
 from decentral.workload.step.energy import JOULES_PER_KWH, LOAD_OVER_TDP, power_w
@@ -28,6 +30,49 @@ from decentral.workload.step.method import MethodCosts
 from decentral.workload.step.search import TooLarge as TooLarge
 from decentral.workload.step.search import search
 
+UNLIMITED_BYTES_PER_S = 1e15
+"""The bandwidth of a free link, since infinity stands for one that was not given."""
+
+
+class _LayoutSearch(NamedTuple):
+    """The inputs of the search for each worker's layout. ``speed`` comes from a calibration."""
+
+    hardware: tuple[Hardware, ...]
+    job: Job
+    model: Workload
+    batch: float
+    method: MethodCosts
+    speed: float
+
+    def estimates(self, counts: np.ndarray) -> tuple[Estimate, ...]:
+        """Return each worker's best estimate for ``counts`` gradients in one batch."""
+        workers = list(zip(self.hardware, counts.tolist(), strict=True))
+        by_kind = {
+            (hardware, count): _best_estimate(
+                hardware, self.job, self.model, count * self.batch, self.method, self.speed
+            )
+            for hardware, count in dict.fromkeys(workers)
+        }
+        return tuple(by_kind[worker] for worker in workers)
+
+    def free_between_workers(self) -> _LayoutSearch:
+        """Return the search if no layout has to hide an all-reduce or to hold queued messages."""
+        method = dataclasses.replace(self.method, all_reduce=None, queued_bytes=0.0)
+        return self._replace(method=method)
+
+    def free_between_nodes(self) -> _LayoutSearch:
+        """Return the search if the links between the nodes of each worker are free."""
+        free = {
+            "node_bytes_per_s": UNLIMITED_BYTES_PER_S,
+            "bus_bytes_per_s": math.inf,
+            "latency_s": 0.0,
+        }
+        hardware = [
+            dataclasses.replace(worker, **free) if worker.devices > worker.node_size else worker
+            for worker in self.hardware
+        ]
+        return self._replace(hardware=tuple(hardware))
+
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class WorkerStep:
@@ -35,6 +80,7 @@ class WorkerStep:
 
     Attributes:
         estimates: The estimate of each worker. In a pipeline, it is that of the largest stage.
+        search: The inputs from which these estimates were chosen.
         counts: The gradients that each of these estimates covers, shape ``(workers,)``. They
             exceed 1 if a worker computes its whole part of an update as one batch.
         memory: The memory of the fullest device.
@@ -50,6 +96,7 @@ class WorkerStep:
     """
 
     estimates: tuple[Estimate, ...]
+    search: _LayoutSearch
     counts: np.ndarray
     memory: Memory
     batch: float
@@ -70,6 +117,11 @@ class WorkerStep:
     def estimate(self) -> Estimate:
         """The estimate of the fastest worker."""
         return self.estimates[ties.argmin(self.steps_s)]
+
+    @cached_property
+    def free_estimates(self) -> tuple[Estimate, ...]:
+        """The estimates with the layouts that free links between nodes and workers would allow."""
+        return self.search.free_between_workers().free_between_nodes().estimates(self.counts)
 
     @property
     def estimates_by_kind(self) -> dict[str, Estimate]:
@@ -133,12 +185,14 @@ class WorkerStep:
         return gradients * self.between_sites_bytes / 1e9 * max(prices.traffic_gb or [0.0])
 
     def performance(
-        self, cluster: Cluster, gradients_per_s: dict[int, np.ndarray], gradients_per_batch: int
+        self,
+        environments: Sequence[Environment],
+        gradients_per_s: np.ndarray,
+        gradients_per_batch: int,
     ) -> Performance:
-        """Return the throughput, MFU, power and price, given each worker's rate by seed."""
-        return performance(
-            TimeShares.at_rates(self, cluster, gradients_per_s), cluster, gradients_per_batch
-        )
+        """Return the throughput, MFU, power and price, given the rates ``(seeds, workers)``."""
+        shares = TimeShares.at_rates(environments, gradients_per_s)
+        return performance(shares, environments[0].cluster_or_default, gradients_per_batch)
 
 
 def worker_step(
@@ -148,11 +202,12 @@ def worker_step(
     batch: float,
     method: MethodCosts,
     per_round: int | None = None,
+    seed: int = 0,
 ) -> WorkerStep:
     """Choose a layout for each kind of worker in a cluster, and return the resulting step.
 
-    With ``per_round``, the workers divide so many gradients by their speeds, and each computes its
-    part as one batch.
+    With ``per_round``, the workers divide so many gradients by their speeds in ``seed``, and
+    each computes its part as one batch.
     """
     if job.measured_step and any(
         worker.efficiency for worker in (job.measured_step.hardware, *cluster.hardware)
@@ -163,20 +218,13 @@ def worker_step(
     speed = measured_speed(job.measured_step, model)
     job = dataclasses.replace(job, batch=None, global_batch=None)  # Only `batch` affects a layout.
 
-    def estimates_of(counts: np.ndarray) -> tuple[Estimate, ...]:
-        workers = list(zip(cluster.hardware, counts.tolist(), strict=True))
-        by_kind = {
-            (hardware, count): _best_estimate(hardware, job, model, count * batch, method, speed)
-            for hardware, count in dict.fromkeys(workers)
-        }
-        return tuple(by_kind[worker] for worker in workers)
-
+    layouts = _LayoutSearch(cluster.hardware, job, model, batch, method, speed)
     n_workers = len(cluster.hardware)
     speeds = np.resize(cluster.speeds, n_workers)
     counts = np.ones(n_workers, int)
     if per_round is not None and per_round > n_workers:
-        counts = _best_division(estimates_of, speeds, batch, per_round)
-    estimates = estimates_of(counts)
+        counts = _best_division(layouts, cluster.speed_of(n_workers, seed), per_round)
+    estimates = layouts.estimates(counts)
     fastest = estimates[ties.argmin(_times_s(estimates) / counts)]
     fullest = ties.largest(
         (best.memory for best in _distinct(estimates)),
@@ -195,6 +243,7 @@ def worker_step(
         )
     return WorkerStep(
         estimates=estimates,
+        search=layouts,
         counts=counts,
         memory=fullest,
         batch=batch,
@@ -216,41 +265,44 @@ def _distinct(estimates: Iterable[Estimate]) -> list[Estimate]:
     return list({id(best): best for best in estimates}.values())
 
 
-def _times_s(estimates: Sequence[Estimate]) -> np.ndarray:
-    times_s = {id(best): float(best.step_s) for best in _distinct(estimates)}
+def _times_s(estimates: Sequence[Estimate], name: str = "step_s") -> np.ndarray:
+    times_s = {id(best): float(getattr(best, name)) for best in _distinct(estimates)}
     return np.array([times_s[id(best)] for best in estimates])
 
 
-def _best_division(
-    estimates_of: Callable[[np.ndarray], Sequence[Estimate]],
-    speeds: np.ndarray,
-    batch: float,
-    per_round: int,
-) -> np.ndarray:
-    """Return each worker's gradients per update, with which the last worker finishes soonest."""
-    counts = np.full(len(speeds), round(per_round / len(speeds)))
-    divisions = []
-    # A small part is computed less efficiently, so a second pass uses the rates of the first.
-    for _ in range(2):
-        estimates = estimates_of(counts)
-        replicas = np.array([best.layout.dp for best in estimates])
+def _best_division(search: _LayoutSearch, speeds: np.ndarray, per_round: int) -> np.ndarray:
+    """Return each worker's gradients per update, with which the all-reduce ends soonest."""
+
+    def divided(estimates: Sequence[Estimate]) -> np.ndarray:
+        replicas = [best.layout.dp for best in estimates]
         padded_batches = np.array([best.layout.global_batch for best in estimates])
         sample_s = _times_s(estimates) / speeds / padded_batches
-        counts = _divided(per_round, batch, sample_s.tolist(), replicas.tolist())
-        divisions.append(counts)
-    return ties.smallest(
-        divisions, key=lambda counts: (_times_s(estimates_of(counts)) / speeds).max()
-    )
+        waiting_s = _times_s(estimates, "waiting_s")
+        return _divided(per_round, search.batch, sample_s.tolist(), waiting_s.tolist(), replicas)
+
+    def update_s(counts: np.ndarray) -> float:
+        estimates = search.estimates(counts)
+        return (_times_s(estimates) / speeds + _times_s(estimates, "waiting_s")).max()
+
+    # A layout that hides an all-reduce may compute slowly, and suits only one batch. The first
+    # division therefore uses the speeds of plain computation.
+    equal_parts = np.full(len(speeds), round(per_round / len(speeds)))
+    first = divided(search.free_between_workers().estimates(equal_parts))
+    # The second division knows how efficient each part is, and how much of the all-reduce it hides.
+    return ties.smallest([first, divided(search.estimates(first))], key=update_s)
 
 
-def _divided(total: int, batch: float, sample_s: list[float], replicas: list[int]) -> np.ndarray:
+def _divided(
+    total: int, batch: float, sample_s: list[float], waiting_s: list[float], replicas: list[int]
+) -> np.ndarray:
     """Give every worker a gradient, and each further one to the worker that finishes it first."""
     counts = [1] * len(sample_s)
 
     def next_end(worker: int) -> tuple[float, int, int]:
         # A replica computes whole samples, so the fullest replica sets the time.
         of_replica = math.ceil((counts[worker] + 1) * batch / replicas[worker])
-        return of_replica * replicas[worker] * sample_s[worker], counts[worker], worker
+        compute_s = of_replica * replicas[worker] * sample_s[worker]
+        return compute_s + waiting_s[worker], counts[worker], worker
 
     queue = sorted(map(next_end, range(len(counts))))
     for _ in range(total - len(counts)):
@@ -322,16 +374,17 @@ class TimeShares:
     of_workers: np.ndarray
 
     @classmethod
-    def at_rates(
-        cls, step: WorkerStep, cluster: Cluster, gradients_per_s: dict[int, np.ndarray]
-    ) -> TimeShares:
-        """Return the mean over seeds, given each seed's rates of the shape ``(workers,)``."""
-        rates = np.array(list(gradients_per_s.values()))
+    def at_rates(cls, environments: Sequence[Environment], rates: np.ndarray) -> TimeShares:
+        """Return the mean over seeds, given the gradients per second ``(seeds, workers)``."""
+        step = environments[0].worker_step
         if step.stages > 1:  # One stage counts a gradient, but each computes a part of it.
             rates = np.broadcast_to(rates.mean(axis=1, keepdims=True), rates.shape)
-        speeds = [cluster.speed_of(rates.shape[1], seed) for seed in gradients_per_s]
-        gradient_s = step.step_s / step.estimate.method.stage_flops_share / np.array(speeds)
-        shares = (rates * gradient_s).mean(axis=0)
+        gradient_s = [
+            of_seed.worker_step.step_s
+            / of_seed.cluster_or_default.speed_of(rates.shape[1], of_seed.seed)
+            for of_seed in environments
+        ]
+        shares = (rates * gradient_s).mean(axis=0) / step.estimate.method.stage_flops_share
         # The random times of a finite run can be shorter than their mean.
         shares /= max(np.average(shares, weights=step.peak_flops), 1.0)
         return cls(step, float(rates.sum(axis=1).mean()), shares)
@@ -348,14 +401,35 @@ class TimeShares:
 
     @property
     def overhead(self) -> float:
-        """The share of communication between nodes or workers, of idling and of faults."""
-        return max(1 - self.busy + self.by_cause()["between nodes"], 0.0)
+        """The share that the same gradients would not need on free links without any waiting."""
+        return max(1 - self._weights(self.step.free_estimates).sum().item(), 0.0)
 
     def by_cause(self) -> dict[str, float]:
-        """Divide :attr:`busy` into the parts of a step, such as "attention"."""
-        weights = self.of_workers * self.step.peak_flops / self.step.peak_flops.sum()
+        """Divide :attr:`busy` into the parts of a step on free links, and what the links add.
+
+        A slower layout counts as "between nodes" or "between workers", by the links that force it.
+        """
+        step = self.step
+        shares = self.parts_of(step.free_estimates)
+        on_free_links = sum(shares.values())
+        alone = (
+            self._weights(step.search.free_between_workers().estimates(step.counts)).sum().item()
+        )
+        return shares | {
+            "between nodes": alone - on_free_links,
+            "between workers": self.busy - alone,
+        }
+
+    def _weights(self, estimates: Sequence[Estimate]) -> np.ndarray:
+        """Return the share of all devices' time that each worker needs with these estimates."""
+        step = self.step
+        relative_times = np.minimum(_times_s(estimates) / _times_s(step.estimates), 1.0)
+        return relative_times * self.of_workers * step.peak_flops / step.peak_flops.sum()
+
+    def parts_of(self, estimates: Sequence[Estimate]) -> dict[str, float]:
+        """Return the share of each part of the workers' estimates, such as "attention"."""
         shares = defaultdict[str, float](float)
-        for best, weight in zip(self.step.estimates, weights.tolist(), strict=True):
+        for best, weight in zip(estimates, self._weights(estimates).tolist(), strict=True):
             for part, share in best.shares.items():
                 shares[part] += weight * share
         # Neither padding nor the slowness of a straggler is required arithmetic.
@@ -376,8 +450,8 @@ class Performance:
         memory_bytes: The peak memory of the fullest device, including the algorithm's state.
         memory_capacity_bytes: The capacity of that device.
         overhead: The share of the devices' time that goes to communication between nodes or
-            workers, to idling for slower workers or OPUs, and to faults. The devices are weighted
-            by their peak rates, as for the MFU.
+            workers, to idling for slower workers or OPUs, and to faults. It includes the cost of a
+            slower layout that the network forces. The devices are weighted by their peak rates.
         devices: The number of devices, without optical processing units (OPUs).
         power_w: The mean power of the devices, their nodes, the OPUs in use and the facility.
         money_per_hour: The price of the devices and the OPUs in use.
